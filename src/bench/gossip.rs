@@ -25,6 +25,9 @@ pub struct Args {
     /// Fraction of datagrams that are lost.
     #[arg(long, default_value_t = 0.001)]
     pub loss: f64,
+    /// New prefix hints that each of two nodes advertises per gossip round (100 ms).
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100_000))]
+    pub hints: u64,
     /// Random seed; the same seed gives the same results.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -50,6 +53,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             time: Duration::from_secs(args.seconds),
             delay: Duration::from_micros(args.delay_us),
             loss: args.loss,
+            hints: args.hints,
         });
         let kib = |bytes: f64| bytes / 1024.0;
         let mean = figures.bytes_s.iter().sum::<f64>() / instances as f64;

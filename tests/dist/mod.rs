@@ -1,6 +1,7 @@
 //! DistAttention end to end: a cluster produces the same completions as one large node.
 
 mod helpers;
+mod host_tier;
 mod moves;
 mod paths;
 mod recovery;

@@ -44,7 +44,7 @@ impl Controller {
                 self.progress(now, progress);
             }
             Message::Refused { ticket, reason, free } => {
-                self.correct(from, |tier| tier.free = tier.free.min(free));
+                self.correct(from, |tier, _| tier.free = tier.free.min(free));
                 self.planning.refused(now, from);
                 self.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
                 self.refused(now, from, ticket);
@@ -88,25 +88,30 @@ impl Controller {
     }
 
     /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid. The creditor's
-    /// next published row overwrites the adjustment.
-    fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow)) {
+    /// next published row overwrites the adjustment. `change` gets the pool's usage and this instance's debt to it.
+    fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow, &mut u32)) {
         let owner = creditor.owner();
         if owner == self.config.instance {
             return;
         }
         let Some(row) = self.gossip.ledger_mut().get_mut(owner) else { return };
-        let tier = match creditor.is_host_tier() {
-            true => row.host_tier.as_mut().map(|host| &mut host.usage),
-            false => row.tiers.first_mut(),
+        let pool = match creditor.is_host_tier() {
+            true => row.host_tier.as_mut().map(|host| (&mut host.usage, &mut host.debts)),
+            false => row.tiers.first_mut().map(|usage| (usage, &mut row.debts)),
         };
-        if let Some(tier) = tier {
-            change(tier);
+        if let Some((usage, debts)) = pool {
+            let debt = debts.iter_mut().find(|debt| debt.debtor == self.config.instance);
+            change(usage, debt.map_or(&mut 0, |debt| &mut debt.blocks));
             self.share_row(owner);
         }
     }
 
+    /// Call after recording a loan of `blocks` blocks.
     pub(super) fn note_borrowed(&mut self, creditor: InstanceId, blocks: u32) {
-        self.correct(creditor, |tier| {
+        let held = self.debts.renewals(creditor).iter().map(|loan| loan.blocks).sum::<u32>();
+        self.correct(creditor, |tier, debt| {
+            // A row that counts the loan already may have overtaken the grant.
+            let blocks = blocks.min(held.saturating_sub(*debt));
             tier.free = tier.free.saturating_sub(blocks);
             tier.lent = tier.lent.saturating_add(blocks);
         });
@@ -208,7 +213,8 @@ impl Controller {
     /// Notifies the creditor that a loan is no longer held. If the message is lost, the lease expires instead.
     pub(super) fn repay(&mut self, now: Duration, loan: Loan) {
         let blocks = loan.blocks.len() as u32;
-        self.correct(loan.creditor, |tier| {
+        self.correct(loan.creditor, |tier, debt| {
+            *debt = debt.saturating_sub(blocks);
             tier.free = tier.free.saturating_add(blocks).min(tier.total);
             tier.lent = tier.lent.saturating_sub(blocks);
         });

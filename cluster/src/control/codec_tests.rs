@@ -14,61 +14,79 @@ fn shape() -> impl Strategy<Value = KvShape> {
     })
 }
 
-fn row() -> impl Strategy<Value = Row> {
-    let address = || "[a-z:/.0-9é]{0,40}";
-    let tier = (any::<bool>(), any::<[u32; 4]>()).prop_map(|(device, n)| TierRow {
-        cached: 0,
+fn address() -> impl Strategy<Value = String> {
+    "[a-z:/.0-9é]{0,40}"
+}
+
+fn addresses() -> impl Strategy<Value = Vec<String>> {
+    vec(address(), 0..=MAX_ADDRESSES)
+}
+
+fn tier() -> impl Strategy<Value = TierRow> {
+    (any::<bool>(), any::<[u32; 5]>()).prop_map(|(device, [total, free, cached, lent, lend_cap])| TierRow {
         tier: if device { Tier::Device } else { Tier::Host },
-        total: n[0],
-        free: n[1],
-        lent: n[2],
-        lend_cap: n[3],
-    });
-    let debt = (any::<u64>(), any::<u32>()).prop_map(|(i, blocks)| Debt { debtor: InstanceId(i), blocks });
+        total,
+        free,
+        cached,
+        lent,
+        lend_cap,
+    })
+}
+
+fn debts() -> impl Strategy<Value = Vec<Debt>> {
+    vec((any::<u64>(), any::<u32>()).prop_map(|(i, blocks)| Debt { debtor: InstanceId(i), blocks }), 0..=MAX_DEBTORS)
+}
+
+fn perf() -> impl Strategy<Value = Option<PerfModel>> {
+    let times = [0f32..1e9, 0f32..1e9, 0f32..1e9];
+    prop::option::of(times.prop_map(|[fixed_ns, row_ns, key_ns]| PerfModel { fixed_ns, row_ns, key_ns }))
+}
+
+fn profile() -> BoxedStrategy<Profile> {
+    let identity = (any::<bool>(), prop::option::of(any::<[u8; 32]>()), any::<u64>(), any::<u32>());
+    (identity, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
+        .prop_map(|((engine, model, host, rank), control, creditor, cache, http, peers)| {
+            let role = if engine { Role::Engine } else { Role::Lender };
+            Profile { role, model, host, rank, control, creditor, cache, http, peers }
+        })
+        .boxed()
+}
+
+fn row() -> BoxedStrategy<Row> {
     let link =
         (any::<u64>(), any::<[u32; 2]>()).prop_map(|(i, n)| LinkRow { peer: InstanceId(i), rtt_us: n[0], mb_s: n[1] });
-    let perf =
-        [0f32..1e9, 0f32..1e9, 0f32..1e9].prop_map(|[fixed_ns, row_ns, key_ns]| PerfModel { fixed_ns, row_ns, key_ns });
-    let profile = (
-        (any::<bool>(), prop::option::of(any::<[u8; 32]>()), any::<u64>(), any::<u32>(), address()),
-        (vec(address(), 0..=MAX_ADDRESSES), vec(address(), 0..=MAX_ADDRESSES), prop::option::of(address())),
-    )
-        .prop_map(|((engine, model, host, rank, http), (control, creditor, peers))| Profile {
-            cache: Vec::new(),
-            role: if engine { Role::Engine } else { Role::Lender },
-            model,
-            host,
-            rank,
-            control,
-            creditor,
-            http,
-            peers,
-        });
-    let lists =
-        (vec(tier, 0..=MAX_TIERS), vec(debt, 0..=MAX_DEBTORS), vec(link, 0..=MAX_LINKS), prop::option::of(perf));
-    let options = (prop::option::of(shape()), any::<[u64; 2]>(), any::<bool>(), profile);
-    (any::<[u32; 6]>(), options, lists).prop_map(
-        |(n, (shape, [instance, shapeable_bytes], serving, profile), (tiers, debts, links, perf))| Row {
-            host_tier: None,
-            backlog: Default::default(),
-            cleared_at: 0,
-            instance: InstanceId(instance),
+    let host_tier = (tier(), addresses(), debts(), prop::option::of(0f32..1e9))
+        .prop_map(|(usage, creditor, debts, key_ns)| HostTier { usage, creditor, debts, key_ns });
+    let backlog = (any::<[u64; 3]>(), perf()).prop_map(|([prefill_rows, prefill_pairs, keys], prefill)| Backlog {
+        prefill_rows,
+        prefill_pairs,
+        keys,
+        prefill,
+    });
+    let lists = (vec(tier(), 0..=MAX_TIERS), debts(), vec(link, 0..=MAX_LINKS));
+    let options = (prop::option::of(shape()), perf(), prop::option::of(host_tier.boxed()));
+    (any::<([u32; 7], [u64; 3], bool)>(), profile(), backlog, options, lists)
+        .prop_map(|((n, wide, serving), profile, backlog, (shape, perf, host_tier), (tiers, debts, links))| Row {
+            instance: InstanceId(wide[0]),
             stamp: Stamp { incarnation: n[0], version: n[1] },
             profile,
             service: if serving { Service::Serving } else { Service::Draining },
             shape,
-            shapeable_bytes,
+            shapeable_bytes: wide[1],
             tiers,
             debts,
             borrowed: n[2],
             running: n[3],
             waiting: n[4],
-            wanted: n[5] / 2,
-            tokens_s: n[5],
+            wanted: n[5],
+            tokens_s: n[6],
             perf,
             links,
-        },
-    )
+            host_tier,
+            backlog,
+            cleared_at: wide[2],
+        })
+        .boxed()
 }
 
 fn packet() -> impl Strategy<Value = Packet> {
@@ -80,10 +98,28 @@ fn packet() -> impl Strategy<Value = Packet> {
         },
     );
     let join = (any::<u64>(), vec(any::<u8>(), 0..99)).prop_map(|(job, swim)| Packet::Join { job, swim });
-    prop_oneof![vec(any::<u8>(), 0..99).prop_map(Packet::Swim), join, digest, vec(row(), 0..4).prop_map(Packet::Rows)]
+    let hints =
+        (any::<[u64; 3]>(), vec((0..SLOTS as u16, any::<u32>()), 0..=MAX_HINT_SLOTS)).prop_map(|([i, a, b], slots)| {
+            Packet::Hints(HintDelta { instance: InstanceId(i), after: a.min(b), version: a.max(b), slots })
+        });
+    let missing = any::<[u64; 2]>().prop_map(|[i, version]| Packet::HintsMissing { instance: InstanceId(i), version });
+    prop_oneof![
+        vec(any::<u8>(), 0..99).prop_map(Packet::Swim),
+        join,
+        digest,
+        hints,
+        missing,
+        vec(row(), 0..4).prop_map(Packet::Rows)
+    ]
 }
 
 pub(crate) fn message() -> impl Strategy<Value = Message> {
+    let hello = any::<([u8; 16], u64)>().prop_map(|(cluster, i)| Message::Hello { cluster, instance: InstanceId(i) });
+    let about_loans = (loan_message(), any::<bool>()).prop_map(|(message, host_tier)| message.for_pool(host_tier));
+    prop_oneof![1 => hello, 10 => about_loans.boxed()]
+}
+
+fn loan_message() -> impl Strategy<Value = Message> {
     let loan = || (any::<u32>().prop_map(LoanId), any::<u32>());
     let refusal = prop_oneof![
         Just(Refusal::NoRoom),
@@ -103,9 +139,21 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
         };
         steps.into_iter().map(next).collect::<Vec<_>>()
     });
+    let wanted = vec((any::<u32>(), any::<[u8; 16]>().prop_map(BlockHash)), 0..9);
+    let pinned =
+        (loan(), vec(any::<(u32, u32)>(), 0..9)).prop_map(|((loan, epoch), blocks)| Pinned { loan, epoch, blocks });
     prop_oneof![
-        (any::<[u8; 16]>(), any::<u64>())
-            .prop_map(|(cluster, instance)| Message::Hello { cluster, instance: InstanceId(instance) }),
+        (any::<[u64; 2]>(), shape(), wanted).prop_map(|([ticket, request], shape, wanted)| Message::Pin {
+            ticket,
+            request,
+            shape,
+            wanted
+        }),
+        (any::<u64>(), any::<u32>(), prop::option::of(pinned)).prop_map(|(ticket, lease_ms, grant)| Message::Pinned {
+            ticket,
+            lease_ms,
+            grant
+        }),
         (any::<u64>(), vec(renewal, 0..9)).prop_map(|(sent_us, loans)| Message::Heartbeat { sent_us, loans }),
         any::<u64>().prop_map(|sent_us| Message::HeartbeatAck { sent_us }),
         (any::<u64>(), any::<u64>(), any::<u32>(), shape()).prop_map(|(ticket, request, blocks, shape)| {
@@ -182,7 +230,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_do_not_panic(mut bytes in vec(any::<u8>(), 0..300), kind in 0u8..12) {
+    fn random_bytes_do_not_panic(mut bytes in vec(any::<u8>(), 0..300), kind in 0u8..14) {
         let _ = Message::decode(&bytes);
         if bytes.len() > 1 {
             bytes[..2].copy_from_slice(&[VERSION, kind]);
@@ -201,6 +249,26 @@ fn oversized_list_is_rejected_before_reading() {
     assert_eq!(Message::decode(&bytes), Err(refused));
     let unknown = DecodeError::Invalid("unknown control message type");
     assert_eq!(Message::decode(&[VERSION, 99]), Err(unknown));
+}
+
+#[test]
+fn a_host_tier_message_contains_only_a_loan_message() {
+    let hello = Message::Hello { cluster: [1; 16], instance: InstanceId(1) };
+    for inner in [hello, Message::HeartbeatAck { sent_us: 1 }.for_pool(true)] {
+        let mut bytes = Vec::new();
+        inner.for_pool(true).encode(&mut bytes);
+        assert!(Message::decode(&bytes).is_err());
+    }
+}
+
+#[test]
+fn hints_outside_the_table_or_with_reversed_versions_are_rejected() {
+    for (after, slot, valid) in [(1, SLOTS - 1, true), (1, SLOTS, false), (3, 0, false)] {
+        let (delta, mut bytes) =
+            (HintDelta { instance: InstanceId(1), after, version: 2, slots: vec![(slot as u16, 7)] }, Vec::new());
+        Packet::Hints(delta).encode(&mut bytes);
+        assert_eq!(Packet::decode(&bytes).is_ok(), valid);
+    }
 }
 
 #[test]

@@ -164,8 +164,9 @@ impl Controller {
                 let loan = Loan { creditor, loan: grant.loan, epoch, request, blocks, pinned_at };
                 pinning.mark(&loan, true);
                 pinning.granted.push((creditor, loan.loan));
-                self.note_borrowed(creditor, loan.blocks.len() as u32);
+                let count = loan.blocks.len() as u32;
                 self.debts.insert(loan);
+                self.note_borrowed(creditor, count);
             }
             (Some(Pinned { loan, epoch, .. }), pinning) => {
                 if !self.debts.holds(creditor, loan) {

@@ -4,6 +4,8 @@
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -14,10 +16,14 @@ use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
+use crate::kv::name::{BlockName, Segment};
 use crate::kv::rblock::InstanceId;
+use crate::kv::tiers::DiskIndex;
 
 /// Number of instances for which the propagation time of ledger rows is measured.
 const FOLLOWED: usize = 8;
+/// Number of instances that advertise prefix hints. Every node stores a table for each, and all nodes share one process.
+const CACHING: usize = 2;
 /// Time limit for the cluster to form.
 const JOIN: Duration = Duration::from_secs(120);
 /// Warm-up time between cluster formation and the measurement.
@@ -33,6 +39,29 @@ pub struct Setup {
     pub delay: Duration,
     /// Fraction of datagrams that are lost.
     pub loss: f64,
+    /// New segments that each of the first two instances caches per gossip round.
+    pub hints: u64,
+}
+
+/// A cache tier that reports the same number of new segments whenever it is asked.
+struct Churn {
+    per_round: u64,
+    next: AtomicU64,
+}
+
+impl DiskIndex for Churn {
+    fn contains(&self, names: &[BlockName]) -> Vec<bool> {
+        vec![false; names.len()]
+    }
+
+    fn take_changed_segments(&self) -> Vec<(Segment, u32)> {
+        let first = self.next.fetch_add(self.per_round, Ordering::Relaxed);
+        (first..first + self.per_round).map(|number| (Segment(number << 8), 4)).collect()
+    }
+
+    fn read_bytes_s(&self) -> f64 {
+        1e9
+    }
 }
 
 /// Measured results. All times are virtual.
@@ -128,6 +157,7 @@ impl World {
             };
             let config = Config {
                 join: vec![address(0), address(n / 2)],
+                disk: (i < CACHING).then(|| Arc::new(Churn { per_round: setup.hints, next: AtomicU64::new(0) }) as _),
                 ..Config::new(InstanceId::from_bits(rng.random()), [1; 16], profile, address(i))
             };
             let rmanager = RManager::new(PoolSource::Bytes(1 << 30), 1.0, Duration::from_secs(10));
@@ -314,7 +344,7 @@ mod tests {
     #[test]
     fn every_row_reaches_every_node_and_a_death_is_known_within_two_seconds() {
         let ms = Duration::from_millis;
-        let setup = Setup { instances: 24, seed: 3, time: ms(6000), delay: ms(2), loss: 0.01 };
+        let setup = Setup { instances: 24, seed: 3, time: ms(6000), delay: ms(2), loss: 0.01, hints: 0 };
         let results = run(setup);
         assert!(results.joined.is_some_and(|time| time < ms(5000)), "{:?}", results.joined);
         assert!(results.all.len() > 50 && results.false_positives == 0);
@@ -328,5 +358,15 @@ mod tests {
             "the same seed must give the same run"
         );
         assert_eq!(results.bytes_s, again.bytes_s);
+    }
+
+    #[test]
+    fn hints_add_at_most_their_budget() {
+        let ms = Duration::from_millis;
+        let sent =
+            |hints| run(Setup { instances: 8, seed: 3, time: ms(6000), delay: ms(2), loss: 0.01, hints }).bytes_s[0];
+        // Unlimited, this would be 200 KiB/s.
+        let added = (sent(500) - sent(0)) / crate::control::hints::BUDGET_BYTES_S as f64;
+        assert!((0.8..1.1).contains(&added), "{added} of the budget");
     }
 }

@@ -155,8 +155,9 @@ fn malformed_message_only_closes_its_connection() {
     let mut world = cluster(1, &[32, 32]);
     let before_hello = bytes(&Message::HeartbeatAck { sent_us: 1 });
     let truncated = bytes(&hello(9))[..20].to_vec();
+    let host_tier = bytes(&hello(InstanceId(9).host_tier().0));
     let future = vec![99, 1, 2, 3];
-    for message in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), Vec::new(), before_hello, truncated, future] {
+    for message in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), Vec::new(), before_hello, truncated, future, host_tier] {
         let conn = world.raw_connection(0);
         let garbage = world.nodes[0].control.stats().garbage;
         world.input(0, Input::PeerMessage { conn, bytes: &message });
@@ -361,18 +362,18 @@ fn loans_of_a_hung_debtor_expire() {
 }
 
 /// One controller, with the test acting as its peer.
-struct MockPeer {
-    world: World,
+pub(super) struct MockPeer {
+    pub(super) world: World,
     conn: u64,
     swim: Swim,
     seal: Seal,
 }
 
 const PEER: &str = "the-peer";
-const PEER_ID: InstanceId = InstanceId::from_bits(u64::MAX);
+pub(super) const PEER_ID: InstanceId = InstanceId::from_bits(u64::MAX);
 
 impl MockPeer {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let mut world = World::new(1);
         world.start(NodeSpec::new("node-0", &[], 16));
         let me = Member { address: gossip(PEER), instance: PEER_ID, life: 0 };
@@ -427,7 +428,7 @@ impl MockPeer {
         self.post(&Packet::Rows(vec![row]));
     }
 
-    fn send(&mut self, message: Message) {
+    pub(super) fn send(&mut self, message: Message) {
         let (conn, bytes) = (self.conn, bytes(&message));
         self.world.input(0, Input::PeerMessage { conn, bytes: &bytes });
     }
@@ -441,11 +442,11 @@ impl MockPeer {
         self.send(Message::Granted { ticket, loan: LoanId(loan), epoch: 1, lease_ms: 1000, blocks });
     }
 
-    fn received(&self, message: &Message) -> bool {
+    pub(super) fn received(&self, message: &Message) -> bool {
         self.world.log.contains(&format!("Send {{ conn: {}, bytes: {:?} }}", self.conn, bytes(message)))
     }
 
-    fn node(&mut self) -> &mut super::network::Node {
+    pub(super) fn node(&mut self) -> &mut super::network::Node {
         &mut self.world.nodes[0]
     }
 }
@@ -627,7 +628,9 @@ proptest! {
         messages in prop::collection::vec((0usize..3, crate::control::codec::tests::message(), 0u64..400), 1..60)
     ) {
         let mut world = World::new(7);
-        let node = world.start(NodeSpec::new("node-0", &[], 16));
+        let node = world.start(NodeSpec { host_blocks: 8, ..NodeSpec::new("node-0", &[], 16) });
+        let names = super::context(1, 6);
+        world.nodes[node].control.pools().for_each(|pool| super::cache(&pool, &names));
         let mut conns = [0; 3];
         for (i, conn) in conns.iter_mut().enumerate() {
             *conn = world.raw_connection(node);
@@ -636,7 +639,15 @@ proptest! {
         }
         for (peer, message, pause) in messages {
             // Make some loan requests small enough to be granted.
+            let (host_tier, message) = match message {
+                Message::HostTier(message) => (true, *message),
+                message => (false, message),
+            };
             let message = match message {
+                Message::Pin { ticket, request, wanted, .. } => {
+                    let wanted = wanted.iter().map(|(i, _)| (i % 9, names[*i as usize % 6].hash)).collect();
+                    Message::Pin { ticket, request, shape: shape(2), wanted }
+                }
                 Message::TryMoveKvCache { ticket, request, blocks, .. } => {
                     Message::TryMoveKvCache { ticket, request, blocks: blocks % 6, shape: shape(2) }
                 }
@@ -644,12 +655,12 @@ proptest! {
                 other => other,
             };
             if world.is_open(conns[peer]) {
-                let bytes = bytes(&message);
+                let bytes = bytes(&message.for_pool(host_tier));
                 world.input(node, Input::PeerMessage { conn: conns[peer], bytes: &bytes });
             }
             world.run_for(ms(pause));
         }
         world.run_for(LEASE * 3);
-        prop_assert_eq!(world.nodes[node].control.rmanager().lent(), 0);
+        prop_assert!(world.nodes[node].control.rmanagers().all(|(_, rmanager)| rmanager.lent() == 0));
     }
 }

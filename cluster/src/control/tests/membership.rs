@@ -57,7 +57,7 @@ fn restarted_node_joins_regardless_of_id_and_previous_incarnations() {
         }
         let plan = world.nodes[2].plan.clone();
         world.kill(2);
-        let again = world.start_as(plan, InstanceId(instance));
+        let again = world.start_as(plan, InstanceId::from_bits(instance));
         let before = world.log.matches(&format!(" {again} > Datagram")).count();
         world.run_for(ms(3000));
         assert!(world.up(0, again) && world.up(1, again) && !world.up(0, 2), "{instance}");

@@ -1,13 +1,39 @@
 //! Control-plane tests, mostly of several controllers on a simulated network.
 
 mod cases;
+mod hints;
+mod lending;
 mod membership;
 mod network;
+mod pins;
 mod plan;
 mod seeds;
 
+use crate::kv::name::{BlockHash, BlockName, Chain, Salt};
+use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 
 fn shape(layers: u32) -> KvShape {
     KvShape { layers, kv_heads: 1, head_dim: 8, block_tokens: 4, dtype: KvDtype::Bf16 }
+}
+
+/// The names of a context of `blocks` blocks. Contexts with different seeds share none.
+fn context(seed: u32, blocks: usize) -> Vec<BlockName> {
+    let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 1);
+    chain.extend(&vec![seed; blocks]);
+    chain.names().to_vec()
+}
+
+fn wanted(names: &[BlockName]) -> Vec<(u32, BlockHash)> {
+    (0..).zip(names.iter().map(|name| name.hash)).collect()
+}
+
+/// Caches blocks with these names, as far as the pool has capacity.
+fn cache(pool: &KvPool, names: &[BlockName]) {
+    let mut cache = pool.cache();
+    for name in names {
+        let Some(block) = cache.allocate() else { return };
+        cache.insert(*name, block);
+        cache.release(block);
+    }
 }

@@ -1,7 +1,7 @@
 //! Test harness: controllers on an in-memory network with seeded delays, ordered connections that can break or stall,
 //! and nodes that crash and restart. Invariants are checked after every input.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use crate::control::row::Profile;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::BlockRef;
+use crate::kv::tiers::DiskIndex;
 
 pub const LEASE: Duration = Duration::from_secs(3);
 
@@ -36,12 +37,27 @@ pub struct NodeSpec {
     pub blocks: u32,
     pub lender: bool,
     pub lend: f64,
+    /// Size of the host tier in blocks; 0 for none.
+    pub host_blocks: u32,
+    pub disk: Option<Arc<dyn DiskIndex>>,
+    pub cleared_at: u64,
 }
 
 impl NodeSpec {
     pub fn new(address: &str, join: &[&str], blocks: u32) -> Self {
         let join = join.iter().map(|s| s.to_string()).collect();
-        Self { address: address.into(), join, cluster: 1, job: None, blocks, lender: false, lend: 0.5 }
+        Self {
+            address: address.into(),
+            join,
+            cluster: 1,
+            job: None,
+            blocks,
+            lender: false,
+            lend: 0.5,
+            host_blocks: 0,
+            disk: None,
+            cleared_at: 0,
+        }
     }
 }
 
@@ -57,6 +73,8 @@ pub struct Node {
     pub loans: BTreeMap<u64, Vec<Loan>>,
     /// Pending borrows: request id to block count.
     pub borrowing: BTreeMap<u64, u32>,
+    /// Requests with a pin in progress.
+    pub pinning: BTreeSet<u64>,
     pub refused: Vec<u64>,
     /// The creditor most recently reported as draining.
     pub leaving: Option<InstanceId>,
@@ -71,6 +89,13 @@ pub struct Node {
     pub clears: Vec<u64>,
     pub drained: bool,
     pub alive: bool,
+}
+
+impl Node {
+    /// True if `request` has a borrow or a pin in progress.
+    pub fn is_waiting(&self, request: u64) -> bool {
+        self.borrowing.contains_key(&request) || self.pinning.contains(&request)
+    }
 }
 
 /// One end of a connection.
@@ -116,6 +141,9 @@ pub struct World {
     pub cut: Vec<usize>,
     /// Number of borrows that used several creditors.
     pub split: u64,
+    /// Number of loans of pinned blocks, and from host tiers.
+    pub pins: u64,
+    pub host_loans: u64,
 }
 
 impl World {
@@ -133,6 +161,8 @@ impl World {
             loss: 2,
             cut: Vec::new(),
             split: 0,
+            pins: 0,
+            host_loans: 0,
         }
     }
 
@@ -164,10 +194,17 @@ impl World {
             shape: (!plan.lender).then_some(shape),
             join: plan.join.iter().map(|address| gossip(address)).collect(),
             job: plan.job,
+            disk: plan.disk.clone(),
+            cleared_at: plan.cleared_at,
             ..Config::new(instance, [plan.cluster; 16], profile, gossip(&plan.address))
         };
         let seed = self.rng.random();
-        let control = Controller::new(config, RManager::new(source, plan.lend, LEASE), seed).unwrap();
+        let mut control = Controller::new(config, RManager::new(source, plan.lend, LEASE), seed).unwrap();
+        if plan.host_blocks > 0 {
+            let source = PoolSource::Pool(Arc::new(KvPool::new(shape, plan.host_blocks).unwrap()));
+            let addresses = vec![format!("host-of-{}", plan.address)];
+            control = control.with_host_tier(RManager::new(source, 1.0, LEASE), addresses).unwrap();
+        }
         self.nodes.push(Node {
             plan,
             instance,
@@ -176,6 +213,7 @@ impl World {
             local: Vec::new(),
             loans: BTreeMap::new(),
             borrowing: BTreeMap::new(),
+            pinning: BTreeSet::new(),
             refused: Vec::new(),
             leaving: None,
             leases: BTreeMap::new(),
@@ -321,6 +359,9 @@ impl World {
         if let Input::Borrow { request, blocks, .. } = input {
             self.nodes[node].borrowing.insert(request, blocks);
         }
+        if let Input::Pin { request, .. } = input {
+            assert!(self.nodes[node].pinning.insert(request));
+        }
         self.nodes[node].control.handle(self.now, input);
         while let Some(output) = self.nodes[node].control.poll_output() {
             let _ = writeln!(self.log, "{:?} {node} > {output:?}", self.now);
@@ -388,10 +429,18 @@ impl World {
         let node = &mut self.nodes[node];
         match output {
             Output::Granted { request, loans } => {
-                self.split += u64::from(loans.len() > 1);
-                let wanted = node.borrowing.remove(&request).expect("a grant matches a pending borrow");
-                assert_eq!(loans.iter().map(|l| l.blocks.len() as u32).sum::<u32>(), wanted);
+                if node.pinning.remove(&request) {
+                    self.pins += loans.len() as u64;
+                    let indices: BTreeSet<_> = loans.iter().flat_map(|l| &l.pinned_at).collect();
+                    assert_eq!(indices.len(), loans.iter().map(|l| l.blocks.len()).sum::<usize>());
+                } else {
+                    self.split += u64::from(loans.len() > 1);
+                    let wanted = node.borrowing.remove(&request).expect("a grant matches a pending borrow");
+                    assert_eq!(loans.iter().map(|l| l.blocks.len() as u32).sum::<u32>(), wanted);
+                }
                 for loan in loans {
+                    self.host_loans += u64::from(loan.creditor.is_host_tier());
+                    assert!(node.leases.contains_key(&loan.creditor), "a grant precedes its lease");
                     assert_eq!(loan.request, request);
                     assert_ne!(loan.creditor, node.instance, "an instance borrowed from itself");
                     node.loans.entry(request).or_default().push(loan);
@@ -458,13 +507,21 @@ impl World {
     /// Checks the invariants that hold after every input.
     fn check(&self, node: usize) {
         let node = &self.nodes[node];
-        let manager = node.control.rmanager();
-        let lent: u32 = manager.loans().map(|l| l.blocks.len() as u32).sum();
-        assert_eq!(lent, manager.lent());
-        assert!(lent <= manager.lend_cap());
-        if let Some(pool) = manager.pool() {
-            let counts = pool.table().check_invariants().unwrap();
-            assert_eq!(counts.used as usize, lent as usize + node.local.len(), "a block was leaked or lent twice");
+        for (creditor, manager) in node.control.rmanagers() {
+            let lent = manager.loans().flat_map(|l| l.indices()).collect::<BTreeSet<_>>().len() as u32;
+            assert_eq!(lent, manager.lent());
+            assert!(lent <= manager.lend_cap());
+            if let Some(pool) = manager.pool() {
+                let counts = pool.table().check_invariants().unwrap();
+                let local = if creditor.is_host_tier() { 0 } else { node.local.len() as u32 };
+                assert_eq!(lent + local, counts.used, "a block was leaked or lent twice");
+                let reserved = manager.loans().filter(|l| l.pinned_at.is_empty());
+                assert!(
+                    reserved
+                        .flat_map(|l| l.blocks.iter().map(|b| (b, l.loan)))
+                        .all(|(b, l)| pool.table().writer(b.index) == Some(l))
+                );
+            }
         }
         // The loans reported to the engine must match the controller's.
         let mut reported: Vec<_> = node.loans.values().flatten().map(|l| (l.creditor, l.loan)).collect();
@@ -473,14 +530,15 @@ impl World {
             .control
             .debts()
             .loans()
-            .filter(|l| !node.borrowing.contains_key(&l.request) || reported.contains(&(l.creditor, l.loan)));
+            .filter(|l| !node.is_waiting(l.request) || reported.contains(&(l.creditor, l.loan)));
         assert_eq!(known.map(|l| (l.creditor, l.loan)).collect::<Vec<_>>(), reported);
         // A creditor must keep a loan until the lease deadline that the debtor was given.
         for loan in node.loans.values().flatten() {
-            let creditor = self.nodes.iter().find(|n| n.instance == loan.creditor && n.alive);
+            let creditor = self.nodes.iter().find(|n| n.instance == loan.creditor.owner() && n.alive);
             let in_force = node.leases.get(&loan.creditor).is_some_and(|until| self.now < *until);
             if let Some(creditor) = creditor.filter(|_| node.alive && in_force) {
-                let kept = creditor.control.rmanager().loans().any(|l| l.loan == loan.loan && l.epoch == loan.epoch);
+                let (_, manager) = creditor.control.rmanagers().find(|(id, _)| *id == loan.creditor).unwrap();
+                let kept = manager.loans().any(|l| l.loan == loan.loan && l.epoch == loan.epoch);
                 assert!(kept, "{:?} ended a loan of {:?} early", creditor.instance, node.instance);
             }
         }
@@ -492,11 +550,11 @@ impl World {
         type Key = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
         let (mut given, mut taken): (Vec<Key>, Vec<Key>) = (Vec::new(), Vec::new());
         for node in &alive {
-            assert!(node.borrowing.is_empty(), "a borrow never completed");
+            assert!(node.borrowing.is_empty() && node.pinning.is_empty(), "a borrow or pin never completed");
             assert_eq!(node.control.members(), alive.len() - 1, "{:?} does not see all live members", node.instance);
-            let record =
-                |l: &Arc<crate::control::rmanager::LoanRecord>| (node.instance, l.debtor, l.loan, l.epoch, l.indices());
-            given.extend(node.control.rmanager().loans().map(record));
+            for (creditor, manager) in node.control.rmanagers() {
+                given.extend(manager.loans().map(|l| (creditor, l.debtor, l.loan, l.epoch, l.indices())));
+            }
             let loan = |l: &Loan| (l.creditor, node.instance, l.loan, l.epoch, l.blocks.clone());
             taken.extend(node.loans.values().flatten().map(loan));
         }

@@ -9,7 +9,7 @@ use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
 use crate::control::plan::{Held, Limits, LocalState, Move, Place, Reason, plan};
-use crate::control::row::{Debt, LinkRow, Profile, Row, Stamp, Tier, TierRow};
+use crate::control::row::{Debt, HostTier, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use crate::kv::rblock::InstanceId;
 
 const ME: InstanceId = InstanceId(1);
@@ -46,6 +46,37 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         perf: Some(PerfModel { fixed_ns: 1e7, row_ns: 1e4, key_ns: 50.0 }),
         links: Vec::new(),
     }
+}
+
+/// Adds a host tier of 1,000 blocks that attends as fast as the GPU.
+fn with_host_tier(row: Row) -> Row {
+    let usage = TierRow { tier: Tier::Host, total: 1000, free: 900, cached: 0, lent: 0, lend_cap: 1000 };
+    Row { host_tier: Some(HostTier { usage, creditor: Vec::new(), debts: Vec::new(), key_ns: Some(50.0) }), ..row }
+}
+
+#[test]
+fn a_host_tier_is_a_destination_only_for_blocks_that_have_no_other() {
+    let (me, host) = (with_host_tier(row(1, 100, 0)), ME.host_tier());
+    let short = own(100, 0, vec![held(1, 100, &[])], &[5; 8]);
+    assert!(!plan(&ledger([me.clone(), row(2, 1000, 900)]), &short).is_empty());
+    assert_eq!(plan(&ledger([me.clone(), with_host_tier(row(2, 1000, 0))]), &short), []);
+    let draining = ledger([me, Row { service: Service::Draining, ..row(2, 1000, 900) }]);
+    let destinations = |free| {
+        let moves = plan(&draining, &own(200, free, vec![held(1, 100, &[(2, 20)])], &[]));
+        moves.iter().map(|planned| (planned.to, planned.blocks)).collect::<Vec<_>>()
+    };
+    assert_eq!(destinations(0), [(Place::At(host), 20)]);
+    assert_eq!(destinations(100), [(Place::Home, 20)]);
+}
+
+#[test]
+fn blocks_return_from_the_own_host_tier_when_they_fit() {
+    let mut me = with_host_tier(row(1, 400, 300));
+    me.host_tier.as_mut().unwrap().key_ns = Some(50_000.0);
+    let host = ME.host_tier();
+    let local = LocalState { perf: me.perf, ..own(400, 300, vec![held(1, 100, &[(host.0, 100)])], &[]) };
+    let moves: Vec<_> = plan(&ledger([me]), &local).iter().map(|m| (m.from, m.to, m.blocks)).collect();
+    assert_eq!(moves, [(Place::At(host), Place::Home, 100)]);
 }
 
 fn ledger(rows: impl IntoIterator<Item = Row>) -> Ledger {

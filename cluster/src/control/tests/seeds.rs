@@ -3,8 +3,11 @@
 use rand::Rng;
 
 use super::network::{LEASE, NodeSpec, World, ms};
+use super::{cache, context, wanted};
 use crate::control::controller::{ControlStats, Input, LocalStats};
+use crate::control::directory::Hint;
 use crate::kv::table::Released;
+use crate::kv::tiers::CacheTier;
 
 /// The kinds of fault that a run injects.
 #[derive(Clone, Copy, PartialEq)]
@@ -30,14 +33,14 @@ fn act(world: &mut World, faults: Faults) {
     match what {
         0..30 => {
             let (request, blocks) = (world.rng.random_range(0..1000), world.rng.random_range(0..30));
-            let borrowing = &world.nodes[node].borrowing;
-            if !borrowing.contains_key(&request) && !world.nodes[node].plan.lender {
-                world.input(node, Input::Borrow { request, blocks, avoid: &[], only: None, host_tiers: false });
+            let host_tiers = world.rng.random_bool(0.3);
+            if !world.nodes[node].is_waiting(request) && !world.nodes[node].plan.lender {
+                world.input(node, Input::Borrow { request, blocks, avoid: &[], only: None, host_tiers });
             }
         }
         30..60 => {
             let n = &world.nodes[node];
-            let requests: Vec<u64> = n.loans.keys().chain(n.borrowing.keys()).copied().collect();
+            let requests: Vec<u64> = n.loans.keys().chain(n.borrowing.keys()).chain(&n.pinning).copied().collect();
             if !requests.is_empty() {
                 let request = requests[world.rng.random_range(0..requests.len())];
                 let loans = world.nodes[node].loans.remove(&request).unwrap_or_default();
@@ -58,7 +61,7 @@ fn act(world: &mut World, faults: Faults) {
             let node = &mut world.nodes[node];
             let Some(pool) = &node.pool else { return };
             if what < 70 {
-                node.local.extend((0..n).map_while(|_| pool.table().alloc()));
+                node.local.extend((0..n).map_while(|_| pool.cache().allocate()));
             } else {
                 for block in node.local.drain(..(n as usize).min(node.local.len())) {
                     assert_eq!(pool.table().release(block), Ok(Released::Freed));
@@ -81,6 +84,48 @@ fn act(world: &mut World, faults: Faults) {
     }
 }
 
+const CONTEXTS: u32 = 3;
+const CONTEXT_BLOCKS: usize = 8;
+
+/// Caches a part of a context in a random pool, or pins a context wherever there are hints for it.
+fn use_cache(world: &mut World) {
+    let node = world.rng.random_range(0..world.nodes.len());
+    let (names, request) =
+        (context(world.rng.random_range(0..CONTEXTS), CONTEXT_BLOCKS), world.rng.random_range(0..1000));
+    let it = &world.nodes[node];
+    if !it.alive {
+        return;
+    }
+    if world.rng.random_bool(0.5) {
+        let part = &names[world.rng.random_range(0..4)..world.rng.random_range(4..=CONTEXT_BLOCKS)];
+        it.control.pools().filter(|_| world.rng.random_bool(0.7)).for_each(|pool| cache(&pool, part));
+    } else if !it.is_waiting(request) {
+        let hints = it.control.directory().read().holders(names[0].segment);
+        let creditors = hints.iter().flat_map(|hint| [hint.instance, hint.instance.host_tier()]).collect();
+        world.input(node, Input::Pin { request, wanted: wanted(&names), creditors });
+    }
+}
+
+/// Checks that every node's directory has the hints that follow from the pools' contents.
+fn check_hints(world: &World) {
+    let alive = || world.nodes.iter().filter(|node| node.alive);
+    for names in (0..CONTEXTS).map(|seed| context(seed, CONTEXT_BLOCKS)) {
+        for segment in names.chunk_by(|a, b| a.segment == b.segment) {
+            let mut expected = Vec::new();
+            for node in alive() {
+                for (pool, tier) in node.control.pools().zip([CacheTier::Main, CacheTier::Host]) {
+                    let blocks = segment.iter().filter(|name| pool.cache().get(&name.hash).is_some()).count() as u32;
+                    expected.extend((blocks > 0).then_some(Hint { instance: node.instance, tier, blocks }));
+                }
+            }
+            for node in alive() {
+                let known = node.control.directory().read().holders(segment[0].segment);
+                assert!(known.len() == expected.len() && expected.iter().all(|it| known.contains(it)), "{known:?}");
+            }
+        }
+    }
+}
+
 fn run(seed: u64) -> World {
     let mut world = World::new(seed);
     let faults = [Faults::None, Faults::Links, Faults::All][seed as usize % 3];
@@ -92,12 +137,16 @@ fn run(seed: u64) -> World {
         let seed_node = format!("node-{}", if i == 0 { 0 } else { world.rng.random_range(0..i) });
         let mut plan = NodeSpec::new(&address, &["node-0", &seed_node], world.rng.random_range(10..60));
         plan.lender = i > 0 && world.rng.random_bool(0.3);
+        plan.host_blocks = if !plan.lender && world.rng.random_bool(0.4) { 20 } else { 0 };
         plan.lend = world.rng.random_range(0.0..1.0);
         world.start(plan);
         world.run_for(ms(world.rng.clone().random_range(0..200)));
     }
     for _ in 0..150 {
         act(&mut world, faults);
+        if world.rng.random_bool(0.3) {
+            use_cache(&mut world);
+        }
         let pause = world.rng.random_range(0..120);
         world.run_for(ms(pause));
     }
@@ -105,6 +154,7 @@ fn run(seed: u64) -> World {
     world.cut.clear();
     world.run_for(ms(20_000));
     world.check_quiet();
+    check_hints(&world);
     if faults == Faults::None {
         assert!(world.nodes.iter().all(|n| n.lost.is_empty()), "a loan was lost without a fault");
     }
@@ -118,7 +168,7 @@ fn run(seed: u64) -> World {
     // If a repayment is lost, the lease expires instead.
     world.run_for(LEASE + ms(1_000));
     world.check_quiet();
-    assert!(world.nodes.iter().filter(|n| n.alive).all(|n| n.control.rmanager().lent() == 0));
+    assert!(world.nodes.iter().filter(|n| n.alive).flat_map(|n| n.control.rmanagers()).all(|(_, it)| it.lent() == 0));
     world
 }
 
@@ -126,7 +176,7 @@ fn run(seed: u64) -> World {
 fn invariants_hold_after_every_step_of_every_seed() {
     let seeds = std::env::var("DISTKV_TEST_SEEDS").map_or(150, |n| n.parse().unwrap());
     let mut seen = ControlStats::default();
-    let mut split = 0;
+    let (mut split, mut pins, mut host_loans) = (0, 0, 0);
     for seed in 0..seeds {
         let Ok(world) = std::panic::catch_unwind(|| run(seed)) else {
             panic!("seed {seed} failed: see the panic above");
@@ -139,10 +189,12 @@ fn invariants_hold_after_every_step_of_every_seed() {
             seen.lost += stats.lost;
         }
         split += world.split;
+        pins += world.pins;
+        host_loans += world.host_loans;
     }
     // The random runs must have exercised every code path that this test is meant to cover.
-    let counts = [seen.garbage, seen.granted, seen.refused, seen.lapsed, seen.lost, split];
-    assert!(counts.iter().all(|count| *count > seeds / 5), "{seen:?}, {split} borrows from several creditors");
+    let counts = [seen.garbage, seen.granted, seen.refused, seen.lapsed, seen.lost, split, pins, host_loans];
+    assert!(counts.iter().all(|count| *count > seeds / 5), "{counts:?}");
 }
 
 #[test]

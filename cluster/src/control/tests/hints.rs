@@ -1,0 +1,249 @@
+//! Prefix hints, the directory, and clearing the cluster's cache.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::network::{NodeSpec, World, ms};
+use super::{cache, context, shape};
+use crate::control::controller::Input;
+use crate::control::directory::{Directory, Hint};
+use crate::control::gossip::ROUND;
+use crate::control::hints::{Advertiser, BUDGET_BYTES_S, BURST_BYTES, SLOTS};
+use crate::control::message::{Message, Packet};
+use crate::control::seal::Seal;
+use crate::control::swim::Member;
+use crate::kv::name::{BlockName, Segment};
+use crate::kv::rblock::InstanceId;
+use crate::kv::tiers::{CacheTier, DiskIndex};
+
+/// A disk tier that reports the changes that the test queues.
+#[derive(Default)]
+struct Disk(Mutex<Vec<(Segment, u32)>>);
+
+impl DiskIndex for Disk {
+    fn contains(&self, names: &[BlockName]) -> Vec<bool> {
+        vec![false; names.len()]
+    }
+
+    fn take_changed_segments(&self) -> Vec<(Segment, u32)> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+
+    fn read_bytes_s(&self) -> f64 {
+        1e9
+    }
+}
+
+/// A converged cluster whose node 0 has all three tiers.
+fn cluster(nodes: usize, loss: u32) -> (World, Arc<Disk>) {
+    let (mut world, disk) = (World::new(1), Arc::new(Disk::default()));
+    (world.max_delay, world.loss) = (2, loss);
+    world.start(NodeSpec { host_blocks: 64, disk: Some(disk.clone()), ..NodeSpec::new("node-0", &[], 64) });
+    for i in 1..nodes {
+        world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], 64));
+    }
+    world.run_for(ms(3000));
+    world.check_quiet();
+    (world, disk)
+}
+
+fn holders(world: &World, node: usize, segment: Segment) -> Vec<Hint> {
+    let mut holders = world.nodes[node].control.directory().read().holders(segment);
+    holders.sort_by_key(|hint| (hint.instance, hint.tier));
+    holders
+}
+
+/// A segment of `4 << size` blocks.
+fn segment(rng: &mut impl Rng, size: u64) -> Segment {
+    Segment(rng.random::<u64>() << 8 | (4 * (size + 1)))
+}
+
+#[test]
+fn hints_of_every_tier_reach_eight_nodes_within_a_gossip_round() {
+    let (mut world, disk) = cluster(8, 0);
+    let (names, instance) = (context(1, 6), world.nodes[0].instance);
+    let pools: Vec<_> = world.nodes[0].control.pools().collect();
+    cache(&pools[0], &names);
+    cache(&pools[1], &names[..3]);
+    disk.0.lock().unwrap().push((names[0].segment, 1));
+    world.run_for(ROUND + ms(5));
+    let hint = |tier, blocks| Hint { instance, tier, blocks };
+    for node in 0..8 {
+        let all = [hint(CacheTier::Main, 4), hint(CacheTier::Host, 3), hint(CacheTier::Disk, 1)];
+        assert_eq!(holders(&world, node, names[0].segment), all);
+        assert_eq!(holders(&world, node, names[5].segment), [hint(CacheTier::Main, 2)]);
+        assert_eq!(holders(&world, node, context(2, 1)[0].segment), []);
+    }
+    // `Advertise` does not wait for the next round.
+    pools[0].cache().clear();
+    world.input(0, Input::Advertise);
+    world.run_for(ms(3));
+    assert!((0..8).all(|node| holders(&world, node, names[5].segment).is_empty()));
+    world.kill(0);
+    world.run_for(ms(3000));
+    assert!((1..8).all(|node| holders(&world, node, names[0].segment).is_empty()));
+    assert_eq!(world.nodes[1].control.directory().read().ledger.len(), 7);
+}
+
+#[test]
+fn replicas_converge_after_loss_reordering_a_partition_and_a_late_join() {
+    let (mut world, disk) = cluster(4, 0);
+    (world.max_delay, world.loss) = (30, 10);
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let segments: Vec<_> = (0..1500).map(|_| segment(&mut rng, 0)).collect();
+    let mut truth = BTreeMap::new();
+    for round in 0..80 {
+        let changes: Vec<_> = (0..40).map(|_| (segments[rng.random_range(0..1500)], rng.random_range(0..5))).collect();
+        let changes = BTreeMap::from_iter(changes);
+        truth.extend(changes.clone());
+        *disk.0.lock().unwrap() = changes.into_iter().collect();
+        world.cut = if (10..50).contains(&round) { vec![2] } else { Vec::new() };
+        world.run_for(ROUND);
+    }
+    world.start(NodeSpec::new("node-4", &["node-0"], 8));
+    world.run_for(ms(15_000));
+    for (segment, blocks) in truth {
+        for node in 0..5 {
+            let known: Vec<_> = holders(&world, node, segment).iter().map(|hint| hint.blocks).collect();
+            assert_eq!(known, Vec::from_iter((blocks > 0).then_some(blocks)), "node {node}");
+        }
+    }
+}
+
+#[test]
+fn a_full_table_keeps_the_large_segments_and_the_newest() {
+    let (mut rng, instance) = (ChaCha8Rng::seed_from_u64(1), InstanceId(1));
+    let large: Vec<_> = (0..200).map(|_| segment(&mut rng, 8)).collect();
+    let small: Vec<_> = (0..4 * SLOTS).map(|_| segment(&mut rng, 0)).collect();
+    let directory = Directory::new(instance);
+    let hints = large.iter().map(|it| (CacheTier::Disk, *it, 1000));
+    directory.set_hints(instance, hints.chain(small.iter().map(|it| (CacheTier::Main, *it, 4))));
+    let contents = directory.read();
+    assert!(large.iter().all(|it| contents.holders(*it) == [Hint { instance, tier: CacheTier::Disk, blocks: 1024 }]));
+    assert_eq!(contents.holders(small[4 * SLOTS - 1]).len(), 1);
+    assert_eq!(small.iter().filter(|it| !contents.holders(**it).is_empty()).count(), SLOTS - large.len());
+}
+
+fn members(count: u16) -> BTreeMap<InstanceId, Member> {
+    let member = |i| Member { address: SocketAddr::from(([10, 0, 0, 1], i)), instance: InstanceId(i.into()), life: 0 };
+    (1..=count).map(member).map(|member| (member.instance, member)).collect()
+}
+
+#[test]
+fn traffic_is_bounded_at_1024_nodes_and_every_peer_is_served() {
+    const IP_AND_UDP_BYTES: usize = 48;
+    let (own, up, mut rng) = (InstanceId(0), members(1023), ChaCha8Rng::seed_from_u64(1));
+    let overhead = Seal::new(&[0; 32], [1; 16]).seal([0; 24], &[]).len() + IP_AND_UDP_BYTES;
+    let (mut advertiser, mut now) = (Advertiser::default(), Duration::ZERO);
+    let mut round = |advertiser: &mut Advertiser| {
+        now += ROUND;
+        advertiser.poll(now, own, &up)
+    };
+    // One context of 100K tokens.
+    for _ in 0..40 {
+        advertiser.record(CacheTier::Main, segment(&mut rng, 0), 4);
+    }
+    let mut informed = BTreeMap::new();
+    for _ in 0..60 {
+        informed.extend(round(&mut advertiser).into_iter().filter(|(_, delta)| delta.slots.len() == 40));
+    }
+    assert_eq!(informed.len(), 1023, "after 6 s");
+    // Far more changes than the budget can carry.
+    let (seconds, mut bytes) = (90, 0);
+    informed.clear();
+    for _ in 0..seconds * 10 {
+        for _ in 0..100 {
+            advertiser.record(CacheTier::Main, segment(&mut rng, 0), 4);
+        }
+        for (to, delta) in round(&mut advertiser) {
+            let mut encoded = Vec::new();
+            Packet::Hints(delta.clone()).encode(&mut encoded);
+            assert!(encoded.len() + overhead <= 1400);
+            bytes += (encoded.len() + overhead) as u64;
+            informed.insert(to, delta);
+        }
+    }
+    assert!(
+        (BUDGET_BYTES_S * seconds * 9 / 10..BUDGET_BYTES_S * seconds + 2 * BURST_BYTES).contains(&bytes),
+        "{bytes}"
+    );
+    assert_eq!(informed.len(), 1023);
+}
+
+#[test]
+fn an_instance_without_cached_blocks_is_silent() {
+    let (own, up, mut advertiser) = (InstanceId(0), members(3), Advertiser::default());
+    let sent = |advertiser: &mut Advertiser, rounds: std::ops::Range<u32>| -> usize {
+        rounds.map(|round| advertiser.poll(ROUND * round, own, &up).len()).sum()
+    };
+    advertiser.reset(InstanceId(1));
+    assert_eq!(sent(&mut advertiser, 0..100), 0);
+    advertiser.record(CacheTier::Main, Segment(1), 1);
+    assert_eq!(sent(&mut advertiser, 100..200), 3 + 50, "one delta per peer, and five probes per second");
+    advertiser.record(CacheTier::Main, Segment(1), 0);
+    assert!(sent(&mut advertiser, 200..300) > 3);
+    assert_eq!(sent(&mut advertiser, 300..400), 0);
+}
+
+#[test]
+fn a_node_without_a_model_adopts_a_shape_and_withdraws_its_hints_when_that_changes() {
+    let (mut world, _) = cluster(1, 0);
+    world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 64) });
+    world.run_for(ms(1000));
+    let (names, lender) = (context(1, 4), world.nodes[1].instance);
+    assert_eq!(world.nodes[0].control.directory().read().ledger.get(lender).unwrap().shape, Some(shape(2)));
+    cache(&world.nodes[1].control.rmanager().pool().unwrap(), &names);
+    world.run_for(ms(200));
+    assert_eq!(holders(&world, 0, names[0].segment).len(), 1);
+    let conn = world.raw_connection(1);
+    let hello = Message::Hello { cluster: [1; 16], instance: InstanceId(9) };
+    for message in [hello, Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 1, shape: shape(4) }] {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        world.input(1, Input::PeerMessage { conn, bytes: &bytes });
+    }
+    world.run_for(ms(200));
+    assert_eq!(holders(&world, 0, names[0].segment), []);
+}
+
+#[test]
+fn the_directory_has_local_corrections_at_once() {
+    let (mut world, _) = cluster(2, 0);
+    let creditor = world.nodes[1].instance;
+    world.input(0, Input::Borrow { request: 1, blocks: 10, avoid: &[], only: None, host_tiers: false });
+    while world.nodes[0].loans.is_empty() {
+        world.run_for(Duration::from_micros(100));
+    }
+    assert_eq!(world.nodes[0].control.directory().read().ledger.get(creditor).unwrap().lent(), 10);
+}
+
+#[test]
+fn a_clear_spreads_and_shows_in_a_row_only_when_it_is_done() {
+    let (mut world, _) = cluster(3, 0);
+    let shown = |world: &World| -> Vec<u64> {
+        let contents = world.nodes[0].control.directory().read();
+        world.nodes.iter().map(|node| contents.ledger.get(node.instance).unwrap().cleared_at).collect()
+    };
+    world.input(0, Input::ClearCache { at_ms: 50 });
+    world.input(0, Input::ClearCache { at_ms: 50 });
+    world.run_for(ms(1000));
+    assert_eq!((shown(&world), world.nodes[0].control.latest_clear()), (vec![0, 0, 0], 50));
+    world.input(0, Input::CacheCleared { at_ms: 50 });
+    world.run_for(ms(1000));
+    world.input(1, Input::CacheCleared { at_ms: 50 });
+    world.run_for(ms(1000));
+    assert_eq!(shown(&world), [50, 50, 0]);
+    assert!(world.nodes.iter().all(|node| node.clears == [50]));
+    // Of two nodes that restart, only the one whose disk has missed the request clears it.
+    for (address, cleared_at) in [("missed", 49), ("current", 50)] {
+        world.start(NodeSpec { cleared_at, ..NodeSpec::new(address, &["node-0"], 8) });
+    }
+    world.run_for(ms(2000));
+    assert_eq!((&world.nodes[3].clears[..], &world.nodes[4].clears[..]), (&[50][..], &[][..]));
+    assert_eq!(shown(&world)[3..], [49, 50]);
+}
