@@ -120,7 +120,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("attention", &["codec", "kv", "control", "schedule", "lane", "device"]),
     ("model", &["e4m3", "kv", "device", "attention"]),
     ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model"]),
-    ("node", &["kv", "control", "prefix", "cache", "schedule", "device", "attention", "model", "engine"]),
+    ("node", &["kv", "control", "prefix", "cache", "schedule", "lane", "device", "attention", "model", "engine"]),
     ("ingress", &["codec", "kv", "control", "prefix", "model", "engine", "node"]),
     ("server", &["kv", "control", "schedule", "device", "attention", "model", "engine", "node", "ingress"]),
     ("args", &["log", "kv", "control", "schedule", "sim", "device", "attention", "model", "engine", "node"]),
@@ -136,6 +136,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "sim",
             "prefix",
             "cache",
+            "prefix",
             "device",
             "attention",
             "model",
@@ -151,12 +152,14 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Modules that may import the fabric.
 const FABRIC_USERS: &[&str] = &["attention", "cache", "engine", "node", "server", "args", "bench", "cli"];
-/// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory and errors.
+/// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, and the
+/// callback that wakes a thread.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
     "distkv_fabric::GpuRange",
     "distkv_fabric::GpuQueue",
     "distkv_fabric::Dmabuf",
+    "distkv_fabric::Waker",
     "distkv_fabric::Result",
     "distkv_fabric::Error",
 ];

@@ -1,7 +1,6 @@
-//! Where each token's keys and values are stored: rBlocks and their content names, the lock-free rBlock table, pools
-//! with their prefix caches, and block tables.
+//! Where each token's keys and values are stored: rBlocks and their content names, the lock-free rBlock table, and
+//! pools with their prefix caches.
 
-pub mod block_table;
 pub mod cache;
 pub mod copy;
 pub mod entry;

@@ -171,6 +171,10 @@ impl Admission {
                 pin.push(*creditor);
             }
         }
+        if pin.is_empty() && load.is_empty() {
+            s.computed = s.gaps.trim(s.computed);
+            return;
+        }
         let wanted = |index: usize| (tiers[index] != Some(CacheTier::Main)).then(|| (index as u32, names[index].hash));
         if !pin.is_empty() {
             let wanted = (0..names.len()).filter_map(wanted).collect();

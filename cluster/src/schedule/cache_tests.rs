@@ -148,7 +148,8 @@ fn a_load_waits_for_write_back_before_it_evicts() {
     world.add_tokens(1, prompt(165), 2);
     world.step();
     assert!(world.loads.is_empty() && world.scheduler.awaits_write_back());
-    assert_eq!((world.pool.cache().demand(), world.pool.cache().evicted()), (11, 0));
+    assert_eq!(world.pool.cache().demand(), 11);
+    assert_eq!(world.pool.cache().evicted(), 0);
     let written: Vec<_> = world.pool.cache().dirty().take(10).collect();
     written.into_iter().for_each(|(_, block)| world.pool.cache().mark_clean(block));
     world.step();

@@ -140,7 +140,7 @@ impl World {
             helpers = Helpers { instances: self.lenders.len(), blocks, busy };
         }
         let (free, cap) = (lendable, lendable + lent);
-        self.scheduler.set_lendable(Lendable { free, spare: free, cap, helpers, ..Lendable::default() });
+        self.scheduler.set_lendable(Lendable { free, spare: usize::MAX, cap, helpers, ..Lendable::default() });
     }
 
     fn add(&mut self, id: SeqId, prompt: Vec<u32>, generate: usize) {

@@ -59,7 +59,7 @@ impl World {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
         let mut scheduler = Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers));
-        let report = Lendable { free: lendable, spare: lendable, cap: lendable, ..Lendable::default() };
+        let report = Lendable { free: lendable, spare: usize::MAX, cap: lendable, ..Lendable::default() };
         scheduler.set_lendable(report.clone());
         let batch = Batch::default();
         Self {

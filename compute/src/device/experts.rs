@@ -1,7 +1,7 @@
 //! Mixture-of-experts (MoE) layers: a router selects a few experts for each row, and the output is the weighted sum of
 //! their feed-forwards.
 
-/// How router scores select and weight experts. The model fingerprint hashes this type's `Debug` output.
+/// How router scores select and weight experts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Routing {
     /// Experts per token (top-k).

@@ -85,18 +85,11 @@ pub struct Rope {
 }
 
 /// Position-dependent query scaling for long contexts (Llama 4 style).
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct QueryScaling {
     pub beta: f32,
     /// Number of consecutive positions that share a query scaling factor.
     pub interval: u32,
-}
-
-// The model fingerprint hashes this `Debug` output, so it must stay the same when the type or fields are renamed.
-impl std::fmt::Debug for QueryScaling {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Growth").field("by", &self.beta).field("every", &self.interval).finish()
-    }
 }
 
 impl QueryScaling {

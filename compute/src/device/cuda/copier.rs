@@ -12,7 +12,8 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 
-use distkv_fabric::{GpuRange, Memory};
+use distkv_fabric::GpuRange;
+use distkv_fabric::Memory;
 
 use super::driver::memory::{DmaBatch, ExportableMemory, copy_in, copy_out};
 use super::driver::registered::Registered;
