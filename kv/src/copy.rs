@@ -18,7 +18,11 @@ pub struct HostBlocks {
 impl HostBlocks {
     /// The blocks of a pool in host memory.
     pub fn of_pool(pool: &KvPool) -> Self {
-        Self { memory: pool.memory().clone(), layer_stride: pool.layer_stride(), block_stride: pool.shape().layer_bytes() }
+        Self {
+            memory: pool.memory().clone(),
+            layer_stride: pool.layer_stride(),
+            block_stride: pool.shape().layer_bytes(),
+        }
     }
 
     /// A staging buffer in which each block is contiguous and starts at a multiple of `block_stride`.

@@ -207,7 +207,9 @@ impl KvPool {
     pub fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> distkv_fabric::Result<()> {
         match &self.store {
             _ if parts.is_empty() => Ok(()),
-            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool in host memory cannot copy to a device address".into())),
+            Store::Host(_) => {
+                Err(distkv_fabric::Error::Device("a pool in host memory cannot copy to a device address".into()))
+            }
             Store::Device(memory) => memory.copy_out(parts, len).map_err(distkv_fabric::Error::Device),
         }
     }
@@ -215,7 +217,9 @@ impl KvPool {
     /// The reverse of [`copy_out`](Self::copy_out).
     pub fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> distkv_fabric::Result<()> {
         match &self.store {
-            Store::Host(_) => Err(distkv_fabric::Error::Device("a pool in host memory cannot copy from a device address".into())),
+            Store::Host(_) => {
+                Err(distkv_fabric::Error::Device("a pool in host memory cannot copy from a device address".into()))
+            }
             Store::Device(memory) => memory.copy_in(parts, len).map_err(distkv_fabric::Error::Device),
         }
     }

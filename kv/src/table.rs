@@ -144,7 +144,9 @@ impl RBlockTable {
     /// Reserved → Held: the debtor has written the block. A thread that sees the new state sees all its bytes.
     pub fn publish(&self, block: BlockIndex, loan: LoanId) -> Result<BlockRef, TableError> {
         let before = self.swap(block, |entry| match entry.state {
-            State::Reserved(owner) if owner == loan => Ok(Entry { state: State::Held { refs: 1, named: false }, ..entry }),
+            State::Reserved(owner) if owner == loan => {
+                Ok(Entry { state: State::Held { refs: 1, named: false }, ..entry })
+            }
             state => Err(TableError::WrongState { index: block, state }),
         })?;
         Ok(BlockRef { index: block, generation: before.generation })

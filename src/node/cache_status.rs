@@ -118,7 +118,9 @@ impl Collector for CacheMetrics {
                 ConstGauge::new(value(usage)).encode(family.encode_family(&[("tier", name)])?)
             })
         };
-        gauge("prefix_cache_tier_used", "Cached KV in a tier; in memory, only what no request is using", |usage| usage.used)?;
+        gauge("prefix_cache_tier_used", "Cached KV in a tier; in memory, only what no request is using", |usage| {
+            usage.used
+        })?;
         gauge("prefix_cache_tier_capacity", "Size of a tier", |usage| usage.capacity)
     }
 }

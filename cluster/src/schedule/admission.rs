@@ -69,6 +69,7 @@ impl Admission {
                 Some(index) if admitted[index].pending.is_some() => return,
                 Some(index) => admitted.remove(index),
                 None if memory.blocked || admitted.len() >= self.max_sequences => return,
+                None if queue.waiting.front().is_some_and(|s| competes_for_loan(s, admitted, memory)) => return,
                 None => {
                     let Some(mut s) = queue.waiting.pop_front() else { return };
                     if std::mem::replace(&mut reuse, true) {
@@ -183,6 +184,12 @@ impl Admission {
         }
         s.loading = Some(LoadPlan::new(load));
     }
+}
+
+/// True if `s` may have to borrow while an earlier sequence waits for a loan. Each could then cause the other's refusal,
+/// again and again.
+fn competes_for_loan(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
+    admitted.iter().any(|earlier| earlier.stage == Stage::Borrowing) && s.need() > memory.available(admitted)
 }
 
 /// Adds the loans that a pin request yielded. Admission continues with the next iteration.

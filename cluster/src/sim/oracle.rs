@@ -1,7 +1,7 @@
 //! The correct output and the block names of each request. Both are computed once per shared prefix, because a trace
 //! repeats most of its prompt tokens.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use super::toy::{self, mix};
 use super::workload::Job;
@@ -13,9 +13,9 @@ pub const FINGERPRINT: &[u8] = b"toy";
 #[derive(Default)]
 pub struct Oracle {
     /// The sum of all KV up to the end of a shared prefix.
-    totals: HashMap<u64, u64>,
+    totals: BTreeMap<u64, u64>,
     /// The names of the shared part of earlier prompts.
-    chains: HashMap<u64, Chain>,
+    chains: BTreeMap<u64, Chain>,
 }
 
 /// Identifies each prefix of `job` that consists of whole shared chunks, shortest first.

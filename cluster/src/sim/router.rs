@@ -1,7 +1,7 @@
 //! The baseline's cache-aware router. It knows each instance's cache exactly and without delay, and picks the longest
 //! match among the instances that are not overloaded.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::cost::CostModel;
@@ -29,7 +29,7 @@ pub struct CacheAwareRouter {
 impl CacheAwareRouter {
     pub fn new(jobs: &[Job], instances: usize, cost: &CostModel) -> Self {
         let starts = |job| prefixes(job).into_iter().take(COMMON_CHUNKS);
-        let mut uses = HashMap::<u64, usize>::new();
+        let mut uses = BTreeMap::<u64, usize>::new();
         jobs.iter().flat_map(starts).for_each(|prefix| *uses.entry(prefix).or_default() += 1);
         let common = |job| starts(job).take_while(|prefix| uses[prefix] * 10 >= jobs.len()).count() as u32;
         let common = jobs.iter().map(|job| common(job) * job.shared_tokens).collect();
