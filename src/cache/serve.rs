@@ -19,6 +19,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvShape};
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::DiskIndex;
+use crate::prefix::write_back::mark_fetched;
 
 /// Maximum number of requests in progress, and therefore of staging buffers, per transport.
 const MAX_ACTIVE: usize = 16;
@@ -223,6 +224,8 @@ impl Server {
     fn reply(&self, connections: &mut Connections, request: &mut Serving) {
         let mut found = std::mem::take(&mut request.found);
         request.direct.iter().for_each(|(_, part)| part.mark_unchanged(&mut found));
+        let sent = || request.get.names.iter().zip(&found).filter(|(_, found)| **found).map(|(name, _)| name.hash);
+        (self.shared.pools)().iter().for_each(|pool| mark_fetched(pool, sent()));
         let scope = Scope { cleared_at: self.shared.cleared_at(), ..request.get.scope };
         add(&self.shared.counters.served_bytes, count(&found) * scope.shape.block_bytes());
         connections.send(request.peer, &Message::Found { id: request.get.id, scope, found });

@@ -5,8 +5,8 @@
 //! Ledger rows are slightly stale, so three rules bound the prediction:
 //! - A request leaves a node that has its prefix and capacity only for a clear gain.
 //! - A request waits for memory while another instance has capacity only where more of its prefix is cached.
-//! - A request joins one that was just placed if they share most of their uncached tokens, which are then computed
-//!   and stored once.
+//! - A request joins one that was just placed, or is in a long prefill, if they share most of their uncached tokens,
+//!   which are then computed and stored once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -30,10 +30,15 @@ const LOCAL_BIAS: (f64, f64) = (1.15, 500e6);
 const LOAD_IMBALANCE: (u32, u32) = (2, 8);
 /// If no instance has capacity, the same relation between queue lengths is required to forward a request.
 const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
-/// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
-const DUPLICATE_COST: f64 = 0.25;
+/// A second copy of a prefix may evict other cached blocks, although the first then becomes the next to be evicted.
+/// That is priced as this fraction of recomputing the prefix.
+const DUPLICATE_COST: f64 = 0.03;
 /// Fewest uncached blocks that two requests must share to be placed together.
 const MIN_SHARED_BLOCKS: usize = 4;
+/// A request with this much prefill looks for an instance that is computing the same prefix.
+const LONG_PREFILL_NS: f64 = 5e9;
+/// The length of an earlier turn of a conversation, relative to the current one.
+const SIMILAR_LENGTH: std::ops::Range<f64> = 0.75..1.1;
 /// Most requests that are placed together regardless of load.
 const MAX_GROUP: usize = 16;
 /// A placement is remembered this long beyond its predicted first token, until hints advertise its blocks.
@@ -446,7 +451,7 @@ impl<'a> Forecast<'a> {
 
         let recent = placed.iter().filter(|placement| self.now < placement.advertised_at);
         let shares: Vec<usize> = recent.map(|placement| placement.shared_blocks(demand.names)).collect();
-        let shared = shares.iter().copied().max().unwrap_or(0);
+        let shared = shares.iter().copied().max().unwrap_or(0).max(self.in_progress(instance, &load.backlog));
         let prefix = self.prefix(instance, shared);
         // Blocks that running requests use take no further memory. Resident blocks beyond `cached` must be in use.
         let resident = prefix.resident as u64 + shared as u64;
@@ -488,6 +493,26 @@ impl<'a> Forecast<'a> {
             blocks,
             joins: joins.then_some(shared),
         }
+    }
+
+    /// The number of leading blocks that `instance` seems to be computing for a request from another ingress, or 0.
+    /// Hints show only finished blocks, but a long prefill also shows in the backlog: it continues from the blocks that
+    /// the instance has of this prompt, and ends near this prompt's length.
+    fn in_progress(&self, instance: InstanceId, backlog: &Backlog) -> usize {
+        let (rows, pairs) = (backlog.prefill_rows as f64, backlog.prefill_pairs as f64);
+        if self.own_speed.prefill_ns(Work { rows, pairs }) < LONG_PREFILL_NS / 2.0 {
+            return 0;
+        }
+        let (prefix, block_tokens) = (self.prefix(instance, 0), f64::from(self.prices.sizes.block_tokens));
+        let (prompt, start) = (self.demand.prompt_tokens as f64, prefix.resident * block_tokens);
+        let is_furthest = start >= 0.9 * (prompt - prefix.work.rows);
+        if !is_furthest || self.own_speed.prefill_ns(prefix.work) < LONG_PREFILL_NS {
+            return 0;
+        }
+        // The first estimate tolerates short prefills in the backlog, the second queued repeats of the long one.
+        let ends = [(start * start + 2.0 * pairs).sqrt(), (2.0 * pairs / rows - start).min(start + 2.0 * rows)];
+        let matching = ends.into_iter().find(|end| SIMILAR_LENGTH.contains(&(end / prompt)));
+        matching.map_or(0, |end| ((end / block_tokens) as usize).min(self.demand.names.len()))
     }
 
     /// Whether sharing with recent placements, which leaves `prefix`, saves at least half of the request's prefill.

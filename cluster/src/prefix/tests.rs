@@ -294,6 +294,22 @@ fn simultaneous_requests_with_a_long_common_prefix_run_together() {
 }
 
 #[test]
+fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
+    let names = prompt(4 * LONG, 0, 0);
+    let place = |end_blocks: usize| {
+        let mut cluster = Cluster::new(3);
+        cluster.cache(2, CacheTier::Main, &names[..LONG]);
+        cluster.load(2, 1, end_blocks as u32, 0);
+        let (start, end) = (16 * LONG as u64, 16 * end_blocks as u64);
+        let backlog = &mut cluster.row(2).backlog;
+        (backlog.prefill_rows, backlog.prefill_pairs) = (end - start, (end * end - start * start) / 2);
+        cluster.ask(&names)
+    };
+    assert_eq!(place(4 * LONG - 100), 2);
+    assert_ne!(place(6 * LONG), 2, "that prefill is another prompt's");
+}
+
+#[test]
 fn finished_requests_are_no_load() {
     let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize * 2 / 3, 0, 0));
     cluster.load(0, 1, POOL, 1);

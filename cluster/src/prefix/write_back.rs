@@ -298,6 +298,17 @@ impl Drop for WriteBack {
     }
 }
 
+/// Makes blocks that a peer has fetched the next to be evicted, unless they are in use. Otherwise a conversation would
+/// displace other cached blocks at every node that it has left.
+pub fn mark_fetched(pool: &KvPool, hashes: impl IntoIterator<Item = BlockHash>) {
+    let mut cache = pool.cache();
+    for hash in hashes {
+        if let Some(block) = cache.pin(&hash) {
+            cache.release_duplicate(block);
+        }
+    }
+}
+
 /// The destination of a pool's write-back.
 #[derive(Clone, Copy, Debug, Default)]
 struct NextTier {

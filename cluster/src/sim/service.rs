@@ -19,7 +19,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::{Load, Loaded, Source};
-use crate::prefix::write_back::{Accepted, Intake, Job, Outcome, WriteBack};
+use crate::prefix::write_back::{Accepted, Intake, Job, Outcome, WriteBack, mark_fetched};
 
 /// Maximum size of a piece with more than one block.
 const PIECE_BYTES: u64 = 256 << 20;
@@ -108,6 +108,7 @@ struct Read {
     peer: Option<InstanceId>,
     transfer: u64,
     since: Duration,
+    names: Vec<BlockName>,
     locations: Vec<Option<Location>>,
 }
 
@@ -274,9 +275,7 @@ impl Service {
 
     pub fn on_message(&mut self, now: Duration, peer: InstanceId, message: Message) {
         match message {
-            Message::Fetch { id, names } => {
-                self.read(now, Some(peer), id, names.iter().map(|name| self.locate(name)).collect())
-            }
+            Message::Fetch { id, names } => self.read(now, Some(peer), id, names, Self::locate),
             Message::Blocks { id, since, blocks } => self.receive(now, id, since, blocks),
             Message::Offer { id, names, draining } => {
                 let contents = self.directory.read();
@@ -302,9 +301,11 @@ impl Service {
     pub fn on_timer(&mut self, now: Duration, timer: Timer, main: &mut Memory) {
         match timer {
             Timer::Read(id) => {
-                let Some(Read { peer, transfer, since, locations }) = self.reads.remove(&id) else { return };
+                let Some(Read { peer, transfer, since, names, locations }) = self.reads.remove(&id) else { return };
                 let blocks: Vec<_> = locations.into_iter().map(|location| self.copy(location?, main)).collect();
                 let Some(to) = peer else { return self.receive(now, transfer, since, blocks) };
+                let sent = || names.iter().zip(&blocks).filter(|(_, block)| block.is_some()).map(|(name, _)| name.hash);
+                self.pools.iter().for_each(|pool| mark_fetched(pool, sent()));
                 let bytes = blocks.iter().flatten().count() as u64 * self.block_bytes;
                 self.effects.push(Effect::Cache {
                     to,
@@ -364,8 +365,8 @@ impl Service {
         let names = blocks[found.len()..].iter().take(self.piece_blocks).map(|(name, _)| name);
         match *source {
             _ if names.len() == 0 => self.finish(id),
-            Source::Host => self.read(now, None, id, names.map(|name| self.in_pool(HOST, name)).collect()),
-            Source::Disk => self.read(now, None, id, names.map(|name| self.on_disk(name)).collect()),
+            Source::Host => self.read(now, None, id, names.copied().collect(), |it, name| it.in_pool(HOST, name)),
+            Source::Disk => self.read(now, None, id, names.copied().collect(), Self::on_disk),
             Source::Peer(peer) => {
                 self.send(peer, Message::Fetch { id, names: names.copied().collect() });
                 let deadline = self.deadline(now);
@@ -387,11 +388,19 @@ impl Service {
         self.disk.as_ref()?.has(name).then_some(Location::Disk(*name))
     }
 
-    fn read(&mut self, now: Duration, peer: Option<InstanceId>, transfer: u64, locations: Vec<Option<Location>>) {
+    fn read(
+        &mut self,
+        now: Duration,
+        peer: Option<InstanceId>,
+        transfer: u64,
+        names: Vec<BlockName>,
+        locate: fn(&Self, &BlockName) -> Option<Location>,
+    ) {
+        let locations: Vec<_> = names.iter().map(|name| locate(self, name)).collect();
         let on_gpu = locations.iter().filter(|location| matches!(location, Some(Location::Pool(MAIN, _)))).count();
         let on_disk = locations.iter().filter(|location| matches!(location, Some(Location::Disk(_)))).count();
         let (id, done) = (self.next_id(), self.from_gpu.pass(now, on_gpu).max(self.drive.pass(now, on_disk)));
-        self.reads.insert(id, Read { peer, transfer, since: now, locations });
+        self.reads.insert(id, Read { peer, transfer, since: now, names, locations });
         self.wake(done, Timer::Read(id));
     }
 

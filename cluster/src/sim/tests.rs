@@ -1,6 +1,11 @@
 //! Tests of the simulator itself: it detects each planted bug, and it is deterministic.
 
+use std::time::Duration;
+
+use super::config::{Baseline, Setup};
+use super::cost::CostModel;
 use super::fault::{Fault, Timed};
+use super::workload::Job;
 use super::world::{Config, Outcome, World};
 use crate::planted::{Bug, with_bug};
 
@@ -84,4 +89,51 @@ fn the_same_seed_gives_the_same_log() {
     assert!(first.log.len() > 10_000 && first.log == second.log);
     assert_eq!(first.report, second.report);
     assert_ne!(first.log, small(4).log);
+}
+
+/// Eight turns, two seconds apart, of conversations that start with `tokens` tokens. An instance holds 256.
+fn turns(instances: usize, conversations: u64, tokens: u32, host_blocks: u32, disk_blocks: u32) -> Config {
+    let job = |number: u64| Job {
+        at: Duration::from_secs(2 * number),
+        prompt: tokens + 4 * (number / conversations) as u32,
+        output: 4,
+        shared: vec![number % conversations],
+        shared_tokens: 1024,
+        ..Job::default()
+    };
+    let mut setup = Setup { cost: CostModel::small(64), lend: 0.9, host_blocks, disk_blocks, ..Config::small(1).setup };
+    setup.schedule.replicas = 1;
+    Config { every_event: false, ..Config::new(1, instances, setup, (0..8 * conversations).map(job).collect()) }
+}
+
+/// The cached fraction of all prompt tokens; at most 7/8 for [`turns`].
+fn cached_share(config: Config) -> f64 {
+    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+    assert_eq!((report.finished, &report.violation), (requests, &None));
+    report.cached_tokens as f64 / report.prompt_tokens as f64
+}
+
+#[test]
+fn later_turns_are_cached_wherever_they_arrive() {
+    assert!(cached_share(turns(3, 2, 160, 0, 0)) > 0.8);
+    assert!(cached_share(turns(3, 1, 400, 0, 0)) > 0.8, "a conversation longer than one instance");
+}
+
+#[test]
+fn slower_tiers_keep_conversations_that_overflow_the_gpu() {
+    let (with_host, with_disk) = (turns(1, 3, 160, 256, 0), turns(1, 3, 160, 0, 256));
+    assert!(cached_share(with_host.baseline(Baseline::Router)) < 0.4);
+    assert!(cached_share(with_host.baseline(Baseline::RouterHost)) > 0.8);
+    assert!(cached_share(with_disk) > 0.8);
+}
+
+#[test]
+fn a_disk_survives_a_crash_but_not_clearing() {
+    let after = |fault| {
+        let mut config = turns(1, 1, 160, 0, 256);
+        config.jobs.truncate(2);
+        cached_share(Config { faults: vec![Timed { at_ms: 1000, fault }], ..config })
+    };
+    assert!(after(Fault::Crash { node: 0, back_ms: 100 }) > 0.4);
+    assert_eq!(after(Fault::Clear { node: 0 }), 0.0);
 }

@@ -47,6 +47,15 @@ fn demote_all(policy: &mut WriteBack, now: Duration) -> usize {
     copied
 }
 
+#[test]
+fn blocks_that_a_peer_has_fetched_are_evicted_first() {
+    let pool = pool(6);
+    let (older, fetched) = (fill(&pool, 1, 3), fill(&pool, 2, 3));
+    mark_fetched(&pool, fetched.iter().map(|name| name.hash));
+    fill(&pool, 3, 2);
+    assert_eq!((held(&pool, &older), held(&pool, &fetched)), (range(0..3), range(0..1)));
+}
+
 struct Node {
     pool: Arc<KvPool>,
     row: Row,
