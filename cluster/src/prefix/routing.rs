@@ -4,7 +4,8 @@
 //!
 //! Ledger rows are slightly stale, so three rules bound the prediction:
 //! - A request leaves a node that has its prefix and capacity only for a clear gain.
-//! - A request waits for memory while another instance has capacity only where more of its prefix is cached.
+//! - A request waits for memory while another instance has capacity only where more of its prefix is cached,
+//!   or to avoid a long prefill.
 //! - A request joins one that was just placed, or is in a long prefill, if they share most of their uncached tokens,
 //!   which are then computed and stored once.
 
@@ -30,9 +31,8 @@ const LOCAL_BIAS: (f64, f64) = (1.15, 500e6);
 const LOAD_IMBALANCE: (u32, u32) = (2, 8);
 /// If no instance has capacity, the same relation between queue lengths is required to forward a request.
 const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
-/// A second copy of a prefix may evict other cached blocks, although the first then becomes the next to be evicted.
-/// That is priced as this fraction of recomputing the prefix.
-const DUPLICATE_COST: f64 = 0.03;
+/// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
+const DUPLICATE_COST: f64 = 0.25;
 /// Fewest uncached blocks that two requests must share to be placed together.
 const MIN_SHARED_BLOCKS: usize = 4;
 /// A request with this much prefill looks for an instance that is computing the same prefix.
@@ -261,7 +261,7 @@ impl Router {
         let much_less =
             |a: u32, b: u32, (factor, margin): (u32, u32)| a.saturating_mul(factor).saturating_add(margin) < b;
         let with_capacity = least_prefix(&|e| e.has_capacity);
-        let eligible = |e: &Estimate<'_>| match with_capacity {
+        let by_memory = |e: &Estimate<'_>| match with_capacity {
             Some(prefix_ns) => e.has_capacity || e.holds && e.prefix_ns + PREFIX_GAIN_NS < prefix_ns,
             None if e.target.is_none() => true,
             None => {
@@ -269,6 +269,10 @@ impl Router {
                 e.holds && (shorter || e.prefix_ns + PREFIX_GAIN_NS < here.prefix_ns)
             }
         };
+        // Queue lengths say nothing about a long prefill, which can hold an instance for minutes.
+        let soonest_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.ttft_ns).fold(f64::INFINITY, f64::min);
+        let least_busy_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.busy_ns).fold(f64::INFINITY, f64::min);
+        let eligible = |e: &Estimate<'_>| by_memory(e) || e.holds && e.busy_ns + LONG_PREFILL_NS < least_busy_ns && e.ttft_ns < soonest_ns;
         let best_prefix_ns = least_prefix(&eligible).unwrap_or(here.prefix_ns);
         let at_home = here.has_capacity && here.prefix_ns <= best_prefix_ns + PREFIX_GAIN_NS;
         let score = |e: &Estimate<'_>| match e.target {
@@ -506,7 +510,9 @@ impl<'a> Forecast<'a> {
         let (prefix, block_tokens) = (self.prefix(instance, 0), f64::from(self.prices.sizes.block_tokens));
         let (prompt, start) = (self.demand.prompt_tokens as f64, prefix.resident * block_tokens);
         let is_furthest = start >= 0.9 * (prompt - prefix.work.rows);
-        if !is_furthest || self.own_speed.prefill_ns(prefix.work) < LONG_PREFILL_NS {
+        // A prefill that is already past the blocks found here belongs to another prompt.
+        let is_past = pairs / rows - rows / 2.0 > 1.1 * start + prompt / 50.0;
+        if !is_furthest || is_past || self.own_speed.prefill_ns(prefix.work) < LONG_PREFILL_NS {
             return 0;
         }
         // The first estimate tolerates short prefills in the backlog, the second queued repeats of the long one.

@@ -264,6 +264,19 @@ fn a_full_cluster_forwards_only_to_a_much_shorter_queue() {
 }
 
 #[test]
+fn a_short_queue_is_better_than_a_long_prefill() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(10, 0, 0));
+    cluster.load(1, 5, POOL / 5, 1);
+    for running in [POOL / 2, POOL] {
+        cluster.load(0, 1, running, 0);
+        cluster.row(0).backlog.prefill_rows = 0;
+        assert_eq!(cluster.ask(&names), 0);
+        cluster.row(0).backlog.prefill_rows = 2_000_000;
+        assert_eq!(cluster.ask(&names), 1);
+    }
+}
+
+#[test]
 fn a_conversation_returns_to_its_cache_unless_that_instance_is_overloaded() {
     let (mut cluster, names) = (Cluster::new(4), prompt(LONG + 60, 300, 2));
     for instance in 0..4 {
@@ -296,17 +309,18 @@ fn simultaneous_requests_with_a_long_common_prefix_run_together() {
 #[test]
 fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
     let names = prompt(4 * LONG, 0, 0);
-    let place = |end_blocks: usize| {
+    let place = |start_blocks: usize, end_blocks: usize| {
         let mut cluster = Cluster::new(3);
         cluster.cache(2, CacheTier::Main, &names[..LONG]);
         cluster.load(2, 1, end_blocks as u32, 0);
-        let (start, end) = (16 * LONG as u64, 16 * end_blocks as u64);
+        let (start, end) = (16 * start_blocks as u64, 16 * end_blocks as u64);
         let backlog = &mut cluster.row(2).backlog;
         (backlog.prefill_rows, backlog.prefill_pairs) = (end - start, (end * end - start * start) / 2);
         cluster.ask(&names)
     };
-    assert_eq!(place(4 * LONG - 100), 2);
-    assert_ne!(place(6 * LONG), 2, "that prefill is another prompt's");
+    assert_eq!(place(LONG, 4 * LONG - 100), 2);
+ assert_ne!(place(2 * LONG, 4 * LONG), 2, "that prefill has diverged from the prompt");
+    assert_ne!(place(LONG, 6 * LONG), 2, "that prefill is another prompt's");
 }
 
 #[test]

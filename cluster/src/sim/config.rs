@@ -161,6 +161,8 @@ impl Config {
         };
         let mut config = Self { mode: mode.into(), routing, ..self.clone() };
         let setup = &mut config.setup;
+        // A host tier is only a cache then. One request that ran from it would block its instance for many minutes.
+        setup.lend = 0.0;
         if baseline == Baseline::Router {
             (setup.host_blocks, setup.disk_blocks) = (0, 0);
         }

@@ -9,7 +9,7 @@ use super::network::Slot;
 use super::oracle::prefixes;
 use super::workload::Job;
 
-/// An instance is overloaded above this multiple of the mean load.
+/// An instance is overloaded above this multiple of the mean load, unless it can keep up with its load.
 const OVERLOAD: f64 = 2.0;
 /// Time constant in seconds with which assigned work stops counting as load.
 const DECAY_S: f64 = 30.0;
@@ -44,7 +44,7 @@ impl CacheAwareRouter {
         let matched = |tokens: u32| tokens.max(self.common[index]);
         let &(slot, tokens) = cached
             .iter()
-            .filter(|(slot, _)| self.load[*slot] <= OVERLOAD * mean)
+            .filter(|(slot, _)| self.load[*slot] <= (OVERLOAD * mean).max(DECAY_S * 1e9))
             .min_by(|a, b| matched(b.1).cmp(&matched(a.1)).then(self.load[a.0].total_cmp(&self.load[b.0])))?;
         let CostModel { row_ns, pair_ns, key_ns, .. } = self.cost;
         let [prompt, cached, output] = [job.prompt, tokens, job.output].map(f64::from);
@@ -62,7 +62,7 @@ mod tests {
     fn the_longest_match_wins_unless_it_is_a_system_prompt_or_overloaded() {
         let job = |id| Job { prompt: 400, output: 100, shared: vec![0, id], shared_tokens: 100, ..Job::default() };
         let jobs: Vec<_> = (1..=20).map(job).collect();
-        let mut router = CacheAwareRouter::new(&jobs, 3, &CostModel::small(8));
+        let mut router = CacheAwareRouter::new(&jobs, 3, &CostModel { row_ns: 2e7, ..CostModel::small(8) });
         let mut route = |cached: [u32; 3]| {
             router.route(Duration::ZERO, 0, &jobs[0], &(0..).zip(cached).collect::<Vec<_>>()).unwrap()
         };
