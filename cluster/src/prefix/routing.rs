@@ -272,7 +272,9 @@ impl Router {
         // Queue lengths say nothing about a long prefill, which can hold an instance for minutes.
         let soonest_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.ttft_ns).fold(f64::INFINITY, f64::min);
         let least_busy_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.busy_ns).fold(f64::INFINITY, f64::min);
-        let eligible = |e: &Estimate<'_>| by_memory(e) || e.holds && e.busy_ns + LONG_PREFILL_NS < least_busy_ns && e.ttft_ns < soonest_ns;
+        let eligible = |e: &Estimate<'_>| {
+            by_memory(e) || e.holds && e.busy_ns + LONG_PREFILL_NS < least_busy_ns && e.ttft_ns < soonest_ns
+        };
         let best_prefix_ns = least_prefix(&eligible).unwrap_or(here.prefix_ns);
         let at_home = here.has_capacity && here.prefix_ns <= best_prefix_ns + PREFIX_GAIN_NS;
         let score = |e: &Estimate<'_>| match e.target {

@@ -319,7 +319,7 @@ fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
         cluster.ask(&names)
     };
     assert_eq!(place(LONG, 4 * LONG - 100), 2);
- assert_ne!(place(2 * LONG, 4 * LONG), 2, "that prefill has diverged from the prompt");
+    assert_ne!(place(2 * LONG, 4 * LONG), 2, "that prefill has diverged from the prompt");
     assert_ne!(place(LONG, 6 * LONG), 2, "that prefill is another prompt's");
 }
 
