@@ -1,4 +1,4 @@
-//! Steps that no scheduler makes up: a benchmark's, and the first that a device takes.
+//! Steps built without the scheduler, for benchmarks and warmup.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,8 @@ use crate::kv::rblock::KvRun;
 use crate::model::sampler::{Sampler, SamplingParams};
 use crate::model::transformer::Transformer;
 
-/// Takes steps of sequences whose rBlocks lie one after another from the pool's first on: nobody
-/// else uses it.
+/// Runs steps of sequences whose rBlocks are consecutive from the start of an otherwise unused pool.
 pub struct ByHand<'a, D: Device> {
-    /// What computes.
     pub device: &'a mut D,
     model: &'a mut Transformer<D>,
     pool: &'a KvPool,
@@ -24,7 +22,7 @@ pub struct ByHand<'a, D: Device> {
 }
 
 impl<'a, D: Device> ByHand<'a, D> {
-    /// For up to `batch` sequences at once, each with so many rBlocks.
+    /// For up to `batch` sequences with the given number of rBlocks each.
     pub fn new(
         device: &'a mut D,
         model: &'a mut Transformer<D>,
@@ -36,14 +34,14 @@ impl<'a, D: Device> ByHand<'a, D> {
         Self { device, model, pool, blocks_a_sequence, logits, chosen: Vec::new(), finite: true }
     }
 
-    /// Whether the last step's logits were numbers.
+    /// True if the last step's logits were finite.
     pub fn is_finite(&self) -> bool {
         self.finite
     }
 
     fn slot(&self, sequence: usize, position: usize) -> RowSlot {
         let size = self.pool.shape().block_tokens as usize;
-        // The one sequence of a prompt may be longer than one of many.
+        // A lone prompt may be longer than the sequences of a batch.
         let block = (sequence * self.blocks_a_sequence + position / size) as u32;
         RowSlot { position: position as u32, block, offset: (position % size) as u32 }
     }
@@ -58,7 +56,7 @@ impl<'a, D: Device> ByHand<'a, D> {
         (first, runs.len() as u32 - first)
     }
 
-    /// Computes a prompt of so many tokens; how long that took.
+    /// Prefills a prompt of the given length and returns the time taken.
     pub fn prompt(&mut self, tokens: usize) -> Result<Duration> {
         let vocab = self.model.config().vocab;
         let ids: Vec<u32> = (0..tokens).map(|i| (i * 7919 % vocab) as u32).collect();
@@ -77,7 +75,7 @@ impl<'a, D: Device> ByHand<'a, D> {
         })
     }
 
-    /// Computes the token after `depth` others of so many sequences; how long that took.
+    /// Decodes one token at context length `depth` for each sequence and returns the time taken.
     pub fn decode(&mut self, batch: usize, depth: usize) -> Result<Duration> {
         let vocab = self.model.config().vocab;
         let ids: Vec<u32> = (0..batch).map(|i| ((i * 7919 + depth * 31) % vocab) as u32).collect();
@@ -94,8 +92,7 @@ impl<'a, D: Device> ByHand<'a, D> {
         self.step(&StepInput { tokens: &ids, slots: &slots, seqs: &seqs, runs: &runs, decoding, logit_rows: &wanted })
     }
 
-    /// A step up to the likeliest tokens, or up to the logits where the device
-    /// leaves the choice to the host.
+    /// Runs a step with greedy sampling, or up to the logits if the device leaves sampling to the host.
     fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
         let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
         let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
@@ -124,16 +121,14 @@ impl<'a, D: Device> ByHand<'a, D> {
     }
 }
 
-/// Tokens of the first prompts, before the longest. Small products in FP8 go another way, by their size, and on
-/// Hopper those of 192 rows are the first that the matrix library gets.
+/// Lengths of the warmup prompts before the longest. FP8 GEMMs use different kernels by size; on Hopper, cuBLASLt
+/// takes over at 192 rows.
 const SHORT: [usize; 5] = [64, 128, 192, 256, 512];
-/// A device that needs longer for a short step is not asked for the next: there nobody notices what
-/// it takes to choose.
+/// Warmup stops if a short step takes longer than this, because autotuning is then negligible next to a step.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// Takes a device's first steps, two of each kind: some that decode, then prompts up to the longest
-/// of a step. What it chooses, tries and loads when one comes first is done then, and no request
-/// waits for it.
+/// Warms up a device with two steps of each kind: decode, then prompts up to a full chunk. No request then waits
+/// for autotuning or kernel loading.
 pub fn first_steps<D: Device>(device: &mut D, model: &mut Transformer<D>, pool: &KvPool, longest: usize) -> Result<()> {
     let started = Instant::now();
     let longest = longest.min(pool.blocks() as usize * pool.shape().block_tokens as usize);

@@ -1,4 +1,4 @@
-//! The requests of an engine: what their clients asked for and have been sent.
+//! Per-request state of an engine: the client's parameters, and what it has been sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,29 +13,28 @@ use crate::model::sampler::{Sampler, TokenLogprobs};
 use crate::schedule::batch::BatchItem;
 use crate::schedule::sequence::{SeqId, Sequence};
 
-/// Sees every row of logits that a step computes: sequence, position, logits.
-/// For comparisons of one run with another.
+/// Observes every row of logits as `(sequence, position, logits)`, to compare runs.
 pub type LogitTap = Box<dyn FnMut(SeqId, usize, &[f32]) + Send>;
 
 pub(super) struct Client {
     outputs: mpsc::UnboundedSender<Output>,
     cancelled: Arc<AtomicBool>,
     sampler: Sampler,
-    /// Which tokens may come next, where the answer is held to a grammar.
+    /// The allowed next tokens, if the output is constrained by a grammar.
     mask: Option<Mask>,
     stop_tokens: Vec<u32>,
     max_tokens: usize,
     generated: usize,
     started: bool,
     has_borrowed: bool,
-    /// Those of the prompt's tokens, until they are reported.
+    /// The prompt's logprobs, until they are reported.
     prompt_logprobs: Option<Vec<TokenLogprobs>>,
 }
 
-/// Which tokens may come next.
+/// The allowed next tokens.
 enum Mask {
     Pending(Pending),
-    /// It was waited for, or cannot be had.
+    /// The mask has been received, or computing it failed.
     Known(Box<Result<Step, String>>),
 }
 
@@ -48,19 +47,19 @@ impl Mask {
     }
 }
 
-/// What a step computed of a sequence.
+/// A step's result for one sequence.
 pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
     Logits(&'a mut [f32]),
-    /// The token that the device chose, where the rows reach the sequence's end.
+    /// The token that the device sampled, if the rows reach the sequence's end.
     Chosen(Option<SampledToken>),
 }
 
-/// What became of a sequence with its step.
+/// A sequence's state after a step.
 pub(super) enum Verdict {
-    /// It goes on; with this token, if one was chosen.
+    /// It continues, with this token if one was sampled.
     Continues(Option<u32>),
-    /// It is finished or failed, and its client has been told.
+    /// It finished or failed, and the client has been notified.
     Over,
 }
 
@@ -95,12 +94,12 @@ impl Clients {
         self.by_seq.insert(seq, client);
     }
 
-    /// Notes that a request was lent memory; true the first time.
+    /// Records that a request borrowed memory. True the first time.
     pub(super) fn note_loan(&mut self, seq: SeqId) -> bool {
         self.by_seq.get_mut(&seq).is_some_and(|client| !std::mem::replace(&mut client.has_borrowed, true))
     }
 
-    /// Sequences whose clients have gone; they are forgotten here.
+    /// Removes and returns the sequences whose clients have disconnected.
     pub(super) fn take_cancelled(&mut self) -> Vec<SeqId> {
         let gone = |c: &Client| c.cancelled.load(Ordering::Acquire) || c.outputs.is_closed();
         let cancelled: Vec<_> = self.by_seq.iter().filter(|(_, c)| gone(c)).map(|(&seq, _)| seq).collect();
@@ -108,8 +107,7 @@ impl Clients {
         cancelled
     }
 
-    /// Ends a request for whose next token there is no memory: what it has
-    /// generated is its answer, and only without any is that an error.
+    /// Ends a request that has no memory for its next token. That is an error only if it has generated nothing.
     pub(super) fn out_of_memory(&mut self, seq: SeqId, message: String) {
         if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0) {
             tracing::info!(seq, message, "an answer ends for want of KV memory");
@@ -122,7 +120,7 @@ impl Clients {
     /// Ends a request with an error.
     pub(super) fn fail(&mut self, seq: SeqId, message: String) {
         if let Some(client) = self.by_seq.remove(&seq) {
-            // A client that is gone needs no message.
+            // The client may have disconnected.
             let _ = client.outputs.send(Output::Failed { message });
         }
     }
@@ -133,7 +131,7 @@ impl Clients {
         }
     }
 
-    /// All requests that are not over.
+    /// All unfinished requests.
     pub(super) fn all(&self) -> Vec<SeqId> {
         self.by_seq.keys().copied().collect()
     }
@@ -142,15 +140,14 @@ impl Clients {
         self.by_seq.len()
     }
 
-    /// Whether a sequence's rows of logits are to be seen by the host: where it
-    /// collects the logprobs of its prompt, or its embedding.
+    /// True if the host needs a sequence's rows of logits, for prompt logprobs or an embedding.
     pub(super) fn wants_logits(&self, item: &BatchItem) -> bool {
         let wants = |c: &Client| c.prompt_logprobs.is_some() || c.max_tokens == 0;
         self.by_seq.get(&item.seq).is_some_and(wants)
     }
 
-    /// The choice of the next token of each of `items` that ends its sequence, with the
-    /// item's index. A request that asks for what cannot be chosen fails here.
+    /// The sampling request of each item that reaches the end of its sequence, with the item's index. A request that
+    /// allows no token fails here.
     pub(super) fn choices(&mut self, items: &[BatchItem], vocab: usize) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
         let mut index = BTreeMap::new();
         for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
@@ -164,16 +161,15 @@ impl Clients {
         clients.filter_map(|(i, client)| Some((i, client.choice(items[i].logits.end - 1, vocab)?))).unzip()
     }
 
-    /// Whether a sequence of so many tokens, at most `limit`, goes on behind the one that
-    /// is being chosen, unless that ends it.
+    /// True if a sequence of this length and `limit` continues after the token being sampled, unless that is a stop
+    /// token.
     pub(super) fn goes_on(&self, seq: SeqId, tokens: usize, limit: usize) -> bool {
         let client = self.by_seq.get(&seq);
         client.is_some_and(|client| client.generated + 1 < client.max_tokens && tokens + 1 < limit)
     }
 
-    /// Takes a sequence's rows of logits (`[item.logits, vocab]`), or the token
-    /// chosen from them: reports the prompt's logprobs, chooses a token where the
-    /// rows reach the sequence's end, and tells the client.
+    /// Processes a sequence's logits (`[item.logits, vocab]`) or its sampled token: reports prompt logprobs, samples
+    /// if the rows reach the sequence's end, and notifies the client.
     pub(super) fn advance(
         &mut self,
         item: &BatchItem,
@@ -193,7 +189,7 @@ impl Clients {
         if let (Some(collected), Computed::Logits(logits)) = (&mut client.prompt_logprobs, &computed) {
             let first = end - item.logits.len();
             if first == 0 {
-                // From the start, perhaps for a second time.
+                // Prefill starts, possibly again after a preemption.
                 collected.clear();
             }
             for (row, position) in logits.chunks_exact(vocab).zip(first..sequence.prompt_len - 1) {
@@ -249,12 +245,12 @@ impl Clients {
         Verdict::Continues(Some(id))
     }
 
-    /// Is its prompt to be embedded, and nothing generated?
+    /// True for an embedding request.
     pub(super) fn embeds(&self, seq: SeqId) -> bool {
         self.by_seq.get(&seq).is_some_and(|client| client.max_tokens == 0)
     }
 
-    /// The prompt's last row is there.
+    /// Handles the prompt's last row.
     pub(super) fn embedded(&mut self, seq: SeqId, row: &[f32]) -> Verdict {
         if let Some(client) = self.by_seq.get(&seq) {
             client.send(Output::Embedding(row.to_vec()));
@@ -271,7 +267,7 @@ impl Clients {
 }
 
 impl Client {
-    /// Its next token's choice; `None` where its grammar lets nothing follow, or failed.
+    /// The sampling request for the next token; `None` if the grammar allows no token or has failed.
     fn choice(&mut self, row: u32, vocab: usize) -> Option<SampleRequest<'_>> {
         self.mask = self.mask.take().map(|mask| Mask::Known(Box::new(mask.wait())));
         let allowed = match &self.mask {
@@ -285,7 +281,7 @@ impl Client {
     }
 
     fn send(&self, output: Output) {
-        // The step loop notices a client that is gone by its flag.
+        // The step loop detects a disconnected client by its flag.
         let _ = self.outputs.send(output);
     }
 }

@@ -1,7 +1,6 @@
-//! The scheduler under an engine that gives its device a step before anybody has seen
-//! the tokens of the last one. The device is as late as it may be: it computes a step
-//! when the next one has been made, while others take and give back memory. Each answer
-//! must be the one that its prompt has alone.
+//! Scheduler tests with overlapping steps: a step is launched before the previous one's tokens are known. The fake
+//! device computes as late as it may, while debtors borrow and return memory. Each completion must equal that of its
+//! prompt run alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use crate::kv::tiers::Tiers;
 use std::time::Duration;
 
 const SIZE: usize = 16;
-/// Others wrote there.
+/// The contents of a block that a debtor wrote to.
 const THEIRS: u64 = 1;
 
 /// A token's KV.
@@ -29,7 +28,7 @@ fn value(token: u32, position: usize) -> u64 {
     (u64::from(token) << 20 | position as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 2
 }
 
-/// What follows a context whose values have this sum; one in 41 tokens is an end.
+/// The token after a context whose KV has this sum; one in 41 tokens ends the completion.
 fn answer(sum: u64) -> u32 {
     (sum.wrapping_mul(0xd6e8_feb8_6659_fd93) >> 40) as u32
 }
@@ -38,7 +37,7 @@ fn is_end(token: u32) -> bool {
     token.is_multiple_of(41)
 }
 
-/// What a prompt is answered, up to `most` tokens; an end is not part of it.
+/// The expected completion of a prompt: up to `most` tokens, without the end token.
 fn reference(prompt: &[u32], most: usize) -> Vec<u32> {
     let mut tokens = prompt.to_vec();
     while tokens.len() < prompt.len() + most {
@@ -62,13 +61,13 @@ struct World {
     pool: Arc<KvPool>,
     rng: ChaCha8Rng,
     cells: Vec<[u64; SIZE]>,
-    /// What the device chose last.
+    /// The tokens that the device sampled last.
     chosen: Vec<u32>,
-    /// The step that the device is at.
+    /// The step in flight.
     step: Option<Batch>,
     left: Vec<Sequence>,
     clients: BTreeMap<SeqId, Client>,
-    /// Blocks that others have.
+    /// Blocks lent to debtors.
     lent: Vec<BlockRef>,
     wasted: usize,
 }
@@ -105,7 +104,7 @@ impl World {
         }
     }
 
-    /// Others borrow a block and write there at once, or give one back as they left it.
+    /// A debtor borrows a block and overwrites it, or returns one.
     fn others(&mut self) {
         if self.rng.random_bool(0.5) {
             let block = self.pool.cache().allocate();
@@ -121,7 +120,7 @@ impl World {
         }
     }
 
-    /// The device computes the step that it was given.
+    /// The device computes the step in flight.
     fn compute(&mut self, batch: &Batch) -> Vec<u32> {
         let chosen = std::mem::take(&mut self.chosen);
         let token = |token: u32| if token & CHOSEN == 0 { token } else { chosen[(token & !CHOSEN) as usize] };
@@ -138,7 +137,7 @@ impl World {
         next
     }
 
-    /// The tokens of the step that the device is at are there.
+    /// Delivers the tokens of the step in flight.
     fn deliver(&mut self) {
         let Some(batch) = self.step.take() else { return };
         let tokens = self.compute(&batch);
@@ -209,7 +208,7 @@ fn copy(batch: &Batch) -> Batch {
     }
 }
 
-/// How many rows were computed for nothing, and how many sequences gave way.
+/// Returns the number of discarded rows and of preemptions.
 fn one_seed(seed: u64) -> (usize, u64) {
     let mut world = World::new(seed);
     let most_tokens = (world.pool.blocks() as usize - 4) * SIZE / 2;
@@ -228,14 +227,14 @@ fn one_seed(seed: u64) -> (usize, u64) {
             world.turn();
         }
         if world.rng.random_bool(0.1) {
-            // A client goes, whatever its sequence is at.
+            // A client disconnects at an arbitrary point.
             if let Some(seq) = world.clients.keys().next().copied() {
                 world.clients.remove(&seq);
                 world.left.extend(world.scheduler.detach(seq));
             }
         }
     }
-    // Whoever borrowed gives back, or the rest may never fit.
+    // Debtors return everything, or the remaining sequences may never fit.
     for _ in 0..20_000 {
         if world.clients.is_empty() {
             break;
@@ -255,7 +254,7 @@ fn one_seed(seed: u64) -> (usize, u64) {
 }
 
 #[test]
-fn answers_are_the_same_where_the_next_step_is_made_before_they_are_known() {
+fn overlapping_steps_give_the_same_completions() {
     let (wasted, preemptions) = (0..300).map(one_seed).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     assert!(wasted > 100 && preemptions > 10, "{wasted} wasted, {preemptions} preempted: too few to tell");
 }

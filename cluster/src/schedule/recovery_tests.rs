@@ -1,6 +1,5 @@
-//! The scheduler while creditors are lost, without a device: what each block
-//! holds is told by name, and every row of every step must find exactly the KV
-//! before it. A seed that fails is a bug report: give it to `one_seed`.
+//! Scheduler tests with lost creditors. Each KV slot holds a hash of its prefix, and every row of every step must
+//! find exactly the KV of the tokens before it. `DISTKV_SEED` reruns one failing seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,13 +21,13 @@ use std::time::Duration;
 
 const SIZE: usize = 16;
 const CHUNK: usize = 64;
-/// What lies where a step was undone.
+/// The contents of a slot whose step was undone.
 const RUBBISH: u64 = 1;
 
-/// The KV of 16 tokens, each named by all tokens up to it.
+/// The KV of 16 tokens, each a hash of its prefix.
 type Bytes = [u64; SIZE];
 
-/// Names the KV of the last of `tokens`.
+/// The KV of the last of `tokens`.
 fn name(before: u64, token: u32) -> u64 {
     (before ^ u64::from(token)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23).wrapping_add(12_345) | 2
 }
@@ -42,7 +41,7 @@ fn names(tokens: &[u32]) -> Vec<u64> {
     tokens.iter().map(next).collect()
 }
 
-/// What the "model" answers to `tokens`.
+/// The fake model's next token after `tokens`.
 fn answer(tokens: &[u32]) -> u32 {
     (names(tokens)[tokens.len() - 1] >> 40) as u32
 }
@@ -52,7 +51,7 @@ struct Lent {
     bytes: BTreeMap<BlockIndex, Bytes>,
     /// Blocks and their positions, in the order in which they were placed.
     placed: Vec<(BlockIndex, usize)>,
-    /// The creditor still has it.
+    /// The creditor still holds the loan.
     alive: bool,
     repaid: bool,
 }
@@ -63,26 +62,26 @@ struct World {
     rng: ChaCha8Rng,
     batch: Batch,
     local: Vec<Bytes>,
-    /// Free blocks of each creditor that is there.
+    /// Free blocks of each live creditor.
     lenders: BTreeMap<InstanceId, usize>,
     loans: BTreeMap<(InstanceId, LoanId), Lent>,
     next: u32,
-    /// Actions that wait for their answer.
+    /// Actions that await a reply.
     asked: Vec<Action>,
     fetching: Vec<Fetch>,
-    /// How often a plan is made.
+    /// Probability of a migration plan per step.
     planned: f64,
     slow: bool,
-    /// The next step is made before anybody knows what the last one chose.
+    /// Steps overlap: the next is scheduled before the last one's tokens are known.
     ahead: bool,
     chosen: Vec<(SeqId, u32)>,
     failed: BTreeMap<SeqId, String>,
     done: BTreeSet<SeqId>,
-    /// Tokens lost so far; those of steps that were undone are not counted.
+    /// Tokens lost so far, excluding those of undone steps.
     lost: usize,
     steps: usize,
     computed: usize,
-    /// Whoever lends also helps with prompts, and how often somebody did.
+    /// Creditors also act as helpers; `helped` counts how often they did.
     helping: bool,
     helped: usize,
 }
@@ -153,7 +152,7 @@ impl World {
         (0..len as u32).map(|i| i * 31 + id as u32 * 7).collect()
     }
 
-    /// Takes asks in; answers those that are due.
+    /// Drains the scheduler's actions and replies to those that are due.
     fn answer(&mut self) {
         let asks: Vec<_> = self.scheduler.drain_actions().collect();
         for ask in asks {
@@ -195,7 +194,7 @@ impl World {
         }
     }
 
-    /// From the freest first, from several where one has not that much.
+    /// Borrows from the creditor with most free blocks first, and from several if necessary.
     fn lend(
         &mut self,
         seq: SeqId,
@@ -238,7 +237,7 @@ impl World {
         }
     }
 
-    /// Plans at random: to creditors, home, from one to another.
+    /// Plans random migrations: to creditors, home, and between creditors.
     fn direct_at_random(&mut self) {
         if !self.rng.random_bool(self.planned) {
             return;
@@ -259,8 +258,7 @@ impl World {
         }
     }
 
-    /// rBlocks come home, in the order asked for of each creditor; those of lost
-    /// loans are refused, if anybody is there to refuse.
+    /// Completes fetches in order per creditor. A live creditor refuses those of lost loans.
     fn bring_home(&mut self) {
         let mut waiting = Vec::new();
         for fetch in std::mem::take(&mut self.fetching) {
@@ -302,8 +300,7 @@ impl World {
         }
     }
 
-    /// Loses a creditor, or one of its loans. Its memory is there again where it
-    /// was only the loan, or where the creditor comes back as another.
+    /// Loses a creditor, or only one of its loans, whose memory then becomes lendable again.
     fn lose(&mut self, creditor: InstanceId, loan: Option<LoanId>) {
         for (_, lent) in
             self.loans.iter_mut().filter(|(k, l)| k.0 == creditor && l.alive && loan.is_none_or(|x| x == k.1))
@@ -354,7 +351,7 @@ impl World {
         }
     }
 
-    /// The next step, after which what the last one chose is known.
+    /// Schedules the next step, then delivers the previous step's tokens.
     fn next_batch(&mut self, batch: &mut Batch) {
         self.scheduler.next_batch(Duration::ZERO, batch);
         let chosen = std::mem::take(&mut self.chosen);
@@ -364,7 +361,7 @@ impl World {
         }
     }
 
-    /// One turn as the engine takes it.
+    /// One engine iteration.
     fn step(&mut self, rate: f64) {
         self.steps += 1;
         self.lose_at_random(rate);
@@ -388,7 +385,7 @@ impl World {
                 let slot = batch.slots[row as usize];
                 self.local[slot.block as usize][slot.offset as usize] = names[slot.position as usize];
             }
-            // Where each token's KV is found; twice is as wrong as never.
+            // Each token's KV must be attended to exactly once.
             let end = item.position as usize + item.rows.len();
             let mut found = vec![0u64; end];
             let mut see = |position: usize, bytes: &[u64]| {
@@ -417,7 +414,7 @@ impl World {
         let unrepaid: BTreeSet<_> = self.loans.iter().filter(|(_, l)| !l.repaid).map(|(k, _)| *k).collect();
         self.lose_at_random(rate);
         self.lose_at_random(rate / 4.0);
-        // What was lost just now is being repaid.
+        // Loans that were just lost are still being repaid.
         let gone: BTreeSet<_> = (self.scheduler.actions().iter())
             .filter_map(|ask| match ask {
                 Action::Repay { creditor, loan } => Some((*creditor, *loan)),
@@ -479,7 +476,7 @@ impl World {
     fn finish(&mut self, count: usize, rate: f64) {
         while self.done.len() + self.failed.len() < count {
             assert!(self.steps < 20_000, "not all came to an end: {:?}", self.scheduler);
-            // Losses end some time, or nobody would ever get through.
+            // Losses stop eventually, so that all sequences can finish.
             self.step(if self.steps < 600 { rate } else { 0.0 });
         }
         self.slow = false;
@@ -503,9 +500,9 @@ impl World {
     }
 }
 
-/// What one of several creditors held is computed again in whole chunks, not rBlock by rBlock.
+/// A lost creditor's blocks are recomputed in whole chunks, not one rBlock at a time.
 #[test]
-fn what_a_creditor_held_is_soon_computed_again() {
+fn lost_blocks_are_recomputed_in_few_steps() {
     let mut world = World::new(1, 60, &[100, 100, 100], 1);
     world.add(1, World::prompt(1, 4000), 40);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 4005));
@@ -521,7 +518,7 @@ fn what_a_creditor_held_is_soon_computed_again() {
 }
 
 #[test]
-fn only_the_lost_ranges_are_computed_again_while_decoding() {
+fn a_loss_during_decode_recomputes_only_the_lost_ranges() {
     let mut world = World::new(1, 40, &[30, 30, 30], 1);
     world.add(1, World::prompt(1, 1000), 40);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 1005));
@@ -538,7 +535,7 @@ fn only_the_lost_ranges_are_computed_again_while_decoding() {
 }
 
 #[test]
-fn a_loss_while_the_prompt_is_computed_costs_what_was_lost() {
+fn a_loss_during_prefill_recomputes_only_the_lost_ranges() {
     for at in 2..16 {
         let mut world = World::new(at, 40, &[30, 30, 30], 1);
         world.add(1, World::prompt(1, 1000), 8);
@@ -554,9 +551,9 @@ fn a_loss_while_the_prompt_is_computed_costs_what_was_lost() {
 }
 
 #[test]
-fn what_was_lost_fits_here_and_stays_here() {
+fn lost_blocks_are_recomputed_locally_if_they_fit() {
     let mut world = World::new(1, 40, &[20], 1);
-    // The beginning of the second goes out for want of room beside the first.
+    // The second sequence borrows because the first fills the pool.
     world.add(2, World::prompt(2, 300), 8);
     world.add(1, World::prompt(1, 500), 30);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 500) && s.get(2).is_none());
@@ -571,7 +568,7 @@ fn what_was_lost_fits_here_and_stays_here() {
 }
 
 #[test]
-fn where_nobody_can_hold_what_was_lost_the_request_ends_with_the_figure() {
+fn a_request_fails_with_the_sizes_if_its_lost_blocks_fit_nowhere() {
     let mut world = World::new(1, 20, &[30], 1);
     world.add(1, World::prompt(1, 700), 8);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 702));
@@ -583,7 +580,7 @@ fn where_nobody_can_hold_what_was_lost_the_request_ends_with_the_figure() {
 }
 
 #[test]
-fn a_sequence_that_lost_kv_gets_what_the_others_release() {
+fn a_sequence_that_lost_kv_gets_released_memory_first() {
     let mut world = World::new(1, 40, &[20], 1);
     world.add(2, World::prompt(2, 305), 15);
     world.add(1, World::prompt(1, 500), 60);
@@ -592,7 +589,7 @@ fn a_sequence_that_lost_kv_gets_what_the_others_release() {
     let creditor = world.creditor_of(1, 0);
     world.lose(creditor, None);
     world.tell();
-    // Nobody lends any more, and 20 + 32 blocks are more than there are.
+    // No creditor is left, and 20 + 32 blocks exceed the pool.
     world.add(3, World::prompt(3, 100), 8);
     while !world.done.contains(&2) {
         world.step(0.0);
@@ -624,7 +621,7 @@ fn with_two_replicas_a_lost_creditor_costs_nothing() {
 }
 
 #[test]
-fn without_a_second_creditor_blocks_are_used_uncopied() {
+fn without_a_second_creditor_blocks_stay_unreplicated() {
     let mut world = World::new(1, 40, &[60], 2);
     world.add(1, World::prompt(1, 1000), 10);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 1000));
@@ -634,7 +631,7 @@ fn without_a_second_creditor_blocks_are_used_uncopied() {
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }
 
-/// Random requests, losses at random moments of a turn, little memory.
+/// Random requests in little memory, with losses at random points of an iteration.
 fn one_seed(seed: u64) -> (u64, u64, (u64, u64), usize) {
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = chance.random_range(12..60);
@@ -643,14 +640,14 @@ fn one_seed(seed: u64) -> (u64, u64, (u64, u64), usize) {
     world.slow = chance.random_bool(0.5);
     world.ahead = seed % 4 > 1;
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
-    // Their memory is soon lent: more of it, or nobody would be idle.
+    // Helpers must be idle, so their memory must not all be lent.
     world.helping = seed % 5 > 2;
     let rate = [0.0, 0.02, 0.1, 0.3][chance.random_range(0..4)];
     let count = chance.random_range(1..9);
     let mut whole = BTreeMap::new();
     for id in 1..=count {
         let (prompt, generate): (usize, usize) = (chance.random_range(1..700), chance.random_range(2..80));
-        // Some prompts begin alike.
+        // Some prompts share a prefix.
         let start = if chance.random_bool(0.3) { 0 } else { id };
         whole.insert(id, (prompt + generate).div_ceil(SIZE) + 1);
         world.add(id, World::prompt(start, prompt), generate);
@@ -675,7 +672,7 @@ fn one_seed(seed: u64) -> (u64, u64, (u64, u64), usize) {
 }
 
 #[test]
-fn random_losses_leave_every_token_where_it_is_looked_for() {
+fn every_row_finds_its_kv_under_random_losses() {
     let seeds = std::env::var("DISTKV_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(500);
     let (mut recoveries, mut recomputed, mut sent, mut home, mut helped) = (0, 0, 0, 0, 0);
     let first = std::env::var("DISTKV_SEED").ok().and_then(|s| s.parse().ok());
@@ -694,6 +691,6 @@ fn random_losses_leave_every_token_where_it_is_looked_for() {
 }
 
 #[test]
-fn the_same_seed_twice_is_the_same_run() {
+fn runs_are_deterministic() {
     assert_eq!(one_seed(5), one_seed(5));
 }

@@ -1,4 +1,4 @@
-//! Help with long prompts: who is asked, what they attend to, and when it ends.
+//! Tests of helpers for long prompts: which are asked, which keys they attend to, and when they stop.
 
 use super::block_table::Role;
 use super::scheduler::SchedulerConfig;
@@ -14,35 +14,35 @@ fn world(instances: usize) -> World {
     world
 }
 
-/// Steps until a sequence is done. What it had stays cached.
+/// Steps until a sequence finishes. Its blocks stay cached.
 fn end(world: &mut World) {
     while world.step().is_empty() {}
 }
 
-/// Keys of the prompt's step that are attended to here.
+/// Keys of the prompt's step that are attended to locally.
 fn here(world: &World) -> u32 {
     world.batch.runs.iter().map(|run| run.tokens).sum()
 }
 
 #[test]
-fn a_long_prompt_is_attended_to_by_all_in_equal_parts_from_early_on() {
+fn helpers_attend_to_equal_shares_of_a_long_prompt() {
     let mut world = world(3);
     world.add(1, 4096, 3);
     while world.scheduler.get(1).is_none_or(|s| s.computed < 4096) {
         world.step();
         let end = world.batch.items.iter().map(|item| item.position + item.rows.len() as u32).max().unwrap_or(0);
-        // What was computed before this step is shared by four; the step's own keys are here.
+        // Earlier keys are divided among four instances; the step's own keys are local.
         let share = end.saturating_sub(64) / 4 + 64;
-        // But for stretches of 512 tokens, which are one's or another's.
+        // Shares are equal up to one stripe of 512 tokens.
         assert!(end < 1024 || here(&world).abs_diff(share) <= 512, "{} of {end} keys are here", here(&world));
     }
-    // So it goes on while the answer is generated.
+    // The same holds during decode.
     world.step();
     assert!(here(&world) < 4096 / 4 + 128);
     end(&mut world);
     world.answer();
     assert_eq!((world.scheduler.borrowed(), world.scheduler.is_local(), world.lendable), (0, true, 1000));
-    // Its beginning is found again as if nobody had helped.
+    // The whole prefix is cached locally afterwards.
     world.report(|report| report.helpers = Helpers::default());
     world.add(1, 4096, 2);
     world.step();
@@ -50,13 +50,13 @@ fn a_long_prompt_is_attended_to_by_all_in_equal_parts_from_early_on() {
 }
 
 #[test]
-fn short_prompts_and_those_mostly_known_get_no_help() {
+fn short_and_mostly_cached_prompts_get_no_helpers() {
     let mut world = world(3);
     world.add(1, LONG - 1, 2);
     world.step();
     assert_eq!(world.scheduler.borrowed(), 0);
     end(&mut world);
-    // Of this one all but a little is cached.
+    // This prompt is almost entirely cached.
     world.add(1, LONG + 200, 2);
     world.step();
     assert_eq!(world.scheduler.borrowed(), 0);
@@ -64,7 +64,7 @@ fn short_prompts_and_those_mostly_known_get_no_help() {
 }
 
 #[test]
-fn whoever_gets_work_helps_no_longer() {
+fn a_helper_stops_when_it_gets_a_request() {
     let mut world = world(1);
     world.add(1, 4096, 2);
     (0..9).for_each(|_| drop(world.step()));
@@ -76,9 +76,9 @@ fn whoever_gets_work_helps_no_longer() {
     assert!(world.failed.is_empty());
 }
 
-/// What moves for want of memory is attended to where it then lies, and nowhere else.
+/// A spilled block is attended to only at its creditor.
 #[test]
-fn help_ends_where_memory_is_short() {
+fn helpers_are_dropped_when_memory_is_short() {
     let config = SchedulerConfig { share_prompts: LONG, ..World::config() };
     let mut world = World::with(config, 260, 1000);
     world.report(|report| report.helpers = Helpers { instances: 3, blocks: 1000, busy: Vec::new() });
@@ -95,7 +95,7 @@ fn help_ends_where_memory_is_short() {
 }
 
 #[test]
-fn whoever_helps_may_leave() {
+fn a_helper_may_leave() {
     let mut world = world(1);
     world.add(1, 4096, 2);
     (0..9).for_each(|_| drop(world.step()));
@@ -107,7 +107,7 @@ fn whoever_helps_may_leave() {
 }
 
 #[test]
-fn where_nobody_helps_after_all_the_prompt_goes_on() {
+fn a_prompt_continues_if_no_helper_grants_a_loan() {
     let mut world = world(2);
     world.lendable = 0;
     world.add(1, 4096, 2);
@@ -116,7 +116,7 @@ fn where_nobody_helps_after_all_the_prompt_goes_on() {
 }
 
 #[test]
-fn whoever_comes_late_gets_a_share_of_what_was_there_before() {
+fn a_late_helper_gets_a_share_of_the_earlier_blocks() {
     let mut world = world(0);
     world.add(1, 4096, 2);
     (0..32).for_each(|_| drop(world.step()));

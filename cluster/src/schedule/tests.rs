@@ -1,4 +1,4 @@
-//! The scheduler driven without a device: steps are taken as computed.
+//! Scheduler tests without a device: every scheduled step counts as computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) struct World {
     pub(super) scheduler: Scheduler,
     pub(super) pool: Arc<KvPool>,
     pub(crate) batch: Batch,
-    /// Blocks a creditor has free, and which loans it gave.
+    /// The creditor's free blocks and its loans.
     pub(super) lendable: usize,
     loans: BTreeMap<LoanId, usize>,
     /// The last report given to the scheduler.
@@ -100,7 +100,7 @@ impl World {
         self.scheduler.next_batch(Duration::ZERO, &mut self.batch);
         self.answer();
         self.rows = self.batch.items.iter().map(|i| (i.seq, i.rows.len())).collect();
-        // Every row has a local place of its own.
+        // Every row has its own local slot.
         let mut places: Vec<_> = self.batch.slots.iter().map(|s| (s.block, s.offset)).collect();
         places.sort_unstable();
         places.dedup();
@@ -127,7 +127,7 @@ impl World {
         done
     }
 
-    /// Lends and takes back as a creditor would.
+    /// Grants and reclaims loans like a creditor.
     pub(super) fn answer(&mut self) {
         let asks: Vec<_> = self.scheduler.drain_actions().collect();
         for ask in asks {
@@ -185,7 +185,7 @@ fn a_long_prompt_does_not_starve_a_short_one() {
     world.add(1, 4000, 4);
     world.step();
     world.add(2, 60, 4);
-    // Three quarters of every chunk are the short one's: two steps and it decodes.
+    // The short prompt gets three quarters of each chunk, so it decodes after two steps.
     world.step();
     assert_eq!(world.rows, BTreeMap::from([(1, 16), (2, 48)]));
     world.step();
@@ -201,7 +201,7 @@ fn a_long_prompt_does_not_starve_a_short_one() {
 }
 
 #[test]
-fn prompts_that_come_at_once_are_done_one_after_another() {
+fn simultaneous_prompts_are_prefilled_in_turn() {
     let mut world = World::new(512, 0);
     (1..=4).for_each(|id| world.add(id, 128, 50));
     let mut first = BTreeMap::new();
@@ -221,7 +221,7 @@ fn prompts_that_come_at_once_are_done_one_after_another() {
 }
 
 #[test]
-fn decode_goes_on_while_a_prompt_is_computed() {
+fn decode_continues_during_prefill() {
     let mut world = World::new(512, 0);
     world.add(1, 10, 50);
     world.step();
@@ -234,7 +234,7 @@ fn decode_goes_on_while_a_prompt_is_computed() {
 }
 
 #[test]
-fn the_youngest_gives_way_when_nobody_lends_and_all_finish() {
+fn without_creditors_the_youngest_is_preempted_and_all_finish() {
     let mut world = World::new(12, 0);
     for id in 1..=3 {
         world.add(id, 50, 100);
@@ -245,7 +245,7 @@ fn the_youngest_gives_way_when_nobody_lends_and_all_finish() {
 }
 
 #[test]
-fn a_prompt_that_does_not_fit_borrows_and_its_beginning_goes_out_as_it_is_computed() {
+fn an_oversized_prompt_borrows_and_sends_blocks_as_they_are_computed() {
     let mut world = World::new(16, 100);
     world.add(1, 1000, 20);
     world.step(); // Actions.
@@ -273,7 +273,7 @@ fn a_sequence_that_outgrows_the_pool_borrows_while_decoding() {
 }
 
 #[test]
-fn a_prompt_that_nobody_can_hold_fails_and_the_next_one_runs() {
+fn a_prompt_larger_than_the_cluster_fails_and_the_next_one_runs() {
     for lendable in [0, 10] {
         let mut world = World::new(16, lendable);
         world.add(1, 2000, 4);
@@ -285,8 +285,8 @@ fn a_prompt_that_nobody_can_hold_fails_and_the_next_one_runs() {
 }
 
 #[test]
-fn all_that_there_is_can_be_used() {
-    // 16 here and 48 lent: 64 blocks of 16 tokens, less the row being computed.
+fn a_sequence_can_use_all_local_and_lendable_memory() {
+    // 16 local and 48 borrowed blocks of 16 tokens, less the row being computed.
     let mut world = World::new(16, 48);
     world.add(1, 1000, 23);
     world.finish(1);
@@ -309,7 +309,7 @@ fn the_second_of_two_equal_prompts_computes_only_its_last_block() {
 }
 
 #[test]
-fn a_sequence_taken_out_at_any_moment_leaves_nothing_behind() {
+fn removing_a_sequence_at_any_step_leaks_nothing() {
     for steps in 0..40 {
         let mut world = World::new(16, 100);
         world.add(1, 600, 20);
@@ -322,10 +322,9 @@ fn a_sequence_taken_out_at_any_moment_leaves_nothing_behind() {
     }
 }
 
-/// One that fits waits where all creditors have prompts waiting themselves, and
-/// borrows from one that has none.
+/// A prompt that fits the pool waits if all creditors have queued prompts, and borrows if one has none.
 #[test]
-fn a_prompt_waits_rather_than_borrows_where_everybody_has_prompts_waiting() {
+fn a_prompt_waits_instead_of_borrowing_from_busy_creditors() {
     for (spare, loans) in [(0, 0), (100, 1)] {
         let mut world = World::new(32, 100);
         world.report(|report| (report.spare, report.hold) = (spare, 0));
@@ -339,8 +338,7 @@ fn a_prompt_waits_rather_than_borrows_where_everybody_has_prompts_waiting() {
     }
 }
 
-/// What is kept for a long prompt elsewhere, short ones leave alone; whoever is
-/// idle goes on.
+/// Short prompts do not use memory held for another instance's long prompt, unless this instance is idle.
 #[test]
 fn short_prompts_leave_room_for_a_long_one_elsewhere() {
     let mut world = World::new(64, 100);
@@ -356,10 +354,9 @@ fn short_prompts_leave_room_for_a_long_one_elsewhere() {
     world.finish(3);
 }
 
-/// A prompt that nobody has room for now and all together could hold is not
-/// failed: it is tried again with the next news.
+/// A prompt that the cluster can hold, but not yet, is retried with the next report instead of failing.
 #[test]
-fn a_long_prompt_waits_for_what_others_will_release() {
+fn a_long_prompt_waits_until_creditors_have_room() {
     let mut world = World::new(16, 10);
     world.report(|report| (report.free, report.cap) = (10, 200));
     world.add(1, 2000, 4);
