@@ -1,5 +1,6 @@
 //! Engines on one GPU that lend to each other in a cycle.
 
+use std::ops::RangeFrom;
 use std::sync::Arc;
 
 use distkv::kv::pool::KvPool;
@@ -68,12 +69,17 @@ impl Drop for FullPool {
 }
 
 /// Gives each engine a request that has to borrow. If all engines were debtors at the same moment, returns how many
-/// rBlocks each had borrowed then.
-fn round(engines: &[&Node], output_tokens: usize, reference: &mut Reference) -> Result<Option<Vec<usize>>, String> {
+/// rBlocks each had borrowed then. Each prompt takes a new seed, because a cached one might not need its loan.
+fn round(
+    engines: &[&Node],
+    seeds: &mut RangeFrom<u64>,
+    output_tokens: usize,
+    reference: &mut Reference,
+) -> Result<Option<Vec<usize>>, String> {
     let mut running = Vec::new();
-    for engine in engines {
+    for (engine, seed) in engines.iter().zip(seeds) {
         let _full = FullPool::new(engine)?;
-        let mut pending = Pending::submit(engine, greedy(prompt(1, PROMPT_TOKENS), output_tokens))?;
+        let mut pending = Pending::submit(engine, greedy(prompt(seed, PROMPT_TOKENS), output_tokens))?;
         pending.wait_until_started()?;
         running.push(pending);
     }
@@ -103,9 +109,10 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     let cluster = setup.start(&checkpoint.files);
     let engines: Vec<&Node> = std::iter::once(&cluster.node).chain(&cluster.lenders).collect();
     // The first request may finish before the last one borrows; the round is then repeated.
-    let mut borrowed = None;
+    let (mut borrowed, mut seeds) = (None, 1..);
+    let output_tokens = OUTPUT_TOKENS[usize::from(settings.is_short())];
     until("a cycle of loans", || {
-        borrowed = round(&engines, OUTPUT_TOKENS[usize::from(settings.is_short())], &mut reference).transpose();
+        borrowed = round(&engines, &mut seeds, output_tokens, &mut reference).transpose();
         borrowed.is_some()
     });
     let borrowed = borrowed.expect("`until` waited for it")?;
