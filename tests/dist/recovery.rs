@@ -123,7 +123,7 @@ fn twelve_requests_at_once_outlive_a_creditor() {
     let lengths = [900, 17, 300, 1500, 64, 640, 5, 1100, 33, 450, 128, 720];
     let requests: Vec<(u64, usize)> = (0..).zip(lengths).collect();
     let expected = alone(&files, 8192, &requests, 64);
-    for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
+    let recoveries = |fabric| {
         let mut cluster = Setup::new(fabric, KvDtype::F32, &FOUR_NODES).start(&files);
         let streams: Vec<_> = requests.iter().map(|&(i, len)| cluster.submit(prompt(i, len), 64, false)).collect();
         until("creditors to hold KV", || cluster.lenders.iter().map(held).sum::<usize>() >= 500);
@@ -132,9 +132,14 @@ fn twelve_requests_at_once_outlive_a_creditor() {
         assert_eq!(found, expected, "{fabric:?}");
         let stats = cluster.node.stats();
         println!("{fabric:?}: {lost} tokens lost, {stats:?}");
-        assert!(stats.recoveries >= 1);
         cluster.assert_all_returned();
         cluster.stop();
+        stats.recoveries
+    };
+    for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
+        // The victim may hold only cache in transit, or KV of a request that is just finishing. Every run must give
+        // the right tokens, and one must have had to recover.
+        assert!((0..5).any(|_| recoveries(fabric) >= 1), "{fabric:?}: no kill affected a running request");
     }
 }
 
