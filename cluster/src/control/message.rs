@@ -127,7 +127,7 @@ pub enum Message {
     /// Creditor → debtor: the loan is unknown or has ended, because its lease expired or the debtor was considered
     /// dead.
     Lapsed { loan: LoanId, epoch: u32 },
-    /// Debtor → creditor: requests a loan of those of the `wanted` blocks that the creditor has cached.
+    /// Debtor → creditor: requests a loan of whichever `wanted` blocks the creditor has cached.
     Pin {
         /// Id chosen by the debtor; echoed in the reply.
         ticket: u64,

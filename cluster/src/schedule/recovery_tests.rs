@@ -243,14 +243,14 @@ impl World {
             return;
         }
         let places: Vec<_> = self.lenders.keys().copied().map(Some).chain([None]).collect();
-        let mut errands = Vec::new();
+        let mut migrations = Vec::new();
         for held in self.scheduler.holdings() {
             let from: Vec<_> = held.remote.keys().copied().map(Some).chain([None]).collect();
             let from = from[self.rng.random_range(0..from.len())];
             let to = places[self.rng.random_range(0..places.len())];
-            errands.push(Migration { request: held.request, blocks: self.rng.random_range(1..8), from, to });
+            migrations.push(Migration { request: held.request, blocks: self.rng.random_range(1..8), from, to });
         }
-        self.scheduler.set_migrations(errands);
+        self.scheduler.set_migrations(migrations);
         if self.rng.random_bool(0.2)
             && let Some(creditor) = places[self.rng.random_range(0..places.len())]
         {

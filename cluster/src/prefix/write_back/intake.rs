@@ -81,7 +81,7 @@ impl Intake {
         Some(Accepted { pool: pools[index].clone(), blocks, positions, stored, as_clean, limited })
     }
 
-    /// Names those of the accepted blocks that were `found`, and frees the others. Returns the reply to the offer: for
+    /// Names the accepted blocks that were `found`, and frees the others. Returns the reply to the offer: for
     /// each name, whether this node has the block now.
     pub fn finish(&mut self, accepted: Accepted, found: &[bool]) -> Vec<bool> {
         let Accepted { pool, blocks, positions, mut stored, as_clean, limited } = accepted;
