@@ -269,10 +269,13 @@ fn blocks_are_demoted_from_the_gpu_and_offered_on_to_a_lender() {
         let node = cluster.node(&[kind], &[gpu_pool(SMALL, 4).0, pool(SMALL, 32)]);
         store(&node.pools[0], &names);
         wait_for("write-back", || node.pools.iter().all(|pool| pool.cache().spare() == pool.blocks() as usize));
-        assert!(holds(&node.pools[1], &names) && holds(&lender.pools[0], &names));
+        // A block is clean once it has been sent, which is before the lender has stored it.
         let bytes = 4 * SMALL.block_bytes() as u64;
+        wait_for("the lender", || {
+            lender.service.stats().accepted_bytes >= bytes && lender.pools[0].table().counts().used == 0
+        });
+        assert!(holds(&node.pools[1], &names) && holds(&lender.pools[0], &names));
         assert_eq!((node.service.stats().demoted_bytes, lender.service.stats().accepted_bytes), (bytes, bytes));
-        assert_eq!(lender.pools[0].table().counts().used, 0);
     }
 }
 
