@@ -96,7 +96,7 @@ impl Device for Failing {
         &mut self,
         shape: &AttentionShape,
         norms: Option<HeadNorms<'_, Vector>>,
-        layer: usize,
+        layer: distkv::device::KvLayer,
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
@@ -111,7 +111,7 @@ impl Device for Failing {
         &mut self,
         shape: &AttentionShape,
         window: Option<u32>,
-        layer: usize,
+        layer: distkv::device::KvLayer,
         pool: &KvPool,
         qkv: &Buffer,
         o: &mut Buffer,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::experts::Gating;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{AttentionShape, AttnSeq, Device, Norm, Rope, RowSlot, StepInput};
+use distkv_compute::device::{AttentionShape, AttnSeq, Device, KvLayer, Norm, Rope, RowSlot, StepInput};
 use distkv_compute::kv::pool::KvPool;
 use distkv_compute::kv::rblock::{KvDtype, KvRun, KvShape};
 
@@ -64,7 +64,8 @@ fn allocates_nothing(math: Math) {
     let runs: Vec<KvRun> = (0..64).map(|b| KvRun { block: b, position: b * 16, tokens: 16 }).collect();
     let seqs = [AttnSeq { row: 0, rows: 1, position: 1023, run: 0, runs: 64 }];
     let slots = [RowSlot { position: 1023, block: 63, offset: 15 }];
-    let step = StepInput { tokens: &[3], slots: &slots, seqs: &seqs, runs: &runs, decoding: 1, logit_rows: &[] };
+    let step =
+        StepInput { tokens: &[3], slots: &slots, seqs: &seqs, runs: &runs, decoding: 1, logit_rows: &[], windows: &[] };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();
     // A worker may allocate the first time it gets work, and on a busy machine that can be after the first step.
@@ -74,8 +75,8 @@ fn allocates_nothing(math: Math) {
         device.embed(&o_weight, &mut x);
         device.rms_norm(&x, 1, Norm { weight: &norm, eps: 1e-5 }, &mut h);
         device.linear(&h, 1, &qkv_weight, None, &mut qkv);
-        device.rope_append(&shape, None, 0, &pool, &mut qkv);
-        device.attention(&shape, None, 0, &pool, &qkv, &mut o, &mut lse);
+        device.rope_append(&shape, None, KvLayer::full(0), &pool, &mut qkv);
+        device.attention(&shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
         device.linear_add(&o, 1, &o_weight, None, &mut x);
         device.rms_norm(&x, 1, Norm { weight: &norm, eps: 1e-5 }, &mut h);
         device.linear(&h, 1, &up_weight, None, &mut up);

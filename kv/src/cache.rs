@@ -158,7 +158,8 @@ impl PrefixCache {
         }
     }
 
-    /// Drops a reference to a block that a faster tier now has too, which makes it the next to be evicted.
+    /// Drops a reference to a block that is not worth writing back, for example because another tier has it too. It
+    /// becomes the next to be evicted.
     pub fn release_duplicate(&mut self, block: BlockRef) {
         if self.release_reference(block) {
             self.push_oldest(Queue::Clean, block.index);
@@ -168,6 +169,16 @@ impl PrefixCache {
     /// Names a block whose KV is complete in all layers and will not change. Returns false, and leaves the block
     /// unnamed, if it has been freed or if another block with this name is in use.
     pub fn insert(&mut self, name: BlockName, block: BlockRef) -> bool {
+        let is_new = self.name_of(block).is_none();
+        let inserted = self.insert_transient(name, block);
+        if inserted && is_new {
+            self.persist(block);
+        }
+        inserted
+    }
+
+    /// Like [`insert`](Self::insert), but the block is not written to disk unless it is [persisted](Self::persist).
+    pub fn insert_transient(&mut self, name: BlockName, block: BlockRef) -> bool {
         let is_held = |state| matches!(state, State::Held { named: false, .. });
         let entry = self.table.entry(block.index).filter(|entry| entry.generation == block.generation);
         if !entry.is_some_and(|entry| is_held(entry.state)) {
@@ -186,13 +197,17 @@ impl PrefixCache {
         let slot = &mut self.slots[block.index as usize];
         (slot.name, slot.generation) = (Some(name), block.generation);
         self.segments.add(name.segment);
-        if let Some(inserted) = &mut self.inserted {
+        true
+    }
+
+    /// Adds a named block to those that [`take_inserted`](Self::take_inserted) returns.
+    pub fn persist(&mut self, block: BlockRef) {
+        if let (Some(name), Some(inserted)) = (self.name_of(block), &mut self.inserted) {
             if inserted.len() == self.slots.len() {
                 inserted.pop_front();
             }
             inserted.push_back(name);
         }
-        true
     }
 
     /// Removes all names. Referenced blocks are freed with their last reference.

@@ -38,6 +38,6 @@ pub struct LayerAttention {
     pub heads: AttentionShape,
     /// Sliding window in tokens, the current one included; `None` for full attention.
     pub window: Option<u32>,
-    /// Pool layer that stores the keys and values. Several model layers may share one.
+    /// Index of the layer whose keys and values it uses. Several layers may share one.
     pub kv: usize,
 }

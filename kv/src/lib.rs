@@ -5,6 +5,7 @@ pub mod cache;
 pub mod copy;
 pub mod entry;
 pub mod exchange;
+pub mod groups;
 pub mod heads;
 pub mod leases;
 pub mod migration;

@@ -1,5 +1,5 @@
-//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt and all tokens up to the
-//! block's end, so it means the same in every process and on every disk.
+//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt, the layer group and all
+//! tokens up to the block's end, so it means the same in every process and on every disk.
 //!
 //! The disk tier stores these names: changing a hash input or the segment boundaries changes its format.
 
@@ -94,6 +94,15 @@ pub struct BlockName {
 impl BlockName {
     /// Size of the encoding.
     pub const BYTES: usize = 24;
+
+    /// The name of the same tokens' block in a layer group, given this one in group 0. All sliding-window groups share
+    /// a segment, because their blocks are useful only together.
+    pub fn in_group(self, group: usize) -> Self {
+        const STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        let hash = u128::from_le_bytes(self.hash.0).wrapping_add(STEP.wrapping_mul(group as u128));
+        let segment = if group == 0 { self.segment.0 } else { self.segment.0 ^ u64::MAX << 8 };
+        Self { hash: BlockHash(hash.to_le_bytes()), segment: Segment(segment) }
+    }
 
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -194,6 +203,16 @@ mod tests {
         }
         assert_ne!(Salt::NONE.with(b"a").with(b"b"), Salt::NONE.with(b"ab"));
         assert_eq!(BlockName::from_bytes(names[1].to_bytes()), names[1]);
+    }
+
+    #[test]
+    fn names_differ_between_layer_groups() {
+        let name = chain(b"model", Salt::NONE, &[1, 2])[0];
+        let [full, first, second] = [0, 1, 2].map(|group| name.in_group(group));
+        assert_eq!(full, name);
+        assert!(full.hash != first.hash && first.hash != second.hash && full.hash != second.hash);
+        assert!(first.segment == second.segment && first.segment != full.segment);
+        assert_eq!(first.segment.blocks(), full.segment.blocks());
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::heads::AttentionShape;
+
 /// Tokens of an rBlock unless configured otherwise.
 pub const DEFAULT_BLOCK_TOKENS: usize = 16;
 
@@ -85,16 +87,14 @@ impl KvDtype {
     }
 }
 
-/// Shape of one model's KV: everything needed to find a byte of it.
+/// Shape of an rBlock, which holds the KV of one [layer group](super::groups).
 ///
-/// Physical layout: per layer one pool `[blocks, 2 (k, v), kv_heads,
-/// block_tokens, head_dim]`, so that one layer of an rBlock is one contiguous
-/// run of [`layer_bytes`](Self::layer_bytes) bytes. If a model's layers have
-/// two kinds of heads, this describes the wider kind, and the other uses the start
-/// of each rBlock; see [`with_heads`](Self::with_heads).
+/// Physical layout: per layer one pool `[blocks, 2 (k, v), kv_heads, block_tokens, head_dim]`, so that one layer of an
+/// rBlock is one contiguous run of [`layer_bytes`](Self::layer_bytes) bytes. If a model has two kinds of heads, this
+/// describes the wider kind, and several narrower layers share one pool layer; see [`locate`](Self::locate).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KvShape {
-    /// Transformer layers.
+    /// Pool layers.
     pub layers: u32,
     /// KV heads per layer.
     pub kv_heads: u32,
@@ -126,8 +126,8 @@ impl KvShape {
         self.block_bytes() / self.block_tokens as usize
     }
 
-    /// The shape of a layer with these heads, which uses the start of each rBlock, and how many such layers would fit in
-    /// one. `None` if that is not a whole number.
+    /// The shape of a layer with these heads, and how many such layers fit in a pool layer. `None` if that is not a
+    /// whole number.
     pub fn with_heads(&self, kv_heads: usize, head_dim: usize) -> Option<(Self, u32)> {
         let shape = Self { kv_heads: kv_heads as u32, head_dim: head_dim as u32, ..*self };
         let ours = self.kv_heads as usize * self.head_dim as usize;
@@ -135,6 +135,14 @@ impl KvShape {
             0 => Some((shape, 1)),
             theirs => ours.is_multiple_of(theirs).then_some((shape, (ours / theirs) as u32)),
         }
+    }
+
+    /// For layer `index` of a group whose layers have these heads: its pool layer, and its byte offset in that layer of
+    /// a block. `None` if the block has no such layer.
+    pub fn locate(&self, heads: &AttentionShape, index: usize) -> Option<(usize, usize)> {
+        let (shape, packed) = self.with_heads(heads.kv_heads, heads.head_dim)?;
+        let (layer, part) = (index / packed as usize, index % packed as usize);
+        (layer < self.layers as usize).then_some((layer, part * shape.layer_bytes()))
     }
 
     /// Blocks that hold `tokens` tokens.

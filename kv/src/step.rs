@@ -33,7 +33,23 @@ pub struct AttnSeq {
     pub runs: u32,
 }
 
-/// Everything that is fixed for one step.
+/// The part of a [`StepInput`] that differs between layer groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupInput {
+    pub slots: Vec<RowSlot>,
+    pub seqs: Vec<AttnSeq>,
+    pub runs: Vec<KvRun>,
+}
+
+impl GroupInput {
+    pub fn clear(&mut self) {
+        self.slots.clear();
+        self.seqs.clear();
+        self.runs.clear();
+    }
+}
+
+/// Everything that is fixed for one step. `slots`, `seqs` and `runs` are those of layer group 0.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
     /// Token of each row, or [`CHOSEN`] with a row of logits.
@@ -50,4 +66,27 @@ pub struct StepInput<'a> {
     pub decoding: u32,
     /// Rows whose logits are wanted, ascending.
     pub logit_rows: &'a [u32],
+    /// The sliding-window groups, from group 1.
+    pub windows: &'a [GroupInput],
+}
+
+impl StepInput<'_> {
+    /// The step as each layer group sees it.
+    pub fn groups(&self) -> impl Iterator<Item = Self> + Clone {
+        let full = Self { windows: &[], ..*self };
+        let windows =
+            self.windows.iter().map(move |GroupInput { slots, seqs, runs }| Self { slots, seqs, runs, ..full });
+        std::iter::once(full).chain(windows)
+    }
+
+    /// Sliding-window groups for a step that is built without a scheduler: group `g` uses the blocks of group 0 plus
+    /// `g · stride`.
+    pub fn strided_windows(&self, groups: usize, stride: u32) -> Vec<GroupInput> {
+        let group = |shift: u32| GroupInput {
+            slots: self.slots.iter().map(|slot| RowSlot { block: slot.block + shift, ..*slot }).collect(),
+            seqs: self.seqs.to_vec(),
+            runs: self.runs.iter().map(|run| KvRun { block: run.block + shift, ..*run }).collect(),
+        };
+        (1..=groups as u32).map(|index| group(index * stride)).collect()
+    }
 }

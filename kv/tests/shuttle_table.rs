@@ -6,6 +6,8 @@
 
 #[path = "../src/entry.rs"]
 mod entry;
+#[path = "../src/heads.rs"]
+mod heads;
 #[path = "../src/rblock.rs"]
 mod rblock;
 #[path = "../src/table.rs"]

@@ -13,7 +13,7 @@ use crate::kv::rblock::InstanceId;
 pub struct DebtorConfig {
     /// This instance.
     pub instance: InstanceId,
-    /// The model's layers.
+    /// The layers whose KV may be at creditors.
     pub layers: Vec<LayerAttention>,
     /// Most rows of a step.
     pub max_rows: usize,

@@ -37,7 +37,8 @@ mod source;
 
 use crate::device::{self, Device, LaneRows};
 
-/// What DistAttention does inside a step, seen from the transformer.
+/// What DistAttention does inside a step, seen from the transformer. Only the
+/// [pooled layers](crate::kv::groups::LayerGroups::pooled) take part, and `layer` is an index into those.
 pub trait LayerHook<D: Device> {
     /// A step begins: which of its rows have keys with creditors, whose lanes the
     /// device knows from now on.

@@ -15,8 +15,8 @@ use crate::device::cuda::driver::{Event, Graph, Stream};
 use crate::device::cuda::{CudaDevice, CudaOptions, Element};
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use crate::device::{
-    AttentionShape, AttnSeq, Device, DeviceError, HeldStep, HolderKernel, LaneRows, LayerAttention, Rope, RowSlot,
-    SlotBody, StepInput,
+    AttentionShape, AttnSeq, Device, DeviceError, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope,
+    RowSlot, SlotBody, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -191,15 +191,15 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     device.upload(&mut qkv, &work.queries(rows, shape.qkv_width()))?;
     let tokens = vec![0; rows];
     let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
-    let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[] };
+    let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], windows: &[] };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope, &step, &pool, &[])?;
     // Run once so that lazy initialization happens outside graph capture.
-    device.attention(shape, None, 0, &pool, &qkv, &mut o, &mut lse);
+    device.attention(shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
     device.end_step()?;
     let launches = LAUNCHES.next_multiple_of(kv.layers as usize);
     let attentions = LaunchGraph::capture(&mut device, launches, |device, i| {
-        device.attention(shape, None, i % kv.layers as usize, &pool, &qkv, &mut o, &mut lse);
+        device.attention(shape, None, KvLayer::full(i % kv.layers as usize), &pool, &qkv, &mut o, &mut lse);
     })?;
     let attend = |_: &mut CudaDevice| attentions.time();
     let mut figures = run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;

@@ -71,11 +71,11 @@ where
     let longest = args.prefill.iter().copied().max().unwrap_or(0);
     let threads = args.engine.threads();
     let mut parts = args.engine.model_parts(&files, None, threads)?;
-    let shape = parts.kv_shape();
+    let (shape, groups) = (parts.kv_shape(), config.layer_groups());
     // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
     let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
     let blocks = (blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4);
-    parts.kv_bytes = Some(blocks * shape.block_bytes());
+    parts.kv_bytes = Some(blocks * groups.count() * shape.block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
     let rows = parts.schedule.max_rows;
     nvtx::open();
@@ -140,7 +140,7 @@ where
             bandwidth = bandwidth.max(sweep(bench.device)?);
             best = best.max(bandwidth);
             let median = times.value_at_quantile(0.5) as f64 / 1e9;
-            let kv = (batch * (depth + args.steps / 2) * shape.token_bytes()) as f64;
+            let kv = (batch * kv_elements(&config, depth + args.steps / 2) * shape.dtype.size()) as f64;
             let bytes = bytes_per_step as f64 - unread_bytes(batch) + kv;
             let name = format!("decode batch {batch} depth {depth}");
             report.latency(name.clone(), times);
@@ -163,6 +163,14 @@ fn checked_step<D: Device>(
     let took = step(bench)?;
     ensure!(bench.is_finite(), "the model produced non-finite logits");
     Ok(took)
+}
+
+/// The key and value elements that one row reads in a context of `tokens` tokens.
+fn kv_elements(config: &ModelConfig, tokens: usize) -> usize {
+    let layers = (0..config.layers).map(|layer| config.layer_attention(layer));
+    layers
+        .map(|layer| 2 * layer.heads.kv_width() * layer.window.map_or(tokens, |window| tokens.min(window as usize)))
+        .sum()
 }
 
 /// FLOPs to prefill `tokens` tokens: two per weight and token in the linear layers, plus causal attention.

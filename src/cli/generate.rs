@@ -171,9 +171,8 @@ struct Cluster {
 impl Cluster {
     /// Starts the nodes and waits until they have joined.
     fn start(args: &Args, files: &ModelFiles) -> anyhow::Result<Self> {
-        let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
         let tokens = args.kv_tokens_per_node.unwrap_or(files.config.max_positions);
-        let kv_bytes = shape.blocks_for(tokens) * shape.block_bytes();
+        let kv_bytes = files.config.kv_bytes(tokens, args.engine.block_tokens, args.engine.kv_dtype.into());
         let threads = args.engine.threads();
         let mut config = private_cluster(&args.fabric)?;
         let engine = |config: &NodeConfig| {
@@ -302,7 +301,7 @@ fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
         std::thread::sleep(Duration::from_millis(5));
     }
     let deadline = Instant::now() + Duration::from_secs(1);
-    while !node.view().covers_lendable_memory(node.stats().reach_tokens) && Instant::now() < deadline {
+    while !node.view().covers_lendable_memory(node.stats().reach_blocks) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::args::options::Bytes;
 use crate::args::{model as model_arg, text_file};
 use crate::device::tensor::DType;
-use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
+use crate::kv::rblock::KvDtype;
 use crate::model::load::{self, ModelFiles};
 use crate::model::rope::RopeScaling;
 use crate::model::synth::{self, Scaling};
@@ -204,7 +204,8 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "rope": rope,
         "sliding_layers": windows,
         "sliding_window": config.windows.iter().flatten().next(),
-        "kv_bytes_per_token": config.kv_shape(DEFAULT_BLOCK_TOKENS, KvDtype::Bf16).token_bytes(),
+        "kv_bytes_per_token": config.kv_bytes(1, 1, KvDtype::Bf16),
+        "kv_bytes_per_token_beyond_window": config.kv_shape(1, KvDtype::Bf16).token_bytes(),
         "tokenizer": model.tokenizer.as_ref().map(|t| t.vocab_size()),
         "chat_template": model.chat.is_some(),
         "bos": config.bos,
@@ -257,7 +258,9 @@ fn print_report(report: &Value) {
     }
     line("options", options.join(", "));
     line("context", format!("{} tokens", report["max_positions"]));
-    line("KV", format!("{} per token in bf16", bytes(number("kv_bytes_per_token"))));
+    let (within, beyond) = (number("kv_bytes_per_token"), number("kv_bytes_per_token_beyond_window"));
+    let beyond = if beyond < within { format!(", {} beyond the window", bytes(beyond)) } else { String::new() };
+    line("KV", format!("{} per token in bf16{beyond}", bytes(within)));
     let tokens = match report["tokenizer"].as_u64() {
         Some(n) => format!("{n} tokens"),
         None => "none".to_owned(),

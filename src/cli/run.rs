@@ -105,8 +105,8 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     let max_len = args.engine.max_model_len(&files.config);
     // On a GPU the KV cache takes all free memory. On the CPU it holds one full context, up to 1/4 of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {
-        let shape = files.config.kv_shape(args.engine.block_tokens, args.engine.kv_dtype.into());
-        (shape.blocks_for(max_len) * shape.block_bytes()).min(host::free_memory().map_or(usize::MAX, |free| free / 4))
+        let context = files.config.kv_bytes(max_len, args.engine.block_tokens, args.engine.kv_dtype.into());
+        context.min(host::free_memory().map_or(usize::MAX, |free| free / 4))
     });
     let config = private_cluster(&FabricOptions::default())?;
     let node = Node::engine(&config, args.engine.model_parts(&files, kv_bytes, args.engine.threads())?)?;

@@ -10,7 +10,8 @@ use crate::kv::rblock::KvRun;
 use crate::model::sampler::{Sampler, SamplingParams};
 use crate::model::transformer::Transformer;
 
-/// Runs steps of sequences whose rBlocks are consecutive from the start of an otherwise unused pool.
+/// Runs steps of sequences whose rBlocks are consecutive in an otherwise unused pool, of which each layer group
+/// has an equal part.
 pub struct ByHand<'a, D: Device> {
     pub device: &'a mut D,
     model: &'a mut Transformer<D>,
@@ -72,6 +73,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             runs: &runs,
             decoding: 0,
             logit_rows: &[last],
+            windows: &[],
         })
     }
 
@@ -89,7 +91,15 @@ impl<'a, D: Device> ByHand<'a, D> {
             .collect();
         let wanted: Vec<u32> = (0..batch as u32).collect();
         let decoding = batch as u32;
-        self.step(&StepInput { tokens: &ids, slots: &slots, seqs: &seqs, runs: &runs, decoding, logit_rows: &wanted })
+        self.step(&StepInput {
+            tokens: &ids,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &runs,
+            decoding,
+            logit_rows: &wanted,
+            windows: &[],
+        })
     }
 
     /// Runs a step with greedy sampling, or up to the logits if the device leaves sampling to the host.
@@ -99,6 +109,9 @@ impl<'a, D: Device> ByHand<'a, D> {
         let likeliest = sampler.device_params(0, vocab);
         let choices: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..likeliest }).collect();
         let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
+        let groups = self.model.groups();
+        let windows = input.strided_windows(groups.windows().groups, self.pool.blocks() / groups.count() as u32);
+        let input = &StepInput { windows: &windows, ..*input };
         let started = Instant::now();
         let _step = range(c"step");
         let pass = range(if input.decoding > 0 { c"decode" } else { c"prefill" });
@@ -131,7 +144,7 @@ const SLOW: Duration = Duration::from_millis(100);
 /// for autotuning or kernel loading.
 pub fn first_steps<D: Device>(device: &mut D, model: &mut Transformer<D>, pool: &KvPool, longest: usize) -> Result<()> {
     let started = Instant::now();
-    let longest = longest.min(pool.blocks() as usize * pool.shape().block_tokens as usize);
+    let longest = longest.min(pool.blocks() as usize / model.groups().count() * pool.shape().block_tokens as usize);
     let mut steps = ByHand::new(device, model, pool, 1, 0);
     steps.decode(1, 0)?;
     let (mut tokens, mut took) = (1, steps.decode(1, 1)?);

@@ -187,7 +187,9 @@ pub struct EngineStats {
     pub blocks_fetched: u64,
     /// Borrowed rBlocks that lack their replica.
     pub unreplicated_blocks: usize,
-    /// The most tokens whose KV fits in local and lendable memory.
+    /// rBlocks of local and lendable memory.
+    pub reach_blocks: usize,
+    /// The longest context that fits in them.
     pub reach_tokens: usize,
     /// Nanoseconds since start that the device computed, and that it waited for the host between consecutive steps.
     /// Measured by its own clock, if it has one.

@@ -10,6 +10,7 @@ use super::command::Command;
 use super::handle::{EngineStats, Output, Rejected, Request, Submit};
 use super::lost::Lost;
 use crate::attention::exchange::ExchangeStats;
+use crate::kv::groups::Windows;
 use crate::kv::pool::KvPool;
 
 pub(super) struct Shared {
@@ -23,6 +24,7 @@ pub(super) struct Shared {
     /// Submitted requests that `stats` does not count yet.
     pub queued: AtomicUsize,
     pub pool: Arc<KvPool>,
+    pub windows: Windows,
     pub exchange: Arc<ExchangeStats>,
     pub lost: Lost,
 }
@@ -33,7 +35,8 @@ impl Shared {
     }
 
     fn reach_tokens(&self) -> usize {
-        self.reach.load(Ordering::Relaxed) * self.pool.shape().block_tokens as usize
+        let block_tokens = self.pool.shape().block_tokens as usize;
+        self.windows.longest(self.reach.load(Ordering::Relaxed), block_tokens) * block_tokens
     }
 }
 
@@ -73,6 +76,7 @@ impl Submit for Shared {
         stats.blocks_lent = self.pool.lent() as usize;
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
+        stats.reach_blocks = self.reach.load(Ordering::Relaxed);
         stats.reach_tokens = self.reach_tokens();
         stats
     }

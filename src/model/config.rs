@@ -3,6 +3,7 @@
 
 use crate::device::experts::{Gating, Routing};
 use crate::device::{AttentionShape, LayerAttention, QueryScaling, Rope};
+use crate::kv::groups::LayerGroups;
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
@@ -177,7 +178,7 @@ impl ModelConfig {
         self.extras.values_are_keys && self.window(layer).is_none()
     }
 
-    /// Returns the heads, sliding window and KV layer that `layer` attends with.
+    /// Returns the heads and sliding window of `layer`, and the model layer whose KV it uses.
     pub fn layer_attention(&self, layer: usize) -> LayerAttention {
         let window = self.window(layer);
         let heads = self.extras.full_heads.filter(|_| window.is_none()).unwrap_or(self.attention);
@@ -212,16 +213,18 @@ impl ModelConfig {
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)
     }
 
-    /// Shape of the KV cache, sized for the layer type with the widest KV.
+    pub fn layer_groups(&self) -> LayerGroups {
+        LayerGroups::new(&(0..self.layers).map(|layer| self.layer_attention(layer)).collect::<Vec<_>>())
+    }
+
+    /// Shape of an rBlock.
     pub fn kv_shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
-        let kinds = [Some(self.attention), self.extras.full_heads];
-        let widest = kinds.into_iter().flatten().max_by_key(AttentionShape::kv_width).unwrap_or(self.attention);
-        KvShape {
-            layers: self.kv_layers() as u32,
-            kv_heads: widest.kv_heads as u32,
-            head_dim: widest.head_dim as u32,
-            block_tokens: block_tokens as u32,
-            dtype,
-        }
+        self.layer_groups().shape(block_tokens, dtype)
+    }
+
+    /// Size of a pool that holds `tokens` tokens in all layers, so that any sequences of that total length fit.
+    pub fn kv_bytes(&self, tokens: usize, block_tokens: usize, dtype: KvDtype) -> usize {
+        let shape = self.kv_shape(block_tokens, dtype);
+        shape.blocks_for(tokens) * self.layer_groups().count() * shape.block_bytes()
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::attention::LayerHook;
 use crate::device::nvtx::range;
-use crate::device::{self, AttentionShape, Device, LayerAttention, Norm, Pass, SampleRequest, StepInput};
+use crate::device::{self, AttentionShape, Device, KvLayer, LayerAttention, Norm, Pass, SampleRequest, StepInput};
+use crate::kv::groups::LayerGroups;
 use crate::kv::pool::KvPool;
 
 use super::config::ModelConfig;
@@ -36,6 +37,7 @@ struct AttentionBuffers<D: Device> {
 /// A model loaded on a device.
 pub struct Transformer<D: Device> {
     config: ModelConfig,
+    groups: LayerGroups,
     embedding: D::Matrix,
     layers: Vec<Layer<D>>,
     final_norm: D::Vector,
@@ -98,12 +100,16 @@ impl<D: Device> Transformer<D> {
             selected: device.buffer_f32(max_logits, config.hidden)?,
             logits: device.buffer_f32(max_logits, config.vocab)?,
         };
-        let config = config.clone();
-        Ok(Self { config, embedding, layers, final_norm, lm_head, inputs, scratch, max_rows, max_logits })
+        let (config, groups) = (config.clone(), config.layer_groups());
+        Ok(Self { config, groups, embedding, layers, final_norm, lm_head, inputs, scratch, max_rows, max_logits })
     }
 
     pub fn config(&self) -> &ModelConfig {
         &self.config
+    }
+
+    pub fn groups(&self) -> &LayerGroups {
+        &self.groups
     }
 
     /// Maximum rows (tokens) per step.
@@ -140,7 +146,8 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         let logit_count = step.logit_rows.len();
         assert!(step.tokens.len() <= self.max_rows && logit_count <= self.max_logits, "step exceeds the row limits");
-        let Self { config, scratch: s, .. } = self;
+        assert_eq!(step.windows.len(), self.groups.windows().groups, "a step has an input for each layer group");
+        let Self { config, groups, scratch: s, .. } = self;
         let norm = |weight| Norm { weight, eps: config.norm_eps };
 
         let lanes = hook.begin(device)?;
@@ -166,7 +173,7 @@ impl<D: Device> Transformer<D> {
             let attn =
                 s.attn.iter_mut().find(|known| known.heads == heads).expect("every QKV layout has attention buffers");
             device.linear(&s.normed, rows, &layer.qkv, layer.qkv_bias.as_ref(), &mut attn.qkv);
-            attend(device, pool, hook, config, layer, index, attn, local);
+            attend(device, pool, hook, (config, groups), layer, index, attn, local);
             if let Some(sinks) = &layer.sinks {
                 device.apply_sinks(rows, sinks, &attn.lse, &mut attn.attn_out);
             }
@@ -227,14 +234,15 @@ fn attend<D: Device>(
     device: &mut D,
     pool: &KvPool,
     hook: &mut impl LayerHook<D>,
-    config: &ModelConfig,
+    (config, groups): (&ModelConfig, &LayerGroups),
     layer: &Layer<D>,
     index: usize,
     attn: &mut AttentionBuffers<D>,
     local: bool,
 ) {
     let exchange = || (!local).then(|| range(c"exchange"));
-    let LayerAttention { heads, window, kv } = config.layer_attention(index);
+    let LayerAttention { heads, window, .. } = config.layer_attention(index);
+    let (kv, pooled) = (groups.kv(index), groups.pooled_index(index));
     let AttentionBuffers { heads: row, qkv, attn_out, lse } = attn;
     if let Some(local) = &config.extras.local_rope {
         let is_full = |layer| config.window(layer).is_none();
@@ -244,18 +252,22 @@ fn attend<D: Device>(
         }
     }
     let norms = layer.head_norms.as_ref().map(|norms| norms.view(config.norm_eps));
-    device.rope_append(row, norms, kv, pool, qkv);
+    // A KV-sharing layer appends nothing.
+    device.rope_append(row, norms, if row.kv_heads > 0 { kv } else { KvLayer::full(0) }, pool, qkv);
     if let Some(growth) = config.extras.growth {
         device.scale_queries(&heads, growth, qkv);
     }
-    let sending = exchange();
-    hook.queries_ready(index, device, qkv);
-    drop(sending);
+    if let Some(pooled) = pooled {
+        let _sending = exchange();
+        hook.queries_ready(pooled, device, qkv);
+    }
     let attention = range(c"attention");
     device.attention(&heads, window, kv, pool, qkv, attn_out, lse);
     drop(attention);
-    let _merging = exchange();
-    hook.local_done(index, device, attn_out, lse);
+    if let Some(pooled) = pooled {
+        let _merging = exchange();
+        hook.local_done(pooled, device, attn_out, lse);
+    }
 }
 
 /// Adds the attention output projection to the residual stream, then applies the pre-MLP norm.

@@ -125,13 +125,12 @@ impl ClusterView {
         self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own).count())
     }
 
-    /// Whether `tokens`, the longest context that the engine currently accepts, already includes all memory that the
-    /// ledger shows as lendable.
-    pub fn covers_lendable_memory(&self, tokens: usize) -> bool {
+    /// Whether `blocks`, the memory that the engine counts on, already includes all that the ledger shows as lendable.
+    pub fn covers_lendable_memory(&self, blocks: usize) -> bool {
         self.read(|own, ledger| {
             let Some((own_row, shape)) = ledger.get(own).and_then(|row| Some((row, row.shape?))) else { return true };
             let lent = ledger.pools_for(own).map(|pool| pool.capacity(&shape) as usize);
-            tokens >= (own_row.total() as usize + lent.sum::<usize>()) * shape.block_tokens as usize
+            blocks >= own_row.total() as usize + lent.sum::<usize>()
         })
     }
 

@@ -129,7 +129,7 @@ pub fn cpu_holder(config: &NodeConfig) -> Result<Box<dyn HolderKernel>, NodeErro
 }
 
 /// Minimum KV pool size, in blocks.
-const MIN_BLOCKS: usize = 4;
+pub(super) const MIN_BLOCKS: usize = 4;
 
 pub(super) fn blocks(shape: &KvShape, bytes: usize) -> Result<u32, NodeError> {
     let (block, minimum) = (shape.block_bytes(), MIN_BLOCKS * shape.block_bytes());

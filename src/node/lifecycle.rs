@@ -13,7 +13,7 @@ impl Node {
     pub async fn wait_for_lendable_memory(&self) {
         let Some(engine) = self.handle() else { return };
         let deadline = Instant::now() + Duration::from_secs(1);
-        while !self.view().covers_lendable_memory(engine.stats().reach_tokens) && Instant::now() < deadline {
+        while !self.view().covers_lendable_memory(engine.stats().reach_blocks) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

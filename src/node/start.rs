@@ -13,7 +13,7 @@ use distkv_fabric::{Memory, ofi};
 use super::Node;
 use super::assembly::{Assembly, HostTierParts};
 use super::cache::Cache;
-use super::device::{DeviceName, EngineDevice, blocks, cpu_holder};
+use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
 use super::identity::fingerprint;
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports};
@@ -223,6 +223,18 @@ impl ModelParts {
     pub fn kv_shape(&self) -> KvShape {
         self.config.kv_shape(self.block_tokens, self.kv_dtype)
     }
+
+    /// `kv_bytes`, raised if necessary to hold one sliding window, which cannot be borrowed.
+    fn pool_bytes(&self) -> Option<usize> {
+        let (given, shape, windows) = (self.kv_bytes?, self.kv_shape(), self.config.layer_groups().windows());
+        let window = windows.decode_blocks(self.block_tokens).min(shape.blocks_for(self.max_model_len + 1));
+        let minimum = (windows.groups * window + MIN_BLOCKS) * shape.block_bytes();
+        if windows.groups == 0 || given >= minimum {
+            return Some(given);
+        }
+        tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window");
+        Some(minimum)
+    }
 }
 
 impl Node {
@@ -250,7 +262,7 @@ impl Node {
             model.schedule.max_logits,
             &mut model.progress,
         )?;
-        let pool = Arc::new(device.pool(shape, model.kv_bytes, model.spare_bytes)?);
+        let pool = Arc::new(device.pool(shape, model.pool_bytes(), model.spare_bytes)?);
         if D::NEEDS_WARMUP {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;
             device.autotune()?;
@@ -272,7 +284,7 @@ impl Node {
         let debtor = Debtor::new(
             DebtorConfig {
                 instance: assembly.config.instance,
-                layers: (0..model.config.layers).map(|layer| model.config.layer_attention(layer)).collect(),
+                layers: transformer.groups().pooled().collect(),
                 max_rows: model.schedule.max_rows,
                 queries: device.query_dtype(),
                 ahead: D::IS_ASYNC,

@@ -68,7 +68,7 @@ pub struct Setup {
     pub device: DeviceName,
     pub fabric: FabricChoice,
     pub kv_dtype: KvDtype,
-    /// KV capacity in tokens of node 0, then of each lender.
+    /// KV capacity in tokens of node 0, then of each lender. Node 0 also has room for one sliding window.
     pub tokens: Vec<usize>,
     pub chunk: usize,
     /// Maximum number of sequences per step.
@@ -193,7 +193,9 @@ impl Setup {
         let tap = self.taps.then(|| -> LogitTap {
             Box::new(move |_, position, row| seen.lock().unwrap().push((position, row.to_vec())))
         });
-        let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0])), tap);
+        let windows = files.config.layer_groups().windows();
+        let window_tokens = windows.groups * windows.decode_blocks(16) * 16;
+        let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0] + window_tokens)), tap);
         let name = config.cluster.clone();
         let node = engine(
             &NodeConfig { join, ..config.clone() },

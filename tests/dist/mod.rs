@@ -5,6 +5,7 @@ mod host_tier;
 mod moves;
 mod paths;
 mod recovery;
+mod windows;
 
 use crate::common::cluster::{Cluster, Logits, Setup, model, outcome, prompt, tokens, until};
 use distkv::attention::exchange::Stage;

@@ -163,7 +163,8 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     let rope = Rope { inv_freq: vec![1.0; 8], magnitude: 1.0, interleaved: false };
     let seqs = [AttnSeq { row: 0, rows: 1, position: 16, run: 0, runs: 0 }];
     let slots = [RowSlot { position: 16, block: 0, offset: 0 }];
-    let step = StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+    let step =
+        StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] };
     let lanes = LayerHook::<CpuDevice>::begin(&mut debtor, &mut device).unwrap();
     device.begin_step(&rope, &step, &pool, &lanes).unwrap();
     let [qkv, mut o, mut lse] = [128, 64, 4].map(|cols| device.buffer(1, cols).unwrap());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, Norm, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, KvLayer, Norm, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;
@@ -120,7 +120,15 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
     let slots: Vec<RowSlot> =
         (0..rows as u32).map(|r| RowSlot { position: r, block: r / 16, offset: r % 16 }).collect();
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-    let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+    let step = StepInput {
+        tokens: &tokens,
+        slots: &slots,
+        seqs: &seqs,
+        runs: &[],
+        decoding: 0,
+        logit_rows: &[],
+        windows: &[],
+    };
     checked(device.begin_step(&ROPE(8), &step, pool, &[]))?;
     let mut residual = checked(device.buffer_f32(rows, hidden))?;
     let mut normed = checked(device.buffer(rows, hidden))?;
@@ -314,6 +322,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             runs: &case.runs,
             decoding: 0,
             logit_rows: &logit_rows,
+            windows: &[],
         };
         let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;
@@ -325,8 +334,8 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             if device.is_short() != fused {
                 return Err(format!("{:?}: is_short is {}", case.seqs, device.is_short()));
             }
-            device.rope_append(&shape, norms, LAYER, &pool, &mut qkv);
-            device.attention(&shape, case.window, LAYER, &pool, &qkv, &mut o, &mut lse);
+            device.rope_append(&shape, norms, KvLayer::full(LAYER), &pool, &mut qkv);
+            device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             checked(device.end_step())?;
             let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);
             checked(device.download(&o, rows, &mut got))?;

@@ -8,8 +8,8 @@ use distkv::device::cuda::{CudaDevice, Element};
 use distkv::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
 use distkv::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use distkv::device::{
-    AttentionShape, AttnSeq, Device, DirectEndpoints, HeldStep, HolderKernel, LaneRows, LayerAttention, Pass, RowSlot,
-    StepInput,
+    AttentionShape, AttnSeq, Device, DirectEndpoints, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Pass,
+    RowSlot, StepInput,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape};
@@ -91,6 +91,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         runs: &[],
         decoding: rows as u32,
         logit_rows: &logit_rows,
+        windows: &[],
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true }];
@@ -114,7 +115,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
                 return Err(format!("step {round} was {}replayed", if is_replayed { "not " } else { "" }));
             }
             if !is_replayed {
-                device.rope_append(&SHAPE, None, 0, pool, &mut qkv);
+                device.rope_append(&SHAPE, None, KvLayer::full(0), pool, &mut qkv);
                 for layer in 0..LAYERS {
                     device.send_queries(&SHAPE, id, layer, &qkv);
                     device.merge_partials(&SHAPE, id, layer, &mut o, &mut lse);

@@ -138,7 +138,15 @@ impl Case {
         let slots: Vec<_> =
             (0..rows as u32).map(|position| distkv::device::RowSlot { position, block: 0, offset: 0 }).collect();
         let seqs = [distkv::device::AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &[],
+            decoding: 0,
+            logit_rows: &[],
+            windows: &[],
+        };
         assert!(matches!(checked(device.begin_step(&ROPE(8), &step, pool, &[]))?, Pass::Run { .. }));
         // Call the kernels as a model does; see `FeedForward::begins_linear`.
         let next = Norm { weight: &norm, eps: 0.0 };

@@ -94,7 +94,15 @@ impl GemmCheck {
         let tokens: Vec<u32> = (0..5).map(|_| random.random_range(0..raw.rows as u32)).collect();
         let slots = [RowSlot { position: 0, block: 0, offset: 0 }; 5];
         let seqs = [AttnSeq { row: 0, rows: 5, position: 0, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &[],
+            decoding: 0,
+            logit_rows: &[],
+            windows: &[],
+        };
         self.device.begin_step(&ROPE(8), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
         let mut out = self.buffer(5, raw.cols, true, None)?;
         self.device.embed(&table, &mut out);
@@ -128,7 +136,15 @@ impl GemmCheck {
         let tokens = vec![0; rows];
         let slots: Vec<RowSlot> = (0..rows as u32).map(|r| RowSlot { position: r, block: 0, offset: 0 }).collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &[],
+            decoding: 0,
+            logit_rows: &[],
+            windows: &[],
+        };
         self.device.begin_step(&ROPE(8), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
 
         // For large batches the weights are dequantized to 16 bits, which rounds them. 16-bit output is always rounded.

@@ -30,7 +30,8 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
     device.upload(&mut logits, &vec![1.0; VOCAB])?;
     let slots = [RowSlot { position: 0, block: 0, offset: 0 }];
     let seqs = [AttnSeq { row: 0, rows: 1, position: 0, run: 0, runs: 0 }];
-    let step = StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[0] };
+    let step =
+        StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[0], windows: &[] };
 
     let started = Instant::now();
     device.begin_step(&ROPE(32), &step, &pool, &[])?;

@@ -6,7 +6,9 @@ use distkv::device::cpu::reference;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, Norm, Pass, Rope, RowSlot, SampleRequest, StepInput};
+use distkv::device::{
+    AttentionShape, AttnSeq, Device, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, SampleRequest, StepInput,
+};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv::model::sampler::{Sampler, SamplingParams};
@@ -173,10 +175,11 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 runs: &case.runs,
                 decoding: 0,
                 logit_rows: &[],
+                windows: &[],
             };
             let begun = device.begin_step(&ROPE(shape.head_dim / 2), &step, &pool, &[]);
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
-            device.attention(&shape, case.window, LAYER, &pool, &qkv, &mut o, &mut lse);
+            device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             device.end_step().map_err(|e| e.to_string())?;
             let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);
             device.download(&o, rows, &mut got).map_err(|e| e.to_string())?;
@@ -302,8 +305,15 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         .collect();
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 1000, run: 0, runs: 0 }];
     let logit_rows: Vec<u32> = (0..rows as u32).step_by(3).take(256).collect();
-    let step =
-        StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &logit_rows };
+    let step = StepInput {
+        tokens: &tokens,
+        slots: &slots,
+        seqs: &seqs,
+        runs: &[],
+        decoding: 0,
+        logit_rows: &logit_rows,
+        windows: &[],
+    };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
     device.begin_step(&rope, &step, pool, &[]).expect("the step is valid");
 
@@ -329,7 +339,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         v: case.seed.is_multiple_of(3).then_some(&vectors[3]),
         eps: 1e-6,
     });
-    device.rope_append(&shape, heads, 0, pool, &mut qkv);
+    device.rope_append(&shape, heads, KvLayer::full(0), pool, &mut qkv);
     let queries: Vec<f32> = device
         .get(&qkv, rows, shape.qkv_width())
         .chunks_exact(shape.qkv_width())
@@ -457,8 +467,15 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
         let slots: Vec<RowSlot> = (0..rows as u32).map(|r| RowSlot { position: r, block: 0, offset: 0 }).collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
         let logit_rows: Vec<u32> = (0..rows as u32).collect();
-        let step =
-            StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &logit_rows };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &[],
+            decoding: 0,
+            logit_rows: &logit_rows,
+            windows: &[],
+        };
         device.begin_step(&ROPE(32), &step, &pool, &[]).map_err(|e| e.to_string())?;
         device.end_step().map_err(|e| e.to_string())?;
         let mut buffer = device.buffer_f32(rows, vocab).map_err(|e| e.to_string())?;

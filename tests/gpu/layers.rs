@@ -9,7 +9,7 @@ use std::sync::Arc;
 use distkv::attention::LayerHook;
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
-use distkv::device::{self, AttnSeq, Device, HeldStep, HolderKernel, LaneRows, SlotBody};
+use distkv::device::{self, AttnSeq, Device, HeldStep, HolderKernel, LaneRows, LayerAttention, SlotBody};
 use distkv::kv::exchange::SLOTS;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvRun};
@@ -78,7 +78,7 @@ struct Creditor {
 
 impl Creditor {
     fn new(device: &mut CudaDevice, index: usize, config: &ModelConfig, max_rows: usize) -> Result<Self, String> {
-        let head_dim = (0..config.layers).map(|layer| config.layer_attention(layer).heads.head_dim).max();
+        let head_dim = config.layer_groups().pooled().map(|layer| layer.heads.head_dim).max();
         let (heads, head_dim) = (config.attention.heads, head_dim.expect("a model has layers"));
         let geometry = Geometry { heads, head_dim, max_rows, dtype: device.query_dtype() };
         let mailbox = || Mailbox::new(geometry).map_err(text);
@@ -95,8 +95,8 @@ impl Creditor {
     }
 
     /// Attends to the rBlocks of `step` with the queries in the lane's outbox, and puts the partials into its inbox.
-    fn attend(&mut self, config: &ModelConfig, layer: usize, pool: &Arc<KvPool>, id: u64, step: &Step) {
-        let (attention, geometry, rows) = (config.layer_attention(layer), *self.queries.geometry(), step.slots.len());
+    fn attend(&mut self, layers: &[LayerAttention], layer: usize, pool: &Arc<KvPool>, id: u64, step: &Step) {
+        let (attention, geometry, rows) = (layers[layer], *self.queries.geometry(), step.slots.len());
         let query_bytes = rows * attention.heads.q_width() * geometry.dtype.size();
         let partial_bytes = query_bytes + rows * geometry.heads * size_of::<f32>();
         let slot = (layer % SLOTS) as u8;
@@ -113,7 +113,7 @@ impl Creditor {
 
 /// Exchanges one step's queries and partials with the creditors, then ends the attention stage.
 struct Exchange<'a> {
-    config: &'a ModelConfig,
+    layers: &'a [LayerAttention],
     pool: &'a Arc<KvPool>,
     step_id: u64,
     rows: Range<u32>,
@@ -134,7 +134,7 @@ impl<D: TestDevice> LayerHook<Probe<D>> for Exchange<'_> {
 
     fn queries_ready(&mut self, layer: usize, probe: &mut Probe<D>, qkv: &Shared<D::Buffer>) {
         for (creditor, _) in &self.creditors {
-            probe.send_queries(&self.config.layer_attention(layer).heads, creditor.id, layer, qkv);
+            probe.send_queries(&self.layers[layer].heads, creditor.id, layer, qkv);
         }
     }
 
@@ -148,9 +148,9 @@ impl<D: TestDevice> LayerHook<Probe<D>> for Exchange<'_> {
         // Waits until the queries are in the outboxes.
         probe.read(lse);
         for (index, (creditor, step)) in self.creditors.iter_mut().enumerate() {
-            creditor.attend(self.config, layer, self.pool, self.step_id, step);
+            creditor.attend(self.layers, layer, self.pool, self.step_id, step);
             if !self.fault.is_some_and(|fault| fault.drops_partial(layer, index)) {
-                probe.merge_partials(&self.config.layer_attention(layer).heads, creditor.id, layer, o, lse);
+                probe.merge_partials(&self.layers[layer].heads, creditor.id, layer, o, lse);
             }
         }
         probe.check_attention(o);
@@ -175,7 +175,7 @@ impl<'a> LayerCheck<'a> {
     /// Runs the reference. `prefill` is the number of rows of the first and largest step.
     pub fn new(files: &'a ModelFiles, format: Format, prefill: usize) -> Result<Self, String> {
         let config = &files.config;
-        let blocks = SEQUENCES * (prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
+        let blocks = config.layer_groups().count() * SEQUENCES * (prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
         let pool = Arc::new(KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks as u32).map_err(text)?);
         let mut probe = Probe::new(cpu_device(config, prefill)?, format, None);
         let model = Transformer::load(&mut probe, config, &*files.weights, prefill, prefill, |_| {}).map_err(text)?;
@@ -237,13 +237,15 @@ fn run_steps<D: TestDevice>(
     fault: Option<Fault>,
 ) -> Result<(), String> {
     let config = &model.config().clone();
+    let layers = &config.layer_groups().pooled().collect::<Vec<_>>();
     for (step_id, (mut step, borrows)) in (1..).zip(steps) {
         fault.inspect(|fault| fault.plant_in_step(&mut step));
+        let step = step.with_windows(config, pool);
         let borrows = borrows && !creditors.is_empty();
         let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
         let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);
         let creditors = creditors.map(|(index, creditor)| (creditor, held_by(Some(index)))).collect();
-        let mut exchange = Exchange { config, pool, step_id, rows: 0..step.slots.len() as u32, creditors, fault };
+        let mut exchange = Exchange { layers, pool, step_id, rows: 0..step.slots.len() as u32, creditors, fault };
         model.forward(probe, pool, &held_by(None).input(), &mut exchange).map_err(text)?;
         let rows = step.logit_rows.len();
         model.logits(probe, rows, &mut vec![0.0; rows * config.vocab]).map_err(text)?;

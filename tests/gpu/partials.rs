@@ -102,8 +102,15 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
             let pool = device.pool(pool, 4).map_err(failed)?;
             let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
             let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-            let step =
-                StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+            let step = StepInput {
+                tokens: &tokens,
+                slots: &slots,
+                seqs: &seqs,
+                runs: &[],
+                decoding: 0,
+                logit_rows: &[],
+                windows: &[],
+            };
             let lane_rows: Vec<_> =
                 lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, peer_mapped: false }).collect();
             device.begin_step(&ROPE(8), &step, &pool, &lane_rows).map_err(failed)?;

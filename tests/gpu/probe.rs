@@ -14,7 +14,7 @@ use distkv::device::cpu::Math;
 use distkv::device::experts::{Experts, Gating};
 use distkv::device::mailbox::LanePort;
 use distkv::device::tensor::RawTensor;
-use distkv::device::{AttentionShape, Device, HeadNorms, LaneRows, Norm, Pass, QueryScaling, Result, Rope};
+use distkv::device::{AttentionShape, Device, HeadNorms, KvLayer, LaneRows, Norm, Pass, QueryScaling, Result, Rope};
 use distkv::device::{RowSlot, StepInput};
 use distkv::e4m3;
 use distkv::kv::exchange::QueryDtype;
@@ -94,7 +94,7 @@ pub struct Probe<D: Device> {
     errors: Errors,
     /// The length of the tape when the current step began, while recording.
     pub step_start: usize,
-    slots: Vec<RowSlot>,
+    slots: Vec<Vec<RowSlot>>,
     /// Rows of the step, or its logit rows once they are gathered.
     rows: usize,
     residual: Option<Shared<D::Buffer>>,
@@ -161,7 +161,7 @@ impl<D: TestDevice> Probe<D> {
         let before: &[f32] = if stage == Stage::Residual { &self.residual_before } else { &[] };
         let quantizes = self.format.math() == Math::Fast;
         let is_fp8_gemm = quantizes
-            && self.slots.len() > FP8_ACTIVATIONS_ABOVE
+            && self.slots[0].len() > FP8_ACTIVATIONS_ABOVE
             && matches!(stage, Stage::Qkv | Stage::Router | Stage::Residual);
         let worst = self.errors.entry(if is_fp8_gemm { Stage::Fp8Gemm } else { stage }).or_default();
         for first in (0..got.len()).step_by(cols) {
@@ -194,21 +194,22 @@ impl<D: TestDevice> Probe<D> {
     }
 
     /// Checks and forces the keys and values that the step appended to `layer` of the pool.
-    fn check_kv(&mut self, heads: &AttentionShape, layer: usize, pool: &KvPool) {
+    fn check_kv(&mut self, heads: &AttentionShape, KvLayer { group, index }: KvLayer, pool: &KvPool) {
         if heads.kv_heads == 0 {
             return;
         }
         let (dtype, block_tokens) = (pool.shape().dtype, pool.shape().block_tokens as usize);
+        let (layer, part) = pool.shape().locate(heads, index).expect("the pool has the layer");
         let (start, mut bytes) = (pool.offset(layer, 0), vec![0; pool.layer_stride()]);
         match pool.on_accelerator() {
             Some(memory) => memory.read(start, &mut bytes).expect("the layer is inside the pool"),
             None => pool.memory().read(start, &mut bytes).expect("the layer is inside the pool"),
         }
         let mut offsets = Vec::new();
-        for slot in &self.slots {
+        for slot in &self.slots[group] {
             for head in 0..2 * heads.kv_heads {
                 let first = (head * block_tokens + slot.offset as usize) * heads.head_dim;
-                let block = pool.offset(layer, slot.block) - start;
+                let block = pool.offset(layer, slot.block) + part - start;
                 offsets.extend((first..first + heads.head_dim).map(|element| block + element * dtype.size()));
             }
         }
@@ -319,7 +320,8 @@ impl<D: TestDevice> Device for Probe<D> {
     }
 
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        (self.rows, self.slots, self.residual) = (step.slots.len(), step.slots.to_vec(), None);
+        self.slots = step.groups().map(|group| group.slots.to_vec()).collect();
+        (self.rows, self.residual) = (step.slots.len(), None);
         self.residual_before.clear();
         self.step_start = self.tape.len();
         self.device.begin_step(rope, step, pool, lanes)
@@ -340,7 +342,7 @@ impl<D: TestDevice> Device for Probe<D> {
         &mut self,
         shape: &AttentionShape,
         norms: Option<HeadNorms<'_, D::Vector>>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Self::Buffer,
     ) {
@@ -361,7 +363,7 @@ impl<D: TestDevice> Device for Probe<D> {
         &mut self,
         shape: &AttentionShape,
         window: Option<u32>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &Self::Buffer,
         o: &mut Self::Buffer,
@@ -370,6 +372,10 @@ impl<D: TestDevice> Device for Probe<D> {
         self.device.attention(shape, window, layer, pool, &qkv.lock(), &mut o.lock(), &mut lse.lock());
         if let Some(heads) = self.pending_append.take() {
             self.check_kv(&heads, layer, pool);
+        }
+        // Only group 0 has partials to merge first.
+        if layer.group > 0 {
+            self.check_attention(o);
         }
     }
 

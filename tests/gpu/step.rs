@@ -3,7 +3,10 @@
 use std::ops::Range;
 
 use distkv::device::{AttnSeq, RowSlot, StepInput};
+use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvRun;
+use distkv::kv::step::GroupInput;
+use distkv::model::config::ModelConfig;
 
 pub const BLOCK_TOKENS: usize = 16;
 
@@ -15,6 +18,7 @@ pub struct Step {
     pub seqs: Vec<AttnSeq>,
     pub runs: Vec<KvRun>,
     pub logit_rows: Vec<u32>,
+    windows: Vec<GroupInput>,
 }
 
 impl Step {
@@ -42,7 +46,14 @@ impl Step {
         step
     }
 
-    /// The same step, attending only to the rBlocks that `keep` accepts.
+    /// Adds the model's sliding-window groups. Each group has an equal part of `pool`.
+    pub fn with_windows(self, config: &ModelConfig, pool: &KvPool) -> Self {
+        let groups = config.layer_groups();
+        let windows = self.input().strided_windows(groups.windows().groups, pool.blocks() / groups.count() as u32);
+        Self { windows, ..self }
+    }
+
+    /// The same step, attending only to the rBlocks that `keep` accepts. Windows that were added stay whole.
     pub fn with_runs(&self, keep: impl Fn(&AttnSeq, &KvRun) -> bool) -> Self {
         let mut step = Self { runs: Vec::new(), ..self.clone() };
         for (seq, original) in step.seqs.iter_mut().zip(&self.seqs) {
@@ -55,8 +66,8 @@ impl Step {
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, slots, seqs, runs, logit_rows } = self;
+        let Self { tokens, slots, seqs, runs, logit_rows, windows } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, logit_rows }
+        StepInput { tokens, slots, seqs, runs, decoding, logit_rows, windows }
     }
 }

@@ -316,8 +316,9 @@ impl LaneHello {
             return Err(DecodeError::Invalid("query heads that KV heads do not divide"));
         }
         let fits = |of: &LayerKeys| {
-            let held = shape.with_heads(of.kv_heads as usize, of.head_dim as usize).is_some();
-            held && of.head_dim <= MAX_HEAD && divides(of.kv_heads) && of.kv < shape.layers
+            let packed = shape.with_heads(of.kv_heads as usize, of.head_dim as usize);
+            let held = packed.is_some_and(|(_, packed)| of.kv / packed < shape.layers);
+            held && of.head_dim <= MAX_HEAD && divides(of.kv_heads)
         };
         if !hello.keys.iter().all(fits) {
             return Err(DecodeError::Invalid("a layer whose keys are not of this KV"));

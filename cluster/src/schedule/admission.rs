@@ -10,7 +10,7 @@ use super::sequence::{Pending, Sequence, Stage};
 use crate::kv::tiers::{CacheTier, Tiers};
 
 pub(super) struct Admission {
-    tiers: Tiers,
+    pub tiers: Tiers,
     pub locator: Box<dyn Locator>,
     max_sequences: usize,
 }
@@ -19,6 +19,7 @@ pub(super) struct Admission {
 struct Room {
     /// Blocks that the sequence needs and does not have.
     missing: usize,
+    /// What is left for them next to the sliding windows.
     available: usize,
     /// Blocks to leave free for another instance's long prompt.
     hold: usize,
@@ -31,12 +32,14 @@ struct Room {
 impl Room {
     fn of(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> Self {
         let alone = admitted.is_empty();
+        // The windows of a prefill chunk take more memory for one step. All sequences share the room for that.
+        let chunk = if alone { 0 } else { s.windows.groups() * memory.chunk_blocks.min(s.need()) };
         Self {
             missing: s.need() - s.table.held(),
-            available: memory.available(admitted),
+            available: memory.available(admitted).saturating_sub(s.window_need() + chunk.min(memory.blocks() / 8)),
             hold: if alone { 0 } else { memory.cluster.hold },
             alone,
-            must_borrow: alone || s.need() > memory.blocks(),
+            must_borrow: alone || s.footprint() > memory.blocks(),
         }
     }
 
@@ -81,10 +84,17 @@ impl Admission {
                             if queue.followers() >= self.max_sequences {
                                 return queue.waiting.push_front(s);
                             }
+                            admitted
+                                .iter_mut()
+                                .filter(|s| s.id == leader)
+                                .for_each(|s| s.windows.add_checkpoint(shared));
                             queue.follow(s, leader, shared);
                             continue;
                         }
                         self.locate_misses(&mut s, &mut tiers, admitted, memory);
+                        if s.windows.groups() > 0 && s.computed > 0 {
+                            s.loading.get_or_insert_with(|| LoadPlan::new(Vec::new()));
+                        }
                     }
                     s
                 }
@@ -96,11 +106,7 @@ impl Admission {
             }
             let had_hits = s.table.local() > 0;
             withdraw(&mut s, memory);
-            if room.alone && s.need() > memory.reach() {
-                let (need, local, lent) = (s.need(), memory.blocks(), memory.cluster.cap);
-                let message = format!(
-                    "the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
-                );
+            if let Some(message) = never_fits(&s, memory).filter(|_| room.alone) {
                 memory.actions.push(Action::Fail { seq: s.id, message });
                 continue;
             }
@@ -114,8 +120,10 @@ impl Admission {
     /// Takes references to the blocks that the main pool has, and makes the other reusable blocks gaps.
     fn pin_local_hits(&self, s: &mut Sequence, memory: &Memory) -> Vec<Option<CacheTier>> {
         // A sequence that is too long for the pool needs some of it to compute the rest.
-        let limit =
-            if s.need() > memory.blocks() { memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS) } else { usize::MAX };
+        let limit = match s.footprint() > memory.blocks() {
+            true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.window_need()),
+            false => usize::MAX,
+        };
         let mut tiers = vec![None; s.reusable()];
         let mut cache = memory.pool.cache();
         for (index, tier) in tiers.iter_mut().enumerate() {
@@ -186,10 +194,23 @@ impl Admission {
     }
 }
 
+/// The error for a sequence that the cluster's memory cannot hold.
+fn never_fits(s: &Sequence, memory: &Memory) -> Option<String> {
+    let (need, windows, local, lent) = (s.footprint(), s.window_need(), memory.blocks(), memory.cluster.cap);
+    if need > memory.reach() {
+        return Some(format!(
+            "the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
+        ));
+    }
+    (windows > 0 && local < need.min(windows + MIN_LOCAL_BLOCKS)).then(|| {
+        format!("the prompt's sliding windows need {windows} rBlocks, which cannot be borrowed; this node has {local}")
+    })
+}
+
 /// True if `s` may have to borrow while an earlier sequence waits for a loan. Each could then cause the other's refusal,
 /// again and again.
 fn competes_for_loan(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
-    admitted.iter().any(|earlier| earlier.stage == Stage::Borrowing) && s.need() > memory.available(admitted)
+    admitted.iter().any(|earlier| earlier.stage == Stage::Borrowing) && s.footprint() > memory.available(admitted)
 }
 
 /// Adds the loans that a pin request yielded. Admission continues with the next iteration.

@@ -14,7 +14,7 @@ use super::sequence::{SeqId, Sequence};
 use super::sharing;
 use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
-use crate::kv::step::{AttnSeq, RowSlot, StepInput};
+use crate::kv::step::{AttnSeq, GroupInput, RowSlot, StepInput};
 use crate::kv::table::BlockRef;
 
 /// One sequence's part of a batch.
@@ -59,6 +59,7 @@ pub struct Batch {
     pub runs: Vec<KvRun>,
     pub decoding: u32,
     pub logit_rows: Vec<u32>,
+    pub windows: Vec<GroupInput>,
     /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
@@ -73,6 +74,7 @@ impl Batch {
         self.runs.clear();
         self.decoding = 0;
         self.logit_rows.clear();
+        self.windows.iter_mut().for_each(GroupInput::clear);
         self.items.clear();
         self.writes.clear();
     }
@@ -94,6 +96,7 @@ impl Batch {
             runs: &self.runs,
             decoding: self.decoding,
             logit_rows: &self.logit_rows,
+            windows: &self.windows,
         }
     }
 }
@@ -140,7 +143,8 @@ impl Batcher {
             if Some(index) == oldest {
                 kept = 0;
             }
-            budget -= self.add_rows(batch, &mut admitted[index], budget - kept, memory);
+            let limit = window_rows(&admitted[index], budget - kept, admitted, memory);
+            budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
         }
     }
 
@@ -169,7 +173,7 @@ impl Batcher {
             return 0;
         }
         s.raise_quota(0);
-        s.step = start..end;
+        (s.step, s.reuse_limit, s.guessed_checkpoint) = (start..end, usize::MAX, false);
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
         batch.tokens.extend_from_slice(&s.tokens[start..end]);
         for position in start..end {
@@ -179,7 +183,9 @@ impl Batcher {
         let run = batch.runs.len() as u32;
         batch.runs.extend(s.table.local_runs(end));
         let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
-        batch.seqs.push(AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs });
+        let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
+        batch.seqs.push(seq);
+        s.windows.add_rows(seq, memory.batch_invariant, &mut batch.windows);
 
         let first_logit = batch.logit_rows.len() as u32;
         let ends = !fills_gap && end == s.tokens.len();
@@ -220,4 +226,20 @@ impl Batcher {
             }
         }
     }
+}
+
+/// How many of the next `rows` rows of `s` have room in its sliding windows, next to the memory that is set aside for
+/// other sequences.
+fn window_rows(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
+    if s.windows.groups() == 0 || rows == 0 {
+        return rows;
+    }
+    let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();
+    let (size, start, room) = (s.table.block_tokens(), s.next().start, memory.pool.obtainable().saturating_sub(others));
+    let mut needed = 0;
+    let too_many = (start / size..(start + rows).div_ceil(size)).find(|&index| {
+        needed += s.missing(index);
+        needed > room && index > start / size
+    });
+    too_many.map_or(rows, |index| index * size - start)
 }

@@ -1,4 +1,4 @@
-//! The locations of a sequence's rBlocks.
+//! The locations of a sequence's rBlocks in layer group 0.
 //!
 //! A block may be in the local pool and under any number of loans. Exactly one location attends to it: a loan that is
 //! not a replica if there is one, else the local pool. Spilling, migration, replication, sharing a prompt with helpers
@@ -344,11 +344,10 @@ impl BlockTable {
         changed
     }
 
-    /// Takes out everything: the local blocks from last to first, and the loans.
-    pub(super) fn clear(&mut self) -> (impl Iterator<Item = BlockRef> + use<>, Vec<HeldLoan>) {
+    /// Takes out everything: the local block of each index, if any, and the loans.
+    pub(super) fn clear(&mut self) -> (Vec<Option<BlockRef>>, Vec<HeldLoan>) {
         (self.local, self.held) = (0, 0);
-        let slots = std::mem::take(&mut self.slots);
-        (slots.into_iter().rev().filter_map(|slot| slot.local), std::mem::take(&mut self.loans))
+        (self.slots.drain(..).map(|slot| slot.local).collect(), std::mem::take(&mut self.loans))
     }
 
     /// Checks that the counts are right, and that no block is attended to twice.

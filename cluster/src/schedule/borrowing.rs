@@ -76,7 +76,7 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
     if !writes.is_empty() {
         return;
     }
-    let next_token = |s: &Sequence| s.table.absent(s.next().start..s.next().start + 1).count();
+    let next_token = |s: &Sequence| s.missing(s.next().start / s.table.block_tokens());
     let needed: usize = admitted.iter().filter(|s| s.is_runnable()).map(next_token).sum();
     let obtainable = memory.pool.obtainable();
     if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {

@@ -1,15 +1,20 @@
 //! Loads cached blocks from the host tier, the disk and peers into the blocks of admitted sequences.
 //!
 //! A sequence tries its sources one after another. The blocks that none of them has stay gaps and are recomputed.
+//! Its sliding windows, if any, are loaded last.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::admission::Admission;
+use super::checkpoints::{Next, WindowSearch};
 use super::locate::{Locator, ranges};
 use super::memory::Memory;
 use super::scheduler::Action;
 use super::sequence::{SeqId, Sequence, Stage};
+use crate::kv::name::BlockName;
+use crate::kv::table::BlockRef;
 use crate::kv::tiers::{CacheStats, Hits, Load, Loaded, Source};
 use crate::planted::{Bug, planted};
 
@@ -24,11 +29,12 @@ pub(super) struct LoadPlan {
     ticket: Option<u64>,
     /// When to stop waiting for write-back.
     deadline: Option<Duration>,
+    window: WindowSearch,
 }
 
 impl LoadPlan {
     pub fn new(sources: Vec<(Source, Vec<Range<usize>>)>) -> Self {
-        Self { sources: sources.into(), ticket: None, deadline: None }
+        Self { sources: sources.into(), ticket: None, deadline: None, window: WindowSearch::default() }
     }
 
     /// The most blocks that the remaining sources may supply.
@@ -51,6 +57,7 @@ struct InFlight {
     seq: SeqId,
     /// Holds its own reference to each destination block, since the sequence may end first.
     load: Load,
+    /// The blocks' places in the sequence; empty for sliding windows, which are loaded into the cache.
     indices: Vec<usize>,
     started: Duration,
 }
@@ -67,16 +74,64 @@ impl Loads {
     }
 
     /// Starts each sequence's next load, or lets the sequence run if no source is left.
-    pub fn advance(&mut self, now: Duration, admitted: &mut [Sequence], memory: &mut Memory) {
+    pub fn advance(
+        &mut self,
+        now: Duration,
+        admitted: &mut [Sequence],
+        memory: &mut Memory,
+        admission: &mut Admission,
+    ) {
         for s in admitted.iter_mut().filter(|s| s.stage == Stage::Running) {
             let Some(mut plan) = s.loading.take() else { continue };
             while plan.ticket.is_none() && !plan.sources.is_empty() && self.start(now, s, &mut plan, memory) {}
-            if plan.ticket.is_some() || !plan.sources.is_empty() {
-                s.loading = Some(plan);
-            } else {
+            if plan.ticket.is_none() && plan.sources.is_empty() {
                 s.computed = s.gaps.trim(s.computed);
+                self.load_window(now, s, &mut plan, memory, admission);
+            }
+            s.loading = Some(plan).filter(|plan| plan.ticket.is_some() || !plan.sources.is_empty());
+        }
+    }
+
+    /// Gives the sequence its sliding window, starts a load of it, or has the sequence rewound.
+    fn load_window(
+        &mut self,
+        now: Duration,
+        s: &mut Sequence,
+        plan: &mut LoadPlan,
+        memory: &mut Memory,
+        admission: &mut Admission,
+    ) {
+        while s.windows.groups() > 0 && plan.ticket.is_none() {
+            match plan.window.next(s, &admission.tiers, &mut *admission.locator) {
+                Next::Run => return,
+                Next::Rewind(length) => return (s.rewinds, s.reuse_limit) = (true, length),
+                Next::Load(source, names) => {
+                    let mut cache = memory.pool.cache();
+                    let blocks = names.into_iter().map_while(|name| Some((name, cache.allocate()?))).collect();
+                    drop(cache);
+                    plan.ticket = self.submit(now, s.id, source, (blocks, Vec::new()), memory);
+                }
             }
         }
+    }
+
+    /// Returns the ticket, unless there are no blocks.
+    fn submit(
+        &mut self,
+        now: Duration,
+        seq: SeqId,
+        source: Source,
+        (blocks, indices): (Vec<(BlockName, BlockRef)>, Vec<usize>),
+        memory: &mut Memory,
+    ) -> Option<u64> {
+        if blocks.is_empty() {
+            return None;
+        }
+        self.next_ticket += 1;
+        let load = Load { ticket: self.next_ticket, source, blocks };
+        memory.actions.push(Action::Load(load.clone()));
+        self.in_flight.insert(load.ticket, InFlight { seq, load, indices, started: now });
+        Some(self.next_ticket)
     }
 
     /// Takes the next source off the plan. Returns false if that has to wait for write-back.
@@ -102,13 +157,7 @@ impl Loads {
             blocks.push((s.chain.names()[index], block));
         }
         drop(cache);
-        if !blocks.is_empty() {
-            self.next_ticket += 1;
-            let load = Load { ticket: self.next_ticket, source: *source, blocks };
-            plan.ticket = Some(load.ticket);
-            memory.actions.push(Action::Load(load.clone()));
-            self.in_flight.insert(load.ticket, InFlight { seq: s.id, load, indices, started: now });
-        }
+        plan.ticket = self.submit(now, s.id, *source, (blocks, indices), memory);
         plan.sources.pop_front();
         true
     }
@@ -123,7 +172,7 @@ impl Loads {
         (locator, stats): (&mut dyn Locator, &mut CacheStats),
     ) {
         let Some(InFlight { seq, load, indices, started }) = self.in_flight.remove(&loaded.ticket) else { return };
-        assert_eq!(loaded.found.len(), indices.len(), "a load reports on each of its blocks");
+        assert_eq!(loaded.found.len(), load.blocks.len(), "a load reports on each of its blocks");
         if planted(Bug::StaleHint) && matches!(load.source, Source::Peer(_)) {
             loaded.found.fill(true);
         }
@@ -139,11 +188,13 @@ impl Loads {
             |s: &&mut Sequence| s.id == seq && s.loading.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
         let mut owner = admitted.iter_mut().find(waits);
         let mut cache = memory.pool.cache();
-        for ((&(name, block), &index), &found) in load.blocks.iter().zip(&indices).zip(&loaded.found).rev() {
-            match (&mut owner, found) {
+        for (at, (&(name, block), &found)) in load.blocks.iter().zip(&loaded.found).enumerate().rev() {
+            match (owner.as_mut().zip(indices.get(at)), found) {
                 // Named when the sequence's first step has finished, which an overlapped load is part of.
                 (Some(_), true) | (None, false) => {}
-                (Some(s), false) => s.table.drop_local(index).into_iter().for_each(|block| cache.release(block)),
+                (Some((s, &index)), false) => {
+                    s.table.drop_local(index).into_iter().for_each(|block| cache.release(block))
+                }
                 (None, true) => drop(cache.insert(name, block)),
             }
             cache.release(block);
@@ -154,7 +205,7 @@ impl Loads {
         for filled in ranges(indices.iter().zip(&loaded.found).filter(|(_, found)| **found).map(|(index, _)| *index)) {
             s.gaps.fill(s.tokens_of(filled.start).start..s.tokens_of(filled.end).start);
         }
-        let tokens = s.tokens_of(found).start as u64;
+        let tokens = if indices.is_empty() { 0 } else { s.tokens_of(found).start as u64 };
         s.hits.iter_mut().for_each(|hits| of_source(hits, load.source).tokens += tokens);
         s.loading.iter_mut().for_each(|plan| plan.ticket = None);
     }

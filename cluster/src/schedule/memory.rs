@@ -75,7 +75,7 @@ impl Memory {
 
     /// Local blocks that are free or evictable, and not promised to any of `admitted`.
     pub fn available(&self, admitted: &[Sequence]) -> usize {
-        self.pool.obtainable().saturating_sub(admitted.iter().map(Sequence::promised).sum())
+        self.pool.obtainable().saturating_sub(admitted.iter().map(Sequence::reserved).sum())
     }
 
     /// How many of the `available` local blocks a borrowing sequence takes. It leaves a quarter of the pool to others,
@@ -86,7 +86,7 @@ impl Memory {
 
     /// CPUs attend to a host tier, which is slower than waiting for other sequences or reloading after preemption.
     fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
-        s.need() > self.blocks() || alone && !self.batch_invariant
+        s.footprint() > self.blocks() || alone && !self.batch_invariant
     }
 
     /// True if a loan for `s` has a chance of being granted.
@@ -98,8 +98,14 @@ impl Memory {
         &self.recent_creditors
     }
 
-    /// Allocates the absent blocks of `tokens` in order. Returns the position up to which that succeeded.
+    /// Allocates the absent blocks of `tokens` in order. Returns the position up to which that succeeded in all layer
+    /// groups.
     pub fn allocate(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
+        let end = self.allocate_full(s, tokens.clone());
+        if s.windows.groups() == 0 { end } else { s.windows.allocate(tokens.start..end, &mut self.pool.cache()) }
+    }
+
+    fn allocate_full(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
         let mut from = tokens.start;
         loop {
             let Some(index) = s.table.absent(from..tokens.end).next() else { return tokens.end };
@@ -109,11 +115,25 @@ impl Memory {
         }
     }
 
+    /// Offers the complete local blocks among `indices` to the prefix cache. The device must have finished them.
+    pub fn name_blocks(&self, s: &mut Sequence, indices: Range<usize>) {
+        for index in indices {
+            if let Some(block) = s.table.local_block(index).filter(|_| s.is_complete(index)) {
+                let name = s.name(index);
+                self.pool.cache().insert(name, block);
+            }
+        }
+    }
+
     /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
     pub fn release(&mut self, s: &mut Sequence) {
         let (blocks, loans) = s.table.clear();
         let mut cache = self.pool.cache();
-        blocks.for_each(|block| cache.release(block));
+        // The end of a context is the first to be evicted.
+        for index in (0..blocks.len().max(s.windows.end())).rev() {
+            blocks.get(index).into_iter().flatten().for_each(|&block| cache.release(block));
+            s.windows.release(index, s.chain.names().get(index), &mut cache);
+        }
         drop(cache);
         loans.into_iter().for_each(|loan| self.repay(&loan));
         self.blocked = false;

@@ -4,11 +4,11 @@
 //!
 //! | module | state |
 //! |---|---|
-//! | [`sequence`], [`block_table`], [`gaps`] | one sequence: its tokens, its blocks' locations, its missing KV |
+//! | [`sequence`], [`block_table`], [`windows`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
 //! | `queue` | sequences that are not admitted yet |
 //! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
-//! | `loads` | cached blocks on their way from slower tiers and peers |
+//! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `chunk` | the step and its prefill budget |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
@@ -18,6 +18,7 @@ mod admission;
 pub mod batch;
 pub mod block_table;
 mod borrowing;
+mod checkpoints;
 mod chunk;
 pub mod gaps;
 mod loads;
@@ -30,9 +31,12 @@ mod recovery;
 pub mod scheduler;
 pub mod sequence;
 mod sharing;
+pub mod windows;
 
 #[cfg(test)]
 mod cache_tests;
+#[cfg(test)]
+mod fake_model;
 #[cfg(test)]
 mod overlap_tests;
 #[cfg(test)]
@@ -41,3 +45,5 @@ mod recovery_tests;
 mod sharing_tests;
 #[cfg(test)]
 pub(crate) mod tests;
+#[cfg(test)]
+mod window_tests;

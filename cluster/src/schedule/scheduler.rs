@@ -20,6 +20,7 @@ use super::migration::{self, Fetch, Migrations};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
 use super::{borrowing, recovery, sharing};
+use crate::kv::groups::Windows;
 use crate::kv::migration::{Held, Helpers, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
@@ -139,6 +140,7 @@ pub struct Outstanding {
 pub struct Scheduler {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
+    windows: Windows,
     /// In order of admission.
     admitted: Vec<Sequence>,
     queue: Queue,
@@ -150,6 +152,10 @@ pub struct Scheduler {
     counters: Counters,
     /// The sequence whose pin request is in flight, and when it was made.
     pin_started: Option<(SeqId, Duration)>,
+}
+
+fn can_rewind(s: &Sequence) -> bool {
+    s.rewinds && s.pending.is_none() && !s.uncommitted
 }
 
 impl std::fmt::Debug for Scheduler {
@@ -167,6 +173,7 @@ impl Scheduler {
         Self {
             config,
             fingerprint: fingerprint.to_vec(),
+            windows: Windows::default(),
             admitted: Vec::new(),
             queue: Queue::default(),
             memory: Memory::new(tiers.main.clone(), config.chunk_rows),
@@ -185,12 +192,17 @@ impl Scheduler {
         self
     }
 
+    /// Sets the model's sliding-window groups.
+    pub fn windows(self, windows: Windows) -> Self {
+        Self { windows, ..self }
+    }
+
     // ---- sequences ------------------------------------------------------------------
 
     pub fn add(&mut self, new: NewSequence) {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
-        let mut s = Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size);
+        let mut s = Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.windows);
         s.expected_hits = self.admission.expected_hits(&s);
         self.memory.blocked &= !self.queue.waiting.is_empty();
         self.queue.waiting.push_back(s);
@@ -268,8 +280,11 @@ impl Scheduler {
         loop {
             self.recover();
             self.admission.admit(&mut self.queue, &mut self.admitted, &mut self.memory);
-            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::promised).sum());
-            self.loads.advance(now, &mut self.admitted, &mut self.memory);
+            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::reserved).sum());
+            self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
+            if self.admitted.iter().any(can_rewind) {
+                continue;
+            }
             sharing::request_helpers(&mut self.admitted, self.config.share_prompts, &mut self.memory);
             self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory);
             // Each of these may free memory or make progress possible.
@@ -286,8 +301,19 @@ impl Scheduler {
         self.count_hits();
     }
 
-    /// Finds memory for the sequences that lost some.
+    /// Requeues the sequences that must be rewound, and finds memory for those that lost some.
     fn recover(&mut self) {
+        while let Some(index) = self.admitted.iter().rposition(can_rewind) {
+            let s = &mut self.admitted[index];
+            if s.hits.is_none() && s.short {
+                self.restart(index);
+            } else {
+                // The next lookup finds the blocks that were loaded.
+                self.memory.name_blocks(s, 0..s.computed / s.table.block_tokens());
+                self.requeue(index);
+                self.memory.blocked = false;
+            }
+        }
         let needs_memory = |s: &Sequence| s.short && s.stage == Stage::Running && s.pending.is_none();
         while let Some(index) = self.admitted.iter().position(needs_memory) {
             let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
@@ -309,7 +335,9 @@ impl Scheduler {
             tracing::info!(seq = s.id, tokens = s.computed, "preempted for lack of KV memory");
             self.requeue(index);
             self.counters.preemptions += 1;
-        } else if s.gaps.is_empty() && self.memory.pool.shape().blocks_for(s.computed + 1) > self.memory.reach() {
+        } else if s.gaps.is_empty()
+            && self.memory.pool.shape().blocks_for(s.computed + 1) + s.window_need() > self.memory.reach()
+        {
             let (tokens, local, lent) = (s.computed, self.memory.blocks(), self.memory.cluster.cap);
             let message = format!(
                 "out of KV memory at {tokens} tokens: this node has {local} rBlocks and others lend at most {lent}"
@@ -387,12 +415,12 @@ impl Scheduler {
             let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { continue };
             s.uncommitted = false;
             let end = (item.position as usize + item.rows.len()) / s.table.block_tokens();
-            while s.committed < end && s.is_complete(s.committed) {
-                if let Some(block) = s.table.local_block(s.committed) {
-                    let name = s.name(s.committed);
-                    self.memory.pool.cache().insert(name, block);
-                }
-                s.committed += 1;
+            let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
+            let committed = std::mem::replace(&mut s.committed, complete);
+            self.memory.name_blocks(s, committed..complete);
+            if s.windows.groups() > 0 && end > 0 {
+                s.name(end - 1);
+                s.windows.commit(&s.chain.names()[..end], &mut self.memory.pool.cache());
             }
         }
     }
@@ -475,8 +503,8 @@ impl Scheduler {
             if !recovery::wait_for_local_memory(s, alone, &self.memory) {
                 self.restart(index);
             }
-        } else if alone && s.need() > self.memory.reach() {
-            let (need, local) = (s.need(), self.memory.blocks());
+        } else if alone && s.footprint() > self.memory.reach() {
+            let (need, local) = (s.footprint(), self.memory.blocks());
             let message = format!(
                 "the prompt needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}"
             );
@@ -526,7 +554,7 @@ impl Scheduler {
 
     /// The rBlocks that each waiting sequence needs, in queue order.
     pub fn queue_needs(&self) -> Vec<u32> {
-        self.queue.waiting.iter().map(|s| s.need() as u32).collect()
+        self.queue.waiting.iter().map(|s| s.footprint() as u32).collect()
     }
 
     pub fn set_migrations(&mut self, plan: impl IntoIterator<Item = Migration>) {
@@ -567,7 +595,7 @@ impl Scheduler {
 
     /// rBlocks that the first waiting prompt must borrow because it is too long for this instance, or 0.
     pub fn wanted(&self) -> usize {
-        let (pool, need) = (self.memory.blocks(), self.queue.waiting.front().map_or(0, Sequence::need));
+        let (pool, need) = (self.memory.blocks(), self.queue.waiting.front().map_or(0, Sequence::footprint));
         if need > pool { need - (pool - pool / 4) } else { 0 }
     }
 

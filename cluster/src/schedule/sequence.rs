@@ -7,6 +7,8 @@ use super::block_table::{BlockTable, LoanKey, Role};
 use super::gaps::Gaps;
 use super::loads::LoadPlan;
 use super::sharing::Striping;
+use super::windows::WindowTable;
+use crate::kv::groups::Windows;
 use crate::kv::name::{BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
@@ -64,7 +66,9 @@ pub struct Sequence {
     pub computed: usize,
     /// Tokens below `computed` whose KV was lost or not found in any cache. They are computed first, in order.
     pub gaps: Gaps,
+    /// The blocks of layer group 0.
     pub table: BlockTable,
+    pub windows: WindowTable,
     pub stage: Stage,
     pub pending: Option<Pending>,
     /// Prompt tokens that came from the prefix cache.
@@ -97,10 +101,16 @@ pub struct Sequence {
     pub(super) lost: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
     pub(super) restarted_at: usize,
+    /// The sequence has no sliding window to continue with, and must be looked up again.
+    pub(super) rewinds: bool,
+    /// Most blocks that the next lookup may reuse, because no longer prefix has a cached window.
+    pub(super) reuse_limit: usize,
+    /// A lookup has tried a checkpoint that only a peer might have.
+    pub(super) guessed_checkpoint: bool,
 }
 
 impl Sequence {
-    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize) -> Self {
+    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize, windows: Windows) -> Self {
         let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, .. } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
@@ -115,6 +125,7 @@ impl Sequence {
             computed: 0,
             gaps: Gaps::default(),
             table: BlockTable::new(block_tokens),
+            windows: WindowTable::new(windows, block_tokens, prompt_len),
             stage: Stage::Queued,
             pending: None,
             cached_tokens: 0,
@@ -133,14 +144,17 @@ impl Sequence {
             uncommitted: false,
             lost: 0,
             restarted_at: 0,
+            rewinds: false,
+            reuse_limit: usize::MAX,
+            guessed_checkpoint: false,
         }
     }
 
     /// Returns to the queued state. The block table must be empty.
     pub(super) fn reset(&mut self) {
-        assert!(self.table.held() == 0 && self.table.loans().is_empty());
+        assert!(self.table.held() == 0 && self.table.loans().is_empty() && self.windows.end() == 0);
         self.expected_hits = self.computed - self.gaps.tokens();
-        (self.stage, self.pending, self.loading) = (Stage::Queued, None, None);
+        (self.stage, self.pending, self.loading, self.rewinds) = (Stage::Queued, None, None, false);
         (self.computed, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
         (self.short, self.lost_pins, self.stalls, self.step, self.lost) = (false, false, 0, 0..0, 0);
         self.gaps.clear();
@@ -154,7 +168,7 @@ impl Sequence {
     }
 
     pub fn is_runnable(&self) -> bool {
-        self.stage == Stage::Running && self.loading.is_none()
+        self.stage == Stage::Running && self.loading.is_none() && !self.rewinds
     }
 
     /// Only the newest generated token is left. A prompt's last token does not count: devices may compute prefill
@@ -189,19 +203,39 @@ impl Sequence {
         self.is_runnable() && !self.short && self.remaining() == 1 && self.gaps.is_empty()
     }
 
-    /// Blocks needed for the current tokens and the next one.
+    /// Blocks of layer group 0 needed for the current tokens and the next one.
     pub(super) fn need(&self) -> usize {
         (self.tokens.len() + 1).div_ceil(self.table.block_tokens())
     }
 
+    /// Local blocks needed for the sliding-window groups.
+    pub(super) fn window_need(&self) -> usize {
+        self.windows.need(self.need())
+    }
+
+    /// Blocks needed in all layer groups.
+    pub(super) fn footprint(&self) -> usize {
+        self.need() + self.window_need()
+    }
+
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
     pub(super) fn reusable(&self) -> usize {
-        if self.prompt_logits { 0 } else { (self.tokens.len() - 1) / self.table.block_tokens() }
+        if self.prompt_logits { 0 } else { ((self.tokens.len() - 1) / self.table.block_tokens()).min(self.reuse_limit) }
     }
 
     /// The unused part of the local quota.
     pub(super) fn promised(&self) -> usize {
         self.local_quota.saturating_sub(self.table.local())
+    }
+
+    /// The local blocks that are set aside for the sequence, in all layer groups.
+    pub(super) fn reserved(&self) -> usize {
+        self.promised() + self.window_need().saturating_sub(self.windows.blocks().len())
+    }
+
+    /// The blocks of all layer groups that must be allocated before block `index` can be written.
+    pub(super) fn missing(&self, index: usize) -> usize {
+        usize::from(self.table.is_absent(index)) + self.windows.missing(index)
     }
 
     /// Blocks that it needs and neither has nor was promised, locally or by creditors.

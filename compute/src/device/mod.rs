@@ -28,6 +28,7 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 
 use crate::kv::exchange::{Joins, QueryDtype};
+pub use crate::kv::groups::KvLayer;
 pub use crate::kv::heads::{AttentionShape, LayerAttention};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun};
@@ -243,7 +244,7 @@ pub trait Device: Send {
         &mut self,
         shape: &AttentionShape,
         norms: Option<HeadNorms<'_, Self::Vector>>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Self::Buffer,
     );
@@ -263,7 +264,7 @@ pub trait Device: Send {
         &mut self,
         shape: &AttentionShape,
         window: Option<u32>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &Self::Buffer,
         o: &mut Self::Buffer,

@@ -12,8 +12,8 @@ use crate::attention::rooms::Rooms;
 use crate::device::gpudirect::GpuDirectLayout;
 use crate::device::inbox::PeerInbox;
 use crate::device::mailbox::HEADER;
-use crate::device::{self, Device, LaneRows};
-use crate::kv::rblock::InstanceId;
+use crate::device::{self, Device, LaneRows, LayerAttention};
+use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::exchange::{Lane, Post};
 use crate::lane::iteration::Lanes;
 use crate::lane::wire::SlotNotify;
@@ -259,9 +259,7 @@ impl<D: Device> LayerHook<D> for Debtor {
             };
         }
         self.post(layer);
-        // Keys that several layers attend to are written by the first.
-        let kv = self.config.layers[layer].kv;
-        if !self.config.layers[..layer].iter().any(|before| before.kv == kv) {
+        if let Some(kv) = completed_pool_layer(&self.config.layers, self.pool.shape(), layer) {
             let streaming = std::mem::take(&mut self.streaming);
             self.write_layer(&streaming, kv);
             self.streaming = streaming;
@@ -294,6 +292,15 @@ impl<D: Device> LayerHook<D> for Debtor {
         // If they know of the step, it was given layer by layer.
         self.given = Some(if self.tell_plans(true) { Given::Whole } else { Given::ByLayers });
     }
+}
+
+/// The pool layer that is complete once `layer` has appended its KV, unless an earlier layer completed it.
+fn completed_pool_layer(layers: &[LayerAttention], shape: &KvShape, layer: usize) -> Option<usize> {
+    let LayerAttention { heads, kv, .. } = layers[layer];
+    let pool_layer = |kv| shape.locate(&heads, kv).map(|(pool_layer, _)| pool_layer);
+    let shares_kv = layers[..layer].iter().any(|earlier| earlier.kv == kv);
+    let is_last = pool_layer(kv + 1) != pool_layer(kv) || layers.iter().all(|other| other.kv <= kv);
+    pool_layer(kv).filter(|_| is_last && !shares_kv)
 }
 
 /// How a device that is given steps ahead has got the one under way.

@@ -472,7 +472,8 @@ fn gemma_4_head_shapes_depend_on_the_layer_type() {
     // Only the first quarter of the 256 pairs is rotated.
     assert!(model.rope.inv_freq[63] > 0.0 && model.rope.inv_freq[64..] == [0.0; 192]);
     let kv = model.kv_shape(16, KvDtype::Bf16);
-    assert_eq!((kv.layers, kv.kv_heads, kv.head_dim, kv.with_heads(4, 512).unwrap().1), (60, 16, 256, 2));
+    assert_eq!((kv.layers, kv.kv_heads, kv.head_dim, kv.with_heads(4, 512).unwrap().1), (5, 16, 256, 2));
+    assert_eq!(model.layer_groups().windows().groups, 10);
 
     // Newer files use `per_layer_config` instead.
     let mut by_layer = text.clone();

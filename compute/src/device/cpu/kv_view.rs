@@ -33,9 +33,9 @@ impl KvView {
             .shape()
             .with_heads(heads.kv_heads, heads.head_dim)
             .expect("the KV pool fits the attention heads of the layer");
-        assert!(layer < shape.layers as usize, "layer {layer} is outside a pool of {} layers", shape.layers);
+        let (layer, part) = pool.shape().locate(heads, layer).expect("the KV pool has the layer");
         Self {
-            base: pool.memory().as_ptr().wrapping_add(layer * pool.layer_stride()),
+            base: pool.memory().as_ptr().wrapping_add(layer * pool.layer_stride() + part),
             block_bytes: pool.shape().layer_bytes(),
             head_bytes: shape.head_bytes(),
             kv_heads: shape.kv_heads as usize,

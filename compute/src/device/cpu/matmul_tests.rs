@@ -298,7 +298,15 @@ fn embedding_lookup_returns_table_rows() {
         let rope = Rope { inv_freq: vec![1.0], magnitude: 1.0, interleaved: false };
         let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = KvPool::new(kv, 1).unwrap();
-        let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &[],
+            decoding: 0,
+            logit_rows: &[],
+            windows: &[],
+        };
         device.begin_step(&rope, &step, &pool, &[]).unwrap();
         let mut out = device.buffer(5, 256).unwrap();
         device.embed(&table, &mut out);

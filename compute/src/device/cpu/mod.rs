@@ -61,8 +61,8 @@ use super::experts::{Experts, Gating};
 use super::mailbox::LanePort;
 use super::tensor::RawTensor;
 use super::{
-    AttentionShape, Device, DeviceError, HeadNorms, HeldStep, HolderKernel, LaneRows, LayerAttention, Norm, Pass,
-    QueryScaling, Result, Rope, SlotBody, StepInput,
+    AttentionShape, Device, DeviceError, HeadNorms, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Norm,
+    Pass, QueryScaling, Result, Rope, SlotBody, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -211,7 +211,7 @@ impl Device for CpuDevice {
         &mut self,
         shape: &AttentionShape,
         norms: Option<HeadNorms<'_, Vector>>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
@@ -220,7 +220,7 @@ impl Device for CpuDevice {
 
     fn scale_queries(&mut self, shape: &AttentionShape, growth: QueryScaling, qkv: &mut Buffer) {
         let stride = qkv.cols();
-        for (row, slot) in qkv.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.slots) {
+        for (row, slot) in qkv.as_mut_slice().chunks_exact_mut(stride).zip(self.step.slots()) {
             let factor = growth.factor(slot.position);
             if factor != 1.0 {
                 row[..shape.q_width()].iter_mut().for_each(|x| *x *= factor);
@@ -232,7 +232,7 @@ impl Device for CpuDevice {
         &mut self,
         shape: &AttentionShape,
         window: Option<u32>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &Buffer,
         o: &mut Buffer,
@@ -242,12 +242,12 @@ impl Device for CpuDevice {
         let job = Attend {
             shape,
             window,
-            layer,
+            layer: layer.index,
             pool,
             q: qkv.as_slice(),
             q_stride: qkv.cols(),
-            seqs: &self.step.seqs,
-            runs: &self.step.runs,
+            seqs: &self.step.groups[layer.group].seqs,
+            runs: &self.step.groups[layer.group].runs,
             prefill_from: self.step.decoding,
             o: o.as_mut_slice(),
             o_stride,

@@ -110,7 +110,8 @@ fn kv_offset(
     let shape = pool.shape();
     let heads = usize::from(v) * attention.kv_heads + head;
     let element = (heads * shape.block_tokens as usize + token) * attention.head_dim;
-    pool.offset(layer, block) + element * shape.dtype.size()
+    let (layer, part) = shape.locate(attention, layer).expect("the KV pool has the layer");
+    pool.offset(layer, block) + part + element * shape.dtype.size()
 }
 
 /// Reads element `index` of one token's K (or V, if `v`) for one head.

@@ -11,7 +11,7 @@ use super::simd::{Isa, dispatch};
 use super::step::Step;
 use super::threads::ThreadPool;
 use crate::device::experts::Gating;
-use crate::device::{AttentionShape, HeadNorms, Norm};
+use crate::device::{AttentionShape, HeadNorms, KvLayer, Norm};
 use crate::kv::pool::KvPool;
 
 /// Minimum elements per chunk of a parallel loop that justify waking a thread.
@@ -99,18 +99,17 @@ pub(super) fn rope_append(
     step: &Step,
     shape: &AttentionShape,
     norms: Option<HeadNorms<'_, Vector>>,
-    layer: usize,
+    layer: KvLayer,
     pool: &KvPool,
     qkv: &mut Buffer,
 ) {
     let (d, stride) = (shape.head_dim, qkv.cols());
     let kv = pool.shape().with_heads(shape.kv_heads, d).expect("the KV pool fits the attention heads of the layer").0;
-    assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows() && layer < kv.layers as usize);
+    assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows());
+    let slots = &step.groups[layer.group].slots;
+    let (layer, part) = pool.shape().locate(shape, layer.index).expect("the KV pool has the layer");
     assert!(step.pairs <= d / 2, "RoPE dimension exceeds the head dimension");
-    assert!(
-        step.slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens),
-        "KV slot is outside the pool"
-    );
+    assert!(slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot is outside the pool");
     let eps = norms.map_or(0.0, |norms| norms.eps);
     let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
         let weight = weight.map(Vector::as_slice);
@@ -121,7 +120,7 @@ pub(super) fn rope_append(
     let target = Shared::new(qkv.as_mut_slice());
     threads.run(step.rows(), grain(4 * shape.qkv_width()), &|_, range| {
         for r in range {
-            let slot = step.slots[r];
+            let slot = slots[r];
             let (cos, sin) = step.angles(r);
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let row = unsafe { target.range(r * stride..r * stride + shape.qkv_width()) };
@@ -136,7 +135,9 @@ pub(super) fn rope_append(
                 interleaved: step.interleaved,
                 // SAFETY: layer, block and offset were checked above.
                 kv: unsafe {
-                    pool.memory().as_ptr().add(pool.offset(layer, slot.block) + slot.offset as usize * token_bytes)
+                    pool.memory()
+                        .as_ptr()
+                        .add(pool.offset(layer, slot.block) + part + slot.offset as usize * token_bytes)
                 },
                 head_stride: kv.head_bytes(),
                 dtype: kv.dtype,

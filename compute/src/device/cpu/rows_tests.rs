@@ -33,7 +33,15 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
     let rope = Rope { inv_freq: vec![1.0; head_dim as usize / 2], magnitude: 1.0, interleaved: false };
     let (tokens, slots) = (vec![0; rows], vec![RowSlot { position: 0, block: 0, offset: 0 }; rows]);
     let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-    let step = StepInput { tokens: &tokens, slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+    let step = StepInput {
+        tokens: &tokens,
+        slots: &slots,
+        seqs: &seqs,
+        runs: &[],
+        decoding: 0,
+        logit_rows: &[],
+        windows: &[],
+    };
     device
         .begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges, peer_mapped: false }])
         .unwrap();
@@ -124,7 +132,7 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[] };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
@@ -134,7 +142,7 @@ proptest! {
             let before = qkv.as_slice().to_vec();
             let (q, k) = (Vector::new(q_norm.clone()), Vector::new(k_norm.clone()));
             let norms = HeadNorms { q: &q, k: &k, v: (seed % 4 < 2).then_some(&q), eps: 1e-6 };
-            device.rope_append(&shape, normed.then_some(norms), 1, &pool, &mut qkv);
+            device.rope_append(&shape, normed.then_some(norms), crate::device::KvLayer::full(1), &pool, &mut qkv);
             for (r, slot) in slots.iter().enumerate() {
                 let angles: Vec<f32> = rope.inv_freq.iter().map(|f| slot.position as f32 * f).collect();
                 let cos: Vec<f32> = angles.iter().map(|a| a.cos() * rope.magnitude).collect();
@@ -255,7 +263,12 @@ fn an_inconsistent_step_is_rejected() {
     let seq = AttnSeq { row: 0, rows: 2, position: 0, run: 0, runs: 0 };
     let mut begin = |tokens: &[u32], slots: &[RowSlot], seqs: &[AttnSeq]| {
         device
-            .begin_step(&rope, &StepInput { tokens, slots, seqs, runs: &[], decoding: 0, logit_rows: &[] }, &pool, &[])
+            .begin_step(
+                &rope,
+                &StepInput { tokens, slots, seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] },
+                &pool,
+                &[],
+            )
             .is_ok()
     };
     assert!(begin(&[1, 2], &slots, &[seq]));

@@ -57,8 +57,8 @@ use super::inbox::{InboxAllocator, PeerInbox};
 use super::mailbox::LanePort;
 use super::tensor::RawTensor;
 use super::{
-    AttentionShape, Device, DeviceError, HeadNorms, LaneRows, Norm, Pass, QueryScaling, Result, Rope, SampleRequest,
-    SampledToken, StepInput, StepTime,
+    AttentionShape, Device, DeviceError, HeadNorms, KvLayer, LaneRows, Norm, Pass, QueryScaling, Result, Rope,
+    SampleRequest, SampledToken, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -140,6 +140,7 @@ impl CudaDevice {
             rows: padded,
             seqs: options.max_seqs.max(1),
             logits: options.max_seqs.max(1),
+            groups: 1,
             pages: INITIAL_PAGES,
         };
         let step = StepMemory::new(&context, capacity, MAX_GRAPH_ROWS)?;
@@ -254,12 +255,14 @@ impl CudaDevice {
         })
     }
 
-    /// The device address of a layer of the pool.
-    fn layer(pool: &KvPool, layer: usize) -> Result<u64> {
+    /// The device address of a layer's first block. Waits for the loads into that layer.
+    fn layer(&self, pool: &KvPool, shape: &AttentionShape, layer: KvLayer) -> Result<u64> {
         let base = pool.device_address().ok_or_else(|| {
             DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into())
         })?;
-        Ok(base + pool.offset(layer, 0) as u64)
+        let (layer, part) = pool.shape().locate(shape, layer.index).ok_or_else(|| rows::head_shape_mismatch(shape))?;
+        self.kv_loads.wait_for_layer(layer)?;
+        Ok(base + (pool.offset(layer, 0) + part) as u64)
     }
 
     /// See [`Device::begin_step`].
@@ -269,7 +272,8 @@ impl CudaDevice {
         (self.failed, self.gathered) = (None, false);
         self.attention.begin();
         self.context.deferred_free().free_pending();
-        let moved = self.step.reserve(step.runs.len(), &self.stream)?;
+        let pages = step.groups().map(|group| group.runs.len()).sum();
+        let moved = self.step.reserve(pages, 1 + step.windows.len(), &self.stream)?;
         let rope_changed = self.rows.begin_step(&self.stream, rope)?;
         let closed = self.lanes.retire(&self.stream)?;
         self.lanes.begin(&self.stream, lanes)?;
@@ -430,13 +434,13 @@ impl Device for CudaDevice {
         &mut self,
         shape: &AttentionShape,
         norms: Option<HeadNorms<'_, Vector>>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Buffer,
     ) {
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
-            d.kv_loads.wait_for_layer(layer)?;
+            let (kv, (at, _)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
                 d.short = None; // the KV split was computed for another head shape or pool
@@ -448,8 +452,7 @@ impl Device for CudaDevice {
                 step.norms = NormAddresses::new(shape, norms);
                 return Ok(());
             }
-            let kv = Self::layer(pool, layer)?;
-            d.rows.rope_append(&d.stream, &d.metadata, rows, shape, norms, kv, pool.shape(), qkv)
+            d.rows.rope_append(&d.stream, &at, rows, shape, norms, kv, pool.shape(), qkv)
         });
     }
 
@@ -457,7 +460,7 @@ impl Device for CudaDevice {
         &mut self,
         shape: &AttentionShape,
         window: Option<u32>,
-        layer: usize,
+        layer: KvLayer,
         pool: &KvPool,
         qkv: &Buffer,
         o: &mut Buffer,
@@ -466,18 +469,19 @@ impl Device for CudaDevice {
         o.deferred_norm = None;
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
-            d.kv_loads.wait_for_layer(layer)?;
+            d.layer(pool, shape, layer)?;
+            let ((at, info), layer) = (d.step.group(layer.group)?, layer.index);
             if d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
             }
             match d.short {
                 Some(step) => {
                     let rope_table = d.rows.current_rope_table()?;
-                    d.attention.run_short(&d.stream, &d.metadata, rows, window, layer, step, rope_table, qkv, o, lse)
+                    d.attention.run_short(&d.stream, &at, rows, window, layer, step, rope_table, qkv, o, lse)
                 }
                 None => {
                     let ends = AttentionIo::from_buffers(shape, qkv, o, lse);
-                    d.attention.run(&d.stream, &d.metadata, &d.info, rows, window, layer, ends)
+                    d.attention.run(&d.stream, &at, &info, rows, window, layer, ends)
                 }
             }
         });

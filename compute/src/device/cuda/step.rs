@@ -21,11 +21,13 @@ pub struct Capacity {
     pub rows: usize,
     pub seqs: usize,
     pub logits: usize,
-    /// KV pages, summed over all sequences.
+    /// Layer groups.
+    pub groups: usize,
+    /// KV pages, summed over all sequences and layer groups.
     pub pages: usize,
 }
 
-/// Byte offsets of the parts of the metadata.
+/// Byte offsets of the parts of the metadata. Each layer group has its own slots and sequences; all share the pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Layout {
     capacity: Capacity,
@@ -42,17 +44,26 @@ impl Layout {
         let align = |at: usize| at.next_multiple_of(16);
         let tokens = size_of::<api::Step>();
         let slots = align(tokens + 4 * capacity.rows);
-        let seqs = align(slots + size_of::<api::Slot>() * capacity.rows);
-        let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs);
+        let seqs = align(slots + size_of::<api::Slot>() * capacity.rows * capacity.groups);
+        let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs * capacity.groups);
         let pages = align(logit_rows + 4 * capacity.logits);
         let end = align(pages + size_of::<api::Page>() * capacity.pages);
         Self { capacity, tokens, slots, seqs, logit_rows, pages, end }
     }
+
+    fn slots_of(&self, group: usize) -> usize {
+        self.slots + size_of::<api::Slot>() * self.capacity.rows * group
+    }
+
+    fn seqs_of(&self, group: usize) -> usize {
+        self.seqs + size_of::<api::Seq>() * self.capacity.seqs * group
+    }
 }
 
-/// Addresses of a step's metadata on the device.
+/// Addresses of a step's metadata on the device, for one layer group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
+    pub group: usize,
     /// [`api::Step`].
     pub step: u64,
     /// u32 `[rows]`.
@@ -102,7 +113,8 @@ pub struct StepMemory {
     device: GpuMemory,
     staging: Vec<(Pinned, Event)>,
     next: usize,
-    pages: usize,
+    /// The summary of the last step, by layer group.
+    infos: Vec<StepInfo>,
     /// Placeholder tokens and KV slots for [`upload_queries`](Self::upload_queries).
     dummy_tokens: Vec<u32>,
     dummy_slots: Vec<RowSlot>,
@@ -125,19 +137,22 @@ impl StepMemory {
             device,
             staging,
             next: 0,
-            pages: max.pages,
+            infos: Vec::new(),
             dummy_tokens: Vec::new(),
             dummy_slots: Vec::new(),
         })
     }
 
-    /// Grows the capacity to at least `pages` pages. Returns true if it reallocated, which invalidates all CUDA graphs.
-    pub fn reserve(&mut self, pages: usize, stream: &Stream) -> Result<bool> {
-        if pages <= self.pages {
+    /// Grows the capacity to at least `pages` pages and `groups` layer groups. Returns true if it reallocated, which
+    /// invalidates all CUDA graphs.
+    pub fn reserve(&mut self, pages: usize, groups: usize, stream: &Stream) -> Result<bool> {
+        let old = self.layouts[1].capacity;
+        if pages <= old.pages && groups <= old.groups {
             return Ok(false);
         }
         stream.synchronize()?;
-        let capacity = Capacity { pages: pages.next_power_of_two(), ..self.layouts[1].capacity };
+        let capacity =
+            Capacity { pages: pages.next_power_of_two().max(old.pages), groups: groups.max(old.groups), ..old };
         *self = Self::new(&self.context, capacity, self.layouts[0].capacity.rows)?;
         Ok(true)
     }
@@ -151,7 +166,18 @@ impl StepMemory {
         block_tokens: u32,
     ) -> Result<StepInfo> {
         let _metadata = range(c"metadata");
-        let info = check(step, &self.layouts[1].capacity, blocks, block_tokens)?;
+        let (capacity, mut first_page) = (self.layouts[1].capacity, 0);
+        self.infos.clear();
+        for group in step.groups() {
+            let mut info = check(&group, &capacity, blocks, block_tokens)?;
+            info.multi_row_pages = (first_page + info.multi_row_pages.0, first_page + info.multi_row_pages.1);
+            first_page += group.runs.len();
+            self.infos.push(info);
+        }
+        let info = self.infos[0];
+        if self.infos.len() > capacity.groups || self.infos.iter().any(|other| other.seqs != info.seqs) {
+            return Err(DeviceError::Unsupported("invalid step: its layer groups do not match".into()));
+        }
         let layout = self.layout(info.rows, info.seqs);
         let (staging, event) = &mut self.staging[self.next];
         self.next = (self.next + 1) % IN_FLIGHT;
@@ -162,14 +188,25 @@ impl StepMemory {
             api::Step { rows: info.rows as u32, seqs: info.seqs as u32, logits: info.logits as u32, reserved: 0 };
         bytes[..size_of::<api::Step>()].copy_from_slice(bytemuck::bytes_of(&header));
         put(bytes, layout.tokens, step.tokens.iter().copied());
-        let slot = |s: &RowSlot| api::Slot { position: s.position, block: s.block, offset: s.offset };
-        put(bytes, layout.slots, step.slots.iter().map(slot));
-        let seq = |s: &AttnSeq| api::Seq { row: s.row, rows: s.rows, position: s.position, page: s.run, pages: s.runs };
-        put(bytes, layout.seqs, step.seqs.iter().map(seq));
         put(bytes, layout.logit_rows, step.logit_rows.iter().copied());
-        let page = |r: &KvRun| api::Page { block: r.block, position: r.position, tokens: r.tokens };
-        put(bytes, layout.pages, step.runs.iter().map(page));
-        let end = layout.pages + size_of::<api::Page>() * step.runs.len();
+        let page_at = |page: u32| layout.pages + size_of::<api::Page>() * page as usize;
+        let mut first = 0;
+        for (index, group) in step.groups().enumerate() {
+            let slot = |s: &RowSlot| api::Slot { position: s.position, block: s.block, offset: s.offset };
+            put(bytes, layout.slots_of(index), group.slots.iter().map(slot));
+            let seq = |s: &AttnSeq| api::Seq {
+                row: s.row,
+                rows: s.rows,
+                position: s.position,
+                page: first + s.run,
+                pages: s.runs,
+            };
+            put(bytes, layout.seqs_of(index), group.seqs.iter().map(seq));
+            let page = |r: &KvRun| api::Page { block: r.block, position: r.position, tokens: r.tokens };
+            put(bytes, page_at(first), group.runs.iter().map(page));
+            first += group.runs.len() as u32;
+        }
+        let end = page_at(first);
         self.device.upload(stream, 0, staging, 0..end)?;
         event.record(stream)?;
         Ok(info)
@@ -188,21 +225,33 @@ impl StepMemory {
         self.dummy_tokens.resize(rows, 0);
         self.dummy_slots.resize(rows, RowSlot { position: 0, block: 0, offset: 0 });
         let (tokens, slots) = (std::mem::take(&mut self.dummy_tokens), std::mem::take(&mut self.dummy_slots));
-        let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[] };
+        let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], windows: &[] };
         let info = self.upload(stream, &step, blocks, block_tokens);
         (self.dummy_tokens, self.dummy_slots) = (tokens, slots);
         info
     }
 
-    /// The metadata addresses for a step of this size.
+    /// The addresses and the summary of one layer group of the last step.
+    pub fn group(&self, group: usize) -> Result<(Addresses, StepInfo)> {
+        let missing = || DeviceError::Unsupported(format!("invalid step: it lacks layer group {group}"));
+        let info = *self.infos.get(group).ok_or_else(missing)?;
+        Ok((self.addresses_of(group, info.rows, info.seqs), info))
+    }
+
+    /// The metadata addresses of layer group 0 for a step of this size.
     pub fn addresses(&self, rows: usize, seqs: usize) -> Addresses {
+        self.addresses_of(0, rows, seqs)
+    }
+
+    fn addresses_of(&self, group: usize, rows: usize, seqs: usize) -> Addresses {
         let layout = self.layout(rows, seqs);
         let at = |offset: usize| self.device.address() + offset as u64;
         Addresses {
+            group,
             step: at(0),
             tokens: at(layout.tokens),
-            slots: at(layout.slots),
-            seqs: at(layout.seqs),
+            slots: at(layout.slots_of(group)),
+            seqs: at(layout.seqs_of(group)),
             logit_rows: at(layout.logit_rows),
             pages: at(layout.pages),
         }
@@ -284,7 +333,7 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
 mod tests {
     use super::*;
 
-    const CAPACITY: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, pages: 8 };
+    const CAPACITY: Capacity = Capacity { rows: 8, seqs: 4, logits: 4, groups: 1, pages: 8 };
 
     /// Two sequences, of two rows and one row, in a pool of three blocks of 16 tokens.
     struct Step {
@@ -315,7 +364,7 @@ mod tests {
 
         fn checked(&self) -> Result<StepInfo> {
             let Self { tokens, slots, seqs, runs, logit_rows } = self;
-            check(&StepInput { tokens, slots, seqs, runs, decoding: 0, logit_rows }, &CAPACITY, 3, 16)
+            check(&StepInput { tokens, slots, seqs, runs, decoding: 0, logit_rows, windows: &[] }, &CAPACITY, 3, 16)
         }
     }
 

@@ -28,7 +28,7 @@ const MERGE_SHARED_BYTES: u32 = 16 << 10;
 pub struct KernelSet {
     pub shape: AttentionShape,
     pub pool_shape: KvShape,
-    /// The pool viewed as blocks of this head shape; each real rBlock holds `spread` of them.
+    /// The pool viewed as blocks of this head shape; each real rBlock holds `spread` of them, of different layers.
     pub kv: KvShape,
     pub spread: u32,
     pub pool: u64,
@@ -97,7 +97,9 @@ impl KernelSelector<'_> {
         let group = shape.heads / shape.kv_heads;
         let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
         let backend = match tiled {
-            true => Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, shape, &kv, blocks, address)?)),
+            true => {
+                Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, shape, &kv, (blocks, spread), address)?))
+            }
             false if shape.head_dim == head512::HEAD_DIM => Backend::Head512(Head512::new(self.context, kernels, &kv)?),
             false if shape.head_dim > 256 => {
                 let supported = "up to 256, and 512";
@@ -120,7 +122,7 @@ impl KernelSelector<'_> {
         stream: &Stream,
         shape: &AttentionShape,
         kv: &KvShape,
-        pool_blocks: u32,
+        (pool_blocks, spread): (u32, u32),
         address: u64,
     ) -> Result<Tiled> {
         let d = shape.head_dim;
@@ -154,9 +156,11 @@ impl KernelSelector<'_> {
             true => Some(DequantizedKv::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
             false => None,
         };
-        let layers = 0..if use_sm90 { kv.layers as usize } else { 0 };
-        let stride = kv.layer_bytes() * pool_blocks as usize;
-        let layer = |layer| sm90_map(address + (layer * stride) as u64, pool_blocks.into());
+        let layers = 0..if use_sm90 { kv.layers * spread } else { 0 };
+        let layer = |layer: u32| {
+            let offset = first_block(pool_blocks, spread, layer as usize) * kv.layer_bytes();
+            sm90_map(address + offset as u64, (pool_blocks - layer % spread).into())
+        };
         let prefill_maps = layers.map(layer).collect::<Result<Vec<_>>>()?;
         let (prefill, grid, tile_rows, tile_keys) = if use_sm90 {
             (sm90(kernels)?, Grid::new(blocks as usize, tile.threads), tile.rows, tile.keys)
@@ -238,7 +242,17 @@ impl KernelSelector<'_> {
     }
 }
 
+/// See [`KvShape::locate`]. A pool layer has `blocks` blocks of the head shape, `spread` to an rBlock.
+fn first_block(blocks: u32, spread: u32, layer: usize) -> usize {
+    layer / spread as usize * blocks as usize + layer % spread as usize
+}
+
 impl KernelSet {
+    /// The index of a layer's first block, counted in blocks of this head shape from the start of the pool.
+    pub fn first_block(&self, layer: usize) -> usize {
+        first_block(self.blocks, self.spread, layer)
+    }
+
     pub fn is_for(&self, pool: &KvPool) -> bool {
         let same_memory = Some(self.pool) == pool.device_address() && self.blocks == pool.blocks() * self.spread;
         same_memory && self.pool_shape == *pool.shape()

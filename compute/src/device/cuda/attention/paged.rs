@@ -60,8 +60,9 @@ impl AttentionIo {
     }
 }
 
-/// The work lists that the planner kernels write, shared by all layers with the same sliding window and head shape.
+/// The work lists that the planner kernels write, shared by a group's layers with the same sliding window and head shape.
 struct Plan {
+    group: usize,
     window: u32,
     kernel_set: usize,
     /// The plan was computed for the current step.
@@ -243,7 +244,7 @@ impl Attention {
                 return unsafe { kernel.launch(stream, grid, &arguments) };
             }
         }
-        let (blocks, kv_shape, spread) = (set.blocks, set.kv, set.spread);
+        let (first_block, kv_shape, spread) = (set.first_block(layer), set.kv, set.spread);
         let (decodes, prefills) = decodes_and_prefills(info, &shape, self.batch_invariant);
         let (index, planned) = self.plan(stream, at, info, window)?;
         let Some(KernelSet { kernels: Backend::Tiled(tiled), .. }) = self.kernel_sets.get(self.current) else {
@@ -297,11 +298,7 @@ impl Attention {
                 pages: at.pages,
                 items: plan.items.address(),
                 parts: tiled.parts.address(),
-                map_row: (layer as u64
-                    * 2
-                    * u64::from(blocks)
-                    * shape.kv_heads as u64
-                    * u64::from(kv_shape.block_tokens)) as u32,
+                map_row: (2 * first_block * shape.kv_heads * kv_shape.block_tokens as usize) as u32,
                 heads: shape.heads as u32,
                 kv_heads: shape.kv_heads as u32,
                 block_tokens: kv_shape.block_tokens,
@@ -362,11 +359,10 @@ impl Attention {
         short.run(stream, at, rows, shape, window, step, rope, (self.layer(layer), kv), qkv, o, lse)
     }
 
-    /// The device address of a layer of the pool.
+    /// The device address of a layer's first block.
     fn layer(&self, layer: usize) -> u64 {
-        self.kernel_sets
-            .get(self.current)
-            .map_or(0, |f| f.pool + (layer * f.kv.layer_bytes() * f.blocks as usize) as u64)
+        let address = |set: &KernelSet| set.pool + (set.first_block(layer) * set.kv.layer_bytes()) as u64;
+        self.kernel_sets.get(self.current).map_or(0, address)
     }
 
     fn sm_count(&self) -> usize {
@@ -382,11 +378,13 @@ impl Attention {
         let group = (shape.heads / shape.kv_heads) as u32;
         let capacity = self.max_rows * group as usize / tiled.tile_rows as usize + self.max_seqs;
         let kernel_set = self.current;
-        let index = match self.plans.iter().position(|plan| (plan.window, plan.kernel_set) == (window, kernel_set)) {
+        let key = (at.group, window, kernel_set);
+        let index = match self.plans.iter().position(|plan| (plan.group, plan.window, plan.kernel_set) == key) {
             Some(index) => index,
             None => {
                 let items = 48 * (self.sm_count() + self.max_seqs * shape.kv_heads / tiled.unit.heads_per_box as usize);
                 self.plans.push(Plan {
+                    group: at.group,
                     window,
                     kernel_set,
                     fresh: false,

@@ -19,6 +19,7 @@ use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, copy_in};
 use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
+use crate::device::cuda::rows::head_shape_mismatch;
 use crate::device::inbox::InboxAllocator;
 use crate::device::{AttnSeq, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
 use crate::kv::exchange::{Joins, MANY_QUERIES};
@@ -203,9 +204,11 @@ impl Gpu {
         step: &HeldStep<'_>,
         (q, o): (u64, u64),
     ) -> Result<()> {
-        let (shape, kv) = (&layer.heads, layer.kv);
-        // The GPU staging pool holds a single layer.
-        let layer = LayerAttention { kv: 0, ..*layer };
+        let shape = &layer.heads;
+        let (_, packed) =
+            pool.shape().with_heads(shape.kv_heads, shape.head_dim).ok_or_else(|| head_shape_mismatch(shape))?;
+        // The GPU staging pool holds a single pool layer.
+        let (kv, layer) = (layer.kv / packed as usize, LayerAttention { kv: layer.kv % packed as usize, ..*layer });
         self.context.bind()?;
         self.pin_pool(pool.memory());
         self.reserve_piece(pool.shape())?;

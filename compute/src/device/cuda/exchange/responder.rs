@@ -79,7 +79,7 @@ impl Responder {
             self.attention.reserve(&self.stream, self.capacity.0, self.capacity.1)?;
             self.step = step_memory(&self.context, self.capacity)?;
         }
-        self.step.reserve(step.runs.len(), &self.stream)?;
+        self.step.reserve(step.runs.len(), 1, &self.stream)?;
         let (blocks, tokens) = (pool.blocks(), pool.shape().block_tokens);
         // The kernels need KV pages in position order, but the debtor lists rBlocks in the order of their loans.
         let runs = sorted_runs(step);
@@ -116,5 +116,5 @@ fn sorted_runs<'a>(step: &HeldStep<'a>) -> Cow<'a, [KvRun]> {
 }
 
 fn step_memory(context: &Arc<Context>, (rows, seqs): (usize, usize)) -> Result<StepMemory> {
-    StepMemory::new(context, Capacity { rows, seqs, logits: 0, pages: INITIAL_PAGES }, INITIAL_ROWS)
+    StepMemory::new(context, Capacity { rows, seqs, logits: 0, groups: 1, pages: INITIAL_PAGES }, INITIAL_ROWS)
 }

@@ -1,0 +1,185 @@
+//! A sequence's rBlocks in the sliding-window [groups](crate::kv::groups). They are always local.
+//!
+//! A cached prefix is usable only if the window before its end is cached too. Blocks that leave the window therefore
+//! stay in the prefix cache, but most of them as the first to be evicted. *Checkpoints* are cached and written back
+//! like any other block. They are the windows before the places where another prompt is likely to diverge:
+//!
+//! - the end of the prompt and the end of the sequence, for the next turn of a conversation;
+//! - each place where this sequence is known to diverge from another, such as the end of a system prompt;
+//! - regular intervals, which bound the recomputation for any other place.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::kv::cache::PrefixCache;
+use crate::kv::groups::Windows;
+use crate::kv::name::BlockName;
+use crate::kv::rblock::KvRun;
+use crate::kv::step::{AttnSeq, GroupInput, RowSlot};
+use crate::kv::table::BlockRef;
+
+/// The regular checkpoints take one block for this many of the full-attention group.
+const CHECKPOINT_RATIO: usize = 4;
+/// Chat templates render the end of a prompt differently once it has been answered; this many tokens may change.
+const PROMPT_SUFFIX_TOKENS: usize = 64;
+
+#[derive(Debug)]
+pub struct WindowTable {
+    windows: Windows,
+    block_tokens: usize,
+    /// Index in the sequence of the first block that is held.
+    first: usize,
+    /// For each index from `first`, the block of each group.
+    blocks: VecDeque<BlockRef>,
+    /// Blocks below this index have been offered to the prefix cache.
+    named: usize,
+    /// Prefix lengths, in blocks, that have a checkpoint besides the regular ones.
+    checkpoints: Vec<usize>,
+}
+
+impl WindowTable {
+    pub(super) fn new(windows: Windows, block_tokens: usize, prompt_tokens: usize) -> Self {
+        let prompt_end =
+            prompt_tokens.saturating_sub(PROMPT_SUFFIX_TOKENS) / block_tokens..=prompt_tokens / block_tokens;
+        let checkpoints = prompt_end.filter(|_| windows.groups > 0).collect();
+        Self { windows, block_tokens, first: 0, blocks: VecDeque::new(), named: 0, checkpoints }
+    }
+
+    /// 0 if the model has no sliding-window groups.
+    pub fn groups(&self) -> usize {
+        self.windows.groups
+    }
+
+    /// The blocks of all groups.
+    pub fn blocks(&self) -> impl ExactSizeIterator<Item = BlockRef> + '_ {
+        self.blocks.iter().copied()
+    }
+
+    /// The blocks of all groups that a sequence of `length` blocks is guaranteed. A prefill chunk takes more for a
+    /// step, if there are any.
+    pub(super) fn need(&self, length: usize) -> usize {
+        self.groups() * length.min(self.windows.decode_blocks(self.block_tokens))
+    }
+
+    /// The blocks of all groups that must be allocated before block `index` can be written.
+    pub(super) fn missing(&self, index: usize) -> usize {
+        if index < self.end() { 0 } else { self.groups() }
+    }
+
+    /// The indices of the blocks that the token after a prefix of `length` blocks attends to.
+    pub(super) fn window_before(&self, length: usize) -> Range<usize> {
+        length.saturating_sub(self.windows.span(self.block_tokens))..length
+    }
+
+    /// The names in all groups of the blocks with these names in group 0.
+    pub(super) fn names<'a>(&self, full: &'a [BlockName]) -> impl Iterator<Item = BlockName> + use<'a> {
+        let groups = self.groups();
+        full.iter().flat_map(move |name| (1..=groups).map(|group| name.in_group(group)))
+    }
+
+    /// The distance between regular checkpoints, in blocks.
+    pub(super) fn interval(&self) -> usize {
+        CHECKPOINT_RATIO * self.groups() * self.windows.span(self.block_tokens)
+    }
+
+    pub(super) fn add_checkpoint(&mut self, length: usize) {
+        if self.groups() > 0 && !self.checkpoints.contains(&length) {
+            self.checkpoints.push(length);
+        }
+    }
+
+    /// Starts after the cached prefix `names`. Returns false, and holds nothing, unless the pool has its whole window.
+    pub(super) fn pin(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> bool {
+        assert!(self.blocks.is_empty(), "the sequence has started already");
+        let window = self.window_before(names.len());
+        if !self.names(&names[window.clone()]).all(|name| cache.get(&name.hash).is_some()) {
+            return false;
+        }
+        let pin = |name: BlockName| cache.pin(&name.hash).expect("the block was just found");
+        self.blocks = self.names(&names[window.clone()]).map(pin).collect();
+        (self.first, self.named) = (window.start, window.end);
+        true
+    }
+
+    /// Allocates the blocks of `tokens` in order. Returns the position up to which that succeeded.
+    pub(super) fn allocate(&mut self, tokens: Range<usize>, cache: &mut PrefixCache) -> usize {
+        while self.groups() > 0 && self.end() * self.block_tokens < tokens.end {
+            let held = self.blocks.len();
+            self.blocks.extend((0..self.groups()).map_while(|_| cache.allocate()));
+            if self.blocks.len() < held + self.groups() {
+                self.blocks.drain(held..).for_each(|block| cache.release(block));
+                return (self.end() * self.block_tokens).max(tokens.start);
+            }
+        }
+        tokens.end
+    }
+
+    /// Adds the rows of `seq` to the step's input for each group.
+    ///
+    /// A GPU's order of sums depends on a key's place in the list of runs. With `whole_context` that list starts at
+    /// position 0 whatever has been released, with a stand-in for each block that the window masks.
+    pub(super) fn add_rows(&self, seq: AttnSeq, whole_context: bool, inputs: &mut Vec<GroupInput>) {
+        let (size, start, end) = (self.block_tokens, seq.position as usize, (seq.position + seq.rows) as usize);
+        let first = self.window_before(start / size).start;
+        inputs.resize_with(self.groups(), GroupInput::default);
+        for (group, input) in inputs.iter_mut().enumerate() {
+            let block = |index: usize| self.blocks[(index.max(first) - self.first) * self.groups() + group].index;
+            let slot = |at: usize| RowSlot { position: at as u32, block: block(at / size), offset: (at % size) as u32 };
+            input.slots.extend((start..end).map(slot));
+            let run = input.runs.len() as u32;
+            input.runs.extend((if whole_context { 0 } else { first }..end.div_ceil(size)).map(|index| KvRun {
+                block: block(index),
+                position: (index * size) as u32,
+                tokens: (end - index * size).min(size) as u32,
+            }));
+            input.seqs.push(AttnSeq { run, runs: input.runs.len() as u32 - run, ..seq });
+        }
+    }
+
+    /// The device has finished the blocks that `names` covers: names them, and releases those behind the window.
+    pub(super) fn commit(&mut self, names: &[BlockName], cache: &mut PrefixCache) {
+        let named = self.blocks.iter().skip((self.named - self.first) * self.groups());
+        for (name, &block) in self.names(&names[self.named..]).zip(named) {
+            cache.insert_transient(name, block);
+        }
+        self.named = names.len();
+        while self.first + 1 < self.window_before(names.len()).start {
+            let is_checkpoint = self.is_in_checkpoint(self.first);
+            for block in self.blocks.drain(..self.groups()) {
+                if is_checkpoint {
+                    cache.persist(block);
+                    cache.release(block);
+                } else {
+                    cache.release_duplicate(block);
+                }
+            }
+            self.first += 1;
+        }
+    }
+
+    /// Called for each index of an ending sequence, from last to first: releases that index's blocks, or marks its
+    /// checkpoint as used. Eviction then shortens the cached context from its end, in all groups alike.
+    pub(super) fn release(&mut self, index: usize, name: Option<&BlockName>, cache: &mut PrefixCache) {
+        if (self.first..self.end()).contains(&index) {
+            for block in self.blocks.drain((index - self.first) * self.groups()..) {
+                cache.persist(block);
+                cache.release(block);
+            }
+        } else if let Some(name) = name.filter(|_| index < self.first && self.is_in_checkpoint(index)) {
+            self.names(std::slice::from_ref(name)).for_each(|name| _ = cache.touch(&name.hash));
+        }
+        if index == 0 {
+            (self.first, self.named) = (0, 0);
+        }
+    }
+
+    /// The index after the last block that is held.
+    pub(super) fn end(&self) -> usize {
+        self.first + self.blocks.len().checked_div(self.groups()).unwrap_or(0)
+    }
+
+    fn is_in_checkpoint(&self, index: usize) -> bool {
+        let regular = (index + 1).next_multiple_of(self.interval());
+        self.checkpoints.iter().chain([&regular]).any(|&length| self.window_before(length).contains(&index))
+    }
+}

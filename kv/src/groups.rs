@@ -1,0 +1,192 @@
+//! Layer groups: the sets of layers that share a block table.
+//!
+//! Group 0 has the full-attention layers, and determines the size of an rBlock. Only its blocks are lent. The
+//! sliding-window layers are divided into further groups, each of which fills an rBlock of the same size, so that one
+//! allocator serves all. Their blocks stay in the local pool and are released as the window moves on.
+//!
+//! A model without full-attention layers has only group 0, which keeps the KV of all tokens.
+
+use super::heads::{AttentionShape, LayerAttention};
+use super::rblock::{KvDtype, KvShape};
+
+/// Where a model layer's KV is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KvLayer {
+    /// The group whose block table applies.
+    pub group: usize,
+    /// Index among the group's layers; see [`KvShape::locate`].
+    pub index: usize,
+}
+
+impl KvLayer {
+    /// A layer of group 0.
+    pub const fn full(index: usize) -> Self {
+        Self { group: 0, index }
+    }
+}
+
+/// A model's sliding-window groups, which are numbered from 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Windows {
+    pub groups: usize,
+    /// The largest window in tokens, the current one included.
+    pub tokens: usize,
+}
+
+impl Windows {
+    /// The number of full blocks, before the current one, that a window can reach into.
+    pub fn span(&self, block_tokens: usize) -> usize {
+        self.tokens.saturating_sub(1).div_ceil(block_tokens).max(1)
+    }
+
+    /// The most blocks that one group of a decoding sequence holds: the span, the current block, the next one for a
+    /// step that is scheduled ahead, and an earlier one for a follow-up request that changes the last tokens.
+    pub fn decode_blocks(&self, block_tokens: usize) -> usize {
+        self.span(block_tokens) + 3
+    }
+
+    /// The length in blocks of the longest sequence that fits in `blocks` blocks.
+    pub fn longest(&self, blocks: usize, block_tokens: usize) -> usize {
+        blocks.saturating_sub(self.groups * self.decode_blocks(block_tokens)).max(blocks / (1 + self.groups))
+    }
+}
+
+/// The assignment of a model's layers to groups.
+#[derive(Clone, Debug)]
+pub struct LayerGroups {
+    layers: Vec<(LayerAttention, KvLayer)>,
+    widest: AttentionShape,
+    /// See [`KvShape::layers`].
+    pool_layers: usize,
+    windows: Windows,
+}
+
+impl LayerGroups {
+    /// In `layers`, [`LayerAttention::kv`] is the layer whose KV is used: the same or an earlier one. All
+    /// full-attention layers must have the same heads, and so must all sliding-window layers.
+    ///
+    /// # Panics
+    ///
+    /// If there are no layers.
+    pub fn new(layers: &[LayerAttention]) -> Self {
+        let widest = layers.iter().map(|layer| layer.heads).max_by_key(AttentionShape::kv_width).expect("a layer");
+        let packed = |layer: &LayerAttention| widest.kv_width() / layer.heads.kv_width();
+        let has_full = layers.iter().any(|layer| layer.window.is_none());
+        let is_full = |layer: &LayerAttention| layer.window.is_none() || !has_full;
+        let owners = || layers.iter().enumerate().filter(|(index, layer)| layer.kv == *index).map(|(_, layer)| layer);
+        let full: Vec<_> = owners().filter(|layer| is_full(layer)).collect();
+        let pool_layers = full.len().div_ceil(packed(full[0]));
+
+        let (mut assigned, mut counts) = (Vec::<(LayerAttention, KvLayer)>::new(), [0; 2]);
+        for layer in layers {
+            let kv = assigned.get(layer.kv).map(|(_, shared)| *shared).unwrap_or_else(|| {
+                let count = &mut counts[usize::from(is_full(layer))];
+                let (ordinal, per_group) = (std::mem::replace(count, *count + 1), pool_layers * packed(layer));
+                KvLayer { group: usize::from(!is_full(layer)) + ordinal / per_group, index: ordinal % per_group }
+            });
+            assigned.push((LayerAttention { kv: kv.index, ..*layer }, kv));
+        }
+        let windowed = || assigned.iter().filter(|(_, kv)| kv.group > 0);
+        let windows = Windows {
+            groups: windowed().map(|(_, kv)| kv.group).max().unwrap_or(0),
+            tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
+        };
+        Self { layers: assigned, widest, pool_layers, windows }
+    }
+
+    pub fn shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
+        KvShape {
+            layers: self.pool_layers as u32,
+            kv_heads: self.widest.kv_heads as u32,
+            head_dim: self.widest.head_dim as u32,
+            block_tokens: block_tokens as u32,
+            dtype,
+        }
+    }
+
+    pub fn windows(&self) -> Windows {
+        self.windows
+    }
+
+    /// Number of groups.
+    pub fn count(&self) -> usize {
+        1 + self.windows.groups
+    }
+
+    pub fn kv(&self, layer: usize) -> KvLayer {
+        self.layers[layer].1
+    }
+
+    /// The layers of group 0, which exchange queries with creditors.
+    pub fn pooled(&self) -> impl Iterator<Item = LayerAttention> + '_ {
+        self.layers.iter().filter(|(_, kv)| kv.group == 0).map(|(layer, _)| *layer)
+    }
+
+    /// The position of `layer` in [`pooled`](Self::pooled), if it is there.
+    pub fn pooled_index(&self, layer: usize) -> Option<usize> {
+        (self.kv(layer).group == 0).then(|| self.layers[..layer].iter().filter(|(_, kv)| kv.group == 0).count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Every `period`-th layer has full attention. The last `shared` layers use the KV of an earlier layer.
+    fn model(count: usize, period: usize, shared: usize, [full, window]: [(usize, usize); 2]) -> Vec<LayerAttention> {
+        let is_full = |layer: usize| (layer + 1).is_multiple_of(period);
+        let layer = |index| {
+            let (kv_heads, head_dim) = if is_full(index) { full } else { window };
+            let source = (0..=index.min(count - shared - 1)).rfind(|&other| is_full(other) == is_full(index));
+            LayerAttention {
+                heads: AttentionShape { heads: 32, kv_heads, head_dim, scale: 1.0 },
+                window: (!is_full(index)).then_some(1024),
+                kv: source.unwrap(),
+            }
+        };
+        (0..count).map(layer).collect()
+    }
+
+    #[test]
+    fn a_block_is_as_large_as_the_full_attention_layers() {
+        for (name, layers, token_bytes, groups) in [
+            ("dense", model(32, 1, 0, [(8, 128); 2]), 32 * 4096, 0),
+            ("gpt-oss-120b", model(36, 2, 0, [(8, 64); 2]), 18 * 2048, 1),
+            ("Gemma 3 27B", model(62, 6, 0, [(16, 128); 2]), 10 * 8192, 6),
+            ("Gemma 4 31B", model(60, 6, 0, [(4, 512), (16, 256)]), 10 * 8192, 10),
+            ("Gemma 4 E2B", model(35, 5, 20, [(1, 512), (1, 256)]), 3 * 2048, 2),
+            ("only windows", model(32, 99, 0, [(8, 128); 2]), 32 * 4096, 0),
+        ] {
+            let found = LayerGroups::new(&layers);
+            let shape = found.shape(16, KvDtype::Bf16);
+            assert_eq!((shape.token_bytes(), found.windows().groups), (token_bytes, groups), "{name}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn layers_overlap_only_if_they_share_kv(
+            (count, period, shared) in (8usize..70, 1usize..9, 0usize..9),
+            widths in [1usize..4, 1usize..4],
+        ) {
+            let layers = model(count + shared, period, shared, widths.map(|log| (1 << log, 64)));
+            let groups = LayerGroups::new(&layers);
+            let (shape, mut used) = (groups.shape(16, KvDtype::Bf16), BTreeSet::new());
+            for (index, layer) in layers.iter().enumerate() {
+                let kv = groups.kv(index);
+                prop_assert_eq!(kv, groups.kv(layer.kv));
+                prop_assert!(kv.group < groups.count() && (kv.group == 0) == layer.window.is_none());
+                let (pool_layer, offset) = shape.locate(&layer.heads, kv.index).expect("inside the block");
+                let bytes = 2 * layer.heads.kv_width() * 16 * 2;
+                prop_assert!(offset + bytes <= shape.layer_bytes());
+                for at in (offset..offset + bytes).step_by(1024).filter(|_| layer.kv == index) {
+                    prop_assert!(used.insert((kv.group, pool_layer, at)));
+                }
+            }
+        }
+    }
+}
