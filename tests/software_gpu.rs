@@ -387,6 +387,17 @@ mod long {
         check(AMPERE, "borrowed lent --models gemma4-e");
     }
 
+    /// Two of this model's full-attention layers share a pool layer.
+    #[test]
+    fn packed_layers_can_reside_with_creditors() {
+        check(AMPERE, "borrowed lent tier --models gemma4-moe");
+    }
+
+    #[test]
+    fn sliding_windows_are_batch_invariant() {
+        check(HOPPER, "invariant --models qwen3-layers-yarn");
+    }
+
     /// With dequantized FP8 KV, the short-context kernel, and layers that share KV.
     #[test]
     fn steps_overlap_with_copies_on_hopper() {

@@ -51,6 +51,17 @@ pub fn invariant(settings: &Settings) -> Result<String, String> {
             return Err("outputs are identical without --batch-invariant too, so this check proves nothing".into());
         }
     }
+    // The prompts are much longer than the window, so what has been released depends on the batch.
+    let crowd = if all { crowd } else { Crowd { requests: 3, longest: 200, answer: 2 } };
+    if all || settings.models.iter().any(|name| name == "qwen3-layers-yarn") {
+        let dir = tempfile::tempdir().map_err(crate::text)?;
+        let windows = json!({
+            "architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3", "head_dim": 64, "use_sliding_window": true,
+            "sliding_window": 50, "layer_types": ["sliding_attention", "full_attention", "sliding_attention"]
+        });
+        let files = model_of(dir.path(), windows, DType::Bf16);
+        results.push(("sliding windows".into(), mismatches(&crowd, &files, KvDtype::Bf16, true)));
+    }
     let count = results.len();
     results.retain(|(_, counts)| *counts != [0; 3]);
     if !results.is_empty() {
