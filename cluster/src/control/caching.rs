@@ -57,8 +57,15 @@ impl Controller {
                 slots.extend(changes.filter_map(|(segment, blocks)| self.advertiser.record(*tier, *segment, *blocks)));
             }
         }
+        let mut contents = self.config.directory.write();
+        if let Some(prefills) = contents.new_prefills.take() {
+            let ended = self.advertised_prefills.keys().filter(|segment| !prefills.contains_key(segment));
+            let changes = ended.map(|segment| (segment, &0)).chain(&prefills);
+            slots.extend(changes.filter_map(|(segment, blocks)| self.advertiser.record_prefill(*segment, *blocks)));
+            self.advertised_prefills = prefills;
+        }
         if !slots.is_empty() {
-            self.config.directory.write().set_slots(self.config.instance, &slots);
+            contents.set_slots(self.config.instance, &slots);
         }
         !slots.is_empty()
     }

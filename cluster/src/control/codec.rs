@@ -76,6 +76,7 @@ impl Reader<'_> {
                     creditor: r.addresses()?,
                     debts: r.debts()?,
                     key_ns: r.option(Self::ns)?,
+                    spare: r.u32()?,
                 })
             })?,
             backlog: Backlog {
@@ -281,6 +282,7 @@ fn put_row(out: &mut Vec<u8>, row: &Row) {
         out.put_list(&host.creditor, put_text);
         out.put_list(&host.debts, put_debt);
         out.put_option(&host.key_ns, |out, ns| out.put_f32(*ns));
+        out.put_u32(host.spare);
     });
     let Backlog { prefill_rows, prefill_pairs, keys, prefill } = row.backlog;
     [prefill_rows, prefill_pairs, keys].into_iter().for_each(|count| out.put_u64(count));

@@ -55,8 +55,10 @@ fn profile() -> BoxedStrategy<Profile> {
 fn row() -> BoxedStrategy<Row> {
     let link =
         (any::<u64>(), any::<[u32; 2]>()).prop_map(|(i, n)| LinkRow { peer: InstanceId(i), rtt_us: n[0], mb_s: n[1] });
-    let host_tier = (tier(), addresses(), debts(), prop::option::of(0f32..1e9))
-        .prop_map(|(usage, creditor, debts, key_ns)| HostTier { usage, creditor, debts, key_ns });
+    let host_tier =
+        (tier(), addresses(), debts(), prop::option::of(0f32..1e9)).prop_map(|(usage, creditor, debts, key_ns)| {
+            HostTier { spare: usage.cached / 2, usage, creditor, debts, key_ns }
+        });
     let backlog = (any::<[u64; 3]>(), perf()).prop_map(|([prefill_rows, prefill_pairs, keys], prefill)| Backlog {
         prefill_rows,
         prefill_pairs,

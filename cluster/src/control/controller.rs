@@ -20,7 +20,7 @@ use super::config::check_addresses;
 pub use super::config::{Config, ConfigError};
 use super::debts::Debts;
 pub use super::debts::{BorrowError, Loan};
-use super::directory::Directory;
+use super::directory::{Directory, Prefills};
 pub use super::event::{ControlStats, Input, LocalStats, Note, Output};
 use super::gossip::{Gossip, publish_interval};
 use super::hints::Advertiser;
@@ -59,6 +59,8 @@ pub struct Controller {
     pub(super) advertiser: Advertiser,
     /// The [version](super::rmanager::LentPool::version) of the main pool that the hints describe.
     pub(super) advertised_pool: u64,
+    /// The prefills in progress that the hints describe.
+    pub(super) advertised_prefills: Prefills,
     /// The latest known request to clear the cache, and the latest that has been carried out.
     pub(super) clear_requested: u64,
     pub(super) cleared_at: u64,
@@ -104,6 +106,7 @@ impl Controller {
             cleared_at: config.cleared_at,
             config,
             advertised_pool: rmanager.lent_pool().version(),
+            advertised_prefills: Prefills::new(),
             rmanager,
             host: None,
             debts: Debts::default(),
@@ -143,6 +146,11 @@ impl Controller {
         self.publish();
         self.announce_creditor(self.config.instance.host_tier(), 0);
         Ok(self)
+    }
+
+    /// For simulated clusters, all of whose members must do the same.
+    pub(crate) fn skip_encryption(&mut self) {
+        self.seal = Seal::simulated();
     }
 
     /// Processes one input. `now` is monotonic time since an arbitrary origin.
@@ -576,6 +584,7 @@ impl Controller {
                 creditor: host.addresses.clone(),
                 debts: largest_debts(&host.rmanager, MAX_HOST_DEBTORS),
                 key_ns: self.local.host_key_ns,
+                spare: host.rmanager.pool().map_or(0, |pool| pool.cache().spare() as u32),
             }),
             backlog: self.local.backlog,
             cleared_at: self.cleared_at,

@@ -19,7 +19,10 @@ pub struct Hint {
     pub blocks: u32,
 }
 
-/// Written by the controller. Clones share the state.
+/// The segments that an engine's long prefills will produce, each with its number of blocks.
+pub type Prefills = BTreeMap<Segment, u32>;
+
+/// Written by the controller, except for the own engine's [`Prefills`]. Clones share the state.
 #[derive(Clone)]
 pub struct Directory(Arc<RwLock<Contents>>);
 
@@ -28,6 +31,8 @@ pub struct Contents {
     /// A copy of the controller's ledger. This instance's row is at most one gossip round old.
     pub ledger: Ledger,
     hints: BTreeMap<InstanceId, Replica>,
+    /// The own engine's report, until the controller takes it.
+    pub(super) new_prefills: Option<Prefills>,
 }
 
 #[derive(Default)]
@@ -39,7 +44,8 @@ struct Replica {
 
 impl Directory {
     pub fn new(own: InstanceId) -> Self {
-        Self(Arc::new(RwLock::new(Contents { own, ledger: Ledger::default(), hints: BTreeMap::new() })))
+        let contents = Contents { own, ledger: Ledger::default(), hints: BTreeMap::new(), new_prefills: None };
+        Self(Arc::new(RwLock::new(contents)))
     }
 
     /// The guard blocks the controller; drop it soon.
@@ -49,6 +55,11 @@ impl Directory {
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Contents> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the controller advertise these prefills of the own engine in place of the previous ones.
+    pub fn report_prefills(&self, prefills: Prefills) {
+        self.write().new_prefills = Some(prefills);
     }
 
     /// Replaces the ledger of a directory that has no controller.
@@ -75,6 +86,11 @@ impl Contents {
             holders.extend(replica.table.get(segment).map(|(tier, blocks)| Hint { instance, tier, blocks }));
         }
         holders
+    }
+
+    /// The number of blocks of `segment` that `instance` advertises as part of a prefill in progress.
+    pub fn prefill(&self, instance: InstanceId, segment: Segment) -> Option<u32> {
+        self.hints.get(&instance)?.table.prefill(segment)
     }
 
     pub(super) fn set_slots(&mut self, instance: InstanceId, slots: &[(u16, u32)]) {

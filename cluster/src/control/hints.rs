@@ -1,4 +1,4 @@
-//! Prefix hints: which [`Segment`]s each instance has cached, and in which tier.
+//! Prefix hints: which [`Segment`]s each instance has cached, and in which tier, and which it is about to prefill.
 //!
 //! An instance keeps its hints in a [`HintTable`] of fixed size, which bounds memory and untrusted input. Every peer
 //! has a replica. Each change of a slot gets the next version number, and the [`Advertiser`] sends a peer the slots
@@ -36,7 +36,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Probes per peer after the table has become empty; then the instance is silent.
 const FINAL_PROBES: usize = 4;
 
-/// A slot's value: 26 bits of the segment's hash, 2 of the tier and 4 of the fill level. 0 is an empty slot.
+/// A slot's value: 26 bits of the segment's hash, 2 of the tier and 4 of the fill level. 0 is an empty slot. An
+/// entry without a tier stands for a prefill in progress.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Entry(u32);
 
@@ -45,11 +46,12 @@ impl Entry {
     const LEVELS: u64 = 16;
 
     /// The fill level is rounded up, so the count is exact for segments of at most [`Self::LEVELS`] blocks.
-    fn new(segment: Segment, tier: CacheTier, blocks: u32) -> Self {
+    fn new(segment: Segment, tier: Option<CacheTier>, blocks: u32) -> Self {
         let tier = match tier {
-            CacheTier::Main => 1,
-            CacheTier::Host => 2,
-            CacheTier::Disk => 3,
+            None => 0,
+            Some(CacheTier::Main) => 1,
+            Some(CacheTier::Host) => 2,
+            Some(CacheTier::Disk) => 3,
         };
         let level = (u64::from(blocks) * Self::LEVELS).div_ceil(segment.blocks()).clamp(1, Self::LEVELS);
         Self(locate(segment).1 << 6 | tier << 4 | (level - 1) as u32)
@@ -89,14 +91,23 @@ impl HintTable {
 
     /// The approximate number of the segment's blocks, at most once per tier.
     pub(super) fn get(&self, segment: Segment) -> impl Iterator<Item = (CacheTier, u32)> {
-        let (first, key) = locate(segment);
-        let bucket = self.0.get(first..first + WAYS).unwrap_or_default();
         // A replica that is being updated can have a hint in both its old and its new slot.
         let mut seen = [false; 3];
-        bucket.iter().map(|bits| Entry(*bits)).filter(move |entry| entry.key() == key).filter_map(move |entry| {
+        self.entries(segment).filter_map(move |entry| {
             let tier = entry.tier().filter(|tier| !std::mem::replace(&mut seen[*tier as usize], true))?;
             Some((tier, entry.blocks(segment)))
         })
+    }
+
+    /// The approximate number of the segment's blocks in a prompt that is being prefilled.
+    pub(super) fn prefill(&self, segment: Segment) -> Option<u32> {
+        self.entries(segment).find(|entry| entry.tier().is_none()).map(|entry| entry.blocks(segment))
+    }
+
+    fn entries(&self, segment: Segment) -> impl Iterator<Item = Entry> {
+        let (first, key) = locate(segment);
+        let bucket = self.0.get(first..first + WAYS).unwrap_or_default();
+        bucket.iter().map(|bits| Entry(*bits)).filter(move |entry| *entry != Entry::EMPTY && entry.key() == key)
     }
 }
 
@@ -133,10 +144,19 @@ impl Advertiser {
     /// Records that `tier` now has `blocks` blocks of `segment`. A full bucket gives up its smallest hint. Returns the
     /// slot and its new value if that changed.
     pub(super) fn record(&mut self, tier: CacheTier, segment: Segment, blocks: u32) -> Option<(u16, u32)> {
+        self.set(Some(tier), segment, blocks)
+    }
+
+    /// Like [`record`](Self::record), for the blocks of a prompt that is being prefilled.
+    pub(super) fn record_prefill(&mut self, segment: Segment, blocks: u32) -> Option<(u16, u32)> {
+        self.set(None, segment, blocks)
+    }
+
+    fn set(&mut self, tier: Option<CacheTier>, segment: Segment, blocks: u32) -> Option<(u16, u32)> {
         self.slots.resize(SLOTS, Slot { entry: Entry::EMPTY, blocks: 0, version: 0 });
         let (first, key) = locate(segment);
         let bucket = first..first + WAYS;
-        let same = |at: &usize| self.slots[*at].entry.key() == key && self.slots[*at].entry.tier() == Some(tier);
+        let same = |at: &usize| self.slots[*at].entry.key() == key && self.slots[*at].entry.tier() == tier;
         let at = match bucket.clone().find(same) {
             Some(at) => at,
             None if blocks == 0 => return None,

@@ -98,6 +98,8 @@ pub struct HostTier {
     pub debts: Vec<Debt>,
     /// Measured attention time per key in ns, over all layers.
     pub key_ns: Option<f32>,
+    /// rBlocks that are unallocated, or cached and [clean](crate::kv::cache::PrefixCache::spare).
+    pub spare: u32,
 }
 
 /// The work that an engine has accepted, for routing.

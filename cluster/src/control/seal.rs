@@ -9,27 +9,35 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 
 pub const KEY_BYTES: usize = 32;
 pub const NONCE_BYTES: usize = 24;
+const TAG_BYTES: usize = 16;
 /// Bytes that encryption adds to a datagram: version, nonce and authentication tag.
-pub const OVERHEAD: usize = 1 + NONCE_BYTES + 16;
+pub const OVERHEAD: usize = 1 + NONCE_BYTES + TAG_BYTES;
 /// Version of the encrypted datagram format.
 const VERSION: u8 = 1;
 
 /// Encrypts and decrypts the datagrams of one cluster.
 pub struct Seal {
-    cipher: XChaCha20Poly1305,
+    /// `None` only in the simulator.
+    cipher: Option<XChaCha20Poly1305>,
     cluster: [u8; 16],
 }
 
 impl Seal {
     /// The cluster id is authenticated as associated data.
     pub fn new(key: &[u8; KEY_BYTES], cluster: [u8; 16]) -> Self {
-        Self { cipher: XChaCha20Poly1305::new(key.into()), cluster }
+        Self { cipher: Some(XChaCha20Poly1305::new(key.into())), cluster }
+    }
+
+    /// Frames datagrams at their real size but protects nothing. The cipher would take a fifth of a simulation's time.
+    pub(super) fn simulated() -> Self {
+        Self { cipher: None, cluster: [0; 16] }
     }
 
     /// Returns `[version, nonce, ciphertext, tag]`. A nonce must never be reused.
     pub fn seal(&self, nonce: [u8; NONCE_BYTES], plain: &[u8]) -> Vec<u8> {
+        let Some(cipher) = &self.cipher else { return [&[VERSION], &nonce[..], plain, &[0; TAG_BYTES]].concat() };
         let payload = Payload { msg: plain, aad: &self.cluster };
-        let sealed = self.cipher.encrypt(&XNonce::from(nonce), payload);
+        let sealed = cipher.encrypt(&XNonce::from(nonce), payload);
         // Encryption fails only for messages of many gigabytes.
         let sealed = sealed.unwrap_or_default();
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD);
@@ -46,8 +54,9 @@ impl Seal {
         if version != VERSION {
             return None;
         }
+        let Some(cipher) = &self.cipher else { return Some(sealed.split_last_chunk::<TAG_BYTES>()?.0.to_vec()) };
         let payload = Payload { msg: sealed, aad: &self.cluster };
-        self.cipher.decrypt(&XNonce::from(*nonce), payload).ok()
+        cipher.decrypt(&XNonce::from(*nonce), payload).ok()
     }
 }
 

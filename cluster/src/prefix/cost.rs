@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::control::directory::{Directory, Hint};
+use crate::control::directory::{Directory, Hint, Prefills};
 use crate::control::ledger::Ledger;
 use crate::control::perf::PerfModel;
 use crate::control::row::{LinkRow, Row, Tier};
@@ -27,6 +27,7 @@ const DISK_BYTES_S: f64 = 3e9;
 const SAME_HOST_BYTES_S: f64 = 10e9;
 const NETWORK_BYTES_S: f64 = 5e9;
 const NOMINAL_RTT_NS: f64 = 50e3;
+const NOMINAL_CHUNK_ROWS: f64 = 2048.0;
 
 /// Output tokens assumed for a request that allows more; `max_tokens` is usually far above the actual length.
 const EXPECTED_OUTPUT_TOKENS: usize = 384;
@@ -156,12 +157,15 @@ impl<'a> Prices<'a> {
         Self { sizes, ledger, gpu: typical(Tier::Device), cpu: typical(Tier::Host) }
     }
 
-    /// The speed of the device that computes on `pool`; host tiers are attended to by CPUs.
+    /// The speed of the device that computes on `pool`. CPUs attend to a host tier in decode; in prefill, its KV is
+    /// streamed to the owner's GPU once per chunk.
     pub fn speed(&self, pool: InstanceId) -> Speed {
         let Some(row) = self.ledger.get(pool.owner()) else { return self.cpu };
         if pool.is_host_tier() {
             let key_ns = row.host_tier.as_ref().and_then(|host| host.key_ns).unwrap_or(self.cpu.decode.key_ns);
-            return Speed { decode: PerfModel { key_ns, ..self.cpu.decode }, ..self.cpu };
+            let mut prefill = self.speed(pool.owner()).prefill;
+            prefill.key_ns += (self.sizes.token_bytes as f64 / BUS_BYTES_S * 1e9 / NOMINAL_CHUNK_ROWS) as f32;
+            return Speed { decode: PerfModel { key_ns, ..self.cpu.decode }, prefill };
         }
         let typical = if row.tier() == Tier::Device { self.gpu } else { self.cpu };
         Speed { decode: row.perf.unwrap_or(typical.decode), prefill: row.backlog.prefill.unwrap_or(typical.prefill) }
@@ -379,6 +383,15 @@ impl Locator for ClusterLocator {
             measured.bytes += bytes as f64;
             measured.seconds += time.as_secs_f64();
         }
+    }
+
+    fn announce(&mut self, prefills: &[&[BlockName]]) {
+        let mut segments = Prefills::new();
+        for run in prefills.iter().flat_map(|names| names.chunk_by(|a, b| a.segment == b.segment)) {
+            let blocks = segments.entry(run[0].segment).or_default();
+            *blocks = (run.len() as u32).max(*blocks);
+        }
+        self.directory.report_prefills(segments);
     }
 }
 

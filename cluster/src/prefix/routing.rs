@@ -6,7 +6,7 @@
 //! - A request leaves a node that has its prefix and capacity only for a clear gain.
 //! - A request waits for memory while another instance has capacity only where more of its prefix is cached,
 //!   or to avoid a long prefill.
-//! - A request joins one that was just placed, or is in a long prefill, if they share most of their uncached tokens,
+//! - A request joins one that was just placed, or whose prefill is advertised, if they share most of their uncached tokens,
 //!   which are then computed and stored once.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,10 +35,10 @@ const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
 const DUPLICATE_COST: f64 = 0.25;
 /// Fewest uncached blocks that two requests must share to be placed together.
 const MIN_SHARED_BLOCKS: usize = 4;
-/// A request with this much prefill looks for an instance that is computing the same prefix.
+/// An instance with this much more backlog than another is in a long prefill.
 const LONG_PREFILL_NS: f64 = 5e9;
-/// The length of an earlier turn of a conversation, relative to the current one.
-const SIMILAR_LENGTH: std::ops::Range<f64> = 0.75..1.1;
+/// A request with this much prefill looks for an instance that is computing the same prefix.
+const MIN_JOINED_NS: f64 = 1e9;
 /// Most requests that are placed together regardless of load.
 const MAX_GROUP: usize = 16;
 /// A placement is remembered this long beyond its predicted first token, until hints advertise its blocks.
@@ -126,6 +126,14 @@ pub struct Route<'a> {
     pub ticket: Ticket,
 }
 
+/// Lookups in the [`Directory`]'s hints.
+#[derive(Clone, Copy)]
+pub(super) struct Hints<'a> {
+    pub holders: &'a dyn Fn(Segment) -> Vec<Hint>,
+    /// The number of a segment's blocks in an instance's prefills in progress.
+    pub prefills: &'a dyn Fn(InstanceId, Segment) -> Option<u32>,
+}
+
 /// A request that this router has placed, which rows and hints may not show yet.
 struct Placement {
     ticket: Ticket,
@@ -199,7 +207,8 @@ impl Router {
     pub fn route<'a>(&mut self, now: Duration, demand: &Demand<'_>, here: &Load, others: &'a [Candidate]) -> Route<'a> {
         let directory = self.directory.clone();
         let contents = directory.read();
-        self.route_in(&contents.ledger, |segment| contents.holders(segment), now, demand, here, others)
+        let hints = Hints { holders: &|of| contents.holders(of), prefills: &|at, of| contents.prefill(at, of) };
+        self.route_in(&contents.ledger, hints, now, demand, here, others)
     }
 
     /// Like [`route`](Self::route) for a request that the local instance has rejected. Only instances that can start
@@ -212,8 +221,8 @@ impl Router {
     ) -> Option<(&'a Candidate, Ticket)> {
         let directory = self.directory.clone();
         let contents = directory.read();
-        let estimates =
-            self.estimates(&contents.ledger, |segment| contents.holders(segment), now, demand, None, others);
+        let hints = Hints { holders: &|of| contents.holders(of), prefills: &|at, of| contents.prefill(at, of) };
+        let estimates = self.estimates(&contents.ledger, hints, now, demand, None, others);
         let best = self.cheapest(demand, estimates.iter().filter(|e| e.has_capacity).map(|e| (e, e.total_ns)))?;
         Some((best.target?, self.remember(&contents.ledger, now, demand, best)))
     }
@@ -231,13 +240,13 @@ impl Router {
     pub(super) fn route_in<'a>(
         &mut self,
         ledger: &Ledger,
-        holders: impl Fn(Segment) -> Vec<Hint>,
+        hints: Hints<'_>,
         now: Duration,
         demand: &Demand<'_>,
         here: &Load,
         others: &'a [Candidate],
     ) -> Route<'a> {
-        let estimates = self.estimates(ledger, holders, now, demand, Some(here), others);
+        let estimates = self.estimates(ledger, hints, now, demand, Some(here), others);
         let best = self.choose(demand, &estimates);
         Route { target: best.target, ticket: self.remember(ledger, now, demand, best) }
     }
@@ -252,8 +261,12 @@ impl Router {
             return group;
         }
         if !any_holds {
-            // The request has to borrow wherever it runs.
-            return here;
+            // The request has to borrow wherever it runs, so only its prefix or a long prefill here moves it.
+            let is_better = |e: &&Estimate<'_>| {
+                e.prefix_ns + PREFIX_GAIN_NS < here.prefix_ns || e.busy_ns + LONG_PREFILL_NS < here.busy_ns
+            };
+            let scored = estimates.iter().filter(is_better).chain([here]).map(|e| (e, e.total_ns));
+            return self.cheapest(demand, scored).unwrap_or(here);
         }
         let least_prefix = |of: &dyn Fn(&Estimate<'_>) -> bool| {
             estimates.iter().filter(|e| of(e)).map(|e| e.prefix_ns).min_by(f64::total_cmp)
@@ -325,7 +338,7 @@ impl Router {
     fn estimates<'a>(
         &mut self,
         ledger: &Ledger,
-        holders: impl Fn(Segment) -> Vec<Hint>,
+        hints: Hints<'_>,
         now: Duration,
         demand: &Demand<'_>,
         here: Option<&Load>,
@@ -335,7 +348,7 @@ impl Router {
         self.placements.retain(|p| now < p.advertised_at || p.live && p.instance != own);
         let mut placed: BTreeMap<InstanceId, Vec<&Placement>> = BTreeMap::new();
         self.placements.iter().for_each(|placement| placed.entry(placement.instance).or_default().push(placement));
-        let forecast = Forecast::new(Prices::new(self.sizes, own, ledger), own, now, demand, holders);
+        let forecast = Forecast::new(Prices::new(self.sizes, own, ledger), own, now, demand, hints);
         let estimate = |instance, target, load| {
             forecast.estimate(instance, target, load, placed.get(&instance).map_or(&[], Vec::as_slice))
         };
@@ -358,6 +371,7 @@ struct Forecast<'a> {
     now: Duration,
     demand: &'a Demand<'a>,
     spans: Vec<(Span, Option<Supply>)>,
+    prefills: &'a dyn Fn(InstanceId, Segment) -> Option<u32>,
     /// Prices the prefix alike on all instances, so that only what is cached makes a difference.
     own_speed: Speed,
 }
@@ -379,7 +393,7 @@ impl<'a> Forecast<'a> {
         own: InstanceId,
         now: Duration,
         demand: &'a Demand<'a>,
-        holders: impl Fn(Segment) -> Vec<Hint>,
+        Hints { holders, prefills }: Hints<'a>,
     ) -> Self {
         let with_supply = |span: Span| {
             let served = || span.hints.iter().filter(|hint| prices.serves_fetches(hint.instance));
@@ -393,7 +407,7 @@ impl<'a> Forecast<'a> {
             (span, supply)
         };
         let spans = survey(demand.names, |_| true, holders).into_iter().map(with_supply).collect();
-        Self { own_speed: prices.speed(own), prices, now, demand, spans }
+        Self { own_speed: prices.speed(own), prices, now, demand, spans, prefills }
     }
 
     /// The first `shared` blocks are computed on `instance` for other requests.
@@ -457,7 +471,7 @@ impl<'a> Forecast<'a> {
 
         let recent = placed.iter().filter(|placement| self.now < placement.advertised_at);
         let shares: Vec<usize> = recent.map(|placement| placement.shared_blocks(demand.names)).collect();
-        let shared = shares.iter().copied().max().unwrap_or(0).max(self.in_progress(instance, &load.backlog));
+        let shared = shares.iter().copied().max().unwrap_or(0).max(self.in_progress(instance));
         let prefix = self.prefix(instance, shared);
         // Blocks that running requests use take no further memory. Resident blocks beyond `cached` must be in use.
         let resident = prefix.resident as u64 + shared as u64;
@@ -501,26 +515,15 @@ impl<'a> Forecast<'a> {
         }
     }
 
-    /// The number of leading blocks that `instance` seems to be computing for a request from another ingress, or 0.
-    /// Hints show only finished blocks, but a long prefill also shows in the backlog: it continues from the blocks that
-    /// the instance has of this prompt, and ends near this prompt's length.
-    fn in_progress(&self, instance: InstanceId, backlog: &Backlog) -> usize {
-        let (rows, pairs) = (backlog.prefill_rows as f64, backlog.prefill_pairs as f64);
-        if self.own_speed.prefill_ns(Work { rows, pairs }) < LONG_PREFILL_NS / 2.0 {
-            return 0;
-        }
-        let (prefix, block_tokens) = (self.prefix(instance, 0), f64::from(self.prices.sizes.block_tokens));
-        let (prompt, start) = (self.demand.prompt_tokens as f64, prefix.resident * block_tokens);
-        let is_furthest = start >= 0.9 * (prompt - prefix.work.rows);
-        // A prefill that is already past the blocks found here belongs to another prompt.
-        let is_past = pairs / rows - rows / 2.0 > 1.1 * start + prompt / 50.0;
-        if !is_furthest || is_past || self.own_speed.prefill_ns(prefix.work) < LONG_PREFILL_NS {
-            return 0;
-        }
-        // The first estimate tolerates short prefills in the backlog, the second queued repeats of the long one.
-        let ends = [(start * start + 2.0 * pairs).sqrt(), (2.0 * pairs / rows - start).min(start + 2.0 * rows)];
-        let matching = ends.into_iter().find(|end| SIMILAR_LENGTH.contains(&(end / prompt)));
-        matching.map_or(0, |end| ((end / block_tokens) as usize).min(self.demand.names.len()))
+    /// The number of leading blocks that `instance` advertises as a prefill in progress, or 0. A segment's hint proves
+    /// only that its first block is shared, so a prompt that is quick to compute does not rely on it.
+    fn in_progress(&self, instance: InstanceId) -> usize {
+        let end = |(Span { blocks, .. }, _): &(Span, _)| {
+            let count = (self.prefills)(instance, self.demand.names[blocks.start].segment)?;
+            Some(blocks.end.min(blocks.start + count as usize))
+        };
+        let is_slow = |_: &usize| self.own_speed.prefill_ns(self.prefix(instance, 0).work) >= MIN_JOINED_NS;
+        self.spans.iter().rev().find_map(end).filter(is_slow).unwrap_or(0)
     }
 
     /// Whether sharing with recent placements, which leaves `prefix`, saves at least half of the request's prefill.

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::cost::{ClusterLocator, Sizes};
-use super::routing::{Candidate, Demand, Load, Route, Router, candidates};
+use super::routing::{Candidate, Demand, Hints, Load, Route, Router, candidates};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
@@ -68,6 +68,8 @@ fn row(instance: u64) -> Row {
 struct Cluster {
     ledger: Ledger,
     hints: Vec<(Segment, Hint)>,
+    /// Prompts that instances are prefilling.
+    prefills: Vec<(InstanceId, Vec<BlockName>)>,
     locator: ClusterLocator,
     router: Router,
     now: Duration,
@@ -82,6 +84,7 @@ impl Cluster {
         Self {
             ledger,
             hints: Vec::new(),
+            prefills: Vec::new(),
             locator,
             router: Router::new(Directory::new(OWN), sizes),
             now: Duration::ZERO,
@@ -119,7 +122,12 @@ impl Cluster {
     fn route_among<'a>(&mut self, names: &[BlockName], others: &'a [Candidate]) -> Route<'a> {
         let demand = Demand { names, prompt_tokens: names.len() * 16 + 10, max_output_tokens: 1000 };
         let here = Load::of(self.ledger.get(OWN).unwrap());
-        self.router.route_in(&self.ledger, holders(&self.hints), self.now, &demand, &here, others)
+        let prefills = |instance, segment| {
+            let (_, names) = self.prefills.iter().find(|(at, _)| *at == instance)?;
+            Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
+        };
+        let hints = Hints { holders: &holders(&self.hints), prefills: &prefills };
+        self.router.route_in(&self.ledger, hints, self.now, &demand, &here, others)
     }
 
     /// Routes a request, which stays in the router's memory.
@@ -309,18 +317,31 @@ fn simultaneous_requests_with_a_long_common_prefix_run_together() {
 #[test]
 fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
     let names = prompt(4 * LONG, 0, 0);
-    let place = |start_blocks: usize, end_blocks: usize| {
+    let place = |running: Vec<BlockName>| {
         let mut cluster = Cluster::new(3);
         cluster.cache(2, CacheTier::Main, &names[..LONG]);
-        cluster.load(2, 1, end_blocks as u32, 0);
-        let (start, end) = (16 * start_blocks as u64, 16 * end_blocks as u64);
+        cluster.load(2, 1, running.len() as u32, 0);
+        let (start, end) = (16 * LONG as u64, 16 * running.len() as u64);
         let backlog = &mut cluster.row(2).backlog;
         (backlog.prefill_rows, backlog.prefill_pairs) = (end - start, (end * end - start * start) / 2);
+        cluster.prefills.push((InstanceId(2), running));
         cluster.ask(&names)
     };
-    assert_eq!(place(LONG, 4 * LONG - 100), 2);
-    assert_ne!(place(2 * LONG, 4 * LONG), 2, "that prefill has diverged from the prompt");
-    assert_ne!(place(LONG, 6 * LONG), 2, "that prefill is another prompt's");
+    assert_eq!(place(names[..4 * LONG - 100].to_vec()), 2);
+    assert_ne!(place(prompt(4 * LONG, LONG, 1)), 2, "that prefill has diverged from the prompt");
+    assert_ne!(place(prompt(6 * LONG, 0, 1)), 2, "that prefill is another prompt's");
+}
+
+#[test]
+fn a_request_too_long_for_every_pool_goes_to_its_prefix_and_avoids_a_long_prefill() {
+    let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize + 100, 0, 0));
+    cluster.load(0, 1, 10, 0);
+    assert_eq!(cluster.ask(&names), 0);
+    cluster.row(0).backlog.prefill_rows = 2_000_000;
+    assert_ne!(cluster.ask(&names), 0);
+    cluster.row(0).backlog.prefill_rows = 0;
+    cluster.cache(2, CacheTier::Main, &names[..POOL as usize]);
+    assert_eq!(cluster.ask(&names), 2);
 }
 
 #[test]

@@ -6,13 +6,20 @@ use super::locate::{Locations, Locator, Query};
 use super::memory::{MIN_LOCAL_BLOCKS, Memory};
 use super::queue::Queue;
 use super::scheduler::Action;
-use super::sequence::{Pending, Sequence, Stage};
+use super::sequence::{Pending, SeqId, Sequence, Stage};
+use crate::kv::name::Segment;
 use crate::kv::tiers::{CacheTier, Tiers};
+
+/// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
+const ANNOUNCED_CHUNKS: usize = 4;
+/// Most prefills that are announced at a time, which bounds the gossip.
+const MAX_ANNOUNCED: usize = 16;
 
 pub(super) struct Admission {
     tiers: Tiers,
     pub locator: Box<dyn Locator>,
     max_sequences: usize,
+    announced: Vec<SeqId>,
 }
 
 /// The local memory available to the head of the queue.
@@ -47,7 +54,7 @@ impl Room {
 
 impl Admission {
     pub fn new(tiers: Tiers, locator: Box<dyn Locator>, max_sequences: usize) -> Self {
-        Self { tiers, locator, max_sequences }
+        Self { tiers, locator, max_sequences, announced: Vec::new() }
     }
 
     /// Estimates a queued sequence's cache hits in this node's memory, assuming that they form a prefix.
@@ -55,6 +62,22 @@ impl Admission {
         let pools = || std::iter::once(&self.tiers.main).chain(&self.tiers.host);
         let names = &s.chain.names()[..s.reusable()];
         s.tokens_of(names.partition_point(|name| pools().any(|pool| pool.cache().get(&name.hash).is_some()))).start
+    }
+
+    /// Tells the locator of the long prefills, so that routing can send requests with the same prefix here.
+    pub fn announce(&mut self, queue: &Queue, admitted: &[Sequence], memory: &Memory) {
+        let is_long = |s: &&Sequence| s.uncached() / s.table.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks;
+        let long = || admitted.iter().chain(&queue.waiting).filter(is_long).take(MAX_ANNOUNCED);
+        if long().map(|s| s.id).eq(self.announced.iter().copied()) {
+            return;
+        }
+        self.announced = long().map(|s| s.id).collect();
+        let mut prefills = Vec::new();
+        for s in long() {
+            let first = (s.tokens.len() - s.uncached()) / s.table.block_tokens();
+            prefills.extend(s.chain.names().get(Segment::range_of(first).start..));
+        }
+        self.locator.announce(&prefills);
     }
 
     /// Admits sequences until one has to wait.

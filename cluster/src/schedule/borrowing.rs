@@ -62,12 +62,8 @@ pub(super) fn ask_for_less(s: &mut Sequence, asked: usize, available: usize, alo
 
 /// Selects the blocks to write to creditors before the next step, and requests a loan if there is none to take them.
 pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes: &mut Vec<BlockWrite>) {
-    for s in admitted.iter_mut().filter(|s| s.evacuate > 0 && s.is_runnable()) {
-        // Moving a block that others reference would free nothing.
-        let table = memory.pool.table();
-        let is_sole = |block: u32| matches!(table.entry(block).map(|e| e.state), Some(State::Held { refs: 1, .. }));
-        let sole = movable(s).filter(|&index| s.table.local_block(index).is_some_and(|block| is_sole(block.index)));
-        let indices: Vec<usize> = sole.take(s.evacuate).collect();
+    for s in admitted.iter_mut().filter(|s| s.evacuate > 0 && s.stage == Stage::Running) {
+        let indices: Vec<usize> = spillable(s, memory).take(s.evacuate).collect();
         s.evacuate = 0;
         for index in indices.into_iter().rev() {
             s.write_out(index, Role::Primary, None, writes);
@@ -104,6 +100,13 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
         let blocks = GROWTH_BLOCKS.max(s.table.held() / 8).min(most).max(wanted);
         memory.borrow(s, blocks, false, alone);
     }
+}
+
+/// The [`movable`] blocks that no other sequence references, so that moving them frees memory.
+pub(super) fn spillable<'a>(s: &'a Sequence, memory: &'a Memory) -> impl Iterator<Item = usize> + 'a {
+    let table = memory.pool.table();
+    let is_sole = |block: u32| matches!(table.entry(block).map(|e| e.state), Some(State::Held { refs: 1, .. }));
+    movable(s).filter(move |&index| s.table.local_block(index).is_some_and(|block| is_sole(block.index)))
 }
 
 /// The complete blocks that only the local pool has, last first, because other sequences share the first ones.

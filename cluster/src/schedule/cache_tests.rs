@@ -1,6 +1,7 @@
 //! The scheduler's use of the prefix cache: holes, loads, pins, salts and sharing between requests in flight.
 
 use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use super::locate::{Locations, Locator, Query};
@@ -181,4 +182,88 @@ fn a_pinned_block_that_is_lost_before_the_first_step_is_no_hit() {
     assert!(prefill_rows(&mut world) > 700);
     let counters = world.scheduler.counters();
     assert_eq!((counters.cache.pinned.tokens, counters.recomputed_tokens), (0, 0));
+}
+
+/// Serves loads until a step is scheduled or creditors have `until_remote` blocks. Returns the number loaded.
+fn serve_loads(world: &mut World, until_remote: usize) -> usize {
+    let mut blocks = 0;
+    for _ in 0..1000 {
+        world.step();
+        for load in std::mem::take(&mut world.loads) {
+            blocks += load.blocks.len();
+            let found = vec![true; load.blocks.len()];
+            world.scheduler.loaded(Duration::ZERO, Loaded { ticket: load.ticket, found });
+        }
+        if !world.batch.is_empty() || world.scheduler.admitted().iter().any(|s| s.table.remote() >= until_remote) {
+            break;
+        }
+    }
+    blocks
+}
+
+fn borrowing_world_with_peers(blocks: u32) -> World {
+    let mut world = world_with_peers(blocks);
+    world.lendable = 400;
+    world.report(|report| (report.free, report.cap) = (400, 400));
+    world
+}
+
+#[test]
+fn cached_blocks_that_do_not_fit_pass_through_the_pool_to_creditors() {
+    // The smaller pool holds only a chunk.
+    for blocks in [16, 4] {
+        let mut world = borrowing_world_with_peers(blocks);
+        world.add_tokens(1, prompt(1000), 2);
+        assert_eq!(serve_loads(&mut world, usize::MAX), 62);
+        assert_eq!((world.batch.tokens.len(), world.scheduler.counters().cached_tokens), (8, 992));
+        world.finish(1);
+    }
+}
+
+#[test]
+fn a_loaded_block_that_is_lost_before_the_first_step_is_no_hit() {
+    let mut world = borrowing_world_with_peers(16);
+    world.add_tokens(1, prompt(1000), 2);
+    let before = serve_loads(&mut world, 20);
+    let lost = world.scheduler.get(1).unwrap().table.remote();
+    world.scheduler.lose(LENDER, None);
+    let after = serve_loads(&mut world, usize::MAX);
+    assert!(lost >= 20);
+    assert_eq!(world.scheduler.counters().cache.peer.tokens, 16 * (before + after - lost) as u64);
+    world.finish(1);
+}
+
+#[test]
+fn an_oversized_prompt_waits_for_running_sequences_before_it_borrows_from_a_host_tier() {
+    let mut world = World::new(16, 100);
+    world.report(|report| (report.free, report.host_free) = (0, 100));
+    world.add(1, 100, 10);
+    world.add(2, 1000, 2);
+    while !world.step().contains(&1) {
+        assert_eq!(world.scheduler.borrowed(), 0);
+    }
+    world.finish(1);
+    assert!(world.failed.is_empty());
+}
+
+#[test]
+fn a_long_prefill_is_announced_until_it_is_nearly_done_or_cancelled() {
+    /// Records the length of each announced prefill.
+    struct Listener(Sender<Vec<usize>>);
+    impl Locator for Listener {
+        fn locate(&mut self, _: &Query<'_>) -> Locations {
+            Locations::default()
+        }
+        fn announce(&mut self, prefills: &[&[BlockName]]) {
+            self.0.send(prefills.iter().map(|names| names.len()).collect()).unwrap();
+        }
+    }
+    let (mut world, (sender, announced)) = (World::new(200, 0), channel());
+    let tiers = Tiers::single(Arc::clone(&world.pool));
+    world.scheduler = Scheduler::new(World::config(), tiers, b"test", Box::new(Listener(sender)));
+    [(1, 100), (2, 1000), (3, 800)].into_iter().for_each(|(id, tokens)| world.add(id, tokens, 2));
+    world.step();
+    world.scheduler.remove(3).unwrap();
+    world.finish(2);
+    assert_eq!(announced.try_iter().collect::<Vec<_>>(), [vec![62, 50], vec![62], vec![]]);
 }

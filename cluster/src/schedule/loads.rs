@@ -1,11 +1,13 @@
 //! Loads cached blocks from the host tier, the disk and peers into the blocks of admitted sequences.
 //!
 //! A sequence tries its sources one after another. The blocks that none of them has stay gaps and are recomputed.
+//! If a borrowing sequence has more to load than fits locally, the blocks pass through the pool to its creditors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::borrowing::spillable;
 use super::locate::{Locator, ranges};
 use super::memory::Memory;
 use super::scheduler::Action;
@@ -79,13 +81,21 @@ impl Loads {
         }
     }
 
-    /// Takes the next source off the plan. Returns false if that has to wait for write-back.
+    /// Starts a load from the next source. Returns false if that has to wait for spills or for write-back.
     fn start(&mut self, now: Duration, s: &mut Sequence, plan: &mut LoadPlan, memory: &mut Memory) -> bool {
-        let (source, listed) = &plan.sources[0];
-        // A borrowing sequence needs local room for the chunks that pass through on their way to creditors.
-        let room = s.promised().saturating_sub(if s.table.unassigned() > 0 { memory.chunk_blocks } else { 0 });
+        let (source, listed) = &mut plan.sources[0];
+        // A borrowing sequence needs local blocks for the chunks that pass through on their way to creditors.
+        let kept = if s.table.unassigned() > 0 { memory.chunk_blocks.min(s.promised().div_ceil(2)) } else { 0 };
+        let room = s.promised() - kept;
         let wanted = listed.iter().cloned().flatten().filter(|&index| index < s.reusable() && s.table.is_absent(index));
-        let mut indices: Vec<usize> = wanted.take(room).collect();
+        let mut indices: Vec<usize> = wanted.collect();
+        let rest = indices.split_off(room.min(indices.len()));
+        // One chunk per iteration, because the engine waits for spills.
+        let spills = rest.len().min(s.table.unassigned()).min(memory.chunk_blocks);
+        if spills > 0 && spillable(s, memory).next().is_some() {
+            s.evacuate = s.evacuate.max(spills);
+            return false;
+        }
         let mut cache = memory.pool.cache();
         let deadline = *plan.deadline.get_or_insert(now + WRITE_BACK_TIMEOUT);
         if cache.writes_back() && cache.spare() < indices.len() && now < deadline {
@@ -102,6 +112,7 @@ impl Loads {
             blocks.push((s.chain.names()[index], block));
         }
         drop(cache);
+        let continues = spills > 0 && !blocks.is_empty();
         if !blocks.is_empty() {
             self.next_ticket += 1;
             let load = Load { ticket: self.next_ticket, source: *source, blocks };
@@ -109,7 +120,11 @@ impl Loads {
             memory.actions.push(Action::Load(load.clone()));
             self.in_flight.insert(load.ticket, InFlight { seq: s.id, load, indices, started: now });
         }
-        plan.sources.pop_front();
+        if continues {
+            *listed = ranges(rest);
+        } else {
+            plan.sources.pop_front();
+        }
         true
     }
 

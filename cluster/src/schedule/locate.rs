@@ -40,6 +40,12 @@ pub trait Locator: Send {
     fn observe(&mut self, source: Source, bytes: u64, time: Duration) {
         let _ = (source, bytes, time);
     }
+
+    /// Reports all long prefills, running or queued, whenever their set changes. Each is given as the names of the
+    /// segments that are still to be computed.
+    fn announce(&mut self, prefills: &[&[BlockName]]) {
+        let _ = prefills;
+    }
 }
 
 /// Loads whatever this node's own tiers have, and looks no further.

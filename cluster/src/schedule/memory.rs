@@ -86,7 +86,9 @@ impl Memory {
 
     /// CPUs attend to a host tier, which is slower than waiting for other sequences or reloading after preemption.
     fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
-        s.need() > self.blocks() || alone && !self.batch_invariant
+        let is_oversized = s.need() > self.blocks();
+        // Until its first step, even an oversized sequence loses nothing by waiting for more local memory.
+        if alone { is_oversized || !self.batch_invariant } else { is_oversized && s.hits.is_none() }
     }
 
     /// True if a loan for `s` has a chance of being granted.

@@ -26,9 +26,11 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
     match &mut s.hits {
         // Cached blocks that are lost before the first step were no hits.
         Some(hits) => {
-            let pinned = hits.pinned.tokens.min(tokens as u64);
-            hits.pinned.tokens -= pinned;
-            hits.local.tokens = hits.local.tokens.saturating_sub(tokens as u64 - pinned);
+            let mut left = tokens as u64;
+            for tier in [&mut hits.pinned, &mut hits.local, &mut hits.peer, &mut hits.disk, &mut hits.host] {
+                let lost = tier.tokens.min(left);
+                (tier.tokens, left) = (tier.tokens - lost, left - lost);
+            }
         }
         None => s.lost += tokens,
     }

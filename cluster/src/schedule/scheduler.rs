@@ -205,10 +205,12 @@ impl Scheduler {
 
     /// Removes a sequence but keeps its memory until [`release`](Self::release): a step may still be writing to it.
     pub fn detach(&mut self, seq: SeqId) -> Option<Sequence> {
-        match self.index_of(seq) {
-            Some(index) => Some(self.admitted.remove(index)),
-            None => self.queue.remove(seq),
-        }
+        let s = match self.index_of(seq) {
+            Some(index) => self.admitted.remove(index),
+            None => self.queue.remove(seq)?,
+        };
+        self.admission.announce(&self.queue, &self.admitted, &self.memory);
+        Some(s)
     }
 
     pub fn release(&mut self, s: &mut Sequence) {
@@ -282,6 +284,7 @@ impl Scheduler {
             }
         }
         self.migrations.send(batch, &mut self.admitted, &mut self.memory);
+        self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.time_pins(now);
         self.count_hits();
     }
@@ -590,7 +593,7 @@ impl Scheduler {
         self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost == 0)
     }
 
-    /// True if a load is waiting for write-back, which only polling notices.
+    /// True if a load is waiting for write-back or spills, which only polling notices.
     pub fn awaits_write_back(&self) -> bool {
         self.admitted.iter().any(|s| s.stage == Stage::Running && s.loading.as_ref().is_some_and(|p| !p.is_in_flight()))
     }
@@ -616,9 +619,8 @@ impl Scheduler {
     pub fn outstanding(&self) -> Outstanding {
         let mut total = Outstanding::default();
         for s in self.admitted.iter().chain(self.queue.iter()) {
-            let loadable = s.loading.as_ref().map_or(0, |plan| plan.tokens(s));
             let (len, queued) = (s.tokens.len() as u64, s.stage == Stage::Queued);
-            let rows = s.remaining().saturating_sub(if queued { s.expected_hits } else { loadable }) as u64;
+            let rows = s.uncached() as u64;
             if !s.is_decoding() {
                 total.prefill_rows += rows;
                 total.prefill_pairs += rows * (len - rows / 2);

@@ -74,7 +74,7 @@ pub struct Sequence {
     pub(super) committed: usize,
     /// Local blocks that the sequence is entitled to once all its tokens are computed.
     pub(super) local_quota: usize,
-    /// Local cache hits to move to creditors before prefill starts, to make room for a chunk.
+    /// Cache hits to move to creditors before prefill starts, to free local blocks for a chunk or a load.
     pub(super) evacuate: usize,
     /// Set until all cached blocks have been loaded.
     pub(super) loading: Option<LoadPlan>,
@@ -151,6 +151,12 @@ impl Sequence {
     /// Tokens whose KV is still to be computed; 1 while decoding.
     pub fn remaining(&self) -> usize {
         self.tokens.len() - self.computed + self.gaps.tokens()
+    }
+
+    /// The part of [`remaining`](Self::remaining) that no cache is expected to supply.
+    pub(super) fn uncached(&self) -> usize {
+        let loadable = self.loading.as_ref().map_or(0, |plan| plan.tokens(self));
+        self.remaining().saturating_sub(if self.stage == Stage::Queued { self.expected_hits } else { loadable })
     }
 
     pub fn is_runnable(&self) -> bool {

@@ -94,6 +94,11 @@ impl Clients {
         Ok(())
     }
 
+    /// True between the requests of a sparse workload: all that have arrived have ended.
+    pub fn is_idle(&self, now: Duration) -> bool {
+        self.open <= self.requests.len() - self.requests.partition_point(|request| request.arrived < now)
+    }
+
     /// True once more than a tenth of the requests are certain to miss one of the objectives.
     pub fn have_missed(&self, now: Duration, objectives: Objectives) -> bool {
         let is_late = |request: &&Request| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;

@@ -78,7 +78,8 @@ pub struct Config {
     pub every_event: bool,
     /// If true, keep the log text in addition to its hash.
     pub keep_log: bool,
-    /// The run fails if no request arrives or completes for this long (virtual time) after all faults have ended.
+    /// The run fails if requests are open but none arrives, completes or computes a new token for this long (virtual
+    /// time) after all faults have ended.
     pub stall_timeout: Duration,
     /// If true, a failed request is counted as too long instead of being retried.
     pub give_up: bool,
@@ -99,7 +100,7 @@ impl Config {
             jobs,
             faults: Vec::new(),
             keep_log: false,
-            stall_timeout: Duration::from_secs(6 * 3600),
+            stall_timeout: Duration::from_secs(600),
             give_up: false,
             objectives: None,
         }
@@ -148,7 +149,7 @@ impl Config {
             host_blocks: if rng.random_bool(0.4) { rng.random_range(blocks / 2..blocks * 3) } else { 0 },
             disk_blocks: if rng.random_bool(0.3) { rng.random_range(blocks..blocks * 6) } else { 0 },
         };
-        Self { faults, stall_timeout: Duration::from_secs(600), ..Self::new(seed, instances, setup, jobs) }
+        Self { faults, ..Self::new(seed, instances, setup, jobs) }
     }
 
     /// The same requests on a baseline.

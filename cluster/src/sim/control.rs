@@ -94,7 +94,7 @@ pub struct Control {
     clear: Option<u64>,
 }
 
-/// The simulated cluster's id. The cluster key is all zeros.
+/// The simulated cluster's id.
 const CLUSTER: [u8; 16] = [1; 16];
 
 /// The control address of the simulated node with index `slot`.
@@ -139,8 +139,11 @@ impl Control {
             Some(host_tier) => controller.with_host_tier(host_tier, vec![format!("host-lane-{}", identity.slot)]),
             None => Ok(controller),
         });
+        let mut controller =
+            controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
+        controller.skip_encryption();
         Self {
-            controller: controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}")),
+            controller,
             asks: BTreeMap::new(),
             next_ask: 0,
             creditors: BTreeMap::new(),

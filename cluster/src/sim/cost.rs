@@ -47,7 +47,7 @@ pub struct CostModel {
     /// Bandwidth of the disk tier, shared by reads and writes.
     #[serde(default = "default_disk_bytes_s")]
     pub disk_bytes_s: f64,
-    /// How many times longer attention takes on the CPU, over KV in the host tier.
+    /// How many times longer attention takes on the CPU, which serves decode steps over KV in the host tier.
     #[serde(default = "default_cpu_slowdown")]
     pub cpu_slowdown: f64,
 }
@@ -213,11 +213,6 @@ impl CostModel {
             block_tokens: self.block_tokens,
             dtype: KvDtype::Bf16,
         }
-    }
-
-    /// The costs of attention over the host tier.
-    pub fn on_cpu(&self) -> Self {
-        Self { key_ns: self.key_ns * self.cpu_slowdown, pair_ns: self.pair_ns * self.cpu_slowdown, ..self.clone() }
     }
 
     pub fn block_bytes(&self) -> u64 {

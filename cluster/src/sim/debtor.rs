@@ -23,6 +23,8 @@ use crate::schedule::migration::Fetch;
 pub const LANE_ASK: u64 = 1 << 63;
 /// Timeout for opening a lane and for fetching an rBlock.
 const DEADLINE: Duration = Duration::from_secs(2);
+/// Longest wait for one layer's partial from a creditor that is working: the default of `--exchange-deadline-ms`.
+const LAYER_DEADLINE: Duration = Duration::from_secs(5);
 /// Name of the only simulated transport.
 const TRANSPORT: &str = "lane";
 /// Transport overhead per message, in bytes.
@@ -65,6 +67,8 @@ pub struct Debtor {
     begun: Duration,
     /// Estimated time that the creditors need for the current step.
     remote_time: Duration,
+    /// Creditors have reported that they are working on the current step until this time.
+    pub busy_until: Duration,
 }
 
 impl Debtor {
@@ -96,6 +100,7 @@ impl Debtor {
             cost: cost.clone(),
             begun: Duration::ZERO,
             remote_time: Duration::ZERO,
+            busy_until: Duration::ZERO,
         }
     }
 
@@ -153,6 +158,11 @@ impl Debtor {
         };
         match (notify, packet) {
             (_, Packet::Message(bytes)) => self.lanes.message(self.now, creditor, &bytes),
+            (_, Packet::Busy { until }) => {
+                if until <= self.now + LAYER_DEADLINE * self.cost.layers {
+                    self.busy_until = self.busy_until.max(until);
+                }
+            }
             (Some(SlotNotify::Partial(slot)), Packet::Slot { header, partials, .. }) => {
                 lane.link.partials[slot as usize] = partials;
                 if lane.arrived(slot, SlotHeader::decode(&header).ok().as_ref()).is_none() {
@@ -179,7 +189,7 @@ impl Debtor {
         self.lanes.awaited().is_some()
     }
 
-    /// Estimated time that the creditors need for the current step, including transfers.
+    /// Estimated time that idle GPUs need for the creditors' part of the current step, including transfers.
     pub fn remote_time(&self) -> Duration {
         self.remote_time
     }
@@ -245,8 +255,7 @@ impl Lanes for Debtor {
         let parts = parts.inspect(|part| {
             let rows = part.rows.len();
             let blocks: u32 = part.entry.loans.iter().map(|view| view.visible).sum();
-            let slowdown = if part.creditor.is_host_tier() { cost.cpu_slowdown } else { 1.0 };
-            remote_time += slowdown * cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
+            remote_time += cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         lanes.begin_step(self.now, parts);
@@ -262,6 +271,7 @@ impl Lanes for Debtor {
             let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
             post.link.send(calls, bytes, None, packet);
         }
+        self.busy_until = Duration::ZERO;
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
         self.execute_orders();
     }

@@ -90,6 +90,8 @@ pub enum Effect {
         at: Duration,
         what: Wake,
     },
+    /// A step computed tokens of a request that it had not computed before.
+    Progress,
     /// A request produced its first token.
     Started {
         request: u64,
@@ -141,6 +143,8 @@ struct Running {
     want: usize,
     /// Cached prompt tokens as of the first output token.
     cached: usize,
+    /// The most tokens that have had their KV at one time.
+    furthest: usize,
 }
 
 struct Step {
@@ -176,7 +180,7 @@ pub struct Instance {
     lent_time: Duration,
     /// The device is busy with debtors' queries until this time.
     serving: Duration,
-    /// The same for the CPU, which attends to the host tier.
+    /// The same for the thread that serves the host tier.
     host_serving: Duration,
     lanes_wake: Option<Duration>,
     effects: Vec<Effect>,
@@ -192,8 +196,7 @@ impl Instance {
         let (rmanager, host_rmanager) =
             (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
         let lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
-        let host_lender =
-            host_rmanager.as_ref().map(|host| Lender::new(slot, host.lent_pool().clone(), &cost.on_cpu()));
+        let host_lender = host_rmanager.as_ref().map(|host| Lender::of_host_tier(slot, host.lent_pool().clone(), cost));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
         let identity =
@@ -300,7 +303,8 @@ impl Instance {
             salt: job.salt(),
             ..NewSequence::default()
         });
-        self.running.insert(seq, Running { request, tenant: job.tenant, output: Vec::new(), want, cached: 0 });
+        let running = Running { request, tenant: job.tenant, output: Vec::new(), want, cached: 0, furthest: 0 };
+        self.running.insert(seq, running);
         self.work(now);
     }
 
@@ -339,7 +343,14 @@ impl Instance {
             Arrival::ConnectFailed { ask } => self.control.arrived(now, Arrival::ConnectFailed { ask }),
             Arrival::Accepted { conn, port } => self.control.arrived(now, Arrival::Accepted { conn, port }),
             Arrival::Closed { conn } => self.control.arrived(now, Arrival::Closed { conn }),
-            Arrival::Datagram { from, bytes } => self.control.arrived(now, Arrival::Datagram { from, bytes }),
+            Arrival::Datagram { from, bytes } => {
+                self.control.arrived(now, Arrival::Datagram { from, bytes });
+                self.collect();
+                // Most events are gossip, which does not wake a real engine either. Ticks keep polling it.
+                if self.inbox.is_empty() {
+                    return;
+                }
+            }
         }
         self.work(now);
     }
@@ -350,7 +361,10 @@ impl Instance {
         let current = self.step.as_ref().map(|step| step.number);
         match what {
             Wake::StepEnd(step) if current == Some(step) => self.finish_step(now),
-            Wake::StepDeadline(step) if current == Some(step) => self.debtor.give_up(),
+            Wake::StepDeadline(step) if current == Some(step) => match self.debtor.busy_until + MIN_REPLY_TIMEOUT {
+                at if at > now => self.effects.push(Effect::Wake { at, what }),
+                _ => self.debtor.give_up(),
+            },
             Wake::Answer(conn) => {
                 self.lender.finish_query(&self.debtor.memory, conn);
                 self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
@@ -367,25 +381,23 @@ impl Instance {
     }
 
     fn lane(&mut self, now: Duration, conn: u64, packet: Packet) {
-        if let Some(lender) = self.host_lender.as_mut().filter(|lender| lender.has(conn)) {
-            if let Some(Work { busy, exchanges }) = lender.arrived(&mut self.service.host_memory, conn, packet) {
-                self.host_serving = self.host_serving.max(now) + busy;
-                self.effects.push(Effect::Wake { at: self.host_serving + exchanges, what: Wake::Answer(conn) });
-            }
-            return;
+        let (lender, memory, serving) = match self.host_lender.as_mut().filter(|lender| lender.has(conn)) {
+            Some(lender) => (lender, &mut self.service.host_memory, &mut self.host_serving),
+            None if self.lender.has(conn) => (&mut self.lender, &mut self.debtor.memory, &mut self.serving),
+            None => return self.debtor.arrived(conn, packet),
+        };
+        let Some(Work { gpu, cpu, streamed, exchanges }) = lender.arrived(memory, conn, packet) else { return };
+        // Debtors are served one at a time. Time taken from a running step is charged to the next step; an idle
+        // device is not charged.
+        *serving = self.service.stream(now.max(*serving), streamed) + gpu + cpu;
+        if self.step.is_some() {
+            self.lent_time += gpu;
         }
-        if !self.lender.has(conn) {
-            return self.debtor.arrived(conn, packet);
+        let at = *serving + exchanges;
+        if at > now + MIN_REPLY_TIMEOUT / 2 {
+            lender.report_busy(conn, at);
         }
-        if let Some(Work { busy, exchanges }) = self.lender.arrived(&mut self.debtor.memory, conn, packet) {
-            // Debtors are served one at a time. Time taken from a running step is charged to the next step; an idle
-            // device is not charged.
-            self.serving = self.serving.max(now) + busy;
-            if self.step.is_some() {
-                self.lent_time += busy;
-            }
-            self.effects.push(Effect::Wake { at: self.serving + exchanges, what: Wake::Answer(conn) });
-        }
+        self.effects.push(Effect::Wake { at, what: Wake::Answer(conn) });
     }
 
     // ---- the step loop ----------------------------------------------------------
@@ -586,6 +598,11 @@ impl Instance {
         let Some(sequence) = self.iteration.scheduler.get(item.seq) else { return };
         let end = item.position as usize + item.rows.len();
         let Some(running) = self.running.get_mut(&item.seq) else { return };
+        let known = sequence.tokens.len() - sequence.remaining();
+        if known > running.furthest {
+            running.furthest = known;
+            self.effects.push(Effect::Progress);
+        }
         if item.logits.is_empty() || end < sequence.tokens.len() {
             return;
         }

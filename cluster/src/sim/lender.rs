@@ -13,6 +13,7 @@ use super::network::Slot;
 use super::packet::{LaneCall, Packet};
 use super::toy::Memory;
 use crate::control::rmanager::LentPool;
+use crate::kv::exchange::MANY_QUERIES;
 use crate::kv::rblock::KvRun;
 use crate::lane::creditor::{Creditor, LoanGuard, ReadyPlan, Verdict};
 use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
@@ -30,8 +31,12 @@ struct Link {
 /// The simulated duration of an attention query. Call [`Lender::finish_query`] after it has elapsed.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
-    /// Device time.
-    pub busy: Duration,
+    /// Attention time on the GPU.
+    pub gpu: Duration,
+    /// Attention time on the CPU.
+    pub cpu: Duration,
+    /// rBlocks of the host tier that cross the bus, for the GPU to attend to.
+    pub streamed: usize,
     /// Network time: the round trips of all layers.
     pub exchanges: Duration,
 }
@@ -40,6 +45,7 @@ pub struct Work {
 pub struct Lender {
     slot: Slot,
     cost: CostModel,
+    is_host_tier: bool,
     lanes: Creditor<u64, Link>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
@@ -53,7 +59,11 @@ pub struct Lender {
 impl Lender {
     pub fn new(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
         let (lanes, conns) = (Creditor::new(lent_pool), BTreeSet::new());
-        Self { slot, cost: cost.clone(), lanes, conns, calls: Vec::new(), served: 0, refused: 0 }
+        Self { slot, cost: cost.clone(), is_host_tier: false, lanes, conns, calls: Vec::new(), served: 0, refused: 0 }
+    }
+
+    pub fn of_host_tier(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
+        Self { is_host_tier: true, ..Self::new(slot, lent_pool, cost) }
     }
 
     pub fn accepted(&mut self, conn: u64) {
@@ -104,7 +114,7 @@ impl Lender {
                 }
             }
             Packet::Slot { notify, header, .. } => return self.query(conn, SlotNotify::decode(notify), &header),
-            Packet::Hello(_) | Packet::Landed { .. } => self.expel(conn),
+            Packet::Hello(_) | Packet::Busy { .. } | Packet::Landed { .. } => self.expel(conn),
         }
         None
     }
@@ -130,18 +140,33 @@ impl Lender {
         match lane.admit(&header) {
             Ok(query) => {
                 query.link.query = Some((header, slot));
-                let keys = |runs: &[KvRun]| runs.iter().map(|run| u64::from(run.tokens)).sum();
-                let times =
-                    entries(query.plan).map(|(_, rows, runs)| self.cost.attention_ns(rows as usize, keys(runs)));
+                let (mut attention_ns, mut keys, mut pairs, mut blocks) = (0.0, 0, 0, 0);
+                for (_, rows, runs) in entries(query.plan) {
+                    let tokens: u64 = runs.iter().map(|run| u64::from(run.tokens)).sum();
+                    attention_ns += self.cost.attention_ns(rows as usize, tokens);
+                    (keys, pairs, blocks) = (keys + tokens, pairs + tokens * u64::from(rows), blocks + runs.len());
+                }
                 let same_host = self.cost.host(self.slot) == self.cost.host(query.link.debtor);
                 let ns = |ns: f64| Duration::from_nanos(ns as u64);
-                Some(Work { busy: ns(times.sum()), exchanges: ns(self.cost.exchanges_ns(same_host)) })
+                let exchanges = ns(self.cost.exchanges_ns(same_host));
+                let on_gpu = Work { gpu: ns(attention_ns), cpu: Duration::ZERO, streamed: 0, exchanges };
+                // The rule of the CUDA backend's `TierHolder`.
+                Some(match self.is_host_tier {
+                    false => on_gpu,
+                    true if pairs >= MANY_QUERIES * keys => Work { streamed: blocks, ..on_gpu },
+                    true => Work { gpu: Duration::ZERO, cpu: ns(attention_ns * self.cost.cpu_slowdown), ..on_gpu },
+                })
             }
             Err(reason) => {
                 self.refuse(conn, header.step, reason);
                 None
             }
         }
+    }
+
+    /// Tells a debtor that its query will take until `until`.
+    pub fn report_busy(&mut self, conn: u64, until: Duration) {
+        self.send(conn, 0, Packet::Busy { until });
     }
 
     /// Computes and sends the partial attention results of the pending query, unless a loan that it reads has ended.

@@ -33,6 +33,11 @@ pub enum Packet {
         /// One partial attention result per sequence in the step; empty in a query.
         partials: Vec<Partial>,
     },
+    /// Stands for the partials of the earlier layers, which show a real debtor that a slow creditor is making progress.
+    Busy {
+        /// When the partial results will be sent.
+        until: Duration,
+    },
     /// A fetched rBlock, written into one of the debtor's receive buffers.
     Landed {
         /// Identifies the receive buffer.
@@ -50,6 +55,7 @@ impl Hash for Packet {
             Self::Hello(bytes) | Self::Message(bytes) => bytes.hash(state),
             Self::Block { offset, values } => (offset, values).hash(state),
             Self::Slot { header, partials, .. } => (header, partials).hash(state),
+            Self::Busy { until } => until.hash(state),
             Self::Landed { ticket, values, .. } => (ticket, values).hash(state),
         }
     }
@@ -69,6 +75,7 @@ impl fmt::Display for Packet {
                 let sums = partials.iter().fold(0, |all, partial| mix(all, partial.before));
                 write!(f, "slot {:x} {:?} {sums:x}", notify.0, SlotHeader::decode(header))
             }
+            Self::Busy { until } => write!(f, "busy until {until:?}"),
             Self::Landed { ticket, values, .. } => write!(f, "landed {ticket} {:x}", values.sum()),
         }
     }

@@ -241,6 +241,11 @@ impl Service {
         self.begin(now, Purpose::Load { ticket }, source, MAIN, blocks);
     }
 
+    /// Occupies the bus with `blocks` of the host tier that the GPU attends to. Returns when they have passed.
+    pub fn stream(&mut self, since: Duration, blocks: usize) -> Duration {
+        self.to_gpu.pass(since, blocks)
+    }
+
     /// Starts the write-back that is due.
     pub fn poll(&mut self, now: Duration) {
         while let Some(job) = self.write_back.next(now, &self.directory) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::config::{Baseline, Setup};
 use super::cost::CostModel;
 use super::fault::{Fault, Timed};
+use super::report::Report;
 use super::workload::Job;
 use super::world::{Config, Outcome, World};
 use crate::planted::{Bug, with_bug};
@@ -136,4 +137,49 @@ fn a_disk_survives_a_crash_but_not_clearing() {
     };
     assert!(after(Fault::Crash { node: 0, back_ms: 100 }) > 0.4);
     assert_eq!(after(Fault::Clear { node: 0 }), 0.0);
+}
+
+/// One prompt of which about half is in the instance's host tier.
+fn from_host_tier(cpu_slowdown: f64) -> Report {
+    let mut config = turns(1, 1, 408, 256, 0);
+    config.jobs.truncate(1);
+    config.setup.cost.cpu_slowdown = cpu_slowdown;
+    World::new(config).run().report
+}
+
+#[test]
+fn a_gpu_attends_to_a_host_tier_in_prefill_and_cpus_in_decode() {
+    let (fast, slow) = (from_host_tier(1.0), from_host_tier(1000.0));
+    assert_eq!(fast.first_token_ms, slow.first_token_ms);
+    assert!(slow.between_ms.p50 > 10.0 * fast.between_ms.p50, "{slow:?}");
+}
+
+#[test]
+fn the_exchange_deadline_applies_to_a_layer_and_a_request_that_always_misses_it_stalls() {
+    let slow = from_host_tier(50_000.0);
+    assert!(slow.between_ms.p50 > 5000.0, "{slow:?}");
+    assert_eq!((slow.finished, slow.recoveries, slow.violation), (1, 0, None));
+    let stuck = from_host_tier(500_000.0);
+    assert!(stuck.recoveries > 0, "{stuck:?}");
+    assert!(stuck.violation.is_some_and(|it| it.what == "waiting" && it.at_ns < 700_000_000_000));
+}
+
+#[test]
+fn neither_a_long_prefill_nor_a_pause_between_requests_is_a_stall() {
+    let mut config = Config { stall_timeout: Duration::from_millis(1500), ..turns(1, 1, 160, 0, 0) };
+    config.setup.cost.row_ns = 1e7;
+    config.jobs.iter_mut().for_each(|job| job.at *= 5);
+    assert!(cached_share(config.baseline(Baseline::Router)) > 0.8);
+    assert!(cached_share(config) > 0.8);
+}
+
+#[test]
+fn a_turn_at_another_ingress_joins_the_prefill_of_the_previous_one() {
+    let mut config = turns(3, 1, 200, 0, 0);
+    config.setup.cost.row_ns = 1e8;
+    config.setup.schedule.share_prompts = 0;
+    config.jobs.truncate(2);
+    // The second turn is much longer, and arrives after a tenth of the first one's prefill.
+    config.jobs[1].prompt = 248;
+    assert_eq!(cached_share(config), 200.0 / 448.0);
 }

@@ -94,7 +94,7 @@ pub struct World {
     baseline_router: CacheAwareRouter,
     next_ingress: Slot,
     faults_end: Duration,
-    /// Time of the last request arrival or completion.
+    /// Time of the last request arrival, completion or [`Effect::Progress`].
     progress: Duration,
     digest: Digest,
     log: String,
@@ -189,7 +189,7 @@ impl World {
                 return Some(violation);
             }
             let since = self.progress.max(self.faults_end);
-            if self.now > since + self.config.stall_timeout {
+            if self.now > since + self.config.stall_timeout && !self.clients.is_idle(self.now) {
                 for slot in 0..self.nodes.len() {
                     let state = self.nodes[slot]
                         .instance
@@ -210,6 +210,12 @@ impl World {
             }
         }
         // Let leases expire and repayments arrive.
+        for slot in 0..self.nodes.len() {
+            if self.nodes[slot].tick.is_none() {
+                self.nodes[slot].tick = Some(self.now);
+                self.push(self.now, Event::Tick(slot));
+            }
+        }
         let quiet = self.now + self.config.setup.lease + Duration::from_secs(5);
         while self.now < quiet {
             if let Err(violation) = self.step() {
@@ -397,6 +403,11 @@ impl World {
         for (at, to, arrival) in self.network.take() {
             self.push(at, Event::Net(to, arrival));
         }
+        // An isolated instance without requests has nothing to do, and at a low speed that is most of the time.
+        let is_isolated = self.config.routing != Routing::Pooled && self.config.faults.is_empty();
+        if is_isolated && self.clients.open > 0 && self.nodes[slot].requests.is_empty() {
+            return Ok(());
+        }
         if let Some(at) = deadline.filter(|at| self.nodes[slot].tick.is_none_or(|tick| *at < tick)) {
             self.nodes[slot].tick = Some(at);
             self.push(at, Event::Tick(slot));
@@ -425,7 +436,11 @@ impl World {
                     self.push(at, Event::Cache { from, to, message });
                 }
             }
-            Effect::Started { request } => drop(self.clients.requests[request as usize].first_token.get_or_insert(now)),
+            Effect::Progress => self.progress = now,
+            Effect::Started { request } => {
+                self.clients.requests[request as usize].first_token.get_or_insert(now);
+                self.note(format_args!("request {request} produced its first token"));
+            }
             Effect::Finished { request, output, cached } => return self.complete(request as usize, &output, cached),
             Effect::Failed { request, reason } => {
                 self.note(format_args!("request {request} failed at {slot}: {reason}"));

@@ -51,7 +51,10 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
 /// Adds a host tier of 1,000 blocks that attends as fast as the GPU.
 fn with_host_tier(row: Row) -> Row {
     let usage = TierRow { tier: Tier::Host, total: 1000, free: 900, cached: 0, lent: 0, lend_cap: 1000 };
-    Row { host_tier: Some(HostTier { usage, creditor: Vec::new(), debts: Vec::new(), key_ns: Some(50.0) }), ..row }
+    Row {
+        host_tier: Some(HostTier { usage, creditor: Vec::new(), debts: Vec::new(), key_ns: Some(50.0), spare: 0 }),
+        ..row
+    }
 }
 
 #[test]

@@ -25,8 +25,8 @@ pub struct Accepted {
     limited: Option<usize>,
 }
 
-/// Decides on offers. A lender takes everything and evicts in LRU order. An engine fills only unallocated blocks, and
-/// counts them against its lending limit until they are evicted.
+/// Decides on offers. A lender takes everything and evicts in LRU order. An engine fills only unallocated blocks and
+/// the clean blocks of its host tier, and counts them against its lending limit until they are evicted.
 pub struct Intake {
     lend: f64,
     /// Per pool of an engine: the blocks that were stored for peers. Some may have been evicted since.
@@ -111,6 +111,8 @@ impl Intake {
         if guests.len() + wanted > allowed {
             guests.retain(|&block| is_named(pool, block));
         }
-        allowed.saturating_sub(guests.len()).min(pool.table().counts().free as usize)
+        let is_host_tier = index == 1;
+        let usable = if is_host_tier { pool.cache().spare() } else { pool.table().counts().free as usize };
+        allowed.saturating_sub(guests.len()).min(usable)
     }
 }

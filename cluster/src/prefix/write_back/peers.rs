@@ -101,8 +101,11 @@ impl Peers {
                 *held.entry(hint.instance.owner()).or_default() += run.len();
             }
         }
+        // Guests replace earlier guests at an engine, so they are kept longest where there is most capacity.
+        let least = if self.draining { 0 } else { self.largest(now).capacity / 2 };
         let (peer, tier) = self
             .available(now)
+            .filter(|(_, tier)| tier.evicts || tier.capacity >= least)
             .max_by_key(|&(peer, tier)| (held.get(&peer), self.current == Some(peer), tier.capacity))?;
         self.current = Some(peer);
         names.truncate(tier.capacity);
@@ -145,7 +148,10 @@ fn as_next_tier(peer: &Row, pool: &KvPool, draining: bool) -> NextTier {
     // Blocks move only to a pool with more unallocated memory, so two engines never trade them.
     let own = pool.table().counts().free;
     let usable = tiers.filter(|tier| draining || tier.tier == Tier::Host && unallocated(tier) > own);
-    let capacity = usable.map(|tier| unallocated(tier).min(lendable(tier))).max();
+    // A host tier also gives up clean blocks. Taking blocks leaves their number unchanged, so none are offered back.
+    let host = peer.host_tier.as_ref().filter(|host| host.spare as usize > pool.cache().spare());
+    let clean = host.map(|host| host.spare.min(lendable(&host.usage)));
+    let capacity = usable.map(|tier| unallocated(tier).min(lendable(tier))).chain(clean).max();
     NextTier { capacity: capacity.unwrap_or(0) as usize, evicts: false }
 }
 

@@ -2,7 +2,7 @@ use super::*;
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
-use crate::control::row::{LinkRow, Profile, Row, Tier, TierRow};
+use crate::control::row::{HostTier, LinkRow, Profile, Row, Tier, TierRow};
 use crate::kv::name::{Chain, Salt};
 use crate::kv::rblock::{KvDtype, KvShape};
 
@@ -288,4 +288,29 @@ fn a_drain_includes_clean_blocks_and_blocks_released_later() {
     cluster.settle();
     assert!(cluster.nodes[0].policy.is_drained());
     assert_eq!(held(&cluster.nodes[1].pool, &[early, late].concat()), range(0..8));
+}
+
+#[test]
+fn a_full_host_tier_moves_its_coldest_blocks_into_the_clean_blocks_of_a_peer() {
+    let mut cluster = Cluster::new(&[(Role::Engine, 8, 1.0), (Role::Engine, 8, 1.0)]);
+    let hosts = [pool(64), pool(64)];
+    let (own, kept, fetched) = (fill(&hosts[0], 1, 64), fill(&hosts[1], 2, 24), fill(&hosts[1], 3, 40));
+    mark_fetched(&hosts[1], fetched.iter().map(|name| name.hash));
+    let mut offer_of = |node: usize| {
+        for (Node { pool, row, policy, .. }, host) in cluster.nodes.iter_mut().zip(&hosts) {
+            let usage = TierRow { tier: Tier::Host, total: 64, free: 64, cached: 64, lent: 0, lend_cap: 64 };
+            let spare = host.cache().spare() as u32;
+            row.tiers[0].tier = Tier::Device;
+            row.host_tier = Some(HostTier { usage, creditor: Vec::new(), debts: Vec::new(), key_ns: None, spare });
+            *policy = WriteBack::new(pool.clone(), Some(host.clone()));
+        }
+        cluster.next(node)
+    };
+    assert_eq!(offer_of(1), None);
+    let offer = offer_of(0).unwrap();
+    assert_eq!((offer.peer, &offer.names[..]), (InstanceId(1), &own[..10]));
+    let Node { pool, row, intake, .. } = &mut cluster.nodes[1];
+    let accepted = intake.accept(row, &[pool.clone(), hosts[1].clone()], &offer.names, false).unwrap();
+    assert_eq!(intake.finish(accepted, &[true; 10]), [true; 10]);
+    assert_eq!((held(&hosts[1], &own), held(&hosts[1], &kept)), (range(0..10), range(0..24)));
 }
