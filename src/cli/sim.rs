@@ -298,6 +298,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         schedule,
         host_blocks,
         disk_blocks,
+        windows: Default::default(),
     };
     Ok(Config { faults, ..Config::new(seed, args.instances, setup, jobs) })
 }

@@ -2,6 +2,7 @@
 
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
+use distkv::kv::table::BlockRef;
 use distkv::kv::tiers::CacheStats;
 use distkv::model::load::ModelFiles;
 use distkv::node::transports::FabricChoice;
@@ -74,5 +75,25 @@ fn a_follow_up_pins_full_attention_blocks_at_a_creditor() {
     for_each_model(|name, files| {
         let hits = second_turn(files, Setup::new(FabricChoice::Tcp, KvDtype::F32, &[384, 1024]), 600, |_| {});
         assert!(hits.pinned.tokens >= 600 - 384, "{name}: {hits:?}");
+    });
+}
+
+#[test]
+fn a_follow_up_fetches_its_window_from_a_peer() {
+    let written_to_lender = |cluster: &Cluster| {
+        evict(cluster);
+        let lender = &cluster.lenders[0];
+        let pool = lender.lent_pool().unwrap();
+        until("the lender to store the blocks", || pool.table().counts().used == 0);
+        let block = |index| Some(BlockRef { index, generation: pool.table().entry(index)?.generation });
+        for name in (0..pool.blocks()).filter_map(|index| pool.cache().name_of(block(index)?)) {
+            let hints = || cluster.node.directory().read().holders(name.segment);
+            until("hints", || hints().iter().any(|hint| hint.instance == lender.instance()));
+        }
+    };
+    for_each_model(|name, files| {
+        let hits =
+            second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512, 16384]), 400, written_to_lender);
+        assert!(hits.local.tokens == 0 && hits.peer.operations > 0, "{name}: {hits:?}");
     });
 }

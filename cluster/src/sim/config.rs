@@ -9,6 +9,7 @@ use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::workload::{self, Job, Synthetic};
+use crate::kv::groups::Windows;
 use crate::schedule::scheduler::SchedulerConfig;
 
 /// Number of requests of [`Config::small`].
@@ -29,6 +30,8 @@ pub struct Setup {
     pub host_blocks: u32,
     /// Size of the disk tier in rBlocks; 0 for none.
     pub disk_blocks: u32,
+    /// The model's sliding-window layers, which take memory but no time.
+    pub windows: Windows,
 }
 
 impl Setup {
@@ -108,7 +111,7 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas and clearing.
+    /// replicas, sliding windows and clearing.
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -129,8 +132,12 @@ impl Config {
             let (prompt, output, long) = ((4, tokens / 3), (4, tokens / 2), (tokens / 2, tokens * 5 / 4));
             Synthetic { requests: SMALL_REQUESTS, rate: 1.5, prompt, output, long_share: 0.25, long }.jobs(seed)
         };
+        let groups = if seed % 5 == 4 { 1 + seed as usize / 5 % 3 } else { 0 };
+        let windows = Windows { groups, tokens: 2 + seed as usize % 11 };
+        let window_blocks = groups * windows.decode_blocks(cost.block_tokens as usize);
         let setup = Setup {
-            cost,
+            cost: CostModel { blocks: blocks + window_blocks as u32, ..cost },
+            windows,
             lend: 0.6,
             // Shorter than some faults, so that leases of live debtors expire too.
             lease: Duration::from_secs(3),

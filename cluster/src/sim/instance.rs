@@ -16,6 +16,7 @@ use super::oracle::FINGERPRINT;
 use super::packet::{LaneCall, Packet};
 use super::service::{Message, Service, Timer};
 use super::toy;
+use super::windows::Rows;
 use super::workload::Job;
 use crate::control::controller::{Input, LocalStats};
 use crate::control::perf::PerfModel;
@@ -208,7 +209,8 @@ impl Instance {
         let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
-        let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator));
+        let scheduler =
+            Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).windows(setup.windows);
         Self {
             id,
             control,
@@ -577,6 +579,10 @@ impl Instance {
         let mut merged = self.debtor.memory.attend(before, start, end);
         self.debtor.partials(&item.rows).for_each(|partial| merged.merge(partial));
         let mut total = merged.before.wrapping_add(self.running.get(&item.seq).map_or(0, |running| running.tenant));
+        if let Some(sequence) = self.iteration.scheduler.get(item.seq) {
+            let rows = Rows { index, tokens: &sequence.tokens, before: total };
+            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.windows, self.setup.windows.tokens));
+        }
         let rows = item.rows.start as usize..item.rows.end as usize;
         let mut tokens = batch.tokens[rows.clone()].iter();
         let mut values = Vec::new();

@@ -33,6 +33,7 @@ pub mod router;
 pub mod service;
 pub mod toy;
 pub mod trace;
+mod windows;
 pub mod workload;
 pub mod world;
 

@@ -1,0 +1,52 @@
+//! The toy model's sliding-window layers.
+//!
+//! Each of their slots holds the sum of all KV up to its token, masked by the group. A window is right if each slot
+//! follows from the one before, and the last agrees with full attention.
+
+use super::toy::{self, Memory};
+use crate::kv::step::GroupInput;
+
+fn mask(group: usize) -> u64 {
+    toy::mix(group as u64, 3)
+}
+
+/// One sequence's part of a step.
+pub struct Rows<'a> {
+    /// Index of the sequence in the step.
+    pub index: usize,
+    /// All tokens of the sequence.
+    pub tokens: &'a [u32],
+    /// The sum of the KV before the first row, according to full attention.
+    pub before: u64,
+}
+
+impl Rows<'_> {
+    /// Writes the rows' slots in all groups. Returns false if a group does not have the right `window` tokens.
+    pub fn compute(&self, memory: &mut Memory, groups: &[GroupInput], window: usize) -> bool {
+        let mut is_right = true;
+        for (group, input) in groups.iter().enumerate() {
+            is_right &= self.has_window(memory, group, input, window);
+            let (seq, mut total) = (input.seqs[self.index], self.before);
+            for slot in &input.slots[seq.row as usize..][..seq.rows as usize] {
+                total = self.advance(total, slot.position);
+                memory.write(slot.block, slot.offset, &[total ^ mask(group)]);
+            }
+        }
+        is_right
+    }
+
+    fn has_window(&self, memory: &Memory, group: usize, input: &GroupInput, window: usize) -> bool {
+        let seq = input.seqs[self.index];
+        let first = (seq.position + 1).saturating_sub(window as u32);
+        let runs = input.runs[seq.run as usize..][..seq.runs as usize].iter().copied();
+        let found = memory.attend(runs, first, seq.position).within;
+        let follows = |pair: &[(u32, u64)]| self.advance(pair[0].1 ^ mask(group), pair[1].0) == pair[1].1 ^ mask(group);
+        found.len() == (seq.position - first) as usize
+            && found.windows(2).all(follows)
+            && found.last().is_none_or(|(_, last)| last ^ mask(group) == self.before)
+    }
+
+    fn advance(&self, total: u64, position: u32) -> u64 {
+        toy::advance(total, position, &self.tokens[position as usize..][..1])
+    }
+}
