@@ -305,7 +305,7 @@ impl Bootstrap {
                         waited,
                         asked = addresses(&seeds),
                         "no peer found: check that a node listens there, that TCP and UDP are not blocked, and that \
-                         the cluster name and key match"
+                         the release, cluster name and key match"
                     ),
                 }
             }
