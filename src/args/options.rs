@@ -319,6 +319,10 @@ pub struct FabricOptions {
     /// Idle timeout in milliseconds for the control connection to a lending node.
     #[arg(long, env = "DISTKV_LOST_AFTER_MS", default_value_t = 2000, help_heading = "Cluster")]
     pub lost_after_ms: u64,
+    /// Time in milliseconds that an unresponsive node has to reply before it is declared dead.
+    #[arg(long, env = "DISTKV_SUSPICION_MS", default_value_t = 1000, help_heading = "Cluster")]
+    #[arg(value_parser = clap::value_parser!(u64).range(500..=600_000))]
+    pub suspicion_ms: u64,
 }
 
 impl Default for FabricOptions {
@@ -333,6 +337,7 @@ impl Default for FabricOptions {
             rdma: RdmaOptions::default(),
             exchange_deadline_ms: 5000,
             lost_after_ms: 2000,
+            suspicion_ms: 1000,
         }
     }
 }
@@ -371,6 +376,7 @@ impl FabricOptions {
             tuning: Tuning {
                 deadline: Duration::from_millis(self.exchange_deadline_ms),
                 lost_after: Duration::from_millis(self.lost_after_ms),
+                suspicion: Duration::from_millis(self.suspicion_ms),
                 ..Tuning::default()
             },
         })

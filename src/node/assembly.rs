@@ -122,6 +122,10 @@ impl Assembly {
             join,
             heartbeat: config.tuning.heartbeat,
             lost_after: config.tuning.lost_after,
+            suspicion: config.tuning.suspicion,
+            // A peer that may be silent for this long may also be that slow to reply.
+            ask_timeout: config.tuning.suspicion,
+            hello_timeout: 2 * config.tuning.suspicion,
             ..Config::new(InstanceId::from_bits(rand::random()), cluster, profile, gossip.local_addr()?)
         };
         Ok(Self {

@@ -51,6 +51,8 @@ pub struct Tuning {
     pub heartbeat: Duration,
     /// A connection to a creditor that is silent for this long is closed.
     pub lost_after: Duration,
+    /// Time that a member suspected of failure has to prove that it is alive.
+    pub suspicion: Duration,
     /// A node holding borrowed KV blocks counts as lost if it does not reply to an attention query within this time.
     pub deadline: Duration,
     /// How long a thread spins for a reply before it sleeps.
@@ -63,6 +65,7 @@ impl Default for Tuning {
             lease: Duration::from_secs(10),
             heartbeat: Duration::from_millis(200),
             lost_after: Duration::from_secs(2),
+            suspicion: Duration::from_secs(1),
             deadline: Duration::from_secs(5),
             spin: Duration::from_micros(50),
         }

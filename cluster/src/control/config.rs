@@ -36,6 +36,8 @@ pub struct Config {
     pub heartbeat: Duration,
     /// A connection that carries heartbeats is closed if nothing is received on it for this long.
     pub lost_after: Duration,
+    /// Time that a member suspected of failure has to prove that it is alive.
+    pub suspicion: Duration,
     /// Handshake timeout: a connection is closed if no `Hello` arrives within this time.
     pub hello_timeout: Duration,
     /// A loan request that gets no reply within this time counts as refused.
@@ -67,6 +69,7 @@ impl Config {
             tier: Tier::Host,
             heartbeat: ms(200),
             lost_after: ms(2000),
+            suspicion: ms(1000),
             hello_timeout: ms(2000),
             ask_timeout: ms(1000),
             announce: (ms(200), ms(5000)),

@@ -98,6 +98,7 @@ impl Controller {
     /// Creates a controller with no known peers. The first input should be an [`Input::Tick`].
     pub fn new(config: Config, rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
+        let suspicion = config.suspicion;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let me = Member { address: config.gossip, instance: config.instance, life: 0 };
         Ok(Self {
@@ -113,7 +114,7 @@ impl Controller {
             pins: Pins::default(),
             loopback: VecDeque::new(),
             advertiser: Advertiser::default(),
-            swim: Swim::new(me, rng.random()),
+            swim: Swim::new(me, suspicion, rng.random()),
             gossip: Gossip::default(),
             links: Links::default(),
             planning: Planning::default(),

@@ -1,7 +1,7 @@
 //! Membership and failure detection: SWIM from the `foca` crate, driven by the caller's clock and seed.
 //!
 //! Every [`PROBE_PERIOD`] each member probes another, first directly and then through other members. A member that does
-//! not reply becomes suspect, and is declared down unless it refutes that within [`SUSPICION`]. A member that was
+//! not reply becomes suspect, and is declared down unless it refutes that in time. A member that was
 //! wrongly declared down learns of it and rejoins with a new incarnation (`life`).
 //!
 //! **An isolated member must not declare others down.** All peers look dead to it, and spreading that after the
@@ -26,10 +26,6 @@ use crate::kv::rblock::InstanceId;
 pub const PROBE_PERIOD: Duration = Duration::from_millis(200);
 /// Timeout of a direct probe, after which indirect probes are sent.
 pub const PROBE_RTT: Duration = Duration::from_millis(80);
-/// Minimum time that a member suspected of failure has to prove that it is alive.
-pub const SUSPICION: Duration = Duration::from_millis(1000);
-/// Half of [`SUSPICION`]; the suspicion is rebroadcast after the first half.
-const HALF_SUSPICION: Duration = Duration::from_millis(500);
 /// A member that receives nothing for this long considers itself isolated. Normally several messages arrive in this
 /// time.
 const ISOLATION_TIMEOUT: Duration = Duration::from_millis(300);
@@ -82,6 +78,8 @@ pub enum Change {
 /// One instance's view of the membership.
 pub struct Swim {
     foca: Foca<Member, PostcardCodec, ChaCha8Rng, NoCustomBroadcast>,
+    /// A suspicion is rebroadcast after this time, and expires after as much again.
+    half_suspicion: Duration,
     io: Io,
     up: BTreeMap<InstanceId, Member>,
     suspects: BTreeMap<InstanceId, Suspect>,
@@ -93,13 +91,13 @@ pub struct Swim {
     refused: u64,
 }
 
-/// A member suspected of failure that has not refuted the suspicion within the first half of [`SUSPICION`].
+/// A member suspected of failure that has not refuted the suspicion within the first half of its time.
 struct Suspect {
     member: Member,
     token: u8,
     /// True once the suspicion has been broadcast a second time.
     rebroadcast: bool,
-    /// Time of the suspicion's second broadcast or, until then, the end of the first half of [`SUSPICION`].
+    /// Time of the suspicion's second broadcast or, until then, the end of the first half of its time.
     since: Duration,
 }
 
@@ -143,10 +141,13 @@ impl Runtime<Member> for &mut Io {
 }
 
 impl Swim {
-    pub fn new(me: Member, seed: u64) -> Self {
-        let foca = Foca::new(me, config(2), ChaCha8Rng::seed_from_u64(seed), PostcardCodec);
+    /// A suspected member has `suspicion` to prove that it is alive.
+    pub fn new(me: Member, suspicion: Duration, seed: u64) -> Self {
+        let half_suspicion = suspicion / 2;
+        let foca = Foca::new(me, config(2, half_suspicion), ChaCha8Rng::seed_from_u64(seed), PostcardCodec);
         Self {
             foca,
+            half_suspicion,
             io: Io::default(),
             up: BTreeMap::new(),
             suspects: BTreeMap::new(),
@@ -248,7 +249,7 @@ impl Swim {
             }
         }
         while let Some(name) =
-            self.suspects.values().find(|a| a.since + HALF_SUSPICION <= now).map(|a| a.member.instance)
+            self.suspects.values().find(|a| a.since + self.half_suspicion <= now).map(|a| a.member.instance)
         {
             if let Some(suspect) = self.suspects.remove(&name) {
                 self.expire_suspicion(now, suspect);
@@ -289,7 +290,7 @@ impl Swim {
     /// Time at which [`tick`](Self::tick) is next due.
     pub fn deadline(&self) -> Option<Duration> {
         let timer = self.io.timers.keys().next().map(|(at, _)| *at);
-        timer.into_iter().chain(self.suspects.values().map(|suspect| suspect.since + HALF_SUSPICION)).min()
+        timer.into_iter().chain(self.suspects.values().map(|suspect| suspect.since + self.half_suspicion)).min()
     }
 
     /// The next SWIM message to encrypt and send.
@@ -344,14 +345,14 @@ impl Swim {
         if size != self.size {
             self.size = size;
             // foca (the SWIM library) allows this reconfiguration because the probe periods do not change.
-            let done = self.foca.set_config(config(size));
+            let done = self.foca.set_config(config(size, self.half_suspicion));
             self.count(done);
         }
     }
 }
 
 /// SWIM configuration for about `size` members, with enough retransmissions for an update to reach all of them.
-fn config(size: usize) -> foca::Config {
+fn config(size: usize, half_suspicion: Duration) -> foca::Config {
     // Every member retransmits a membership update, so each member receives it about `transmissions` times, and all
     // `size`² pairs must learn of each other. With 4 instead of 6 times log10, 1 in 2000 pairs was missed at 256
     // members, which took tens of seconds to repair. The minimum is for small clusters, where a suspicion cannot be
@@ -364,7 +365,7 @@ fn config(size: usize) -> foca::Config {
         probe_rtt: PROBE_RTT,
         num_indirect_probes: nonzero(3),
         max_transmissions: NonZeroU8::new(transmissions.ceil() as u8).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: HALF_SUSPICION,
+        suspect_to_down_after: half_suspicion,
         max_packet_size: nonzero(MAX_PACKET),
         notify_down_members: true,
         periodic_announce: every(2000, 1),
@@ -392,12 +393,16 @@ mod tests {
 
     impl World {
         fn new(n: u16) -> Self {
+            Self::with_suspicion(n, ms(1000))
+        }
+
+        fn with_suspicion(n: u16, suspicion: Duration) -> Self {
             let member = |i: u16| Member {
                 address: SocketAddr::from(([10, 0, 0, 1], 1000 + i)),
                 instance: InstanceId(u64::from(i) + 1),
                 life: 0,
             };
-            let mut members: Vec<_> = (0..n).map(|i| Swim::new(member(i), u64::from(i))).collect();
+            let mut members: Vec<_> = (0..n).map(|i| Swim::new(member(i), suspicion, u64::from(i))).collect();
             let seed = members[0].me().address;
             members.iter_mut().for_each(|m| m.announce(Duration::ZERO, seed));
             let n = n as usize;
@@ -446,6 +451,19 @@ mod tests {
         }
     }
 
+    /// Datagrams are lost during the outage, so it must end before the suspicion is rebroadcast.
+    #[test]
+    fn a_long_suspicion_tolerates_an_outage_but_not_a_death() {
+        let mut world = World::with_suspicion(3, ms(10_000));
+        let downs = |world: &World| world.changes[0].iter().filter(|(_, c)| matches!(c, Change::Down(_))).count();
+        world.run(ms(2000));
+        for (dead, time, expected) in [(true, 4000, 0), (false, 12_000, 0), (true, 12_000, 1)] {
+            world.dead[2] = dead;
+            world.run(ms(time));
+            assert_eq!(downs(&world), expected);
+        }
+    }
+
     #[test]
     fn partitioned_member_rejoins_with_a_new_incarnation() {
         let mut world = World::new(5);
@@ -465,7 +483,7 @@ mod tests {
         let mut world = World::new(4);
         world.run(ms(2000));
         let (old, seed) = (world.members[3].me().clone(), world.members[0].me().address);
-        world.members[3] = Swim::new(Member { instance: InstanceId(99), ..old.clone() }, 9);
+        world.members[3] = Swim::new(Member { instance: InstanceId(99), ..old.clone() }, ms(1000), 9);
         let now = world.now;
         world.members[3].announce(now, seed);
         world.run(ms(3000));

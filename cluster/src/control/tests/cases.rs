@@ -377,7 +377,7 @@ impl MockPeer {
         let mut world = World::new(1);
         world.start(NodeSpec::new("node-0", &[], 16));
         let me = Member { address: gossip(PEER), instance: PEER_ID, life: 0 };
-        let mut swim = Swim::new(me, 1);
+        let mut swim = Swim::new(me, ms(1000), 1);
         swim.announce(ms(0), gossip("node-0"));
         let conn = world.raw_connection(0);
         let mut peer = Self { world, conn, swim, seal: Seal::new(&[0; 32], [1; 16]) };
