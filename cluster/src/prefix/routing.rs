@@ -6,8 +6,8 @@
 //! - A request leaves a node that has its prefix and capacity only for a clear gain.
 //! - A request waits for memory while another instance has capacity only where more of its prefix is cached,
 //!   or to avoid a long prefill.
-//! - A request joins one that was just placed, or whose prefill is advertised, if they share most of their uncached tokens,
-//!   which are then computed and stored once.
+//! - A request joins one that was just placed, or whose prefill is advertised, if they share most of their uncached
+//!   tokens, which are then computed and stored once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
