@@ -22,7 +22,7 @@ use crate::node::host;
 use crate::node::rank::{self, Rank};
 use crate::node::transports::{FabricChoice, Ports};
 use crate::node::{ModelParts, NodeConfig, Tuning};
-use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::interface::SchedulerConfig;
 
 /// A number of bytes: `8GiB`, `512MiB`, `1.5G`, `4096`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::args::requests::{Tokens, TraceFormat, read_trace, token_count};
 use crate::args::text_file;
-use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::interface::SchedulerConfig;
 use crate::sim::capacity::{self, Capacity, Objectives};
 use crate::sim::config::{self, Setup};
 use crate::sim::cost::CostModel;

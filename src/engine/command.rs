@@ -14,7 +14,7 @@ use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::Loaded;
 pub use crate::lane::iteration::Failure;
 use crate::schedule::block_table::HeldLoan;
-use crate::schedule::scheduler::Action;
+use crate::schedule::interface::Action;
 use crate::schedule::sequence::SeqId;
 
 /// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.

@@ -25,8 +25,9 @@ use crate::kv::tiers::{Load, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
 use crate::model::transformer::Transformer;
 use crate::schedule::batch::BatchItem;
+use crate::schedule::interface::{Action, SchedulerConfig};
 use crate::schedule::locate::Locator;
-use crate::schedule::scheduler::{Action, Scheduler, SchedulerConfig};
+use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
 
 /// Capacity of the command queue.

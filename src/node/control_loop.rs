@@ -22,7 +22,7 @@ use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
-use crate::schedule::scheduler::Action;
+use crate::schedule::interface::Action;
 
 /// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
 const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);

@@ -37,7 +37,7 @@ use crate::model::config::ModelConfig;
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::prefix::cost::{ClusterLocator, Sizes};
-use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::interface::SchedulerConfig;
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
 const GPU_SPIN: Duration = Duration::from_millis(1);

@@ -16,7 +16,7 @@ use distkv::model::synth::synth_to;
 use distkv::node::device::DeviceName;
 use distkv::node::transports::FabricChoice;
 use distkv::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
-use distkv::schedule::scheduler::SchedulerConfig;
+use distkv::schedule::interface::SchedulerConfig;
 use distkv_fabric::ofi;
 use serde_json::{Value, json};
 

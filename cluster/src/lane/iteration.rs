@@ -21,8 +21,9 @@ use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
 use crate::schedule::block_table::HeldLoan;
+use crate::schedule::interface::{Action, Lendable, Outstanding};
 use crate::schedule::migration::Fetch;
-use crate::schedule::scheduler::{Action, Lendable, Outstanding, Scheduler};
+use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
 
 /// Interval between reports of the sequences' memory to the migration planner.

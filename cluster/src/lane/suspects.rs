@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::kv::rblock::InstanceId;
-use crate::schedule::scheduler::Action;
+use crate::schedule::interface::Action;
 use crate::schedule::sequence::SeqId;
 
 /// How long a creditor is suspect after its lane failed.

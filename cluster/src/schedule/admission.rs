@@ -1,11 +1,11 @@
 //! Admission, first come first served: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
 
 use super::block_table::HeldLoan;
+use super::interface::Action;
 use super::loads::LoadPlan;
 use super::locate::{Locations, Locator, Query};
 use super::memory::{MIN_LOCAL_BLOCKS, Memory};
 use super::queue::Queue;
-use super::scheduler::Action;
 use super::sequence::{Pending, SeqId, Sequence, Stage};
 use crate::kv::name::Segment;
 use crate::kv::tiers::{CacheTier, Tiers};

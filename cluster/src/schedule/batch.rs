@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use super::block_table::Role;
 use super::chunk::Chunk;
+use super::interface::SchedulerConfig;
 use super::memory::Memory;
 use super::queue::Queue;
-use super::scheduler::SchedulerConfig;
 use super::sequence::{SeqId, Sequence};
 use super::sharing;
 use crate::kv::name::BlockName;

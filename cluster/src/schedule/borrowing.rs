@@ -2,8 +2,8 @@
 
 use super::batch::BlockWrite;
 use super::block_table::{HeldLoan, LoanKey, Role};
+use super::interface::Action;
 use super::memory::Memory;
-use super::scheduler::Action;
 use super::sequence::{Pending, Sequence, Stage};
 use super::sharing;
 use crate::kv::table::State;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
+use super::interface::Action;
 use super::locate::{Locations, Locator, Query};
-use super::scheduler::{Action, Scheduler};
+use super::scheduler::Scheduler;
 use super::sequence::NewSequence;
 use super::tests::{LENDER, World};
 use crate::kv::name::{BlockHash, BlockName, Chain, Salt};

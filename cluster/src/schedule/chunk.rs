@@ -24,7 +24,7 @@ pub struct Chunk {
     longest: Option<f64>,
     most: f64,
     rows: f64,
-    /// See [`SchedulerConfig::free_rows`](super::scheduler::SchedulerConfig::free_rows).
+    /// See [`SchedulerConfig::free_rows`](super::interface::SchedulerConfig::free_rows).
     free: usize,
     light: Option<usize>,
 }
@@ -37,7 +37,7 @@ impl Chunk {
         Self { longest, most, rows, free, light: None }
     }
 
-    /// With [light steps](super::scheduler::SchedulerConfig::light_rows) of this size.
+    /// With [light steps](super::interface::SchedulerConfig::light_rows) of this size.
     pub fn light(self, light: Option<usize>) -> Self {
         Self { light, ..self }
     }

@@ -9,9 +9,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem, BlockWrite};
 use super::block_table::{HeldLoan, Role};
+use super::interface::{Action, Lendable, SchedulerConfig};
 use super::locate::OwnTiers;
 use super::migration::Fetch;
-use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
+use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
 use crate::kv::groups::Windows;
 use crate::kv::migration::{Helpers, Migration};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::batch::BlockWrite;
 use super::block_table::{HeldLoan, LoanKey};
-use super::scheduler::{Action, Lendable};
+use super::interface::{Action, Lendable};
 use super::sequence::{Pending, Sequence, Stage};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;

@@ -1,6 +1,7 @@
 //! Decides which tokens each step computes and where their KV is stored. Pure bookkeeping: no device, clock or thread.
 //!
-//! [`scheduler`] is the entry point. Each other module owns one part of the state:
+//! [`scheduler`] is the entry point, and [`interface`] has its inputs and outputs. Each other module owns one part of
+//! the state:
 //!
 //! | module | state |
 //! |---|---|
@@ -21,6 +22,7 @@ mod borrowing;
 mod checkpoints;
 mod chunk;
 pub mod gaps;
+pub mod interface;
 mod loads;
 pub mod locate;
 mod memory;

@@ -9,8 +9,9 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
+use super::interface::SchedulerConfig;
 use super::locate::OwnTiers;
-use super::scheduler::{Scheduler, SchedulerConfig};
+use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId, Sequence};
 use crate::kv::entry::BlockRef;
 use crate::kv::pool::KvPool;

@@ -6,8 +6,8 @@
 //!
 //! A model with sliding windows cannot fill gaps. It restarts, and continues from a [checkpoint](super::checkpoints).
 
+use super::interface::Action;
 use super::memory::Memory;
-use super::scheduler::Action;
 use super::sequence::Sequence;
 use super::{block_table::Role, sharing};
 use crate::kv::rblock::{InstanceId, LoanId};

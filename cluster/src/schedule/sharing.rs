@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::batch::BlockWrite;
 use super::block_table::{HeldLoan, Role};
+use super::interface::Action;
 use super::memory::Memory;
-use super::scheduler::Action;
 use super::sequence::{Pending, Sequence};
 
 /// The most instances that share the shortest eligible prompt. Each part must be worth sending the queries.

@@ -1,7 +1,7 @@
 //! Tests of helpers for long prompts: which are asked, which keys they attend to, and when they stop.
 
 use super::block_table::Role;
-use super::scheduler::SchedulerConfig;
+use super::interface::SchedulerConfig;
 use super::tests::{LENDER, World};
 use crate::kv::migration::Helpers;
 

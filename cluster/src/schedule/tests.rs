@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::batch::Batch;
 use super::block_table::HeldLoan;
+use super::interface::{Action, Lendable, SchedulerConfig};
 use super::locate::OwnTiers;
-use super::scheduler::{Action, Lendable, Scheduler, SchedulerConfig};
+use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
 use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;

@@ -10,7 +10,7 @@ use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::workload::{self, Job, Synthetic};
 use crate::kv::groups::Windows;
-use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::interface::SchedulerConfig;
 
 /// Number of requests of [`Config::small`].
 const SMALL_REQUESTS: usize = 24;

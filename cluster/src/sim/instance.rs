@@ -29,7 +29,8 @@ use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::cost::{ClusterLocator, Sizes};
 use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
 use crate::schedule::batch::BatchItem;
-use crate::schedule::scheduler::{Action, Scheduler};
+use crate::schedule::interface::Action;
+use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::{NewSequence, SeqId};
 
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::workload::Synthetic;
 use crate::schedule::batch::BatchItem;
-use crate::schedule::scheduler::SchedulerConfig;
+use crate::schedule::interface::SchedulerConfig;
 use crate::schedule::tests::World;
 
 /// A model's step times on an H200.
