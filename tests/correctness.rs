@@ -19,9 +19,10 @@ use half::bf16;
 /// Maximum logit difference, as a fraction of the logits' spread.
 const TOLERANCE: f32 = 1e-3;
 
-fn assert_matches_golden(model: &GoldenModel, nodes: &[usize]) {
+fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let files = model.open(dir.path(), DType::F32);
+    let mut files = model.open(dir.path(), DType::F32);
+    files.config.extras.keeps_all_kv = keeps_all_kv;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
     setup.chunk = 48;
     let cluster = setup.start(&files);
@@ -47,14 +48,21 @@ fn every_family_and_option_matches_transformers() {
     let models = GoldenModel::all();
     assert!(models.len() >= 10, "goldens are missing");
     for model in &models {
-        assert_matches_golden(model, &[256]);
+        assert_matches_golden(model, &[256], false);
     }
 }
 
 #[test]
 fn every_family_and_option_matches_transformers_with_remote_kv() {
     for model in &GoldenModel::all() {
-        assert_matches_golden(model, &[64, 64, 128]);
+        assert_matches_golden(model, &[64, 64, 128], false);
+    }
+}
+
+#[test]
+fn sliding_window_layers_that_keep_their_kv_match_transformers_with_remote_kv() {
+    for model in GoldenModel::all().iter().filter(|model| model.windows.iter().any(Option::is_some)) {
+        assert_matches_golden(model, &[64, 64, 128], true);
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::common::golden::GoldenModel;
 use crate::common::server::Server;
 use distkv::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
 use serde_json::{Value, json};
@@ -246,6 +247,28 @@ fn experts_can_reside_in_host_memory() {
     assert!(refused.contains("out of memory"), "{refused}");
     assert_eq!(generate(tight, &["--host-experts", "all"]).as_ref(), Ok(&enough));
     assert_eq!(generate("1024", &["--host-experts", "1"]), Ok(enough));
+}
+
+#[test]
+fn releasing_sliding_windows_is_opt_in_and_fits_a_longer_context() {
+    let (folder, models) = (tempfile::tempdir().unwrap(), GoldenModel::all());
+    let (config, model) = (folder.path().join("config.json"), folder.path().join("model"));
+    std::fs::write(&config, models.iter().find(|m| m.name == "gemma4-moe").unwrap().config.to_string()).unwrap();
+    let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    assert!(
+        synth.args(["model", "synth", "--config"]).arg(&config).arg("--out").arg(&model).status().unwrap().success()
+    );
+    let generate = |tokens: &str, flags: &[&str]| {
+        let (mut command, prompt) = (Command::new(env!("CARGO_BIN_EXE_distkv")), "a b ".repeat(35));
+        command.args(["generate", "--device", "cuda:0", "--max-tokens", "4", "--ignore-eos", "--chunk-tokens", "32"]);
+        command.args(["--max-sequences", "2", "--kv-tokens-per-node", tokens, "--prompt", &prompt, "--model"]);
+        let output = command.arg(&model).args(flags).env("LD_LIBRARY_PATH", libraries(AMPERE)).output().unwrap();
+        let [text, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        if output.status.success() { Ok(text) } else { Err(stderr) }
+    };
+    let kept = generate("256", &[]).unwrap();
+    assert!(generate("128", &[]).is_err_and(|stderr| stderr.contains("128")));
+    assert_eq!(generate("128", &["--sliding-window-kv", "release"]), Ok(kept));
 }
 
 /// Hopper loads expert weights with TMA from GPU memory, and with ordinary loads from host memory.

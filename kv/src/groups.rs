@@ -4,7 +4,7 @@
 //! sliding-window layers are divided into further groups, each of which fills an rBlock of the same size, so that one
 //! allocator serves all. Their blocks stay in the local pool and are released as the window moves on.
 //!
-//! A model without full-attention layers has only group 0, which keeps the KV of all tokens.
+//! If all layers are in group 0, they keep the KV of all tokens. So does a model without full-attention layers.
 
 use super::heads::{AttentionShape, LayerAttention};
 use super::rblock::{KvDtype, KvShape};
@@ -69,10 +69,12 @@ impl LayerGroups {
     ///
     /// If there are no layers.
     pub fn new(layers: &[LayerAttention]) -> Self {
-        let widest = layers.iter().map(|layer| layer.heads).max_by_key(AttentionShape::kv_width).expect("a layer");
+        if layers.iter().all(|layer| layer.window.is_some()) {
+            return Self::single(layers);
+        }
+        let widest = widest(layers);
         let packed = |layer: &LayerAttention| widest.kv_width() / layer.heads.kv_width();
-        let has_full = layers.iter().any(|layer| layer.window.is_none());
-        let is_full = |layer: &LayerAttention| layer.window.is_none() || !has_full;
+        let is_full = |layer: &LayerAttention| layer.window.is_none();
         let owners = || layers.iter().enumerate().filter(|(index, layer)| layer.kv == *index).map(|(_, layer)| layer);
         let full: Vec<_> = owners().filter(|layer| is_full(layer)).collect();
         let pool_layers = full.len().div_ceil(packed(full[0]));
@@ -92,6 +94,17 @@ impl LayerGroups {
             tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
         };
         Self { layers: assigned, widest, pool_layers, windows }
+    }
+
+    /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
+    pub fn single(layers: &[LayerAttention]) -> Self {
+        let widest = widest(layers);
+        let assign = |layer: &LayerAttention| {
+            let kv = layer.kv * (widest.kv_width() / layer.heads.kv_width());
+            (LayerAttention { kv, ..*layer }, KvLayer::full(kv))
+        };
+        let pool_layers = layers.iter().map(|layer| layer.kv + 1).max().unwrap_or(0);
+        Self { layers: layers.iter().map(assign).collect(), widest, pool_layers, windows: Windows::default() }
     }
 
     pub fn shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
@@ -126,6 +139,10 @@ impl LayerGroups {
     pub fn pooled_index(&self, layer: usize) -> Option<usize> {
         (self.kv(layer).group == 0).then(|| self.layers[..layer].iter().filter(|(_, kv)| kv.group == 0).count())
     }
+}
+
+fn widest(layers: &[LayerAttention]) -> AttentionShape {
+    layers.iter().map(|layer| layer.heads).max_by_key(AttentionShape::kv_width).expect("a model has layers")
 }
 
 #[cfg(test)]
@@ -172,14 +189,15 @@ mod tests {
         fn layers_overlap_only_if_they_share_kv(
             (count, period, shared) in (8usize..70, 1usize..9, 0usize..9),
             widths in [1usize..4, 1usize..4],
+            single: bool,
         ) {
             let layers = model(count + shared, period, shared, widths.map(|log| (1 << log, 64)));
-            let groups = LayerGroups::new(&layers);
+            let groups = if single { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) };
             let (shape, mut used) = (groups.shape(16, KvDtype::Bf16), BTreeSet::new());
             for (index, layer) in layers.iter().enumerate() {
                 let kv = groups.kv(index);
                 prop_assert_eq!(kv, groups.kv(layer.kv));
-                prop_assert!(kv.group < groups.count() && (kv.group == 0) == layer.window.is_none());
+                prop_assert!(kv.group < groups.count() && (kv.group == 0) == (single || layer.window.is_none()));
                 let (pool_layer, offset) = shape.locate(&layer.heads, kv.index).expect("inside the block");
                 let bytes = 2 * layer.heads.kv_width() * 16 * 2;
                 prop_assert!(offset + bytes <= shape.layer_bytes());

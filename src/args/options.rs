@@ -63,6 +63,14 @@ impl std::fmt::Display for Bytes {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum SlidingWindowKv {
+    /// Release it, so that long contexts take less memory.
+    Release,
+    /// Keep it, so that any prefix can be reused and any block can be lent.
+    Keep,
+}
+
 /// KV cache data type.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum KvDtypeArg {
@@ -121,6 +129,9 @@ pub struct EngineOptions {
     /// loading.
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
     pub kv_dtype: KvDtypeArg,
+    /// What sliding-window layers do with KV that has left their window [default: release on CPUs, keep on GPUs].
+    #[arg(long, env = "DISTKV_SLIDING_WINDOW_KV", value_enum, help_heading = "Memory")]
+    pub sliding_window_kv: Option<SlidingWindowKv>,
     /// KV cache block (rBlock) size in tokens, a multiple of 16 up to 256.
     #[arg(long, env = "DISTKV_BLOCK_TOKENS", default_value_t = DEFAULT_BLOCK_TOKENS, value_parser = block_tokens)]
     #[arg(help_heading = "Memory")]
@@ -230,6 +241,19 @@ impl EngineOptions {
         }
     }
 
+    /// Applies `--sliding-window-kv`. Releasing is opt-in on GPUs until it has been verified on real hardware.
+    pub fn with_kv_layout(&self, config: &ModelConfig) -> ModelConfig {
+        let keeps = self.sliding_window_kv.map_or(self.device != DeviceName::Cpu, |kv| kv == SlidingWindowKv::Keep);
+        let mut config = config.clone();
+        config.extras.keeps_all_kv = keeps && !config.windows.is_empty();
+        config
+    }
+
+    /// Size of a pool for `tokens` tokens of this model.
+    pub fn kv_bytes(&self, config: &ModelConfig, tokens: usize) -> usize {
+        self.with_kv_layout(config).kv_bytes(tokens, self.block_tokens, self.kv_dtype.into())
+    }
+
     /// Combines these options with a model's files into the parameters of an engine node.
     pub fn model_parts(
         &self,
@@ -249,7 +273,7 @@ impl EngineOptions {
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
-            config: files.config.with_max_len(max_model_len),
+            config: self.with_kv_layout(&files.config).with_max_len(max_model_len),
             host_kv_bytes: 0,
             weights: Arc::clone(&files.weights),
             kv_dtype: self.kv_dtype.into(),

@@ -63,7 +63,7 @@ where
     D::Buffer: 'static,
 {
     let files = args.model.open()?;
-    let config = files.config.clone();
+    let config = args.engine.with_kv_layout(&files.config);
     let deepest = args.depth.iter().copied().max().unwrap_or(0);
     let batch = args.batch.iter().copied().max().unwrap_or(1);
     ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");

@@ -172,7 +172,7 @@ impl Cluster {
     /// Starts the nodes and waits until they have joined.
     fn start(args: &Args, files: &ModelFiles) -> anyhow::Result<Self> {
         let tokens = args.kv_tokens_per_node.unwrap_or(files.config.max_positions);
-        let kv_bytes = files.config.kv_bytes(tokens, args.engine.block_tokens, args.engine.kv_dtype.into());
+        let kv_bytes = args.engine.kv_bytes(&files.config, tokens);
         let threads = args.engine.threads();
         let mut config = private_cluster(&args.fabric)?;
         let engine = |config: &NodeConfig| {

@@ -105,7 +105,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     let max_len = args.engine.max_model_len(&files.config);
     // On a GPU the KV cache takes all free memory. On the CPU it holds one full context, up to 1/4 of free memory.
     let kv_bytes = (args.engine.device == DeviceName::Cpu).then(|| {
-        let context = files.config.kv_bytes(max_len, args.engine.block_tokens, args.engine.kv_dtype.into());
+        let context = args.engine.kv_bytes(&files.config, max_len);
         context.min(host::free_memory().map_or(usize::MAX, |free| free / 4))
     });
     let config = private_cluster(&FabricOptions::default())?;

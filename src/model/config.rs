@@ -97,6 +97,8 @@ pub struct Extras {
     pub logit_cap: Option<f32>,
     /// Per-layer input embeddings.
     pub token_inputs: Option<TokenInputs>,
+    /// Sliding-window layers keep the KV of all tokens (`--sliding-window-kv keep`).
+    pub keeps_all_kv: bool,
 }
 
 impl Default for Extras {
@@ -116,6 +118,7 @@ impl Default for Extras {
             values_are_keys: false,
             logit_cap: None,
             token_inputs: None,
+            keeps_all_kv: false,
         }
     }
 }
@@ -214,7 +217,8 @@ impl ModelConfig {
     }
 
     pub fn layer_groups(&self) -> LayerGroups {
-        LayerGroups::new(&(0..self.layers).map(|layer| self.layer_attention(layer)).collect::<Vec<_>>())
+        let layers: Vec<_> = (0..self.layers).map(|layer| self.layer_attention(layer)).collect();
+        if self.extras.keeps_all_kv { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) }
     }
 
     /// Shape of an rBlock.

@@ -181,7 +181,7 @@ feed_structs! {
     }
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, growth, full_heads, shared_kv,
-        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs
+        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv
     }
     AttentionShape { heads, kv_heads, head_dim, scale }
     Mixture { experts, ffn, routing, gating, plain_layers, shared, apart }

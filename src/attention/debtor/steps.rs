@@ -259,7 +259,9 @@ impl<D: Device> LayerHook<D> for Debtor {
             };
         }
         self.post(layer);
-        if let Some(kv) = completed_pool_layer(&self.config.layers, self.pool.shape(), layer) {
+        if !self.streaming.is_empty()
+            && let Some(kv) = completed_pool_layer(&self.config.layers, self.pool.shape(), layer)
+        {
             let streaming = std::mem::take(&mut self.streaming);
             self.write_layer(&streaming, kv);
             self.streaming = streaming;
@@ -296,11 +298,11 @@ impl<D: Device> LayerHook<D> for Debtor {
 
 /// The pool layer that is complete once `layer` has appended its KV, unless an earlier layer completed it.
 fn completed_pool_layer(layers: &[LayerAttention], shape: &KvShape, layer: usize) -> Option<usize> {
-    let LayerAttention { heads, kv, .. } = layers[layer];
-    let pool_layer = |kv| shape.locate(&heads, kv).map(|(pool_layer, _)| pool_layer);
-    let shares_kv = layers[..layer].iter().any(|earlier| earlier.kv == kv);
-    let is_last = pool_layer(kv + 1) != pool_layer(kv) || layers.iter().all(|other| other.kv <= kv);
-    pool_layer(kv).filter(|_| is_last && !shares_kv)
+    let locate = |layer: &LayerAttention| shape.locate(&layer.heads, layer.kv);
+    let (pool_layer, offset) = locate(&layers[layer])?;
+    let shares_kv = layers[..layer].iter().any(|earlier| locate(earlier) == Some((pool_layer, offset)));
+    let is_last = layers.iter().filter_map(locate).all(|other| other.0 != pool_layer || other.1 <= offset);
+    (is_last && !shares_kv).then_some(pool_layer)
 }
 
 /// How a device that is given steps ahead has got the one under way.

@@ -132,7 +132,7 @@ fn peer_address(args: &Args, http: SocketAddr, fabric: IpAddr) -> Option<SocketA
 fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Result<Option<usize>> {
     if let Some(tokens) = args.kv_tokens {
         let Some(files) = files else { bail!("--kv-tokens requires a model; with --no-model, use --kv-memory") };
-        return Ok(Some(files.config.kv_bytes(tokens, args.engine.block_tokens, args.engine.kv_dtype.into())));
+        return Ok(Some(args.engine.kv_bytes(&files.config, tokens)));
     }
     if let Some(bytes) = args.kv_memory {
         if (args.no_model || args.engine.device == DeviceName::Cpu)
