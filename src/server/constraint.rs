@@ -7,6 +7,7 @@ use super::fields::{Fields, type_error};
 use crate::model::structured_output::regex_rule;
 
 mod gbnf;
+pub(super) mod schema;
 
 /// A structured output constraint.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,57 +59,15 @@ impl StructuredOutput {
 pub(super) fn json_rule(schema: &Value) -> String {
     const SPACE: &str = r"\x20|\x0A[\x20\x09]{0,32}";
     let mut schema = schema.clone();
-    tighten_schema(&mut schema, true);
-    if let Value::Object(schema) = &mut schema {
-        schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}));
+    schema::tighten(&mut schema, true);
+    if let Value::Object(schema) = &mut schema
+        && let Value::Object(options) =
+            schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}))
+    {
+        // Otherwise `\u00` could only continue as a control character, whichever letter the model meant.
+        options.entry("json_allow_general_unicode_escapes").or_insert(true.into());
     }
     format!("%json {schema}")
-}
-
-/// Limits unbounded integers to the range that every JSON parser represents exactly and, with `close`, forbids
-/// properties that an object does not list: a small model could generate either forever. Also removes keywords that
-/// constrain nothing: unknown formats, and `propertyNames` that allow any string.
-fn tighten_schema(schema: &mut Value, close: bool) {
-    const MAX_SAFE_INTEGER: i64 = (1 << 53) - 1;
-    const BOUNDS: [&str; 6] = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "enum"];
-    const FORMATS: [&str; 10] =
-        ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
-    // Keywords that can add properties beyond the object's own `properties`.
-    const OPEN_KEYWORDS: [&str; 7] =
-        ["allOf", "anyOf", "oneOf", "$ref", "if", "patternProperties", "additionalProperties"];
-    match schema {
-        Value::Array(schemas) => schemas.iter_mut().for_each(|schema| tighten_schema(schema, close)),
-        Value::Object(map) => {
-            let is = |kind: &str| map.get("type").is_some_and(|given| given == kind);
-            let has = |names: &[&str]| names.iter().any(|name| map.contains_key(*name));
-            if is("integer") && !has(&BOUNDS) {
-                map.insert("minimum".into(), (-MAX_SAFE_INTEGER).into());
-                map.insert("maximum".into(), MAX_SAFE_INTEGER.into());
-            } else if close && is("object") && has(&["properties"]) && !has(&OPEN_KEYWORDS) {
-                map.insert("additionalProperties".into(), false.into());
-            }
-            if map.get("format").and_then(Value::as_str).is_some_and(|format| !FORMATS.contains(&format)) {
-                map.remove("format");
-            }
-            let any_string = |names: &Value| names == &json!({}) || names == &json!({"type": "string"});
-            if map.get("propertyNames").is_some_and(any_string) {
-                map.remove("propertyNames");
-            }
-            let has_properties = map.contains_key("properties");
-            for (name, inner) in map.iter_mut() {
-                match name.as_str() {
-                    // These JSON Schema keywords hold literal values, not subschemas.
-                    "const" | "enum" | "default" | "examples" => {}
-                    // These subschemas apply to the same object, so forbidding unlisted properties in one would reject
-                    // those that the others list.
-                    "allOf" | "if" | "then" | "else" | "not" => tighten_schema(inner, false),
-                    "anyOf" | "oneOf" => tighten_schema(inner, close && !has_properties),
-                    _ => tighten_schema(inner, close),
-                }
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Quotes `text` as a Lark string literal.

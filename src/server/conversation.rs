@@ -70,7 +70,7 @@ impl Conversation {
             call_format: calls,
             tools: self.tools.callable.clone(),
             parallel: self.tools.parallel,
-            strict_auto: self.tools.strict && !self.tools.required && !self.tools.callable.is_empty(),
+            strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
             channels: template.contains("<|channel|>"),
         };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();

@@ -167,7 +167,10 @@ fn to_chat_request(fields: &Fields) -> Result<(Map<String, Value>, FieldNames), 
 
 fn tool(tool: &Value) -> Value {
     let description = tool.get("description").cloned().unwrap_or_else(|| "".into());
-    let function = json!({"name": tool["name"], "description": description, "parameters": tool["input_schema"]});
+    let mut function = json!({"name": tool["name"], "description": description, "parameters": tool["input_schema"]});
+    if tool["strict"] == true {
+        function["strict"] = true.into();
+    }
     json!({"type": "function", "function": function})
 }
 

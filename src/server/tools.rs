@@ -16,8 +16,6 @@ pub(super) struct Tools {
     pub required: bool,
     /// The model may make more than one call per response.
     pub parallel: bool,
-    /// At least one tool has `strict: true`.
-    pub strict: bool,
 }
 
 impl Tools {
@@ -28,8 +26,7 @@ impl Tools {
         let given = fields.array("tools")?.map(Vec::as_slice).unwrap_or_default();
         let mut callable =
             given.iter().enumerate().map(|(i, tool)| parse_tool(i, tool)).collect::<Result<Vec<_>, _>>()?;
-        let strict = given.iter().any(|tool| tool["function"]["strict"] == true);
-        let parallel = fields.bool("parallel_tool_calls")?.unwrap_or(true);
+        let mut parallel = fields.bool("parallel_tool_calls")?.unwrap_or(true);
         let required = match fields.get("tool_choice") {
             None => false,
             Some(Value::String(choice)) => match choice.as_str() {
@@ -53,14 +50,16 @@ impl Tools {
                     let message = format!("`tool_choice` names {name:?}, which is not among `tools`");
                     return Err(ApiError::field("tool_choice", message));
                 }
-                return Ok(Self { definitions: given.to_vec(), callable, required: true, parallel: false, strict });
+                parallel = false;
+                true
             }
             Some(other) => return Err(type_error("tool_choice", "a string or an object", other)),
         };
         if required && callable.is_empty() {
             return Err(ApiError::field("tool_choice", "`tool_choice` requires a tool call, but `tools` is empty"));
         }
-        Ok(Self { definitions: given.to_vec(), callable, required, parallel, strict })
+        callable.iter_mut().for_each(|tool| tool.strict |= required);
+        Ok(Self { definitions: given.to_vec(), callable, required, parallel })
     }
 }
 
@@ -87,5 +86,5 @@ fn parse_tool(index: usize, tool: &Value) -> Result<Tool, ApiError> {
         Some(parameters @ Value::Object(_)) => parameters.clone(),
         Some(other) => return Err(type_error(&field(".function.parameters"), "a JSON schema", other)),
     };
-    Ok(Tool { name: name.to_owned(), parameters })
+    Ok(Tool { name: name.to_owned(), parameters, strict: function["strict"] == true })
 }

@@ -34,6 +34,13 @@ fn only_unbounded_integers_get_default_bounds() {
 }
 
 #[test]
+fn a_property_may_be_named_like_a_keyword() {
+    let inner = json!({"type": "object", "properties": {}, "title": "inner"});
+    let rule = json_rule(&json!({"properties": {"default": inner, "enum": inner, "format": inner, "title": inner}}));
+    assert_eq!((rule.matches("\"additionalProperties\":false").count(), rule.contains("inner")), (4, false));
+}
+
+#[test]
 fn objects_forbid_additional_properties_by_default() {
     let closed = |schema: Value| {
         let rule = json_rule(&schema);

@@ -125,8 +125,10 @@ pub(super) fn grammar(config: &ParserConfig, output_rules: Option<&str>, text: &
     for (i, tool) in config.tools.iter().enumerate().filter(|_| config.call_format.is_some()) {
         let header = literal(&format!("commentary {RECIPIENT}{} ", tool.name));
         alternatives.push(format!("call-{i}"));
-        rules +=
-            &format!("call-{i}: {channel} {header} {constrain} \"json\" {message} {}\n", json_rule(&tool.parameters));
+        rules += &format!(
+            "call-{i}: {channel} {header} {constrain} \"json\" {message} {}\n",
+            json_rule(&tool.enforced_schema())
+        );
     }
     if alternatives.is_empty() || config.strict_auto && output_rules.is_none() {
         alternatives.push(format!("{channel} \"final\" {message} /(?s:.*)/"));

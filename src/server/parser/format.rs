@@ -1,9 +1,10 @@
 //! Reasoning and tool call formats: detection from the chat template, and the grammars that enforce them.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::arguments::gemma;
+use super::arguments::{gemma, rules};
 use super::{ParserConfig, Tool, channels};
+use crate::server::constraint::schema;
 pub(super) use crate::server::constraint::{json_rule, literal};
 use crate::server::state::TextModel;
 
@@ -172,93 +173,59 @@ impl ToolCallFormat {
             Self::MistralNamed | Self::Gemma => one.clone() + &more(&open),
         };
         let mut rules = format!("calls: {open} begun\nbegun: {begun}\n");
-        for (i, tool) in tools.iter().enumerate() {
-            let object = |arguments: &str| {
-                json_rule(&json!({
-                    "type": "object",
-                    "properties": {"name": {"const": tool.name}, arguments: tool.parameters},
-                    "required": ["name", arguments],
-                    "additionalProperties": false,
-                }))
-            };
-            let (call, more) = match self {
-                Self::Hermes => {
-                    (format!("\"\\n\" {} \"\\n\" {}", object("arguments"), marker(self.closing())), String::new())
-                }
-                Self::Llama => (object("parameters"), String::new()),
-                Self::MistralList => (object("arguments"), String::new()),
-                Self::MistralNamed => {
-                    let name = literal(&tool.name);
-                    let arguments = json_rule(&tool.parameters);
-                    (format!("{name} {} {arguments}", marker("[ARGS]")), String::new())
-                }
-                Self::Gemma => {
-                    let mut builder =
-                        gemma::GrammarBuilder::new(&tool.parameters, marker(gemma::QUOTE), format!("value-{i}"));
-                    let arguments = builder.value(&tool.parameters);
-                    let name = literal(&format!("call:{}", tool.name));
-                    (format!("{name} {arguments} {}", marker(self.closing())), builder.rules)
-                }
-                Self::Tagged => {
-                    let (values, rules) = argument_rules(i, &tool.parameters, true, |name, value| {
-                        format!("{} {value}", literal(&format!("<parameter={name}>\n")))
-                    });
-                    let begin = literal(&format!("\n<function={}>\n", tool.name));
-                    (format!("{begin} {} \"</function>\\n\" {}", values.join(" "), marker(self.closing())), rules)
-                }
-                Self::Python => {
-                    let (values, rules) = argument_rules(i, &tool.parameters, false, |name, value| {
-                        format!("{} {value}", literal(&format!("{name}=")))
-                    });
-                    let begin = literal(&format!("{}(", tool.name));
-                    (format!("{begin} {} \")\"", values.join(" \", \" ")), rules)
-                }
-            };
-            rules += &format!("call-{i}: {call}\n{more}");
+        for (index, tool) in tools.iter().enumerate() {
+            let (call, more) = self.call_rules(tool, &format!("arguments-{index}"), text);
+            rules += &format!("call-{index}: {call}\n{more}");
         }
         rules
     }
-}
 
-/// Returns a grammar fragment for each required tool argument, in order and formatted by `write`, plus the Lark rules
-/// they refer to. With `tags`, strings are unquoted and each value ends with its closing tag.
-fn argument_rules(
-    call: usize,
-    schema: &Value,
-    tags: bool,
-    write: impl Fn(&str, &str) -> String,
-) -> (Vec<String>, String) {
-    const END: &str = "\n</parameter>\n";
-    let required = schema["required"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let mut rules = String::new();
-    let value = |(i, name): (usize, &Value)| {
-        let name = name.as_str()?;
-        let mut value = schema["properties"][name].clone();
-        // Copy the definitions, because `$ref` paths are relative to the root schema.
-        for definitions in ["$defs", "definitions"] {
-            if let (Some(all), Value::Object(value)) = (schema.get(definitions), &mut value) {
-                value.insert(definitions.into(), all.clone());
+    /// The grammar of one call after its opening marker, and the rules that it refers to, whose names begin with `rule`.
+    fn call_rules(self, tool: &Tool, rule: &str, text: &dyn TextModel) -> (String, String) {
+        let marker = |marker: &str| marker_terminal(marker, text);
+        let object = |key: &str| {
+            let arguments = schema::nested(&tool.enforced_schema(), &format!("/properties/{key}"));
+            json_rule(&json!({
+                "type": "object",
+                "properties": {"name": {"const": tool.name}, key: arguments},
+                "required": ["name", key],
+                "additionalProperties": false,
+            }))
+        };
+        let name = |before: &str, after: &str| literal(&format!("{before}{}{after}", tool.name));
+        let (close, function) = (|| marker(self.closing()), name("\n<function=", ">\n"));
+        match self {
+            Self::Hermes => (format!("\"\\n\" {} \"\\n\" {}", object("arguments"), close()), String::new()),
+            Self::Llama => (object("parameters"), String::new()),
+            Self::MistralList => (object("arguments"), String::new()),
+            Self::MistralNamed => {
+                (format!("{} {} {}", name("", ""), marker("[ARGS]"), json_rule(&tool.enforced_schema())), String::new())
+            }
+            Self::Gemma if tool.strict => {
+                let mut builder = gemma::GrammarBuilder::new(&tool.parameters, marker(gemma::QUOTE), rule.to_owned());
+                (format!("{} {} {}", name("call:", ""), builder.value(&tool.parameters), close()), builder.rules)
+            }
+            Self::Gemma => (format!("{} \"{{\" {rule}", name("call:", "")), self.until_closing(rule, text)),
+            Self::Tagged if tool.strict => {
+                (format!("{function} {rule} \"</function>\\n\" {}", close()), rules::tagged(rule, &tool.parameters))
+            }
+            Self::Tagged => (format!("{function} {rule}"), self.until_closing(rule, text)),
+            Self::Python => {
+                let arguments =
+                    if tool.strict { rules::python(rule, &tool.parameters) } else { rules::any_python(rule) };
+                (format!("{} {rule} \")\"", name("", "(")), arguments)
             }
         }
-        let rule = format!("value-{call}-{i}");
-        let choices = value["enum"].as_array().filter(|all| all.iter().all(Value::is_string));
-        rules += &match choices {
-            Some(choices) if tags => {
-                let choices: Vec<String> = choices.iter().filter_map(Value::as_str).map(literal).collect();
-                format!("{rule}: ({}) {}\n", choices.join(" | "), literal(END))
-            }
-            None if tags && value["type"] == "string" => {
-                format!("{rule}[lazy]: /(?s:.*)\\n<\\/parameter>\\n/\n")
-            }
-            _ => {
-                let json = json_rule(&if value.is_object() { value } else { json!({}) });
-                format!("{rule}: {json} {}\n", if tags { literal(END) } else { String::new() })
-            }
+    }
+
+    /// A rule that matches anything up to and including the closing marker.
+    fn until_closing(self, rule: &str, text: &dyn TextModel) -> String {
+        let Some(close) = control_token(text, self.closing()) else {
+            return format!("{rule}[lazy]: /(?s:.*){}/\n", escape_regex(self.closing()));
         };
-        Some(write(name, &rule))
-    };
-    let values = required.iter().enumerate().filter_map(value).collect();
-    (values, rules)
+        let quote = control_token(text, gemma::QUOTE).map_or_else(String::new, |id| format!(" | <[{id}]>"));
+        format!("{rule}: (/(?s:.+)/{quote})* <[{close}]>\n")
+    }
 }
 
 /// The ID of `marker` if it is a single control token.

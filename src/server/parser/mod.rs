@@ -27,6 +27,15 @@ pub(super) struct Tool {
     pub name: String,
     /// JSON schema of its arguments.
     pub parameters: serde_json::Value,
+    /// A grammar holds the arguments to their schema.
+    pub strict: bool,
+}
+
+impl Tool {
+    /// The schema that a grammar enforces on JSON arguments.
+    fn enforced_schema(&self) -> serde_json::Value {
+        if self.strict { self.parameters.clone() } else { serde_json::json!({"type": "object"}) }
+    }
 }
 
 /// How to parse the output of one request.
@@ -38,7 +47,7 @@ pub(super) struct ParserConfig {
     pub tools: Vec<Tool>,
     /// Allow more than one tool call.
     pub parallel: bool,
-    /// Tool calls are optional, but must match their tool's schema (`strict` with `tool_choice: auto`).
+    /// Tool calls are optional, but some tools are strict (`strict` with `tool_choice: auto`).
     pub strict_auto: bool,
     /// The output uses gpt-oss channels, which define their own reasoning and tool call syntax.
     pub channels: bool,

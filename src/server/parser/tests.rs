@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::model::structured_output::GrammarCompiler;
+use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 use crate::model::synth::write_tokenizer;
 use crate::model::tokenizer::Tokenizer;
 use crate::server::ModelText;
@@ -215,7 +215,7 @@ fn optional_strict_calls_must_match_their_schema() {
         (ToolCallFormat::Python, "[f(x=#)]"),
     ] {
         for mode in [ReasoningMode::Never, ReasoningMode::Optional(("<think>", "</think>"))] {
-            let tools = vec![Tool { name: "f".into(), parameters: parameters.clone() }];
+            let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true }];
             let config = ParserConfig { reasoning_mode: mode, tools, strict_auto: true, ..config_for(format) };
             let (right, wrong) = (call.replace('#', "12"), call.replace('#', "\"a\""));
             let allowed = grammars.accepts(&config, None, ["Plain text, <b> and more.", &right, &wrong]);
@@ -230,10 +230,144 @@ fn optional_strict_calls_must_match_their_schema() {
 
 #[test]
 fn harmony_enforces_structured_output_with_strict_tools() {
-    let tools = vec![Tool { name: "f".into(), parameters: json!({"type": "object"}) }];
+    let tools = vec![Tool { name: "f".into(), parameters: json!({"type": "object"}), strict: true }];
     let config = ParserConfig { channels: true, tools, strict_auto: true, ..config_for(ToolCallFormat::Hermes) };
     let outputs = ["<|channel|>final<|message|>yes", "<|channel|>final<|message|>perhaps"];
     let grammars = Grammars::new();
     assert_eq!(grammars.accepts(&config, Some("form: \"yes\"\n"), outputs), [true, false]);
     assert_eq!(grammars.accepts(&config, None, outputs), [true, true]);
+}
+
+/// A call of `name` in each format. Arguments are JSON values other than strings.
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 7] {
+    fn gemma(value: &Value) -> String {
+        let Value::Object(map) = value else { return value.to_string() };
+        format!(
+            "{{{}}}",
+            map.iter().map(|(key, value)| format!("{key}:{}", gemma(value))).collect::<Vec<_>>().join(",")
+        )
+    }
+    let pairs = || arguments.as_object().unwrap().iter();
+    let tags: String = pairs().map(|(key, value)| format!("<parameter={key}>\n{value}\n</parameter>\n")).collect();
+    let python = pairs().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
+    let object = json!({"name": name, "arguments": arguments});
+    [
+        (ToolCallFormat::Hermes, format!("<tool_call>\n{object}\n</tool_call>")),
+        (ToolCallFormat::Tagged, format!("<tool_call>\n<function={name}>\n{tags}</function>\n</tool_call>")),
+        (ToolCallFormat::MistralList, format!("[TOOL_CALLS][{object}]")),
+        (ToolCallFormat::MistralNamed, format!("[TOOL_CALLS]{name}[ARGS]{arguments}")),
+        (ToolCallFormat::Gemma, format!("<|tool_call>call:{name}{}<tool_call|>", gemma(arguments))),
+        (ToolCallFormat::Llama, json!({"name": name, "parameters": arguments}).to_string()),
+        (ToolCallFormat::Python, format!("[{name}({python})]")),
+    ]
+}
+
+/// Asserts in every format whether each call, given as a tool's name and arguments, can be generated.
+fn assert_callable(tools: &[Tool], cases: &[(&str, Value, bool)]) {
+    let grammars = Grammars::new();
+    for (name, arguments, expected) in cases {
+        for (format, call) in calls(name, arguments) {
+            let config = ParserConfig { tools: tools.to_vec(), ..config_for(format) };
+            assert_eq!(grammars.accepts(&config, None, [&call]), [*expected], "{format:?}: {call}");
+        }
+    }
+}
+
+fn strict(parameters: Value) -> Tool {
+    Tool { name: "f".into(), parameters, strict: true }
+}
+
+#[test]
+fn references_are_relative_to_the_tools_own_schema() {
+    let lamp = json!({"type": "object", "properties": {"lit": {"type": "boolean"}}, "required": ["lit"]});
+    let tool = strict(json!({
+        "$id": "https://example.com/signal", "type": "object", "$defs": {"Lamp": lamp}, "required": ["a"],
+        "properties": {
+            "a": {"$ref": "#/$defs/Lamp"},
+            "b": {"$ref": "https://example.com/signal#/properties/a"},
+            "next": {"anyOf": [{"$ref": "#"}, {"type": "null"}]},
+        },
+    }));
+    let tools = [tool];
+    let cases = [
+        ("f", json!({"a": {"lit": true}, "next": {"a": {"lit": false}, "next": null}}), true),
+        ("f", json!({"a": {"lit": true}, "b": {"lit": true}}), true),
+        ("f", json!({"a": {"lit": true}, "b": {"lit": 1}}), false),
+        ("f", json!({"a": {"lit": 1}}), false),
+        ("f", json!({"a": {"lit": true}, "next": {"name": 1}}), false),
+    ];
+    assert_callable(&tools, &cases);
+}
+
+#[test]
+fn optional_arguments_can_be_written_or_left_out() {
+    let number = json!({"type": "integer"});
+    let properties = json!({"a": number, "b": number, "default": number});
+    let cases = |b_is_optional| {
+        [
+            ("f", json!({"a": 1, "b": 2, "default": 3}), true),
+            ("f", json!({"b": 2}), true),
+            ("f", json!({"b": 2, "default": 3}), true),
+            ("f", json!({"a": 1, "default": 3}), b_is_optional),
+            ("f", json!({}), b_is_optional),
+            ("f", json!({"b": 2, "other": 3}), false),
+        ]
+    };
+    assert_callable(&[strict(json!({"type": "object", "properties": properties, "required": ["b"]}))], &cases(false));
+    assert_callable(&[strict(json!({"type": "object", "properties": properties}))], &cases(true));
+    assert_callable(&[strict(json!({"type": "object", "properties": {}}))], &[("f", json!({}), true)]);
+}
+
+#[test]
+fn only_strict_tools_are_held_to_their_schema() {
+    // The grammar compiler does not support `uniqueItems`.
+    let parameters = json!({"type": "object", "properties": {"x": {"type": "array", "uniqueItems": true}}});
+    let loose = Tool { name: "g".into(), parameters, strict: false };
+    let tools = [strict(json!({"type": "object", "properties": {"x": {"type": "integer"}}})), loose];
+    let cases = [
+        ("f", json!({"x": 1}), true),
+        ("f", json!({"x": [1]}), false),
+        ("g", json!({"x": [1, 1], "y": {"z": null}}), true),
+        ("g", json!({}), true),
+        ("h", json!({}), false),
+    ];
+    assert_callable(&tools, &cases);
+}
+
+#[test]
+fn descriptions_do_not_count_towards_the_grammar_limit() {
+    let property = json!({"type": "integer", "description": "x".repeat(MAX_GRAMMAR)});
+    let tools = [strict(json!({"type": "object", "properties": {"description": property}}))];
+    assert_callable(&tools, &[("f", json!({"description": 1}), true)]);
+}
+
+#[test]
+fn strings_between_tags_are_unquoted_whatever_their_schema_looks_like() {
+    let grammars = Grammars::new();
+    let unit = json!({"anyOf": [{"$ref": "#/$defs/Unit"}, {"type": "null"}]});
+    for (schema, expected) in [(unit, [true, true, false]), (json!({"type": ["string", "null"]}), [true; 3])] {
+        let parameters = json!({"type": "object", "properties": {"a": schema}, "$defs": {"Unit": {"enum": ["km"]}}});
+        let config = ParserConfig { tools: vec![strict(parameters)], ..config_for(ToolCallFormat::Tagged) };
+        let call = |value| {
+            format!("<tool_call>\n<function=f>\n<parameter=a>\n{value}\n</parameter>\n</function>\n</tool_call>")
+        };
+        assert_eq!(grammars.accepts(&config, None, [&call("km"), &call("null"), &call("\"km\"")]), expected);
+    }
+}
+
+#[test]
+fn any_character_can_be_written_as_a_unicode_escape() {
+    let grammars = Grammars::new();
+    let escaped = |c: char| c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect::<String>();
+    let characters = (0..0x100).chain((0x100..=0x10ffff).step_by(4099)).filter_map(char::from_u32);
+    let all = format!("\"{}\\u00F3\\n\\\"\"", characters.map(escaped).collect::<String>());
+    let accepts = |schema: Value, outputs| {
+        grammars.accepts(&ParserConfig::default(), Some(&format!("form: {}\n", format::json_rule(&schema))), outputs)
+    };
+    let object = format!("{{{all}: [{all}]}}");
+    assert_eq!(accepts(json!({"type": "object"}), [&object, "{\"\\ud83d\": 1}"]), [true, false]);
+    assert_eq!(
+        accepts(json!({"type": "string", "maxLength": 1}), ["\"\\ud83d\\ude00\"", "\"\\u00f3w\""]),
+        [true, false]
+    );
 }

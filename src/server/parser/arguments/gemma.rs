@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use serde_json::{Map, Number, Value};
 
 use super::MAX_DEPTH;
+use super::rules;
+use crate::server::constraint::schema::detached;
 use crate::server::constraint::{json_rule, literal};
 
 /// The string delimiter.
@@ -120,7 +122,7 @@ impl<'a> GrammarBuilder<'a> {
         Self { root, quote, name, rule_names: HashMap::new(), depth: 0, rules: String::new() }
     }
 
-    /// Returns the name of a rule for values of `schema`. Objects get only their required properties, in order.
+    /// Returns the name of a rule for values of `schema`.
     pub fn value(&mut self, schema: &'a Value) -> String {
         let schema = self.resolve(schema);
         let count = self.rule_names.len() + 1;
@@ -174,16 +176,15 @@ impl<'a> GrammarBuilder<'a> {
                 format!("\"[\" ({item} (\",\" {item})*)? \"]\"")
             }
             Some("object") => {
-                let required = schema["required"].as_array().map(Vec::as_slice).unwrap_or_default();
-                let property = |name: &Value| {
-                    let name = name.as_str()?;
-                    let value = self.value(&schema["properties"][name]);
-                    Some(format!("{} {value}", literal(&format!("{name}:"))))
+                let property = |(name, value, required)| {
+                    (format!("{} {}", literal(&format!("{name}:")), self.value(value)), required)
                 };
-                let all: Vec<String> = required.iter().filter_map(property).collect();
-                format!("\"{{\" {} \"}}\"", all.join(" \",\" "))
+                let items: Vec<_> = rules::properties(schema).into_iter().map(property).collect();
+                let list = format!("{}-list", self.rule_names[&std::ptr::from_ref(schema)]);
+                self.rules += &rules::list(&list, &items, "\",\"");
+                format!("\"{{\" {list} \"}}\"")
             }
-            _ if schema.is_object() => json_rule(schema),
+            _ if schema.is_object() => json_rule(&detached(self.root, schema)),
             _ => json_rule(&Value::Object(Map::new())),
         }
     }

@@ -2,10 +2,12 @@
 
 pub(super) mod gemma;
 pub(super) mod python;
+pub(super) mod rules;
 
 use serde_json::{Map, Value};
 
 use super::{Tool, scan};
+use crate::server::constraint::schema;
 
 /// Maximum nesting depth, as in serde_json. Model output can nest without bound.
 const MAX_DEPTH: usize = 128;
@@ -113,25 +115,29 @@ pub(super) fn parse_tagged(text: &str, tools: &[Tool]) -> Option<((String, Value
         // One newline on each side belongs to the tags, not the value.
         let value = value.strip_prefix('\n').unwrap_or(value);
         let value = value.strip_suffix('\n').unwrap_or(value);
-        let schema = tool.map(|tool| &tool.parameters["properties"][key]);
-        arguments.insert(key.to_owned(), typed(value, schema));
+        let root = tool.map_or(&Value::Null, |tool| &tool.parameters);
+        let schemas = schema::alternatives(root, &rules::arguments_of(root)["properties"][key]);
+        arguments.insert(key.to_owned(), typed(value, &schemas));
         rest = after;
     }
 }
 
-/// Converts an unquoted value to JSON. It stays a string if the schema says so or if it does not parse.
-fn typed(value: &str, schema: Option<&Value>) -> Value {
-    let kind = schema.map(|schema| &schema["type"]);
-    if kind.is_some_and(|kind| kind == "string") {
-        return value.into();
-    }
+/// Converts an unquoted value to JSON. It stays a string if it does not parse, or if `schemas` allow it only as one.
+fn typed(value: &str, schemas: &[&Value]) -> Value {
     let parsed = match value.trim() {
         "True" => Some(Value::Bool(true)),
         "False" => Some(Value::Bool(false)),
         "None" => Some(Value::Null),
         value => serde_json::from_str(value).ok(),
     };
-    parsed.unwrap_or_else(|| value.into())
+    let allowed = |value: &Value| schemas.iter().any(|schema| schema::allows(schema, value));
+    let text = Value::from(value);
+    // Quotes are part of a string, unless the schema says nothing about the type.
+    let is_typed = schemas.iter().all(|schema| schema.get("type").is_some() || schema::choices(schema).is_some());
+    match parsed {
+        Some(parsed) if !allowed(&text) || allowed(&parsed) && !(parsed.is_string() && is_typed) => parsed,
+        _ => text,
+    }
 }
 
 #[cfg(test)]
@@ -164,10 +170,34 @@ mod tests {
 
     #[test]
     fn tagged_values_are_typed_by_their_schema() {
-        let tools = [Tool { name: "f".into(), parameters: json!({"properties": {"a": {"type": "string"}}}) }];
+        let tools =
+            [Tool { name: "f".into(), parameters: json!({"properties": {"a": {"type": "string"}}}), strict: false }];
         let text = "\n<function=f>\n<parameter=a>\n12\n</parameter>\n<parameter=b>\n[1]\n</parameter>\n<parameter=c>x\ny</parameter>\n</function>\n";
         let arguments = json!({"a": "12", "b": [1], "c": "x\ny"});
         assert_eq!(parse_tagged(text, &tools), Some((("f".into(), arguments), text.len() - 1)));
         assert_eq!(parse_tagged(&text[..text.len() - 2], &tools), None);
+    }
+
+    #[test]
+    fn tagged_values_are_typed_through_unions_and_references() {
+        let nullable = json!({"anyOf": [{"type": "string"}, {"type": "null"}]});
+        for (schema, text, expected) in [
+            (nullable.clone(), "12", json!("12")),
+            (nullable.clone(), "null", json!(null)),
+            (nullable, "\"a\"", json!("\"a\"")),
+            (json!({"type": ["string", "integer"]}), "12", json!(12)),
+            (json!({"type": ["string", "integer"]}), "1.10", json!("1.10")),
+            (json!({"enum": ["1", 2]}), "1", json!("1")),
+            (json!({"enum": ["1", 2]}), "2", json!(2)),
+            (json!({"enum": ["km"]}), "\"km\"", json!("km")),
+            (json!({"$ref": "#/$defs/text"}), "true", json!("true")),
+            (json!({"$ref": "#/properties/a"}), "true", json!(true)),
+            (json!({"type": "integer"}), "many", json!("many")),
+        ] {
+            let parameters = json!({"properties": {"a": schema}, "$defs": {"text": {"type": "string"}}});
+            let tools = [Tool { name: "f".into(), parameters, strict: false }];
+            let call = parse_tagged(&format!("<function=f><parameter=a>\n{text}\n</parameter></function>"), &tools);
+            assert_eq!(call.unwrap().0.1["a"], expected, "{text} as {schema}");
+        }
     }
 }

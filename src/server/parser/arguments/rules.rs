@@ -1,0 +1,92 @@
+//! Lark rules for the arguments of the tool call formats that are not JSON.
+
+use serde_json::{Value, json};
+
+use crate::server::constraint::{json_rule, literal, schema};
+
+const END_TAG: &str = "\n</parameter>\n";
+
+/// The properties of an object schema in order, each with its schema and whether it is required.
+pub(super) fn properties(object: &Value) -> Vec<(&str, &Value, bool)> {
+    let required: Vec<&str> = object["required"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    let listed = object["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+    let unlisted = required.iter().copied().filter(|name| object["properties"].get(name).is_none());
+    let property = |name| (name, &object["properties"][name], required.contains(&name));
+    listed.chain(unlisted).map(property).filter(|(_, schema, _)| **schema != false).collect()
+}
+
+/// Rules in which `name` matches the `items` in order, with `separator` between them. Each item is a grammar fragment
+/// and whether it is required.
+pub(super) fn list(name: &str, items: &[(String, bool)], separator: &str) -> String {
+    let later = |(item, required): &(String, bool)| format!("({separator} {item}){}", if *required { "" } else { "?" });
+    let first_required = items.iter().position(|(_, required)| *required);
+    let (mut rules, mut starts) = (String::new(), Vec::new());
+    for (index, item) in items.iter().enumerate() {
+        let rest = if index + 1 < items.len() { format!("{name}-from-{}", index + 1) } else { String::new() };
+        rules += &format!("{name}-from-{index}: {} {rest}\n", later(item));
+        if first_required.is_none_or(|first| index <= first) {
+            starts.push(format!("{} {rest}", item.0));
+        }
+    }
+    let optional = if first_required.is_none() { "?" } else { "" };
+    let body = if items.is_empty() { literal("") } else { format!("({}){optional}", starts.join(" | ")) };
+    format!("{name}: {body}\n{rules}")
+}
+
+/// The schema that lists a tool's arguments, which the tool's own may only refer to.
+pub(super) fn arguments_of(root: &Value) -> &Value {
+    match schema::alternatives(root, root)[..] {
+        [only] => only,
+        _ => root,
+    }
+}
+
+/// Rules in which `name` matches `<parameter=a>1</parameter>` for each argument. Strings are unquoted.
+pub(in super::super) fn tagged(name: &str, root: &Value) -> String {
+    let (mut rules, mut items) = (String::new(), Vec::new());
+    for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
+        let rule = format!("{name}-{index}");
+        rules += &match tagged_values(root, value) {
+            Some(values) => format!("{rule}: ({}) {}\n", values.join(" | "), literal(END_TAG)),
+            None => format!("{rule}[lazy]: /(?s:.*)\\n<\\/parameter>\\n/\n"),
+        };
+        items.push((format!("{} {rule}", literal(&format!("<parameter={key}>\n"))), required));
+    }
+    list(name, &items, "") + &rules
+}
+
+/// A grammar fragment for each kind of value between tags; `None` if any text is a value.
+fn tagged_values(root: &Value, value: &Value) -> Option<Vec<String>> {
+    let (mut values, mut as_json) = (Vec::new(), Vec::new());
+    for alternative in schema::alternatives(root, value) {
+        match schema::choices(alternative) {
+            Some(choices) => {
+                let (strings, others): (Vec<_>, Vec<_>) = choices.iter().partition(|choice| choice.is_string());
+                values.extend(strings.into_iter().filter_map(Value::as_str).map(literal));
+                as_json.extend(others.into_iter().map(|choice| json!({"const": choice})));
+            }
+            None if schema::allows_type(alternative, "string") => return None,
+            None => as_json.push(alternative.clone()),
+        }
+    }
+    if !as_json.is_empty() || values.is_empty() {
+        values.push(json_rule(&schema::detached(root, &json!({"anyOf": as_json}))));
+    }
+    Some(values)
+}
+
+/// Rules in which `name` matches `a=1, b=2`.
+pub(in super::super) fn python(name: &str, root: &Value) -> String {
+    let (mut rules, mut items) = (String::new(), Vec::new());
+    for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
+        rules += &format!("{name}-{index}: {}\n", json_rule(&schema::detached(root, value)));
+        items.push((format!("{} {name}-{index}", literal(&format!("{key}="))), required));
+    }
+    list(name, &items, "\", \"") + &rules
+}
+
+/// A rule in which `name` matches any Python arguments: text whose quotes and brackets are balanced.
+pub(in super::super) fn any_python(name: &str) -> String {
+    const ATOMS: &str = r#"/"([^"\\]|\\(?s:.))*"/ | /'([^'\\]|\\(?s:.))*'/ | /[^'"()\[\]{}]+/"#;
+    format!("{name}: ({ATOMS} | \"(\" {name} \")\" | \"[\" {name} \"]\" | \"{{\" {name} \"}}\")*\n")
+}
