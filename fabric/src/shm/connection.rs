@@ -381,10 +381,9 @@ impl Connection {
         while let Some(&region) = self.unsent_grants.front() {
             // A region that was deregistered in the meantime is skipped; the peer gets a `Revoke` entry.
             if let Ok((file, size)) = regions.file(region) {
-                match socket::send(&self.socket, &Packet::Region { region, size }, Some(file)) {
-                    Ok(()) => {}
-                    Err(rustix::io::Errno::AGAIN) => break,
-                    Err(_) => return Ok(()),
+                // A full socket is retried by the next poll, and a broken one is detected below.
+                if socket::send(&self.socket, &Packet::Region { region, size }, Some(file)).is_err() {
+                    break;
                 }
             }
             self.unsent_grants.pop_front();

@@ -177,3 +177,23 @@ proptest! {
         host.assert_healthy();
     }
 }
+
+/// The region's file descriptor cannot be sent any more, which must not hide the end of the connection.
+#[test]
+fn a_peer_that_dies_while_it_waits_for_a_region_is_closed() {
+    let (mut host, mut peer) = (Host::new(ShmConfig::default()), Host::new(ShmConfig::default()));
+    let region = host.transport.register(&Memory::new(4096).unwrap(), Access::RemoteWrite).unwrap();
+    let key = host.transport.remote_key(region).unwrap();
+    let connection = peer.transport.connect(&host.transport.address(), b"me").unwrap();
+    host.poll_until(|host, _| host.accepted == 1);
+    peer.poll();
+    let local = peer.transport.register(&Memory::new(4096).unwrap(), Access::LocalOnly).unwrap();
+    let write = Write { local, local_offset: 0, len: 8, remote: &key, remote_offset: 0, notify: None };
+    peer.transport.write(connection, write).unwrap();
+    drop(peer);
+    for _ in 0..100 {
+        host.poll();
+        host.transport.wait(Duration::ZERO).unwrap();
+    }
+    assert_eq!(host.closed, [Error::PeerGone]);
+}
