@@ -300,7 +300,7 @@ mod tests {
         let hex = |hash| blake3::Hash::from_bytes(hash).to_hex()[..16].to_owned();
         let weights = OneTensor(Param::Layer(0, LayerParam::ExpertUp(1)), (0..=255).collect::<Vec<u8>>().repeat(300));
         let hashes = [hash_config(&config()), hash_weights(&config(), &weights).unwrap()];
-        assert_eq!(hashes.map(hex), ["d86a19aef7f625b0", "526f511ec8d96d2c"]);
+        assert_eq!(hashes.map(hex), ["870e23d2bd7855cd", "526f511ec8d96d2c"]);
     }
 
     #[test]

@@ -95,8 +95,9 @@ impl World {
         let lent = (f64::from(setup.cost.blocks) * setup.lend) as u64;
         let host = (f64::from(setup.host_blocks) * setup.host_lend()) as u64;
         let peers = if self.config.routing == Routing::Pooled { self.config.instances as u64 - 1 } else { 0 };
-        tokens.div_ceil(u64::from(setup.cost.block_tokens))
-            <= u64::from(setup.cost.blocks) + host + (lent + host) * peers
+        let reach = u64::from(setup.cost.blocks) + host + (lent + host) * peers;
+        let block_tokens = setup.cost.block_tokens as usize;
+        tokens <= (setup.windows.longest(reach as usize, block_tokens) * block_tokens) as u64
     }
 
     pub(super) fn too_long(&mut self, index: usize) {
