@@ -61,6 +61,8 @@ pub(super) fn tighten(schema: &mut Value, close: bool) {
 /// Makes the references in `schema`, which is `root` or a part of it, relative to `pointer`. True if there are any.
 fn rebase(schema: &mut Value, root: &Value, pointer: &str) -> bool {
     let Value::Object(map) = schema else { return false };
+    // The root's own base URI would make the references in it relative to itself again.
+    map.retain(|keyword, value| keyword != "$schema" && (keyword != "$id" || *value != root["$id"]));
     let mut found = false;
     if let Some(Value::String(reference)) = map.get_mut("$ref") {
         found = true;
@@ -79,13 +81,15 @@ fn local_path<'a>(root: &Value, reference: &'a str) -> Option<&'a str> {
     (path.is_empty() || path.starts_with('/')).then_some(path)
 }
 
+/// The part of `root` that `schema` refers to, if any.
+pub(in crate::server) fn target<'a>(root: &'a Value, schema: &Value) -> Option<&'a Value> {
+    root.pointer(local_path(root, schema["$ref"].as_str()?)?)
+}
+
 /// A copy of `root` to be placed at `pointer` in another schema.
 pub(in crate::server) fn nested(root: &Value, pointer: &str) -> Value {
     let mut copy = root.clone();
     rebase(&mut copy, root, pointer);
-    if let Value::Object(map) = &mut copy {
-        map.retain(|keyword, _| keyword != "$id" && keyword != "$schema");
-    }
     copy
 }
 
@@ -104,10 +108,9 @@ pub(in crate::server) fn alternatives<'a>(root: &'a Value, part: &'a Value) -> V
     let (mut pending, mut found) = (vec![part], Vec::new());
     for _ in 0..MAX_VISITS {
         let Some(schema) = pending.pop() else { return found };
-        let target = schema["$ref"].as_str().and_then(|reference| root.pointer(local_path(root, reference)?));
         let single = schema["allOf"].as_array().filter(|all| all.len() == 1);
         let branches = schema["anyOf"].as_array().or(schema["oneOf"].as_array()).or(single);
-        match (target, branches.filter(|_| schema.get("type").is_none())) {
+        match (target(root, schema), branches.filter(|_| schema.get("type").is_none())) {
             (Some(target), _) => pending.push(target),
             (None, Some(branches)) => pending.extend(branches.iter().rev()),
             (None, None) => found.push(schema),

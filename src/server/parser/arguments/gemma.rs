@@ -7,7 +7,7 @@ use serde_json::{Map, Number, Value};
 
 use super::MAX_DEPTH;
 use super::rules;
-use crate::server::constraint::schema::detached;
+use crate::server::constraint::schema::{detached, target};
 use crate::server::constraint::{json_rule, literal};
 
 /// The string delimiter.
@@ -141,8 +141,7 @@ impl<'a> GrammarBuilder<'a> {
     /// Follows `$ref` links.
     fn resolve(&self, mut schema: &'a Value) -> &'a Value {
         for _ in 0..MAX_DEPTH {
-            let path = schema["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
-            let Some(other) = path.and_then(|path| self.root.pointer(path)) else { break };
+            let Some(other) = target(self.root, schema) else { break };
             schema = other;
         }
         schema
@@ -180,8 +179,8 @@ impl<'a> GrammarBuilder<'a> {
                     (format!("{} {}", literal(&format!("{name}:")), self.value(value)), required)
                 };
                 let items: Vec<_> = rules::properties(schema).into_iter().map(property).collect();
-                let list = format!("{}-list", self.rule_names[&std::ptr::from_ref(schema)]);
-                self.rules += &rules::list(&list, &items, "\",\"");
+                let (list, more) = rules::list(&self.rule_names[&std::ptr::from_ref(schema)], &items, "\",\"");
+                self.rules += &more;
                 format!("\"{{\" {list} \"}}\"")
             }
             _ if schema.is_object() => json_rule(&detached(self.root, schema)),

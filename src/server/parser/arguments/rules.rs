@@ -15,22 +15,25 @@ pub(super) fn properties(object: &Value) -> Vec<(&str, &Value, bool)> {
     listed.chain(unlisted).map(property).filter(|(_, schema, _)| **schema != false).collect()
 }
 
-/// Rules in which `name` matches the `items` in order, with `separator` between them. Each item is a grammar fragment
-/// and whether it is required.
-pub(super) fn list(name: &str, items: &[(String, bool)], separator: &str) -> String {
+/// A grammar fragment for the `items` in order, with `separator` between them, and the rules that it refers to, whose
+/// names begin with `name`. Each item is a fragment and whether it is required.
+pub(super) fn list(name: &str, items: &[(String, bool)], separator: &str) -> (String, String) {
     let later = |(item, required): &(String, bool)| format!("({separator} {item}){}", if *required { "" } else { "?" });
     let first_required = items.iter().position(|(_, required)| *required);
+    // Any item up to this one can come first, without a separator.
+    let Some(last_start) = first_required.or(items.len().checked_sub(1)) else { return (literal(""), String::new()) };
     let (mut rules, mut starts) = (String::new(), Vec::new());
-    for (index, item) in items.iter().enumerate() {
-        let rest = if index + 1 < items.len() { format!("{name}-from-{}", index + 1) } else { String::new() };
-        rules += &format!("{name}-from-{index}: {} {rest}\n", later(item));
-        if first_required.is_none_or(|first| index <= first) {
-            starts.push(format!("{} {rest}", item.0));
+    for (index, item) in items.iter().enumerate().take(last_start + 1) {
+        let rest = match index == last_start {
+            true => items[index + 1..].iter().map(later).collect::<Vec<_>>().join(" "),
+            false => format!("{name}-from-{}", index + 1),
+        };
+        if index > 0 {
+            rules += &format!("{name}-from-{index}: {} {rest}\n", later(item));
         }
+        starts.push(format!("{} {rest}", item.0));
     }
-    let optional = if first_required.is_none() { "?" } else { "" };
-    let body = if items.is_empty() { literal("") } else { format!("({}){optional}", starts.join(" | ")) };
-    format!("{name}: {body}\n{rules}")
+    (format!("({}){}", starts.join(" | "), if first_required.is_none() { "?" } else { "" }), rules)
 }
 
 /// The schema that lists a tool's arguments, which the tool's own may only refer to.
@@ -52,7 +55,8 @@ pub(in super::super) fn tagged(name: &str, root: &Value) -> String {
         };
         items.push((format!("{} {rule}", literal(&format!("<parameter={key}>\n"))), required));
     }
-    list(name, &items, "") + &rules
+    let (all, more) = list(name, &items, "");
+    format!("{name}: {all}\n{more}{rules}")
 }
 
 /// A grammar fragment for each kind of value between tags; `None` if any text is a value.
@@ -82,7 +86,8 @@ pub(in super::super) fn python(name: &str, root: &Value) -> String {
         rules += &format!("{name}-{index}: {}\n", json_rule(&schema::detached(root, value)));
         items.push((format!("{} {name}-{index}", literal(&format!("{key}="))), required));
     }
-    list(name, &items, "\", \"") + &rules
+    let (all, more) = list(name, &items, "\", \"");
+    format!("{name}: {all}\n{more}{rules}")
 }
 
 /// A rule in which `name` matches any Python arguments: text whose quotes and brackets are balanced.
