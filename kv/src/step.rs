@@ -49,7 +49,7 @@ impl GroupInput {
     }
 }
 
-/// Everything that is fixed for one step. `slots`, `seqs` and `runs` are those of layer group 0.
+/// The input of one step. `slots`, `seqs` and `runs` describe layer group 0.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
     /// Token of each row, or [`CHOSEN`] with a row of logits.

@@ -82,7 +82,7 @@ pub struct World {
     windows: Windows,
     pub failed: BTreeMap<SeqId, String>,
     pub done: BTreeSet<SeqId>,
-    /// Tokens lost so far, excluding those of undone steps.
+    /// Tokens whose KV was lost so far. Steps that were rolled back do not count.
     pub lost: usize,
     pub steps: usize,
     pub computed: usize,
@@ -270,7 +270,7 @@ impl World {
         }
     }
 
-    /// Completes fetches in order per creditor. A live creditor refuses those of lost loans.
+    /// Completes fetches in order per creditor. A live creditor rejects a fetch if its loan was lost.
     fn bring_home(&mut self) {
         let mut waiting = Vec::new();
         for fetch in std::mem::take(&mut self.fetching) {

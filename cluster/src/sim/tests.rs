@@ -32,7 +32,7 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
 }
 
 /// Asserts that the checker detects `bug` within `seeds` seeds, and that the seeds up to the detecting one pass without
-/// it. docs/testing.md lists the first detecting seed of each bug.
+/// it.
 fn assert_detected(bug: Bug, seeds: u64) {
     let first = (0..seeds).find_map(|seed| Some((seed, world(seed, bug, true).report.violation?)));
     let (seed, violation) = first.unwrap_or_else(|| panic!("{bug:?} was not found in {seeds} seeds"));
