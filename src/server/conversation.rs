@@ -85,12 +85,10 @@ impl Conversation {
             let reason = "the server was started without --trust-request-chat-template";
             return Err(ApiError::unsupported("chat_template", reason));
         }
-        let render = |chat: &Chat| {
-            text.prompt(chat, self.template.as_deref(), self.add_special).map_err(|error| {
-                ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}"))
-            })
-        };
-        let prompt = render(&self.chat)?;
+        let template = self.template.as_deref();
+        let prompt = text.prompt(&self.chat, template, self.add_special).map_err(|error| {
+            ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}"))
+        })?;
         let without_tools = Chat { tools: None, ..self.chat.clone() };
         let without_documents = Chat { documents: None, ..self.chat.clone() };
         for (field, given, without) in [
@@ -99,7 +97,7 @@ impl Conversation {
         ] {
             // If the prompt is the same without the field, the template ignores it. A render error means that it is
             // used.
-            if given && render(&without).is_ok_and(|without| without.text == prompt.text) {
+            if given && text.render(&without, template).is_ok_and(|without| without == prompt.text) {
                 return Err(ApiError::unsupported(field, "this model's chat template ignores it"));
             }
         }

@@ -23,6 +23,7 @@ mod generation;
 mod health;
 mod job;
 mod keys;
+mod length;
 mod messages;
 mod metrics;
 mod page;

@@ -8,6 +8,7 @@ use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
+use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::parser::{self, ParserConfig};
 use super::state::{Model, TextModel};
 use crate::engine::Request;
@@ -18,16 +19,6 @@ use crate::model::sampler::{SamplingParams, TokenLogprobs};
 const MAX_CHOICES: usize = 256;
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
-
-/// The requested completion length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MaxTokens {
-    Tokens(usize),
-    /// Up to the end of the context window.
-    Unlimited,
-    /// Not set in the request; each endpoint has its own default.
-    Unset,
-}
 
 /// The common fields of a request.
 pub(super) struct Options {
@@ -100,22 +91,6 @@ fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Reads the completion length limit and the field that set it. `max_completion_tokens` takes precedence.
-fn max_tokens(fields: &Fields) -> Result<(&'static str, MaxTokens), ApiError> {
-    for field in ["max_completion_tokens", "max_tokens", "n_predict"] {
-        // llama-server clients send -1 for "no limit".
-        match fields.i64(field) {
-            Ok(Some(-1)) => return Ok((field, MaxTokens::Unlimited)),
-            _ => {
-                if let Some(tokens) = fields.count(field)? {
-                    return Ok((field, MaxTokens::Tokens(tokens)));
-                }
-            }
-        }
-    }
-    Ok(("max_tokens", MaxTokens::Unset))
-}
-
 impl Options {
     pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         reject_unsupported(fields)?;
@@ -135,7 +110,7 @@ impl Options {
         if !(1..=MAX_CHOICES).contains(&n) {
             return Err(ApiError::field("n", format!("`n` must be from 1 to {MAX_CHOICES}, not {n}")));
         }
-        let (max_tokens_field, max_tokens) = max_tokens(fields)?;
+        let (max_tokens_field, max_tokens) = MaxTokens::read(fields)?;
         let mut stop_tokens = match fields.array("stop_token_ids")? {
             Some(ids) => token_ids("stop_token_ids", ids, model.vocab)?,
             None => Vec::new(),
@@ -176,27 +151,15 @@ impl Options {
             return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one token")));
         }
         if prompt >= limit {
-            return Err(ApiError::too_long(
-                format!(
-                    "this model's maximum context length is {limit} tokens, but `{field}` has {prompt} tokens and at \
-                     least one must be generated; shorten it"
-                ),
-                field,
-            ));
+            return Err(prompt_too_long(field, prompt, limit));
         }
         let left = limit - prompt;
         match self.max_tokens {
-            MaxTokens::Tokens(asked) if asked > left => Err(ApiError::too_long(
-                format!(
-                    "this model's maximum context length is {limit} tokens, but {} were requested ({prompt} in \
-                     `{field}`, {asked} as `{}`); ask for at most {left}",
-                    prompt.saturating_add(asked),
-                    self.max_tokens_field
-                ),
-                self.max_tokens_field,
-            )),
+            MaxTokens::Tokens(requested) if requested > left => {
+                Err(output_too_long(self.max_tokens_field, prompt, requested, limit))
+            }
             MaxTokens::Tokens(requested) => Ok(requested),
-            MaxTokens::Unlimited => Ok(left),
+            MaxTokens::AtMost(requested) => Ok(requested.min(left)),
             MaxTokens::Unset => Ok(default.unwrap_or(left).min(left)),
         }
     }

@@ -34,6 +34,8 @@ pub trait TextModel: Send + Sync {
     /// Renders and tokenizes a chat; `template` overrides the model's chat template. Errors (an invalid chat, or no
     /// template) are returned to the client.
     fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt>;
+    /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
+    fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
     fn compile(&self, grammar: &str) -> Result<Constraint, String>;
     /// The text of the BOS and EOS tokens.

@@ -1,5 +1,6 @@
 //! The [`TextModel`] implementation for real models.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
@@ -35,6 +36,27 @@ impl ModelText {
         self.variables = variables;
         self
     }
+
+    /// The model's chat template, or a request's `replacement`.
+    fn chat_template(&self, replacement: Option<&str>) -> anyhow::Result<ChatTemplate> {
+        match (replacement, &self.chat) {
+            (None, Some(own)) => Ok(own.clone()),
+            (None, None) => {
+                anyhow::bail!("this model has no chat template; pass --chat-template or use /v1/completions")
+            }
+            (Some(source), Some(own)) => Ok(own.replaced_by(source)?),
+            (Some(source), None) => Ok(ChatTemplate::with_tokenizer("chat_template", source, &self.tokenizer)?),
+        }
+    }
+
+    fn with_defaults<'a>(&self, chat: &'a Chat) -> Cow<'a, Chat> {
+        if self.variables.is_empty() {
+            return Cow::Borrowed(chat);
+        }
+        let mut variables = self.variables.clone();
+        variables.extend(chat.variables.clone());
+        Cow::Owned(Chat { variables, ..chat.clone() })
+    }
 }
 
 impl TextModel for ModelText {
@@ -64,20 +86,11 @@ impl TextModel for ModelText {
     }
 
     fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt> {
-        let replaced = match (template, &self.chat) {
-            (None, _) => None,
-            (Some(template), Some(chat_template)) => Some(chat_template.replaced_by(template)?),
-            (Some(template), None) => Some(ChatTemplate::with_tokenizer("chat_template", template, &self.tokenizer)?),
-        };
-        let Some(chat_template) = replaced.as_ref().or(self.chat.as_ref()) else {
-            anyhow::bail!("this model has no chat template; pass --chat-template or use /v1/completions");
-        };
-        if self.variables.is_empty() {
-            return Ok(chat_template.prompt(&self.tokenizer, chat, add_special)?);
-        }
-        let mut variables = self.variables.clone();
-        variables.extend(chat.variables.clone());
-        Ok(chat_template.prompt(&self.tokenizer, &Chat { variables, ..chat.clone() }, add_special)?)
+        Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special)?)
+    }
+
+    fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String> {
+        Ok(self.chat_template(template)?.text(&self.with_defaults(chat))?)
     }
 
     fn compile(&self, grammar: &str) -> Result<Constraint, String> {

@@ -87,13 +87,21 @@ fn bad_requests_name_the_field() {
         (("/detokenize", json!({"tokens": [999]})), "tokens", "outside the vocabulary"),
         (("/tokenize", json!({})), "prompt", "required"),
         // The context is 128 tokens.
-        (text("prompt", json!(long)), "prompt", "maximum context length is 128 tokens, but `prompt` has 201 tokens"),
-        (text("max_tokens", json!(127)), "max_tokens", "but 129 were requested"),
-        (text("max_tokens", json!(u64::MAX)), "max_tokens", "ask for at most 126"),
+        (
+            text("prompt", json!(long)),
+            "prompt",
+            "prompt is too long: 201 tokens > 127 maximum. This model's maximum context length is 128 tokens",
+        ),
+        (
+            text("max_tokens", json!(127)),
+            "max_tokens",
+            "you requested 129 tokens (2 in the messages, 127 in the completion)",
+        ),
+        (text("max_tokens", json!(u64::MAX)), "max_tokens", "`max_tokens` to at most 126"),
         (
             chat("messages", json!([{"role": "user", "content": long}])),
             "messages",
-            "maximum context length is 128 tokens, but `messages` has 217 tokens",
+            "prompt is too long: 217 tokens > 127 maximum. This model's maximum context length is 128 tokens",
         ),
     ];
     for ((path, body), param, message) in cases {

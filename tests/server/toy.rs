@@ -51,6 +51,11 @@ impl TextModel for ToyText {
     }
 
     fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt> {
+        let text = self.render(chat, template)?;
+        Ok(Prompt { tokens: self.encode(&text, add_special)?, text })
+    }
+
+    fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String> {
         let Chat { messages, tools, variables, ending, .. } = chat;
         let mut prompt = template.unwrap_or_default().to_owned();
         prompt += &tools.as_ref().map_or(String::new(), |tools| format!("[{} tools]", tools.len()));
@@ -68,7 +73,7 @@ impl TextModel for ToyText {
             }
         }
         prompt += if *ending == Ending::GenerationPrompt { "<assistant>" } else { "" };
-        Ok(Prompt { tokens: self.encode(&prompt, add_special)?, text: prompt })
+        Ok(prompt)
     }
 
     fn compile(&self, grammar: &str) -> Result<Constraint, String> {

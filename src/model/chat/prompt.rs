@@ -64,7 +64,8 @@ impl ChatTemplate {
         Ok(Prompt { tokens: tokenizer.encode_marked(&text, add_special)?, text: text.replace(MARK, "") })
     }
 
-    fn text(&self, chat: &Chat) -> Result<String> {
+    /// Renders `chat` without tokenizing it.
+    pub fn text(&self, chat: &Chat) -> Result<String> {
         let mut variables = chat.variables.clone();
         variables.insert("documents".into(), chat.documents.clone().map_or(Value::Null, Value::Array));
         let add_generation_prompt = chat.ending == Ending::GenerationPrompt;
