@@ -305,9 +305,22 @@ pub(super) fn survey(
 struct Measured {
     bytes: f64,
     seconds: f64,
+    /// The bytes and seconds of the previous load.
+    previous: Option<(f64, f64)>,
 }
 
 impl Measured {
+    /// Counts the faster of this load and the previous one, so that a single slow load does not turn a source off. The
+    /// first load is often one: it also connects and registers its staging buffers.
+    fn observe(&mut self, bytes: f64, seconds: f64) {
+        let Some(previous) = self.previous.replace((bytes, seconds)) else { return };
+        let is_faster = bytes * previous.1 >= previous.0 * seconds;
+        let (bytes, seconds) = if is_faster { (bytes, seconds) } else { previous };
+        self.forget();
+        self.bytes += bytes;
+        self.seconds += seconds;
+    }
+
     fn bytes_s(self, nominal: f64) -> f64 {
         (self.bytes + nominal * PRIOR_S) / (self.seconds + PRIOR_S)
     }
@@ -378,10 +391,7 @@ impl Locator for ClusterLocator {
 
     fn observe(&mut self, source: Source, bytes: u64, time: Duration) {
         if bytes > 0 {
-            let measured = self.measured.entry(self.key(source)).or_default();
-            measured.forget();
-            measured.bytes += bytes as f64;
-            measured.seconds += time.as_secs_f64();
+            self.measured.entry(self.key(source)).or_default().observe(bytes as f64, time.as_secs_f64());
         }
     }
 

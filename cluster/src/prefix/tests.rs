@@ -207,11 +207,22 @@ fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
     let loads = |cluster: &mut Cluster| {
         cluster.locate(&names, &[(0..4096, CacheTier::Main), (4096..LONG, CacheTier::Disk)], true).load.len()
     };
-    cluster.locator.observe(Source::Disk, 2 << 20, Duration::from_millis(20));
+    (0..2).for_each(|_| cluster.locator.observe(Source::Disk, 2 << 20, Duration::from_millis(20)));
     assert_eq!(loads(&mut cluster), 1, "a small load measures latency, not bandwidth");
-    cluster.locator.observe(Source::Disk, 1 << 30, Duration::from_secs(20));
+    (0..2).for_each(|_| cluster.locator.observe(Source::Disk, 1 << 30, Duration::from_secs(20)));
     assert_eq!(loads(&mut cluster), 0);
     assert!((0..50).any(|_| loads(&mut cluster) == 1));
+}
+
+#[test]
+fn a_single_slow_load_does_not_turn_a_source_off() {
+    let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
+    // The first load includes setup, and the third one a stall.
+    for millis in [60_000, 300, 60_000, 300] {
+        cluster.locator.observe(Source::Disk, 1 << 30, Duration::from_millis(millis));
+        let tiers = [(0..4096, CacheTier::Main), (4096..LONG, CacheTier::Disk)];
+        assert_eq!(cluster.locate(&names, &tiers, true).load.len(), 1, "after a load of {millis} ms");
+    }
 }
 
 #[test]
