@@ -22,6 +22,8 @@ pub enum Family {
     Phi3,
     /// Granite 3 (dense).
     Granite,
+    /// Granite 4 without Mamba layers and experts.
+    Granite4,
     /// Gemma 3 (text model only).
     Gemma3,
     /// Gemma 4 (text model only).

@@ -171,6 +171,7 @@ feed_numbers! {
         Family::Qwen3Moe => 11,
         Family::Glm4Moe => 12,
         Family::GptOss => 13,
+        Family::Granite4 => 14,
     };
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{MAX_DIM, gemma4, rope_fields};
+use super::{MAX_DIM, gemma4, granite4, rope_fields};
 use crate::device::QueryScaling;
 use crate::model::config::{Extras, Family};
 use crate::model::error::Result;
@@ -11,7 +11,7 @@ use crate::model::params::OptionalParams;
 use crate::model::safetensors::{Naming, Packing};
 
 /// `model_type`, causal LM class (`architectures`) and family.
-const FAMILIES: [(&str, &str, Family); 15] = [
+const FAMILIES: [(&str, &str, Family); 16] = [
     ("llama", "LlamaForCausalLM", Family::Llama),
     ("mistral", "MistralForCausalLM", Family::Mistral),
     ("ministral3", "Ministral3ForCausalLM", Family::Ministral3),
@@ -19,6 +19,7 @@ const FAMILIES: [(&str, &str, Family); 15] = [
     ("qwen3", "Qwen3ForCausalLM", Family::Qwen3),
     ("phi3", "Phi3ForCausalLM", Family::Phi3),
     ("granite", "GraniteForCausalLM", Family::Granite),
+    ("granitemoehybrid", "GraniteMoeHybridForCausalLM", Family::Granite4),
     ("gemma3_text", "Gemma3ForCausalLM", Family::Gemma3),
     ("gemma4_text", "Gemma4ForCausalLM", Family::Gemma4),
     ("gemma4_unified_text", "Gemma4UnifiedForCausalLM", Family::Gemma4),
@@ -93,6 +94,7 @@ impl Family {
     pub(super) fn specific_fields(self) -> &'static [&'static str] {
         match self {
             Self::Granite => &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"],
+            Self::Granite4 => granite4::FIELDS,
             Self::Gemma3 => &[
                 "hidden_activation",
                 "query_pre_attn_scalar",
@@ -175,7 +177,9 @@ impl Family {
     /// Default BOS and EOS tokens.
     pub(super) fn default_bos_eos(self) -> (Option<u32>, &'static [u32]) {
         match self {
-            Self::Llama | Self::Mistral | Self::Ministral3 | Self::Mixtral | Self::Granite => (Some(1), &[2]),
+            Self::Llama | Self::Mistral | Self::Ministral3 | Self::Mixtral | Self::Granite | Self::Granite4 => {
+                (Some(1), &[2])
+            }
             Self::Phi3 => (Some(1), &[32_000]),
             Self::Gemma3 | Self::Gemma4 => (Some(2), &[1]),
             Self::Glm4 => (None, &[151_329, 151_336, 151_338]),
@@ -187,7 +191,7 @@ impl Family {
 /// Returns the softmax scale of the attention scores.
 pub fn softmax_scale(fields: &Fields<'_>, family: Family, head_dim: usize) -> Result<f32> {
     let scale = match family {
-        Family::Granite => fields.positive("attention_multiplier")?.unwrap_or(1.0),
+        Family::Granite | Family::Granite4 => fields.positive("attention_multiplier")?.unwrap_or(1.0),
         Family::Gemma3 => fields.positive("query_pre_attn_scalar")?.unwrap_or(256.0).powf(-0.5),
         Family::Gemma4 => 1.0,
         _ => (head_dim as f64).powf(-0.5),
@@ -228,6 +232,7 @@ pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
         scaled_layers: family == Family::Gemma4,
         naming: match family {
             Family::Phi3 => Naming::Phi3,
+            Family::Granite4 => Naming::Granite4,
             Family::Glm4 => Naming::Glm4,
             Family::Gemma3 => Naming::Gemma3,
             Family::Gemma4 => Naming::Gemma4,
@@ -242,7 +247,7 @@ pub fn params(fields: &Fields<'_>, family: Family) -> Result<OptionalParams> {
 pub fn extras(fields: &Fields<'_>, family: Family, hidden: usize, eps: f64) -> Result<(Extras, f32)> {
     let factor = |name: &str| fields.positive(name).map(|value| value.unwrap_or(1.0));
     match family {
-        Family::Granite => {
+        Family::Granite | Family::Granite4 => {
             let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
             Ok(Extras::granite(embedding, residual, factor("logits_scaling")?, eps))
         }

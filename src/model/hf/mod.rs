@@ -2,6 +2,7 @@
 
 mod family;
 mod gemma4;
+mod granite4;
 mod moe;
 mod quantization;
 
@@ -154,7 +155,10 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
     };
     let layers = required("num_hidden_layers", MAX_LAYERS)?;
     let hidden = required("hidden_size", MAX_DIM)?;
-    let ffn = required("intermediate_size", MAX_DIM)?;
+    let ffn = match family {
+        Family::Granite4 => granite4::dense_ffn(fields)?,
+        _ => required("intermediate_size", MAX_DIM)?,
+    };
     let vocab = required("vocab_size", MAX_DIM)?;
     let attention = attention(fields, family, hidden)?;
     let max_positions = required("max_position_embeddings", MAX_DIM)?;
@@ -276,7 +280,7 @@ fn windows(fields: &Fields<'_>, family: Family, layers: usize) -> Result<Vec<Opt
     let window = fields.count("sliding_window", u32::MAX as usize)?.map(|w| w as u32);
     let types = layer_types(fields, layers)?;
     match family {
-        Family::Llama | Family::Granite | Family::Glm4 | Family::Glm4Moe => {
+        Family::Llama | Family::Granite | Family::Granite4 | Family::Glm4 | Family::Glm4Moe => {
             if window.is_some() {
                 return Err(fields.error("sliding_window", "sliding windows are not supported for this model_type"));
             }
@@ -356,7 +360,7 @@ fn layer_types(fields: &Fields<'_>, layers: usize) -> Result<Option<Vec<bool>>> 
         return Err(fields.error("layer_types", format!("the list has {} entries for {layers} layers", list.len())));
     }
     let types = list.iter().map(|kind| match kind.as_str() {
-        Some("full_attention") => Ok(false),
+        Some("full_attention" | "attention") => Ok(false),
         Some("sliding_attention") => Ok(true),
         _ => Err(fields.error("layer_types", format!("{} is not supported", show(kind)))),
     });

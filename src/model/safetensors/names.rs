@@ -12,6 +12,8 @@ pub enum Naming {
     Llama,
     /// Fused QKV and fused gate/up tensors.
     Phi3,
+    /// The MLP is `shared_mlp`, with a fused gate/up tensor.
+    Granite4,
     /// Fused gate/up tensor; post-attention and post-MLP norms.
     Glm4,
     /// Post-attention and post-MLP norms; the pre-MLP norm is `pre_feedforward_layernorm`.
@@ -64,6 +66,7 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::MlpNorm => "post_attention_layernorm.weight",
         P::Gate => "mlp.gate_proj.weight",
         P::Up => "mlp.up_proj.weight",
+        P::Down if naming == Naming::Granite4 => "shared_mlp.output_linear.weight",
         P::Down => "mlp.down_proj.weight",
         P::GateBias => "mlp.gate_proj.bias",
         P::UpBias => "mlp.up_proj.bias",
@@ -112,6 +115,8 @@ pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows:
         (Naming::Phi3, Param::Layer(layer, P::V)) => Some((layer, "self_attn.qkv_proj", q + kv, q + 2 * kv)),
         (Naming::Phi3 | Naming::Glm4, Param::Layer(layer, P::Gate)) => Some((layer, "mlp.gate_up_proj", 0, 2 * ffn)),
         (Naming::Phi3 | Naming::Glm4, Param::Layer(layer, P::Up)) => Some((layer, "mlp.gate_up_proj", ffn, 2 * ffn)),
+        (Naming::Granite4, Param::Layer(layer, P::Gate)) => Some((layer, "shared_mlp.input_linear", 0, 2 * ffn)),
+        (Naming::Granite4, Param::Layer(layer, P::Up)) => Some((layer, "shared_mlp.input_linear", ffn, 2 * ffn)),
         _ => None,
     };
     if let (Naming::Gemma4, Param::Layer(layer, of)) = (params.naming, param) {
