@@ -217,6 +217,7 @@ fn requests_fail_and_loans_are_repaid() {
         prompt_logprobs: false,
         resume: Vec::new(),
         salt: Default::default(),
+        flow: Default::default(),
     };
     assert_eq!(cluster.node.handle().unwrap().submit(request).err(), Some(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();

@@ -173,7 +173,8 @@ pub struct EngineOptions {
     /// disables it. 65536 is a good value on GPUs.
     #[arg(long, env = "DISTKV_SHARE_PROMPTS", value_name = "TOKENS", default_value_t = 0, help_heading = "Requests")]
     pub share_prompts: usize,
-    /// Maximum number of queued requests; further requests get HTTP 429.
+    /// Maximum number of queued requests; further requests get HTTP 429, unless their API key has less than an equal
+    /// share of the queue.
     #[arg(long, env = "DISTKV_MAX_WAITING", default_value_t = 1024, help_heading = "Requests")]
     pub max_waiting: usize,
 }

@@ -56,6 +56,7 @@ impl ChatBackend for LocalModel {
             prompt_logprobs: false,
             resume: Vec::new(),
             salt: Default::default(),
+            flow: Default::default(),
         };
         let mut tokens =
             self.engine.submit(request).map_err(|error| anyhow!("{error}; use /clear to start a new chat"))?;

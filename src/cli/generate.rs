@@ -97,6 +97,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         prompt_logprobs: false,
         resume: Vec::new(),
         salt: Default::default(),
+        flow: Default::default(),
     };
     let completion = complete(&args, &cluster.node, tokenizer, request)?;
     let (stats, exchange) = (cluster.node.stats(), cluster.node.exchange().histograms());

@@ -11,6 +11,7 @@ use crate::control::row::Backlog;
 use crate::kv::name::Salt;
 use crate::kv::tiers::CacheStats;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
+use crate::schedule::fairness::Flow;
 
 /// A tokenized request. Detokenization, stop strings and templates are up to the caller.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +30,8 @@ pub struct Request {
     pub resume: Vec<u32>,
     /// Only requests with the same salt share cached blocks.
     pub salt: Salt,
+    /// Whose share of the engine the request uses, and its priority.
+    pub flow: Flow,
 }
 
 /// Why a generation ended.

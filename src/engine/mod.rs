@@ -6,11 +6,13 @@ pub mod handle;
 mod host_loads;
 mod lost;
 mod masks;
+mod queue_limit;
 mod requests;
 mod shared;
 mod step_loop;
 mod timing;
 
+pub use crate::schedule::fairness::Flow;
 pub use command::{Command, ControlPlane, Failure, GrantedLoan};
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
 pub use lost::Lost;

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use super::command::Command;
 use super::handle::{EngineStats, Output, Rejected, Request, Submit};
 use super::lost::Lost;
+use super::queue_limit::QueueLimit;
 use crate::attention::exchange::ExchangeStats;
 use crate::kv::groups::Windows;
 use crate::kv::pool::KvPool;
@@ -18,11 +19,10 @@ pub(super) struct Shared {
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
     pub max_model_len: usize,
-    pub max_waiting: usize,
     /// Local rBlocks plus the most that creditors may lend.
     pub reach: AtomicUsize,
-    /// Submitted requests that `stats` does not count yet.
-    pub queued: AtomicUsize,
+    /// If both are needed, `stats` is locked first.
+    pub queue: Mutex<QueueLimit>,
     pub pool: Arc<KvPool>,
     pub windows: Windows,
     pub exchange: Arc<ExchangeStats>,
@@ -32,6 +32,10 @@ pub(super) struct Shared {
 impl Shared {
     pub fn lock_stats(&self) -> MutexGuard<'_, EngineStats> {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn lock_queue(&self) -> MutexGuard<'_, QueueLimit> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn reach_tokens(&self) -> usize {
@@ -55,21 +59,19 @@ impl Submit for Shared {
         if tokens > limit {
             return Err(Rejected::TooLong { tokens, limit });
         }
-        let waiting = self.lock_stats().waiting + self.queued.load(Ordering::Relaxed);
-        if waiting >= self.max_waiting {
-            return Err(Rejected::Overloaded { waiting });
+        let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
+        if !queue.has_room_for(tenant) || self.inbox.try_send(Command::Submit { request, outputs, cancelled }).is_err()
+        {
+            return Err(Rejected::Overloaded { waiting: queue.waiting() });
         }
-        self.queued.fetch_add(1, Ordering::Relaxed);
-        self.inbox.try_send(Command::Submit { request, outputs, cancelled }).map_err(|_| {
-            self.queued.fetch_sub(1, Ordering::Relaxed);
-            Rejected::Overloaded { waiting }
-        })
+        queue.add(tenant);
+        Ok(())
     }
 
     fn stats(&self) -> EngineStats {
         let counts = self.pool.table().counts();
         let mut stats = self.lock_stats().clone();
-        stats.queued = self.queued.load(Ordering::Relaxed);
+        stats.queued = self.lock_queue().submitted();
         stats.blocks_total = counts.total as usize;
         stats.blocks_free = counts.free as usize;
         stats.blocks_cached = counts.cached as usize;

@@ -11,6 +11,7 @@ use super::command::{Command, ControlPlane};
 use super::handle::{EngineHandle, Request};
 use super::host_loads::HostLoads;
 use super::lost::Lost;
+use super::queue_limit::QueueLimit;
 use super::requests::{Clients, Computed, LogitTap, Verdict};
 use super::shared::Shared;
 use super::timing::{Timing, Work};
@@ -132,9 +133,8 @@ where
             stats: Mutex::default(),
             draining: draining.clone(),
             max_model_len: config.max_model_len,
-            max_waiting: config.max_waiting,
             reach: AtomicUsize::new(pool.blocks() as usize),
-            queued: AtomicUsize::new(0),
+            queue: Mutex::new(QueueLimit::new(config.max_waiting)),
             pool: pool.clone(),
             windows,
             exchange: parts.exchange,
@@ -250,7 +250,7 @@ where
 
     /// Validates a request.
     fn sequence(&self, id: SeqId, request: Request) -> Result<NewSequence, String> {
-        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, .. } = request;
+        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
         let vocab = self.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
             return Err(format!("token {bad} is outside the vocabulary of {vocab}"));
@@ -262,7 +262,7 @@ where
             return Err(format!("all {} tokens have been generated already", generated.len()));
         }
         let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
-        Ok(NewSequence { id, prompt, generated, limit, prompt_logits, salt })
+        Ok(NewSequence { id, prompt, generated, limit, prompt_logits, salt, flow })
     }
 
     /// Computes a step if there is one. Returns false if the engine should wait.
@@ -528,9 +528,9 @@ where
 
     fn publish(&mut self) {
         let mut stats = self.shared.lock_stats();
-        // Under the lock, so that every request is counted in one of the two.
-        self.shared.queued.fetch_sub(std::mem::take(&mut self.received), Ordering::Relaxed);
         let scheduler = &self.iteration.scheduler;
+        // Under the lock, so that every request is counted in one of the two.
+        self.shared.lock_queue().publish(std::mem::take(&mut self.received), scheduler.waiting_by_tenant());
         let counters = scheduler.counters();
         stats.running = scheduler.running();
         stats.waiting = scheduler.waiting();

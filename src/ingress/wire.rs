@@ -4,14 +4,14 @@
 //! sealed frames. All sizes are bounded.
 
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
-use crate::engine::{FinishReason, Output, Rejected, Request};
+use crate::engine::{FinishReason, Flow, Output, Rejected, Request};
 use crate::kv::name::Salt;
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::structured_output::{Constraint, MAX_GRAMMAR};
 
 /// Format version; requests with another version are refused.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 /// Maximum size of an encrypted request in bytes.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
@@ -87,13 +87,16 @@ pub struct Frame {
 impl ForwardedRequest {
     /// Appends the encoded request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, salt } = &self.request;
+        let Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, salt, flow } = &self.request;
         out.put_u8(VERSION);
         out.put(&self.id);
         out.put_u64(self.from.0);
         out.put_u64(self.to.0);
         out.put(&self.model);
         out.put(&salt.0);
+        out.put_u64(flow.tenant);
+        out.put_u64(flow.priority.cast_unsigned());
+        out.put_u64(flow.request);
         out.put_u32(u32::try_from(*max_tokens).unwrap_or(u32::MAX));
         out.put_u8((*prompt_logprobs).into());
         for value in [
@@ -132,6 +135,7 @@ impl ForwardedRequest {
         let (from, to) = (InstanceId(r.u64()?), InstanceId(r.u64()?));
         let model = r.array()?;
         let salt = Salt(r.array()?);
+        let flow = Flow { tenant: r.u64()?, priority: r.u64()?.cast_signed(), request: r.u64()? };
         let max_tokens = r.u32()? as usize;
         let prompt_logprobs = r.bool()?;
         let [temperature, top_p, min_p] = [r.f32()?, r.f32()?, r.f32()?];
@@ -161,7 +165,7 @@ impl ForwardedRequest {
             return Err(DecodeError::Invalid("request has an empty prompt or no tokens left to generate"));
         }
         r.finish()?;
-        let request = Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, salt };
+        let request = Request { prompt, sampling, max_tokens, stop_tokens, prompt_logprobs, resume, salt, flow };
         Ok(Self { id, from, to, model, request })
     }
 }

@@ -30,8 +30,12 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
             },
         );
     let lists = (vec(any::<u32>(), 1..20), vec(any::<u32>(), 0..4), vec(any::<u32>(), 0..9), 1usize..99);
-    (any::<([[u8; 16]; 2], [u64; 2], [u8; 32], bool)>(), sampling, lists).prop_map(
-        |(([id, salt], [from, to], model, prompt_logprobs), sampling, (prompt, stop_tokens, resume, more))| {
+    (any::<([[u8; 16]; 2], [u64; 4], [u8; 32], bool, i64)>(), sampling, lists).prop_map(
+        |(
+            ([id, salt], [from, to, tenant, request], model, prompt_logprobs, priority),
+            sampling,
+            (prompt, stop_tokens, resume, more),
+        )| {
             ForwardedRequest {
                 id,
                 from: InstanceId(from),
@@ -39,6 +43,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                 model,
                 request: Request {
                     salt: Salt(salt),
+                    flow: Flow { tenant, priority, request },
                     prompt,
                     sampling,
                     max_tokens: resume.len() + more,

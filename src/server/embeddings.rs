@@ -16,7 +16,7 @@ use super::fields::Fields;
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::{ServerState, TextModel};
-use crate::engine::{Output, Request, Stream};
+use crate::engine::{Flow, Output, Request, Stream};
 use crate::kv::name::Salt;
 use crate::model::sampler::SamplingParams;
 
@@ -40,7 +40,7 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
             return Err(ApiError::field("encoding_format", message));
         }
     };
-    let salt = cache::salt(&fields, caller)?;
+    let (salt, flow) = (cache::salt(&fields, caller)?, caller.flow(&fields)?);
     let dimensions = fields.count("dimensions")?;
     let sources = read_inputs(&fields, "input", model)?;
     if sources.len() > MAX_INPUTS {
@@ -55,7 +55,7 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
     }
     let mut embeddings = Vec::with_capacity(inputs.len());
     for inputs in inputs.chunks(BATCH_SIZE) {
-        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), salt)));
+        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), salt, flow)));
         for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
             embeddings.push(embedding(stream).await?);
         }
@@ -94,7 +94,7 @@ fn tokens(sources: Vec<Input>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, Ap
         .collect()
 }
 
-fn request(prompt: Vec<u32>, salt: Salt) -> Request {
+fn request(prompt: Vec<u32>, salt: Salt, flow: Flow) -> Request {
     let sampling = SamplingParams::default();
     Request {
         prompt,
@@ -104,6 +104,7 @@ fn request(prompt: Vec<u32>, salt: Salt) -> Request {
         prompt_logprobs: false,
         resume: Vec::new(),
         salt,
+        flow,
     }
 }
 

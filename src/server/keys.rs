@@ -6,6 +6,9 @@ use std::time::SystemTime;
 
 use axum::http::{HeaderMap, header};
 
+use super::error::ApiError;
+use super::fields::Fields;
+use crate::engine::Flow;
 use crate::kv::name::Salt;
 
 /// Keys are stored as hashes, which compare in constant time.
@@ -24,8 +27,17 @@ pub(super) struct ApiKeys {
 pub(super) struct Caller {
     /// The salt from which a request's `cache_salt` derives its own.
     pub salt: Salt,
+    /// Identifies the key in the scheduler.
+    tenant: u64,
     /// False for the keys in the key file, which belong to tenants and must not affect each other.
     pub is_operator: bool,
+}
+
+impl Caller {
+    /// The flow of a new request, with vLLM's `priority` field.
+    pub(super) fn flow(self, fields: &Fields) -> Result<Flow, ApiError> {
+        Ok(Flow { tenant: self.tenant, priority: fields.i64("priority")?.unwrap_or(0), request: rand::random() })
+    }
 }
 
 /// A file with one key per line, reloaded when it changes.
@@ -64,7 +76,7 @@ impl ApiKeys {
     /// `None` if a request with these headers is not authorized.
     pub(super) fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
         if !self.are_required() {
-            return Some(Caller { salt: Salt::NONE, is_operator: true });
+            return Some(Caller { salt: Salt::NONE, tenant: 0, is_operator: true });
         }
         let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
             let (scheme, key) = value.split_once(' ')?;
@@ -76,8 +88,12 @@ impl ApiKeys {
         let is_operator = self.key_hash == Some(given);
         // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
         let salt = if self.separate_caches { Salt::NONE.with(b"API key").with(given.as_bytes()) } else { Salt::NONE };
-        (is_operator || self.file.as_ref().is_some_and(|file| file.contains(given)))
-            .then_some(Caller { salt, is_operator })
+        let [tenant, ..]: [[u8; 8]; 4] = bytemuck::cast(blake3::derive_key("distkv tenant v1", given.as_bytes()));
+        (is_operator || self.file.as_ref().is_some_and(|file| file.contains(given))).then_some(Caller {
+            salt,
+            tenant: u64::from_le_bytes(tenant),
+            is_operator,
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::parser::{self, ParserConfig};
 use super::state::{Model, TextModel};
-use crate::engine::Request;
+use crate::engine::{Flow, Request};
 use crate::kv::name::Salt;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 
@@ -35,6 +35,7 @@ pub(super) struct Options {
     pub stream: bool,
     pub include_usage: bool,
     salt: Salt,
+    flow: Flow,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
@@ -134,6 +135,7 @@ impl Options {
             stream,
             include_usage,
             salt: cache::salt(fields, caller)?,
+            flow: caller.flow(fields)?,
         })
     }
 
@@ -201,6 +203,7 @@ impl Options {
                     prompt_logprobs,
                     resume: Vec::new(),
                     salt: self.salt,
+                    flow: self.flow,
                 },
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,

@@ -224,6 +224,7 @@ impl Cluster {
             prompt_logprobs,
             resume: Vec::new(),
             salt: Default::default(),
+            flow: Default::default(),
         };
         self.node.handle().unwrap().submit(request).unwrap()
     }

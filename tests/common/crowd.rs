@@ -37,6 +37,7 @@ impl Crowd {
             prompt_logprobs: false,
             resume: Vec::new(),
             salt: Default::default(),
+            flow: Default::default(),
         };
         cluster.node.handle().expect("node 0 runs a model").submit(request).expect("the queue is not full")
     }

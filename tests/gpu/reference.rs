@@ -61,6 +61,7 @@ pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
         prompt_logprobs: false,
         resume: Vec::new(),
         salt: Default::default(),
+        flow: Default::default(),
     }
 }
 

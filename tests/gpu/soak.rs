@@ -114,6 +114,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv::engine::EngineHan
             prompt_logprobs: false,
             resume: Vec::new(),
             salt: Default::default(),
+            flow: Default::default(),
         };
         let mut stream = match handle.submit(request) {
             Ok(stream) => stream,

@@ -33,13 +33,13 @@ fn recording() -> (ServerState, Salts) {
 }
 
 /// Accepts the keys `operator`, `north` and `south`.
-fn with_keys(state: ServerState) -> (ServerState, NamedTempFile) {
+pub fn with_keys(state: ServerState) -> (ServerState, NamedTempFile) {
     let file = NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "north\nsouth\n").unwrap();
     (state.with_api_key(Some("operator")).with_api_key_file(file.path().to_owned()).unwrap(), file)
 }
 
-fn routes() -> [(&'static str, Value); 5] {
+pub fn routes() -> [(&'static str, Value); 5] {
     let messages = json!([{"role": "user", "content": "hello"}]);
     [
         ("/v1/completions", json!({"prompt": "hello", "n": 2})),

@@ -6,6 +6,7 @@ mod cache;
 mod chat;
 mod completions;
 mod errors;
+mod fairness;
 mod fields;
 mod http;
 mod lifecycle;

@@ -24,15 +24,15 @@ use crate::common::cluster::{Cluster, Setup, model};
 /// `<|im_end|>` of the toy tokenizer.
 const TURN_END: u32 = 259;
 
-struct RealServer {
-    server: Option<Server>,
-    cluster: Option<Cluster>,
+pub struct RealServer {
+    pub server: Option<Server>,
+    pub cluster: Option<Cluster>,
     _dir: TempDir,
 }
 
 impl RealServer {
     /// Starts a server with KV cache capacity for `tokens` tokens.
-    fn start(tokens: usize) -> Self {
+    pub fn start(tokens: usize) -> Self {
         Self::start_with(tokens, |_| {})
     }
 
@@ -68,7 +68,7 @@ impl RealServer {
         Self { server: Some(Server::start(served)), cluster: Some(cluster), _dir: dir }
     }
 
-    fn post(&self, path: &str, body: &Value) -> Value {
+    pub fn post(&self, path: &str, body: &Value) -> Value {
         let reply = self.server.as_ref().unwrap().post(path, body);
         assert_eq!(reply.status, 200, "{body}: {}", reply.body);
         reply.json()

@@ -1,4 +1,4 @@
-//! Admission, first come first served: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
+//! Admission of the head of the queue: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
 
 use super::block_table::HeldLoan;
 use super::interface::Action;
@@ -70,7 +70,7 @@ impl Admission {
     /// Tells the locator of the long prefills, so that routing can send requests with the same prefix here.
     pub fn announce(&mut self, queue: &Queue, admitted: &[Sequence], memory: &Memory) {
         let is_long = |s: &&Sequence| s.uncached() / s.table.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks;
-        let long = || admitted.iter().chain(&queue.waiting).filter(is_long).take(MAX_ANNOUNCED);
+        let long = || admitted.iter().chain(queue.waiting.iter()).filter(is_long).take(MAX_ANNOUNCED);
         if long().map(|s| s.id).eq(self.announced.iter().copied()) {
             return;
         }
@@ -95,9 +95,9 @@ impl Admission {
                 Some(index) if admitted[index].pending.is_some() => return,
                 Some(index) => admitted.remove(index),
                 None if memory.blocked || admitted.len() >= self.max_sequences => return,
-                None if queue.waiting.front().is_some_and(|s| competes_for_loan(s, admitted, memory)) => return,
                 None => {
-                    let Some(mut s) = queue.waiting.pop_front() else { return };
+                    let head = queue.head(admitted).filter(|s| !competes_for_loan(s, admitted, memory));
+                    let Some(mut s) = head.map(|s| s.flow).and_then(|flow| queue.waiting.pop(flow)) else { return };
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
                         let mut tiers = self.pin_local_hits(&mut s, memory);

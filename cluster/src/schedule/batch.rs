@@ -1,12 +1,14 @@
 //! One step's work in the form that the device takes, and the batching policy that fills it.
 //!
-//! Every decoding sequence gets one row. The rest of the step, up to the chunk size, goes to prefill, shortest
-//! remaining prompt first, which minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
+//! Every decoding sequence gets one row. The rest of the step, up to the chunk size, goes to prefill. Tenants take
+//! turns at going first. Within a tenant and priority, the request with the fewest remaining tokens goes first, which
+//! minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
 
 use std::ops::Range;
 
 use super::block_table::Role;
 use super::chunk::Chunk;
+use super::fairness::Flow;
 use super::interface::SchedulerConfig;
 use super::memory::Memory;
 use super::queue::Queue;
@@ -101,17 +103,29 @@ impl Batch {
     }
 }
 
+/// A sequence that has prompt tokens to compute.
+struct Prefill {
+    /// Index among the admitted sequences.
+    index: usize,
+    flow: Flow,
+    /// Tokens until the sequence, or a follower, can continue.
+    tokens: usize,
+    /// The sum of `tokens` over its request.
+    request_tokens: usize,
+}
+
 pub(super) struct Batcher {
     config: SchedulerConfig,
     pub chunk: Chunk,
-    /// Indices of the prefilling sequences, in order of priority.
-    order: Vec<usize>,
+    order: Vec<Prefill>,
+    /// The next step starts with this tenant, or the one that follows it cyclically.
+    next_tenant: u64,
 }
 
 impl Batcher {
     pub fn new(config: SchedulerConfig) -> Self {
         let chunk = Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows);
-        Self { config, chunk, order: Vec::new() }
+        Self { config, chunk, order: Vec::new(), next_tenant: 0 }
     }
 
     pub fn fill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], queue: &Queue, memory: &Memory) {
@@ -122,14 +136,8 @@ impl Batcher {
             }
         }
         batch.decoding = batch.tokens.len() as u32;
-        self.order.clear();
-        let prefilling = |s: &Sequence| s.is_runnable() && s.remaining() > 0 && !s.is_decoding();
-        self.order.extend((0..admitted.len()).filter(|&index| prefilling(&admitted[index])));
-        // A prefix that a follower waits for is as urgent as a prompt of that length.
-        let urgency =
-            |s: &Sequence| queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
-        self.order.sort_by_key(|&i| urgency(&admitted[i]).unwrap_or(usize::MAX).min(admitted[i].remaining()));
-        let left = self.order.iter().map(|&index| admitted[index].remaining()).sum();
+        self.order_prefills(admitted, queue);
+        let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
         let chunk = match batch.decoding as usize {
             0 => self.config.chunk_rows,
             // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
@@ -137,14 +145,36 @@ impl Batcher {
             decoding => self.chunk.alongside(decoding, self.order.len(), left),
         };
         let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
-        let oldest = self.order.iter().copied().min();
+        let oldest = self.order.iter().map(|prefill| prefill.index).min();
         let mut kept = budget / 4;
-        for &index in &self.order {
+        for &Prefill { index, .. } in &self.order {
             if Some(index) == oldest {
                 kept = 0;
             }
             let limit = window_rows(&admitted[index], budget - kept, admitted, memory);
             budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
+        }
+    }
+
+    fn order_prefills(&mut self, admitted: &[Sequence], queue: &Queue) {
+        self.order.clear();
+        for (index, s) in admitted.iter().enumerate() {
+            if s.is_runnable() && s.remaining() > 0 && !s.is_decoding() {
+                // A prefix that a follower waits for is as urgent as a prompt of that length.
+                let awaited = queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
+                let tokens = awaited.unwrap_or(usize::MAX).min(s.remaining());
+                self.order.push(Prefill { index, flow: s.flow, tokens, request_tokens: 0 });
+            }
+        }
+        self.order.sort_unstable_by_key(|prefill| prefill.flow);
+        for request in self.order.chunk_by_mut(|a, b| a.flow == b.flow) {
+            let total = request.iter().map(|prefill| prefill.tokens).sum();
+            request.iter_mut().for_each(|prefill| prefill.request_tokens = total);
+        }
+        let turn = |flow: Flow| flow.tenant.wrapping_sub(self.next_tenant);
+        self.order.sort_unstable_by_key(|p| (turn(p.flow), p.flow.priority, p.request_tokens, p.tokens, p.index));
+        if let Some(first) = self.order.first() {
+            self.next_tenant = first.flow.tenant.wrapping_add(1);
         }
     }
 

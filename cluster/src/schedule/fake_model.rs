@@ -9,6 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem, BlockWrite};
 use super::block_table::{HeldLoan, Role};
+use super::fairness::Flow;
 use super::interface::{Action, Lendable, SchedulerConfig};
 use super::locate::OwnTiers;
 use super::migration::Fetch;
@@ -589,4 +590,25 @@ pub fn one_seed(seed: u64, windows: Windows) -> (u64, u64, (u64, u64), usize) {
         world.scheduler.planned_moves(),
         world.helped,
     )
+}
+
+/// More sequences than places, of several tenants, requests and priorities. Returns the number of preemptions.
+pub fn competing_flows(seed: u64, windows: Windows) -> u64 {
+    let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
+    let blocks = [40, 200][chance.random_range(0..2)] + 8 * windows.groups * windows.decode_blocks(SIZE);
+    let mut world = World::with_windows(seed, blocks as u32, &[30, 30], 1, windows);
+    (world.slow, world.ahead, world.planned) = (chance.random_bool(0.3), seed.is_multiple_of(2), 0.1);
+    let rate = [0.0, 0.05][chance.random_range(0..2)];
+    for id in 1..=24 {
+        // Later arrivals tend to have the better claim.
+        let (tenant, request) = (chance.random_range(0..=id / 12), chance.random_range(0..=id / 8));
+        let flow = Flow { tenant, priority: -chance.random_range(0..=id as i64 / 16), request };
+        let prompt = World::prompt(if chance.random_bool(0.3) { 0 } else { id }, chance.random_range(1..100));
+        let limit = prompt.len() + chance.random_range(10..40);
+        world.scheduler.add(NewSequence { id, prompt, limit, flow, ..NewSequence::default() });
+        world.step(rate);
+    }
+    world.finish(24, rate);
+    assert!(world.failed.is_empty(), "seed {seed}: {:?}", world.failed);
+    world.scheduler.counters().preemptions
 }

@@ -6,14 +6,14 @@
 //! | module | state |
 //! |---|---|
 //! | [`sequence`], [`block_table`], [`windows`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
-//! | `queue` | sequences that are not admitted yet |
+//! | `queue`, `waiting` | sequences that are not admitted yet |
 //! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
 //! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `chunk` | the step and its prefill budget |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
-//! `borrowing`, `sharing` and `recovery` are policies over that state.
+//! `borrowing`, [`fairness`], `sharing` and `recovery` are policies over that state.
 
 mod admission;
 pub mod batch;
@@ -21,6 +21,7 @@ pub mod block_table;
 mod borrowing;
 mod checkpoints;
 mod chunk;
+pub mod fairness;
 pub mod gaps;
 pub mod interface;
 mod loads;
@@ -33,10 +34,13 @@ mod recovery;
 pub mod scheduler;
 pub mod sequence;
 mod sharing;
+mod waiting;
 pub mod windows;
 
 #[cfg(test)]
 mod cache_tests;
+#[cfg(test)]
+mod fairness_tests;
 #[cfg(test)]
 mod fake_model;
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! The sequences that are not admitted: a FIFO queue, and followers that wait for a prefix which another sequence is
+//! The sequences that are not admitted: a fair queue, and followers that wait for a prefix which another sequence is
 //! computing or loading.
 
-use std::collections::VecDeque;
-
+use super::fairness::Shares;
 use super::sequence::{SeqId, Sequence};
+use super::waiting::Waiting;
 
 /// A sequence follows only if that saves at least one in this many of its uncached blocks.
 const MIN_SAVING: usize = 4;
@@ -18,7 +18,7 @@ struct Follower {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    pub waiting: VecDeque<Sequence>,
+    pub waiting: Waiting,
     followers: Vec<Follower>,
 }
 
@@ -32,10 +32,18 @@ impl Queue {
     }
 
     pub fn remove(&mut self, seq: SeqId) -> Option<Sequence> {
-        match self.waiting.iter().position(|s| s.id == seq) {
-            Some(index) => self.waiting.remove(index),
-            None => Some(self.followers.extract_if(.., |follower| follower.sequence.id == seq).next()?.sequence),
-        }
+        let follower = || Some(self.followers.extract_if(.., |follower| follower.sequence.id == seq).next()?.sequence);
+        self.waiting.remove(seq).or_else(follower)
+    }
+
+    /// Followers count as running, or a request with a shared prefix would always seem to have the smallest share.
+    pub fn shares(&self, admitted: &[Sequence]) -> Shares {
+        Shares::of(admitted.iter().chain(self.followers.iter().map(|follower| &follower.sequence)))
+    }
+
+    /// The waiting sequence to admit next.
+    pub fn head(&self, admitted: &[Sequence]) -> Option<&Sequence> {
+        if self.waiting.is_empty() { None } else { self.waiting.head(&self.shares(admitted)) }
     }
 
     /// Finds the admitted sequence that is about to provide the most blocks of `s`, whose first `cached` blocks are in

@@ -5,7 +5,7 @@
 //! [`complete`](Scheduler::complete), and [`commit`](Scheduler::commit) once the device has finished the step.
 //!
 //! A sequence is admitted when its prompt fits, locally or partly at creditors. When decoding sequences outgrow the
-//! pool, blocks of the largest move to a creditor. Only if nobody lends is the youngest preempted.
+//! pool, blocks of the largest move to a creditor. Only if nobody lends is a sequence preempted.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -99,8 +99,11 @@ impl Scheduler {
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let mut s = Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.windows);
         s.expected_hits = self.admission.expected_hits(&s);
-        self.memory.blocked &= !self.queue.waiting.is_empty();
+        let id = s.id;
         self.queue.waiting.push_back(s);
+        if self.memory.blocked && self.queue.head(&self.admitted).is_some_and(|head| head.id == id) {
+            self.memory.blocked = false;
+        }
     }
 
     /// Removes a sequence and releases its memory.
@@ -174,6 +177,7 @@ impl Scheduler {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
+        self.displace();
         loop {
             self.recover();
             self.admission.admit(&mut self.queue, &mut self.admitted, &mut self.memory);
@@ -197,6 +201,25 @@ impl Scheduler {
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.time_pins(now);
         self.count_hits();
+    }
+
+    /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves once
+    /// its last step has finished, and later resumes from the prefix cache. One with loans stays, as that would cost more.
+    fn displace(&mut self) {
+        let is_full = self.admitted.len() >= self.config.max_sequences;
+        if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.rewinds) {
+            return;
+        }
+        let shares = self.queue.shares(&self.admitted);
+        let Some(head) = self.queue.waiting.head(&shares) else { return };
+        let yields = |s: &Sequence| {
+            shares.outranks(head.flow, s.flow) && s.is_runnable() && !s.short && s.table.loans().is_empty()
+        };
+        if let Some(index) = shares.weakest(&self.admitted, yields) {
+            tracing::debug!(seq = self.admitted[index].id, by = head.id, "preempted for a place in the batch");
+            self.admitted[index].rewinds = true;
+            self.counters.preemptions += 1;
+        }
     }
 
     /// Requeues the sequences that must be rewound, and finds memory for those that lost some.
@@ -226,7 +249,8 @@ impl Scheduler {
 
     /// Called when no admitted sequence has memory for its next token. Returns false if nothing changed.
     fn preempt(&mut self) -> bool {
-        let Some(index) = self.admitted.iter().rposition(Sequence::is_runnable) else { return false };
+        let shares = self.queue.shares(&self.admitted);
+        let Some(index) = shares.weakest(&self.admitted, Sequence::is_runnable) else { return false };
         let alone = self.admitted.len() == 1;
         let s = &mut self.admitted[index];
         if !alone {
@@ -450,7 +474,7 @@ impl Scheduler {
         holdings
     }
 
-    /// The rBlocks that each waiting sequence needs, in queue order.
+    /// The rBlocks that each waiting sequence needs, roughly in the order of admission.
     pub fn queue_needs(&self) -> Vec<u32> {
         self.queue.waiting.iter().map(|s| s.footprint() as u32).collect()
     }
@@ -483,7 +507,12 @@ impl Scheduler {
 
     /// Sequences that wait for memory or for a place in the batch.
     pub fn waiting(&self) -> usize {
-        self.queue.waiting.len()
+        self.waiting_by_tenant().map(|(_, count)| count).sum()
+    }
+
+    /// [`waiting`](Self::waiting) for each tenant that has any.
+    pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
+        self.queue.waiting.by_tenant()
     }
 
     /// Admitted sequences, and those whose prefix an admitted one is computing.
@@ -493,7 +522,7 @@ impl Scheduler {
 
     /// rBlocks that the first waiting prompt must borrow because it is too long for this instance, or 0.
     pub fn wanted(&self) -> usize {
-        let (pool, need) = (self.memory.blocks(), self.queue.waiting.front().map_or(0, Sequence::footprint));
+        let (pool, need) = (self.memory.blocks(), self.queue.head(&self.admitted).map_or(0, Sequence::footprint));
         if need > pool { need - (pool - pool / 4) } else { 0 }
     }
 

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::batch::BlockWrite;
 use super::block_table::{BlockTable, LoanKey, Role};
+use super::fairness::Flow;
 use super::gaps::Gaps;
 use super::loads::LoadPlan;
 use super::sharing::Striping;
@@ -29,6 +30,7 @@ pub struct NewSequence {
     /// The logits of every prompt position are wanted, so cached blocks are of no use.
     pub prompt_logits: bool,
     pub salt: Salt,
+    pub flow: Flow,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +58,7 @@ pub enum Pending {
 #[derive(Debug)]
 pub struct Sequence {
     pub id: SeqId,
+    pub flow: Flow,
     /// Prompt and generated tokens. The last may be a [`CHOSEN`] placeholder.
     pub tokens: Vec<u32>,
     pub prompt_len: usize,
@@ -101,7 +104,7 @@ pub struct Sequence {
     pub(super) lost: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
     pub(super) restarted_at: usize,
-    /// The sequence has no sliding window to continue with, and must be looked up again.
+    /// The sequence must return to the queue: it has no sliding window to continue with, or it is displaced.
     pub(super) rewinds: bool,
     /// Most blocks that the next lookup may reuse, because no longer prefix has a cached window.
     pub(super) reuse_limit: usize,
@@ -111,13 +114,14 @@ pub struct Sequence {
 
 impl Sequence {
     pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize, windows: Windows) -> Self {
-        let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, .. } = new;
+        let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, flow, .. } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         tokens.extend(generated);
         chain.extend(&tokens);
         Self {
             id,
+            flow,
             tokens,
             prompt_len,
             limit,

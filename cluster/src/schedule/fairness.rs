@@ -1,0 +1,56 @@
+//! Fair sharing of an instance: equally between tenants, then by priority within a tenant, then equally between its
+//! requests. Priority does not apply across tenants, because a client chooses its own.
+//!
+//! Shares are counted in running sequences. If every request has one sequence and all have the same tenant and
+//! priority, the order is first come, first served.
+
+use super::sequence::Sequence;
+
+/// Whose share a sequence counts towards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow {
+    /// Identifies the API key, the same on every node.
+    pub tenant: u64,
+    /// Lower is earlier.
+    pub priority: i64,
+    /// Common to the prompts and choices of one API request.
+    pub request: u64,
+}
+
+/// The number of sequences per tenant and per request.
+pub(super) struct Shares(Vec<Flow>);
+
+impl Shares {
+    pub fn of<'a>(sequences: impl IntoIterator<Item = &'a Sequence>) -> Self {
+        let mut flows: Vec<Flow> = sequences.into_iter().map(|s| s.flow).collect();
+        flows.sort_unstable();
+        Self(flows)
+    }
+
+    pub fn tenant(&self, tenant: u64) -> usize {
+        self.0.partition_point(|flow| flow.tenant <= tenant) - self.0.partition_point(|flow| flow.tenant < tenant)
+    }
+
+    pub fn request(&self, flow: Flow) -> usize {
+        self.0.partition_point(|other| *other <= flow) - self.0.partition_point(|other| *other < flow)
+    }
+
+    /// The index of the `eligible` sequence with the least claim to run: of the largest tenant, with the highest
+    /// priority value, of the largest request, and the youngest of those.
+    pub fn weakest(&self, admitted: &[Sequence], eligible: impl Fn(&Sequence) -> bool) -> Option<usize> {
+        let rank = |flow: Flow| (self.tenant(flow.tenant), flow.priority, self.request(flow));
+        (0..admitted.len()).filter(|&index| eligible(&admitted[index])).max_by_key(|&index| rank(admitted[index].flow))
+    }
+
+    /// True if a sequence of `running` must give its place to one of `waiting`. Shares must differ by two, or the
+    /// exchange would be undone at once.
+    pub fn outranks(&self, waiting: Flow, running: Flow) -> bool {
+        if waiting.tenant != running.tenant {
+            self.tenant(waiting.tenant) + 1 < self.tenant(running.tenant)
+        } else if waiting.priority != running.priority {
+            waiting.priority < running.priority
+        } else {
+            self.request(waiting) + 1 < self.request(running)
+        }
+    }
+}
