@@ -10,6 +10,7 @@ mod dist;
 mod doctor;
 mod ingress;
 mod launch;
+mod loading;
 mod lost_device;
 mod manual;
 mod model_files;

@@ -212,22 +212,27 @@ impl EngineOptions {
         self.max_model_len.filter(|len| *len > 0).unwrap_or(model.max_positions)
     }
 
+    /// Maximum number of sequences per step.
+    pub fn max_sequences(&self) -> usize {
+        self.max_sequences.unwrap_or(if self.device == DeviceName::Cpu { 64 } else { 256 }) as usize
+    }
+
     /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
     fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
-        let (chunk, sequences, free_rows, longest) = match self.device {
+        let (chunk, free_rows, longest) = match self.device {
             // On the CPU, the cost per token is nearly flat from 32 tokens per step on. A full prefill chunk takes most
             // of a second on two cores, and shorter chunks lose no throughput.
-            DeviceName::Cpu => (256, 64, 32, Some(250)),
+            DeviceName::Cpu => (256, 32, Some(250)),
             // An H200 is compute-bound from about 250 FLOPs per weight byte. MoE models need more tokens per step, as
             // each expert sees few of them.
-            DeviceName::Cuda(_) => (4096, 256, if experts { 512 } else { 256 }, None),
+            DeviceName::Cuda(_) => (4096, if experts { 512 } else { 256 }, None),
         };
         // On an H200, a step of 128 tokens takes only 1.4 times as long as one of 1, except for MoE or quantized
         // weights.
         let plain = matches!(weights, Some(DType::Bf16 | DType::F16 | DType::F32)) && !experts;
         let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
         let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
-        let max_sequences = self.max_sequences.unwrap_or(sequences) as usize;
+        let max_sequences = self.max_sequences();
         SchedulerConfig {
             max_rows: chunk_rows + max_sequences,
             chunk_rows,

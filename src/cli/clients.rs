@@ -19,7 +19,7 @@ pub struct ClientOptions {
     cache_per_api_key: bool,
     /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
     #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
-    allow_origin: Vec<String>,
+    pub allow_origin: Vec<String>,
     /// TLS certificate chain (PEM); enables HTTPS.
     #[arg(long, env = "DISTKV_TLS_CERT", value_name = "FILE", requires = "tls_key", help_heading = "Requests")]
     tls_cert: Option<PathBuf>,

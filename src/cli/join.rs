@@ -238,8 +238,8 @@ impl Bootstrap {
         Self { listen: SocketAddr::new(ip, 0), join, job, file: None, pmi: None }
     }
 
-    /// Waits until `wanted` other members are up. Meanwhile publishes or discovers rank 0's address through the file or
-    /// PMI, passes it to `join`, and warns if no peer responds.
+    /// Passes the seed addresses to `join` and waits until `wanted` other members are up. Meanwhile publishes or
+    /// discovers rank 0's address through the file or PMI, and warns if no peer responds.
     pub async fn wait_for_members(
         mut self,
         view: &ClusterView,
@@ -247,6 +247,7 @@ impl Bootstrap {
         wanted: usize,
         join: impl Fn(SocketAddr),
     ) -> anyhow::Result<()> {
+        self.join.iter().for_each(|seed| join(*seed));
         if let Some((path, true)) = &self.file {
             // Write and rename, so that readers never see a partial address.
             let part = path.with_file_name(format!("{}.part", path.file_name().unwrap_or_default().display()));

@@ -1,5 +1,6 @@
 //! The command line, with one module per subcommand.
 
+pub mod batch;
 pub mod chat_backend;
 mod clients;
 pub mod doctor;
@@ -11,6 +12,7 @@ pub mod model;
 pub mod pmi;
 pub mod run;
 pub mod serve;
+mod signals;
 pub mod sim;
 pub mod status;
 pub mod vllm;
@@ -45,6 +47,8 @@ struct Cli {
 enum Command {
     /// Run a node: an OpenAI-compatible HTTP server and a member of the cluster.
     Serve(Box<serve::Args>),
+    /// Run a file of requests in OpenAI's batch format, and exit.
+    Batch(Box<batch::Args>),
     /// Start a distkv command on several hosts, without mpirun or srun.
     Launch(launch::Args),
     /// Internal: run the ranks of one host for `launch`.
@@ -82,6 +86,7 @@ pub fn main() -> ExitCode {
     let result = match cli.command {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
+        Command::Batch(args) => return batch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::Serve(args) => serve::run(*args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),

@@ -4,18 +4,22 @@ mod assemble;
 mod lifecycle;
 mod state;
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use clap::ArgGroup;
 
 use super::clients::ClientOptions;
-use super::http::{self, HttpOptions};
+use super::http::HttpOptions;
 use super::join::JoinOptions;
 use super::vllm::VllmOptions;
 use crate::args::model::ModelArg;
 use crate::args::options::{Bytes, EngineOptions, FabricOptions};
-use crate::node::{device::DeviceName, host, rank};
+use crate::log::status_line;
+use crate::node::rank::{self, Rank};
+
+pub(super) use lifecycle::{Interrupt, Purpose, Serving};
 
 /// Arguments of `distkv serve`.
 #[derive(clap::Args)]
@@ -29,7 +33,7 @@ Traffic between nodes is encrypted with the cluster key. Without --cluster-key-f
 knows the cluster name can join.")]
 pub struct Args {
     #[command(flatten)]
-    model: ModelArg,
+    pub(super) model: ModelArg,
     /// Model names that the API accepts; responses use the first [default: the file name or org/name].
     #[arg(long, env = "DISTKV_SERVED_MODEL_NAME", num_args = 1.., value_name = "NAME", display_order = 4)]
     served_model_name: Vec<String>,
@@ -37,9 +41,9 @@ pub struct Args {
     http: HttpOptions,
     /// Run no model; only lend KV cache memory to other nodes.
     #[arg(long, env = "DISTKV_NO_MODEL", conflicts_with_all = ["MODEL", "model"], help_heading = "Cluster")]
-    no_model: bool,
+    pub(super) no_model: bool,
     #[command(flatten)]
-    join: JoinOptions,
+    pub(super) join: JoinOptions,
     /// KV cache size, e.g. 8GiB [default: on a GPU, all memory left after loading the model; otherwise a quarter of
     /// free host memory, divided among the host's ranks].
     #[arg(long, env = "DISTKV_KV_MEMORY", display_order = 9)]
@@ -66,7 +70,7 @@ pub struct Args {
     creditor_threads: Option<u16>,
     /// API key that clients must send as a bearer token.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
-    api_key: Option<String>,
+    pub(super) api_key: Option<String>,
     #[command(flatten)]
     clients: ClientOptions,
     /// Request routing policy. With `local`, this node also accepts no requests forwarded by other nodes.
@@ -79,7 +83,7 @@ pub struct Args {
     #[arg(long, env = "DISTKV_DRAIN_SECONDS", default_value_t = 25, help_heading = "Requests")]
     drain_seconds: u32,
     #[command(flatten)]
-    engine: EngineOptions,
+    pub(super) engine: EngineOptions,
     #[command(flatten)]
     fabric: FabricOptions,
     #[command(flatten)]
@@ -102,22 +106,20 @@ fn fraction(text: &str) -> Result<f64, String> {
 
 /// Serves until SIGTERM or SIGINT. Returns an error if the device is lost.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    if args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) && (args.no_model || args.engine.device == DeviceName::Cpu)
-    {
-        bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
-    }
-    let spare_bytes = args.vllm.spare(args.engine.device)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .thread_name("server")
-        .enable_all()
-        .build()
-        .context("cannot start the server's threads")?;
-    host::raise_file_limit();
-    let rank = rank::discover(|name| std::env::var(name).ok()).map_err(|e| anyhow!("bad rank environment: {e}"))?;
-    // Bind before loading the model: a port in use fails at once, and requests queue while the weights load.
-    let (listener, http) = runtime.block_on(http::listen(args.http.address.as_ref(), rank.as_ref()))?;
-    let (listener, http) = args.clients.apply_tls(listener, http)?;
-    let parts = assemble::start(&args, rank.as_ref(), listener.address(), &http, spare_bytes)?;
-    lifecycle::serve(&args, &runtime, listener, &http, parts)
+    let runtime = runtime(2).build().context("cannot start the server's threads")?;
+    let mut serving = Serving::start(&args, &runtime, rank()?.as_ref(), Purpose::Server)?;
+    let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
+    status_line(format_args!("draining"));
+    serving.stop(&runtime, async {})
+}
+
+pub(super) fn runtime(threads: usize) -> tokio::runtime::Builder {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(threads).thread_name("server").enable_all();
+    builder
+}
+
+/// This process's rank, if a launcher started it.
+pub(super) fn rank() -> anyhow::Result<Option<Rank>> {
+    rank::discover(|name| std::env::var(name).ok()).map_err(|error| anyhow!("bad rank environment: {error}"))
 }

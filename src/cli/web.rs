@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tokio_rustls::rustls::crypto::ring;
+use ureq::config::ConfigBuilder;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::typestate::AgentScope;
 
 /// TLS certificate verification options.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -21,8 +23,13 @@ pub struct Trust {
 
 impl Trust {
     /// Builds an HTTP client. `timeout` covers a whole request, including the response body.
-    #[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
     pub fn agent(&self, timeout: Option<Duration>) -> anyhow::Result<ureq::Agent> {
+        Ok(self.config()?.timeout_global(timeout).build().into())
+    }
+
+    /// The configuration of a client that returns responses of any status.
+    #[expect(deprecated, reason = "the other provider is a C library that would have to be built")]
+    pub fn config(&self) -> anyhow::Result<ConfigBuilder<AgentScope>> {
         let roots = match &self.tls_ca {
             None => RootCerts::PlatformVerifier,
             Some(file) => {
@@ -41,8 +48,7 @@ impl Trust {
             .root_certs(roots)
             .disable_verification(self.insecure)
             .build();
-        let config = ureq::Agent::config_builder().timeout_global(timeout).http_status_as_error(false);
-        Ok(config.tls_config(tls).build().into())
+        Ok(ureq::Agent::config_builder().http_status_as_error(false).tls_config(tls))
     }
 }
 

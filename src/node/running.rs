@@ -150,19 +150,10 @@ impl Node {
 
     /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
     pub fn drain(&self) {
-        self.drainer()();
-    }
-
-    /// Returns a function that calls [`drain`](Self::drain) from any thread.
-    pub fn drainer(&self) -> impl Fn() + Send + 'static + use<> {
-        let engine = self.engine.as_ref().map(|engine| engine.draining.clone());
-        let link = self.link.clone();
-        move || {
-            if let Some(draining) = &engine {
-                draining.store(true, Ordering::Release);
-            }
-            link.send(NodeCommand::Drain);
+        if let Some(engine) = &self.engine {
+            engine.draining.store(true, Ordering::Release);
         }
+        self.link.send(NodeCommand::Drain);
     }
 
     /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.

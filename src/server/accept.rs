@@ -9,8 +9,9 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::ConnectInfo;
-use axum::{Extension, Router};
+use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -30,6 +31,14 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed `accept`, e.g. after running out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// What a listener serves. Replacing it also affects open connections.
+#[derive(Clone)]
+pub(super) struct Routes {
+    pub app: Router,
+    /// For clients of a TLS listener that do not use TLS.
+    pub plaintext: Router,
+}
 
 /// The server's listening socket.
 pub enum Listener {
@@ -72,11 +81,10 @@ impl Listener {
         }
     }
 
-    /// Serves `app` until `stop` resolves, then waits for the open connections to finish. A TLS listener serves
-    /// `plaintext` to clients that do not use TLS.
-    pub(super) async fn serve(self, app: Router, plaintext: Router, stop: impl Future<Output = ()>) {
+    /// Serves `routes` until `stop` resolves, then waits for the open connections to finish.
+    pub(super) async fn serve(self, routes: watch::Receiver<Routes>, stop: impl Future<Output = ()>) {
         let (closing, closed) = watch::channel(false);
-        let dispatcher = Dispatcher { app, plaintext, closed };
+        let dispatcher = Dispatcher { routes, closed };
         let mut stop = pin!(stop);
         loop {
             let accepted = tokio::select! {
@@ -125,9 +133,9 @@ impl Listener {
 }
 
 /// Spawns a task for each accepted connection.
+#[derive(Clone)]
 struct Dispatcher {
-    app: Router,
-    plaintext: Router,
+    routes: watch::Receiver<Routes>,
     closed: watch::Receiver<bool>,
 }
 
@@ -137,11 +145,9 @@ impl Dispatcher {
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
-        let [app, plaintext] =
-            [&self.app, &self.plaintext].map(|app| app.clone().layer(Extension(ConnectInfo(client))));
         match tls {
-            None => tokio::spawn(serve_http(socket, app, self.closed.clone())),
-            Some(acceptor) => tokio::spawn(handshake(socket, acceptor.clone(), app, plaintext, self.closed.clone())),
+            None => tokio::spawn(serve_http(socket, Some(client), self.clone(), |routes| &routes.app)),
+            Some(acceptor) => tokio::spawn(handshake(socket, client, acceptor.clone(), self.clone())),
         };
     }
 
@@ -154,18 +160,12 @@ impl Dispatcher {
     }
 
     fn spawn_unix(&self, socket: UnixStream) {
-        tokio::spawn(serve_http(socket, self.app.clone(), self.closed.clone()));
+        tokio::spawn(serve_http(socket, None, self.clone(), |routes| &routes.app));
     }
 }
 
 /// Detects TLS from the first byte, performs the handshake if needed, and serves the connection.
-async fn handshake(
-    socket: TcpStream,
-    acceptor: TlsAcceptor,
-    app: Router,
-    plaintext: Router,
-    mut closed: watch::Receiver<bool>,
-) {
+async fn handshake(socket: TcpStream, client: SocketAddr, acceptor: TlsAcceptor, mut dispatcher: Dispatcher) {
     let result = tokio::time::timeout(HEADER_TIMEOUT, async {
         let mut first = [0];
         if socket.peek(&mut first).await? == 1 && first[0] != tls::HANDSHAKE {
@@ -174,7 +174,7 @@ async fn handshake(
         acceptor.accept(socket).await.map(Ok)
     });
     let grace_expired = async {
-        drop(closed.wait_for(|closed| *closed).await);
+        drop(dispatcher.closed.wait_for(|closed| *closed).await);
         tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     };
     let result = tokio::select! {
@@ -182,8 +182,8 @@ async fn handshake(
         () = grace_expired => return,
     };
     match result {
-        Ok(Ok(Ok(socket))) => serve_http(socket, app, closed).await,
-        Ok(Ok(Err(socket))) => serve_http(socket, plaintext, closed).await,
+        Ok(Ok(Ok(socket))) => serve_http(socket, Some(client), dispatcher, |routes| &routes.app).await,
+        Ok(Ok(Err(socket))) => serve_http(socket, Some(client), dispatcher, |routes| &routes.plaintext).await,
         Ok(Err(error)) => tracing::debug!(%error, "client TLS handshake failed"),
         Err(_) => tracing::debug!("client TLS handshake timed out"),
     }
@@ -191,17 +191,20 @@ async fn handshake(
 
 async fn serve_http(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    app: Router,
-    mut closed: watch::Receiver<bool>,
+    client: Option<SocketAddr>,
+    Dispatcher { routes, mut closed }: Dispatcher,
+    select: fn(&Routes) -> &Router,
 ) {
     // Protocol auto-detection would wait forever on a client that sends nothing.
     let mut builder = Builder::new(TokioExecutor::new()).http1_only();
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let (request_seen_tx, mut request_seen) = watch::channel(false);
-    let app = TowerToHyperService::new(app);
-    let app = service_fn(move |request| {
+    let app = service_fn(move |mut request: hyper::Request<Incoming>| {
         request_seen_tx.send_replace(true);
-        app.call(request)
+        if let Some(client) = client {
+            request.extensions_mut().insert(ConnectInfo(client));
+        }
+        TowerToHyperService::new(select(&routes.borrow()).clone()).call(request)
     });
     let connection = builder.serve_connection(TokioIo::new(socket), app);
     let mut connection = pin!(connection);

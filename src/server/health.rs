@@ -36,7 +36,7 @@ pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError>
         return Err(ApiError::draining());
     }
     if !state.ready.load(Ordering::Acquire) {
-        return Err(ApiError::not_ready("the model is still loading or the node has not joined its cluster yet"));
+        return Err(ApiError::not_ready("the node has not joined its cluster yet"));
     }
     Ok(Json(json!({"status": "ready"})))
 }

@@ -24,6 +24,8 @@ mod health;
 mod job;
 mod keys;
 mod length;
+mod lifecycle;
+mod loading;
 mod messages;
 mod metrics;
 mod page;
@@ -41,39 +43,39 @@ mod token_names;
 mod tools;
 mod vllm_metrics;
 
-use std::future::Future;
-use std::io;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Extension, Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
-use tokio::sync::oneshot;
 use tower_http::decompression::RequestDecompressionLayer;
 
 use crate::ingress;
-use keys::Caller;
+use keys::{ApiKeys, Caller};
 
 pub use accept::Listener;
 pub use error::ApiError;
+pub use lifecycle::{Server, serve};
+pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
 
-pub fn router(state: Arc<ServerState>) -> Router {
+/// The routes that need the API key.
+fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     let guarded = Router::new()
         .route("/cluster", get(health::cluster))
         .route("/cache/clear", post(cache::clear))
         // vLLM's name for it.
         .route("/reset_prefix_cache", post(cache::clear))
         .route("/v1/models", get(health::models));
-    let guarded = if state.model.is_some() {
+    if state.model.is_some() {
         guarded
             .route("/v1/models/{*id}", get(health::model))
             .route("/v1/completions", post(completions))
@@ -87,8 +89,11 @@ pub fn router(state: Arc<ServerState>) -> Router {
             .route("/detokenize", post(detokenize))
     } else {
         guarded
-    };
-    guarded
+    }
+}
+
+fn router(state: Arc<ServerState>) -> Router {
+    guarded_routes(&state)
         .layer(middleware::from_fn_with_state(state.clone(), authorize))
         // No API key: probes and scrapers send none, and these routes expose nothing private.
         .route("/", get(page::page))
@@ -106,6 +111,21 @@ pub fn router(state: Arc<ServerState>) -> Router {
         .with_state(state)
 }
 
+/// The API for callers inside this process, which need no API key.
+pub fn local_router(state: Arc<ServerState>) -> Router {
+    let as_operator = async |mut request: Request| {
+        if let Some(caller) = ApiKeys::default().caller(&HeaderMap::new()) {
+            request.extensions_mut().insert(caller);
+        }
+        request
+    };
+    guarded_routes(&state)
+        .layer(middleware::map_request(as_operator))
+        .layer(DefaultBodyLimit::max(state.max_body_bytes))
+        .layer(middleware::from_fn(access_log::log))
+        .with_state(state)
+}
+
 /// Node-to-node routes.
 fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     match &state.runner {
@@ -117,42 +137,12 @@ fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     }
 }
 
-/// Routes for plaintext connections to a TLS server: only the peer routes, which encrypt their own payloads.
-fn plaintext_router(state: Arc<ServerState>) -> Router {
+/// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
+fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
     peer_routes(&state)
-        .fallback(async || ApiError::invalid("this server requires TLS; use https://"))
+        .fallback(async move || ApiError::invalid(refusal))
         .layer(middleware::from_fn(access_log::log))
         .with_state(state)
-}
-
-/// Serves until `shutdown` resolves, then drains: new generation requests get 503 while running ones finish, then the
-/// listener closes. Returns after the drain limit at the latest; requests still running are dropped with the runtime.
-pub async fn serve(
-    listener: impl Into<Listener>,
-    state: Arc<ServerState>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let (drained, stop) = oneshot::channel::<()>();
-    let server = listener.into().serve(router(state.clone()), plaintext_router(state.clone()), async {
-        // A receive error means that the whole `serve` future was dropped, so it can be ignored.
-        let _ = stop.await;
-    });
-    let drain = async {
-        shutdown.await;
-        state.drain();
-        let idle = async {
-            state.idle().await;
-            let _ = drained.send(());
-            std::future::pending::<()>().await;
-        };
-        if tokio::time::timeout(state.drain_limit, idle).await.is_err() {
-            tracing::warn!(running = state.running(), "drain timed out; closing open connections");
-        }
-    };
-    tokio::select! {
-        () = server => Ok(()),
-        () = drain => Ok(()),
-    }
 }
 
 type Body = Result<Bytes, BytesRejection>;

@@ -183,6 +183,11 @@ impl ServerState {
         &self.metrics
     }
 
+    /// The names by which requests can select the model; the first is the one in responses.
+    pub fn model_names(&self) -> Vec<String> {
+        self.model.iter().flat_map(|model| std::iter::once(&model.name).chain(&model.aliases)).cloned().collect()
+    }
+
     pub fn stats(&self) -> EngineStats {
         (self.stats)()
     }
@@ -217,7 +222,7 @@ impl ServerState {
             return Err(ApiError::draining());
         }
         if !self.ready.load(Ordering::Acquire) {
-            return Err(ApiError::not_ready("the model is still loading or the node has not joined its cluster yet"));
+            return Err(ApiError::not_ready("the node has not joined its cluster yet"));
         }
         Ok(admitted)
     }

@@ -1,6 +1,7 @@
 //! Starts the node from the arguments of `distkv serve`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 
@@ -11,7 +12,7 @@ use crate::cli::join::Bootstrap;
 use crate::node::device::{DeviceName, gpu_location};
 use crate::node::host::{self, Launcher};
 use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
-use crate::{log::status_line, model::load::ModelFiles};
+use crate::{log::status_line, model::load::ModelFiles, server::LoadProgress};
 
 /// Whether a GPU node copies cached blocks without `--host-kv-memory` or `--kv-disk`: it then has a host tier and
 /// exchanges blocks with peers. Off until those copies have been verified on real hardware.
@@ -24,16 +25,22 @@ const MIN_DEFAULT_HOST_TIER_BYTES: usize = 256 << 20;
 pub struct Assembled {
     pub node: Node,
     pub files: Option<ModelFiles>,
-    pub bootstrap: Bootstrap,
     pub launcher: Option<Launcher>,
     /// Number of other members that must be up before the node is ready.
     pub min_members: usize,
 }
 
-/// Loads the model and starts the node's threads. `http` is the server's bound address and `url` its printed form.
-pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &str, spare: usize) -> Result<Assembled> {
-    let bootstrap = args.join.bootstrap(rank, &args.fabric.cluster)?;
-    let mut config = node_config(args, rank, &bootstrap, http)?;
+/// Loads the model and starts the node's threads, without joining the cluster. `http` is the server's bound address and
+/// `url` its printed form.
+pub fn start(
+    args: &Args,
+    rank: Option<&Rank>,
+    bootstrap: &Bootstrap,
+    (http, url): (Option<SocketAddr>, &str),
+    spare_bytes: usize,
+    loading: Arc<LoadProgress>,
+) -> Result<Assembled> {
+    let mut config = node_config(args, rank, bootstrap, http)?;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     let launcher = rank.and_then(|_| Launcher::find());
 
@@ -45,8 +52,15 @@ pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &s
         Some(files) => {
             args.vllm.check(files, &args.engine)?;
             let parts = args.engine.model_parts(files, kv_bytes, threads)?;
+            loading.set_total(files.weights.total_bytes());
+            let mut show = parts.progress;
+            let progress = Box::new(move |bytes| {
+                loading.set_loaded(bytes);
+                show(bytes);
+            });
             config.host_tier = host_tier_config(args, threads);
-            Node::engine(&config, ModelParts { spare_bytes: spare, host_kv_bytes: host_kv_bytes(args, rank), ..parts })?
+            let host_kv_bytes = host_kv_bytes(args, rank);
+            Node::engine(&config, ModelParts { spare_bytes, host_kv_bytes, progress, ..parts })?
         }
         None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
     };
@@ -55,7 +69,7 @@ pub fn start(args: &Args, rank: Option<&Rank>, http: Option<SocketAddr>, url: &s
         Some(rank) if rank.size > 1 => args.min_members.unwrap_or(0).max(rank.size as usize - 1),
         _ => args.min_members.unwrap_or(joins.into()),
     };
-    Ok(Assembled { node, files, bootstrap, launcher, min_members })
+    Ok(Assembled { node, files, launcher, min_members })
 }
 
 fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {
@@ -106,7 +120,6 @@ fn node_config(
         config.rdma.near = gpu_location(ordinal);
     }
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
-    config.join = bootstrap.join.iter().map(ToString::to_string).collect();
     config.job = bootstrap.job;
     Ok(config)
 }

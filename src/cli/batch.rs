@@ -1,0 +1,136 @@
+//! `distkv batch`: runs a file of requests in OpenAI's batch format, and exits.
+//!
+//! `plan` compares the `input` with the `output` of earlier runs, and sorts the remaining lines by `prefix`. `driver`
+//! sends them to the `local` node or a `remote` server, and appends a `record` for each. The output file is the only
+//! state, and what would grow with the input is kept on disk (`sort`). Under a launcher rank 0 does all this, and its
+//! node forwards requests to the other `ranks`.
+
+mod driver;
+mod input;
+mod lines;
+mod local;
+mod output;
+mod plan;
+mod prefix;
+mod progress;
+mod ranks;
+mod record;
+mod remote;
+mod sort;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::ensure;
+use tokio::signal::unix::SignalKind;
+
+use super::web::Trust;
+use super::{serve, signals};
+use crate::log::status_line;
+use crate::node::host;
+use plan::Plan;
+
+/// Arguments of `distkv batch`.
+#[derive(clap::Args)]
+#[group(skip)]
+#[command(mut_group("what", |group| group.arg("url")))]
+#[command(after_help = "Examples:
+  distkv batch smollm2.gguf -i in.jsonl -o out.jsonl
+  srun distkv batch DIR --device cuda -i in.jsonl -o out.jsonl
+  distkv batch --url http://127.0.0.1:8000 -i in.jsonl -o out.jsonl
+
+Run the same command again to resume. The exit code is 0 once every line has a result or an error record.")]
+pub struct Args {
+    /// Requests, one JSON object per line, with `custom_id`, `method`, `url` and `body`.
+    #[arg(short, long, alias = "input-file", value_name = "FILE", display_order = 0)]
+    input: PathBuf,
+    /// Results, one JSON object per line. Requests that have a result in this file are not run again.
+    #[arg(short, long, alias = "output-file", value_name = "FILE", display_order = 0)]
+    output: PathBuf,
+    /// Send the requests to the OpenAI-compatible server at this URL; MODEL is then an optional served model name.
+    #[arg(long, conflicts_with = "no_model", help_heading = "Batch")]
+    url: Option<String>,
+    /// Requests in flight [default: twice --max-sequences per rank; 256 with --url].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Batch")]
+    concurrency: Option<u32>,
+    /// Remove the error records from the output and run their lines again.
+    #[arg(long, help_heading = "Batch")]
+    retry_failed: bool,
+    /// How long to wait for a server that is unavailable, or for ranks that have not joined.
+    #[arg(long, value_name = "N", default_value_t = 600, help_heading = "Batch")]
+    wait_seconds: u32,
+    /// Time limit in seconds of one attempt at a request to --url.
+    #[arg(long, value_name = "N", default_value_t = 3600, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(help_heading = "Batch")]
+    request_timeout: u32,
+    #[command(flatten)]
+    trust: Trust,
+    #[command(flatten)]
+    node: serve::Args,
+}
+
+impl Args {
+    fn wait_limit(&self) -> Duration {
+        Duration::from_secs(self.wait_seconds.into())
+    }
+
+    fn plan_options(&self) -> plan::Options {
+        let (input, output) = (self.input.clone(), self.output.clone());
+        plan::Options { input, output, retry_failed: self.retry_failed, wait_limit: self.wait_limit() }
+    }
+}
+
+pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    host::raise_file_limit();
+    let rank = serve::rank()?;
+    match (&args.url, &rank) {
+        // The server needs only one client.
+        (Some(_), Some(rank)) if rank.rank > 0 => Ok(ExitCode::SUCCESS),
+        (None, Some(rank)) if rank.size > 1 => {
+            let joins = !args.node.join.join.is_empty();
+            ensure!(!joins, "the ranks of a batch job form their own cluster; omit --join, or use --url");
+            if rank.rank == 0 { local::lead(args, rank) } else { ranks::follow(args, rank) }
+        }
+        (url, rank) => {
+            let plan = Plan::new(&args.plan_options())?;
+            match url {
+                _ if plan.progress.remaining() == 0 => plan.finish(Ok(Ending::Finished)),
+                Some(url) => remote::run(args, url, rank.is_some(), plan),
+                None => local::run_alone(args, rank.as_ref(), plan),
+            }
+        }
+    }
+}
+
+/// How a run ended, if not with an error.
+enum Ending {
+    /// Every remaining line was attempted.
+    Finished,
+    Signal(SignalKind),
+}
+
+impl Plan {
+    /// Syncs and unlocks the output, prints the summary, and returns the exit code.
+    fn finish(self, ending: anyhow::Result<Ending>) -> anyhow::Result<ExitCode> {
+        let Self { mut output, progress, .. } = self;
+        let synced = output.sync();
+        drop(output);
+        let missing = progress.remaining();
+        progress.summarize();
+        let ending = ending?;
+        synced?;
+        match ending {
+            Ending::Finished => {
+                ensure!(missing == 0, "{missing} requests have no result; run the same command again to retry them");
+                Ok(ExitCode::SUCCESS)
+            }
+            Ending::Signal(signal) => Ok(interrupted(signal)),
+        }
+    }
+}
+
+fn interrupted(signal: SignalKind) -> ExitCode {
+    status_line(format_args!("interrupted; run the same command again to resume"));
+    signals::exit_code(signal).into()
+}

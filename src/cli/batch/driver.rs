@@ -1,0 +1,255 @@
+//! Sends the pending lines to a server and records the responses.
+//!
+//! Only a response that another attempt would repeat becomes a record: a success, or a rejection of the request itself.
+//! After any other failure the request is retried, or left without a record for the next run.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use axum::body::Bytes;
+use axum::http::{self, header};
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use super::plan::{InputLine, Plan};
+use super::progress::Tokens;
+use super::record::{Origin, Response};
+
+/// No further request is sent while the bodies in flight are larger than this together.
+const MAX_BYTES_IN_FLIGHT: usize = 256 << 20;
+/// Attempts that may end in [`Failure::Error`] before a request is left for the next run.
+const MAX_ERRORS: u32 = 5;
+/// The delay before the first retry, which then doubles, and the longest delay.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+const SYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// Shortest time between two notes about retries.
+const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A server to send requests to.
+pub trait Backend: Send + Sync {
+    fn post(self: Arc<Self>, route: &'static str, body: Bytes) -> BoxFuture<'static, Result<Reply, Failure>>;
+}
+
+pub type Reply = http::Response<Bytes>;
+
+/// Why an attempt gave no result.
+pub enum Failure {
+    /// The server works, but its queue is full. Retried without limit.
+    Busy,
+    /// The server is down, loading or draining.
+    Unavailable(String),
+    /// The request itself may be the cause.
+    Error(String),
+    /// No request can succeed.
+    Fatal(String),
+}
+
+pub struct Settings {
+    pub concurrency: usize,
+    /// The run ends if attempts fail for this long while none succeeds.
+    pub wait_limit: Duration,
+    /// Replaces the [usual model](Plan::usual_model) in the requests.
+    pub model: Option<String>,
+}
+
+/// A request in flight, or waiting for its next attempt.
+struct Task {
+    origin: Origin,
+    route: &'static str,
+    body: Bytes,
+    retries: u32,
+    errors: u32,
+}
+
+/// Returns once every pending line has been attempted. Dropping the future abandons the requests in flight.
+pub async fn run(plan: &mut Plan, backend: Arc<dyn Backend>, settings: Settings) -> anyhow::Result<()> {
+    if let (Some(from), Some(to)) = (&plan.usual_model, &settings.model) {
+        plan.progress.note(format_args!("the requests for the model `{from}` run on `{to}`"));
+    }
+    plan.progress.start();
+    let mut driver =
+        Driver { plan, backend, settings, tasks: JoinSet::new(), bytes_in_flight: 0, failing_since: None, noted: None };
+    let (mut ticks, mut synced) = (tokio::time::interval(Duration::from_millis(250)), Instant::now());
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    while driver.plan.pending.peek_key().is_some() || !driver.tasks.is_empty() {
+        let has_capacity =
+            driver.tasks.len() < driver.settings.concurrency && driver.bytes_in_flight < MAX_BYTES_IN_FLIGHT;
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {
+                driver.plan.progress.show();
+                if synced.elapsed() >= SYNC_INTERVAL {
+                    driver.plan.output.sync()?;
+                    synced = Instant::now();
+                }
+            }
+            Some(joined) = driver.tasks.join_next() => {
+                let (task, reply) = joined.context("a request's task failed")?;
+                driver.handle(task, reply)?;
+            }
+            // Yields now and then, so that signals are noticed even if no line has to be sent.
+            () = tokio::task::coop::consume_budget(), if has_capacity && driver.plan.pending.peek_key().is_some() => {
+                if let Some(entry) = driver.plan.pending.next() {
+                    driver.start(entry.context("cannot read a scratch file")?.value)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+struct Driver<'a> {
+    plan: &'a mut Plan,
+    backend: Arc<dyn Backend>,
+    settings: Settings,
+    tasks: JoinSet<(Task, Result<Reply, Failure>)>,
+    bytes_in_flight: usize,
+    /// The first failure since the server last worked.
+    failing_since: Option<Instant>,
+    noted: Option<Instant>,
+}
+
+impl Driver<'_> {
+    /// Sends a line's request, or records why it has none.
+    fn start(&mut self, pending: InputLine) -> anyhow::Result<()> {
+        let line = self.plan.input.read(pending.span, pending.digest)?;
+        let mut origin =
+            Origin { number: pending.span.number, custom_id: line.custom_id, digest: pending.record_digest() };
+        let (code, message) = match line.request {
+            // The record has no `custom_id`, so that the earlier line's stays the only one.
+            _ if pending.duplicate_of != 0 => {
+                let id = origin.custom_id.take().unwrap_or_default();
+                (
+                    "duplicate_custom_id",
+                    format!("the custom_id `{id}` is already used by line {}", pending.duplicate_of),
+                )
+            }
+            Err(invalid) => (invalid.code, invalid.message),
+            Ok(mut request) => {
+                let usual = self.plan.usual_model.as_deref();
+                if let Some(model) = self.settings.model.as_ref().filter(|_| request.model() == usual) {
+                    request.set_model(model);
+                }
+                let task = Task { origin, route: request.url, body: request.json.into(), retries: 0, errors: 0 };
+                self.send(task, Duration::ZERO);
+                return Ok(());
+            }
+        };
+        self.plan.output.append(&origin.record(None, Some((code, &message))))?;
+        self.plan.progress.count(true, None);
+        Ok(())
+    }
+
+    fn send(&mut self, task: Task, delay: Duration) {
+        let backend = self.backend.clone();
+        self.bytes_in_flight += task.body.len();
+        self.tasks.spawn(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            let reply = backend.post(task.route, task.body.clone()).await;
+            (task, reply)
+        });
+    }
+
+    fn handle(&mut self, mut task: Task, reply: Result<Reply, Failure>) -> anyhow::Result<()> {
+        self.bytes_in_flight -= task.body.len();
+        let retry_after = reply.as_ref().ok().and_then(retry_after).unwrap_or_default();
+        match reply.and_then(classify) {
+            Ok((response, body)) => {
+                self.failing_since = None;
+                return self.record(&task.origin, &response, &body);
+            }
+            Err(Failure::Busy) => self.failing_since = None,
+            Err(Failure::Unavailable(problem)) => self.note_failure(&problem)?,
+            Err(Failure::Error(problem)) => {
+                self.note_failure(&problem)?;
+                task.errors += 1;
+                if task.errors == MAX_ERRORS {
+                    let number = task.origin.number;
+                    self.plan
+                        .progress
+                        .note(format_args!("line {number} has no result after {MAX_ERRORS} attempts: {problem}"));
+                    return Ok(());
+                }
+            }
+            Err(Failure::Fatal(problem)) => bail!("{problem}"),
+        }
+        let backoff = (BACKOFF.0 * (1 << task.retries.min(16))).min(BACKOFF.1);
+        task.retries += 1;
+        // Jitter keeps the requests that failed together from returning together.
+        self.send(task, retry_after + backoff.mul_f64(rand::random_range(0.5..1.0)));
+        Ok(())
+    }
+
+    /// Fails if the server has not worked for the wait limit.
+    fn note_failure(&mut self, problem: &str) -> anyhow::Result<()> {
+        let failing = self.failing_since.get_or_insert_with(Instant::now).elapsed();
+        if failing >= self.settings.wait_limit {
+            bail!(
+                "no request has succeeded for {} s ({problem}); run the same command again to resume",
+                failing.as_secs()
+            );
+        }
+        if self.noted.is_none_or(|noted| noted.elapsed() >= NOTE_INTERVAL) {
+            self.noted = Some(Instant::now());
+            self.plan.progress.note(format_args!("retrying: {problem}"));
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, origin: &Origin, response: &Response, body: &ResponseBody) -> anyhow::Result<()> {
+        let error = (response.status >= 400).then(|| {
+            let code = body.error["code"].as_str().or(body.error["type"].as_str());
+            (code.unwrap_or("invalid_request_error"), body.message().unwrap_or("the server rejected the request"))
+        });
+        self.plan.output.append(&origin.record(Some(response), error))?;
+        self.plan.progress.count(error.is_some(), Some(Tokens::from_usage(&body.usage)));
+        Ok(())
+    }
+}
+
+/// The parts of a response that are read; the rest is only validated.
+#[derive(Deserialize)]
+pub struct ResponseBody {
+    #[serde(default)]
+    usage: Value,
+    #[serde(default)]
+    error: Value,
+}
+
+impl ResponseBody {
+    fn message(&self) -> Option<&str> {
+        self.error["message"].as_str().or(self.error.as_str())
+    }
+}
+
+/// Returns the response if it is final.
+pub fn classify(reply: Reply) -> Result<(Response, ResponseBody), Failure> {
+    let (head, body) = reply.into_parts();
+    let body = String::from_utf8(body.into()).unwrap_or_default();
+    let status = head.status.as_u16();
+    let problem = match serde_json::from_str::<ResponseBody>(&body) {
+        Ok(parsed) if matches!(status, 200 | 400 | 404 | 413 | 422) => {
+            let request_id = head.headers.get("x-request-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
+            return Ok((Response { status, request_id, body }, parsed));
+        }
+        Ok(parsed) => format!("the server returned {}: {}", head.status, parsed.message().unwrap_or("no message")),
+        Err(_) => format!("the server returned {} without a JSON object", head.status),
+    };
+    Err(match status {
+        429 => Failure::Busy,
+        401 | 403 => Failure::Fatal(format!("{problem}; check --api-key")),
+        408 | 502..=504 | 529 => Failure::Unavailable(problem),
+        _ => Failure::Error(problem),
+    })
+}
+
+fn retry_after(reply: &Reply) -> Option<Duration> {
+    let seconds = reply.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
+}

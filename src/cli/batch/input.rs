@@ -1,0 +1,183 @@
+//! The input file and its requests.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
+use serde_json::{Map, Value};
+
+use super::lines::{Lines, Span, content};
+
+/// The routes that a line's `url` may name.
+const ROUTES: [&str; 5] =
+    ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/embeddings"];
+/// Twice the server's limit for a body, since escaped characters shrink when the body is serialized again.
+const MAX_LINE_BYTES: u64 = 64 << 20;
+
+/// The requests as UTF-8 in a file that can be read at any position.
+pub struct Input {
+    pub path: PathBuf,
+    file: File,
+}
+
+/// A parsed line.
+pub struct Line {
+    pub custom_id: Option<String>,
+    /// Changes with the request, but not with its whitespace or, if it is valid, its position in the file.
+    pub digest: u64,
+    pub request: Result<Request, Invalid>,
+}
+
+pub struct Request {
+    pub url: &'static str,
+    pub body: Map<String, Value>,
+    /// `body`, serialized.
+    pub json: Vec<u8>,
+}
+
+/// Why a line is not a request.
+pub struct Invalid {
+    pub code: &'static str,
+    pub message: String,
+}
+
+impl Input {
+    /// A pipe or a file in UTF-16 is first copied to a scratch file in the directory `scratch`.
+    pub fn new(path: &Path, mut file: File, scratch: &Path) -> anyhow::Result<Self> {
+        if !file.metadata()?.is_file() {
+            let mut copy = tempfile::tempfile_in(scratch)?;
+            io::copy(&mut file, &mut copy)?;
+            file = copy;
+        }
+        let mut start = [0; 3];
+        file.read_at(&mut start, 0)?;
+        ensure!(!start.starts_with(b"\x1f\x8b"), "the file is compressed; use -i <(zcat {})", path.display());
+        if let Some((encoding, _)) = Encoding::for_bom(&start).filter(|(encoding, _)| *encoding != UTF_8) {
+            file = transcode(file, encoding, scratch)?;
+        }
+        Ok(Self { path: path.into(), file })
+    }
+
+    /// Calls `each` with every line that is not blank.
+    pub fn scan(&self, mut each: impl FnMut(Span, Line) -> io::Result<()>) -> anyhow::Result<()> {
+        let context = || format!("cannot read {}", self.path.display());
+        let mut lines = Lines::new(&self.file, MAX_LINE_BYTES).with_context(context)?;
+        while let Some((span, bytes)) = lines.next().with_context(context)? {
+            each(span, Line::parse(span, bytes))?;
+        }
+        Ok(())
+    }
+
+    /// Reads a line again. Fails unless it still has this digest.
+    pub fn read(&self, span: Span, digest: u64) -> anyhow::Result<Line> {
+        let mut bytes = vec![0; span.len.min(MAX_LINE_BYTES) as usize];
+        match self.file.read_exact_at(&mut bytes, span.offset).map(|()| Line::parse(span, &bytes)) {
+            Ok(line) if line.digest == digest => Ok(line),
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
+                Err(error).with_context(|| format!("cannot read {}", self.path.display()))
+            }
+            _ => bail!("{} was modified during the run; run the same command again to resume", self.path.display()),
+        }
+    }
+}
+
+fn transcode(mut file: File, encoding: &'static Encoding, scratch: &Path) -> anyhow::Result<File> {
+    io::Seek::rewind(&mut file)?;
+    let (mut reader, mut writer) = (BufReader::new(file), BufWriter::new(tempfile::tempfile_in(scratch)?));
+    let (mut decoder, mut text) = (encoding.new_decoder(), vec![0; 32 << 10]);
+    loop {
+        let bytes = reader.fill_buf()?;
+        let last = bytes.is_empty();
+        let (result, read, written) = decoder.decode_to_utf8_without_replacement(bytes, &mut text, last);
+        reader.consume(read);
+        writer.write_all(&text[..written])?;
+        match result {
+            // A byte that is invalid in UTF-8 too, so that only its line fails.
+            DecoderResult::Malformed(..) => writer.write_all(b"\xff")?,
+            DecoderResult::InputEmpty if last => return Ok(writer.into_inner()?),
+            DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
+        }
+    }
+}
+
+impl Line {
+    fn parse(span: Span, bytes: &[u8]) -> Self {
+        let mut custom_id = None;
+        let request = object(span, bytes).and_then(|mut fields| {
+            custom_id = match fields.swap_remove("custom_id") {
+                Some(Value::String(id)) if !id.is_empty() => Some(id),
+                _ => return invalid("invalid_custom_id", "`custom_id` must be a non-empty string".into()),
+            };
+            Request::from_fields(fields)
+        });
+        let digest = match &request {
+            Ok(request) => {
+                digest(&[custom_id.as_deref().unwrap_or("").as_bytes(), request.url.as_bytes(), &request.json])
+            }
+            Err(_) => digest(&[&span.number.to_le_bytes(), content(bytes)]),
+        };
+        Self { custom_id, digest, request }
+    }
+}
+
+fn object(span: Span, bytes: &[u8]) -> Result<Map<String, Value>, Invalid> {
+    if span.len > MAX_LINE_BYTES {
+        return invalid("line_too_long", format!("the line is longer than {MAX_LINE_BYTES} bytes"));
+    }
+    match serde_json::from_slice(content(bytes)) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(_) => invalid("invalid_json_line", "the line is not a JSON object".into()),
+        Err(error) => {
+            let problem = error.to_string().replace("at line 1 column", "at column");
+            invalid("invalid_json_line", format!("the line is not valid JSON: {problem}"))
+        }
+    }
+}
+
+impl Request {
+    fn from_fields(mut fields: Map<String, Value>) -> Result<Self, Invalid> {
+        let is_post = |method: &Value| method.as_str().is_some_and(|method| method.eq_ignore_ascii_case("POST"));
+        if !fields.get("method").is_none_or(is_post) {
+            return invalid("invalid_method", "`method` must be POST".into());
+        }
+        let Some(url) = ROUTES.into_iter().find(|route| fields.get("url").is_some_and(|url| url == route)) else {
+            return invalid("invalid_url", format!("`url` must be one of {}", ROUTES.join(", ")));
+        };
+        let Some(Value::Object(mut body)) = fields.swap_remove("body") else {
+            return invalid("invalid_body", "`body` must be a JSON object".into());
+        };
+        // A record holds one complete response.
+        body.shift_remove("stream");
+        body.shift_remove("stream_options");
+        Ok(Self { url, json: serialize(&body), body })
+    }
+
+    pub fn model(&self) -> Option<&str> {
+        self.body.get("model")?.as_str()
+    }
+
+    pub fn set_model(&mut self, name: &str) {
+        self.body.insert("model".into(), name.into());
+        self.json = serialize(&self.body);
+    }
+}
+
+fn serialize(body: &Map<String, Value>) -> Vec<u8> {
+    serde_json::to_vec(body).expect("JSON values can be serialized")
+}
+
+fn invalid<T>(code: &'static str, message: String) -> Result<T, Invalid> {
+    Err(Invalid { code, message })
+}
+
+/// Digests are stored in output files, so a release that changes them cannot resume the runs of earlier ones.
+fn digest(parts: &[&[u8]]) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    for part in parts {
+        hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+    }
+    u64::from_le_bytes(bytemuck::pod_read_unaligned(&hasher.finalize().as_bytes()[..8]))
+}

@@ -1,0 +1,131 @@
+//! Runs a batch on a node in this process, which routes the requests like those of any client.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::http::{self, StatusCode};
+use futures_util::future::BoxFuture;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use tokio::sync::oneshot;
+
+use super::driver::{self, Backend, Failure, Reply, Settings};
+use super::plan::Plan;
+use super::{Args, Ending, interrupted, ranks};
+use crate::cli::error_line;
+use crate::cli::serve::{self, Interrupt, Purpose, Serving};
+use crate::log::status_line;
+use crate::node::{ClusterView, host, rank::Rank};
+use crate::server::local_router;
+
+/// Requests in flight for each sequence of a step, so that no engine waits for the next request.
+const REQUESTS_PER_SEQUENCE: usize = 2;
+/// Ranks whose output one of the server's threads detokenizes.
+const RANKS_PER_THREAD: usize = 2;
+
+pub fn run_alone(args: &Args, rank: Option<&Rank>, plan: Plan) -> anyhow::Result<ExitCode> {
+    run(args, rank, async { Ok(plan) })
+}
+
+/// Runs rank 0 of a job with several ranks.
+pub fn lead(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
+    // The files are read while the model loads. Rank 0 joins the cluster even if that fails or leaves nothing to do,
+    // because `srun` would not stop the other ranks.
+    let (options, (sender, planned)) = (args.plan_options(), oneshot::channel());
+    std::thread::Builder::new().name("plan".into()).spawn(move || {
+        let report = |error: &_| status_line(format_args!("{}; waiting for the ranks to stop them", error_line(error)));
+        drop(sender.send(Plan::new(&options).inspect_err(report)));
+    })?;
+    run(args, Some(rank), async { planned.await.context("reading the input failed")? })
+}
+
+fn run(
+    args: &Args,
+    rank: Option<&Rank>,
+    planned: impl Future<Output = anyhow::Result<Plan>>,
+) -> anyhow::Result<ExitCode> {
+    ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
+    let (ranks, cores) = (rank.map_or(1, |rank| rank.size as usize), host::cores(None, 1).max(2));
+    // Without a limit, each request in flight could tokenize on a thread of its own.
+    let runtime = serve::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
+    let runtime = runtime.context("cannot start the server's threads")?;
+    let mut serving = Serving::start(&args.node, &runtime, rank, Purpose::Batch)?;
+    let (state, ready, view) = (serving.state.clone(), serving.ready.clone(), serving.node.view().clone());
+
+    let mut started = None;
+    let work = async {
+        let deadline = Instant::now() + args.wait_limit();
+        while !ready.load(Ordering::Acquire) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            if Instant::now() > deadline && !ready.load(Ordering::Acquire) {
+                bail!("only {} other nodes have joined within --wait-seconds {}", view.members(), args.wait_seconds);
+            }
+        }
+        let members = view.members();
+        let plan = started.insert(planned.await?);
+        let served = state.model_names();
+        let is_unknown = plan.usual_model.as_ref().is_some_and(|name| !served.contains(name));
+        let default_concurrency = REQUESTS_PER_SEQUENCE * args.node.engine.max_sequences() * (members + 1);
+        let settings = Settings {
+            concurrency: args.concurrency.map_or(default_concurrency, |n| n as usize),
+            wait_limit: args.wait_limit(),
+            model: served.into_iter().next().filter(|_| is_unknown),
+        };
+        driver::run(plan, Arc::new(LocalNode { router: local_router(state), view: view.clone(), members }), settings)
+            .await
+    };
+    let ending = runtime.block_on(serving.run(work)).and_then(|outcome| match outcome {
+        Ok(result) => result.map(|()| Ending::Finished),
+        Err(Interrupt::Signal(signal)) => Ok(Ending::Signal(signal)),
+        Err(Interrupt::DeviceLost) => Err(anyhow!("the device was lost")),
+    });
+    // The output comes first: a launcher may kill this process while the node shuts down.
+    let code = match (started, ending) {
+        (Some(plan), ending) => plan.finish(ending),
+        (None, Ok(Ending::Signal(signal))) => Ok(interrupted(signal)),
+        (None, ending) => ending.map(|_| ExitCode::FAILURE),
+    };
+    serving.stop(&runtime, async {
+        if ranks > 1 {
+            ranks::wait_until_followed(&view).await;
+        }
+    })?;
+    code
+}
+
+struct LocalNode {
+    router: Router,
+    view: ClusterView,
+    /// The number of other nodes at the start of the run.
+    members: usize,
+}
+
+impl Backend for LocalNode {
+    fn post(self: Arc<Self>, route: &'static str, body: Bytes) -> BoxFuture<'static, Result<Reply, Failure>> {
+        Box::pin(async move {
+            let request = http::Request::post(route).body(Body::from(body));
+            let request = request.map_err(|error| Failure::Fatal(error.to_string()))?;
+            let Ok(response) = TowerToHyperService::new(self.router.clone()).call(request).await;
+            let (head, body) = response.into_parts();
+            let body = axum::body::to_bytes(body, usize::MAX).await;
+            let body = body.map_err(|error| Failure::Error(error.to_string()))?;
+            if head.status == StatusCode::BAD_REQUEST && self.view.members() < self.members && is_too_long(&body) {
+                return Err(Failure::Error(
+                    "the request is too long, possibly for lack of a lost rank's memory".into(),
+                ));
+            }
+            Ok(Reply::from_parts(head, body))
+        })
+    }
+}
+
+/// Recognizes OpenAI's error code and Anthropic's message.
+fn is_too_long(body: &[u8]) -> bool {
+    let body = String::from_utf8_lossy(body);
+    body.contains("context_length_exceeded") || body.contains("prompt is too long")
+}

@@ -1,0 +1,67 @@
+//! How the ranks of a job end together. The others run the requests that rank 0 forwards until the ledger shows it
+//! draining; rank 0 stays in the cluster until they are draining too, so that none misses it.
+
+use std::process::ExitCode;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+
+use super::Args;
+use crate::cli::serve::{self, Purpose, Serving};
+use crate::control::message::Service;
+use crate::log::status_line;
+use crate::node::{ClusterView, rank::Rank};
+
+/// How long rank 0 may be missing from the ledger, or wait for the others. A node that was wrongly declared dead rejoins
+/// well within this time.
+const RANK_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so the job's exit code is that of rank 0.
+pub fn follow(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
+    let runtime = serve::runtime(2).build().context("cannot start the server's threads")?;
+    let mut serving = Serving::start(&args.node, &runtime, Some(rank), Purpose::Batch)?;
+    // Rank 0 may see all ranks before this one does, and would then skip it for a while.
+    serving.ready.store(true, Ordering::Release);
+    let view = serving.node.view().clone();
+    let outcome = runtime.block_on(serving.run(wait_for_end(&view, args.wait_limit())))?;
+    status_line(format_args!("rank {} generated {} tokens", rank.rank, serving.node.stats().generated_tokens));
+    serving.stop(&runtime, async {})?;
+    outcome.unwrap_or(Ok(())).map(|()| ExitCode::SUCCESS)
+}
+
+/// Resolves when rank 0 drains. Fails if it does not join within `wait_limit`, or disappears.
+async fn wait_for_end(view: &ClusterView, wait_limit: Duration) -> anyhow::Result<()> {
+    let (mut leader, mut seen) = (None, Instant::now());
+    loop {
+        let service = view.read(|_, ledger| {
+            // Nodes from outside the job have rank 0 too, but they join later.
+            leader = leader.or_else(|| Some(ledger.rows().find(|row| row.profile.rank == 0)?.instance));
+            Some(ledger.get(leader?)?.service)
+        });
+        match (service, leader) {
+            (Some(Service::Draining), _) => return Ok(()),
+            (Some(Service::Serving), _) => seen = Instant::now(),
+            (None, Some(_)) => ensure!(seen.elapsed() < RANK_TIMEOUT.min(wait_limit), "rank 0 has died"),
+            (None, None) => {
+                ensure!(
+                    seen.elapsed() < wait_limit,
+                    "rank 0 has not joined within --wait-seconds {}",
+                    wait_limit.as_secs()
+                )
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Resolves on rank 0 once no other rank is serving.
+pub async fn wait_until_followed(view: &ClusterView) {
+    let deadline = Instant::now() + RANK_TIMEOUT;
+    let serving =
+        || view.read(|_, ledger| ledger.rows().any(|row| row.profile.rank > 0 && row.service == Service::Serving));
+    while serving() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,109 @@
+//! The lines of the output file: OpenAI's batch request output objects.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+const ID_PREFIX: &str = "batch_req_";
+
+/// Matches a line of the input with its record.
+pub type Key = u128;
+
+pub fn key_of_custom_id(custom_id: &str) -> Key {
+    key(b'i', custom_id.as_bytes())
+}
+
+/// The key of a line whose `custom_id` is missing or belongs to an earlier line.
+pub fn key_of_line(number: u64) -> Key {
+    key(b'n', &number.to_le_bytes())
+}
+
+fn key(kind: u8, bytes: &[u8]) -> Key {
+    let hash = blake3::Hasher::new().update(&[kind]).update(bytes).finalize();
+    Key::from_le_bytes(bytemuck::pod_read_unaligned(&hash.as_bytes()[..16]))
+}
+
+/// The input line that a record is for. The record's `id` encodes the key and the digest, so that a later run can tell
+/// from the output alone whether the line has changed.
+pub struct Origin {
+    pub number: u64,
+    pub custom_id: Option<String>,
+    pub digest: u64,
+}
+
+/// A server's final response to a request.
+pub struct Response {
+    pub status: u16,
+    pub request_id: Option<String>,
+    /// Valid JSON.
+    pub body: String,
+}
+
+impl Origin {
+    /// Formats a record. `error` is a code and a message.
+    pub fn record(&self, response: Option<&Response>, error: Option<(&str, &str)>) -> String {
+        let key = self.custom_id.as_deref().map_or_else(|| key_of_line(self.number), key_of_custom_id);
+        let response = response.map_or("null".into(), |Response { status, request_id, body }| {
+            let request_id = request_id.as_ref().map_or_else(|| json!(format!("req_{key:032x}")), |id| json!(id));
+            // The body is not parsed and written again, which could round its numbers. In JSON, line breaks occur only
+            // between tokens.
+            let body = body.trim().replace(['\n', '\r'], "");
+            format!(r#"{{"status_code":{status},"request_id":{request_id},"body":{body}}}"#)
+        });
+        let Self { number, custom_id, digest } = self;
+        let error = error.map_or(
+            Value::Null,
+            |(code, message)| json!({"code": code, "message": format!("line {number}: {message}"), "line": number}),
+        );
+        let (id, custom_id) = (format!("{ID_PREFIX}{key:032x}{digest:016x}"), json!(custom_id));
+        format!("{{\"id\":\"{id}\",\"custom_id\":{custom_id},\"response\":{response},\"error\":{error}}}\n")
+    }
+}
+
+/// What a later run needs of a record.
+#[derive(Debug, PartialEq)]
+pub struct Stored {
+    pub has_custom_id: bool,
+    /// `None` if another program wrote the record and it has no `custom_id`.
+    pub key: Option<Key>,
+    /// `None` if another program wrote the record.
+    pub digest: Option<u64>,
+    pub failed: bool,
+}
+
+#[derive(Deserialize)]
+struct Fields {
+    id: Option<String>,
+    custom_id: Option<String>,
+    response: Option<Status>,
+    error: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Status {
+    status_code: Option<u16>,
+}
+
+impl Stored {
+    pub fn parse(line: &[u8]) -> Result<Self, String> {
+        let Fields { id, custom_id, response, error } = match serde_json::from_slice(line) {
+            Ok(fields) => fields,
+            Err(error) => return Err(error.to_string().replace("at line 1 column", "at column")),
+        };
+        if response.is_none() && error.is_none() {
+            return Err("it has neither a `response` nor an `error`".into());
+        }
+        let encoded = id.as_deref().and_then(|id| {
+            let (key, digest) = id.strip_prefix(ID_PREFIX).filter(|hex| hex.len() == 48)?.split_at_checked(32)?;
+            Some((Key::from_str_radix(key, 16).ok()?, u64::from_str_radix(digest, 16).ok()?))
+        });
+        let key = custom_id.as_deref().map(key_of_custom_id).or(encoded.map(|(key, _)| key));
+        Ok(Self {
+            has_custom_id: custom_id.is_some(),
+            key,
+            digest: encoded.filter(|(encoded, _)| Some(*encoded) == key).map(|(_, digest)| digest),
+            failed: error.is_some()
+                || response.and_then(|response| response.status_code).is_some_and(|code| code >= 400),
+        })
+    }
+}
