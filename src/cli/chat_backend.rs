@@ -11,7 +11,7 @@ use crate::args::api_base;
 use crate::engine::{EngineHandle, FinishReason, Output, Request};
 use crate::model::chat::{Chat, ChatTemplate};
 use crate::model::sampler::SamplingParams;
-use crate::model::tokenizer::Tokenizer;
+use crate::model::tokenizer::{Purpose, Tokenizer};
 
 /// A part of a streamed response.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct LocalModel {
 impl ChatBackend for LocalModel {
     fn respond(&self, messages: &[Value]) -> anyhow::Result<ResponseStream> {
         let chat = Chat { messages: messages.to_vec(), ..Chat::default() };
-        let prompt = self.chat.prompt(&self.tokenizer, &chat, false)?.tokens;
+        let prompt = self.chat.prompt(&self.tokenizer, &chat, false, Purpose::Local)?.tokens;
         let remaining = self.max_len.saturating_sub(prompt.len()).max(1);
         let request = Request {
             prompt,

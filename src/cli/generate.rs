@@ -19,7 +19,7 @@ use crate::engine::{FinishReason, Output, Request};
 use crate::model::chat::Chat;
 use crate::model::load::ModelFiles;
 use crate::model::sampler::SamplingParams;
-use crate::model::tokenizer::Tokenizer;
+use crate::model::tokenizer::{Purpose, Tokenizer};
 use crate::node::device::DeviceName;
 use crate::node::{Node, NodeConfig};
 
@@ -151,7 +151,7 @@ fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Res
     let text = prompt_text(args)?;
     let prompt = if args.chat {
         let messages = vec![json!({"role": "user", "content": text})];
-        files.chat()?.prompt(tokenizer, &Chat { messages, ..Chat::default() }, false)?.tokens
+        files.chat()?.prompt(tokenizer, &Chat { messages, ..Chat::default() }, false, Purpose::Local)?.tokens
     } else {
         tokenizer.encode(&text, true)?
     };

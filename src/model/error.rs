@@ -25,6 +25,12 @@ pub enum ModelError {
     /// Encoding or decoding failed.
     #[error("tokenizer: {0}")]
     Tokenizer(String),
+    /// Tokenizing stopped early, because the text is far longer than the context.
+    #[error("the text has about {estimate} tokens, and the context is {context}")]
+    TooManyTokens { estimate: usize, context: usize },
+    /// A part of the text can only be tokenized as a whole, which would take too much memory.
+    #[error("the text has {bytes} bytes in a row without a word boundary; the limit is {limit}")]
+    UnbrokenText { bytes: usize, limit: usize },
     /// The chat template is missing or failed to render.
     #[error("chat template: {0}")]
     Chat(String),

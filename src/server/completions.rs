@@ -16,8 +16,10 @@ use super::length::MaxTokens;
 use super::parser::ParserConfig;
 use super::request::{Options, check_choices, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
+use super::text::tokenize_error;
 use super::token_names::TokenNames;
 use crate::model::sampler::TokenLogprobs;
+use crate::model::tokenizer::Purpose;
 
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
@@ -80,19 +82,21 @@ pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: B
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let sources = read_inputs(&fields, "prompt", model)?;
     check_choices(sources.len(), options.n)?;
-    let text = model.text.clone();
-    let (options, prompts) = blocking(move || {
-        options.compile(&ParserConfig::default(), false, &*text)?;
-        Ok((options, read_prompts(sources, &*text, special, echo)?))
+    let (served, logprobs) = (model.clone(), options.sampling.logprobs.is_some());
+    let (options, prompts, specs) = blocking(move || {
+        options.compile(&ParserConfig::default(), false, &*served.text)?;
+        let (mut prompts, mut specs) = (Vec::new(), Vec::new());
+        for source in sources {
+            let prompt = read_prompt(source, &*served.text, options.purpose, special, echo)
+                .map_err(|error| tokenize_error("prompt", &error))?;
+            let max_tokens =
+                options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), &served)?;
+            specs.extend(options.specs(&prompt.tokens, max_tokens, echo && logprobs));
+            prompts.push(prompt);
+        }
+        Ok((options, prompts, specs))
     })
     .await?;
-
-    let logprobs = options.sampling.logprobs.is_some();
-    let mut specs = Vec::new();
-    for prompt in &prompts {
-        let max_tokens = options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), model)?;
-        specs.extend(options.specs(&prompt.tokens, max_tokens, echo && logprobs));
-    }
     let job = Job {
         specs,
         prompt_tokens: prompts.iter().map(|prompt| prompt.tokens.len()).sum(),
@@ -145,31 +149,32 @@ pub(super) fn read_inputs(fields: &Fields, field: &str, model: &Model) -> Result
         .collect()
 }
 
-fn read_prompts(sources: Vec<Input>, text: &dyn TextModel, special: bool, echo: bool) -> Result<Vec<Prompt>, ApiError> {
-    let tokenize_error =
-        |error: anyhow::Error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}"));
-    sources
-        .into_iter()
-        .map(|source| match source {
-            Input::Text(string) => {
-                let mut prompt = Prompt::new(text.encode(&string, special).map_err(tokenize_error)?, string);
-                if echo {
-                    let plain = text.encode(&prompt.text, false).map_err(tokenize_error)?;
-                    let added = (0..prompt.tokens.len()).find(|at| prompt.tokens[*at..].starts_with(&plain));
-                    prompt.compute_offsets(text, added.unwrap_or(0)).map_err(tokenize_error)?;
-                }
-                Ok(prompt)
+fn read_prompt(
+    source: Input,
+    text: &dyn TextModel,
+    purpose: Purpose,
+    special: bool,
+    echo: bool,
+) -> anyhow::Result<Prompt> {
+    match source {
+        Input::Text(string) => {
+            let mut prompt = Prompt::new(text.encode_for(purpose, &string, special)?, string);
+            if echo {
+                let plain = text.encode_for(purpose, &prompt.text, false)?;
+                let added = (0..prompt.tokens.len()).find(|at| prompt.tokens[*at..].starts_with(&plain));
+                prompt.compute_offsets(text, added.unwrap_or(0))?;
             }
-            Input::Tokens(tokens) => {
-                let mut prompt = Prompt::new(tokens, String::new());
-                if echo {
-                    prompt.text = text.decode(&prompt.tokens, false).map_err(tokenize_error)?;
-                    prompt.compute_offsets(text, 0).map_err(tokenize_error)?;
-                }
-                Ok(prompt)
+            Ok(prompt)
+        }
+        Input::Tokens(tokens) => {
+            let mut prompt = Prompt::new(tokens, String::new());
+            if echo {
+                prompt.text = text.decode(&prompt.tokens, false)?;
+                prompt.compute_offsets(text, 0)?;
             }
-        })
-        .collect()
+            Ok(prompt)
+        }
+    }
 }
 
 /// Formats completion responses.

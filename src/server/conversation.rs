@@ -7,8 +7,10 @@ use super::fields::{Fields, type_error};
 use super::parser::{ParserConfig, ReasoningMode, ToolCallFormat, control_token};
 use super::request::Options;
 use super::state::TextModel;
+use super::text::prompt_error;
 use super::tools::Tools;
 use crate::model::chat::{Chat, Ending, Prompt};
+use crate::model::tokenizer::Purpose;
 
 /// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {
@@ -62,7 +64,7 @@ impl Conversation {
         mut options: Options,
         text: &dyn TextModel,
     ) -> Result<(Options, Vec<u32>, ParserConfig), ApiError> {
-        let prompt = self.prompt(text)?;
+        let prompt = self.prompt(text, options.purpose)?;
         let template = self.template.as_deref().or(text.template()).unwrap_or_default();
         let calls = (!self.tools.callable.is_empty()).then(|| ToolCallFormat::detect(template));
         let parser_config = ParserConfig {
@@ -80,15 +82,14 @@ impl Conversation {
 
     /// Renders the prompt. Fails if the template silently ignores `tools` or `documents`, because the model would never
     /// see them.
-    pub(super) fn prompt(&self, text: &dyn TextModel) -> Result<Prompt, ApiError> {
+    pub(super) fn prompt(&self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
         if self.template.is_some() && !text.trusts_templates() {
             let reason = "the server was started without --trust-request-chat-template";
             return Err(ApiError::unsupported("chat_template", reason));
         }
         let template = self.template.as_deref();
-        let prompt = text.prompt(&self.chat, template, self.add_special).map_err(|error| {
-            ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}"))
-        })?;
+        let prompt =
+            text.prompt(&self.chat, template, self.add_special, purpose).map_err(|error| prompt_error(&error))?;
         let without_tools = Chat { tools: None, ..self.chat.clone() };
         let without_documents = Chat { documents: None, ..self.chat.clone() };
         for (field, given, without) in [

@@ -16,9 +16,11 @@ use super::fields::Fields;
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::{ServerState, TextModel};
+use super::text::tokenize_error;
 use crate::engine::{Flow, Output, Request, Stream};
 use crate::kv::name::Salt;
 use crate::model::sampler::SamplingParams;
+use crate::model::tokenizer::Purpose;
 
 /// Maximum inputs per request, as in OpenAI's API.
 const MAX_INPUTS: usize = 2048;
@@ -46,13 +48,10 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
     if sources.len() > MAX_INPUTS {
         return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MAX_INPUTS}", sources.len())));
     }
-    let text = model.text.clone();
-    let inputs = blocking(move || tokens(sources, &*text)).await?;
+    let (text, context) = (model.text.clone(), model.max_len);
+    let inputs: Vec<Vec<u32>> =
+        blocking(move || sources.into_iter().map(|source| tokens(source, &*text, context, salt)).collect()).await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
-    if let Some(long) = inputs.iter().map(Vec::len).find(|len| *len > model.max_len) {
-        let message = format!("an input has {long} tokens; the model's limit is {}", model.max_len);
-        return Err(ApiError::too_long(message, "input"));
-    }
     let mut embeddings = Vec::with_capacity(inputs.len());
     for inputs in inputs.chunks(BATCH_SIZE) {
         let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), salt, flow)));
@@ -79,19 +78,20 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
     Ok(Json(response).into_response())
 }
 
-fn tokens(sources: Vec<Input>, text: &dyn TextModel) -> Result<Vec<Vec<u32>>, ApiError> {
-    let tokens = sources.into_iter().map(|source| match source {
+fn tokens(source: Input, text: &dyn TextModel, context: usize, salt: Salt) -> Result<Vec<u32>, ApiError> {
+    let tokens = match source {
         Input::Text(input) => text
-            .encode(&input, true)
-            .map_err(|error| ApiError::field("input", format!("cannot tokenize `input`: {error:#}"))),
-        Input::Tokens(tokens) => Ok(tokens),
-    });
-    tokens
-        .map(|tokens| match tokens {
-            Ok(tokens) if tokens.is_empty() => Err(ApiError::field("input", "an entry of `input` is empty")),
-            other => other,
-        })
-        .collect()
+            .encode_for(Purpose::Prompt { context, salt }, &input, true)
+            .map_err(|error| tokenize_error("input", &error))?,
+        Input::Tokens(tokens) => tokens,
+    };
+    match tokens.len() {
+        0 => Err(ApiError::field("input", "an entry of `input` is empty")),
+        long if long > context => {
+            Err(ApiError::too_long(format!("an input has {long} tokens; the model's limit is {context}"), "input"))
+        }
+        _ => Ok(tokens),
+    }
 }
 
 fn request(prompt: Vec<u32>, salt: Salt, flow: Flow) -> Request {

@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::conversation::Conversation;
@@ -15,7 +16,8 @@ use super::error::ApiError;
 use super::fields::{Fields, token_ids};
 use super::job::blocking;
 use super::prometheus;
-use super::state::{ServerState, no_model};
+use super::state::{ServerState, TextModel, no_model};
+use super::text::tokenize_error;
 
 type Shared = State<Arc<ServerState>>;
 
@@ -99,25 +101,39 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
-    let text = model.text.clone();
-    let special = fields.bool("add_special_tokens")?;
-    let tokens = if fields.get("messages").is_some() {
-        let conversation = Conversation::read(&fields)?;
-        blocking(move || conversation.prompt(&*text)).await?.tokens
-    } else {
-        let prompt = fields.string("prompt")?.map(str::to_owned);
-        let prompt = prompt.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
-        blocking(move || {
-            text.encode(&prompt, special.unwrap_or(true))
-                .map_err(|error| ApiError::field("prompt", format!("cannot tokenize `prompt`: {error:#}")))
-        })
-        .await?
-    };
-    let mut response = json!({"count": tokens.len(), "max_model_len": model.max_len, "tokens": tokens});
-    if fields.bool("return_token_strs")?.unwrap_or(false) {
-        response["token_strs"] = tokens.iter().map(|&id| model.text.token_text(id)).collect();
+    let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
+    let special = fields.bool("add_special_tokens")?.unwrap_or(true);
+    let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
+    blocking(move || {
+        let tokens = match (fields.get("messages"), fields.string("prompt")) {
+            (Some(_), _) => Conversation::read(&fields)?.prompt(&*text, purpose)?.tokens,
+            (None, prompt) => {
+                let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
+                text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))?
+            }
+        };
+        let token_strs = with_strings.then_some(TokenStrings(&*text, &tokens));
+        Ok(Json(Tokenized { count: tokens.len(), max_model_len, tokens: &tokens, token_strs }).into_response())
+    })
+    .await
+}
+
+/// Serialized directly, because a `Value` would take many times the memory of the response.
+#[derive(Serialize)]
+struct Tokenized<'a> {
+    count: usize,
+    max_model_len: usize,
+    tokens: &'a [u32],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token_strs: Option<TokenStrings<'a>>,
+}
+
+struct TokenStrings<'a>(&'a dyn TextModel, &'a [u32]);
+
+impl Serialize for TokenStrings<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.1.iter().map(|&id| self.0.token_text(id)))
     }
-    Ok(Json(response).into_response())
 }
 
 /// Tokenizer metadata for clients that tokenize locally.

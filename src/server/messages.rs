@@ -34,8 +34,8 @@ pub(super) async fn count_tokens(state: Arc<ServerState>, body: Bytes) -> Respon
         let model = state.model(fields.string("model")?)?;
         let (chat, names) = to_chat_request(&fields)?;
         let conversation = Conversation::read(&Fields::from(chat)).map_err(|error| error.rename_fields(&names))?;
-        let text = model.text.clone();
-        let prompt = blocking(move || conversation.prompt(&*text)).await?;
+        let (text, purpose) = (model.text.clone(), model.counting());
+        let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
         Ok::<_, ApiError>(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())
     };
     count.await.unwrap_or_else(|error| (error.status, axum::Json(error_body(&error))).into_response())

@@ -14,6 +14,7 @@ use super::state::{Model, TextModel};
 use crate::engine::{Flow, Request};
 use crate::kv::name::Salt;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
+use crate::model::tokenizer::Purpose;
 
 /// Maximum choices per request (prompts times `n`).
 const MAX_CHOICES: usize = 256;
@@ -34,6 +35,8 @@ pub(super) struct Options {
     pub structured_output: Option<StructuredOutput>,
     pub stream: bool,
     pub include_usage: bool,
+    /// How the prompts are to be tokenized.
+    pub purpose: Purpose,
     salt: Salt,
     flow: Flow,
 }
@@ -119,6 +122,7 @@ impl Options {
         if !fields.bool("ignore_eos")?.unwrap_or(false) {
             stop_tokens.extend(&model.eos);
         }
+        let salt = cache::salt(fields, caller)?;
         Ok(Self {
             sampling: sampling(fields, model)?,
             max_tokens,
@@ -134,7 +138,8 @@ impl Options {
             structured_output: constraint::read(fields)?,
             stream,
             include_usage,
-            salt: cache::salt(fields, caller)?,
+            purpose: Purpose::Prompt { context: model.max_len, salt },
+            salt,
             flow: caller.flow(fields)?,
         })
     }

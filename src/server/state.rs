@@ -16,12 +16,15 @@ use crate::ingress::Runner;
 use crate::model::chat::{Chat, Prompt};
 use crate::model::sampler::SamplingParams;
 use crate::model::structured_output::Constraint;
+use crate::model::tokenizer::Purpose;
 use crate::node::ClearReport;
 
 /// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
 pub trait TextModel: Send + Sync {
     /// Tokenizes `text`; `add_special` adds the model's BOS and EOS tokens, if it uses them.
     fn encode(&self, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>>;
+    /// Like [`encode`](Self::encode), for a client's text: within the limits of `purpose`.
+    fn encode_for(&self, purpose: Purpose, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>>;
     fn decode(&self, tokens: &[u32], skip_special: bool) -> anyhow::Result<String>;
     /// Creates an incremental detokenizer.
     fn stream(&self, skip_special: bool) -> Box<dyn TextStream + '_>;
@@ -33,7 +36,13 @@ pub trait TextModel: Send + Sync {
     fn is_control(&self, id: u32) -> bool;
     /// Renders and tokenizes a chat; `template` overrides the model's chat template. Errors (an invalid chat, or no
     /// template) are returned to the client.
-    fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt>;
+    fn prompt(
+        &self,
+        chat: &Chat,
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<Prompt>;
     /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
@@ -76,6 +85,13 @@ pub struct Model {
     pub defaults: SamplingParams,
     /// Whether this is an embedding model.
     pub embeds: bool,
+}
+
+impl Model {
+    /// The purpose of tokenizing on routes that only count or list tokens.
+    pub(super) fn counting(&self) -> Purpose {
+        Purpose::Count { context: self.max_len }
+    }
 }
 
 /// Returns the current engine statistics.

@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use super::error::ApiError;
+use super::length::prompt_too_long;
 use super::state::{TextModel, TextStream};
 use crate::model::chat::{Chat, ChatTemplate, Prompt};
+use crate::model::error::ModelError;
 use crate::model::structured_output::{Constraint, GrammarCompiler};
-use crate::model::tokenizer::{DecodeStream, Tokenizer};
+use crate::model::tokenizer::{DecodeStream, Purpose, Tokenizer};
 
 /// A model's tokenizer, grammar compiler and optional chat template.
 pub struct ModelText {
@@ -64,6 +67,10 @@ impl TextModel for ModelText {
         Ok(self.tokenizer.encode(text, add_special)?)
     }
 
+    fn encode_for(&self, purpose: Purpose, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>> {
+        Ok(self.tokenizer.encode_for(purpose, text, add_special)?)
+    }
+
     fn decode(&self, tokens: &[u32], skip_special: bool) -> anyhow::Result<String> {
         Ok(self.tokenizer.decode(tokens, skip_special)?)
     }
@@ -85,8 +92,14 @@ impl TextModel for ModelText {
         self.tokenizer.is_special(id)
     }
 
-    fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt> {
-        Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special)?)
+    fn prompt(
+        &self,
+        chat: &Chat,
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<Prompt> {
+        Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special, purpose)?)
     }
 
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String> {
@@ -107,6 +120,26 @@ impl TextModel for ModelText {
 
     fn template(&self) -> Option<&str> {
         self.chat.as_ref().map(ChatTemplate::source)
+    }
+}
+
+/// The response to a failure to tokenize `field`.
+pub(super) fn tokenize_error(field: &str, error: &anyhow::Error) -> ApiError {
+    match error.downcast_ref() {
+        Some(&ModelError::TooManyTokens { estimate, context }) => {
+            let mut error = prompt_too_long(field, estimate, context);
+            error.message += " (its length is estimated from its beginning)";
+            error
+        }
+        _ => ApiError::field(field, format!("cannot tokenize `{field}`: {error:#}")),
+    }
+}
+
+/// The response to a failure of [`TextModel::prompt`].
+pub(super) fn prompt_error(error: &anyhow::Error) -> ApiError {
+    match error.downcast_ref() {
+        Some(ModelError::TooManyTokens { .. } | ModelError::UnbrokenText { .. }) => tokenize_error("messages", error),
+        _ => ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}")),
     }
 }
 

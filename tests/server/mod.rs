@@ -10,6 +10,7 @@ mod fairness;
 mod fields;
 mod http;
 mod lifecycle;
+mod long_text;
 mod python;
 mod real_engine;
 mod tools;

@@ -9,6 +9,7 @@ use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, 
 use distkv::model::chat::{Chat, Ending, Prompt};
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
 use distkv::model::structured_output::Constraint;
+use distkv::model::tokenizer::Purpose;
 use distkv::server::{Model, ServerState, TextModel, TextStream};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
@@ -28,6 +29,10 @@ pub struct ToyText {
 impl TextModel for ToyText {
     fn encode(&self, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>> {
         Ok(add_special.then_some(BOS).into_iter().chain(text.bytes().map(u32::from)).collect())
+    }
+
+    fn encode_for(&self, _: Purpose, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>> {
+        self.encode(text, add_special)
     }
 
     fn decode(&self, tokens: &[u32], _: bool) -> anyhow::Result<String> {
@@ -50,7 +55,7 @@ impl TextModel for ToyText {
         id >= BOS
     }
 
-    fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool) -> anyhow::Result<Prompt> {
+    fn prompt(&self, chat: &Chat, template: Option<&str>, add_special: bool, _: Purpose) -> anyhow::Result<Prompt> {
         let text = self.render(chat, template)?;
         Ok(Prompt { tokens: self.encode(&text, add_special)?, text })
     }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::ChatTemplate;
 use crate::model::error::{ModelError, Result};
-use crate::model::tokenizer::{MARK, Tokenizer};
+use crate::model::tokenizer::{MARK, Purpose, Tokenizer};
 
 /// The inputs of a chat template.
 #[derive(Clone, Debug, Default)]
@@ -45,12 +45,12 @@ impl ChatTemplate {
     /// themselves.
     ///
     /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
-    pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool) -> Result<Prompt> {
+    pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool, purpose: Purpose) -> Result<Prompt> {
         let has_special = |value: &Value| any_string(value, &|text| tokenizer.contains_special(text));
         let lists = [Some(&chat.messages), chat.tools.as_ref(), chat.documents.as_ref()];
         if !lists.into_iter().flatten().flatten().chain(chat.variables.values()).any(has_special) {
             let text = self.text(chat)?;
-            return Ok(Prompt { tokens: tokenizer.encode(&text, add_special)?, text });
+            return Ok(Prompt { tokens: tokenizer.encode_for(purpose, &text, add_special)?, text });
         }
         let mark = |value: &Value| map_strings(value, &|text| tokenizer.mark_specials(text));
         let marked = Chat {
@@ -61,7 +61,7 @@ impl ChatTemplate {
             ending: chat.ending,
         };
         let text = self.text(&marked)?;
-        Ok(Prompt { tokens: tokenizer.encode_marked(&text, add_special)?, text: text.replace(MARK, "") })
+        Ok(Prompt { tokens: tokenizer.encode_marked(purpose, &text, add_special)?, text: text.replace(MARK, "") })
     }
 
     /// Renders `chat` without tokenizing it.

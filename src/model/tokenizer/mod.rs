@@ -1,6 +1,11 @@
 //! The tokenizer, built from `tokenizer.json` or from GGUF metadata.
 
+mod cache;
+mod encoder;
+mod gate;
 mod gguf;
+mod patterns;
+mod pieces;
 mod special;
 mod stream;
 
@@ -8,13 +13,16 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
-use tokenizers::Tokenizer as Inner;
+use tokenizers::{Encoding, Token, Tokenizer as Inner};
 
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::Gguf;
 
+use encoder::Encoder;
+use pieces::Splitter;
 use special::{EscapingTokenizer, SpecialTokens};
 
+pub use encoder::Purpose;
 pub use special::MARK;
 pub use stream::DecodeStream;
 
@@ -26,14 +34,14 @@ pub struct Tokenizer {
 
 struct Shared {
     inner: Inner,
+    splitter: Splitter,
+    encoder: Encoder,
     specials: SpecialTokens,
     /// Built the first time that a message contains a special token string.
-    escaping: OnceLock<EscapingTokenizer>,
+    escaping: OnceLock<std::result::Result<EscapingTokenizer, String>>,
     mapping: ByteMapping,
-    /// Token prepended when encoding with `add_special`, if the inner tokenizer has no post-processor that does so.
-    prefix: Option<u32>,
-    /// Token appended under the same conditions as `prefix`.
-    suffix: Option<u32>,
+    /// The tokens that `add_special` puts before and after a text.
+    affixes: [Vec<u32>; 2],
     bos: Option<u32>,
     eos: Option<u32>,
 }
@@ -97,30 +105,43 @@ impl Tokenizer {
             ModelError::field(file, "decoder", problem)
         })?;
         let (specials, escaping) = (SpecialTokens::new(&inner)?, OnceLock::new());
-        Ok(Self { shared: Arc::new(Shared { inner, specials, escaping, mapping, prefix, suffix, bos, eos }) })
+        let (splitter, encoder) = (Splitter::new(&inner)?, Encoder::new());
+        let [mut before, mut after] =
+            post_processor_tokens(&inner).map_err(|problem| ModelError::field(file, "post_processor", problem))?;
+        before.extend(prefix);
+        after.extend(suffix);
+        let shared =
+            Shared { inner, splitter, encoder, specials, escaping, mapping, affixes: [before, after], bos, eos };
+        Ok(Self { shared: Arc::new(shared) })
     }
 
     /// Encodes `text`, parsing any special token strings in it. `add_special` also adds the special tokens that the
     /// model expects around a text, such as BOS.
     pub fn encode(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
-        let encoding =
-            self.shared.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
-        Ok(self.add_prefix_and_suffix(encoding.get_ids().to_vec(), add_special))
+        self.encode_for(Purpose::Local, text, add_special)
     }
 
-    /// Like [`encode`](Self::encode), but special token strings preceded by [`MARK`] are encoded as plain text.
-    pub fn encode_marked(&self, text: &str, add_special: bool) -> Result<Vec<u32>> {
-        let Shared { inner, specials, escaping, .. } = &*self.shared;
-        let ids = escaping.get_or_init(|| EscapingTokenizer::new(inner)).encode(specials, text, add_special)?;
-        Ok(self.add_prefix_and_suffix(ids, add_special))
+    /// Like [`encode`](Self::encode), within the limits of `purpose`.
+    pub fn encode_for(&self, purpose: Purpose, text: &str, add_special: bool) -> Result<Vec<u32>> {
+        let Shared { inner, splitter, encoder, .. } = &*self.shared;
+        Ok(self.with_affixes(encoder.encode(inner, splitter, text, purpose)?, add_special))
     }
 
-    /// Adds the prefix and suffix tokens to `ids` if `add_special` is set.
-    fn add_prefix_and_suffix(&self, ids: Vec<u32>, add_special: bool) -> Vec<u32> {
-        match (self.shared.prefix.filter(|_| add_special), self.shared.suffix.filter(|_| add_special)) {
-            (None, None) => ids,
-            (prefix, suffix) => prefix.into_iter().chain(ids).chain(suffix).collect(),
+    /// Like [`encode_for`](Self::encode_for), but special token strings preceded by [`MARK`] are encoded as plain text.
+    pub fn encode_marked(&self, purpose: Purpose, text: &str, add_special: bool) -> Result<Vec<u32>> {
+        let Shared { inner, specials, escaping, encoder, .. } = &*self.shared;
+        let escaping = escaping.get_or_init(|| EscapingTokenizer::new(inner).map_err(|error| error.to_string()));
+        let escaping = escaping.as_ref().map_err(|error| ModelError::Tokenizer(error.clone()))?;
+        Ok(self.with_affixes(escaping.encode(specials, encoder, text, purpose)?, add_special))
+    }
+
+    fn with_affixes(&self, mut ids: Vec<u32>, add_special: bool) -> Vec<u32> {
+        if add_special {
+            let [before, after] = &self.shared.affixes;
+            ids.splice(..0, before.iter().copied());
+            ids.extend(after);
         }
+        ids
     }
 
     /// Returns true if `text` contains the string of a special token.
@@ -255,6 +276,15 @@ impl ByteMapping {
     }
 }
 
+/// The tokens that the post-processor puts before and after a text, such as BOS.
+fn post_processor_tokens(inner: &Inner) -> std::result::Result<[Vec<u32>; 2], String> {
+    const TEXT: u32 = u32::MAX;
+    let text = Encoding::from_tokens(vec![Token::new(TEXT, "a".into(), (0, 1))], 0);
+    let processed = inner.post_process(text, None, true).map_err(|error| error.to_string())?;
+    let parts: Vec<Vec<u32>> = processed.get_ids().split(|id| *id == TEXT).map(<[u32]>::to_vec).collect();
+    parts.try_into().map_err(|_| "the template must contain the text exactly once".into())
+}
+
 /// Parses a SentencePiece byte-fallback token such as `<0xAB>`.
 fn byte_piece(token: &str) -> Option<u8> {
     let hex = token.strip_prefix("<0x")?.strip_suffix('>')?;
@@ -291,5 +321,7 @@ pub(crate) fn special_text<'a>(config: &'a Value, name: &str) -> Option<&'a str>
     token.as_str().or_else(|| token.get("content")?.as_str())
 }
 
+#[cfg(test)]
+mod piece_tests;
 #[cfg(test)]
 mod tests;

@@ -9,12 +9,14 @@ use std::collections::HashMap;
 use aho_corasick::{AhoCorasick, MatchKind};
 use tokenizers::{AddedToken, Tokenizer as Inner};
 
+use super::encoder::{Encoder, Purpose};
+use super::pieces::Splitter;
 use crate::model::error::{ModelError, Result};
 
 /// Escapes the special token string that follows it. A Unicode noncharacter, reserved for internal use.
 pub const MARK: char = '\u{fdd0}';
 /// Delimits the token id in an alias: the string that replaces an unescaped special token for [`EscapingTokenizer`].
-const ALIAS_DELIMITER: char = '\u{fdd1}';
+pub(super) const ALIAS_DELIMITER: char = '\u{fdd1}';
 
 /// A vocabulary's special tokens.
 pub(super) struct SpecialTokens {
@@ -67,13 +69,13 @@ impl SpecialTokens {
     }
 
     /// Replaces unescaped special tokens with their aliases for [`EscapingTokenizer`], and removes every [`MARK`].
-    fn replace_with_aliases(&self, text: &str) -> String {
+    pub(super) fn replace_with_aliases(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len() + 64);
         let mut rest = 0;
         for found in self.finder.iter().flat_map(|finder| finder.find_iter(text)) {
             let before = &text[rest..found.start()];
             // Drop a `MARK` that precedes no special token too: a template may have truncated a string right after it.
-            out.extend(before.chars().filter(|c| *c != MARK));
+            out.extend(before.split(MARK));
             if before.ends_with(MARK) {
                 out.push_str(&text[found.range()]);
             } else {
@@ -81,7 +83,7 @@ impl SpecialTokens {
             }
             rest = found.end();
         }
-        out.extend(text[rest..].chars().filter(|c| *c != MARK));
+        out.extend(text[rest..].split(MARK));
         out
     }
 }
@@ -93,13 +95,14 @@ fn alias(id: u32) -> String {
 /// A tokenizer that encodes special token strings as plain text. Real special tokens are added under aliases, so the
 /// `tokenizers` crate still splits the text around them as usual.
 pub(super) struct EscapingTokenizer {
-    inner: Inner,
+    pub(super) inner: Inner,
+    pub(super) splitter: Splitter,
     /// Maps each alias's id to the model's token id.
     alias_ids: HashMap<u32, u32>,
 }
 
 impl EscapingTokenizer {
-    pub(super) fn new(inner: &Inner) -> Self {
+    pub(super) fn new(inner: &Inner) -> Result<Self> {
         let mut escaping = inner.clone();
         escaping.set_encode_special_tokens(true);
         let mut specials = inner.get_added_tokens_decoder();
@@ -116,13 +119,22 @@ impl EscapingTokenizer {
             .collect();
         escaping.add_tokens(&aliases);
         let alias_ids = specials.keys().filter_map(|id| Some((escaping.token_to_id(&alias(*id))?, *id))).collect();
-        Self { inner: escaping, alias_ids }
+        Ok(Self { splitter: Splitter::new(&escaping)?, inner: escaping, alias_ids })
     }
 
     /// Encodes `text`, treating special token strings that are preceded by [`MARK`] as plain text.
-    pub(super) fn encode(&self, specials: &SpecialTokens, text: &str, add_special: bool) -> Result<Vec<u32>> {
-        let text = specials.replace_with_aliases(text);
-        let encoding = self.inner.encode_fast(text, add_special).map_err(|e| ModelError::Tokenizer(e.to_string()))?;
-        Ok(encoding.get_ids().iter().map(|id| self.alias_ids.get(id).copied().unwrap_or(*id)).collect())
+    pub(super) fn encode(
+        &self,
+        specials: &SpecialTokens,
+        encoder: &Encoder,
+        text: &str,
+        purpose: Purpose,
+    ) -> Result<Vec<u32>> {
+        let mut ids = encoder.encode(&self.inner, &self.splitter, &specials.replace_with_aliases(text), purpose)?;
+        let first_alias = self.alias_ids.keys().min().copied().unwrap_or(u32::MAX);
+        for id in ids.iter_mut().filter(|id| **id >= first_alias) {
+            *id = self.alias_ids.get(id).copied().unwrap_or(*id);
+        }
+        Ok(ids)
     }
 }

@@ -1,0 +1,68 @@
+//! Texts that are far longer than the context, with a real tokenizer.
+
+use std::sync::Arc;
+
+use distkv::model::chat::ChatTemplate;
+use distkv::model::structured_output::GrammarCompiler;
+use distkv::model::synth::write_tokenizer;
+use distkv::model::tokenizer::Tokenizer;
+use distkv::server::{Model, ModelText};
+use serde_json::{Value, json};
+
+use super::http::Server;
+use super::toy;
+
+/// One token per byte, and a context of 128 tokens.
+fn server() -> Server {
+    let dir = tempfile::tempdir().unwrap();
+    write_tokenizer(dir.path(), 320).unwrap();
+    let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
+    let chat = ChatTemplate::with_tokenizer("test", "{{ messages[0].content }}", &tokenizer).unwrap();
+    let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), 320, vec![257]));
+    let text = Arc::new(ModelText::new(tokenizer, Some(chat), compiler));
+    Server::start(Model { text, vocab: 320, embeds: true, ..toy::fixed_model("ok") })
+}
+
+fn user(text: &str) -> Value {
+    json!([{"role": "user", "content": text}])
+}
+
+#[test]
+fn every_route_refuses_a_long_prompt_after_its_beginning() {
+    let server = server();
+    // The digits of the toy vocabulary's words cannot be cut apart.
+    for text in ["some words ".repeat(100_000), "1".repeat(1_100_000)] {
+        for (path, body) in [
+            ("/v1/completions", json!({"prompt": ["short", text]})),
+            ("/v1/chat/completions", json!({"messages": user(&text)})),
+            ("/v1/responses", json!({"input": text})),
+            ("/v1/messages", json!({"messages": user(&text), "max_tokens": 4})),
+            ("/v1/embeddings", json!({"input": text})),
+        ] {
+            let reply = server.post(path, &body);
+            assert_eq!(reply.status, 400, "{path}");
+            let message = reply.json()["error"]["message"].as_str().unwrap().to_owned();
+            assert!(message.starts_with("prompt is too long: 1100000 tokens > 127 maximum"), "{path}: {message}");
+            assert!(message.contains("estimated"), "{path}: {message}");
+        }
+    }
+}
+
+#[test]
+fn a_text_longer_than_the_context_is_counted_unless_it_cannot_be_cut() {
+    let (server, text) = (server(), "some words ".repeat(2000));
+    let tokenized = server.post("/tokenize", &json!({"prompt": text, "return_token_strs": true})).json();
+    assert_eq!((&tokenized["count"], &tokenized["tokens"]), (&json!(text.len()), &json!(text.as_bytes())));
+    assert_eq!(tokenized["token_strs"][text.len() - 2], "s");
+    let counted = server.post("/v1/messages/count_tokens", &json!({"messages": user(&text)})).json();
+    assert_eq!(counted["input_tokens"], text.len());
+
+    let unbroken = "1".repeat(1_100_000);
+    for (path, body) in [
+        ("/tokenize", json!({"prompt": unbroken})),
+        ("/v1/messages/count_tokens", json!({"messages": user(&unbroken)})),
+    ] {
+        let reply = server.post(path, &body);
+        assert!(reply.status == 400 && reply.body.contains("1100000 bytes in a row without a word boundary"), "{path}");
+    }
+}
