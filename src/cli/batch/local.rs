@@ -38,7 +38,8 @@ pub fn lead(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
     // because `srun` would not stop the other ranks.
     let (options, (sender, planned)) = (args.plan_options(), oneshot::channel());
     std::thread::Builder::new().name("plan".into()).spawn(move || {
-        let report = |error: &_| status_line(format_args!("{}; waiting for the ranks to stop them", error_line(error)));
+        let report =
+            |error: &_| status_line(format_args!("{}; stopping once all ranks have joined", error_line(error)));
         drop(sender.send(Plan::new(&options).inspect_err(report)));
     })?;
     run(args, Some(rank), async { planned.await.context("reading the input failed")? })

@@ -23,6 +23,8 @@ use crate::log::status_line;
 
 /// Most distinct model names that are counted.
 const MAX_MODELS: usize = 64;
+/// A larger input takes long enough to plan that the user is told.
+const LARGE_INPUT_BYTES: u64 = 100 << 20;
 
 pub struct Options {
     pub input: PathBuf,
@@ -72,7 +74,11 @@ impl Plan {
     pub fn new(options: &Options) -> anyhow::Result<Self> {
         let context = || format!("--input {}", options.input.display());
         let file = File::open(&options.input).with_context(context)?;
-        let mut output = Output::open(&options.output, &file.metadata().with_context(context)?, options.wait_limit)?;
+        let metadata = file.metadata().with_context(context)?;
+        let mut output = Output::open(&options.output, &metadata, options.wait_limit)?;
+        if metadata.len() > LARGE_INPUT_BYTES {
+            status_line(format_args!("reading and sorting {}", options.input.display()));
+        }
         let scratch = output.scratch();
         let input = Input::new(&options.input, file, &scratch).with_context(context)?;
 
