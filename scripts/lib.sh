@@ -8,6 +8,8 @@ CACHE="$ROOT/.cache"
 DEMO_MODEL="${DEMO_MODEL:-$CACHE/models/SmolLM2-135M-Instruct}"
 # The demo model quantized to 4 bits; its golden outputs come from llama.cpp.
 TEST_MODEL="$CACHE/models/SmolLM2-135M-Instruct.Q4_1.gguf"
+# A small model that really calls tools.
+GRANITE_MODEL="$CACHE/models/granite-4.0-350m"
 # Tools that scripts/setup installed take precedence over older ones of the system.
 export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$CACHE/nextest/bin:$PATH"
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow};
 use serde_json::{Map, Value};
 
+use crate::args::options::Bytes;
 use crate::model::chat::ChatTemplate;
 use crate::model::load::ModelFiles;
 use crate::server::{Listener, ServerState, tls_acceptor};
@@ -17,6 +18,15 @@ pub struct ClientOptions {
     /// Keep a separate prefix cache for each API key, so that response times reveal nothing about others' prompts.
     #[arg(long, env = "DISTKV_CACHE_PER_API_KEY", help_heading = "Requests")]
     cache_per_api_key: bool,
+    /// Memory for recent responses, which `previous_response_id` refers to; 0 stores none.
+    #[arg(
+        long,
+        env = "DISTKV_RESPONSE_STORE",
+        value_name = "SIZE",
+        default_value = "256MiB",
+        help_heading = "Requests"
+    )]
+    pub response_store: Bytes,
     /// Allowed CORS origins, e.g. https://chat.example, or * for all. Localhost origins are always allowed.
     #[arg(long, env = "DISTKV_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', help_heading = "Requests")]
     pub allow_origin: Vec<String>,

@@ -15,7 +15,7 @@ use futures_util::Stream;
 use super::job::item_id;
 
 /// Request ID, supplied by the client or generated here. Client SDKs include it in their errors.
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// An access log entry. It is written on drop, so a client that disconnects mid-stream is logged too.
 struct LogEntry {
@@ -38,12 +38,13 @@ impl Drop for LogEntry {
     }
 }
 
-/// Middleware that logs the request and sets the response's request ID.
-pub(super) async fn log(request: Request, next: Next) -> Response {
+/// Middleware that logs the request and sets the request ID in it and in its response.
+pub(super) async fn log(mut request: Request, next: Next) -> Response {
     let client = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let id = request.headers().get(&REQUEST_ID).filter(|id| id.len() <= 128).cloned();
     let id = id.or_else(|| HeaderValue::from_str(&item_id("req")).ok());
+    request.headers_mut().extend(id.clone().map(|id| (REQUEST_ID, id)));
     let status = StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST);
     let mut entry = LogEntry { start: Instant::now(), client, method, path, status, bytes: 0, whole: false };
     let mut response = next.run(request).await;

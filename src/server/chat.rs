@@ -18,7 +18,20 @@ use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use super::request::{Options, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
 use super::token_names::TokenNames;
+use super::tools::ToolExtensions;
 use crate::model::sampler::TokenLogprobs;
+
+/// Pairs of a chat field and its name in the client's API, for error messages.
+pub(super) type FieldNames = Vec<(String, String)>;
+
+/// A chat completion request, or the translation of a request to another API.
+pub(super) struct ChatRequest {
+    pub fields: Fields,
+    pub names: FieldNames,
+    pub tools: ToolExtensions,
+    /// A `max_tokens` beyond the context window is lowered instead of refused.
+    pub clamps_max_tokens: bool,
+}
 
 pub(super) async fn chat_completions(
     state: Arc<ServerState>,
@@ -29,7 +42,8 @@ pub(super) async fn chat_completions(
     let fields = Fields::from_body(body).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
-    run(state, caller, fields, arrived, |model, options, parser_config| {
+    let request = ChatRequest { fields, names: Vec::new(), tools: ToolExtensions::default(), clamps_max_tokens: false };
+    run(state, caller, request, arrived, |model, options, parser_config| {
         Box::new(ChatFormatter {
             id: response_id("chatcmpl"),
             created: unix_time(),
@@ -60,23 +74,39 @@ pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
 pub(super) async fn run(
     state: Arc<ServerState>,
     caller: Caller,
-    fields: Fields,
+    request: ChatRequest,
     arrived: Instant,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
+    let response = generate(&state, caller, &request, arrived, formatter).await;
+    response.map_err(|error| error.rename_fields(&request.names))
+}
+
+/// Its errors name chat fields.
+async fn generate(
+    state: &Arc<ServerState>,
+    caller: Caller,
+    request: &ChatRequest,
+    arrived: Instant,
+    formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
+) -> Result<Response, ApiError> {
+    let fields = &request.fields;
     let model = state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, caller, model)?;
+    let mut options = Options::read(fields, caller, model)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
     }
+    if let (MaxTokens::Tokens(tokens), true) = (options.max_tokens, request.clamps_max_tokens) {
+        options.max_tokens = MaxTokens::AtMost(tokens);
+    }
     if fields.bool("echo")?.unwrap_or(false) {
         return Err(ApiError::unsupported("echo", "it is only implemented for /v1/completions"));
     }
-    options.sampling.logprobs = logprobs(&fields)?;
+    options.sampling.logprobs = logprobs(fields)?;
     validate_sampling(&options.sampling)?;
-    let conversation = Conversation::read(&fields)?;
+    let conversation = Conversation::with_tools(fields, &request.tools)?;
     let text = model.text.clone();
     let (options, prompt, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
@@ -88,7 +118,7 @@ pub(super) async fn run(
         arrived,
         formatter: formatter(model, &options, &parser_config),
     };
-    job.run(&state, model, admitted).await
+    job.run(state, model, admitted).await
 }
 
 fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {

@@ -4,9 +4,10 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
-use crate::model::structured_output::regex_rule;
+use crate::model::structured_output::{ALL_JSON_ESCAPES, regex_rule};
 
 mod gbnf;
+pub(super) mod quoted;
 pub(super) mod schema;
 
 /// A structured output constraint.
@@ -65,7 +66,7 @@ pub(super) fn json_rule(schema: &Value) -> String {
             schema.entry("x-guidance").or_insert_with(|| json!({"whitespace_pattern": SPACE}))
     {
         // Otherwise `\u00` could only continue as a control character, whichever letter the model meant.
-        options.entry("json_allow_general_unicode_escapes").or_insert(true.into());
+        options.entry(ALL_JSON_ESCAPES).or_insert(true.into());
     }
     format!("%json {schema}")
 }

@@ -1,16 +1,22 @@
 //! The inputs of the chat template: messages, tools, documents and template variables.
 
+pub(super) mod content;
+mod fit;
+mod message;
+mod probe;
+
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
-use super::fields::{Fields, type_error};
+use super::fields::Fields;
 use super::parser::{ParserConfig, ReasoningMode, ToolCallFormat, control_token};
 use super::request::Options;
 use super::state::TextModel;
 use super::text::prompt_error;
-use super::tools::Tools;
+use super::tools::{ToolExtensions, Tools};
 use crate::model::chat::{Chat, Ending, Prompt};
 use crate::model::tokenizer::Purpose;
+use probe::Probe;
 
 /// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {
@@ -24,12 +30,16 @@ pub(super) struct Conversation {
 
 impl Conversation {
     pub(super) fn read(fields: &Fields) -> Result<Self, ApiError> {
+        Self::with_tools(fields, &ToolExtensions::default())
+    }
+
+    pub(super) fn with_tools(fields: &Fields, extensions: &ToolExtensions) -> Result<Self, ApiError> {
         let messages =
             fields.array("messages")?.ok_or_else(|| ApiError::field("messages", "`messages` is required"))?;
         if messages.is_empty() {
             return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
-        let tools = Tools::read(fields)?;
+        let tools = Tools::read(fields, extensions)?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
             (Some(true), Some(true)) => {
                 return Err(ApiError::field(
@@ -42,7 +52,7 @@ impl Conversation {
             _ => Ending::GenerationPrompt,
         };
         let chat = Chat {
-            messages: messages.iter().enumerate().map(|(i, m)| message(i, m)).collect::<Result<_, _>>()?,
+            messages: message::normalize(messages)?,
             tools: (!tools.definitions.is_empty()).then(|| tools.definitions.clone()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
             variables: variables(fields)?,
@@ -60,12 +70,12 @@ impl Conversation {
     /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
     /// the grammar.
     pub(super) fn prepare(
-        &self,
+        mut self,
         mut options: Options,
         text: &dyn TextModel,
     ) -> Result<(Options, Vec<u32>, ParserConfig), ApiError> {
-        let prompt = self.prompt(text, options.purpose)?;
-        let template = self.template.as_deref().or(text.template()).unwrap_or_default();
+        let prompt = self.fit_and_render(text, options.purpose)?;
+        let template = self.template_source(text);
         let calls = (!self.tools.callable.is_empty()).then(|| ToolCallFormat::detect(template));
         let parser_config = ParserConfig {
             reasoning_mode: ReasoningMode::detect(template, &prompt.text),
@@ -76,31 +86,39 @@ impl Conversation {
             channels: template.contains("<|channel|>"),
         };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
+        options.stop.reasoning = Some(ParserConfig { tools: Vec::new(), ..parser_config.clone() });
         options.compile(&parser_config, self.tools.required, text)?;
         Ok((options, prompt.tokens, parser_config))
     }
 
+    pub(super) fn prompt(mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
+        self.fit_and_render(text, purpose)
+    }
+
+    fn template_source<'a>(&'a self, text: &'a dyn TextModel) -> &'a str {
+        self.template.as_deref().or(text.template()).unwrap_or_default()
+    }
+
     /// Renders the prompt. Fails if the template silently ignores `tools` or `documents`, because the model would never
     /// see them.
-    pub(super) fn prompt(&self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
+    fn fit_and_render(&mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
         if self.template.is_some() && !text.trusts_templates() {
             let reason = "the server was started without --trust-request-chat-template";
             return Err(ApiError::unsupported("chat_template", reason));
         }
-        let template = self.template.as_deref();
+        let (template, format) = (self.template.as_deref(), ToolCallFormat::detect(self.template_source(text)));
+        let probe = Probe::new(text, template, &self.chat);
+        fit::fit(&mut self.chat, &probe, format);
         let prompt =
             text.prompt(&self.chat, template, self.add_special, purpose).map_err(|error| prompt_error(&error))?;
-        let without_tools = Chat { tools: None, ..self.chat.clone() };
-        let without_documents = Chat { documents: None, ..self.chat.clone() };
-        for (field, given, without) in [
-            ("tools", self.chat.tools.is_some(), without_tools),
-            ("documents", self.chat.documents.is_some(), without_documents),
-        ] {
-            // If the prompt is the same without the field, the template ignores it. A render error means that it is
-            // used.
-            if given && text.render(&without, template).is_ok_and(|without| without == prompt.text) {
-                return Err(ApiError::unsupported(field, "this model's chat template ignores it"));
-            }
+        let ignored = |field| ApiError::unsupported(field, "this model's chat template ignores it");
+        if self.chat.tools.is_some() && !probe.uses_tools() {
+            return Err(ignored("tools"));
+        }
+        // An error without the documents means that they are used.
+        let without_documents = || text.render(&Chat { documents: None, ..self.chat.clone() }, template);
+        if self.chat.documents.is_some() && without_documents().is_ok_and(|without| without == prompt.text) {
+            return Err(ignored("documents"));
         }
         Ok(prompt)
     }
@@ -126,64 +144,5 @@ fn variables(fields: &Fields) -> Result<Map<String, Value>, ApiError> {
     }
 }
 
-/// Normalizes one message, flattening its content to a string.
-fn message(index: usize, value: &Value) -> Result<Value, ApiError> {
-    let field = |name: &str| format!("messages[{index}]{name}");
-    let Value::Object(message) = value else { return Err(type_error(&field(""), "an object", value)) };
-    let mut message = message.clone();
-    match message.get("role") {
-        // Chat templates expect the older name, `system`.
-        Some(Value::String(role)) if role == "developer" => {
-            message.insert("role".into(), "system".into());
-        }
-        Some(Value::String(_)) => {}
-        other => return Err(type_error(&field(".role"), "a string", other.unwrap_or(&Value::Null))),
-    }
-    let content = match message.get("content") {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(parts)) => text_parts(&field(".content"), parts)?,
-        Some(other) => return Err(type_error(&field(".content"), "a string or an array of parts", other)),
-    };
-    message.insert("content".into(), content.into());
-    // Clients echo back nulls and empty lists. Drop them, because templates test whether a key is present.
-    message.retain(|_, value| !value.is_null() && *value != Value::Array(Vec::new()));
-    if let Some(Value::Array(calls)) = message.get_mut("tool_calls") {
-        calls.iter_mut().for_each(parse_arguments);
-    }
-    Ok(Value::Object(message))
-}
-
-/// Joins text parts with newlines.
-fn text_parts(field: &str, parts: &[Value]) -> Result<String, ApiError> {
-    let mut texts = Vec::with_capacity(parts.len());
-    for part in parts {
-        let kind = part.get("type").and_then(Value::as_str);
-        let name = if kind == Some("refusal") { "refusal" } else { "text" };
-        match (kind, part.get(name)) {
-            (Some("text" | "input_text" | "output_text" | "refusal"), text) => match text {
-                Some(Value::String(text)) => texts.push(text.as_str()),
-                text => return Err(type_error(&format!("{field}.{name}"), "a string", text.unwrap_or(&Value::Null))),
-            },
-            (Some(kind), _) => {
-                return Err(ApiError::unsupported(
-                    field,
-                    &format!("only text input is supported, not content parts of type {kind:?}"),
-                ));
-            }
-            (None, _) => return Err(type_error(field, "an array of parts with a `type`", part)),
-        }
-    }
-    Ok(texts.join("\n"))
-}
-
-/// Parses tool call arguments, which clients send as a JSON string but templates expect as an object. Any other string
-/// is left unchanged.
-fn parse_arguments(call: &mut Value) {
-    if let Some(arguments) = call.pointer_mut("/function/arguments")
-        && let Value::String(text) = arguments
-        && let Ok(parsed @ Value::Object(_)) = serde_json::from_str(text)
-    {
-        *arguments = parsed;
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,10 @@
 //! CORS policy: localhost and the configured origins are allowed.
 
-use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
+use axum::http::{HeaderValue, Method, Uri, header};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
+
+use super::access_log::REQUEST_ID;
+use super::messages::ANTHROPIC_REQUEST_ID;
 
 /// Builds the CORS layer. `origins` holds entries such as `https://chat.example`, or `*` for all.
 pub(super) fn layer(origins: Vec<String>) -> CorsLayer {
@@ -10,9 +13,9 @@ pub(super) fn layer(origins: Vec<String>) -> CorsLayer {
     };
     CorsLayer::new()
         .allow_origin(AllowOrigin::predicate(allowed))
-        .allow_methods([Method::GET, Method::POST])
+        .allow_methods([Method::GET, Method::POST, Method::DELETE])
         .allow_headers(AllowHeaders::mirror_request())
-        .expose_headers([header::RETRY_AFTER, HeaderName::from_static("x-request-id")])
+        .expose_headers([header::RETRY_AFTER, REQUEST_ID, ANTHROPIC_REQUEST_ID])
         .max_age(std::time::Duration::from_secs(600))
 }
 

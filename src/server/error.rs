@@ -4,7 +4,9 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
+use super::length::prompt_too_long;
 use crate::engine::Rejected;
+use crate::schedule::PROMPT_TOO_LONG;
 
 /// An HTTP status and the fields of an OpenAI error body.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,6 +94,14 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message)
     }
 
+    /// The engine failed a request that it had accepted: 400 if the KV memory turned out too small for it, else 500.
+    pub fn failed(message: String) -> Self {
+        if message.starts_with(PROMPT_TOO_LONG) {
+            return Self { param: None, ..Self::too_long(message, "") };
+        }
+        Self::internal(message)
+    }
+
     /// 503: shutting down.
     pub fn draining() -> Self {
         Self {
@@ -145,7 +155,10 @@ impl From<Rejected> for ApiError {
     fn from(rejected: Rejected) -> Self {
         let message = rejected.to_string();
         match rejected {
-            Rejected::TooLong { .. } => Self { param: None, ..Self::too_long(message, "") },
+            Rejected::TooLong { tokens, limit } => {
+                let error = prompt_too_long("", tokens.saturating_sub(1), limit);
+                Self { param: None, message: error.message + ", or add KV memory to the cluster", ..error }
+            }
             // The queue drains one whole request at a time, and one second is the shortest useful `Retry-After`.
             Rejected::Overloaded { .. } => Self {
                 code: Some("overloaded"),
@@ -166,6 +179,8 @@ impl IntoResponse for ApiError {
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
+        // For routes with an error format of their own.
+        response.extensions_mut().insert(self);
         response
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::metrics::Metrics;
+use super::parser::{ParserConfig, ReasoningSplitter};
 use super::state::{TextModel, TextStream};
 use super::stop::{StopMatcher, StopResult};
 use crate::engine::{self, FinishReason, Output, Request};
@@ -29,6 +30,16 @@ pub(super) struct StopOptions {
     pub keep_control_tokens: bool,
     /// Control tokens that are always included, because the output parser needs them.
     pub marker_tokens: Vec<u32>,
+    /// The output's syntax, if it may begin with reasoning.
+    pub reasoning: Option<ParserConfig>,
+}
+
+impl StopOptions {
+    /// Stop strings are about the answer, unless one of them is there to stop at the end of the reasoning.
+    fn apply_to_reasoning(&self) -> bool {
+        let end = self.reasoning.as_ref().and_then(ParserConfig::reasoning_end);
+        end.is_some_and(|end| self.strings.iter().any(|stop| stop.contains(end)))
+    }
 }
 
 /// An output token with its logprobs and text offset.
@@ -71,6 +82,8 @@ pub(super) struct Generation<'a> {
     model: &'a dyn TextModel,
     text: Box<dyn TextStream + 'a>,
     stop: StopMatcher,
+    splitter: ReasoningSplitter,
+    stops_in_reasoning: bool,
     /// Stop strings are ignored within the first `min_tokens` tokens.
     min_tokens: usize,
     keep_control_tokens: bool,
@@ -90,6 +103,8 @@ pub(super) struct Generation<'a> {
     pub cached_tokens: usize,
     /// Tokens generated.
     pub generated: usize,
+    /// Generated tokens before the answer, if there was reasoning.
+    pub reasoning_tokens: usize,
 }
 
 impl<'a> Generation<'a> {
@@ -105,6 +120,8 @@ impl<'a> Generation<'a> {
             stream,
             model: text,
             text: text.stream(!params.stop.keep_control_tokens),
+            splitter: ReasoningSplitter::new(params.stop.reasoning.as_ref()),
+            stops_in_reasoning: params.stop.apply_to_reasoning(),
             stop: StopMatcher::new(params.stop.strings, params.stop.include_in_output),
             min_tokens: params.min_tokens,
             keep_control_tokens: params.stop.keep_control_tokens,
@@ -127,6 +144,7 @@ impl<'a> Generation<'a> {
             prompt_tokens: params.prompt_tokens,
             cached_tokens: 0,
             generated: 0,
+            reasoning_tokens: 0,
         }
     }
 
@@ -163,7 +181,9 @@ impl<'a> Generation<'a> {
             Output::Token { id, logprobs } => self.handle_token(id, logprobs),
             Output::Finished { reason } => {
                 let rest = self.text.finish();
-                let result = self.stop.push(&rest);
+                let (preamble, answer) = self.split(&rest);
+                self.emit(preamble, false);
+                let result = self.stop.push(&(answer + &self.splitter.finish()));
                 if result.stopped {
                     return self.finish_at_stop(result.text);
                 }
@@ -190,9 +210,12 @@ impl<'a> Generation<'a> {
             Err(error) => return self.fail(format!("cannot detokenize token {id}: {error:#}")),
         };
         self.decoded += text.chars().count();
+        let is_hidden = text.is_empty() && !self.keep_control_tokens && self.model.is_control(id);
+        let (preamble, text) = self.split(&text);
+        self.emit(preamble, false);
         let result = if self.generated <= self.min_tokens {
             StopResult { text, stopped: false }
-        } else if text.is_empty() && !self.keep_control_tokens && !self.stop.is_empty() && self.model.is_control(id) {
+        } else if is_hidden && !self.stop.is_empty() && (self.stops_in_reasoning || !self.splitter.is_reasoning()) {
             self.stop.push_hidden(&self.model.token_text(id))
         } else if text.is_empty() {
             return;
@@ -204,6 +227,15 @@ impl<'a> Generation<'a> {
         } else {
             self.emit(result.text, false);
         }
+    }
+
+    /// Splits new text into the part that stop strings do not apply to, and the rest.
+    fn split(&mut self, text: &str) -> (String, String) {
+        let (preamble, answer) = self.splitter.push(text);
+        if !preamble.is_empty() && self.splitter.has_reasoned() {
+            self.reasoning_tokens = self.generated;
+        }
+        if self.stops_in_reasoning { (String::new(), preamble + &answer) } else { (preamble, answer) }
     }
 
     /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped.

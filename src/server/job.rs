@@ -21,14 +21,16 @@ use super::state::{InflightGuard, Model, ServerState, TextModel};
 use crate::engine;
 use crate::model::sampler::TokenLogprobs;
 
-/// An SSE comment is sent after this long without an event, so that proxies keep the connection open during a long
-/// prefill.
+/// Something is sent after this long without an event, so that proxies and clients keep the connection open during a
+/// long prefill or a tool call that cannot be streamed.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Events buffered for a slow client before the server stops reading from the engine streams.
 const BACKLOG: usize = 64;
 
 /// Formats the response of one endpoint. The `on_*` methods return SSE events.
 pub(super) trait ResponseFormatter: Send + Sync {
+    /// Called before `on_start`, with what is known of the usage by then.
+    fn on_prompt_usage(&mut self, _: &Usage) {}
     /// Called before a choice's first text.
     fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent>;
     /// Called for each new piece of text.
@@ -38,8 +40,12 @@ pub(super) trait ResponseFormatter: Send + Sync {
     /// Called after all choices have finished.
     fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent>;
     /// Called instead of `on_done` if the request fails mid-stream.
-    fn on_error(&mut self, error: &ApiError) -> SseEvent {
-        SseEvent::data(&error.body())
+    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
+        vec![SseEvent::data(&error.body())]
+    }
+    /// Called after [`KEEP_ALIVE`] without an event.
+    fn on_idle(&mut self) -> Vec<SseEvent> {
+        vec![SseEvent(": waiting\n\n".into())]
     }
     /// Builds the non-streaming response body.
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value;
@@ -140,7 +146,7 @@ impl Running {
                     choice.tokens.extend(tokens);
                 }
                 Event::Finished(end) => choice.end = end,
-                Event::Failed(message) => return Err(ApiError::internal(message)),
+                Event::Failed(message) => return Err(ApiError::failed(message)),
             }
         }
         Ok(formatter.full_response(&collected, &usage))
@@ -169,25 +175,30 @@ impl Running {
     async fn send(self, mut formatter: Box<dyn ResponseFormatter>, frames: &SseSender) -> Option<()> {
         let Self { text, metrics, arrived, streams, mut usage } = self;
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
+        let mut last_sent = tokio::time::Instant::now();
         loop {
-            let next = match tokio::time::timeout(KEEP_ALIVE, choices.next(&mut usage)).await {
-                Ok(next) => next,
-                Err(_) => {
-                    frames.send(Ok(Bytes::from_static(b": waiting\n\n"))).await.ok()?;
-                    continue;
-                }
+            let Ok(next) = tokio::time::timeout_at(last_sent + KEEP_ALIVE, choices.next(&mut usage)).await else {
+                send(frames, formatter.on_idle()).await?;
+                last_sent = tokio::time::Instant::now();
+                continue;
             };
             let Some((index, event)) = next else { break };
             let events = match event {
-                Event::Started { prompt_logprobs } => formatter.on_start(index, prompt_logprobs.as_deref()),
+                Event::Started { prompt_logprobs } => {
+                    formatter.on_prompt_usage(&usage);
+                    formatter.on_start(index, prompt_logprobs.as_deref())
+                }
                 Event::Text { text, tokens } => formatter.on_text(index, &text, &tokens),
                 Event::Finished(end) => formatter.on_finish(index, &end),
                 // The error event ends the stream; `on_done` is skipped.
                 Event::Failed(message) => {
-                    return send(frames, [formatter.on_error(&ApiError::internal(message))]).await;
+                    return send(frames, formatter.on_error(&ApiError::failed(message))).await;
                 }
             };
-            send(frames, events).await?;
+            if !events.is_empty() {
+                send(frames, events).await?;
+                last_sent = tokio::time::Instant::now();
+            }
         }
         send(frames, formatter.on_done(&usage)).await
     }
@@ -231,8 +242,13 @@ impl<'a> Choices<'a> {
     /// The next event of any choice; `None` once all have ended.
     async fn next(&mut self, usage: &mut Usage) -> Option<(usize, Event)> {
         let (index, generation, event) = self.pending.next().await?;
+        // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
+        if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {
+            usage.cached_tokens += generation.cached_tokens;
+        }
         if matches!(event, Event::Finished(_) | Event::Failed(_)) {
-            usage.add(index, &generation);
+            usage.completion_tokens += generation.generated;
+            usage.reasoning_tokens += generation.reasoning_tokens;
         } else {
             self.pending.push(next_event(index, generation));
         }
@@ -248,31 +264,29 @@ fn next_event<'a>(index: usize, mut generation: Generation<'a>) -> NextEvent<'a>
 }
 
 /// Token usage of a request.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Usage {
     pub prompt_tokens: usize,
     pub completion_tokens: usize,
     pub cached_tokens: usize,
+    /// Part of `completion_tokens`.
+    pub reasoning_tokens: usize,
     n: usize,
 }
 
 impl Usage {
-    fn add(&mut self, choice: usize, generation: &Generation<'_>) {
-        self.completion_tokens += generation.generated;
-        // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
-        if choice.is_multiple_of(self.n.max(1)) {
-            self.cached_tokens += generation.cached_tokens;
-        }
-    }
-
     /// The `usage` object of completions and chat completions.
     pub(super) fn json(&self) -> Value {
-        json!({
+        let mut usage = json!({
             "prompt_tokens": self.prompt_tokens,
             "completion_tokens": self.completion_tokens,
             "total_tokens": self.prompt_tokens + self.completion_tokens,
             "prompt_tokens_details": {"cached_tokens": self.cached_tokens},
-        })
+        });
+        if self.reasoning_tokens > 0 {
+            usage["completion_tokens_details"] = json!({"reasoning_tokens": self.reasoning_tokens});
+        }
+        usage
     }
 }
 

@@ -27,8 +27,8 @@ pub(super) struct ApiKeys {
 pub(super) struct Caller {
     /// The salt from which a request's `cache_salt` derives its own.
     pub salt: Salt,
-    /// Identifies the key in the scheduler.
-    tenant: u64,
+    /// Identifies the key in the scheduler and in the response store.
+    pub tenant: u64,
     /// False for the keys in the key file, which belong to tenants and must not affect each other.
     pub is_operator: bool,
 }

@@ -37,7 +37,7 @@ impl MaxTokens {
 pub(super) fn prompt_too_long(field: &str, tokens: usize, limit: usize) -> ApiError {
     let message = format!(
         "prompt is too long: {tokens} tokens > {} maximum. This model's maximum context length is {limit} tokens, and \
-         at least one must be generated; shorten `{field}`",
+         at least one must be generated; shorten the prompt",
         limit.saturating_sub(1)
     );
     ApiError::too_long(message, field)

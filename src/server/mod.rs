@@ -15,7 +15,6 @@ mod completions;
 mod constraint;
 mod conversation;
 mod cors;
-mod custom_tools;
 mod embeddings;
 mod error;
 mod fields;
@@ -81,6 +80,7 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
             .route("/v1/completions", post(completions))
             .route("/v1/chat/completions", post(chat_completions))
             .route("/v1/responses", post(responses))
+            .route("/v1/responses/{id}", get(responses::get).delete(responses::delete))
             .route("/v1/messages", post(messages))
             .route("/v1/messages/count_tokens", post(count_tokens))
             .route("/v1/embeddings", post(embeddings))
@@ -106,6 +106,7 @@ fn router(state: Arc<ServerState>) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(state.max_body_bytes))
         .layer(RequestDecompressionLayer::new())
+        .layer(middleware::from_fn(messages::envelope))
         .layer(cors::layer(state.origins.clone()))
         .layer(middleware::from_fn(access_log::log))
         .with_state(state)
@@ -122,6 +123,7 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
     guarded_routes(&state)
         .layer(middleware::map_request(as_operator))
         .layer(DefaultBodyLimit::max(state.max_body_bytes))
+        .layer(middleware::from_fn(messages::envelope))
         .layer(middleware::from_fn(access_log::log))
         .with_state(state)
 }
@@ -184,7 +186,7 @@ async fn responses(
 
 async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
     let body = read_body(&state, body)?;
-    Ok(messages::count_tokens(state, body).await)
+    messages::count_tokens(state, body).await
 }
 
 async fn embeddings(
@@ -202,7 +204,7 @@ async fn messages(
     body: Body,
 ) -> HandlerResult {
     let body = read_body(&state, body)?;
-    Ok(messages::messages(state, caller, body).await)
+    messages::messages(state, caller, body).await
 }
 
 async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {

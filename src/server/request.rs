@@ -132,7 +132,7 @@ impl Options {
                 strings: stop(fields)?,
                 include_in_output: fields.bool("include_stop_str_in_output")?.unwrap_or(false),
                 keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
-                marker_tokens: Vec::new(),
+                ..StopOptions::default()
             },
             stop_tokens,
             structured_output: constraint::read(fields)?,

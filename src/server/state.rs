@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::error::ApiError;
 use super::keys::ApiKeys;
 use super::metrics::Metrics;
+use super::responses::ResponseStore;
 use crate::engine::{EngineHandle, EngineStats};
 use crate::ingress::Runner;
 use crate::model::chat::{Chat, Prompt};
@@ -114,6 +115,7 @@ pub struct ServerState {
     pub(super) max_body_bytes: usize,
     pub(super) drain_limit: Duration,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) responses: Arc<ResponseStore>,
     pub(super) runner: Option<Arc<Runner>>,
     pub(super) clear_cache: Option<ClearCache>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
@@ -138,6 +140,7 @@ impl ServerState {
             max_body_bytes: 32 << 20,
             drain_limit: Duration::from_secs(300),
             metrics,
+            responses: Arc::new(ResponseStore::new(256 << 20)),
             runner: None,
             clear_cache: None,
             started: unix_time(),
@@ -184,6 +187,12 @@ impl ServerState {
     /// Sets the maximum request body size in bytes (default 32 MiB).
     pub fn with_max_body_bytes(mut self, limit: usize) -> Self {
         self.max_body_bytes = limit;
+        self
+    }
+
+    /// Sets the memory for stored responses in bytes (default 256 MiB); 0 stores none.
+    pub fn with_response_store(mut self, bytes: usize) -> Self {
+        self.responses = Arc::new(ResponseStore::new(bytes));
         self
     }
 

@@ -1,10 +1,22 @@
 //! The `tools`, `tool_choice` and `parallel_tool_calls` request fields.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Value, json};
 
+use super::constraint::quoted::TextGrammar;
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::parser::Tool;
+
+/// What the other APIs can say about a tool and chat completions cannot, by the tool's name.
+#[derive(Debug, Default)]
+pub(super) struct ToolExtensions {
+    /// Tools that can be called, but that the model learns of from a message and not from the template's list.
+    pub deferred: BTreeSet<String>,
+    /// The grammars of tools that take free text.
+    pub grammars: BTreeMap<String, TextGrammar>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tools {
@@ -19,7 +31,7 @@ pub(super) struct Tools {
 }
 
 impl Tools {
-    pub(super) fn read(fields: &Fields) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, extensions: &ToolExtensions) -> Result<Self, ApiError> {
         if matches!(fields.get("tool_choice"), Some(Value::String(choice)) if choice == "none") {
             return Ok(Self::default());
         }
@@ -58,8 +70,16 @@ impl Tools {
         if required && callable.is_empty() {
             return Err(ApiError::field("tool_choice", "`tool_choice` requires a tool call, but `tools` is empty"));
         }
-        callable.iter_mut().for_each(|tool| tool.strict |= required);
-        Ok(Self { definitions: given.to_vec(), callable, required, parallel })
+        for tool in &mut callable {
+            tool.input = extensions.grammars.get(&tool.name).cloned();
+            tool.strict |= required || tool.input.is_some();
+        }
+        // A tool that the request selects by name is listed in any case.
+        let selected = callable.first().filter(|_| fields.get("tool_choice").is_some_and(Value::is_object));
+        let is_listed =
+            |name: &str| !extensions.deferred.contains(name) || selected.is_some_and(|tool| tool.name == name);
+        let definitions = given.iter().filter(|tool| tool["function"]["name"].as_str().is_some_and(is_listed));
+        Ok(Self { definitions: definitions.cloned().collect(), callable, required, parallel })
     }
 }
 
@@ -86,5 +106,5 @@ fn parse_tool(index: usize, tool: &Value) -> Result<Tool, ApiError> {
         Some(parameters @ Value::Object(_)) => parameters.clone(),
         Some(other) => return Err(type_error(&field(".function.parameters"), "a JSON schema", other)),
     };
-    Ok(Tool { name: name.to_owned(), parameters, strict: function["strict"] == true })
+    Ok(Tool { name: name.to_owned(), parameters, strict: function["strict"] == true, input: None })
 }

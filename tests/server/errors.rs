@@ -21,7 +21,6 @@ fn bad_requests_name_the_field() {
         body[field] = value;
         ("/v1/completions", body)
     };
-    let long = "x".repeat(200);
     let cases = [
         (text("prompt", Value::Null), "prompt", "`prompt` is required"),
         (text("prompt", json!([])), "prompt", "empty array"),
@@ -86,23 +85,6 @@ fn bad_requests_name_the_field() {
         (text("guided_json", json!(3)), "guided_json", "a JSON schema"),
         (("/detokenize", json!({"tokens": [999]})), "tokens", "outside the vocabulary"),
         (("/tokenize", json!({})), "prompt", "required"),
-        // The context is 128 tokens.
-        (
-            text("prompt", json!(long)),
-            "prompt",
-            "prompt is too long: 201 tokens > 127 maximum. This model's maximum context length is 128 tokens",
-        ),
-        (
-            text("max_tokens", json!(127)),
-            "max_tokens",
-            "you requested 129 tokens (2 in the messages, 127 in the completion)",
-        ),
-        (text("max_tokens", json!(u64::MAX)), "max_tokens", "`max_tokens` to at most 126"),
-        (
-            chat("messages", json!([{"role": "user", "content": long}])),
-            "messages",
-            "prompt is too long: 217 tokens > 127 maximum. This model's maximum context length is 128 tokens",
-        ),
     ];
     for ((path, body), param, message) in cases {
         let reply = server.post(path, &body);
@@ -111,9 +93,32 @@ fn bad_requests_name_the_field() {
         assert_eq!(error["param"], param, "{body}: {error}");
         assert!(error["message"].as_str().unwrap().contains(message), "{body}: {error}");
         assert_eq!(error["type"], "invalid_request_error");
-        let too_long =
-            message.contains("context length") || message.contains("requested") || message.contains("at most 126");
-        assert_eq!(error["code"] == "context_length_exceeded", too_long, "{error}");
+        assert_ne!(error["code"], "context_length_exceeded");
+    }
+}
+
+#[test]
+fn length_errors_use_the_words_that_agents_match() {
+    let server = Server::start(toy::fixed_model("x"));
+    let long = "a".repeat(200);
+    let too_long = |tokens| {
+        format!("prompt is too long: {tokens} tokens > 127 maximum. This model's maximum context length is 128 tokens")
+    };
+    let requested = "you requested 129 tokens (2 in the messages, 127 in the completion)";
+    for (path, body, param, message) in [
+        ("completions", json!({"prompt": long}), "prompt", too_long(201)),
+        ("chat/completions", json!({"messages": [{"role": "user", "content": long}]}), "messages", too_long(217)),
+        ("responses", json!({"input": long}), "input", too_long(217)),
+        ("completions", json!({"prompt": "a", "max_tokens": 127}), "max_tokens", requested.into()),
+        ("completions", json!({"prompt": "a", "max_tokens": u64::MAX}), "max_tokens", "to at most 126".into()),
+    ] {
+        let reply = server.post(&format!("/v1/{path}"), &body);
+        let error = reply.json()["error"].take();
+        assert_eq!(
+            (reply.status, &error["code"], &error["param"]),
+            (400, &json!("context_length_exceeded"), &json!(param))
+        );
+        assert!(error["message"].as_str().unwrap().contains(&message), "{error}");
     }
 }
 
@@ -318,7 +323,7 @@ fn engine_rejections_map_to_http_statuses() {
     assert_eq!(server.post("/v1/completions", &json!({"prompt": [2]})).status, 503);
     let long = server.post("/v1/completions", &json!({"prompt": [3]}));
     assert_eq!((long.status, long.json()["error"]["code"].as_str()), (400, Some("context_length_exceeded")));
-    assert!(long.json()["error"]["message"].as_str().unwrap().contains("the limit is 3"));
+    assert!(long.json()["error"]["message"].as_str().unwrap().contains("maximum context length is 3 tokens"));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The HTTP server over real sockets, with a toy model and a scripted engine.
 
 mod access;
+mod agents;
 mod bench;
 mod cache;
 mod chat;

@@ -126,9 +126,9 @@ fn messages_api_follows_anthropics_format() {
         .collect();
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), json!({"city": "Łódź"}));
 
-    let stopped = json!({"max_tokens": 50, "stop_sequences": ["city"], "messages": [{"role": "user", "content": "a"}]});
+    let stopped = json!({"max_tokens": 50, "stop_sequences": ["look"], "messages": [{"role": "user", "content": "a"}]});
     let response = server.post("/v1/messages", &stopped).json();
-    assert_eq!((&response["stop_reason"], &response["stop_sequence"]), (&json!("stop_sequence"), &json!("city")));
+    assert_eq!((&response["stop_reason"], &response["stop_sequence"]), (&json!("stop_sequence"), &json!("look")));
 
     let reply = server.post("/v1/messages", &json!({"messages": []}));
     assert_eq!((reply.status, &reply.json()["error"]["type"]), (400, &json!("invalid_request_error")));
@@ -176,7 +176,7 @@ fn responses_api_follows_openais_format() {
     let events = server.post("/v1/responses", &body).named_events();
     let inputs = events.iter().filter(|event| event["type"] == "response.custom_tool_call_input.done");
     assert_eq!(inputs.map(|event| &event["input"]).collect::<Vec<_>>(), [&called["input"]]);
-    body["tools"][0]["format"] = json!({"type": "grammar", "syntax": "lark", "definition": "start: \"a\""});
+    body["tools"][0]["format"] = json!({"type": "grammar", "syntax": "lark", "definition": "start: \"a"});
     assert_eq!(server.post("/v1/responses", &body).json()["error"]["param"], "tools[0].format");
 
     for (field, param) in [("previous_response_id", "previous_response_id"), ("max_output_tokens", "max_output_tokens")]

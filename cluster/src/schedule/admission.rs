@@ -1,5 +1,6 @@
 //! Admission of the head of the queue: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
 
+use super::PROMPT_TOO_LONG;
 use super::block_table::HeldLoan;
 use super::interface::Action;
 use super::loads::LoadPlan;
@@ -222,11 +223,11 @@ fn never_fits(s: &Sequence, memory: &Memory) -> Option<String> {
     let (need, windows, local, lent) = (s.footprint(), s.window_need(), memory.blocks(), memory.cluster.cap);
     if need > memory.reach() {
         return Some(format!(
-            "the prompt needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
+            "{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
         ));
     }
     (windows > 0 && local < need.min(windows + MIN_LOCAL_BLOCKS)).then(|| {
-        format!("the prompt's sliding windows need {windows} rBlocks, which cannot be borrowed; this node has {local}")
+        format!("{PROMPT_TOO_LONG}: its sliding windows need {windows} rBlocks, which cannot be borrowed; this node has {local}")
     })
 }
 

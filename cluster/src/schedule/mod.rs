@@ -37,6 +37,9 @@ mod sharing;
 mod waiting;
 pub mod windows;
 
+/// Starts the message of a request that fails because the KV memory cannot hold its prompt. Failures cross nodes as text.
+pub const PROMPT_TOO_LONG: &str = "prompt is too long";
+
 #[cfg(test)]
 mod cache_tests;
 #[cfg(test)]

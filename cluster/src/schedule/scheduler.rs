@@ -10,6 +10,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::PROMPT_TOO_LONG;
 use super::admission::{self, Admission};
 use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
 use super::block_table::HeldLoan;
@@ -428,7 +429,7 @@ impl Scheduler {
         } else if alone && s.footprint() > self.memory.reach() {
             let (need, local) = (s.footprint(), self.memory.blocks());
             let message = format!(
-                "the prompt needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}"
+                "{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}"
             );
             self.fail(index, message);
         } else {

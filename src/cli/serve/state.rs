@@ -30,7 +30,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
         cluster
     });
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
-    let state = args.clients.apply_access_control(state)?;
+    let state = args.clients.apply_access_control(state)?.with_response_store(args.clients.response_store.0);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
     state.metrics().register(|registry| {

@@ -6,6 +6,7 @@ mod operators;
 mod prompt;
 mod python;
 
+use std::borrow::Cow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -23,6 +24,10 @@ const DEFAULT: &str = "default";
 const TOOL_USE: &str = "tool_use";
 /// Limit on minijinja VM instructions per render. A chat of a thousand messages needs a few hundred thousand.
 const FUEL: u64 = 10_000_000;
+/// Some templates, such as that of gpt-oss, compare each message with all later ones. Chats of more than
+/// [`LONG_CHAT`] messages therefore get more.
+const LONG_CHAT_FUEL: u64 = 200_000_000;
+const LONG_CHAT: usize = 1000;
 
 /// A model's chat template. Cheap to clone, usable from any thread.
 #[derive(Clone)]
@@ -161,7 +166,10 @@ impl ChatTemplate {
         variables: &Map<String, Value>,
     ) -> Result<String> {
         let error = |e: Error| ModelError::Chat(describe(&e));
-        let environment = &self.shared.environment;
+        let mut environment = Cow::Borrowed(&self.shared.environment);
+        if messages.len() > LONG_CHAT {
+            environment.to_mut().set_fuel(Some(LONG_CHAT_FUEL));
+        }
         let template = match tools {
             Some(_) => environment.get_template(TOOL_USE).or_else(|_| environment.get_template(DEFAULT)),
             None => environment.get_template(DEFAULT),

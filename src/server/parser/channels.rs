@@ -4,11 +4,13 @@
 //! `<|channel|>analysis<|message|>…<|end|><|start|>assistant<|channel|>final<|message|>…`;
 //! a tool call has ` to=functions.NAME` in its header and the arguments as its message.
 
-use super::format::{json_rule, literal, marker_terminal};
+use super::grammar::marker_terminal;
+use super::reasoning::Phase;
 use super::{ParserConfig, Part, scan};
+use crate::server::constraint::literal;
 use crate::server::state::TextModel;
 
-const MESSAGE: &str = "<|message|>";
+pub(super) const MESSAGE: &str = "<|message|>";
 /// Markers that end a message; the last two also start the next header.
 const END_MARKERS: [&str; 5] = ["<|end|>", "<|call|>", "<|return|>", "<|start|>", "<|channel|>"];
 /// All markers that may be control tokens.
@@ -49,6 +51,14 @@ impl ChannelParser {
 
     pub(super) fn has_calls(&self) -> bool {
         self.call_count > 0
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        match self.target {
+            None => Phase::Undecided,
+            Some(Target::Reasoning) => Phase::Preamble,
+            Some(_) => Phase::Answer,
+        }
     }
 
     pub(super) fn push(&mut self, text: &str, parts: &mut Vec<Part>) {
@@ -125,10 +135,7 @@ pub(super) fn grammar(config: &ParserConfig, output_rules: Option<&str>, text: &
     for (i, tool) in config.tools.iter().enumerate().filter(|_| config.call_format.is_some()) {
         let header = literal(&format!("commentary {RECIPIENT}{} ", tool.name));
         alternatives.push(format!("call-{i}"));
-        rules += &format!(
-            "call-{i}: {channel} {header} {constrain} \"json\" {message} {}\n",
-            json_rule(&tool.enforced_schema())
-        );
+        rules += &format!("call-{i}: {channel} {header} {constrain} \"json\" {message} {}\n", tool.json_arguments());
     }
     if alternatives.is_empty() || config.strict_auto && output_rules.is_none() {
         alternatives.push(format!("{channel} \"final\" {message} /(?s:.*)/"));

@@ -3,11 +3,17 @@
 mod arguments;
 mod channels;
 mod format;
+mod grammar;
+mod reasoning;
 mod scan;
 mod tool_calls;
 
+use super::constraint::quoted::TextGrammar;
+use super::constraint::{json_rule, literal};
 use channels::ChannelParser;
-pub(super) use format::{ReasoningMode, ToolCallFormat, control_token, grammar};
+pub(super) use format::{ReasoningMode, ToolCallFormat};
+pub(super) use grammar::{control_token, grammar};
+pub(super) use reasoning::ReasoningSplitter;
 use tool_calls::ToolCallParser;
 
 /// A fragment of parsed output.
@@ -22,16 +28,29 @@ pub(super) enum Part {
 }
 
 /// A tool that may be called.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Tool {
     pub name: String,
     /// JSON schema of its arguments.
     pub parameters: serde_json::Value,
     /// A grammar holds the arguments to their schema.
     pub strict: bool,
+    /// The grammar of [`Tool::INPUT`], if that is the only argument of a strict tool.
+    pub input: Option<TextGrammar>,
 }
 
 impl Tool {
+    /// The name of the argument of a tool that takes free text.
+    pub(super) const INPUT: &str = "input";
+
+    /// A grammar fragment for the arguments as a JSON object.
+    fn json_arguments(&self) -> String {
+        match &self.input {
+            Some(input) => format!("{} {} \"}}\"", literal(&format!("{{\"{}\": ", Self::INPUT)), input.quoted()),
+            None => json_rule(&self.enforced_schema()),
+        }
+    }
+
     /// The schema that a grammar enforces on JSON arguments.
     fn enforced_schema(&self) -> serde_json::Value {
         if self.strict { self.parameters.clone() } else { serde_json::json!({"type": "object"}) }
@@ -54,6 +73,15 @@ pub(super) struct ParserConfig {
 }
 
 impl ParserConfig {
+    /// The marker that ends reasoning; `None` if the output has no reasoning.
+    pub(super) fn reasoning_end(&self) -> Option<&'static str> {
+        if self.channels {
+            Some("<|end|>")
+        } else {
+            Some(self.reasoning_mode.markers().1).filter(|end| !end.is_empty())
+        }
+    }
+
     /// The reasoning and tool call markers, which must reach the parser even if they are control tokens.
     pub(super) fn markers(&self) -> impl Iterator<Item = &'static str> + use<> {
         let (start_marker, end_marker) = self.reasoning_mode.markers();

@@ -44,13 +44,15 @@ fn check(config: &ParserConfig, output: &str, text: &str, reasoning: &str, calls
 }
 
 fn config_for(format: ToolCallFormat) -> ParserConfig {
-    ParserConfig { call_format: Some(format), parallel: true, ..ParserConfig::default() }
+    let tools = ["f", "g"].map(|name| Tool { name: name.into(), ..Tool::default() }).into();
+    ParserConfig { call_format: Some(format), tools, parallel: true, ..ParserConfig::default() }
 }
 
 #[test]
 fn tool_calls_are_parsed_in_every_format() {
     let a = || json!({"x": "}\"", "y": [1, {"z": null}]});
     let arguments = a().to_string();
+    let list = json!([{"name": "f", "arguments": a()}, {"name": "g", "arguments": {}}]);
     let two = [("f", a()), ("g", json!({}))];
     for (format, output) in [
         (ToolCallFormat::Hermes, format!("<tool_call>\n{{\"name\": \"f\", \"arguments\": {arguments}}}\n</tool_call>\n<tool_call>{{\"arguments\": {{}}, \"name\": \"g\"}}</tool_call>")),
@@ -60,6 +62,10 @@ fn tool_calls_are_parsed_in_every_format() {
         (ToolCallFormat::Python, "[f(x='}\"', y=[1, {'z': None}]), g()]".into()),
         (ToolCallFormat::MistralList, format!("[TOOL_CALLS] [{{\"name\": \"f\", \"arguments\": {arguments}, \"id\": \"a]}}\"}}, {{\"name\": \"g\", \"arguments\": {{}}}}]")),
         (ToolCallFormat::MistralNamed, format!("[TOOL_CALLS]f[ARGS]{arguments}[TOOL_CALLS]g[CALL_ID]123456789[ARGS]{{}}")),
+        (ToolCallFormat::KeyValue, "\n<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>}\"</arg_value>\n<arg_key>y</arg_key><arg_value>[1, {\"z\": null}]</arg_value>\n</tool_call>\n<tool_call>g</tool_call>".into()),
+        (ToolCallFormat::NameLine, format!("f\n{arguments}<|assistant|>g\n{{}}")),
+        (ToolCallFormat::GraniteList, format!("<|tool_call|>{list}")),
+        (ToolCallFormat::PhiList, format!("<|tool_call|>{list}<|/tool_call|>")),
         (ToolCallFormat::Gemma, "<|tool_call>call:f{x:<|\"|>}\"<|\"|>,y:[1,{z:null}]}<tool_call|><|tool_call>call:g{}<tool_call|>".into()),
     ] {
         check(&config_for(format), &output, "", "", &two);
@@ -79,6 +85,9 @@ fn text_that_resembles_a_call_stays_content() {
         (ToolCallFormat::Python, "See [f(x=1)]."),
         (ToolCallFormat::MistralList, "[TOOL] x"),
         (ToolCallFormat::Gemma, "<|tool_call>never mind"),
+        (ToolCallFormat::KeyValue, "<tool_call>never <b>mind"),
+        (ToolCallFormat::NameLine, "\nf\nis a letter"),
+        (ToolCallFormat::NameLine, "h\n{}"),
     ] {
         check(&config_for(format), output, output, "", &[]);
     }
@@ -136,6 +145,10 @@ fn formats_are_detected_from_the_chat_template() {
     for (template, format) in [
         ("<tool_call></tool_call>", ToolCallFormat::Hermes),
         ("<tool_call><function=f><parameter=p>", ToolCallFormat::Tagged),
+        ("<tool_call>{name}<arg_key>", ToolCallFormat::KeyValue),
+        ("[gMASK]<sop>{{ message.metadata }}", ToolCallFormat::NameLine),
+        ("respond with <|tool_call|>", ToolCallFormat::GraniteList),
+        ("<|tool|><|/tool|>", ToolCallFormat::PhiList),
         ("[TOOL_CALLS][", ToolCallFormat::MistralList),
         ("[TOOL_CALLS]f[ARGS]", ToolCallFormat::MistralNamed),
         ("<|tool_call>call:f{", ToolCallFormat::Gemma),
@@ -213,14 +226,17 @@ fn optional_strict_calls_must_match_their_schema() {
         (ToolCallFormat::Gemma, "<|tool_call>call:f{x:#}<tool_call|>"),
         (ToolCallFormat::Llama, "{\"name\": \"f\", \"parameters\": {\"x\": #}}"),
         (ToolCallFormat::Python, "[f(x=#)]"),
+        (ToolCallFormat::KeyValue, "<tool_call>f<arg_key>x</arg_key><arg_value>#</arg_value></tool_call>"),
+        (ToolCallFormat::NameLine, "f\n{\"x\": #}"),
+        (ToolCallFormat::PhiList, "<|tool_call|>[{\"name\": \"f\", \"arguments\": {\"x\": #}}]<|/tool_call|>"),
     ] {
         for mode in [ReasoningMode::Never, ReasoningMode::Optional(("<think>", "</think>"))] {
-            let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true }];
+            let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true, input: None }];
             let config = ParserConfig { reasoning_mode: mode, tools, strict_auto: true, ..config_for(format) };
             let (right, wrong) = (call.replace('#', "12"), call.replace('#', "\"a\""));
-            let allowed = grammars.accepts(&config, None, ["Plain text, <b> and more.", &right, &wrong]);
+            let allowed = grammars.accepts(&config, None, ["\nPlain text, <b> and more.", &right, &wrong]);
             assert_eq!(allowed, [true, true, false], "{format:?} {mode:?}");
-            if !matches!(format, ToolCallFormat::Llama | ToolCallFormat::Python) {
+            if !matches!(format, ToolCallFormat::Llama | ToolCallFormat::Python | ToolCallFormat::NameLine) {
                 let [right, wrong] = [right, wrong].map(|call| format!("I look. {call}"));
                 assert_eq!(grammars.accepts(&config, None, [&right, &wrong]), [true, false], "{format:?}");
             }
@@ -230,7 +246,7 @@ fn optional_strict_calls_must_match_their_schema() {
 
 #[test]
 fn harmony_enforces_structured_output_with_strict_tools() {
-    let tools = vec![Tool { name: "f".into(), parameters: json!({"type": "object"}), strict: true }];
+    let tools = vec![Tool { name: "f".into(), parameters: json!({"type": "object"}), strict: true, input: None }];
     let config = ParserConfig { channels: true, tools, strict_auto: true, ..config_for(ToolCallFormat::Hermes) };
     let outputs = ["<|channel|>final<|message|>yes", "<|channel|>final<|message|>perhaps"];
     let grammars = Grammars::new();
@@ -239,7 +255,7 @@ fn harmony_enforces_structured_output_with_strict_tools() {
 }
 
 /// A call of `name` in each format. Arguments are JSON values other than strings.
-fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 7] {
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 11] {
     fn gemma(value: &Value) -> String {
         let Value::Object(map) = value else { return value.to_string() };
         format!(
@@ -249,6 +265,8 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 7] {
     }
     let pairs = || arguments.as_object().unwrap().iter();
     let tags: String = pairs().map(|(key, value)| format!("<parameter={key}>\n{value}\n</parameter>\n")).collect();
+    let keys: String =
+        pairs().map(|(key, value)| format!("\n<arg_key>{key}</arg_key>\n<arg_value>{value}</arg_value>")).collect();
     let python = pairs().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
     let object = json!({"name": name, "arguments": arguments});
     [
@@ -259,6 +277,10 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 7] {
         (ToolCallFormat::Gemma, format!("<|tool_call>call:{name}{}<tool_call|>", gemma(arguments))),
         (ToolCallFormat::Llama, json!({"name": name, "parameters": arguments}).to_string()),
         (ToolCallFormat::Python, format!("[{name}({python})]")),
+        (ToolCallFormat::KeyValue, format!("<tool_call>{name}{keys}\n</tool_call>")),
+        (ToolCallFormat::NameLine, format!("{name}\n{arguments}")),
+        (ToolCallFormat::GraniteList, format!("<|tool_call|>[{object}]")),
+        (ToolCallFormat::PhiList, format!("<|tool_call|>[{object}]<|/tool_call|>")),
     ]
 }
 
@@ -274,7 +296,7 @@ fn assert_callable(tools: &[Tool], cases: &[(&str, Value, bool)]) {
 }
 
 fn strict(parameters: Value) -> Tool {
-    Tool { name: "f".into(), parameters, strict: true }
+    Tool { name: "f".into(), parameters, strict: true, input: None }
 }
 
 #[test]
@@ -322,7 +344,7 @@ fn optional_arguments_can_be_written_or_left_out() {
 fn only_strict_tools_are_held_to_their_schema() {
     // The grammar compiler does not support `uniqueItems`.
     let parameters = json!({"type": "object", "properties": {"x": {"type": "array", "uniqueItems": true}}});
-    let loose = Tool { name: "g".into(), parameters, strict: false };
+    let loose = Tool { name: "g".into(), parameters, ..Tool::default() };
     let tools = [strict(json!({"type": "object", "properties": {"x": {"type": "integer"}}})), loose];
     let cases = [
         ("f", json!({"x": 1}), true),
@@ -356,13 +378,13 @@ fn strings_between_tags_are_unquoted_whatever_their_schema_looks_like() {
 }
 
 #[test]
-fn any_character_can_be_written_as_a_unicode_escape() {
+fn every_escape_can_be_written_in_a_json_string() {
     let grammars = Grammars::new();
     let escaped = |c: char| c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")).collect::<String>();
     let characters = (0..0x100).chain((0x100..=0x10ffff).step_by(4099)).filter_map(char::from_u32);
-    let all = format!("\"{}\\u00F3\\n\\\"\"", characters.map(escaped).collect::<String>());
+    let all = format!("\"{}\\u00F3\\n\\/\\\\/\\b\\f\\r\\t\\\"\"", characters.map(escaped).collect::<String>());
     let accepts = |schema: Value, outputs| {
-        grammars.accepts(&ParserConfig::default(), Some(&format!("form: {}\n", format::json_rule(&schema))), outputs)
+        grammars.accepts(&ParserConfig::default(), Some(&format!("form: {}\n", json_rule(&schema))), outputs)
     };
     let object = format!("{{{all}: [{all}]}}");
     assert_eq!(accepts(json!({"type": "object"}), [&object, "{\"\\ud83d\": 1}"]), [true, false]);
@@ -370,4 +392,88 @@ fn any_character_can_be_written_as_a_unicode_escape() {
         accepts(json!({"type": "string", "maxLength": 1}), ["\"\\ud83d\\ude00\"", "\"\\u00f3w\""]),
         [true, false]
     );
+}
+
+#[test]
+fn an_escaped_solidus_is_allowed_only_in_json() {
+    let accepted = Grammars::new().accepts(&ParserConfig::default(), Some(r"form: /\\[a-z0-9]+/"), [r"\u002f", r"\/"]);
+    assert_eq!(accepted, [true, false]);
+}
+
+#[test]
+fn a_custom_tools_input_matches_its_grammar_in_every_format() {
+    let patch = r#"
+        ?start: "BEGIN"i LF line+ "\"end\"" // a "comment
+        line: ("+" | "a".."c") /[^\n0-9]*/ LF -> change
+            | DIGIT LF
+        %import common (LF, DIGIT)
+    "#;
+    let patch = TextGrammar::lark(patch).unwrap();
+    let nested = TextGrammar::lark("start: \"(\" start? \")\"\n%import common.WS\n%ignore WS").unwrap();
+    let open_ended = TextGrammar::regex("^a/.+$").unwrap();
+    let parameters = json!({"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]});
+    let grammars = Grammars::new();
+    for (grammar, input, expected) in [
+        (&patch, "Begin\n+say \"ó\\\t\"\nb/\n7\n\"end\"", true),
+        (&patch, "begin\n+1\n\"end\"", false),
+        (&patch, "begin\nd\n\"end\"", false),
+        (&patch, "begin\n+\n", false),
+        (&nested, "(\n( ))", true),
+        (&nested, "(()", false),
+        (&open_ended, "a/<b>", true),
+        (&open_ended, "a/", false),
+    ] {
+        let tools = vec![Tool { input: Some(grammar.clone()), ..strict(parameters.clone()) }];
+        let quoted = Value::from(input);
+        let object = |key: &str| format!("{{\"name\": \"f\", \"{key}\": {{\"input\": {quoted}}}}}");
+        for (format, call) in [
+            (ToolCallFormat::Hermes, format!("<tool_call>\n{}\n</tool_call>", object("arguments"))),
+            (ToolCallFormat::Llama, object("parameters")),
+            (ToolCallFormat::MistralNamed, format!("[TOOL_CALLS]f[ARGS]{{\"input\": {quoted}}}")),
+            (ToolCallFormat::Python, format!("[f(input={quoted})]")),
+            (ToolCallFormat::Gemma, format!("<|tool_call>call:f{{input:<|\"|>{input}<|\"|>}}<tool_call|>")),
+            (
+                ToolCallFormat::KeyValue,
+                format!("<tool_call>f<arg_key>input</arg_key><arg_value>{input}</arg_value></tool_call>"),
+            ),
+            (
+                ToolCallFormat::Tagged,
+                format!(
+                    "<tool_call>\n<function=f>\n<parameter=input>\n{input}\n</parameter>\n</function>\n</tool_call>"
+                ),
+            ),
+        ] {
+            let config = ParserConfig { tools: tools.clone(), ..config_for(format) };
+            assert_eq!(grammars.accepts(&config, None, [&call]), [expected], "{call}");
+            assert_eq!(parse(&config, &[&call]).2, [("f".to_owned(), json!({"input": input}))]);
+        }
+    }
+    for source in ["start: \"a", "start: /(/", "start: /a\\b/", "start: %json {}", "%import other.A", "start: \"a\".."]
+    {
+        assert!(TextGrammar::lark(source).is_err(), "{source}");
+    }
+}
+
+#[test]
+fn the_answer_is_split_from_the_reasoning_however_the_output_arrives() {
+    let think =
+        ParserConfig { reasoning_mode: ReasoningMode::Optional(("<think>", "</think>")), ..ParserConfig::default() };
+    let channels = ParserConfig { channels: true, ..ParserConfig::default() };
+    let analysis = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant<|channel|>final<|message|>";
+    for (config, preamble, answer) in [
+        (&think, "\n<think>ó</think>\n\n", "Yes </think>"),
+        (&think, "", " <thin"),
+        (&channels, analysis, "Yes."),
+        (&channels, "", "Plain."),
+    ] {
+        let output = format!("{preamble}{answer}");
+        for (at, _) in output.char_indices() {
+            let mut splitter = ReasoningSplitter::new(Some(config));
+            let (first, second) = (splitter.push(&output[..at]), splitter.push(&output[at..]));
+            assert_eq!(
+                (first.0 + &second.0, first.1 + &second.1 + &splitter.finish()),
+                (preamble.into(), answer.into())
+            );
+        }
+    }
 }

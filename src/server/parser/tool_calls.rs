@@ -28,6 +28,8 @@ enum State {
     Rest(scan::JsonScanner),
     /// Skipping to the end of the tool call.
     Tail,
+    /// Skipping the marker that closes a list of calls, if it comes.
+    ListEnd,
     /// No further call is allowed; the remaining output is discarded.
     Done,
 }
@@ -77,10 +79,8 @@ impl ToolCallParser {
                     parts.push(Part::Arguments(more));
                 }
                 if ended {
-                    let in_object = matches!(
-                        self.format,
-                        ToolCallFormat::Hermes | ToolCallFormat::Llama | ToolCallFormat::MistralList
-                    );
+                    let in_object =
+                        self.format.is_list() || matches!(self.format, ToolCallFormat::Hermes | ToolCallFormat::Llama);
                     self.state = if in_object { State::Rest(scan::JsonScanner::inside_object()) } else { State::Tail };
                 }
                 ended
@@ -94,6 +94,15 @@ impl ToolCallParser {
                 ended
             }
             State::Tail => self.tail(),
+            State::ListEnd => {
+                let (text, closing) = (self.held.trim_start(), self.format.closing());
+                if text.len() < closing.len() && closing.starts_with(text) {
+                    return false;
+                }
+                self.held = text.strip_prefix(closing).unwrap_or(text).to_owned();
+                self.state = State::Text(false);
+                true
+            }
             State::Done => {
                 self.held.clear();
                 false
@@ -115,6 +124,14 @@ impl ToolCallParser {
             if bare.starts_with(text) {
                 return false;
             }
+        }
+        if first && self.format == ToolCallFormat::NameLine {
+            match self.starts_with_name_line() {
+                Some(true) => self.state = State::Head,
+                Some(false) => self.state = State::Text(false),
+                None => return false,
+            }
+            return true;
         }
         if let Some(at) = self.held.find(opening) {
             let after = self.held.split_off(at + opening.len());
@@ -139,10 +156,39 @@ impl ToolCallParser {
         false
     }
 
+    /// Whether the held text is a tool's name on a line of its own, and then an object; `None` if it is too short to tell.
+    fn starts_with_name_line(&self) -> Option<bool> {
+        let text = self.held.trim_start();
+        let heads = || self.tools.iter().map(|tool| format!("{}\n{{", tool.name));
+        if heads().any(|head| text.starts_with(&head)) {
+            return Some(true);
+        }
+        (!heads().any(|head| head.starts_with(text))).then_some(false)
+    }
+
     fn head(&mut self, parts: &mut Vec<Part>) -> bool {
         match self.format {
             ToolCallFormat::Tagged => match parse_tagged(&self.held, &self.tools) {
                 Some((call, len)) => self.emit_calls(vec![call], len, parts),
+                None => false,
+            },
+            ToolCallFormat::KeyValue => match arguments::parse_key_values(&self.held, &self.tools) {
+                arguments::Head::Complete { call, len } => self.emit_calls(vec![call], len, parts),
+                arguments::Head::Incomplete => false,
+                _ => self.emit_as_text(parts),
+            },
+            ToolCallFormat::NameLine => match self.starts_with_name_line() {
+                Some(true) => {
+                    let held = std::mem::take(&mut self.held);
+                    let (name, arguments) = held.trim_start().split_once('\n').unwrap_or_default();
+                    self.held = arguments.to_owned();
+                    self.begin_call(name.to_owned(), parts)
+                }
+                // The marker also starts a message that is not a call.
+                Some(false) => {
+                    self.state = State::Text(false);
+                    true
+                }
                 None => false,
             },
             ToolCallFormat::Python => match python::parse_calls(&self.held) {
@@ -163,7 +209,11 @@ impl ToolCallParser {
                 self.held = after.trim_start().to_owned();
                 self.begin_call(name, parts)
             }
-            ToolCallFormat::Hermes | ToolCallFormat::Llama | ToolCallFormat::MistralList => {
+            ToolCallFormat::Hermes
+            | ToolCallFormat::Llama
+            | ToolCallFormat::MistralList
+            | ToolCallFormat::GraniteList
+            | ToolCallFormat::PhiList => {
                 let text = self.held.trim_start_matches(|c: char| c.is_whitespace() || ['[', ',', ';'].contains(&c));
                 match arguments::parse_head(text) {
                     arguments::Head::Streamable { name, at } => {
@@ -221,7 +271,7 @@ impl ToolCallParser {
             return true;
         }
         let closing = self.format.closing();
-        if !closing.is_empty() {
+        if !closing.is_empty() && !self.format.is_list() {
             let Some(at) = self.held.find(closing) else { return false };
             self.held.drain(..at + closing.len());
             self.state = State::Text(false);
@@ -232,7 +282,11 @@ impl ToolCallParser {
         if text.is_empty() {
             return false;
         }
-        self.state = if text.starts_with('{') { State::Head } else { State::Text(false) };
+        self.state = match text.starts_with('{') {
+            true => State::Head,
+            false if closing.is_empty() => State::Text(false),
+            false => State::ListEnd,
+        };
         let ended = text.strip_prefix(']');
         self.held = ended.unwrap_or(text).to_owned();
         true

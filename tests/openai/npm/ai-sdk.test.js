@@ -89,10 +89,8 @@ test("messages: streamText calls a tool and goes on with what it gave", () => ca
 test("responses: streamText calls a tool and goes on, with nothing stored", () =>
     callAndGoOn(responses, { openai: { store: false } }));
 
-// By default the SDK names what it was sent before, as an `item_reference`, and the
-// server keeps no answers.
-test("responses: the same by default is refused, which says what to set", () =>
-    assert.rejects(callAndGoOn(responses), (error) => error.data.error.param === "input[1]"));
+// By default the SDK sends an `item_reference` for each item that it received.
+test("responses: the same with stored items", () => callAndGoOn(responses));
 
 // Zod writes `propertyNames` that allow every name, and formats of its own beside a
 // pattern.

@@ -12,7 +12,7 @@ use crate::server::constraint::schema;
 /// Maximum nesting depth, as in serde_json. Model output can nest without bound.
 const MAX_DEPTH: usize = 128;
 
-/// The result of parsing the start of a JSON tool call.
+/// The result of parsing the start of a tool call.
 #[derive(Debug, PartialEq)]
 pub(super) enum Head {
     /// The name is known, and the arguments can be streamed from byte offset `at`.
@@ -115,11 +115,50 @@ pub(super) fn parse_tagged(text: &str, tools: &[Tool]) -> Option<((String, Value
         // One newline on each side belongs to the tags, not the value.
         let value = value.strip_prefix('\n').unwrap_or(value);
         let value = value.strip_suffix('\n').unwrap_or(value);
-        let root = tool.map_or(&Value::Null, |tool| &tool.parameters);
-        let schemas = schema::alternatives(root, &rules::arguments_of(root)["properties"][key]);
-        arguments.insert(key.to_owned(), typed(value, &schemas));
+        arguments.insert(key.to_owned(), argument(tool, key, value));
         rest = after;
     }
+}
+
+/// Parses `f<arg_key>a</arg_key><arg_value>1</arg_value>` up to `</tool_call>`, which is not counted in the length.
+pub(super) fn parse_key_values(text: &str, tools: &[Tool]) -> Head {
+    let Some((name, mut rest)) = text.find('<').map(|at| (text[..at].trim(), &text[at..])) else {
+        return Head::Incomplete;
+    };
+    let tool = tools.iter().find(|tool| tool.name == name);
+    let mut arguments = Map::new();
+    let mut pairs = || -> Result<usize, Head> {
+        while !rest.trim_start().starts_with("</tool_call>") {
+            if "</tool_call>".starts_with(rest.trim_start()) {
+                return Err(Head::Incomplete);
+            }
+            let (key, after) = element(rest, "<arg_key>", "</arg_key>")?;
+            let (value, after) = element(after, "<arg_value>", "</arg_value>")?;
+            arguments.insert(key.trim().to_owned(), argument(tool, key.trim(), value));
+            rest = after;
+        }
+        Ok(text.len() - rest.len())
+    };
+    match pairs() {
+        Ok(_) if name.is_empty() => Head::Invalid,
+        Ok(len) => Head::Complete { call: (name.to_owned(), arguments.into()), len },
+        Err(head) => head,
+    }
+}
+
+/// The content of the element that `text` starts with, and the text after it.
+fn element<'a>(text: &'a str, start: &str, end: &str) -> Result<(&'a str, &'a str), Head> {
+    match text.trim_start().strip_prefix(start) {
+        Some(rest) => rest.split_once(end).ok_or(Head::Incomplete),
+        None if start.starts_with(text.trim_start()) => Err(Head::Incomplete),
+        None => Err(Head::Invalid),
+    }
+}
+
+/// Converts the unquoted value of an argument to JSON, as the tool's schema suggests.
+fn argument(tool: Option<&Tool>, key: &str, value: &str) -> Value {
+    let root = tool.map_or(&Value::Null, |tool| &tool.parameters);
+    typed(value, &schema::alternatives(root, &rules::arguments_of(root)["properties"][key]))
 }
 
 /// Converts an unquoted value to JSON. It stays a string if it does not parse, or if `schemas` allow it only as one.
@@ -170,8 +209,11 @@ mod tests {
 
     #[test]
     fn tagged_values_are_typed_by_their_schema() {
-        let tools =
-            [Tool { name: "f".into(), parameters: json!({"properties": {"a": {"type": "string"}}}), strict: false }];
+        let tools = [Tool {
+            name: "f".into(),
+            parameters: json!({"properties": {"a": {"type": "string"}}}),
+            ..Tool::default()
+        }];
         let text = "\n<function=f>\n<parameter=a>\n12\n</parameter>\n<parameter=b>\n[1]\n</parameter>\n<parameter=c>x\ny</parameter>\n</function>\n";
         let arguments = json!({"a": "12", "b": [1], "c": "x\ny"});
         assert_eq!(parse_tagged(text, &tools), Some((("f".into(), arguments), text.len() - 1)));
@@ -195,7 +237,7 @@ mod tests {
             (json!({"type": "integer"}), "many", json!("many")),
         ] {
             let parameters = json!({"properties": {"a": schema}, "$defs": {"text": {"type": "string"}}});
-            let tools = [Tool { name: "f".into(), parameters, strict: false }];
+            let tools = [Tool { name: "f".into(), parameters, ..Tool::default() }];
             let call = parse_tagged(&format!("<function=f><parameter=a>\n{text}\n</parameter></function>"), &tools);
             assert_eq!(call.unwrap().0.1["a"], expected, "{text} as {schema}");
         }

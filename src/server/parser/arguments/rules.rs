@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::server::constraint::{json_rule, literal, schema};
-
-const END_TAG: &str = "\n</parameter>\n";
+use crate::server::parser::Tool;
 
 /// The properties of an object schema in order, each with its schema and whether it is required.
 pub(super) fn properties(object: &Value) -> Vec<(&str, &Value, bool)> {
@@ -44,16 +43,27 @@ pub(super) fn arguments_of(root: &Value) -> &Value {
     }
 }
 
-/// Rules in which `name` matches `<parameter=a>1</parameter>` for each argument. Strings are unquoted.
-pub(in super::super) fn tagged(name: &str, root: &Value) -> String {
-    let (mut rules, mut items) = (String::new(), Vec::new());
+/// The grammar of the tags around an argument.
+pub(in super::super) struct Tags<'a> {
+    /// The fragment before the value of the named argument.
+    pub start: &'a dyn Fn(&str) -> String,
+    /// The fragment after a value.
+    pub end: String,
+    /// A rule with the given name that matches any text and then [`end`](Self::end).
+    pub any_value: &'a dyn Fn(&str) -> String,
+}
+
+/// Rules in which `name` matches each argument between its tags. Strings are unquoted.
+pub(in super::super) fn tagged(name: &str, tool: &Tool, tags: &Tags<'_>) -> String {
+    let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
         let rule = format!("{name}-{index}");
-        rules += &match tagged_values(root, value) {
-            Some(values) => format!("{rule}: ({}) {}\n", values.join(" | "), literal(END_TAG)),
-            None => format!("{rule}[lazy]: /(?s:.*)\\n<\\/parameter>\\n/\n"),
+        rules += &match (&tool.input, tagged_values(root, value)) {
+            (Some(input), _) => format!("{rule}: {}\n", input.followed_by(&tags.end)),
+            (None, Some(values)) => format!("{rule}: ({}) {}\n", values.join(" | "), tags.end),
+            (None, None) => (tags.any_value)(&rule),
         };
-        items.push((format!("{} {rule}", literal(&format!("<parameter={key}>\n"))), required));
+        items.push((format!("{} {rule}", (tags.start)(key)), required));
     }
     let (all, more) = list(name, &items, "");
     format!("{name}: {all}\n{more}{rules}")
@@ -80,10 +90,11 @@ fn tagged_values(root: &Value, value: &Value) -> Option<Vec<String>> {
 }
 
 /// Rules in which `name` matches `a=1, b=2`.
-pub(in super::super) fn python(name: &str, root: &Value) -> String {
-    let (mut rules, mut items) = (String::new(), Vec::new());
+pub(in super::super) fn python(name: &str, tool: &Tool) -> String {
+    let (root, mut rules, mut items) = (&tool.parameters, String::new(), Vec::new());
     for (index, (key, value, required)) in properties(arguments_of(root)).into_iter().enumerate() {
-        rules += &format!("{name}-{index}: {}\n", json_rule(&schema::detached(root, value)));
+        let input = tool.input.as_ref().map(|input| input.quoted());
+        rules += &format!("{name}-{index}: {}\n", input.unwrap_or_else(|| json_rule(&schema::detached(root, value))));
         items.push((format!("{} {name}-{index}", literal(&format!("{key}="))), required));
     }
     let (all, more) = list(name, &items, "\", \"");
