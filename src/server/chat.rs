@@ -74,19 +74,19 @@ pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
 pub(super) async fn run(
     state: Arc<ServerState>,
     caller: Caller,
-    request: ChatRequest,
+    mut request: ChatRequest,
     arrived: Instant,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
-    let response = generate(&state, caller, &request, arrived, formatter).await;
-    response.map_err(|error| error.rename_fields(&request.names))
+    let names = std::mem::take(&mut request.names);
+    generate(&state, caller, request, arrived, formatter).await.map_err(|error| error.rename_fields(&names))
 }
 
 /// Its errors name chat fields.
 async fn generate(
     state: &Arc<ServerState>,
     caller: Caller,
-    request: &ChatRequest,
+    request: ChatRequest,
     arrived: Instant,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
@@ -107,6 +107,7 @@ async fn generate(
     options.sampling.logprobs = logprobs(fields)?;
     validate_sampling(&options.sampling)?;
     let conversation = Conversation::with_tools(fields, &request.tools)?;
+    drop(request);
     let text = model.text.clone();
     let (options, prompt, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;

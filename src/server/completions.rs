@@ -82,8 +82,11 @@ pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: B
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let sources = read_inputs(&fields, "prompt", model)?;
     check_choices(sources.len(), options.n)?;
+    let names = TokenNames::read(&fields)?;
     let (served, logprobs) = (model.clone(), options.sampling.logprobs.is_some());
     let (options, prompts, specs) = blocking(move || {
+        // Keeps the reservation until the texts are tokenized.
+        let _fields = fields;
         options.compile(&ParserConfig::default(), false, &*served.text)?;
         let (mut prompts, mut specs) = (Vec::new(), Vec::new());
         for source in sources {
@@ -112,7 +115,7 @@ pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: B
             n: options.n,
             logprobs,
             include_usage: options.include_usage,
-            names: TokenNames::read(&fields)?,
+            names,
         }),
     };
     job.run(&state, model, admitted).await

@@ -8,7 +8,7 @@ mod probe;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
-use super::fields::Fields;
+use super::fields::{Fields, Reservation};
 use super::parser::{ParserConfig, ReasoningMode, ToolCallFormat, control_token};
 use super::request::Options;
 use super::state::TextModel;
@@ -26,6 +26,7 @@ pub(super) struct Conversation {
     template: Option<String>,
     /// Add the tokenizer's BOS and EOS tokens to the prompt.
     add_special: bool,
+    _reservation: Reservation,
 }
 
 impl Conversation {
@@ -64,6 +65,7 @@ impl Conversation {
             template: fields.string("chat_template")?.map(str::to_owned),
             // Off by default, because the template emits BOS itself.
             add_special: fields.bool("add_special_tokens")?.unwrap_or(false),
+            _reservation: fields.reservation(),
         })
     }
 

@@ -49,8 +49,12 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
         return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MAX_INPUTS}", sources.len())));
     }
     let (text, context) = (model.text.clone(), model.max_len);
-    let inputs: Vec<Vec<u32>> =
-        blocking(move || sources.into_iter().map(|source| tokens(source, &*text, context, salt)).collect()).await?;
+    let inputs: Vec<Vec<u32>> = blocking(move || {
+        // Keeps the reservation until the texts are tokenized.
+        let _fields = fields;
+        sources.into_iter().map(|source| tokens(source, &*text, context, salt)).collect()
+    })
+    .await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
     let mut embeddings = Vec::with_capacity(inputs.len());
     for inputs in inputs.chunks(BATCH_SIZE) {

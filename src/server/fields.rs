@@ -1,31 +1,61 @@
 //! Typed access to the fields of a JSON request body. Every error names its field.
 
+use std::sync::Arc;
+
 use axum::body::Bytes;
 use serde_json::{Map, Value};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::ApiError;
 use super::job::blocking;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
 const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
+/// Parsing, translating and rendering make several copies of a body. Bodies above this size therefore take turns, up to
+/// `LARGE_BODIES_BYTES` at once.
+const LARGE_BODY_BYTES: usize = 1 << 20;
+const LARGE_BODIES_BYTES: usize = 32 << 20;
+static LARGE_BODIES: Semaphore = Semaphore::const_new(LARGE_BODIES_BYTES);
+
+/// A large body's share of `LARGE_BODIES`, which returns when the last clone is dropped.
+pub(super) type Reservation = Option<Arc<SemaphorePermit<'static>>>;
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
-pub(super) struct Fields(Map<String, Value>);
+///
+/// Drop it before waiting for the engine, because other large bodies wait for its reservation.
+pub(super) struct Fields {
+    map: Map<String, Value>,
+    reservation: Reservation,
+}
 
 impl Fields {
     /// Parses a body. Large bodies are parsed on the blocking pool.
     pub(super) async fn from_body(body: Bytes) -> Result<Self, ApiError> {
         if body.len() <= MAX_INLINE_PARSE_BYTES {
-            Self::parse(&body)
-        } else {
-            blocking(move || Self::parse(&body)).await
+            return Self::parse(&body);
         }
+        let mut reservation = None;
+        if body.len() > LARGE_BODY_BYTES {
+            let permit = LARGE_BODIES.acquire_many(body.len().min(LARGE_BODIES_BYTES) as u32).await;
+            reservation = Some(Arc::new(permit.expect("the semaphore is never closed")));
+        }
+        blocking(move || Ok(Self { reservation, ..Self::parse(&body)? })).await
+    }
+
+    /// The translation of this request to another API.
+    pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
+        Self { map, reservation: self.reservation() }
+    }
+
+    /// For work on a copy of the fields, which continues even if the client disconnects.
+    pub(super) fn reservation(&self) -> Reservation {
+        self.reservation.clone()
     }
 
     fn parse(body: &[u8]) -> Result<Self, ApiError> {
         // Some Windows programs prepend a UTF-8 byte order mark.
         match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
-            Ok(Value::Object(map)) => Ok(Self(map)),
+            Ok(Value::Object(map)) => Ok(map.into()),
             Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
             // serde_json's message ends with the line and the column.
             Err(error) => Err(ApiError::invalid(format!("the body is not valid JSON: {error}"))),
@@ -33,11 +63,11 @@ impl Fields {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&String, &Value)> {
-        self.0.iter()
+        self.map.iter()
     }
 
     pub(super) fn get(&self, field: &str) -> Option<&Value> {
-        self.0.get(field).filter(|value| !value.is_null())
+        self.map.get(field).filter(|value| !value.is_null())
     }
 
     fn read<T>(&self, field: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, ApiError> {
@@ -95,8 +125,8 @@ impl Fields {
 }
 
 impl From<Map<String, Value>> for Fields {
-    fn from(fields: Map<String, Value>) -> Self {
-        Self(fields)
+    fn from(map: Map<String, Value>) -> Self {
+        Self { map, reservation: None }
     }
 }
 
@@ -144,4 +174,26 @@ pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<V
             None => Err(type_error(field, "an array of token ids", value)),
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_large_body_waits_until_all_copies_of_an_earlier_one_are_dropped() {
+        let body = |bytes: usize| Bytes::from("{}".to_owned() + &" ".repeat(bytes - 2));
+        let first = Fields::from_body(body(LARGE_BODIES_BYTES + 1)).await.unwrap();
+        let translated = first.translated(Map::new());
+        drop(first);
+        let mut second = Box::pin(Fields::from_body(body(LARGE_BODY_BYTES + 1)));
+        assert!((&mut second).now_or_never().is_none());
+        Fields::from_body(body(LARGE_BODY_BYTES)).await.unwrap();
+        assert_eq!(LARGE_BODIES.available_permits(), 0);
+        drop(translated);
+        let _second = second.await.unwrap();
+        assert_eq!(LARGE_BODIES.available_permits(), LARGE_BODIES_BYTES - LARGE_BODY_BYTES - 1);
+    }
 }

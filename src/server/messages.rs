@@ -35,7 +35,9 @@ pub(super) async fn messages(state: Arc<ServerState>, caller: Caller, body: Byte
     }
     require_single_choice(&fields)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    chat::run(state, caller, request::translate(&fields)?, arrived, |model, _, parser_config| {
+    let request = request::translate(&fields)?;
+    drop(fields);
+    chat::run(state, caller, request, arrived, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
     })
     .await

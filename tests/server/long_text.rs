@@ -1,7 +1,8 @@
-//! Texts that are far longer than the context, with a real tokenizer.
+//! Large request bodies, and texts that are far longer than the context.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
+use distkv::engine::{FinishReason, Output};
 use distkv::model::chat::ChatTemplate;
 use distkv::model::structured_output::GrammarCompiler;
 use distkv::model::synth::write_tokenizer;
@@ -9,7 +10,8 @@ use distkv::model::tokenizer::Tokenizer;
 use distkv::server::{Model, ModelText};
 use serde_json::{Value, json};
 
-use super::http::Server;
+use super::cache::routes;
+use super::http::{HttpResponse, Server, TIMEOUT};
 use super::toy;
 
 /// One token per byte, and a context of 128 tokens.
@@ -64,5 +66,33 @@ fn a_text_longer_than_the_context_is_counted_unless_it_cannot_be_cut() {
     ] {
         let reply = server.post(path, &body);
         assert!(reply.status == 400 && reply.body.contains("1100000 bytes in a row without a word boundary"), "{path}");
+    }
+}
+
+#[test]
+fn a_running_request_does_not_hold_up_other_large_bodies() {
+    let (sender, submitted) = mpsc::channel();
+    let model = toy::model(move |request| {
+        sender.send(request).unwrap();
+        Ok(())
+    });
+    let server = Server::start(Model { embeds: true, ..model });
+    // More than half of what may be preprocessed at once.
+    let padding = " ".repeat(17 << 20);
+    // The second completion shows that the embedding request does not hold its share either.
+    let running: Vec<_> = (routes().into_iter().cycle().take(6))
+        .map(|(path, mut body)| {
+            body["n"] = Value::Null;
+            let socket = server.open("POST", path, &[], (body.to_string() + &padding).as_bytes());
+            (socket, submitted.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{path} is held up")))
+        })
+        .collect();
+    for (socket, request) in running {
+        request.started(0);
+        if request.request.max_tokens == 0 {
+            request.send(Output::Embedding(vec![1.0]));
+        }
+        request.finish(FinishReason::Stop);
+        assert_eq!(HttpResponse::read(socket).status, 200);
     }
 }

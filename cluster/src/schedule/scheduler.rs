@@ -204,8 +204,8 @@ impl Scheduler {
         self.count_hits();
     }
 
-    /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves once
-    /// its last step has finished, and later resumes from the prefix cache. One with loans stays, as that would cost more.
+    /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves
+    /// once its last step has finished, and resumes from the prefix cache. One with loans is too costly to displace.
     fn displace(&mut self) {
         let is_full = self.admitted.len() >= self.config.max_sequences;
         if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.rewinds) {

@@ -29,8 +29,8 @@ pub enum Purpose {
     Local,
     /// A client wants the tokens or their number, however many there are.
     Count { context: usize },
-    /// A prompt. Tokenizing stops at twice the context length, so that an error usually has the exact length. Pieces are
-    /// cached under `salt`: like those of the prefix cache, their timing tells nothing to clients with another salt.
+    /// A prompt. Tokenizing stops at twice the context length, so that an error usually has the exact length. Pieces
+    /// are cached under `salt`, so that, as with the prefix cache, timing tells nothing to clients with another salt.
     Prompt { context: usize, salt: Salt },
 }
 

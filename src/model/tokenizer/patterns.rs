@@ -21,9 +21,9 @@ pub const RUNS: [&str; 5] = [PUNCTUATION, FALCON_PUNCTUATION, DIGIT, DIGITS, THR
 
 /// True if each of [`WORDS`] splits between these characters, and the matches on one side do not depend on the other.
 ///
-/// In those patterns a space continues only a run of whitespace, a digit is followed only by a digit, and a letter only by
-/// a letter, a mark or an apostrophe. None looks behind, and the only lookahead follows whitespace. NFC does not change
-/// that: it composes no `next` with its predecessor, and leaves the letters listed here letters.
+/// In those patterns a space continues only a run of whitespace, a digit is followed only by a digit, and a letter
+/// only by a letter, a mark or an apostrophe. None looks behind, and the only lookahead follows whitespace. NFC does
+/// not change that: it composes no `next` with its predecessor, and leaves the letters listed here letters.
 pub fn is_word_end(previous: char, next: char) -> bool {
     let is_separator = next.is_ascii() && next != '\'' || matches!(next, '、' | '。' | '，');
     match previous {

@@ -40,8 +40,8 @@ pub(super) struct Piece<'a> {
 enum Rule {
     /// At word ends, for known pre-tokenizer patterns.
     Words,
-    /// For BPE over unsplit text: between two symbols of the vocabulary that are adjacent in none of its tokens, so that
-    /// no merge joins them.
+    /// For BPE over unsplit text: between two symbols of the vocabulary that are adjacent in none of its tokens, so
+    /// that no merge joins them.
     Merges { symbols: Symbols, alphabet: HashSet<char>, joined: HashSet<(char, char)> },
     /// Nowhere, because nothing is known about this tokenizer.
     Never,

@@ -57,7 +57,7 @@ pub(super) fn translate(fields: &Fields) -> Result<ChatRequest, ApiError> {
     tool_choice(fields, &mut chat)?;
     output_options(fields, &mut chat, &mut names)?;
     let tools = ToolExtensions { deferred, ..ToolExtensions::default() };
-    Ok(ChatRequest { fields: chat.into(), names, tools, clamps_max_tokens: true })
+    Ok(ChatRequest { fields: fields.translated(chat), names, tools, clamps_max_tokens: true })
 }
 
 fn tool_choice(fields: &Fields, chat: &mut Map<String, Value>) -> Result<(), ApiError> {

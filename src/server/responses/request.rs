@@ -77,7 +77,10 @@ pub(super) fn translate(
             if is_named && choice["name"].is_string() { named() } else { choice.clone() },
         );
     }
-    Ok((ChatRequest { fields: chat.into(), names, tools: tools.extensions, clamps_max_tokens: true }, tools.toolbox))
+    Ok((
+        ChatRequest { fields: fields.translated(chat), names, tools: tools.extensions, clamps_max_tokens: true },
+        tools.toolbox,
+    ))
 }
 
 /// Converts input items to chat messages.
