@@ -25,7 +25,17 @@ pub(super) type Reservation = Option<Arc<SemaphorePermit<'static>>>;
 /// Drop it before waiting for the engine, because other large bodies wait for its reservation.
 pub(super) struct Fields {
     map: Map<String, Value>,
+    /// The size of the body.
+    bytes: usize,
     reservation: Reservation,
+}
+
+async fn reserve(bytes: usize) -> Reservation {
+    if bytes <= LARGE_BODY_BYTES {
+        return None;
+    }
+    let permit = LARGE_BODIES.acquire_many(bytes.min(LARGE_BODIES_BYTES) as u32).await;
+    Some(Arc::new(permit.expect("the semaphore is never closed")))
 }
 
 impl Fields {
@@ -34,17 +44,23 @@ impl Fields {
         if body.len() <= MAX_INLINE_PARSE_BYTES {
             return Self::parse(&body);
         }
-        let mut reservation = None;
-        if body.len() > LARGE_BODY_BYTES {
-            let permit = LARGE_BODIES.acquire_many(body.len().min(LARGE_BODIES_BYTES) as u32).await;
-            reservation = Some(Arc::new(permit.expect("the semaphore is never closed")));
-        }
+        let reservation = reserve(body.len()).await;
         blocking(move || Ok(Self { reservation, ..Self::parse(&body)? })).await
+    }
+
+    /// Counts stored data that the request refers to as part of its body.
+    pub(super) async fn include(&mut self, bytes: usize) {
+        if bytes > 0 {
+            // Requests that each waited for more while holding some would wait forever.
+            self.reservation = None;
+            self.bytes += bytes;
+            self.reservation = reserve(self.bytes).await;
+        }
     }
 
     /// The translation of this request to another API.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
-        Self { map, reservation: self.reservation() }
+        Self { map, bytes: self.bytes, reservation: self.reservation() }
     }
 
     /// For work on a copy of the fields, which continues even if the client disconnects.
@@ -55,7 +71,7 @@ impl Fields {
     fn parse(body: &[u8]) -> Result<Self, ApiError> {
         // Some Windows programs prepend a UTF-8 byte order mark.
         match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
-            Ok(Value::Object(map)) => Ok(map.into()),
+            Ok(Value::Object(map)) => Ok(Self { map, bytes: body.len(), reservation: None }),
             Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
             // serde_json's message ends with the line and the column.
             Err(error) => Err(ApiError::invalid(format!("the body is not valid JSON: {error}"))),
@@ -126,7 +142,7 @@ impl Fields {
 
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
-        Self { map, reservation: None }
+        Self { map, bytes: 0, reservation: None }
     }
 }
 
@@ -193,7 +209,9 @@ mod tests {
         Fields::from_body(body(LARGE_BODY_BYTES)).await.unwrap();
         assert_eq!(LARGE_BODIES.available_permits(), 0);
         drop(translated);
-        let _second = second.await.unwrap();
+        let mut second = second.await.unwrap();
         assert_eq!(LARGE_BODIES.available_permits(), LARGE_BODIES_BYTES - LARGE_BODY_BYTES - 1);
+        second.include(LARGE_BODIES_BYTES).await;
+        assert_eq!(LARGE_BODIES.available_permits(), 0);
     }
 }

@@ -21,9 +21,6 @@ use super::state::{InflightGuard, Model, ServerState, TextModel};
 use crate::engine;
 use crate::model::sampler::TokenLogprobs;
 
-/// Something is sent after this long without an event, so that proxies and clients keep the connection open during a
-/// long prefill or a tool call that cannot be streamed.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Events buffered for a slow client before the server stops reading from the engine streams.
 const BACKLOG: usize = 64;
 
@@ -43,7 +40,7 @@ pub(super) trait ResponseFormatter: Send + Sync {
     fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
         vec![SseEvent::data(&error.body())]
     }
-    /// Called after [`KEEP_ALIVE`] without an event.
+    /// Called when a stream has had no event for a while.
     fn on_idle(&mut self) -> Vec<SseEvent> {
         vec![SseEvent(": waiting\n\n".into())]
     }
@@ -111,6 +108,7 @@ impl Job {
             text: model.text.clone(),
             metrics: state.metrics.clone(),
             arrived: self.arrived,
+            keep_alive: state.keep_alive,
             streams,
             usage: Usage { prompt_tokens: self.prompt_tokens, n: self.n, ..Usage::default() },
         };
@@ -127,6 +125,7 @@ struct Running {
     text: Arc<dyn TextModel>,
     metrics: Arc<Metrics>,
     arrived: Instant,
+    keep_alive: Duration,
     streams: Vec<(engine::Stream, OutputParams)>,
     usage: Usage,
 }
@@ -134,7 +133,7 @@ struct Running {
 impl Running {
     /// Collects every choice. Dropping the future cancels them.
     async fn collect(self, mut formatter: Box<dyn ResponseFormatter>) -> Result<Value, ApiError> {
-        let Self { text, metrics, arrived, streams, mut usage } = self;
+        let Self { text, metrics, arrived, streams, mut usage, .. } = self;
         let mut collected: Vec<ChoiceOutput> = streams.iter().map(|_| ChoiceOutput::default()).collect();
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
         while let Some((index, event)) = choices.next(&mut usage).await {
@@ -173,11 +172,11 @@ impl Running {
     }
 
     async fn send(self, mut formatter: Box<dyn ResponseFormatter>, frames: &SseSender) -> Option<()> {
-        let Self { text, metrics, arrived, streams, mut usage } = self;
+        let Self { text, metrics, arrived, keep_alive, streams, mut usage } = self;
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
         let mut last_sent = tokio::time::Instant::now();
         loop {
-            let Ok(next) = tokio::time::timeout_at(last_sent + KEEP_ALIVE, choices.next(&mut usage)).await else {
+            let Ok(next) = tokio::time::timeout_at(last_sent + keep_alive, choices.next(&mut usage)).await else {
                 send(frames, formatter.on_idle()).await?;
                 last_sent = tokio::time::Instant::now();
                 continue;

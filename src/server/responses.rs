@@ -6,6 +6,7 @@ mod response;
 mod store;
 mod tools;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -35,19 +36,27 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
 
 pub(super) async fn responses(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let arrived = Instant::now();
-    let fields = Fields::from_body(body).await?;
+    let mut fields = Fields::from_body(body).await?;
     require_single_choice(&fields)?;
     for (field, reason) in UNSUPPORTED_FIELDS {
         if fields.get(field).is_some_and(|value| *value != Value::Bool(false)) {
             return Err(ApiError::unsupported(field, reason));
         }
     }
-    let (store, max_history_bytes) = (state.responses.clone(), state.max_body_bytes);
+    let store = state.responses.clone();
+    let previous = fields.string("previous_response_id")?.map(str::to_owned);
+    let history = previous.as_ref().map(|id| store.history(id, caller)).transpose()?.unwrap_or_default();
+    let referenced = referenced_items(&fields, &store, caller)?;
+    let stored_bytes = history.iter().chain(referenced.values()).map(|item| item.len()).sum();
+    if stored_bytes > state.max_body_bytes {
+        let message = format!("prompt is too long: its stored items have more than {} bytes", state.max_body_bytes);
+        return Err(ApiError::too_long(message, "input"));
+    }
+    fields.include(stored_bytes).await;
     let (request, toolbox, echoed, entry) = blocking(move || {
-        let previous = fields.string("previous_response_id")?;
-        let history = previous.map(|id| store.history(id, caller, max_history_bytes)).transpose()?;
-        let input = input(&fields, &store, caller, max_history_bytes)?;
-        let (request, toolbox) = request::translate(&fields, &history.unwrap_or_default(), &input)?;
+        let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
+        let input = input(&fields, &referenced)?;
+        let (request, toolbox) = request::translate(&fields, &history, &input)?;
         let is_stored = fields.bool("store")?.unwrap_or(true) && store.is_enabled();
         let entry = is_stored.then(|| PendingEntry::new(store, caller, previous, &input));
         Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))
@@ -59,23 +68,33 @@ pub(super) async fn responses(state: Arc<ServerState>, caller: Caller, body: Byt
     .await
 }
 
-/// The request's own input items, with references to stored ones resolved.
-fn input(fields: &Fields, store: &ResponseStore, caller: Caller, max_bytes: usize) -> Result<Vec<Value>, ApiError> {
-    let items = match fields.get("input") {
-        Some(Value::String(text)) => return Ok(vec![json!({"role": "user", "content": text})]),
-        Some(Value::Array(items)) => items,
-        None if fields.get("previous_response_id").is_some() => return Ok(Vec::new()),
-        other => return Err(type_error("input", "a string or an array", other.unwrap_or(&Value::Null))),
-    };
-    let mut bytes = 0;
+/// The stored items that `input` refers to, by their index in it.
+type Referenced = BTreeMap<usize, Arc<str>>;
+
+fn referenced_items(fields: &Fields, store: &ResponseStore, caller: Caller) -> Result<Referenced, ApiError> {
+    let is_reference =
+        |item: &Value| item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null();
+    let items = fields.get("input").and_then(Value::as_array).into_iter().flatten().enumerate();
+    let ids =
+        items.filter(|(_, item)| is_reference(item)).filter_map(|(index, item)| Some((index, item["id"].as_str()?)));
+    store.items(ids, caller)
+}
+
+/// The request's own input items, with references resolved.
+fn input(fields: &Fields, referenced: &Referenced) -> Result<Vec<Value>, ApiError> {
     let resolve = |(index, item): (usize, &Value)| {
-        let is_reference = item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null();
-        let Some(id) = item["id"].as_str().filter(|_| is_reference) else { return Ok(item.clone()) };
-        let item = store.item(id, caller).ok_or_else(|| store::not_found("Item", id, &format!("input[{index}]")))?;
-        bytes += item.len();
-        if bytes > max_bytes { Err(ApiError::too_large(max_bytes)) } else { store::parse(&item) }
+        referenced.get(&index).map_or_else(|| Ok(item.clone()), |item| parse_stored(item))
     };
-    items.iter().enumerate().map(resolve).collect()
+    match fields.get("input") {
+        Some(Value::String(text)) => Ok(vec![json!({"role": "user", "content": text})]),
+        Some(Value::Array(items)) => items.iter().enumerate().map(resolve).collect(),
+        None if fields.get("previous_response_id").is_some() => Ok(Vec::new()),
+        other => Err(type_error("input", "a string or an array", other.unwrap_or(&Value::Null))),
+    }
+}
+
+fn parse_stored(item: &str) -> Result<Value, ApiError> {
+    serde_json::from_str(item).map_err(|error| ApiError::internal(format!("cannot read a stored item: {error}")))
 }
 
 /// `GET /v1/responses/{id}`.

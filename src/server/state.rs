@@ -114,6 +114,7 @@ pub struct ServerState {
     pub(super) origins: Vec<String>,
     pub(super) max_body_bytes: usize,
     pub(super) drain_limit: Duration,
+    pub(super) keep_alive: Duration,
     pub(super) metrics: Arc<Metrics>,
     pub(super) responses: Arc<ResponseStore>,
     pub(super) runner: Option<Arc<Runner>>,
@@ -139,6 +140,7 @@ impl ServerState {
             origins: Vec::new(),
             max_body_bytes: 32 << 20,
             drain_limit: Duration::from_secs(300),
+            keep_alive: Duration::from_secs(15),
             metrics,
             responses: Arc::new(ResponseStore::new(256 << 20)),
             runner: None,
@@ -193,6 +195,13 @@ impl ServerState {
     /// Sets the memory for stored responses in bytes (default 256 MiB); 0 stores none.
     pub fn with_response_store(mut self, bytes: usize) -> Self {
         self.responses = Arc::new(ResponseStore::new(bytes));
+        self
+    }
+
+    /// Sets the longest silence of a stream (default 15 s). Proxies and agents would otherwise give up during a long
+    /// prefill, or a tool call that cannot be streamed.
+    pub fn with_keep_alive(mut self, interval: Duration) -> Self {
+        self.keep_alive = interval;
         self
     }
 

@@ -1,12 +1,14 @@
 //! What coding agents rely on in the Messages and Responses APIs.
 
+use std::io::BufReader;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use distkv::engine::{FinishReason, Output, Rejected, Request};
 use distkv::server::{Model, ServerState};
 use serde_json::{Value, json};
 
-use super::http::Server;
+use super::http::{Server, read_chunk, read_head};
 use super::toy::{self, ToyText};
 
 const MESSAGES: &str = "/v1/messages";
@@ -135,6 +137,28 @@ fn a_message_stream_starts_with_the_usage_of_the_prompt() {
 }
 
 #[test]
+fn a_waiting_stream_has_events_that_agents_notice() {
+    let waiting = Mutex::new(Vec::new());
+    let model = toy::model(move |submitted| {
+        waiting.lock().unwrap().push(submitted);
+        Ok(())
+    });
+    let server = Server::with(toy::state(Some(model)).with_keep_alive(Duration::from_millis(10)));
+    for (path, body, event) in [
+        (MESSAGES, json!({"max_tokens": 1, "stream": true, "messages": [user("a")]}), "event: ping"),
+        (RESPONSES, json!({"input": "a", "stream": true}), "event: response.in_progress"),
+    ] {
+        let mut reader = BufReader::new(server.open("POST", path, &[], body.to_string().as_bytes()));
+        assert_eq!(read_head(&mut reader).0, 200);
+        let mut received = String::new();
+        while received.matches("event: ").count() < 4 {
+            received += &String::from_utf8(read_chunk(&mut reader).unwrap()).unwrap();
+        }
+        assert!(received.matches(event).count() >= 3, "{received}");
+    }
+}
+
+#[test]
 fn a_final_assistant_message_is_continued_unless_it_is_empty() {
     let model = Scripted::new("c");
     for (content, expected) in [
@@ -166,7 +190,8 @@ const CALL: &str = r#"<tool_call>{"name": "mcp__tides__height", "arguments": {"i
 fn a_deferred_tool_is_defined_where_the_search_finds_it() {
     let model = Scripted::new(CALL);
     let deferred = json!({"name": "mcp__tides__height", "defer_loading": true, "input_schema": {"type": "object"}});
-    let found = json!([{"type": "tool_reference", "tool_name": "mcp__tides__height"}, {"type": "image"}]);
+    let reference = json!({"type": "tool_reference", "tool_name": "mcp__tides__height"});
+    let found = json!([reference, reference, {"type": "image"}]);
     let result = json!({"type": "tool_result", "tool_use_id": "1", "content": found});
     let tools = json!([{"name": "search", "input_schema": {}}, deferred]);
     model.post(
@@ -175,7 +200,7 @@ fn a_deferred_tool_is_defined_where_the_search_finds_it() {
     );
     let prompt = model.prompt();
     assert!(prompt.starts_with(r#"[1 tools]<tool><function>{"name":"mcp__tides__height""#), "{prompt}");
-    assert_eq!(prompt.matches("[image omitted").count(), 2);
+    assert_eq!(["<function>", "[image omitted"].map(|text| prompt.matches(text).count()), [1, 2]);
 
     let height = json!({"type": "function", "name": "height", "defer_loading": true});
     let input = json!([

@@ -152,6 +152,10 @@ impl Request {
         // A record holds one complete response.
         body.shift_remove("stream");
         body.shift_remove("stream_options");
+        // Otherwise the server's store would fill with responses that no line can refer to.
+        if url == "/v1/responses" {
+            body.entry("store").or_insert(false.into());
+        }
         Ok(Self { url, json: serialize(&body), body })
     }
 

@@ -65,6 +65,10 @@ impl TextGrammar {
         Ok(Self { plain: write(false)?, escaped: write(true)?, is_regular })
     }
 
+    pub(in crate::server) fn bytes(&self) -> usize {
+        self.plain.len()
+    }
+
     /// A grammar fragment for the text as a JSON string, with its quotes.
     pub(in crate::server) fn quoted(&self) -> String {
         let start = if self.is_regular { "start: R_START" } else { "" };

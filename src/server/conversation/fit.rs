@@ -3,6 +3,8 @@
 //! Each step first checks whether the conversation needs it and only then [probes](Probe) the template, so a
 //! conversation that the template can show is left as it is.
 
+use std::collections::HashMap;
+
 use serde_json::{Value, json};
 
 use super::message::REASONING_FIELDS;
@@ -130,14 +132,16 @@ fn serialize_calls(messages: &mut Vec<Value>) {
             messages.push(message);
             continue;
         };
-        let mut results: Vec<_> = std::iter::from_fn(|| rest.next_if(|next| is(next, "tool"))).collect();
+        let mut results: Vec<_> = std::iter::from_fn(|| rest.next_if(|next| is(next, "tool"))).map(Some).collect();
+        let by_id: HashMap<_, _> =
+            results.iter().flatten().map(|result| result["tool_call_id"].to_string()).zip(0..).collect();
         for call in calls {
-            let result = results.iter().position(|result| result["tool_call_id"] == call["id"]);
+            let result = by_id.get(&call["id"].to_string()).and_then(|&at: &usize| results[at].take());
             message["tool_calls"] = json!([call]);
             messages.push(std::mem::replace(&mut message, json!({"role": "assistant", "content": ""})));
-            messages.extend(result.map(|at| results.remove(at)));
+            messages.extend(result);
         }
-        messages.extend(results);
+        messages.extend(results.into_iter().flatten());
     }
 }
 

@@ -1,6 +1,6 @@
 //! Translates a Messages API request to a chat request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
@@ -38,7 +38,7 @@ pub(super) fn translate(fields: &Fields) -> Result<ChatRequest, ApiError> {
         history.push(&field, message)?;
         names.extend((before..history.messages.len()).map(|at| (format!("messages[{at}]"), field.clone())));
     }
-    let History { mut messages, tools, deferred } = history;
+    let History { mut messages, tools, deferred, .. } = history;
     if !["continue_final_message", "add_generation_prompt"].iter().any(|field| chat.contains_key(*field))
         && let Some(last) = messages.last().filter(|last| last["role"] == "assistant" && last["tool_calls"].is_null())
     {
@@ -108,6 +108,8 @@ struct History {
     tools: Vec<Value>,
     /// Tools that the model learns of from a message.
     deferred: BTreeSet<String>,
+    /// The index of each tool by its name; `None` once a message has shown its definition.
+    indices: BTreeMap<String, Option<usize>>,
 }
 
 impl History {
@@ -119,7 +121,9 @@ impl History {
         let defers = !given.iter().any(is_hosted_search);
         let deferred = functions().filter(|tool| defers && tool["defer_loading"] == true);
         let deferred = deferred.filter_map(|tool| Some(tool["name"].as_str()?.to_owned())).collect();
-        Self { messages: Vec::new(), tools: functions().map(function).collect(), deferred }
+        let named = |(index, tool): (usize, &Value)| Some((tool["name"].as_str()?.to_owned(), Some(index)));
+        let indices = functions().enumerate().filter_map(named).collect();
+        Self { messages: Vec::new(), tools: functions().map(function).collect(), deferred, indices }
     }
 
     /// Appends one message. Each tool result becomes a separate `tool` message.
@@ -177,15 +181,16 @@ impl History {
             Some("tool_addition") if block["tool"].is_object() => return self.part(&block["tool"]),
             Some("tool_definition") if block["definition"]["input_schema"].is_object() => {
                 let tool = function(&block["definition"]);
-                if self.definition(&tool["function"]["name"]).is_none() {
-                    self.deferred.extend(tool["function"]["name"].as_str().map(str::to_owned));
+                if let Some(name) = tool["function"]["name"].as_str()
+                    && self.indices.insert(name.to_owned(), None).is_none()
+                {
+                    self.deferred.insert(name.to_owned());
                     self.tools.push(tool.clone());
                 }
                 Some(format!("<function>{}</function>", tool["function"]))
             }
             Some("tool_reference") => {
-                let name = block.get("tool_name").unwrap_or(&block["name"]);
-                self.definition(name).map(|definition| format!("<function>{definition}</function>"))
+                block.get("tool_name").unwrap_or(&block["name"]).as_str().and_then(|name| self.define(name))
             }
             Some("tool_removal") => block["tool"]["name"].as_str().map(|name| format!("The tool {name} was removed.")),
             _ => None,
@@ -193,8 +198,12 @@ impl History {
         text.map_or_else(|| block.clone(), |text| json!({"type": "text", "text": text}))
     }
 
-    fn definition(&self, name: &Value) -> Option<&Value> {
-        self.tools.iter().map(|tool| &tool["function"]).find(|function| function["name"] == *name)
+    /// A definition is written once, so that references cannot multiply the size of a request.
+    fn define(&mut self, name: &str) -> Option<String> {
+        Some(match self.indices.get_mut(name)?.take() {
+            Some(index) => format!("<function>{}</function>", self.tools[index]["function"]),
+            None => format!("The tool {name} is available as defined above."),
+        })
     }
 }
 

@@ -92,9 +92,8 @@ impl ResponseStore {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The input and output items of a response and of all before it, oldest first. Like a request that carried them,
-    /// they may have at most `max_bytes`.
-    pub(super) fn history(&self, id: &str, caller: Caller, max_bytes: usize) -> Result<Vec<Value>, ApiError> {
+    /// The input and output items of a response and of all before it, oldest first.
+    pub(super) fn history(&self, id: &str, caller: Caller) -> Result<Vec<Arc<str>>, ApiError> {
         let mut contents = self.lock();
         let (mut items, mut next) = (Vec::new(), Some(id));
         while let Some(current) = next {
@@ -106,20 +105,30 @@ impl ResponseStore {
             next = entry.previous.as_deref();
         }
         contents.touch(id);
-        drop(contents);
-        if items.iter().map(|item| item.len()).sum::<usize>() > max_bytes {
-            let message = format!("prompt is too long: the stored conversation has more than {max_bytes} bytes");
-            return Err(ApiError::too_long(message, "previous_response_id"));
-        }
-        items.iter().rev().map(|item| parse(item)).collect()
+        items.reverse();
+        Ok(items)
     }
 
-    pub(super) fn item(&self, id: &str, caller: Caller) -> Option<Arc<str>> {
+    /// Looks up output items, given their IDs with their indices in `input`.
+    pub(super) fn items<'a>(
+        &self,
+        ids: impl Iterator<Item = (usize, &'a str)>,
+        caller: Caller,
+    ) -> Result<BTreeMap<usize, Arc<str>>, ApiError> {
         let mut contents = self.lock();
-        let response = contents.items.get(id)?.clone();
-        let item = contents.get(&response, caller)?.output.iter().find(|(item, _)| item == id)?.1.clone();
-        contents.touch(&response);
-        Some(item)
+        let (started, mut found) = (contents.clock, BTreeMap::new());
+        for (index, id) in ids {
+            let find = || {
+                let response = contents.items.get(id)?;
+                let entry = contents.get(response, caller)?;
+                let (_, item) = entry.output.iter().find(|(item, _)| item == id)?;
+                Some((item.clone(), (entry.used <= started).then(|| response.clone())))
+            };
+            let (item, untouched) = find().ok_or_else(|| not_found("Item", id, &format!("input[{index}]")))?;
+            untouched.iter().for_each(|response| contents.touch(response));
+            found.insert(index, item);
+        }
+        Ok(found)
     }
 
     pub(super) fn response(&self, id: &str, caller: Caller) -> Option<Arc<str>> {
@@ -163,9 +172,9 @@ pub(super) struct PendingEntry {
 }
 
 impl PendingEntry {
-    pub(super) fn new(store: Arc<ResponseStore>, caller: Caller, previous: Option<&str>, input: &[Value]) -> Self {
+    pub(super) fn new(store: Arc<ResponseStore>, caller: Caller, previous: Option<String>, input: &[Value]) -> Self {
         let input = input.iter().map(|item| item.to_string().into()).collect();
-        Self { store, tenant: caller.tenant, previous: previous.map(str::to_owned), input }
+        Self { store, tenant: caller.tenant, previous, input }
     }
 
     pub(super) fn complete(self, response: &Value) {
@@ -178,11 +187,7 @@ impl PendingEntry {
     }
 }
 
-pub(super) fn parse(item: &str) -> Result<Value, ApiError> {
-    serde_json::from_str(item).map_err(|error| ApiError::internal(format!("cannot read a stored item: {error}")))
-}
-
-pub(super) fn not_found(what: &str, id: &str, field: &str) -> ApiError {
+fn not_found(what: &str, id: &str, field: &str) -> ApiError {
     let message = format!(
         "{what} with id '{id}' not found. Responses are kept in the memory of the node that served them, until it \
          restarts or needs the room (--response-store); send the whole conversation as `input`"

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+use crate::model::structured_output::MAX_GRAMMAR;
 use crate::server::chat::FieldNames;
 use crate::server::constraint::quoted::TextGrammar;
 use crate::server::error::ApiError;
@@ -13,6 +14,8 @@ use crate::server::tools::ToolExtensions;
 
 /// The function that stands for a tool of type `tool_search`.
 pub(super) const SEARCH: &str = "tool_search";
+/// The name is repeated in each of its tools. OpenAI allows 64 bytes.
+const MAX_NAMESPACE_BYTES: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ToolKind {
@@ -71,6 +74,8 @@ pub(super) struct ToolReader {
     pub functions: Vec<Value>,
     pub extensions: ToolExtensions,
     pub names: FieldNames,
+    /// The total size of the grammars in `extensions`.
+    grammar_bytes: usize,
 }
 
 impl ToolReader {
@@ -110,10 +115,17 @@ impl ToolReader {
                 Some("custom") => (ToolKind::Custom, name()?),
                 _ if is_client_search(tool) => (ToolKind::Search, SEARCH),
                 Some("namespace") if namespace.is_none() => {
+                    if name()?.len() > MAX_NAMESPACE_BYTES {
+                        return Err(type_error(
+                            &format!("{field}.name"),
+                            &format!("at most {MAX_NAMESPACE_BYTES} bytes"),
+                            &tool["name"],
+                        ));
+                    }
                     let field = format!("{field}.tools");
                     let members =
                         tool["tools"].as_array().ok_or_else(|| type_error(&field, "an array", &tool["tools"]));
-                    functions.extend(name().and_then(|_| self.read(&field, members?, Some(tool), is_deferred))?);
+                    functions.extend(self.read(&field, members?, Some(tool), is_deferred)?);
                     continue;
                 }
                 _ if namespace.is_some() => {
@@ -167,6 +179,13 @@ impl ToolReader {
                 return Err(ApiError::field(&field, format!("`{field}` and another tool are both named {name:?}")));
             }
             None => {}
+        }
+        self.grammar_bytes += grammar.as_ref().map_or(0, TextGrammar::bytes);
+        if self.grammar_bytes > MAX_GRAMMAR {
+            return Err(ApiError::field(
+                &field,
+                format!("the grammars of all tools expand to more than {MAX_GRAMMAR} bytes"),
+            ));
         }
         self.names.push((format!("tools[{}].function", self.functions.len()), field));
         self.functions.push(json!({"type": "function", "function": function}));
