@@ -29,6 +29,9 @@ struct copy {
 // Enqueues a host callback on a stream. Null without the fake driver, and transfers then fail.
 int software_call(void *stream, void (*what)(const void *), const void *arguments, size_t bytes) __attribute__((weak));
 
+// Waits for all streams of the GPU.
+int software_settle(void) __attribute__((weak));
+
 static struct sockaddr_un socket_address(const id *name) {
     struct sockaddr_un at = {AF_UNIX};
     for (int i = 0; i < 16; i++) // an abstract socket name without zero bytes
@@ -78,11 +81,13 @@ int ncclCommGetAsyncError(struct comm *comm, int *state) {
     return SUCCESS;
 }
 
-// Cancels the transfers that are still queued or running.
+// Cancels the transfers that are still queued or running. Real NCCL then frees host memory, for which the driver waits
+// for all streams.
 int ncclCommAbort(struct comm *comm) {
     comm->aborted = 1;
     if (comm->socket >= 0) shutdown(comm->socket, SHUT_RDWR);
     if (comm->listener >= 0) close(comm->listener);
+    if (software_settle) software_settle();
     return SUCCESS;
 }
 

@@ -32,6 +32,7 @@ const UNSAFE: &[&str] = &[
     "fabric/tests/verbs_faults/gpu.rs",                   // host memory that poses as GPU memory
     "fabric/tests/verbs_hot_path/rig.rs",                 // functions that callgrind finds by name
     "tests/dist/mod.rs",                                  // sets an environment variable before threads start
+    "tests/gpu/crossing.rs",                              // makes a stream wait for a word of GPU memory
     "fabric/tests/verbs_hot_path/counters.rs",            // a seccomp filter that counts system calls
     "compute/src/device/cpu/activations.rs",              // SIMD intrinsics
     "compute/src/device/cpu/amx.rs",                      // AMX instructions, and the system call that enables them

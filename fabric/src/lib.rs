@@ -34,6 +34,7 @@ pub mod shm;
 mod stats;
 pub mod tcp;
 pub mod verbs;
+mod wait;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -170,6 +171,11 @@ pub trait Transport: Send {
 
     /// Returns the key that lets a peer write to `region`. Fails for an [`Access::LocalOnly`] region.
     fn remote_key(&self, region: RegionId) -> Result<RemoteKey>;
+
+    /// False while none of the transport's ports is up.
+    fn is_up(&self) -> bool {
+        true
+    }
 
     /// Starts connecting. `hello` (at most [`MAX_SEND`] bytes) is delivered to the peer in its `Accepted` event. The
     /// attempt ends with `Connected` or `Closed`; posts made until then are queued.

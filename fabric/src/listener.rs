@@ -173,7 +173,7 @@ impl Listener {
     /// Calls `epoll_wait` with `timeout` and stores the events in `ready`.
     pub fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
         self.ready.clear();
-        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("converting the epoll timeout", e))?;
+        let timeout = crate::wait::epoll_timeout(&self.epoll, timeout)?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
         let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
             Ok((events, _)) => events,

@@ -5,6 +5,7 @@
 //! over tcp; the receiver holds back later posts until the write has arrived. NCCL's own connections are neither
 //! encrypted nor authenticated, but joining a communicator requires its random unique id.
 
+mod aborts;
 pub mod library;
 pub mod pair;
 mod transfers;

@@ -56,8 +56,10 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The time that all connections together get to finish sending when the transport is dropped.
 const DROP_LINGER: Duration = Duration::from_millis(500);
 
-/// If the provider has no wait object, `wait` sleeps for `MIN_SLEEP` and, while idle, backs off to
-/// `2^MAX_BACKOFF_SHIFT` times as long.
+/// If the provider has no wait object, as with EFA, nothing can wake a sleeping thread. So `wait` only yields for `SPIN`
+/// after a completion, which spans the gap between two layers' queries. It then sleeps for `MIN_SLEEP` and, while idle,
+/// backs off to `2^MAX_BACKOFF_SHIFT` times as long.
+const SPIN: Duration = Duration::from_millis(1);
 const MIN_SLEEP: Duration = Duration::from_micros(50);
 const MAX_BACKOFF_SHIFT: u32 = 5;
 
@@ -100,13 +102,35 @@ fn unavailable(reason: String) -> Error {
     Error::Unavailable { transport: "ofi", reason }
 }
 
-/// The sysfs directories that list interfaces for which libfabric may have a provider.
-const CLASSES: [&str; 2] = ["class/cxi", "class/infiniband"];
+/// What the network adapters of a host say about libfabric. This is cheap, whereas querying the library takes half a
+/// second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Adapters {
+    None,
+    /// RDMA adapters, for which libfabric may have a provider.
+    Rdma,
+    /// Slingshot or EFA, which only libfabric can use. Such hosts often have verbs ports too, for storage or management.
+    OnlyLibfabric,
+}
 
-/// A cheap check for a network that may need libfabric. Querying the library itself takes half a second.
-pub fn may_be_available() -> bool {
-    let listed = |class| std::fs::read_dir(Path::new(SYSFS).join(class)).is_ok_and(|mut all| all.next().is_some());
-    CLASSES.into_iter().any(listed)
+impl Adapters {
+    pub fn of_host() -> Self {
+        Self::in_sysfs(Path::new(SYSFS))
+    }
+
+    fn in_sysfs(sysfs: &Path) -> Self {
+        let devices = |class| std::fs::read_dir(sysfs.join("class").join(class)).into_iter().flatten().flatten();
+        let is_efa = |device: std::fs::DirEntry| {
+            std::fs::read_link(device.path().join("device/driver")).is_ok_and(|driver| driver.ends_with("efa"))
+        };
+        if devices("cxi").next().is_some() || devices("infiniband").any(is_efa) {
+            Self::OnlyLibfabric
+        } else if devices("infiniband").next().is_some() {
+            Self::Rdma
+        } else {
+            Self::None
+        }
+    }
 }
 
 /// Lists the usable interfaces, best first. Fails if there is none.
@@ -131,6 +155,8 @@ pub struct OfiTransport {
     check_deadlines: bool,
     /// The number of `wait` calls since the last libfabric completion; drives the sleep backoff.
     idle_waits: u32,
+    /// The time of the first of those calls.
+    idle_since: Instant,
     /// Connections with pending work.
     active: Vec<PeerId>,
     /// Scratch vectors, kept to reuse their allocations.
@@ -163,6 +189,7 @@ impl OfiTransport {
             last_check: Instant::now(),
             check_deadlines: false,
             idle_waits: 0,
+            idle_since: Instant::now(),
             active,
             work,
             completions,
@@ -490,8 +517,16 @@ impl Transport for OfiTransport {
             self.check_deadlines = true;
         }
         if self.slots.endpoint.wait_fd().is_none() {
-            timeout = timeout.min(MIN_SLEEP * 2u32.pow((self.idle_waits / 16).min(MAX_BACKOFF_SHIFT)));
-            self.idle_waits += 1;
+            if self.idle_waits == 0 {
+                (self.idle_waits, self.idle_since) = (1, Instant::now());
+            }
+            if self.idle_since.elapsed() < SPIN {
+                std::thread::yield_now();
+                timeout = Duration::ZERO;
+            } else {
+                timeout = timeout.min(MIN_SLEEP * 2u32.pow((self.idle_waits / 16).min(MAX_BACKOFF_SHIFT)));
+                self.idle_waits = self.idle_waits.saturating_add(1);
+            }
         } else if self.slots.has_work() || !self.slots.endpoint.may_sleep() {
             return Ok(());
         }

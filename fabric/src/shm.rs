@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
+use rustix::event::{EventfdFlags, epoll, eventfd};
 
 use crate::key::{Issuer, Key};
 use crate::peers::Peers;
@@ -136,7 +136,7 @@ impl ShmTransport {
 
     /// Waits up to `timeout` for epoll events and records their tokens.
     fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
-        let timeout = Timespec::try_from(timeout).map_err(|e| Error::os("converting the epoll timeout", e))?;
+        let timeout = crate::wait::epoll_timeout(&self.epoll, timeout)?;
         let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
         let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
             Ok((events, _)) => events,

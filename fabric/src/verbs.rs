@@ -489,6 +489,10 @@ impl Transport for VerbsTransport {
         self.register_with_rails(region, &Bytes::Host(Arc::clone(memory)), &access)
     }
 
+    fn is_up(&self) -> bool {
+        self.rails.iter().any(|rail| rail.dead.is_none())
+    }
+
     fn supports_gpu_memory(&self) -> bool {
         !self.rails.is_empty()
             && self.rails.iter().all(|rail| rail.dead.is_some() || device::supports_gpu_direct(&rail.pd))

@@ -438,7 +438,11 @@ pub struct RdmaOptions {
     /// InfiniBand service level, 0 to 15.
     #[arg(long, env = "DISTKV_VERBS_SERVICE_LEVEL", default_value_t = 0, help_heading = "RDMA")]
     pub verbs_service_level: u8,
-    /// libfabric provider, e.g. `cxi` or `efa` [default: automatic if there are no verbs ports].
+    /// Retransmission timeout of a queue pair, 4.096 µs × 2^N; raise it on large or congested fabrics.
+    #[arg(long, env = "DISTKV_VERBS_TIMEOUT", value_name = "N", help_heading = "RDMA")]
+    #[arg(default_value_t = VerbsConfig::default().timeout)]
+    pub verbs_timeout: u8,
+    /// libfabric provider, e.g. `cxi` or `efa` [default: automatic].
     #[arg(long, env = "DISTKV_OFI_PROVIDER", value_name = "NAME", help_heading = "RDMA")]
     pub ofi_provider: Option<String>,
     /// libfabric domains (network interfaces) to choose from, e.g. `cxi0,cxi1` [default: any].
@@ -459,6 +463,7 @@ impl Default for RdmaOptions {
             verbs_pkey: None,
             verbs_traffic_class: 0,
             verbs_service_level: 0,
+            verbs_timeout: VerbsConfig::default().timeout,
             ofi_provider: None,
             ofi_domains: Vec::new(),
             require_gpudirect: false,
@@ -488,6 +493,7 @@ impl RdmaOptions {
             pkey: self.verbs_pkey,
             traffic_class: self.verbs_traffic_class,
             service_level: self.verbs_service_level,
+            timeout: self.verbs_timeout,
             require_gpu_direct: self.require_gpudirect,
             ..VerbsConfig::default()
         };

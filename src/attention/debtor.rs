@@ -142,7 +142,15 @@ impl Debtor {
         let near = |(transport, _): &mut (Box<dyn Transport>, RegionId)| {
             let known = transport.register_gpu(on_gpu.as_ref()?, Access::LocalOnly);
             let name = transport.name();
-            known.inspect_err(|error| tracing::debug!(%error, "{name}: KV leaves the GPU by way of the host")).ok()
+            // The other transports never take GPU memory this way.
+            if let (Err(error), "verbs" | "nccl") = (&known, name) {
+                tracing::warn!(
+                    %error,
+                    "{name} cannot use GPU memory, so KV is copied through the host; \
+                     distkv doctor shows what GPUDirect RDMA lacks"
+                );
+            }
+            known.ok()
         };
         let near_pools = usable.iter_mut().map(near).collect();
         let lanes = debtor::Debtor::new(debtor::Config {

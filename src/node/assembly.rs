@@ -41,6 +41,8 @@ pub(super) struct Assembly {
     gossip: UdpSocket,
     /// The main pool's lane listeners.
     pub(super) creditors: Transports,
+    /// How long their threads spin before they sleep.
+    pub(super) creditor_spin: Duration,
     pub(super) rmanager: RManager,
     pub(super) host_tier: Option<HostTierParts>,
     pub(super) clear_disk: Option<ClearDisk>,
@@ -129,6 +131,7 @@ impl Assembly {
             ..Config::new(InstanceId::from_bits(rand::random()), cluster, profile, gossip.local_addr()?)
         };
         Ok(Self {
+            creditor_spin: config.tuning.spin,
             link: NodeLink { commands, waker: control.waker(), leases: Leases::default() },
             control: Box::new(control),
             security,
@@ -162,7 +165,7 @@ impl Assembly {
         let pool = self.rmanager.pool().filter(|_| engine.is_some());
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let creditor_stats =
-            threads.start_creditors("creditor", &self.rmanager, self.creditors, holders, config.tuning.spin)?;
+            threads.start_creditors("creditor", &self.rmanager, self.creditors, holders, self.creditor_spin)?;
         let (instance, model) = (self.config.instance, self.config.profile.model);
         let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
         peer_key.update(&self.config.key).update(&self.config.cluster);

@@ -273,6 +273,8 @@ impl Node {
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
         let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
+        let spin = if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin };
+        assembly.creditor_spin = spin;
         assembly.config.profile.model = Some(fingerprint);
         assembly.config.shape = Some(shape);
         if pool.on_host().is_none() {
@@ -293,7 +295,7 @@ impl Node {
                 ahead: D::IS_ASYNC,
                 inboxes: device.inbox_allocator(),
                 deadline: config.tuning.deadline,
-                spin: if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin },
+                spin,
                 leases: assembly.link.leases.clone(),
                 strict: config.require_rdma || config.fabric != FabricChoice::Auto,
             },

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use distkv_fabric::ofi::Adapters;
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
-use distkv_fabric::{Access, Error, Memory, Result, Transport, ofi};
+use distkv_fabric::{Access, Error, Memory, Result, Transport};
 
 use crate::control::seal::KEY_BYTES;
 
@@ -75,13 +76,13 @@ impl FabricChoice {
         let mut options = options.clone();
         options.rdma.allow_standby = self == Self::Auto && !require_rdma;
         for kind in kinds {
-            let wanted = options.ofi.provider.is_some() || (!has_rdma && ofi::may_be_available());
-            if self == Self::Auto && *kind == Kind::Ofi && !wanted {
+            let wanted = || options.ofi.provider.is_some() || needs_libfabric(Adapters::of_host(), has_rdma);
+            if self == Self::Auto && *kind == Kind::Ofi && !wanted() {
                 continue;
             }
             match bind(*kind, host, ports, &options) {
                 Ok(transport) => {
-                    has_rdma |= is_rdma(kind);
+                    has_rdma |= is_rdma(kind) && transport.is_up();
                     transports.push(transport);
                 }
                 // TCP is the fallback, so its failure is fatal.
@@ -97,6 +98,11 @@ impl FabricChoice {
         }
         Ok((transports, skipped))
     }
+}
+
+/// Whether `--fabric auto` tries libfabric, given whether a verbs port is up.
+fn needs_libfabric(adapters: Adapters, has_verbs: bool) -> bool {
+    adapters == Adapters::OnlyLibfabric || adapters == Adapters::Rdma && !has_verbs
 }
 
 /// An inclusive port range.

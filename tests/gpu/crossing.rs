@@ -1,13 +1,13 @@
-//! Simultaneous GPU-to-GPU writes in both directions over NCCL.
+//! The NCCL transport on its own: simultaneous writes in both directions, and a connection that closes during a step.
 
 use std::sync::Arc;
 
 use distkv::device::cuda::ExportableMemory;
-use distkv::device::cuda::driver::Context;
+use distkv::device::cuda::driver::{Context, Stream};
 use distkv_fabric::nccl::{NcclTransport, library};
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::tcp::TcpConfig;
-use distkv_fabric::{Access, Event, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
+use distkv_fabric::{Access, Event, GpuRange, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
 
 use crate::cluster::until;
 
@@ -61,8 +61,7 @@ impl Side {
     }
 }
 
-/// Both sides write at once, and neither blocks the other.
-pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
+fn connected(context: &Arc<Context>) -> Result<(Side, Side), String> {
     let (mut a, mut b) = (Side::new(context)?, Side::new(context)?);
     a.transport.connect(&b.transport.address(), b"").map_err(|e| e.to_string())?;
     until("a connection", || {
@@ -70,6 +69,12 @@ pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
         b.poll();
         a.peer.is_some() && b.peer.is_some()
     });
+    Ok((a, b))
+}
+
+/// Both sides write at once, and neither blocks the other.
+pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
+    let (mut a, mut b) = connected(context)?;
     let (to_a, to_b) = (a.key(), b.key());
     a.post(&to_b)?;
     b.post(&to_a)?;
@@ -79,4 +84,35 @@ pub fn crossing(context: &Arc<Context>) -> Result<String, String> {
         (a.received, b.received) == (COPIES, COPIES)
     });
     Ok(format!("{} copies of {} MiB crossed", 2 * COPIES, LEN >> 20))
+}
+
+/// A step waits at a gate that only the transport's thread opens. That thread must get past closing a connection, and
+/// past the peer closing one, with copies in flight.
+#[allow(unsafe_code)]
+pub fn closing(context: &Arc<Context>) -> Result<String, String> {
+    let (mut a, mut b) = connected(context)?;
+    let (to_a, to_b) = (a.key(), b.key());
+    a.post(&to_b)?;
+    b.post(&to_a)?;
+    until("the first writes", || {
+        a.poll();
+        b.poll();
+        a.received > 0 || b.received > 0
+    });
+    let gate = ExportableMemory::new(context, 4, "a gate").map_err(|e| e.to_string())?;
+    let [step, other] = [(); 2].map(|()| Stream::new(context, false).map_err(|e| e.to_string()));
+    let (step, other, address) = (step?, other?, gate.device_address());
+    // SAFETY: `gate` outlives the work on both streams, which are synchronized below.
+    let set = |value| unsafe { other.write_word(address, value) }.and_then(|()| other.synchronize());
+    // SAFETY: as above.
+    set(0).and_then(|()| unsafe { step.wait_for_word(address, 1) }).map_err(|e| e.to_string())?;
+    b.transport.disconnect(b.peer.expect("connected"));
+    let mut closed = false;
+    until("the end of the connection", || {
+        b.transport.poll(&mut |_| {}).expect("polling succeeds");
+        a.transport.poll(&mut |event| closed |= matches!(event, Event::Closed { .. })).expect("polling succeeds");
+        closed
+    });
+    set(1).and_then(|()| step.synchronize()).map_err(|e| e.to_string())?;
+    Ok("a connection closed while a step waited".into())
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::circle::{FullPool, POOL_TOKENS, PROMPT_TOKENS, check_lanes, circle_over};
 use crate::cluster::{Setup, model_of, prompt, until};
-use crate::crossing::crossing;
+use crate::crossing::{closing, crossing};
 use crate::models::condition;
 use crate::reference::{Pending, Reference, greedy};
 use crate::{SKIPPED, Settings, text};
@@ -50,7 +50,7 @@ pub fn nccl(settings: &Settings) -> Result<String, String> {
     if !gpu.properties().name.starts_with("Fake") {
         return Ok(format!("{SKIPPED}NCCL refuses two ranks of one process on one GPU; use scripts/nccl-check"));
     }
-    let crossed = crossing(&gpu)?;
+    let crossed = format!("{}; {}", crossing(&gpu)?, closing(&gpu)?);
     let circle = circle_over(settings, FabricChoice::Nccl)?;
     Ok(format!("{crossed}; {circle}; {}", home_over(settings, FabricChoice::Nccl)?))
 }

@@ -13,7 +13,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::aborts::{Aborts, wait_until};
 use super::library::{Communicator, Id, Lib};
 use crate::fields::Fields;
 use crate::key::Token;
@@ -25,6 +27,8 @@ use crate::{
 
 /// Maximum number of GPU copies, and of bytes, in one NCCL group (`ncclGroupStart` to `ncclGroupEnd`).
 const MAX_GROUP: (usize, u64) = (256, 64 << 20);
+/// How long closing a connection waits for NCCL to enqueue an incoming copy, and then to end it.
+const CLOSE_TIMEOUTS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
 /// The region id that marks a warm-up copy, which uses the stream's scratch buffer.
 const WARMUP_REGION: u32 = u32::MAX;
 /// The control message that the accepting side sends before its first message if it has no GPU.
@@ -108,7 +112,7 @@ struct Flight {
     count: usize,
     /// NCCL has enqueued all of the copies on the stream.
     enqueued: bool,
-    _memory: Vec<Arc<dyn GpuRange>>,
+    memory: Vec<Arc<dyn GpuRange>>,
 }
 
 impl Flight {
@@ -154,6 +158,7 @@ pub struct Transfers {
     last: PeerId,
     /// Connections that the next `advance` closes, with their errors.
     failed: Vec<(PeerId, Error)>,
+    aborts: Aborts,
 }
 
 impl Transfers {
@@ -167,6 +172,7 @@ impl Transfers {
             receiving: None,
             last: PeerId(0),
             failed: Vec::new(),
+            aborts: Aborts::default(),
         }
     }
 
@@ -214,8 +220,24 @@ impl Transfers {
         state.token.as_ref().map(|token| [&token.0, NO_GPU].concat())
     }
 
-    pub fn forget(&mut self, peer: PeerId) {
-        self.peers.remove(&peer);
+    /// Ends a connection's copies; none writes to local memory afterwards. Returns false if the connection is unknown.
+    pub fn forget(&mut self, peer: PeerId) -> bool {
+        let Some(state) = self.peers.remove(&peer) else { return false };
+        let Some(communicators) = state.communicators else { return true };
+        let flights =
+            [&self.sending, &self.receiving].map(|flight| flight.as_ref().filter(|flight| flight.peer == peer));
+        let receiving = flights[RECV].zip(self.queues.as_ref());
+        if receiving.is_some_and(|(flight, _)| !flight.enqueued) {
+            wait_until(CLOSE_TIMEOUTS[0], || communicators[RECV].is_ready() != Ok(false));
+        }
+        for (communicator, flight) in communicators.into_iter().zip(flights) {
+            self.aborts.start(communicator, flight.map(|flight| flight.memory.clone()).unwrap_or_default());
+        }
+        // An abort first makes its kernels return, whatever it then waits for.
+        if receiving.is_some_and(|(_, queues)| !wait_until(CLOSE_TIMEOUTS[1], || queues[RECV].is_done() != Ok(false))) {
+            tracing::error!("an aborted NCCL copy is still running");
+        }
+        true
     }
 
     /// Returns true if a new message or write must queue behind earlier ones in the connection's outbox.
@@ -259,9 +281,9 @@ impl Transfers {
         self.join_communicators();
         self.start_sends(tcp);
         self.start_receives();
-        for (peer, reason) in self.failed.drain(..) {
+        for (peer, reason) in std::mem::take(&mut self.failed) {
             tcp.disconnect(peer);
-            if self.peers.remove(&peer).is_some() {
+            if self.forget(peer) {
                 sink(Event::Closed { peer, reason });
             }
         }
@@ -381,7 +403,7 @@ impl Transfers {
                 self.failed.push((peer, Error::Lost(error)));
             }
             let (count, memory) = (copies.len(), copies.into_iter().map(|(memory, ..)| memory).collect());
-            self.receiving = Some(Flight { peer, count, enqueued: false, _memory: memory });
+            self.receiving = Some(Flight { peer, count, enqueued: false, memory });
             return;
         }
     }
@@ -407,6 +429,10 @@ impl Transfers {
                 return state.handle_greeting(incoming).unwrap_or_else(|reason| self.failed.push((peer, reason)));
             };
             if let Some(announcement) = incoming.strip_prefix(&token.0) {
+                if state.outgoing && announcement == NO_GPU {
+                    let unused = state.drop_copies().into_iter().flatten();
+                    return unused.for_each(|communicator| self.aborts.start(communicator, Vec::new()));
+                }
                 return state
                     .handle_announcement(&self.regions, announcement)
                     .unwrap_or_else(|reason| self.failed.push((peer, reason)));
@@ -426,6 +452,14 @@ impl Transfers {
             Event::Notified { notify, .. } => Incoming::Notified(notify),
             _ => Incoming::Message(incoming.to_vec()),
         });
+    }
+}
+
+impl Drop for Transfers {
+    fn drop(&mut self) {
+        while let Some(&peer) = self.peers.keys().next() {
+            self.forget(peer);
+        }
     }
 }
 
@@ -453,16 +487,17 @@ impl Peer {
         Ok(())
     }
 
-    /// Handles a control message: an announcement of copies, or [`NO_GPU`].
+    /// Handles [`NO_GPU`], and returns the communicators that are of no use now.
+    fn drop_copies(&mut self) -> Option<[Communicator; 2]> {
+        self.outbox.retain(|post| !matches!(post, Post::Copy(_)));
+        self.held[0] = self.outbox.iter().map(Post::bytes).sum();
+        self.warmup = Warmup::Done;
+        self.communicators.take()
+    }
+
+    /// Handles the control message that announces copies.
     fn handle_announcement(&mut self, regions: &Regions, bytes: &[u8]) -> Result<()> {
         let protocol = |what: &str| Error::Protocol(what.into());
-        if self.outgoing && bytes == NO_GPU {
-            // The peer has no GPU, so drop the queued copies.
-            self.outbox.retain(|post| !matches!(post, Post::Copy(_)));
-            self.held[0] = self.outbox.iter().map(Post::bytes).sum();
-            (self.warmup, self.communicators) = (Warmup::Done, None);
-            return Ok(());
-        }
         if (self.communicators.is_none() && self.offered_ids.is_none())
             || bytes.is_empty()
             || !bytes.len().is_multiple_of(ANNOUNCEMENT_BYTES)
@@ -562,7 +597,7 @@ impl Peer {
         let begun = queue.bind().and_then(|()| unsafe { communicator.copy(queue, parts.into_iter(), true) });
         begun.map_err(Error::Lost)?;
         self.held[0] -= self.outbox.drain(..count).map(|post| post.bytes()).sum::<usize>();
-        Ok(Some(Flight { peer, count, enqueued: false, _memory: memory }))
+        Ok(Some(Flight { peer, count, enqueued: false, memory }))
     }
 }
 

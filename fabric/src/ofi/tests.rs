@@ -57,3 +57,21 @@ fn message_outside_the_window_closes_the_connection() {
         assert!(matches!(receive_one(&mut a, &mut b), Err(Error::Protocol(_))));
     }
 }
+
+#[test]
+fn slingshot_and_efa_are_recognized_next_to_verbs_adapters() {
+    let with = |devices: &[(&str, &str)]| {
+        let sysfs = tempfile::tempdir().unwrap();
+        for (name, driver) in devices {
+            let device = sysfs.path().join("class").join(name).join("device");
+            std::fs::create_dir_all(&device).unwrap();
+            std::os::unix::fs::symlink(format!("../../bus/pci/drivers/{driver}"), device.join("driver")).unwrap();
+        }
+        Adapters::in_sysfs(sysfs.path())
+    };
+    let mlx5 = ("infiniband/mlx5_0", "mlx5_core");
+    assert_eq!([with(&[]), with(&[mlx5])], [Adapters::None, Adapters::Rdma]);
+    for other in [("infiniband/rdmap79s0", "efa"), ("cxi/cxi0", "cxi_ss1")] {
+        assert_eq!(with(&[mlx5, other]), Adapters::OnlyLibfabric);
+    }
+}

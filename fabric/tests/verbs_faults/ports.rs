@@ -216,6 +216,7 @@ fn transport_waits_for_a_port_if_configured() {
     assert!(why.contains("no RDMA port has come up yet"), "{why}");
     port(0, true);
     drive([&mut a], |[a]| rails(a).len() == 1);
+    assert_eq!((a.transport.is_up(), b.transport.is_up()), (true, false));
     let early = a.transport.connect(&b.transport.address(), b"early").unwrap();
     assert_eq!((rails(&a), rails(&b)), (vec!["soft0:1"], vec![]));
     drive([&mut a, &mut b], |[a, _]| a.closed().iter().any(|(peer, _)| *peer == early));

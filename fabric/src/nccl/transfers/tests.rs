@@ -41,7 +41,7 @@ unsafe impl GpuQueue for Idle {
 #[test]
 fn warmup_advances_on_receive_completion_not_on_send_completion() {
     let peer = PeerId(1);
-    let flight = || Some(Flight { peer, count: 0, enqueued: true, _memory: Vec::new() });
+    let flight = || Some(Flight { peer, count: 0, enqueued: true, memory: Vec::new() });
     for (dialled, then) in [(true, Warmup::Done), (false, Warmup::ReplyDue)] {
         let mut transfers = Transfers::new(Lib::broken());
         transfers.queues = Some([Box::new(Idle), Box::new(Idle)]);
