@@ -21,8 +21,8 @@ const TARGETS: &[(&str, &str)] = &[
     ("ptx", "arch=compute_80,code=compute_80"),
 ];
 
-/// The first nvcc with `--compress-mode`.
-const OLDEST: (u32, u32) = (12, 8);
+/// The oldest nvcc that the search accepts.
+const OLDEST: (u32, u32) = (12, 2);
 
 fn main() {
     let package = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo names the package"));
@@ -39,10 +39,12 @@ fn main() {
     let header = fs::read_to_string(root.join("cuda/api.h")).expect("cuda/api.h is part of the tree");
     fs::write(out.join("cuda_api.rs"), structs(&header)).expect("the output folder can be written");
 
-    let mut images = String::new();
+    let (mut images, mut version) = (String::new(), 0);
     let missing = match nvcc(&root) {
         Ok(nvcc) => {
-            let built = compile(&nvcc, &root, &out);
+            let (major, minor) = release(&nvcc).expect("it ran before");
+            version = 1000 * major + 10 * minor;
+            let built = compile(&nvcc, major, &root, &out);
             for (name, image, report) in built {
                 writeln!(
                     images,
@@ -54,8 +56,11 @@ fn main() {
         }
         Err(reason) => reason,
     };
+    let targets = targets().iter().map(|(name, _)| *name).collect::<Vec<_>>().join(",");
     let text = format!(
         "/// Why no kernels are embedded; empty where they are.\npub const WITHOUT_KERNELS: &str = {missing:?};\n\n\
+         /// The compiler's CUDA version (13.0 is 13000); 0 without kernels.\npub const NVCC: u32 = {version};\n\n\
+         /// The targets in every image, as in `DISTKV_CUDA_TARGETS`.\npub const TARGETS: &str = {targets:?};\n\n\
          /// The kernels, one image per source file.\npub static IMAGES: &[Image] = &[\n{images}];\n"
     );
     fs::write(out.join("cuda_images.rs"), text).expect("the output folder can be written");
@@ -99,16 +104,21 @@ fn nvcc(root: &Path) -> Result<PathBuf, String> {
     Err(because)
 }
 
-/// The `-gencode` values that `DISTKV_CUDA_TARGETS` selects.
-fn targets() -> Vec<&'static str> {
+/// The entries of [`TARGETS`] that `DISTKV_CUDA_TARGETS` selects.
+fn targets() -> Vec<(&'static str, &'static str)> {
     let Some(names) = env::var("DISTKV_CUDA_TARGETS").ok().filter(|names| !names.is_empty()) else {
-        return TARGETS.iter().map(|(_, gencode)| *gencode).collect();
+        return TARGETS.to_vec();
     };
-    let gencode = |name: &str| match TARGETS.iter().find(|(known, _)| *known == name.trim()) {
-        Some((_, gencode)) => *gencode,
+    let target = |name: &str| match TARGETS.iter().find(|(known, _)| *known == name.trim()) {
+        Some(target) => *target,
         None => panic!("DISTKV_CUDA_TARGETS: unknown target {name:?}; the targets are sm_80, sm_90a and ptx"),
     };
-    names.split(',').map(gencode).collect()
+    let mut selected: Vec<_> = names.split(',').map(target).collect();
+    // The program takes the kernel names from the ptxas reports, which only machine code has.
+    if selected.iter().all(|(name, _)| *name == "ptx") {
+        selected.push(target("sm_80"));
+    }
+    selected
 }
 
 /// Collects the CUDA files below `folder`, keyed by their include path. Comments and blank lines are stripped,
@@ -131,9 +141,12 @@ fn read_sources(cuda: &Path, folder: &Path, into: &mut BTreeMap<String, String>)
 }
 
 /// Compiles every `.cu` file. Returns the name, the fat binary and the ptxas report of each.
-fn compile(nvcc: &Path, root: &Path, out: &Path) -> Vec<(String, PathBuf, PathBuf)> {
+fn compile(nvcc: &Path, major: u32, root: &Path, out: &Path) -> Vec<(String, PathBuf, PathBuf)> {
     let version = Command::new(nvcc).arg("--version").output().expect("it ran before").stdout;
-    let (cuda, targets, mut files) = (root.join("cuda"), targets(), BTreeMap::new());
+    // Drivers before CUDA 12.4 cannot decompress what `--compress-mode=size` writes.
+    let compression = if major >= 13 { "--compress-mode=size" } else { "-Xfatbin=-compress-all" };
+    let targets: Vec<&str> = targets().into_iter().map(|(_, gencode)| gencode).collect();
+    let (cuda, mut files) = (root.join("cuda"), BTreeMap::new());
     read_sources(&cuda, &cuda, &mut files);
     let mut compiler = DefaultHasher::new();
     (version, &targets).hash(&mut compiler);
@@ -151,7 +164,7 @@ fn compile(nvcc: &Path, root: &Path, out: &Path) -> Vec<(String, PathBuf, PathBu
                     dependencies(&files[*source], &files).hash(&mut hasher);
                     let mut command = Command::new(nvcc);
                     command.args(targets.iter().flat_map(|target| ["-gencode", target]));
-                    command.arg("-I").arg(&cuda).arg(cuda.join(source));
+                    command.arg(compression).arg("-I").arg(&cuda).arg(cuda.join(source));
                     compile_file(command, hasher.finish(), &image(source), cache.as_deref());
                 }
             });
@@ -200,7 +213,7 @@ fn compile_file(mut command: Command, hash: u64, image: &Path, cache: Option<&Pa
     {
         return;
     }
-    command.args(["-fatbin", "-std=c++17", "-O3", "--compress-mode=size", "-Xptxas", "-v", "-Werror", "all-warnings"]);
+    command.args(["-fatbin", "-std=c++17", "-O3", "-Xptxas", "-v", "-Werror", "all-warnings"]);
     let done = command.arg("-o").arg(image).output().unwrap_or_else(|e| panic!("cannot run nvcc: {e}"));
     let output = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success(), "nvcc failed on {name}:\n{}{output}", String::from_utf8_lossy(&done.stdout));

@@ -5,7 +5,15 @@
 //   cc -shared -fPIC -DDRIVER fake_cuda.c -o libcuda.so.1
 //   cc -shared -fPIC -DMATRICES fake_cuda.c -o libcublasLt.so.13
 //
-// -DcuGraphLaunch=gone (or any other function) builds a library without that symbol. Environment variables:
+// -DcuGraphLaunch=gone (or any other function) builds a library without that symbol, and -DCUDA_12 a driver with only
+// the functions of CUDA 12.0. -DCODE=80 or 90 names the architecture of the linked kernels. Environment variables:
+//   FAKE_CUDA_CAPABILITY=N compute capability times 10, with its shared memory limit (default: CODE, or 90)
+//   FAKE_CUDA_TARGETS=LIST what the fatbins are taken to hold, like DISTKV_CUDA_TARGETS (default: all)
+//   FAKE_CUDA_STATIC=LIST  static shared memory of the kernels, as ",name=bytes,name=bytes" (default: none)
+//   FAKE_CUDA_DRIVER=N     the driver's CUDA version (default 13000)
+//   FAKE_CUDA_NVCC=N       the CUDA version that the fatbins' PTX is taken to need (default: any)
+//   FAKE_CUDA_CUBLASLT=N   cuBLASLt's version (default 120901)
+//   CUDA_FORCE_PTX_JIT=1   ignore machine code, as NVIDIA's driver does
 //   FAKE_CUDA_LOADED=FILE  append bf16 weights to FILE in the order in which they are converted
 //   FAKE_CUDA_APART=1      deny peer access to the GPU memory of other processes
 //   FAKE_CUDA_FLUSHED=1    report that GPUDirect RDMA writes need a flush
@@ -26,9 +34,11 @@
 #include <unistd.h>
 
 #define HANDLE ((void *)0x1000)
-#ifndef CAPABILITY
-#define CAPABILITY 90
-#endif
+
+static long setting(const char *name, long otherwise) {
+    const char *value = getenv(name);
+    return value ? atol(value) : otherwise;
+}
 
 // Enqueues a host callback on a stream, with at most 256 bytes of arguments. Weak, because the driver may be absent.
 int software_call(void *stream, void (*what)(const void *), const void *arguments, size_t bytes) __attribute__((weak));
@@ -40,15 +50,46 @@ int software_settle(void) __attribute__((weak));
 #include "fake_streams.h"
 
 enum { INVALID_VALUE = 1, OUT_OF_MEMORY = 2, NO_PEER_ACCESS = 217, NOT_READY = 600, ILLEGAL_ADDRESS = 700, ALREADY_REGISTERED = 712 };
-enum { CLUSTER_DIMENSION = 4, F16 = 6, BF16 = 9 }; // a launch attribute; tensor map element types
+enum { NO_BINARY_FOR_GPU = 209, UNSUPPORTED_PTX_VERSION = 222, NOT_SUPPORTED = 801, INVALID_CLUSTER_SIZE = 912 };
+enum { CLUSTER_DIMENSION = 4, DEPENDENT_LAUNCH = 6 };                                // launch attributes
+enum { STATIC_SHARED = 1, PTX_VERSION = 5, BINARY_VERSION = 6, DYNAMIC_SHARED = 8 }; // function attributes
+enum { F16 = 6, BF16 = 9 };                                                          // tensor map element types
 
 static long launches;
 static size_t used;
 
-static size_t total_memory(void) {
-    const char *mib = getenv("FAKE_CUDA_MIB");
-    return (size_t)(mib ? atol(mib) : 1024) << 20;
+static size_t total_memory(void) { return (size_t)setting("FAKE_CUDA_MIB", 1024) << 20; }
+static int driver_version(void) { return setting("FAKE_CUDA_DRIVER", 13000); }
+
+static int capability(void) {
+#ifdef CODE
+    return setting("FAKE_CUDA_CAPABILITY", CODE);
+#else
+    return setting("FAKE_CUDA_CAPABILITY", 90);
+#endif
 }
+
+// Static plus dynamic shared memory per thread block, from the CUDA programming guide.
+static int shared_limit(void) {
+    switch (capability()) {
+    case 80: case 87: return 163 << 10;
+    case 90: case 100: return 227 << 10;
+    default: return 99 << 10;
+    }
+}
+
+// The code that the driver takes from a fatbin.
+enum code { NO_CODE, SM_80, SM_90A, PTX };
+static enum code code(void) {
+    const char *targets = getenv("FAKE_CUDA_TARGETS") ?: "sm_80,sm_90a,ptx";
+    if (!setting("CUDA_FORCE_PTX_JIT", 0)) {
+        if (capability() == 90 && strstr(targets, "sm_90a")) return SM_90A;
+        if (capability() / 10 == 8 && strstr(targets, "sm_80")) return SM_80;
+    }
+    return capability() >= 80 && strstr(targets, "ptx") ? PTX : NO_CODE;
+}
+// That code's __CUDA_ARCH__ / 10.
+static int architecture(void) { return code() == SM_90A ? 90 : 80; }
 
 static int status(void) { return broken ? ILLEGAL_ADDRESS : 0; }
 
@@ -61,18 +102,18 @@ static int launch(void) {
 }
 
 int cuInit(unsigned flags) { return 0; }
-int cuDriverGetVersion(int *version) { *version = 13000; return 0; }
+int cuDriverGetVersion(int *version) { *version = driver_version(); return 0; }
 int cuDeviceGetCount(int *count) { *count = 1; return 0; }
 int cuDeviceGet(int *device, int ordinal) { *device = ordinal; return 0; }
-int cuDeviceGetName(char *name, int len, int device) { snprintf(name, len, "Fake Hopper"); return 0; }
+int cuDeviceGetName(char *name, int len, int device) { snprintf(name, len, "Fake GPU"); return 0; }
 int cuDeviceTotalMem_v2(size_t *bytes, int device) { *bytes = total_memory(); return 0; }
 int cuDeviceGetAttribute(int *value, int attribute, int device) {
     switch (attribute) {
     case 16: *value = 4; break;       // SM count
     case 38: *value = 1 << 20; break; // L2 cache size
-    case 75: *value = CAPABILITY / 10; break;
-    case 76: *value = CAPABILITY % 10; break;
-    case 97: *value = 227 << 10; break;                              // shared memory per thread block
+    case 75: *value = capability() / 10; break;
+    case 76: *value = capability() % 10; break;
+    case 97: *value = shared_limit(); break;                         // shared memory per thread block
     case 117: *value = 1; break;                                     // cuFlushGPUDirectRDMAWrites is supported
     case 118: *value = getenv("FAKE_CUDA_FLUSHED") ? 0 : 100; break; // GPUDirect RDMA write ordering
     case 124: *value = 1; break;                                     // dmabuf is supported
@@ -244,10 +285,7 @@ static void run_batch(const void *arguments) {
     pthread_mutex_unlock(&engine);
     free(batch);
 }
-int cuMemcpyBatchAsync_v2(void **to, const void **from, const size_t *bytes, size_t count, const int *attributes,
-                          const size_t *first, size_t sets, void *stream) {
-    // An attribute set begins with the source access order, which is required.
-    if (!count || !sets || sets > count || first[0] || !attributes[0] || !stream) return INVALID_VALUE;
+static int enqueue_batch(void **to, const void **from, const size_t *bytes, size_t count, void *stream) {
     for (size_t i = 0; i < count; i++)
         if (!bytes[i] || crosses_registration(to[i], bytes[i]) || crosses_registration(from[i], bytes[i])) return INVALID_VALUE;
     struct batch *batch = malloc(sizeof *batch + count * sizeof *batch->copies);
@@ -255,6 +293,15 @@ int cuMemcpyBatchAsync_v2(void **to, const void **from, const size_t *bytes, siz
     for (size_t i = 0; i < count; i++) batch->copies[i].to = to[i], batch->copies[i].from = from[i], batch->copies[i].bytes = bytes[i];
     return software_call(stream, run_batch, &batch, sizeof batch);
 }
+int cuMemcpyAsync(void *to, const void *from, size_t bytes, void *stream) { return enqueue_batch(&to, &from, &bytes, 1, stream); }
+#ifndef CUDA_12
+int cuMemcpyBatchAsync_v2(void **to, const void **from, const size_t *bytes, size_t count, const int *attributes,
+                          const size_t *first, size_t sets, void *stream) {
+    // An attribute set begins with the source access order, which is required.
+    if (!count || !sets || sets > count || first[0] || !attributes[0] || !stream) return INVALID_VALUE;
+    return enqueue_batch(to, from, bytes, count, stream);
+}
+#endif
 int cuMemsetD8Async(uint64_t to, unsigned char byte, size_t bytes, void *stream) {
     return later(stream, (struct op){FILL, (void *)to, (void *)(size_t)byte, bytes});
 }
@@ -314,16 +361,37 @@ int cuEventSynchronize(void *to) {
     pthread_mutex_unlock(&lock);
     return status();
 }
-int cuEventElapsedTime_v2(float *milliseconds, void *from, void *to) {
+int cuEventElapsedTime(float *milliseconds, void *from, void *to) {
     const struct event *first = from, *last = to;
     // Never 0: on a real GPU everything takes time.
     *milliseconds = last->at - first->at > 1e-3 ? last->at - first->at : 1e-3;
     return status();
 }
+#ifndef CUDA_12
+int cuEventElapsedTime_v2(float *milliseconds, void *from, void *to) { return cuEventElapsedTime(milliseconds, from, to); }
+#endif
 
-int cuModuleLoadData(void **module, const void *image) { *module = HANDLE; return 0; }
+int cuModuleLoadData(void **module, const void *image) {
+    if (code() == NO_CODE) return NO_BINARY_FOR_GPU;
+    if (code() == PTX && driver_version() < setting("FAKE_CUDA_NVCC", 0)) return UNSUPPORTED_PTX_VERSION;
+#ifdef CODE
+    if (architecture() != CODE) fprintf(stderr, "this software GPU has no compute_%d kernels\n", architecture()), abort();
+#endif
+    *module = HANDLE;
+    return 0;
+}
 // A function handle points to the kernel's name. Kernels are loaded lazily, which synchronizes the device.
-struct function { struct function *next; char is_loaded, name[]; };
+struct function { struct function *next; int static_shared, dynamic_limit; char is_loaded, name[]; };
+static struct function *function_of(void *handle) { return (void *)((char *)handle - offsetof(struct function, name)); }
+static int static_shared(const char *name) {
+    char key[256];
+    snprintf(key, sizeof key, ",%s=", name);
+    const char *found = strstr(getenv("FAKE_CUDA_STATIC") ?: "", key);
+    return found ? atoi(found + strlen(key)) : 0;
+}
+static void load(void *function) {
+    if (!function_of(function)->is_loaded) sync_all(), function_of(function)->is_loaded = 1;
+}
 int cuModuleGetFunction(void **function, void *module, const char *name) {
     static struct function *known;
     pthread_mutex_lock(&lock);
@@ -332,16 +400,18 @@ int cuModuleGetFunction(void **function, void *module, const char *name) {
     if (!found) {
         found = calloc(1, sizeof *found + strlen(name) + 1);
         strcpy(found->name, name), found->next = known, known = found;
+        found->static_shared = static_shared(name), found->dynamic_limit = (48 << 10) - found->static_shared;
     }
     pthread_mutex_unlock(&lock);
     *function = found->name;
+#ifdef CUDA_12
+    load(*function);
+#endif
     return 0;
 }
-int cuFuncLoad(void *function) {
-    struct function *known = (void *)((char *)function - offsetof(struct function, name));
-    if (!known->is_loaded) sync_all(), known->is_loaded = 1;
-    return 0;
-}
+#ifndef CUDA_12
+int cuFuncLoad(void *function) { load(function); return 0; }
+#endif
 int software_settle(void) { sync_all(); return 0; }
 static const struct software_kernel *computing(const char *name) {
     const struct software_kernel *kernel = software_kernels;
@@ -349,7 +419,24 @@ static const struct software_kernel *computing(const char *name) {
     if (software_kernels && !kernel) fprintf(stderr, "the software GPU has no kernel %s\n", name), abort();
     return kernel;
 }
-int cuFuncSetAttribute(void *function, int attribute, int value) { return 0; }
+int cuFuncGetAttribute(int *value, int attribute, void *function) {
+    switch (attribute) {
+    case STATIC_SHARED: *value = function_of(function)->static_shared; return 0;
+    case PTX_VERSION: *value = architecture(); return 0;
+    case BINARY_VERSION: *value = code() == PTX ? capability() : architecture(); return 0;
+    default: return INVALID_VALUE;
+    }
+}
+int cuFuncSetAttribute(void *function, int attribute, int value) {
+    struct function *known = function_of(function);
+    if (attribute != DYNAMIC_SHARED) return 0;
+    if (known->static_shared + value > shared_limit()) return INVALID_VALUE;
+    // All modules of a process share one handle per name, so the limit only grows.
+    pthread_mutex_lock(&lock);
+    if (value > known->dynamic_limit) known->dynamic_limit = value;
+    pthread_mutex_unlock(&lock);
+    return 0;
+}
 int cuOccupancyMaxActiveBlocksPerMultiprocessor(int *blocks, void *function, int threads, size_t shared) {
     *blocks = 1;
     return 0;
@@ -380,13 +467,23 @@ int cuLaunchKernelEx(const void *config, void *function, void **arguments, void 
         unsigned count;
     } *how = config;
     if (broken) return ILLEGAL_ADDRESS;
-    cuFuncLoad(function);
+    load(function);
+    if (how->shared > function_of(function)->dynamic_limit) return INVALID_VALUE;
     struct op op = {KERNEL, NULL, function, .kernel = computing(function)};
     memcpy(op.grid.blocks, how->blocks, sizeof how->blocks), op.grid.threads = how->threads[0];
     op.grid.shared = how->shared, op.grid.cluster = 1;
-    for (unsigned i = 0; i < how->count; i++)
+    for (unsigned i = 0; i < how->count; i++) {
         if (how->attributes[i].id == CLUSTER_DIMENSION) op.grid.cluster = how->attributes[i].value[0];
+        // A real GPU accepts this launch and races. Kernels never overlap here, so the launch fails instead.
+        if (how->attributes[i].id == DEPENDENT_LAUNCH && capability() >= 90 && architecture() < 90) {
+            fprintf(stderr, "%s may start early, but compute_80 code has no griddepcontrol.wait\n", (char *)function);
+            return NOT_SUPPORTED;
+        }
+    }
     if (op.grid.blocks[0] % op.grid.cluster) return INVALID_VALUE;
+    if (op.grid.cluster > 1 && capability() < 90) return INVALID_CLUSTER_SIZE;
+    // To compute_80 code, every thread block is rank 0 of a cluster of one (cuda/driver/cluster.cuh).
+    if (architecture() < 90) op.grid.cluster = 1;
     const size_t *sizes = op.kernel ? op.kernel->size : NULL;
     if (sizes && sizes[0] + sizes[1] > sizeof op.arguments) abort();
     if (sizes) memcpy(op.arguments, arguments[0], sizes[0]);
@@ -500,6 +597,7 @@ static void multiply(const void *arguments) {
     free(row);
 }
 
+size_t cublasLtGetVersion(void) { return setting("FAKE_CUDA_CUBLASLT", 120901); }
 int cublasLtCreate(void **handle) { *handle = HANDLE; return 0; }
 int cublasLtDestroy(void *handle) { return 0; }
 int cublasLtMatmulDescCreate(void **operation, int compute, int scale) {

@@ -31,11 +31,32 @@ fn check(gpu: &[&str], arguments: &str) -> String {
 
 /// As [`check`], with environment variables that configure the software GPU.
 fn check_with(gpu: &[&str], env: &[(&str, &str)], arguments: &str) -> String {
+    check_in(&libraries(gpu), env, arguments)
+}
+
+/// As [`check`], on a GPU of this compute capability (times 10) that runs the compute_80 kernels.
+fn check_capability(capability: &str, arguments: &str) {
+    let force_ptx = if capability == "90" { "1" } else { "0" };
+    check_with(AMPERE, &[("FAKE_CUDA_CAPABILITY", capability), ("CUDA_FORCE_PTX_JIT", force_ptx)], arguments);
+}
+
+/// The value of `FAKE_CUDA_STATIC`: each kernel's static shared memory, from the ptxas reports.
+pub fn static_shared_memory() -> String {
+    let entries = IMAGES.iter().flat_map(|image| image.report.split("Compiling entry function '").skip(1));
+    let sizes = entries.filter_map(|entry| {
+        let bytes = entry.split_once(" bytes smem")?.0.rsplit(' ').next()?;
+        Some(format!(",{}={bytes}", entry.split_once('\'')?.0))
+    });
+    sizes.collect()
+}
+
+fn check_in(libraries: &Path, env: &[(&str, &str)], arguments: &str) -> String {
     assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
     let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples").join("gpu_check");
     assert!(program.exists(), "{} is missing: build the examples with the tests", program.display());
     let mut command = Command::new(program);
-    command.args(arguments.split(' ')).env("LD_LIBRARY_PATH", libraries(gpu)).envs(env.iter().copied());
+    command.args(arguments.split(' ')).env("LD_LIBRARY_PATH", libraries).envs(env.iter().copied());
+    command.env("FAKE_CUDA_STATIC", static_shared_memory());
     let output = command.output().unwrap();
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     print!("{stdout}");
@@ -80,6 +101,24 @@ fn moe_models_match_the_reference() {
 #[test]
 fn models_match_the_reference_on_hopper() {
     check(HOPPER, "goldens --models fused");
+}
+
+/// An RTX 5090: it has clusters and PDL, which its PTX cannot use, and the least shared memory.
+#[test]
+fn models_match_the_reference_as_ptx() {
+    check_capability("120", "goldens --models fused");
+}
+
+#[test]
+fn attention_with_wide_heads_fits_99_kib_of_shared_memory() {
+    check_capability("89", "attention --models fused");
+}
+
+/// The driver has no batched copies and no `cuFuncLoad`, and cuBLASLt is `libcublasLt.so.12`.
+#[test]
+fn the_functions_of_cuda_12_suffice() {
+    let output = check_in(&libraries(AMPERE).join("cuda12"), &[], "copies --models llama2-mha");
+    assert_eq!(output.matches("a driver for CUDA 13 batches the copies").count(), 1, "{output}");
 }
 
 #[test]
@@ -371,6 +410,29 @@ mod long {
     #[test]
     fn all_models_match_the_reference() {
         check(AMPERE, "goldens");
+    }
+
+    #[test]
+    fn all_models_match_the_reference_on_ada() {
+        check_capability("89", "goldens");
+    }
+
+    #[test]
+    fn all_models_match_the_reference_on_rtx_blackwell() {
+        check_capability("120", "goldens");
+    }
+
+    /// With 227 KiB of shared memory: a B200, and an H200 with `CUDA_FORCE_PTX_JIT=1`.
+    #[test]
+    fn more_models_match_the_reference_as_ptx() {
+        for capability in ["100", "90"] {
+            check_capability(capability, "attention choices goldens --models fused,gemma4,gpt-oss,qwen3-moe");
+        }
+    }
+
+    #[test]
+    fn kernels_match_the_cpu_with_99_kib_of_shared_memory() {
+        check_capability("120", "experts choices packed --models fused");
     }
 
     #[test]

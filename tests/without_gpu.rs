@@ -5,7 +5,8 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::server::Server;
-use distkv::device::cuda::images::{IMAGES, WITHOUT_KERNELS};
+use crate::software_gpu::static_shared_memory;
+use distkv::device::cuda::images::{IMAGES, NVCC, WITHOUT_KERNELS};
 use distkv::model::load;
 use distkv::model::weights::{LayerParam, Param};
 use serde_json::{Value, json};
@@ -63,16 +64,25 @@ fn model(folder: &Path, libraries: &Path) -> String {
     model_of(folder, libraries, 128, 320)
 }
 
-/// Writes a model of 3 layers. Fails in a build without CUDA kernels, which cannot load any model onto a GPU.
+/// Writes a model of 3 layers.
 fn model_of(folder: &Path, libraries: &Path, hidden: usize, vocab: usize) -> String {
+    let sizes = json!({
+        "hidden_size": hidden, "intermediate_size": 2 * hidden, "num_attention_heads": hidden / 64, "vocab_size": vocab
+    });
+    model_with(folder, libraries, &sizes)
+}
+
+/// Writes a model whose configuration has these `fields`. Fails in a build without CUDA kernels, which cannot load any
+/// model onto a GPU.
+fn model_with(folder: &Path, libraries: &Path, fields: &Value) -> String {
     assert!(!IMAGES.is_empty(), "this test needs a build with CUDA kernels: {WITHOUT_KERNELS}");
-    let config = json!({
+    let mut config = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu", "rms_norm_eps": 1e-5,
-        "hidden_size": hidden, "intermediate_size": 2 * hidden, "num_hidden_layers": 3,
-        "num_attention_heads": hidden / 64,
-        "num_key_value_heads": 1, "head_dim": 64, "vocab_size": vocab, "max_position_embeddings": 2048,
+        "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3, "num_attention_heads": 2,
+        "num_key_value_heads": 1, "head_dim": 64, "vocab_size": 320, "max_position_embeddings": 2048,
         "rope_theta": 10000.0, "tie_word_embeddings": false, "attention_bias": false, "mlp_bias": false
     });
+    config.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     let (file, out) = (folder.join("config.json"), folder.join("model"));
     std::fs::write(&file, config.to_string()).unwrap();
     let mut synth = distkv(libraries, &["model", "synth", "--config"]);
@@ -86,7 +96,7 @@ fn a_driver_that_lacks_a_function_is_reported_as_too_old() {
     let folder = tempfile::tempdir().unwrap();
     let complete = libraries(folder.path(), &[]);
     let stdout = text(&run(&mut distkv(&complete, &["doctor"]))).0;
-    assert!(stdout.contains("cuda:0    Fake Hopper, 1 GiB, 4 SMs, compute capability 9.0"), "{stdout}");
+    assert!(stdout.contains("cuda:0    Fake GPU, 1 GiB, 4 SMs, compute capability 9.0"), "{stdout}");
 
     let old = libraries(folder.path(), &["cuGraphLaunch", "cuLaunchKernelEx"]);
     let output = run(&mut distkv(&old, &["doctor"]));
@@ -98,7 +108,7 @@ fn a_driver_that_lacks_a_function_is_reported_as_too_old() {
 
     let old_library = libraries(folder.path(), &["cublasLtMatmul"]);
     let (stdout, _) = text(&run(&mut distkv(&old_library, &["doctor"])));
-    assert!(stdout.contains("cuda:0    Fake Hopper"), "{stdout}");
+    assert!(stdout.contains("cuda:0    Fake GPU"), "{stdout}");
     assert!(stdout.contains("libcublasLt is too old: it lacks cublasLtMatmul;"), "{stdout}");
 
     let model = model(folder.path(), &complete);
@@ -108,6 +118,89 @@ fn a_driver_that_lacks_a_function_is_reported_as_too_old() {
         let (_, stderr) = text(&output);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains(expected) && !stderr.contains("panicked"), "{stderr}");
+    }
+}
+
+/// Runs a prefill of about 128 rows and two sampled decode steps, and returns standard error: `Ok` on success.
+fn generate_with(libraries: &Path, model: &str, env: &[(&str, &str)]) -> Result<String, String> {
+    let mut generate = distkv(libraries, &["generate", model, "--device", "cuda:0", "--prompt", &"!".repeat(125)]);
+    generate.args(["--max-tokens", "3", "--ignore-eos", "--temperature", "1", "--chunk-tokens", "128"]);
+    generate.args(["--max-sequences", "2", "--kv-tokens-per-node", "256"]);
+    let output = generate.env("FAKE_CUDA_STATIC", static_shared_memory()).envs(env.iter().copied()).output().unwrap();
+    let stderr = text(&output).1;
+    assert!(matches!(output.status.code(), Some(0 | 1)) && !stderr.contains("panicked"), "{env:?}: {stderr}");
+    if output.status.success() { Ok(stderr) } else { Err(stderr) }
+}
+
+#[test]
+fn kernels_are_selected_by_the_code_that_the_driver_loaded() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let model = model(folder.path(), &libraries);
+    let cases = [
+        (("FAKE_CUDA_CAPABILITY", "90"), "machine code for Hopper", false),
+        (("FAKE_CUDA_CAPABILITY", "89"), "machine code for compute capability 8.0", false),
+        (("FAKE_CUDA_CAPABILITY", "100"), "PTX, compiled", false),
+        (("CUDA_FORCE_PTX_JIT", "1"), "PTX, compiled", true),
+        (("FAKE_CUDA_TARGETS", "sm_80,ptx"), "PTX, compiled", true),
+    ];
+    for ((name, value), code, warns) in cases {
+        let report = text(&run(distkv(&libraries, &["doctor"]).env(name, value))).0;
+        assert!(report.contains(code), "{name}={value}: {report}");
+        let trace = generate_with(&libraries, &model, &[(name, value), ("FAKE_CUDA_TRACE", "1")]).unwrap();
+        assert_eq!(trace.contains("attention_prefill_sm90_"), code.ends_with("Hopper"), "{name}={value}");
+        assert_eq!(trace.contains("slower PTX kernels on a Hopper GPU"), warns, "{name}={value}");
+    }
+}
+
+#[test]
+fn mismatched_gpus_drivers_and_libraries_are_told_what_is_needed() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let model = model(folder.path(), &libraries);
+    let major = NVCC / 1000;
+    let [previous, same, next] = [major * 1000 - 920, major * 1000, major * 1000 + 10].map(|v| v.to_string());
+    let newer_cublaslt = ((major + 1) * 10_000).to_string();
+    let cases: [(&[(&str, &str)], String); 6] = [
+        (&[("FAKE_CUDA_CAPABILITY", "75")], "the kernels need 8.0 (A100) or newer".into()),
+        (&[("FAKE_CUDA_TARGETS", "sm_80")], "rebuild without DISTKV_CUDA_TARGETS".into()),
+        (
+            &[("FAKE_CUDA_DRIVER", &previous)],
+            format!("{}.8) is too old for kernels built with nvcc {major}.", major - 1),
+        ),
+        (
+            &[("FAKE_CUDA_CAPABILITY", "120"), ("FAKE_CUDA_DRIVER", &same), ("FAKE_CUDA_NVCC", &next)],
+            format!("the driver (CUDA {major}.0) is too old for PTX from nvcc"),
+        ),
+        (
+            &[("FAKE_CUDA_DRIVER", &same), ("FAKE_CUDA_CUBLASLT", &newer_cublaslt)],
+            format!("make libcublasLt.so.{major} the only version"),
+        ),
+        (&[("FAKE_CUDA_CUBLASLT", "111103")], "install the version from CUDA 12 or newer".into()),
+    ];
+    for (env, expected) in cases {
+        let stderr = generate_with(&libraries, &model, env).unwrap_err();
+        assert!(stderr.contains(&expected), "{stderr}");
+        let report = text(&run(distkv(&libraries, &["doctor"]).envs(env.iter().copied()))).0;
+        assert!(report.contains(&expected), "{report}");
+    }
+    // Machine code runs on an older driver of the same major version.
+    generate_with(&libraries, &model, &[("FAKE_CUDA_DRIVER", &same), ("FAKE_CUDA_NVCC", &next)]).unwrap();
+}
+
+#[test]
+fn launches_stay_within_the_shared_memory_limits() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let wide_experts = json!({
+        "architectures": ["MixtralForCausalLM"], "model_type": "mixtral", "num_hidden_layers": 1,
+        "intermediate_size": 16384, "num_local_experts": 4, "num_experts_per_tok": 4
+    });
+    // The sampler's dynamic shared memory for this vocabulary is below 48 KiB, but not together with its static part.
+    for (capability, fields) in [("89", wide_experts), ("90", json!({"vocab_size": 92_544}))] {
+        let folder = tempfile::tempdir().unwrap();
+        let model = model_with(folder.path(), &libraries, &fields);
+        generate_with(&libraries, &model, &[("FAKE_CUDA_CAPABILITY", capability)]).unwrap();
     }
 }
 
@@ -149,9 +242,8 @@ fn no_request_waits_for_gemm_autotuning() {
     let mut reached_its_chunk = false;
     // Each prompt's GEMMs go to cuBLASLt; those of the longest step do not always.
     for (capability, chunk, tokens) in [(80, "64", 76), (90, "256", 150), (90, "384", 300), (90, "1024", 420)] {
-        let driver = ["DRIVER".into(), format!("CAPABILITY={capability}")];
-        compile("fake_cuda.c", &driver, &libraries.join("libcuda.so.1"));
         let mut generate = distkv(&libraries, &["generate", &model, "--device", "cuda:0", "--log", "debug"]);
+        generate.env("FAKE_CUDA_CAPABILITY", capability.to_string());
         generate.args(["--max-tokens", "2", "--max-sequences", "4", "--kv-tokens-per-node", "1024"]);
         let output = generate.args(["--chunk-tokens", chunk, "--prompt", &"!".repeat(tokens)]).output().unwrap();
         let (_, said) = text(&output);

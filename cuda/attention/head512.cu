@@ -275,14 +275,14 @@ template <class T, class K> __device__ __forceinline__ void decode_wide(const At
     });
 }
 
-// Grid: an upper bound on the 64-row tiles along x, KV heads along y.
-template <class T, class K> __device__ __forceinline__ void prefill_wide(const AttentionHead512 &p) {
+// Grid: an upper bound on the tiles of ROWS packed rows along x, KV heads along y.
+template <class T, class K, uint32_t ROWS> __device__ __forceinline__ void prefill_wide(const AttentionHead512 &p) {
     WideWork work = {{}, 0, 0, blockIdx.y, p.heads / p.kv_heads, 0, 0};
     uint32_t before = 0, index = 0;
     for (const uint32_t seqs = p.step->seqs; index < seqs; index++) {
         work.seq = p.seqs[index];
         work.packed_rows = work.seq.rows * work.group;
-        const uint32_t tiles = p.shares > 0 && is_decode(work.seq, work.group) ? 0 : (work.packed_rows + 63) / 64;
+        const uint32_t tiles = p.shares > 0 && is_decode(work.seq, work.group) ? 0 : (work.packed_rows + (ROWS - 1)) / ROWS;
         if (blockIdx.x < before + tiles) {
             break;
         }
@@ -291,12 +291,12 @@ template <class T, class K> __device__ __forceinline__ void prefill_wide(const A
     if (index == p.step->seqs) {
         return;
     }
-    work.packed = (blockIdx.x - before) * 64;
+    work.packed = (blockIdx.x - before) * ROWS;
     // Pages are sorted by position, which bounds the number of pages that the tile's last query row can see.
-    const uint32_t last = work.seq.position + (min(work.packed + 64, work.packed_rows) - 1) / work.group;
+    const uint32_t last = work.seq.position + (min(work.packed + ROWS, work.packed_rows) - 1) / work.group;
     const uint32_t pages = min(work.seq.pages, last / p.block_tokens + 1);
     work.end = (pages * p.block_tokens + WIDE_KEYS - 1) / WIDE_KEYS;
-    attend_wide<T, K, 4>(p, work, [&](uint32_t m, float max, float sum, uint32_t column, const float (&pair)[2]) {
+    attend_wide<T, K, ROWS / 16>(p, work, [&](uint32_t m, float max, float sum, uint32_t column, const float (&pair)[2]) {
         finish_wide<T>(p, work, m, max, sum, column, pair);
     });
 }
@@ -331,6 +331,7 @@ template <class T> __device__ __forceinline__ void merge_wide(const AttentionHea
 
 } // namespace distkv
 
+// `prefill_m16` is for GPUs whose shared memory cannot hold a tile of 64 rows.
 #define WIDE(NAME, T, K)                                                                                               \
     extern "C" __global__ void __launch_bounds__(256, 2)                                                               \
         attention_wide_decode_##NAME(const __grid_constant__ distkv::AttentionHead512 p) {                             \
@@ -338,7 +339,11 @@ template <class T> __device__ __forceinline__ void merge_wide(const AttentionHea
     }                                                                                                                  \
     extern "C" __global__ void __launch_bounds__(256, 1)                                                               \
         attention_wide_prefill_##NAME(const __grid_constant__ distkv::AttentionHead512 p) {                            \
-        distkv::prefill_wide<T, K>(p);                                                                                 \
+        distkv::prefill_wide<T, K, 64>(p);                                                                             \
+    }                                                                                                                  \
+    extern "C" __global__ void __launch_bounds__(256, 1)                                                               \
+        attention_wide_prefill_m16_##NAME(const __grid_constant__ distkv::AttentionHead512 p) {                        \
+        distkv::prefill_wide<T, K, 16>(p);                                                                             \
     }
 WIDE(bf16, __nv_bfloat16, __nv_bfloat16)
 WIDE(f16, __half, __half)

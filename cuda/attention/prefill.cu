@@ -19,7 +19,8 @@ constexpr uint32_t INVALID = 0xffffffff;
 // values. K: element type of the KV cache.
 template <class K, uint32_t D> struct Shape {
     static constexpr bool FP8 = sizeof(K) == 1;
-    static constexpr uint32_t KEYS = D <= 128 ? 64 : 32;
+    // With head_dim 256, tiles of 32 16-bit keys would exceed the 99 KiB of compute capability 8.6, 8.9 and 12.0.
+    static constexpr uint32_t KEYS = D <= 128 ? 64 : FP8 ? 32 : 16;
     // Rows are padded to an odd number of 16-byte units, so ldmatrix has no bank conflicts.
     static constexpr uint32_t STRIDE = D + 8;
     static constexpr uint32_t UNITS = D / 8;
@@ -95,10 +96,12 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
             return key <= row && (p.window == 0 || row - key < p.window);
         };
         const auto look_up = [&](uint32_t t) {
-            if (t >= tile.end || thread >= KEYS) {
+            // Whole warps must reach the vote below, so with 16 keys two lanes look up each.
+            if (t >= tile.end || thread >= (KEYS < 32 ? 32 : KEYS)) {
                 return;
             }
-            const uint32_t slot = t * KEYS + thread;
+            const uint32_t key = KEYS < 32 ? thread % KEYS : thread;
+            const uint32_t slot = t * KEYS + key;
             const uint32_t index = slot / p.block_tokens;
             const uint32_t offset = slot % p.block_tokens;
             uint32_t row = INVALID;
@@ -110,8 +113,8 @@ template <class T, class K, uint32_t D> __device__ __forceinline__ void prefill(
                     position = page.position + offset;
                 }
             }
-            lookup.row[t % 3][thread] = row;
-            lookup.position[t % 3][thread] = position;
+            lookup.row[t % 3][key] = row;
+            lookup.position[t % 3][key] = position;
             const bool masked = row == INVALID || !sees(first, position) || !sees(last, position);
             const bool any = __any_sync(0xffffffff, masked);
             if (lane == 0) {

@@ -17,8 +17,8 @@ use crate::{SKIPPED, Settings};
 
 /// Checks the selected models. Without `--models`, also every head size, FP8 and larger batches.
 pub fn invariant(settings: &Settings) -> Result<String, String> {
-    if gpu(settings, Element::Bf16)?.properties().capability != (9, 0) {
-        return Ok(format!("{SKIPPED}--batch-invariant needs Hopper"));
+    if !gpu(settings, Element::Bf16)?.kernel_code().is_hopper() {
+        return Ok(format!("{SKIPPED}--batch-invariant needs the Hopper kernels"));
     }
     let all = !settings.is_short();
     let mismatches = |crowd: &Crowd, files: &ModelFiles, kv, batch_invariant| {

@@ -21,6 +21,8 @@ use rand_chacha::ChaCha8Rng;
 use crate::Settings;
 
 const MAX_ROWS: usize = 1024;
+/// The head dimensions whose kernels come closest to a GPU's shared memory limit.
+const WIDE_HEADS: [usize; 3] = [128, 256, 512];
 
 pub fn ordinal(settings: &Settings) -> Result<usize, String> {
     let DeviceName::Cuda(ordinal) = settings.device else { return Err("these checks need --device cuda:N".into()) };
@@ -68,7 +70,11 @@ pub struct Case {
 
 impl Case {
     pub fn new(random: &mut ChaCha8Rng, dtype: KvDtype) -> Self {
-        let head_dim = *[16, 48, 64, 80, 96, 128, 256, 512].choose(random).expect("not empty");
+        Self::within(random, dtype, &[16, 48, 64, 80, 96, 128, 256, 512], 700)
+    }
+
+    fn within(random: &mut ChaCha8Rng, dtype: KvDtype, head_dims: &[usize], max_context: u32) -> Self {
+        let head_dim = *head_dims.choose(random).expect("not empty");
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..17));
         let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
         let extreme = if random.random_bool(0.2) { 80.0 } else { 1.0 };
@@ -95,7 +101,7 @@ impl Case {
         let mut next = 0;
         for _ in 0..random.random_range(1..6) {
             let rows = if only_decode { 1 } else { *[1u32, 2, 5, 16, 40, 130].choose(random).expect("not empty") };
-            let context = if random.random_bool(0.1) { 0 } else { random.random_range(0..700) };
+            let context = if random.random_bool(0.1) { 0 } else { random.random_range(0..max_context) };
             let (row, sparse) = (case.slots.len() as u32, random.random_bool(0.3));
             let empty = random.random_bool(0.05);
             let (first, mut position) = (case.runs.len() as u32, 0);
@@ -119,6 +125,22 @@ impl Case {
         order.shuffle(random);
         case.runs.iter_mut().for_each(|run| run.block = order[run.block as usize]);
         case
+    }
+
+    /// A case that is quick on the software GPU, and has a decode row and several prefill tiles of rows and of keys.
+    fn small(random: &mut ChaCha8Rng, dtype: KvDtype, head_dim: usize) -> Self {
+        loop {
+            let case = Self::within(random, dtype, &[head_dim], 80);
+            let AttentionShape { heads, kv_heads, .. } = case.shape;
+            let has_keys = |seq: &&AttnSeq| seq.position > 32 && seq.runs > 0;
+            let packed: Vec<_> =
+                case.seqs.iter().filter(has_keys).map(|s| s.rows as usize * heads / kv_heads).collect();
+            let scores: u32 = case.seqs.iter().map(|seq| seq.rows.max(16) * (seq.position + seq.rows)).sum();
+            let is_mixed = packed.iter().any(|&rows| rows <= 16) && packed.iter().any(|&rows| rows > 64);
+            if is_mixed && scores as usize * heads < 15_000 {
+                return case;
+            }
+        }
     }
 
     pub fn rows(&self) -> usize {
@@ -151,8 +173,11 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
     let kinds = [(Element::Bf16, KvDtype::Bf16), (Element::F16, KvDtype::F16), (Element::Bf16, KvDtype::Fp8)];
     for (element, dtype) in kinds {
         let mut device = gpu(settings, element)?;
-        for _ in 0..60 {
-            let case = Case::new(&mut random, dtype);
+        for index in 0..if settings.is_short() { WIDE_HEADS.len() } else { 60 } {
+            let case = match settings.is_short() {
+                true => Case::small(&mut random, dtype, WIDE_HEADS[index]),
+                false => Case::new(&mut random, dtype),
+            };
             let rows = case.slots.len();
             let shape = case.shape;
             let host = case.host_pool(&mut random, LAYER)?;

@@ -9,7 +9,7 @@ use distkv_fabric::verbs::sys::Lib;
 use rustix::fs::SeekFrom;
 use serde::Serialize;
 
-use crate::device::cuda::driver::{self, NicWrites, Properties};
+use crate::device::cuda::driver::{self, KernelCode, NicWrites, Properties};
 use crate::device::cuda::{ExportableMemory, images, matrix_library};
 
 /// Bytes of GPU memory to export and register as a test.
@@ -47,8 +47,8 @@ struct Gpu {
     export: Export,
     /// Result of registering the test allocation with each RDMA device.
     nics: Vec<Nic>,
-    /// Whether the kernels run as precompiled machine code or as PTX compiled at startup.
-    code: &'static str,
+    /// Whether the kernels run as precompiled machine code or as PTX compiled at startup, or why they cannot run.
+    code: String,
 }
 
 /// Result of exporting a test allocation as a dma-buf.
@@ -76,7 +76,7 @@ pub fn inspect(nics: &[Device]) -> Gpus {
         let open = |ordinal| {
             let context = driver::Context::open(ordinal)?;
             let (export, nics) = probe_gpudirect(&context, nics);
-            Ok(gpu(ordinal, context.properties(), export, nics))
+            Ok(gpu(ordinal, context.properties(), KernelCode::probe(&context), export, nics))
         };
         (0..count).map(open).collect()
     });
@@ -145,7 +145,7 @@ impl Nic {
     }
 }
 
-fn gpu(ordinal: usize, p: &Properties, export: Export, nics: Vec<Nic>) -> Gpu {
+fn gpu(ordinal: usize, p: &Properties, code: crate::device::Result<KernelCode>, export: Export, nics: Vec<Nic>) -> Gpu {
     Gpu {
         ordinal,
         name: p.name.clone(),
@@ -164,12 +164,7 @@ fn gpu(ordinal: usize, p: &Properties, export: Export, nics: Vec<Nic>) -> Gpu {
         },
         export,
         nics,
-        code: match p.capability {
-            (9, 0) => "machine code for Hopper",
-            (8, _) => "machine code for compute capability 8.0",
-            (0..=7, _) => "none: the kernels need compute capability 8.0",
-            _ => "PTX, compiled when the program starts",
-        },
+        code: code.map_or_else(|error| format!("none: {error}"), |code| code.to_string()),
     }
 }
 
@@ -260,7 +255,7 @@ mod tests {
         let nic =
             |name: &str, way, because: Option<&str>| Nic { name: name.into(), way, because: because.map(Into::into) };
         let shown = |export, nics| {
-            let devices = vec![gpu(0, &properties, export, nics)];
+            let devices = vec![gpu(0, &properties, Ok(KernelCode::Sm90a), export, nics)];
             let gpus = Gpus { because: None, kernels: 1, without_kernels: None, matrix_library: None, devices };
             let mut text = String::new();
             gpus.render(&mut text);

@@ -132,9 +132,12 @@ impl CudaDevice {
     /// Opens the GPU and loads the kernels.
     pub fn new(options: CudaOptions) -> Result<Self> {
         let context = Context::open(options.ordinal)?;
-        options.check(context.properties())?;
         let stream = Arc::new(Stream::new(&context, false)?);
         let kernels = Arc::new(Kernels::load(&context, options.element)?);
+        options.check(context.properties(), kernels.code())?;
+        if context.properties().capability == (9, 0) && !kernels.code().is_hopper() {
+            tracing::warn!("running slower PTX kernels on a Hopper GPU: unset CUDA_FORCE_PTX_JIT, or build for sm_90a");
+        }
         let padded = Linears::padded(options.max_rows);
         let capacity = Capacity {
             rows: padded,
@@ -199,6 +202,10 @@ impl CudaDevice {
 
     pub fn properties(&self) -> &driver::Properties {
         self.context.properties()
+    }
+
+    pub fn kernel_code(&self) -> driver::KernelCode {
+        self.kernels.code()
     }
 
     /// The stream that runs the steps.

@@ -1,6 +1,6 @@
 //! Configuration of a CUDA device.
 
-use super::driver::Properties;
+use super::driver::{KernelCode, Properties};
 use super::element::Element;
 use super::gemm::chain::FENCED_BELOW;
 use crate::device::cpu::Math;
@@ -47,13 +47,13 @@ impl CudaOptions {
         }
     }
 
-    /// Rejects options that `gpu` does not support.
-    pub(super) fn check(&self, gpu: &Properties) -> Result<()> {
+    /// Rejects options that `gpu` does not support with `code`.
+    pub(super) fn check(&self, gpu: &Properties, code: KernelCode) -> Result<()> {
         let (major, minor) = gpu.capability;
-        if self.batch_invariant && gpu.capability != (9, 0) {
+        if self.batch_invariant && !code.is_hopper() {
             return Err(DeviceError::Unsupported(format!(
-                "CUDA: --batch-invariant needs compute capability 9.0 (H100, H200); {} has {major}.{minor} and \
-                 uses cuBLASLt, whose results depend on the batch size",
+                "CUDA: --batch-invariant needs compute capability 9.0 (H100, H200) and the sm_90a kernels; {} has \
+                 {major}.{minor} and runs {code}, with cuBLASLt, whose results depend on the batch size",
                 gpu.name
             )));
         }

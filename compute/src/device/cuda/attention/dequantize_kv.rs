@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
 use crate::device::cuda::driver::memory::GpuMemory;
-use crate::device::cuda::driver::{Context, Properties, Stream};
+use crate::device::cuda::driver::{Context, KernelCode, Stream};
 use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, Result};
 use crate::kv::rblock::{KvDtype, KvShape};
@@ -30,9 +30,9 @@ pub struct DequantizedKv {
 }
 
 impl DequantizedKv {
-    /// True if prefill on `gpu` dequantizes KV of this dtype first.
-    pub fn is_needed(gpu: &Properties, kv: KvDtype) -> bool {
-        gpu.capability == (9, 0) && kv == KvDtype::Fp8
+    /// True if prefill with `code` dequantizes KV of this dtype first.
+    pub fn is_needed(code: KernelCode, kv: KvDtype) -> bool {
+        code.is_hopper() && kv == KvDtype::Fp8
     }
 
     /// The argument `map(address, blocks)` builds the TMA descriptor of the buffer for the dequantized 16-bit KV.

@@ -15,8 +15,8 @@ use crate::kv::rblock::KvShape;
 pub const HEAD_DIM: usize = 512;
 /// Threads per thread block.
 const THREADS: u32 = 256;
-/// Query rows per prefill thread block, counting each head of a GQA group as a row.
-const ROWS: usize = 64;
+/// Upper bound on the kernels' static shared memory, in bytes.
+const STATIC_SHARED: u32 = 2 << 10;
 /// Size in bytes of one KV split's partial.
 const PARTIAL_BYTES: usize = 4 * 16 * (HEAD_DIM + 2);
 /// Maximum KV splits per sequence; a single thread sums over them.
@@ -26,6 +26,8 @@ const MAX_SPLITS: usize = 64;
 pub struct Head512 {
     decode: Kernel,
     prefill: Kernel,
+    /// Query rows per prefill thread block, counting each head of a GQA group as a row.
+    prefill_rows: usize,
     merge: Kernel,
     /// Split-KV scratch: one partial attention result per thread block.
     parts: GpuMemory,
@@ -43,9 +45,12 @@ impl Head512 {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, kv: &KvShape) -> Result<Self> {
         let blocks = 2 * context.properties().multiprocessors as usize;
         let kernel = |name: &str, rows| kernels.typed(&format!("attention_wide_{name}{}", kv_suffix(kv)), shared(rows));
+        let fits = shared(64) + STATIC_SHARED <= context.properties().shared_memory;
+        let (prefill, prefill_rows) = if fits { ("prefill", 64) } else { ("prefill_m16", 16) };
         Ok(Self {
             decode: kernel("decode", 16)?,
-            prefill: kernel("prefill", ROWS)?,
+            prefill: kernel(prefill, prefill_rows)?,
+            prefill_rows,
             merge: kernels.typed("attention_wide_join", 0)?,
             parts: GpuMemory::new(context, blocks * PARTIAL_BYTES, "attention")?,
             blocks,
@@ -73,7 +78,7 @@ impl Head512 {
     /// Attention for the sequences that [`decode`](Self::decode) skips.
     pub fn prefill(&self, stream: &Stream, rows: usize, seqs: usize, arguments: api::AttentionHead512) -> Result<()> {
         let group = (arguments.heads / arguments.kv_heads) as usize;
-        let tiles = (rows * group).div_ceil(ROWS) + seqs;
+        let tiles = (rows * group).div_ceil(self.prefill_rows) + seqs;
         let grid = Grid { blocks: (tiles as u32, arguments.kv_heads, 1), threads: THREADS, cluster: 1 };
         // SAFETY: the caller's buffers hold the step's rows.
         unsafe { self.prefill.launch(stream, grid, &arguments) }

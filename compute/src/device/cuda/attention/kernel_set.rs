@@ -128,7 +128,7 @@ impl KernelSelector<'_> {
         let d = shape.head_dim;
         let properties = self.context.properties();
         let blocks = properties.multiprocessors;
-        let hopper = properties.capability == (9, 0);
+        let hopper = kernels.code().is_hopper();
         let shared = properties.shared_memory;
         let unit = DecodeUnit::new(kv);
         let (element, kv_suffix) = (kv.dtype.size(), kv_suffix(kv));
@@ -152,7 +152,7 @@ impl KernelSelector<'_> {
         let sm90_map = |address: u64, blocks: u64| self.prefill_map(d, kv.block_tokens, address, rows_of(blocks));
         let use_sm90 = hopper && element == self.element.size();
         // Not batch-invariant: whether KV is dequantized first depends on the step's total context.
-        let dequantized = match DequantizedKv::is_needed(properties, kv.dtype) && !self.batch_invariant {
+        let dequantized = match DequantizedKv::is_needed(kernels.code(), kv.dtype) && !self.batch_invariant {
             true => Some(DequantizedKv::new(self.context, kernels, sm90(kernels)?, kv, sm90_map)?),
             false => None,
         };
@@ -165,7 +165,12 @@ impl KernelSelector<'_> {
         let (prefill, grid, tile_rows, tile_keys) = if use_sm90 {
             (sm90(kernels)?, Grid::new(blocks as usize, tile.threads), tile.rows, tile.keys)
         } else {
-            let keys = if d == 256 { 32 } else { 64 };
+            // Mirrors `Shape` in `cuda/attention/prefill.cu`.
+            let keys = match (d, kv.dtype) {
+                (..=128, _) => 64,
+                (_, KvDtype::Fp8) => 32,
+                _ => 16,
+            };
             let pitch = ((d as u32 * element as u32 / 16) | 1) * 16;
             let kernel = kernels
                 .typed(&format!("attention_prefill_d{d}{kv_suffix}"), 64 * (d as u32 + 8) * 2 + 4 * keys * pitch)?;

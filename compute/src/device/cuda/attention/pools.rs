@@ -18,7 +18,7 @@ impl CudaDevice {
     /// Bytes available for a KV pool of this dtype: free memory minus the driver's reserve and attention scratch space.
     pub fn available_kv_bytes(&self, kv: KvDtype) -> Result<usize> {
         let free = self.context.free_memory()?;
-        let scratch = if DequantizedKv::is_needed(self.properties(), kv) { dequantize_kv::SCRATCH_BYTES } else { 0 };
+        let scratch = if DequantizedKv::is_needed(self.kernel_code(), kv) { dequantize_kv::SCRATCH_BYTES } else { 0 };
         Ok(free.saturating_sub(self.memory_reserve() + scratch))
     }
 

@@ -110,8 +110,7 @@ impl ShortDecode {
             group,
             blocks: MAX_BLOCKS_PER_SM * properties.multiprocessors as usize,
             split_threshold: (SPLIT_THRESHOLD / group).min(MAX_UNSPLIT_TOKENS),
-            // GPUs before Hopper have no thread block clusters.
-            max_splits: if properties.capability.0 >= 9 { MAX_SPLITS } else { 1 },
+            max_splits: if kernels.code().has_clusters() { MAX_SPLITS } else { 1 },
         }))
     }
 

@@ -2,12 +2,12 @@
 
 #![allow(unsafe_code)]
 
-use std::collections::BTreeSet;
 use std::ffi::c_void;
 
 use cudarc::driver::sys::CUtensorMap;
 
-use super::images::{IMAGES, Image, WITHOUT_KERNELS};
+use super::images::IMAGES;
+use super::kernel_code::{self, KernelCode};
 use crate::device::cuda::driver::{Context, Function, LaunchConfig, Module, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
@@ -15,34 +15,25 @@ use crate::device::{DeviceError, Result};
 /// All embedded kernels, loaded on one GPU.
 pub struct Kernels {
     modules: Vec<Module>,
+    code: KernelCode,
     element: Element,
 }
 
 impl Kernels {
     pub fn load(context: &Context, element: Element) -> Result<Self> {
-        if IMAGES.is_empty() {
-            return Err(DeviceError::Unsupported(format!("CUDA: this program has no CUDA kernels: {WITHOUT_KERNELS}")));
-        }
-        let (major, minor) = context.properties().capability;
-        if major < 8 {
-            return Err(DeviceError::Unsupported(format!(
-                "CUDA: {} has compute capability {major}.{minor}; the kernels need 8.0 (A100) or newer",
-                context.properties().name
-            )));
-        }
-        let load = |image: &Image| {
-            let kernels: BTreeSet<_> = image.kernels().collect();
-            Module::load(context, image.name, image.code, kernels.into_iter())
-        };
-        let modules = context.deferred_free().exclusive(|| IMAGES.iter().map(load).collect::<Result<_>>())?;
-        Ok(Self { modules, element })
+        let (modules, code) = kernel_code::load(context, IMAGES.len())?;
+        Ok(Self { modules, code, element })
+    }
+
+    pub fn code(&self) -> KernelCode {
+        self.code
     }
 
     /// Looks up a kernel by its full name, and allows it `shared` bytes of dynamic shared memory.
     pub fn plain(&self, name: &str, shared: u32) -> Result<Kernel> {
         let missing = || DeviceError::System(format!("CUDA kernel {name} is not in this build"));
         let image = IMAGES.iter().position(|image| image.has(name)).ok_or_else(missing)?;
-        Ok(Kernel { function: self.modules[image].function(name, shared)?, shared })
+        Ok(Kernel { function: self.modules[image].function(name, shared)?, shared, code: self.code })
     }
 
     /// Looks up the instantiation of a kernel for the compute dtype, such as `<name>_bf16`.
@@ -56,6 +47,7 @@ impl Kernels {
 pub struct Kernel {
     function: Function,
     shared: u32,
+    code: KernelCode,
 }
 
 /// Grid, thread block and cluster dimensions of a launch.
@@ -102,7 +94,7 @@ impl Kernel {
     }
 
     /// Like [`launch`](Self::launch), with programmatic dependent launch (PDL): the kernel may start before its
-    /// predecessor has finished.
+    /// predecessor has finished. An ordinary launch if the loaded code lacks PDL.
     ///
     /// # Safety
     ///
@@ -147,6 +139,8 @@ impl Kernel {
     }
 
     unsafe fn start(self, stream: &Stream, grid: Grid, arguments: &mut [*mut c_void], pdl: bool) -> Result<()> {
+        assert!(grid.cluster == 1 || self.code.has_clusters(), "the loaded kernels do not support clusters");
+        let pdl = pdl && self.code.has_pdl();
         let config =
             LaunchConfig { grid: grid.blocks, block: grid.threads, shared: self.shared, cluster: grid.cluster, pdl };
         // SAFETY: guaranteed by the caller.

@@ -4,9 +4,9 @@
 
 use std::ffi::{c_int, c_void};
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 
-use cudarc::driver::{result, sys};
+use cudarc::driver::{DriverError, result, sys};
 use distkv_fabric::Dmabuf;
 use distkv_fabric::GpuQueue;
 use distkv_fabric::GpuRange;
@@ -15,6 +15,7 @@ use distkv_fabric::Memory;
 use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
 use super::registered::Registered;
+use super::symbols;
 use crate::device::cuda::copier::{GpuCopier, Overlaps};
 use crate::device::cuda::driver::{Context, Stream, failed};
 use crate::device::cuda::exchange::batched_copy::BatchedCopy;
@@ -493,12 +494,35 @@ impl DmaBatch {
         self.lens.push(len);
     }
 
-    /// Enqueues the copies with one driver call, and empties the list. They run on the DMA engines, in any order. The
-    /// caller keeps the memory alive until it has synchronized the stream.
+    /// Enqueues the copies and empties the list. They run on the DMA engines, in any order. The caller keeps the memory
+    /// alive until it has synchronized the stream.
     pub fn enqueue(&mut self, stream: &Stream) -> Result<()> {
         if self.lens.is_empty() {
             return Ok(());
         }
+        let status = if symbols::versioned().has_memcpy_batch {
+            self.enqueue_at_once(stream)
+        } else {
+            self.enqueue_each(stream)
+        };
+        self.to.clear();
+        self.from.clear();
+        self.lens.clear();
+        status.map_err(|e| failed("copying KV between host and GPU", e))
+    }
+
+    fn enqueue_each(&self, stream: &Stream) -> std::result::Result<(), DriverError> {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| {
+            tracing::warn!("copying KV between host and GPU block by block; a driver for CUDA 13 batches the copies");
+        });
+        self.to.iter().zip(&self.from).zip(&self.lens).try_for_each(|((&to, &from), &len)| {
+            // SAFETY: the caller of `enqueue` keeps the ranges alive.
+            unsafe { sys::cuMemcpyAsync(to, from, len, stream.raw()) }.result()
+        })
+    }
+
+    fn enqueue_at_once(&mut self, stream: &Stream) -> std::result::Result<(), DriverError> {
         let no_hint = sys::CUmemLocation { type_: sys::CUmemLocationType::CU_MEM_LOCATION_TYPE_INVALID, id: 0 };
         let mut attributes = sys::CUmemcpyAttributes {
             srcAccessOrder: sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM,
@@ -511,12 +535,8 @@ impl DmaBatch {
         let (count, mut first) = (self.lens.len(), 0);
         // SAFETY: the three arrays have `count` entries and are read before the call returns; the one set of attributes
         // applies from the first entry on. The caller keeps the ranges alive.
-        let status =
-            unsafe { sys::cuMemcpyBatchAsync_v2(to, from, lens, count, &mut attributes, &mut first, 1, stream.raw()) };
-        self.to.clear();
-        self.from.clear();
-        self.lens.clear();
-        status.result().map_err(|e| failed("copying KV between host and GPU", e))
+        unsafe { sys::cuMemcpyBatchAsync_v2(to, from, lens, count, &mut attributes, &mut first, 1, stream.raw()) }
+            .result()
     }
 }
 

@@ -9,11 +9,13 @@ pub(super) mod deferred_free;
 pub(super) mod errors;
 pub(super) mod graphs;
 pub mod images;
+mod kernel_code;
 pub(super) mod kernels;
 pub(super) mod memory;
 pub(super) mod registered;
 pub(super) mod step_lock;
 pub(super) mod symbols;
+pub(super) mod versions;
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
@@ -25,6 +27,7 @@ use cudarc::driver::sys;
 
 use crate::device::cuda::driver::deferred_free::DeferredFree;
 pub use crate::device::cuda::driver::errors::failed;
+pub use crate::device::cuda::driver::kernel_code::KernelCode;
 use crate::device::{DeviceError, Result};
 
 /// Raises the driver's number of hardware work queues from 8 to 32, unless the environment sets it. A stream that waits
@@ -69,7 +72,7 @@ fn device(ordinal: usize) -> Result<sys::CUdevice> {
 #[derive(Clone, Debug)]
 pub struct Properties {
     pub name: String,
-    /// Compute capability, major and minor.
+    /// Compute capability, major and minor. Kernels are selected by [`KernelCode`] instead.
     pub capability: (u32, u32),
     /// Number of SMs.
     pub multiprocessors: u32,
@@ -420,8 +423,10 @@ impl Event {
 
     /// Milliseconds from `earlier` to this event. Both must be timed and complete.
     pub fn since(&self, earlier: &Self) -> Result<f32> {
-        // SAFETY: both events are valid.
-        unsafe { result::event::elapsed(earlier.event, self.event) }.map_err(|e| failed("timing CUDA events", e))
+        let (elapsed_time, mut milliseconds) = (symbols::versioned().event_elapsed_time, 0.0);
+        // SAFETY: both events are valid; the call writes one float.
+        let status = unsafe { elapsed_time(&mut milliseconds, earlier.event, self.event) };
+        status.result().map(|()| milliseconds).map_err(|e| failed("timing CUDA events", e))
     }
 }
 
@@ -481,11 +486,15 @@ impl Module {
         // SAFETY: `image` is a complete fatbin from nvcc, which encodes its own length.
         let module = unsafe { result::module::load_data(image.as_ptr().cast()) }
             .map(|module| Self { module })
-            .map_err(|e| failed(&format!("loading the kernels of {name}"), e))?;
+            .map_err(|e| versions::load_failed(&format!("the kernels of {name}"), context.properties(), e))?;
         for kernel in kernels {
             let function = module.function(kernel, 0)?.function;
-            // SAFETY: the driver just returned `function`.
-            unsafe { sys::cuFuncLoad(function) }.result().map_err(|e| failed(&format!("loading {kernel}"), e))?;
+            // In drivers without `cuFuncLoad`, the lookup has loaded the kernel.
+            if symbols::versioned().has_func_load {
+                // SAFETY: the driver just returned `function`.
+                let status = unsafe { sys::cuFuncLoad(function) };
+                status.result().map_err(|e| versions::load_failed(kernel, context.properties(), e))?;
+            }
         }
         Ok(module)
     }
@@ -496,7 +505,9 @@ impl Module {
         // SAFETY: the module is valid.
         let function = unsafe { result::module::get_function(self.module, c_name) }
             .map_err(|e| failed(&format!("looking up kernel {name}"), e))?;
-        if shared > 48 << 10 {
+        // Without opting in, a thread block gets 48 KiB of static and dynamic shared memory together.
+        let static_size = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES;
+        if shared > 0 && shared + (Function { function }).attribute(static_size)? > 48 << 10 {
             let attribute = sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
             // SAFETY: the driver just returned `function`.
             unsafe { result::function::set_function_attribute(function, attribute, shared as i32) }
@@ -507,6 +518,13 @@ impl Module {
 }
 
 impl Function {
+    fn attribute(self, which: sys::CUfunction_attribute) -> Result<u32> {
+        let mut value = 0;
+        // SAFETY: the function's module lives as long as the context; the call writes one integer.
+        let status = unsafe { sys::cuFuncGetAttribute(&mut value, which, self.function) };
+        status.result().map(|()| value.max(0) as u32).map_err(|e| failed("querying a kernel attribute", e))
+    }
+
     /// Requests the maximum shared memory carveout, so that thread blocks that need nearly all shared memory can run on
     /// an SM alongside this kernel. An SM's carveout changes only while the SM is empty.
     pub fn prefer_max_carveout(self) -> Result<()> {

@@ -1,13 +1,17 @@
-//! Checks that libcuda and cuBLASLt export every function that this program calls. Older versions lack some, and
-//! calling a missing one would abort the process.
+//! Checks that libcuda and cuBLASLt export every function that this program calls, and finds those that depend on the
+//! driver's version. Calling a missing one would abort the process.
 
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
+use std::sync::OnceLock;
 
+use cudarc::driver::sys::{CUevent, CUresult};
+
+use super::versions::{self, CudaVersion};
 use crate::device::{DeviceError, Result};
 
-/// Functions of libcuda.so.1.
+/// Functions of libcuda.so.1 that every driver for CUDA 12.0 or newer has.
 pub const DRIVER: &[&str] = &[
     "cuCtxGetStreamPriorityRange",
     "cuCtxSetCurrent",
@@ -22,11 +26,10 @@ pub const DRIVER: &[&str] = &[
     "cuDriverGetVersion",
     "cuEventCreate",
     "cuEventDestroy_v2",
-    "cuEventElapsedTime_v2",
     "cuEventRecord",
     "cuEventSynchronize",
     "cuFlushGPUDirectRDMAWrites",
-    "cuFuncLoad",
+    "cuFuncGetAttribute",
     "cuFuncSetAttribute",
     "cuGetErrorString",
     "cuGraphDestroy",
@@ -54,7 +57,7 @@ pub const DRIVER: &[&str] = &[
     "cuMemRelease",
     "cuMemSetAccess",
     "cuMemUnmap",
-    "cuMemcpyBatchAsync_v2",
+    "cuMemcpyAsync",
     "cuMemcpyDtoDAsync_v2",
     "cuMemcpyDtoHAsync_v2",
     "cuMemcpyHtoDAsync_v2",
@@ -76,10 +79,56 @@ pub const DRIVER: &[&str] = &[
     "cuTensorMapEncodeTiled",
 ];
 
-/// Functions of libcublasLt.so.13.
+/// Functions that are called only if the driver has them. They came with CUDA 12.4 and 13.0.
+const FUNC_LOAD: &str = "cuFuncLoad";
+const MEMCPY_BATCH: &str = "cuMemcpyBatchAsync_v2";
+/// The newer name came with CUDA 12.8.
+const EVENT_ELAPSED_TIME: [&str; 2] = ["cuEventElapsedTime_v2", "cuEventElapsedTime"];
+
+/// The driver functions that differ between versions.
+pub struct Versioned {
+    pub has_func_load: bool,
+    pub has_memcpy_batch: bool,
+    pub event_elapsed_time: unsafe extern "C" fn(*mut f32, CUevent, CUevent) -> CUresult,
+}
+
+/// Call only after [`check_driver`] has succeeded.
+pub fn versioned() -> &'static Versioned {
+    static FOUND: OnceLock<Versioned> = OnceLock::new();
+    FOUND.get_or_init(|| Versioned {
+        has_func_load: driver_has(FUNC_LOAD.as_bytes()),
+        has_memcpy_batch: driver_has(MEMCPY_BATCH.as_bytes()),
+        event_elapsed_time: EVENT_ELAPSED_TIME
+            .iter()
+            // SAFETY: both functions have this signature, and the library is never unloaded.
+            .find_map(|name| unsafe { cudarc::driver::sys::culib().get(name.as_bytes()).ok().map(|symbol| *symbol) })
+            .expect("check_driver found one"),
+    })
+}
+
+/// The driver library must already have been found.
+fn driver_has(name: &[u8]) -> bool {
+    // SAFETY: the symbol is only looked up.
+    unsafe { cudarc::driver::sys::culib().get::<*const c_void>(name).is_ok() }
+}
+
+/// `None` without a driver that reports its version.
+fn driver_version() -> Option<CudaVersion> {
+    let mut version: c_int = 0;
+    // SAFETY: the function is called only if the library has it; it writes one integer.
+    unsafe {
+        if cudarc::driver::sys::is_culib_present() && driver_has(b"cuDriverGetVersion") {
+            let _ = cudarc::driver::sys::cuDriverGetVersion(&mut version);
+        }
+    }
+    (version > 0).then_some(CudaVersion(version as u32))
+}
+
+/// Functions of libcublasLt.so.12 and newer.
 pub const CUBLASLT: &[&str] = &[
     "cublasLtCreate",
     "cublasLtDestroy",
+    "cublasLtGetVersion",
     "cublasLtMatmul",
     "cublasLtMatmulAlgoCheck",
     "cublasLtMatmulAlgoGetHeuristic",
@@ -95,31 +144,19 @@ pub const CUBLASLT: &[&str] = &[
 
 /// Checks the driver library, which must already have been found.
 pub fn check_driver() -> Result<()> {
-    // SAFETY: the library was found before; symbols are looked up by name.
-    let library = unsafe { cudarc::driver::sys::culib() };
-    // SAFETY: as above; nothing is called.
-    let missing = missing(DRIVER, |name| unsafe { library.get::<*const c_void>(name).is_ok() });
-    if missing.is_empty() {
-        return Ok(());
+    let mut missing = missing(DRIVER, driver_has);
+    if !EVENT_ELAPSED_TIME.iter().any(|name| driver_has(name.as_bytes())) {
+        missing.push(EVENT_ELAPSED_TIME[1]);
     }
-    let mut version: c_int = 0;
-    // SAFETY: `cuDriverGetVersion` has had this signature in every driver version; it writes one integer.
-    unsafe {
-        if let Ok(get_version) = library.get::<unsafe extern "C" fn(*mut c_int) -> c_int>(b"cuDriverGetVersion\0") {
-            get_version(&mut version);
-        }
-    }
-    Err(too_old(&missing, version))
+    if missing.is_empty() { Ok(()) } else { Err(too_old(&missing, driver_version())) }
 }
 
-fn too_old(missing: &[&str], version: c_int) -> DeviceError {
-    let version_note = match version {
-        1.. => format!(" (CUDA {}.{})", version / 1000, version % 1000 / 10),
-        _ => String::new(),
-    };
+fn too_old(missing: &[&str], version: Option<CudaVersion>) -> DeviceError {
+    let version_note = version.map_or(String::new(), |version| format!(" (CUDA {version})"));
     DeviceError::Unsupported(format!(
-        "CUDA: the driver{version_note} is too old: it lacks {}; install a driver for CUDA 13 (580 or newer)",
-        listed(missing)
+        "CUDA: the driver{version_note} is too old: it lacks {}; install {}",
+        listed(missing),
+        versions::needed_driver()
     ))
 }
 
@@ -130,10 +167,12 @@ pub fn check_cublaslt() -> Result<()> {
     // SAFETY: as above; nothing is called.
     let missing = missing(CUBLASLT, |name| unsafe { library.get::<*const c_void>(name).is_ok() });
     if missing.is_empty() {
-        return Ok(());
+        // SAFETY: the library has this function, which takes no arguments. Version 12.4.5 is 120405.
+        let major = unsafe { cudarc::cublaslt::sys::cublasLtGetVersion() } / 10_000;
+        return versions::check_cublaslt(major as u32, driver_version());
     }
     Err(DeviceError::Unsupported(format!(
-        "CUDA: libcublasLt is too old: it lacks {}; install the version from CUDA 13",
+        "CUDA: libcublasLt is too old: it lacks {}; install the version from CUDA 12 or newer",
         listed(&missing)
     )))
 }
@@ -170,7 +209,6 @@ mod tests {
         ("device::total_mem", &["cuDeviceTotalMem_v2"]),
         ("event::create", &["cuEventCreate"]),
         ("event::destroy", &["cuEventDestroy_v2"]),
-        ("event::elapsed", &["cuEventElapsedTime_v2"]),
         ("event::record", &["cuEventRecord"]),
         ("event::synchronize", &["cuEventSynchronize"]),
         ("function::set_function_attribute", &["cuFuncSetAttribute"]),
@@ -248,8 +286,9 @@ mod tests {
                 called.extend(names.iter().map(|name| (*name).to_owned()));
             }
         }
-        called.insert("cuGetErrorString".into());
-        let listed_symbols: BTreeSet<String> = DRIVER.iter().chain(CUBLASLT).map(|name| (*name).to_owned()).collect();
+        called.extend(["cuGetErrorString".into(), "cublasLtGetVersion".into()]);
+        let listed_symbols = DRIVER.iter().chain(CUBLASLT).chain(&[FUNC_LOAD, MEMCPY_BATCH]);
+        let listed_symbols: BTreeSet<String> = listed_symbols.map(|name| (*name).to_owned()).collect();
         assert_eq!(called, listed_symbols);
     }
 
@@ -259,11 +298,13 @@ mod tests {
         let missing = missing(DRIVER, has);
         assert_eq!(missing, ["cuGraphLaunch", "cuInit"]);
         assert_eq!(
-            too_old(&missing, 12_040).to_string(),
-            "unsupported: CUDA: the driver (CUDA 12.4) is too old: it lacks cuGraphLaunch and cuInit; install a \
-             driver for CUDA 13 (580 or newer)"
+            too_old(&missing, Some(CudaVersion(11_040))).to_string(),
+            format!(
+                "unsupported: CUDA: the driver (CUDA 11.4) is too old: it lacks cuGraphLaunch and cuInit; install {}",
+                versions::needed_driver()
+            )
         );
-        assert!(too_old(&DRIVER[..5], 0).to_string().contains("the driver is too old"));
+        assert!(too_old(&DRIVER[..5], None).to_string().contains("the driver is too old"));
         assert_eq!(listed(&["a"]), "a");
         assert_eq!(listed(&["a", "b", "c", "d"]), "a, b and 2 more");
     }

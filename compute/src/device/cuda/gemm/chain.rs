@@ -174,9 +174,9 @@ pub struct GemvChain {
 }
 
 impl GemvChain {
-    /// Returns `None` unless the GPU is a Hopper.
+    /// Returns `None` unless the Hopper kernels are loaded.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element, fenced_below: u64) -> Result<Option<Self>> {
-        if context.properties().capability != (9, 0) {
+        if !kernels.code().is_hopper() {
             return Ok(None);
         }
         let [a, b, c] = BUCKETS;

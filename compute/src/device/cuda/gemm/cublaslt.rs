@@ -99,8 +99,8 @@ pub fn check_available() -> Result<()> {
     match unsafe { sys::is_culib_present() } {
         true => crate::device::cuda::driver::symbols::check_cublaslt(),
         false => Err(DeviceError::Unsupported(
-            "CUDA: libcublasLt.so.13 was not found; it comes with the CUDA toolkit, and as nvidia-cublas from PyPI \
-             (add its directory to LD_LIBRARY_PATH)"
+            "CUDA: libcublasLt.so.13 was not found, nor libcublasLt.so.12; they come with the CUDA toolkit, and as \
+             nvidia-cublas and nvidia-cublas-cu12 from PyPI (add the directory to LD_LIBRARY_PATH)"
                 .into(),
         )),
     }

@@ -42,9 +42,9 @@ pub struct Sm90Gemm {
 }
 
 impl Sm90Gemm {
-    /// Returns `None` unless the GPU is a Hopper.
+    /// Returns `None` unless the Hopper kernels are loaded.
     pub fn new(context: &Arc<Context>, all: &Kernels, options: &CudaOptions) -> Result<Option<Self>> {
-        if context.properties().capability != (9, 0) {
+        if !all.code().is_hopper() {
             return Ok(None);
         }
         let kernel = |(features, depth)| all.typed(&format!("linear_many_n{features}_d{depth}"), SHARED as u32);

@@ -30,9 +30,9 @@ pub struct Sm90GroupedGemm {
 }
 
 impl Sm90GroupedGemm {
-    /// Returns `None` unless the GPU is a Hopper.
+    /// Returns `None` unless the Hopper kernels are loaded.
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream, element: Element) -> Result<Option<Self>> {
-        if context.properties().capability != (9, 0) {
+        if !kernels.code().is_hopper() {
             return Ok(None);
         }
         let tile_counter = GpuMemory::new(context, 8, "activations")?;

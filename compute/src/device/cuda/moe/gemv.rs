@@ -119,7 +119,7 @@ pub struct MoeGemv {
 impl MoeGemv {
     pub fn new(context: &Arc<Context>, kernels: &Kernels, stream: &Stream) -> Result<Self> {
         let shared = context.properties().shared_memory;
-        let fused = if context.properties().capability == (9, 0) {
+        let fused = if kernels.code().is_hopper() {
             let kernel = KernelPair::new(kernels, "experts_both", shared - FUSED_FIXED_SHARED)?;
             let [plain, packed] = kernel.0.map(|kernel| kernel.max_active_clusters(THREADS, CLUSTER));
             let barrier = GpuMemory::new(context, 4, "activations")?;
@@ -136,7 +136,8 @@ impl MoeGemv {
         })
     }
 
-    /// Adds the expert outputs of rows that are already routed. Returns false if there are too many rows.
+    /// Adds the expert outputs of rows that are already routed. Returns false if there are too many rows for the
+    /// kernels or for the GPU's shared memory.
     pub fn run(&self, stream: &Stream, op: &MoeOp<'_>) -> Result<bool> {
         if op.rows > api::MOE_GEMV_MAX_ROWS as usize || op.assignments() > api::MOE_GEMV_MAX_PICKS as usize {
             return Ok(false);
@@ -145,10 +146,14 @@ impl MoeGemv {
         let (available, max_blocks) =
             ((properties.shared_memory - FIXED_SHARED) as usize, properties.multiprocessors as usize);
         let ((gates, items), downs) = (op.gate_up_tiling(available), op.down_tiling(available, max_blocks));
+        let down_bytes = downs.bytes + op.output_bytes(downs.tile);
+        if down_bytes > available {
+            return Ok(false);
+        }
         let (blocks, tiles) = (items.min(max_blocks), op.out.cols().div_ceil(downs.tile));
         let [gate, down] = self.arguments(op, [(gates, blocks), (downs, tiles.min(max_blocks))]);
         let first = self.gate.for_weights(op.gate_up).with_shared(gates.bytes as u32);
-        let second = self.down.for_weights(op.down).with_shared((downs.bytes + op.output_bytes(downs.tile)) as u32);
+        let second = self.down.for_weights(op.down).with_shared(down_bytes as u32);
         // SAFETY: `reserve` checked the matrices' widths and sized the scratch for these assignments. `x` holds the
         // step's rows, and `out` as many rows of the output width.
         unsafe {

@@ -66,7 +66,7 @@ impl GpuSampler {
             )));
         }
         let properties = context.properties();
-        let clusters = properties.capability.0 >= 9;
+        let clusters = kernels.code().has_clusters();
         let shared = vocab.div_ceil(CLUSTER as usize).div_ceil(4) * 16;
         let fits = clusters && shared + (8 << 10) <= properties.shared_memory as usize;
         let weights = match fits {
