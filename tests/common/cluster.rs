@@ -238,7 +238,10 @@ impl Cluster {
             lent && stats.running == 0 && stats.blocks_free + stats.blocks_cached == stats.blocks_total
         });
         for pool in lending().chain(self.node.pool().cloned()) {
-            pool.table().check_invariants().unwrap();
+            // The check needs a table at rest, but write-back may still allocate. Real damage outlasts that.
+            until("a consistent rBlock table", || {
+                pool.table().check_invariants().inspect_err(|error| eprintln!("{error}")).is_ok()
+            });
         }
     }
 
