@@ -85,6 +85,8 @@ fn every_route_reports_the_progress_until_the_model_is_loaded() {
         assert_eq!((status, retry_after.as_deref(), &body["error"]["code"]), (503, Some("1"), &json!("loading")));
         assert_eq!(body["progress"], json!({"loaded_bytes": 0, "total_bytes": null}));
     }
+    let (status, retry_after, body) = exchange(&stream, "POST /v1/messages", "{}");
+    assert_eq!((status, retry_after.as_deref(), &body["error"]["type"]), (503, Some("1"), &json!("overloaded_error")));
     let status = Command::new(env!("CARGO_BIN_EXE_distkv")).args(["status", "--url", &address]).output().unwrap();
     let error = String::from_utf8_lossy(&status.stderr);
     assert!(!status.status.success() && error.contains("the model is loading"), "{error}");

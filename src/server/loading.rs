@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use axum::{Json, Router, middleware};
+use axum::{Extension, Json, Router, middleware};
 use futures_util::StreamExt;
 use serde_json::json;
 
 use super::error::ApiError;
-use super::{access_log, cors};
+use super::{access_log, cors, messages};
 
 /// Most bytes of a request body that are read before responding.
 const MAX_DISCARDED_BYTES: usize = 32 << 20;
@@ -38,6 +38,7 @@ impl LoadProgress {
 pub(super) fn router(progress: Arc<LoadProgress>, origins: Vec<String>) -> Router {
     Router::new()
         .fallback(unavailable)
+        .layer(middleware::from_fn(messages::envelope))
         .layer(cors::layer(origins))
         .layer(middleware::from_fn(access_log::log))
         .with_state(progress)
@@ -62,5 +63,5 @@ async fn unavailable(State(progress): State<Arc<LoadProgress>>, body: Body) -> R
     let mut body = error.body();
     body["status"] = json!("loading");
     body["progress"] = json!({"loaded_bytes": loaded, "total_bytes": (total > 0).then_some(total)});
-    (error.status, [(header::RETRY_AFTER, "1")], Json(body)).into_response()
+    (error.status, [(header::RETRY_AFTER, "1")], Extension(error), Json(body)).into_response()
 }

@@ -1,4 +1,4 @@
-//! Runs a batch on a node in this process, which routes the requests like those of any client.
+//! Runs a batch on a node in this process, which routes its requests as it would a client's.
 
 use std::process::ExitCode;
 use std::sync::Arc;

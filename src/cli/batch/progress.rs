@@ -12,7 +12,7 @@ const LOG_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::fr
 
 pub struct Progress {
     total: u64,
-    /// Lines with a record, including those of earlier runs.
+    /// Lines with a record from this run or an earlier one.
     done: u64,
     failed: u64,
     /// Lines that had a record when this run started.

@@ -18,7 +18,7 @@ use crate::node::{ClusterView, rank::Rank};
 const RANK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so the job's exit code is that of rank 0.
+/// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so rank 0 determines the job's exit code.
 pub fn follow(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
     let runtime = serve::runtime(2).build().context("cannot start the server's threads")?;
     let mut serving = Serving::start(&args.node, &runtime, Some(rank), Purpose::Batch)?;

@@ -24,7 +24,7 @@ const DEFAULT: &str = "default";
 const TOOL_USE: &str = "tool_use";
 /// Limit on minijinja VM instructions per render. A chat of a thousand messages needs a few hundred thousand.
 const FUEL: u64 = 10_000_000;
-/// Some templates, such as that of gpt-oss, compare each message with all later ones. Chats of more than
+/// Some templates, such as gpt-oss's, compare each message with all later ones. Chats of more than
 /// [`LONG_CHAT`] messages therefore get more.
 const LONG_CHAT_FUEL: u64 = 200_000_000;
 const LONG_CHAT: usize = 1000;

@@ -155,7 +155,7 @@ fn split_by(patterns: &[&str]) -> Value {
     sequence(patterns.iter().map(split).chain([byte_level_step(false, false)]).collect())
 }
 
-/// Compares the tokens of random texts, cut wherever possible, with those of the whole texts. Returns the numbers of
+/// Checks that cutting random texts wherever possible leaves their tokens unchanged. Returns the numbers of
 /// cuts before added tokens and within text.
 fn compare(name: &str, tokenizer: &Tokenizer, texts: usize) -> (usize, usize) {
     let Shared { inner, splitter, specials, .. } = &*tokenizer.shared;

@@ -1,4 +1,4 @@
-//! Cuts a text into pieces whose tokens, concatenated, are exactly those of the whole text.
+//! Cuts a text into pieces that can be tokenized separately without changing the result.
 //!
 //! There are two kinds of cuts:
 //!

@@ -68,8 +68,8 @@ fn message(index: usize, value: &Value, media: Media) -> Result<Value, ApiError>
     Ok(message.into())
 }
 
-/// Clients send arguments as a JSON string, but templates expect an object. Those of a call that was cut off are no
-/// valid JSON, and are shown to the model as they were.
+/// Clients send arguments as a JSON string, but templates expect an object. Invalid JSON, as in a truncated call, is
+/// wrapped and shown to the model unchanged.
 fn arguments(given: Value) -> Value {
     match given {
         Value::Object(_) => given,

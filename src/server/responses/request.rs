@@ -28,7 +28,7 @@ const RENAMED: [(&str, &str); 4] = [
     ("reasoning_effort", "reasoning.effort"),
 ];
 
-/// `history` holds the items of the previous responses, and `input` those of this request.
+/// `history` holds the items of the previous responses; `input` holds this request's items.
 pub(super) fn translate(
     fields: &Fields,
     history: &[Value],

@@ -14,7 +14,7 @@ use crate::server::keys::Caller;
 /// What an entry and each of its items take in the maps, roughly.
 const OVERHEAD_BYTES: usize = 256;
 
-/// Evicts the least recently used responses to stay within its capacity. A caller finds only those of its own API key.
+/// Evicts the least recently used responses to stay within its capacity. A caller finds only its own API key's responses.
 pub(in crate::server) struct ResponseStore {
     capacity: usize,
     contents: Mutex<Contents>,
