@@ -14,17 +14,18 @@ use distkv::model::load::{self, ModelFiles};
 use distkv::model::safetensors::{Naming, tensor_name};
 use distkv::model::synth::{Scaling, synth_fp8_to};
 use distkv::node::transports::FabricChoice;
+use distkv::schedule::interface::SplitSteps;
 use half::bf16;
 
 /// Maximum logit difference, as a fraction of the logits' spread.
 const TOLERANCE: f32 = 1e-3;
 
-fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: bool) {
+fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: bool, split_steps: SplitSteps) {
     let dir = tempfile::tempdir().unwrap();
     let mut files = model.open(dir.path(), DType::F32);
     files.config.extras.keeps_all_kv = keeps_all_kv;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
-    setup.chunk = 48;
+    (setup.chunk, setup.split_steps) = (48, split_steps);
     let cluster = setup.start(&files);
     let found = tokens(cluster.submit(model.prompt.clone(), model.greedy.len(), true));
     assert_eq!(found, model.greedy, "{} on {nodes:?}: greedy tokens", model.name);
@@ -40,6 +41,7 @@ fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: boo
     }
     drop(logits);
     cluster.assert_all_returned();
+    assert_eq!(cluster.node.stats().split_steps > 0, split_steps == SplitSteps::Always, "{}", model.name);
     cluster.stop();
 }
 
@@ -48,21 +50,28 @@ fn every_family_and_option_matches_transformers() {
     let models = GoldenModel::all();
     assert!(models.len() >= 10, "goldens are missing");
     for model in &models {
-        assert_matches_golden(model, &[256], false);
+        assert_matches_golden(model, &[256], false, SplitSteps::Never);
     }
 }
 
 #[test]
 fn every_family_and_option_matches_transformers_with_remote_kv() {
     for model in &GoldenModel::all() {
-        assert_matches_golden(model, &[64, 64, 128], false);
+        assert_matches_golden(model, &[64, 64, 128], false, SplitSteps::Never);
+    }
+}
+
+#[test]
+fn every_family_and_option_matches_transformers_in_split_steps() {
+    for model in &GoldenModel::all() {
+        assert_matches_golden(model, &[64, 64, 128], false, SplitSteps::Always);
     }
 }
 
 #[test]
 fn sliding_window_layers_that_keep_their_kv_match_transformers_with_remote_kv() {
     for model in GoldenModel::all().iter().filter(|model| model.windows.iter().any(Option::is_some)) {
-        assert_matches_golden(model, &[64, 64, 128], true);
+        assert_matches_golden(model, &[64, 64, 128], true, SplitSteps::Never);
     }
 }
 

@@ -191,6 +191,11 @@ fn engines_can_lend_to_each_other() {
 }
 
 #[test]
+fn the_halves_of_a_step_take_turns() {
+    check_with(AMPERE, &[("FAKE_CUDA_LATE", "1")], "halves --models llama2-mha");
+}
+
+#[test]
 fn idle_engines_help_with_prefill() {
     check(AMPERE, "shared");
 }
@@ -517,6 +522,11 @@ mod long {
     #[test]
     fn steps_overlap_with_copies_on_hopper() {
         check_with(HOPPER, &[("FAKE_CUDA_LATE", "1")], "copies --models fused,gemma4-e");
+    }
+
+    #[test]
+    fn the_halves_of_a_step_take_turns_on_hopper() {
+        check(HOPPER, "halves --models fused,gemma4-e,qwen3-moe");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 pub mod codec;
 pub mod control;
 pub mod lane;
+pub mod lendable;
 mod planted;
 pub mod prefix;
 pub mod schedule;

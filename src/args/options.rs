@@ -23,7 +23,7 @@ use crate::node::host;
 use crate::node::rank::{self, Rank};
 use crate::node::transports::{FabricChoice, Ports};
 use crate::node::{ModelParts, NodeConfig, Tuning};
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use crate::self_test;
 
 /// A number of bytes: `8GiB`, `512MiB`, `1.5G`, `4096`.
@@ -138,6 +138,10 @@ pub struct EngineOptions {
     /// Experimental.
     #[arg(long, env = "DISTKV_OVERLAP_KV_TRANSFERS", help_heading = "Computing")]
     pub overlap_kv_transfers: bool,
+    /// Split a step that waits for creditors in two, and compute one half while the other waits; `auto`: wherever that is
+    /// predicted to be faster [default: auto on CPUs, never on GPUs].
+    #[arg(long, env = "DISTKV_SPLIT_STEPS", value_name = "never|auto|always", help_heading = "Computing")]
+    pub split_steps: Option<SplitSteps>,
     /// KV cache data type. On a GPU, bf16 or f16 is also the compute and weight type; other weights are converted while
     /// loading.
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
@@ -257,6 +261,11 @@ impl EngineOptions {
             replicas: self.kv_replicas as usize,
             move_blocks: (self.move_tokens as usize).div_ceil(self.block_tokens),
             share_prompts: self.share_prompts(),
+            // Opt-in on GPUs until it has been verified on real hardware.
+            split_steps: self.split_steps.unwrap_or(match self.device {
+                DeviceName::Cpu => SplitSteps::Auto,
+                DeviceName::Cuda(_) => SplitSteps::Never,
+            }),
         }
     }
 

@@ -479,7 +479,7 @@ impl Creditor {
             Ok(header) => header,
             Err(error) => return self.expel(peer, &error.to_string()),
         };
-        let (rows, index, layers) = (header.rows as usize, header.layer as usize, lane.layers().len() as u64);
+        let (rows, layers) = (header.rows as usize, lane.layers().len() as u64);
         let mut keys = 0;
         let len = match lane.admit(&header) {
             Ok(Query { link: Link { inbox, outbox, plan: id, rooms, .. }, pool, plan, layer }) => {
@@ -491,7 +491,7 @@ impl Creditor {
                         let places = (room.address(size.inbox_at(slot)), room.address(size.outbox_at(slot)));
                         room.flush_nic_writes().and_then(|()| self.kernel.attend_in_place(&layer, pool, &step, places))
                     }
-                    None if header.near => self.kernel.attend_joined(peer.0, (index, &layer), pool, &step),
+                    None if header.near => self.kernel.attend_joined(peer.0, (slot.into(), &layer), pool, &step),
                     None => {
                         let body = SlotBody {
                             dtype: exchange.dtype,

@@ -57,6 +57,13 @@ pub trait LayerHook<D: Device> {
     fn given(&mut self, whole: bool);
 }
 
+/// A hook that also supports [split steps](crate::schedule::halves).
+pub trait SplitHook<D: Device>: LayerHook<D> {
+    /// Makes the calls that follow apply to `half`, and returns its rows that have keys with creditors. The first call
+    /// precedes [`begin`](LayerHook::begin).
+    fn select_half(&mut self, half: u8) -> Vec<LaneRows<'_>>;
+}
+
 /// All keys are local.
 pub struct LocalOnly;
 

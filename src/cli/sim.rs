@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::args::requests::{Tokens, TraceFormat, read_trace, token_count};
 use crate::args::text_file;
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use crate::sim::capacity::{self, Capacity, Objectives};
 use crate::sim::config::{self, Setup};
 use crate::sim::cost::CostModel;
@@ -138,6 +138,9 @@ pub struct Args {
     /// faster; 0: never.
     #[arg(long, value_name = "TOKENS|auto", default_value = "auto")]
     share_prompts: SharePrompts,
+    /// Split steps that wait for creditors in two; `auto`: wherever that is predicted to be faster.
+    #[arg(long, value_name = "never|auto|always", default_value = "auto")]
+    split_steps: SplitSteps,
     /// Maximum number of sequences per step.
     #[arg(long, default_value_t = 256)]
     sequences: usize,
@@ -321,6 +324,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         replicas: 1,
         move_blocks: 128usize.div_ceil(cost.block_tokens as usize),
         share_prompts: args.share_prompts,
+        split_steps: args.split_steps,
     };
     let (host_blocks, disk_blocks) = (args.host_kv_tokens / cost.block_tokens, args.disk_kv_tokens / cost.block_tokens);
     let setup = Setup {

@@ -8,13 +8,13 @@ use distkv_fabric::Address;
 use tokio::sync::mpsc;
 
 use super::handle::{Output, Request};
-use crate::control::slack::Slack;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::Loaded;
 pub use crate::lane::iteration::Failure;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Action;
+use crate::schedule::interface::Lendable;
 use crate::schedule::pipeline;
 use crate::schedule::sequence::SeqId;
 
@@ -62,7 +62,7 @@ pub enum Command {
     LoansLost {
         loans: Vec<(InstanceId, LoanId)>,
     },
-    Slack(Slack),
+    Slack(Lendable),
     /// A creditor's loans are valid at least until this time.
     LeaseUntil {
         creditor: InstanceId,

@@ -156,6 +156,8 @@ pub struct EngineStats {
     pub running: usize,
     /// Queued requests that wait for memory or a place in the batch.
     pub waiting: usize,
+    /// The `waiting` requests that let others pass.
+    pub deferred: usize,
     /// Requests that the scheduler has not seen yet.
     pub queued: usize,
     /// rBlocks that the first queued request must borrow because it exceeds the local pool; otherwise 0.
@@ -166,6 +168,8 @@ pub struct EngineStats {
     pub blocks_free: usize,
     /// Local rBlocks that are only cache.
     pub blocks_cached: usize,
+    /// The free and cached rBlocks that are set aside for admitted prompts.
+    pub blocks_promised: usize,
     /// rBlocks borrowed from creditors.
     pub blocks_borrowed: usize,
     /// rBlocks lent to debtors.
@@ -186,6 +190,8 @@ pub struct EngineStats {
     pub recomputed_tokens: u64,
     /// Tokens computed for other nodes' long prompts since start.
     pub helped_tokens: u64,
+    /// Steps computed in two halves since start.
+    pub split_steps: u64,
     /// rBlocks migrated to creditors since start.
     pub blocks_sent: u64,
     /// rBlocks migrated home since start.

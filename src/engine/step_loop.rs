@@ -248,7 +248,7 @@ where
             Command::LoansLost { loans } => self.iteration.loans_lost(loans),
             Command::Slack(slack) => {
                 self.shared.reach.store(self.pool.blocks() as usize + slack.cap, Ordering::Relaxed);
-                self.iteration.set_slack(slack);
+                self.iteration.scheduler.set_lendable(slack);
             }
             Command::LeaseUntil { creditor, until } => self.debtor.lease_until(creditor, until),
             Command::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
@@ -332,7 +332,8 @@ where
     /// discarded.
     fn step(&mut self, begun: Instant, fetched: bool) {
         let is_turn = self.iteration.batch.turn.is_some();
-        if is_turn || !self.iteration.scheduler.is_local() && !self.iteration.batch.is_decode() {
+        let Iteration { batch, scheduler, .. } = &self.iteration;
+        if is_turn || batch.halves.is_some() || !scheduler.is_local() && !batch.is_decode() {
             // Such a step is enqueued layer by layer, which would delay the previous tokens.
             self.deliver_sampled();
         }
@@ -378,6 +379,10 @@ where
     fn forward(&mut self) -> (Result<(), DeviceError>, Duration) {
         let Self { model, device, pool, debtor, iteration: Iteration { batch, scheduler, .. }, shared, .. } = self;
         let _pass = range(if batch.is_decode() { c"decode" } else { c"prefill" });
+        if let Some(halves) = &batch.halves {
+            let halves = halves.each_ref().map(|half| half.input(batch));
+            return (model.forward_in_halves(device, pool, &batch.input(), &halves, debtor), Duration::ZERO);
+        }
         let Some(turn) = &batch.turn else {
             return (model.forward(device, pool, &batch.input(), debtor), Duration::ZERO);
         };
@@ -579,12 +584,15 @@ where
         let counters = scheduler.counters();
         stats.running = scheduler.running();
         stats.waiting = scheduler.waiting();
+        stats.deferred = scheduler.deferred();
+        stats.blocks_promised = scheduler.promised();
         stats.wanted = scheduler.wanted();
         stats.blocks_borrowed = scheduler.borrowed();
         stats.preemptions = counters.preemptions;
         stats.cached_tokens = counters.cached_tokens;
         stats.cache = counters.cache;
         stats.helped_tokens = counters.helped_tokens;
+        stats.split_steps = counters.split_steps;
         stats.recoveries = counters.recoveries;
         stats.recomputed_tokens = counters.recomputed_tokens;
         (stats.blocks_sent, stats.blocks_fetched) = scheduler.planned_moves();

@@ -311,12 +311,14 @@ impl Shared {
     fn local_load(&self) -> Load {
         let stats = self.local.stats();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let free = (stats.blocks_free + stats.blocks_cached).saturating_sub(stats.blocks_promised);
         Load {
             total: count(stats.blocks_total),
-            free: count(stats.blocks_free + stats.blocks_cached),
-            cached: count(stats.blocks_cached),
+            free: count(free),
+            cached: count(stats.blocks_cached.min(free)),
+            lent: count(stats.blocks_lent),
             running: count(stats.running),
-            waiting: count(stats.waiting),
+            waiting: count(stats.waiting - stats.deferred),
             queued: count(stats.queued),
             backlog: stats.backlog,
         }

@@ -6,6 +6,7 @@ pub mod error;
 mod feed_forward;
 mod fields;
 pub mod fingerprint;
+mod forward;
 pub mod gguf;
 pub mod hf;
 mod layer;

@@ -247,7 +247,7 @@ fn local_stats(
         let stats = engine.as_ref().map(EngineHandle::stats).unwrap_or_default();
         LocalStats {
             running: stats.running as u32,
-            waiting: stats.waiting as u32,
+            waiting: (stats.waiting - stats.deferred) as u32,
             wanted: stats.wanted as u32,
             tokens_s: rate.update(Instant::now(), stats.generated_tokens),
             // A lender has no engine, but peers still need its attention speed for planning.

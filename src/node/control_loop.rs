@@ -14,7 +14,6 @@ use crate::attention::event::OwnedEvent;
 use crate::control::controller::{ControlStats, Controller, Input, Loan, LocalStats, Note, Output};
 use crate::control::ledger::Ledger;
 use crate::control::row::LinkRow;
-use crate::control::slack::Slack;
 use crate::control::view::LedgerView;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan};
 use crate::kv::leases::Leases;
@@ -23,6 +22,7 @@ use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Action;
+use crate::schedule::interface::Lendable;
 
 /// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
 const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
@@ -402,7 +402,7 @@ struct State {
     creditors: BTreeMap<InstanceId, Creditor>,
     dialing: BTreeMap<u64, String>,
     events: Vec<OwnedEvent>,
-    slack: Slack,
+    slack: Lendable,
     /// When to resend `slack`, the borrowable capacity, to the engine.
     resend_slack_at: Option<Duration>,
     lent: u32,
@@ -417,7 +417,7 @@ impl State {
             creditors: BTreeMap::new(),
             dialing: BTreeMap::new(),
             events: Vec::new(),
-            slack: Slack::default(),
+            slack: Lendable::default(),
             resend_slack_at: None,
             lent: 0,
             drained: false,

@@ -38,7 +38,7 @@ use crate::model::config::ModelConfig;
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::prefix::cost::{ClusterLocator, Sizes};
-use crate::schedule::interface::SchedulerConfig;
+use crate::schedule::interface::{SchedulerConfig, SplitSteps};
 use crate::self_test;
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
@@ -289,6 +289,9 @@ impl Node {
             model.schedule.max_logits,
             &mut model.progress,
         )?;
+        if model.schedule.split_steps != SplitSteps::Never {
+            transformer.reserve_halves(&mut device)?;
+        }
         let pool = Arc::new(device.pool(shape, model.pool_bytes(), model.spare_bytes)?);
         if D::NEEDS_WARMUP {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;

@@ -234,6 +234,7 @@ impl Collector for EngineCollector {
         counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
         counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
         counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.helped_tokens)?;
+        counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.split_steps)?;
         counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
         counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
         counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;

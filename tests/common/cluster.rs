@@ -17,7 +17,7 @@ use distkv::model::synth::synth_to;
 use distkv::node::device::DeviceName;
 use distkv::node::transports::FabricChoice;
 use distkv::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
-use distkv::schedule::interface::{SchedulerConfig, SharePrompts};
+use distkv::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_fabric::ofi;
 use serde_json::{Value, json};
 
@@ -85,6 +85,7 @@ pub struct Setup {
     /// Maximum number of rBlocks that planned moves transfer per step.
     pub move_blocks: usize,
     pub share_prompts: SharePrompts,
+    pub split_steps: SplitSteps,
     /// Node 0's pool takes all free device memory instead of `tokens[0]`.
     pub whole_device: bool,
     /// The lenders run the model too, and lend device memory.
@@ -111,6 +112,7 @@ impl Setup {
             replicas: 1,
             move_blocks: 4,
             share_prompts: SharePrompts::Off,
+            split_steps: SplitSteps::Never,
             whole_device: false,
             device_lends: false,
             host_tier: 0,
@@ -182,6 +184,7 @@ impl Setup {
                 replicas: self.replicas,
                 move_blocks: self.move_blocks,
                 share_prompts: self.share_prompts,
+                split_steps: self.split_steps,
             },
             max_model_len: files.config.max_positions,
             max_waiting: 1024,

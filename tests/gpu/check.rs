@@ -30,6 +30,7 @@ mod faults;
 mod fp8;
 mod gemm;
 mod goldens;
+mod halves;
 mod home;
 mod idle;
 mod invariant;
@@ -98,6 +99,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("tier", goldens::host_tier),
     ("copies", copies::copies),
     ("overlap", overlap::overlap),
+    ("halves", halves::halves),
     ("busy", busy::busy),
     ("longest", longest::longest),
     ("large", large::large),

@@ -32,7 +32,7 @@ pub enum Placement {
 }
 
 impl Placement {
-    fn setup(self, settings: &Settings, format: Format) -> Setup {
+    pub fn setup(self, settings: &Settings, format: Format) -> Setup {
         let pools: &[usize] = match self {
             Self::Local => &[256],
             Self::CpuCreditors | Self::GpuCreditors => &[64, 64, 128],

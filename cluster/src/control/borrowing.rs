@@ -14,6 +14,8 @@ use crate::kv::rblock::{InstanceId, LoanId};
 /// Assumed round-trip times in µs to an unmeasured creditor on this host and on another host.
 const SAME_HOST_RTT_US: u32 = 5;
 const REMOTE_RTT_US: u32 = 50;
+/// Every query goes to each creditor of a request, so a share must have enough keys to outweigh that.
+const MIN_SHARE_TOKENS: u32 = 8192;
 
 impl Controller {
     /// Handles a message from a creditor.
@@ -135,6 +137,7 @@ impl Controller {
                 same_host,
                 step_ns: f64::from(shape.layers) * f64::from(rtt_us) * 1e3 + launch_wait_ns(pool, perf),
                 block_ns: f64::from(shape.block_tokens) * f64::from(perf.key_ns),
+                min_share: MIN_SHARE_TOKENS.div_ceil(shape.block_tokens),
             }
         };
         self.reachable_creditors().map(|pool| (pool.id, lender(&pool))).collect()

@@ -354,10 +354,6 @@ impl Debts {
     }
 }
 
-/// Minimum rBlocks per creditor when a borrow that one creditor could satisfy is split among several. Every attention
-/// query goes to each creditor, so each share must hold enough attention work to outweigh sending the query.
-const MIN_PART: u32 = 512;
-
 /// Ratio of estimated step times that separates speed classes of creditors, such as CPUs from GPUs, or a network from
 /// shared memory.
 const SPEED_CLASS_RATIO: f64 = 4.0;
@@ -372,6 +368,8 @@ pub struct Lender {
     pub step_ns: f64,
     /// Attention time per rBlock, in ns.
     pub block_ns: f64,
+    /// Fewest rBlocks for this creditor when a borrow that one could satisfy is split among several.
+    pub min_share: u32,
 }
 
 pub type Lenders = BTreeMap<InstanceId, Lender>;
@@ -389,7 +387,11 @@ pub fn select_creditors(wanted: u32, lendable: &Lenders) -> Result<Vec<(Instance
     let class = |of: &Lender| (time(of) / fastest).log(SPEED_CLASS_RATIO) as u32;
     creditors.sort_by_key(|(instance, of)| (class(of), !of.same_host, std::cmp::Reverse(of.blocks), **instance));
     let same_host = creditors.iter().take_while(|(_, of)| of.same_host && class(of) == 0);
-    let together: Vec<_> = same_host.take((wanted / MIN_PART) as usize).map(|(_, of)| u64::from(of.blocks)).collect();
+    let together: Vec<_> = same_host
+        .zip(1..)
+        .take_while(|((_, of), count)| wanted / count >= of.min_share)
+        .map(|((_, of), _)| u64::from(of.blocks))
+        .collect();
     let mut free: u64 = together.iter().sum();
     let mut shared = u64::from(wanted).min(free);
     let mut left = wanted;
@@ -417,7 +419,7 @@ mod tests {
     use super::*;
 
     fn lender(blocks: u32, same_host: bool) -> Lender {
-        Lender { blocks, same_host, ..Lender::default() }
+        Lender { blocks, same_host, min_share: 512, ..Lender::default() }
     }
 
     #[test]

@@ -32,7 +32,7 @@ mod planning;
 pub mod rmanager;
 pub mod row;
 pub mod seal;
-pub mod slack;
+mod slack;
 pub mod swim;
 pub mod view;
 

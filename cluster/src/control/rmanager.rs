@@ -195,7 +195,7 @@ impl RManager {
 
     /// Number of blocks that are unallocated or held only by the prefix cache.
     pub fn free(&self) -> u32 {
-        self.pool().map_or(0, |pool| pool.obtainable() as u32)
+        self.pool().map_or(0, |pool| unpromised(&pool))
     }
 
     /// Number of rBlocks of `shape` that could be lent now.
@@ -209,8 +209,8 @@ impl RManager {
 
     pub fn usage(&self, tier: Tier) -> TierRow {
         let counts = self.pool().map(|pool| pool.table().counts()).unwrap_or_default();
-        let (total, cached) = (counts.total, counts.cached);
-        TierRow { tier, total, free: counts.free + cached, cached, lent: self.lent, lend_cap: self.share(total) }
+        let (total, free) = (counts.total, self.free());
+        TierRow { tier, total, free, cached: counts.cached.min(free), lent: self.lent, lend_cap: self.share(total) }
     }
 
     /// Lendable bytes that can still be divided into rBlocks of any KV shape.
@@ -254,6 +254,9 @@ impl RManager {
         let pool = self.pool_of(shape)?;
         if self.lent.checked_add(blocks).is_none_or(|lent| lent > self.share(pool.blocks())) {
             return Err(Refusal::LendCap);
+        }
+        if blocks > unpromised(&pool) {
+            return Err(Refusal::NoRoom);
         }
         let loan = self.next_loan_id()?;
         let reserved = pool.cache().reserve(blocks, loan).ok_or(Refusal::NoRoom)?;
@@ -447,6 +450,12 @@ impl RManager {
 }
 
 /// Releases blocks from the last to the first, so that the end of a context is evicted before its start.
+/// The free and cached blocks that the pool's own engine has not set aside for the prompts that it is computing.
+fn unpromised(pool: &KvPool) -> u32 {
+    let promised = pool.cache().demand();
+    pool.obtainable().saturating_sub(promised) as u32
+}
+
 fn release(pool: &KvPool, blocks: &[BlockRef]) {
     let mut cache = pool.cache();
     blocks.iter().rev().for_each(|block| cache.release(*block));

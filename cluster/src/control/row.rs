@@ -174,7 +174,7 @@ pub struct PoolRow<'a> {
 impl PoolRow<'_> {
     /// The pool is on a GPU that runs steps of its own, whose kernels a debtor's queries wait for.
     pub fn is_busy(&self) -> bool {
-        self.usage.tier == Tier::Device && self.owner.running > 0
+        self.usage.tier == Tier::Device && (self.owner.running > 0 || self.owner.waiting > 0)
     }
 
     /// Estimated number of rBlocks of `shape` that a debtor can borrow now.

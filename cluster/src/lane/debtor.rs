@@ -97,7 +97,9 @@ pub struct BlockMove {
 pub struct RemotePart {
     /// Who holds them.
     pub creditor: InstanceId,
-    /// The sequence's rows in the step.
+    /// The half of the step that has the rows; 0 if the step is not split.
+    pub half: u8,
+    /// The sequence's rows in that half.
     pub rows: Range<u32>,
     /// What the creditor is told.
     pub entry: PlanEntry,
@@ -125,6 +127,8 @@ pub struct Debtor<L> {
     placements: u64,
     /// The creditors have the step's plan.
     planned: bool,
+    /// The half that the driver is working on, if the step is split.
+    half: Option<u8>,
     /// Until when the loans of each creditor are certainly in force.
     leases: BTreeMap<InstanceId, Duration>,
     orders: VecDeque<Order<L>>,
@@ -147,6 +151,7 @@ impl<L> Debtor<L> {
             step: 0,
             placements: 0,
             planned: true,
+            half: None,
             leases: BTreeMap::new(),
             orders: VecDeque::new(),
             lost: Vec::new(),
@@ -210,7 +215,7 @@ impl<L> Debtor<L> {
     pub fn leave_for_better(&mut self, now: Duration, creditor: InstanceId, addresses: &[Address]) {
         let Some(lane) = self.lanes.get(&creditor) else { return };
         let unused = lane.opening.is_none()
-            && lane.awaiting.is_none()
+            && !lane.has_query_in_flight()
             && lane.fetches.free() == LANDING_SLOTS
             && lane.unacknowledged.is_empty();
         let best = self.paths.choose(creditor, &self.config.transports, addresses, now);
@@ -259,7 +264,7 @@ impl<L> Debtor<L> {
     /// next transport.
     pub fn fail(&mut self, now: Duration, creditor: InstanceId, reason: &str) {
         let Some(lane) = self.lanes.get(&creditor) else { return };
-        let (opening, idle, way) = (lane.opening.is_some(), lane.awaiting.is_none(), lane.way.clone());
+        let (opening, idle, way) = (lane.opening.is_some(), !lane.has_query_in_flight(), lane.way.clone());
         if opening {
             self.close(creditor);
             return self.try_next_transport(now, creditor, way, reason);
@@ -412,29 +417,44 @@ impl<L> Debtor<L> {
     /// Begins a step that attends to `parts` (creditors without an open lane are
     /// lost). Before its first query [`send_plans`](Self::send_plans) is to be called.
     pub fn begin_step(&mut self, now: Duration, parts: impl IntoIterator<Item = RemotePart>) {
-        self.planned = false;
+        (self.planned, self.half) = (false, None);
         self.lanes.values_mut().for_each(Lane::clear);
         for part in parts {
             match self.lanes.get_mut(&part.creditor).filter(|lane| lane.opening.is_none()) {
-                Some(lane) => lane.add(part.rows, part.entry),
+                Some(lane) => lane.add(part.half, part.rows, part.entry),
                 None => self.lost.push((part.creditor, "no lane is open".into())),
             }
         }
         let over = |creditor: &InstanceId| self.leases.get(creditor).is_some_and(|until| *until <= now);
-        let asked = self.lanes.iter().filter(|(_, lane)| lane.row_count() > 0).map(|(&creditor, _)| creditor);
+        let asked = self.lanes.iter().filter(|(_, lane)| lane.is_used()).map(|(&creditor, _)| creditor);
         let over: Vec<_> = asked.filter(over).collect();
         over.into_iter().for_each(|creditor| self.mind_lease(now, creditor));
     }
 
-    /// Sends each creditor the step's plan, unless
-    /// that was done; true where it was not. Devices that have agreed on it exchange queries and
+    /// Makes the calls that follow apply to one half of a split step. Hosts relay all exchanges of such a step.
+    pub fn select_half(&mut self, half: u8) {
+        self.half = Some(half);
+        for lane in self.lanes.values_mut() {
+            lane.half = self.half;
+            lane.forgo_direct(true);
+        }
+    }
+
+    /// The selected half; `None` if the step is not split.
+    pub fn half(&self) -> Option<u8> {
+        self.half
+    }
+
+    /// Sends each creditor the plan of the step or of the selected half, unless it has that. Returns true on the step's
+    /// first call. Devices that have agreed on it exchange queries and
     /// partials by themselves if the step `may_be_direct`.
     pub fn send_plans(
         &mut self,
         may_be_direct: bool,
         mut send: impl FnMut(&mut L, &[u8]) -> Result<(), String>,
     ) -> bool {
-        if std::mem::replace(&mut self.planned, true) {
+        let is_first = !std::mem::replace(&mut self.planned, true);
+        if !is_first && self.half.is_none() {
             return false;
         }
         self.step += 1;
@@ -446,10 +466,15 @@ impl<L> Debtor<L> {
             }
         }
         failed.into_iter().for_each(|(creditor, reason)| self.lose(creditor, &reason));
-        true
+        is_first
     }
 
-    /// The lanes over which the step attends to something.
+    /// The lanes over which either half of the step attends to something.
+    pub fn used(&mut self) -> impl Iterator<Item = (InstanceId, &mut Lane<L>)> {
+        self.lanes_mut().filter(|(_, lane)| lane.is_used())
+    }
+
+    /// The lanes over which the step, or its selected half, attends to something.
     pub fn asked(&mut self) -> impl Iterator<Item = (InstanceId, &mut Lane<L>)> {
         self.lanes.iter_mut().filter(|(_, lane)| lane.row_count() > 0).map(|(&creditor, lane)| (creditor, lane))
     }
@@ -469,20 +494,20 @@ impl<L> Debtor<L> {
 
     /// All keys of the step are here.
     pub fn is_idle(&self) -> bool {
-        self.lanes.values().all(|lane| lane.row_count() == 0)
+        self.lanes.values().all(|lane| !lane.is_used())
     }
 
     /// A lane whose partial is still to come.
     pub fn awaited(&self) -> Option<&Lane<L>> {
-        self.lanes.values().find(|lane| lane.awaiting.is_some())
+        self.lanes.values().find(|lane| lane.awaits())
     }
 
     /// The wait is over: whoever has not answered is lost.
     pub fn give_up(&mut self) {
         let late = |(&creditor, lane): (&InstanceId, &mut Lane<L>)| {
-            let late = lane.awaiting.is_some();
+            let late = lane.awaits();
             if planted(Bug::LatePartial) {
-                lane.awaiting = None;
+                lane.forget_queries();
                 return None;
             }
             late.then_some(creditor)

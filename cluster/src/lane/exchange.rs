@@ -1,4 +1,8 @@
-//! One lane as its debtor sees it: a plan a step, then a query and a partial a layer.
+//! One lane as its debtor sees it: a plan for each step, then a query and a partial for each layer.
+//!
+//! In a [split step](crate::schedule::halves), each half has its own plan and mailbox slot, and both may have a query in
+//! flight. A creditor keeps only the last plan, so the debtor sends a half's plan again whenever the other one has
+//! replaced it. That is safe because the creditor handles a lane's messages in order.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -46,10 +50,22 @@ impl Exports {
     const NONE: Self = Self { queries: RemoteKey(Vec::new()), pool: RemoteKey(Vec::new()), blocks: 0, device: None };
 }
 
+/// A query whose partial has not arrived.
 #[derive(Clone, Copy)]
-pub(super) struct Awaiting {
+struct Awaiting {
+    step: u64,
     layer: u32,
     posted_ns: u64,
+}
+
+/// What a step, or one half of it, attends to on a lane.
+#[derive(Default)]
+struct Part {
+    entries: Vec<PlanEntry>,
+    rows: Vec<Range<u32>>,
+    row_count: u32,
+    slot: u8,
+    awaiting: Option<Awaiting>,
 }
 
 /// A lane to a creditor.
@@ -64,19 +80,20 @@ pub struct Lane<L> {
     pub(super) fetches: Fetches,
     /// Serial numbers of the placement messages that the creditor has not acknowledged.
     pub(super) unacknowledged: VecDeque<u64>,
+    /// The number of the last plan that was sent.
     step: u64,
-    entries: Vec<PlanEntry>,
-    rows: Vec<Range<u32>>,
-    row_count: u32,
-    slot: u8,
+    /// The second is empty unless the step is split.
+    parts: [Part; 2],
+    /// The half that the driver is working on, if the step is split.
+    pub(super) half: Option<u8>,
+    /// The part whose plan the creditor has.
+    planned: Option<usize>,
     /// Both devices reach the other's mailbox, from the next step on.
     pub(super) agreed: Option<Joins>,
     /// What of that holds in this step.
     joins: Option<Joins>,
     /// In this step the devices exchange queries and partials by themselves.
     direct: bool,
-    /// Set by a query's post, cleared by its partial's arrival.
-    pub(super) awaiting: Option<Awaiting>,
 }
 
 impl<L> Lane<L> {
@@ -90,23 +107,32 @@ impl<L> Lane<L> {
             fetches: Fetches::default(),
             unacknowledged: VecDeque::new(),
             step: 0,
-            entries: Vec::new(),
-            rows: Vec::new(),
-            row_count: 0,
-            slot: 0,
+            parts: Default::default(),
+            half: None,
+            planned: None,
             agreed: None,
             joins: None,
             direct: false,
-            awaiting: None,
         }
     }
 
     /// Forgets what the last step attended to there.
     pub(super) fn clear(&mut self) {
-        self.entries.clear();
-        self.rows.clear();
-        self.row_count = 0;
+        for part in &mut self.parts {
+            part.entries.clear();
+            part.rows.clear();
+            part.row_count = 0;
+        }
+        (self.half, self.planned) = (None, None);
         (self.joins, self.direct) = (self.agreed, self.agreed == Some(Joins::Always));
+    }
+
+    fn index(&self) -> usize {
+        self.half.map_or(0, usize::from)
+    }
+
+    fn part(&self) -> &Part {
+        &self.parts[self.index()]
     }
 
     /// The step's queries and partials go by way of the hosts, whatever the devices have agreed
@@ -116,54 +142,66 @@ impl<L> Lane<L> {
     }
 
     /// The step attends to this as well.
-    pub(super) fn add(&mut self, rows: Range<u32>, entry: PlanEntry) {
-        self.row_count += entry.rows;
-        self.rows.push(rows);
-        self.entries.push(entry);
+    pub(super) fn add(&mut self, half: u8, rows: Range<u32>, entry: PlanEntry) {
+        let part = &mut self.parts[usize::from(half)];
+        part.row_count += entry.rows;
+        part.rows.push(rows);
+        part.entries.push(entry);
     }
 
-    /// Sends the plan of `step`, if the step attends to anything on this lane.
+    /// Sends the current half's plan under the number `step`, unless it is empty or the creditor has it.
     pub(super) fn send_plan(
         &mut self,
         step: u64,
         scratch: &mut Vec<u8>,
         send: &mut impl FnMut(&mut L, &[u8]) -> Result<(), String>,
     ) -> Result<(), String> {
-        self.step = step;
-        if self.entries.is_empty() {
+        if self.part().entries.is_empty() || self.planned == Some(self.index()) {
             return Ok(());
         }
+        (self.step, self.planned) = (step, Some(self.index()));
         scratch.clear();
-        put_plan(scratch, step, self.direct, &self.entries);
+        put_plan(scratch, step, self.direct, &self.part().entries);
         send(&mut self.link, scratch)
     }
 
     /// The query of a layer of the step, to be posted now.
     pub fn post(&mut self, layer: u32, posted_ns: u64) -> Post<'_, L> {
-        self.slot = (layer as usize % SLOTS) as u8;
-        self.awaiting = Some(Awaiting { layer, posted_ns });
-        let header = SlotHeader {
-            step: self.step,
-            layer,
-            rows: self.row_count,
-            near: self.is_near(),
-            taken_ns: 0,
-            answered_ns: 0,
-        };
-        Post { link: &mut self.link, key: &self.exports.queries, slot: self.slot, header, rows: &self.rows }
+        let (step, near, slot) = (self.step, self.is_near(), self.half.unwrap_or((layer as usize % SLOTS) as u8));
+        let part = &mut self.parts[self.half.map_or(0, usize::from)];
+        (part.slot, part.awaiting) = (slot, Some(Awaiting { step, layer, posted_ns }));
+        let header = SlotHeader { step, layer, rows: part.row_count, near, taken_ns: 0, answered_ns: 0 };
+        Post { link: &mut self.link, key: &self.exports.queries, slot, header, rows: &part.rows }
     }
 
-    /// A partial lies in `slot`, under `header` if that can be read: may it be
-    /// merged? Then it is the awaited one; when its query was posted. If not, tell
-    /// [`Debtor::unasked`](super::debtor::Debtor::unasked).
+    /// A partial has arrived in `slot`, with `header` if that is readable. If it is an awaited one, it may be merged,
+    /// and this returns when its query was posted. Otherwise call [`Debtor::unasked`](super::debtor::Debtor::unasked).
     pub fn arrived(&mut self, slot: u8, header: Option<&SlotHeader>) -> Option<u64> {
-        let awaited = self.awaiting?;
-        let fits = slot == self.slot
-            && header.is_some_and(|h| h.step == self.step && h.layer == awaited.layer && h.rows == self.row_count);
-        fits.then(|| {
-            self.awaiting = None;
-            awaited.posted_ns
-        })
+        let part = self.parts.iter_mut().find(|part| part.slot == slot && part.awaiting.is_some())?;
+        let rows = part.row_count;
+        let fits = |awaited: &mut Awaiting| {
+            header.is_some_and(|h| h.step == awaited.step && h.layer == awaited.layer && h.rows == rows)
+        };
+        part.awaiting.take_if(fits).map(|awaited| awaited.posted_ns)
+    }
+
+    /// True if the current half's partial is still to come.
+    pub(super) fn awaits(&self) -> bool {
+        self.part().awaiting.is_some()
+    }
+
+    /// True if a partial of either half is still to come.
+    pub(super) fn has_query_in_flight(&self) -> bool {
+        self.parts.iter().any(|part| part.awaiting.is_some())
+    }
+
+    pub(super) fn forget_queries(&mut self) {
+        self.parts.iter_mut().for_each(|part| part.awaiting = None);
+    }
+
+    /// True if either half of the step attends to something on this lane.
+    pub fn is_used(&self) -> bool {
+        self.parts.iter().any(|part| part.row_count > 0)
     }
 
     /// Where the creditor's device takes queries, and where it is told of them; `None`
@@ -194,24 +232,28 @@ impl<L> Lane<L> {
     /// Whether the step's rows lie where the devices look for them, and do not travel with their header.
     pub fn is_near(&self) -> bool {
         match self.joins {
-            Some(Joins::Prompts) => u64::from(self.row_count) >= MANY_QUERIES * self.entries.len() as u64,
+            Some(Joins::Prompts) => {
+                let [first, second] = &self.parts;
+                let sequences = (first.entries.len() + second.entries.len()) as u64;
+                u64::from(first.row_count + second.row_count) >= MANY_QUERIES * sequences
+            }
             joins => joins.is_some(),
         }
     }
 
-    /// Rows of the step whose queries travel.
+    /// The current half's rows whose queries travel.
     pub fn rows(&self) -> &[Range<u32>] {
-        &self.rows
+        &self.part().rows
     }
 
     /// How many these are.
     pub fn row_count(&self) -> usize {
-        self.row_count as usize
+        self.part().row_count as usize
     }
 
     /// The slot in which the layer's partial is, once it has arrived.
     pub fn slot(&self) -> u8 {
-        self.slot
+        self.part().slot
     }
 
     /// Is the creditor's clock ours?

@@ -7,6 +7,7 @@
 //! [`complete`](Iteration::complete).
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
@@ -15,13 +16,13 @@ use super::suspects::Suspects;
 use super::wire::{LoanView, Placement, PlanEntry};
 use crate::control::controller::Input;
 use crate::control::row::Backlog;
-use crate::control::slack::Slack;
 use crate::kv::migration::Held;
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
 use crate::schedule::block_table::HeldLoan;
-use crate::schedule::interface::{Action, Lendable, Outstanding};
+use crate::schedule::halves::intersect;
+use crate::schedule::interface::{Action, Outstanding};
 use crate::schedule::migration::Fetch;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
@@ -149,11 +150,6 @@ impl Iteration {
         }
     }
 
-    pub fn set_slack(&mut self, slack: Slack) {
-        let Slack { free, spare, busy, host_free, cap, hold, busy_creditors } = slack;
-        self.scheduler.set_lendable(Lendable { free, spare, busy, host_free, cap, hold, busy_creditors });
-    }
-
     // ---- outputs ----------------------------------------------------------------------
 
     /// The actions that are ready to be executed, in order.
@@ -227,7 +223,10 @@ impl Iteration {
 
     pub fn begin_step(&mut self, lanes: &mut impl Lanes) {
         set_moves(&mut self.moves, &self.batch.writes);
-        let parts = self.batch.items.iter().flat_map(|item| remote_parts(&self.scheduler, item));
+        let Self { batch, scheduler, .. } = &*self;
+        let parts = batch.half_rows().zip(0..).flat_map(|(rows, half)| {
+            batch.items.iter().flat_map(move |item| remote_parts(scheduler, item, half, &rows))
+        });
         lanes.begin_step(parts, &self.moves);
     }
 
@@ -351,17 +350,20 @@ fn set_moves(moves: &mut Vec<BlockMove>, writes: &[BlockWrite]) {
     }));
 }
 
-/// A batch item's remote KV, one part per creditor.
-fn remote_parts(scheduler: &Scheduler, item: &BatchItem) -> Vec<RemotePart> {
+/// The remote KV of a batch item's rows in one half of the step, one part per creditor.
+fn remote_parts(scheduler: &Scheduler, item: &BatchItem, half: u8, half_rows: &Range<u32>) -> Vec<RemotePart> {
     let mut parts: Vec<RemotePart> = Vec::new();
+    let Some(rows) = intersect(&item.rows, half_rows) else { return parts };
+    let position = item.position + (rows.start - item.rows.start);
     for held in scheduler.get(item.seq).into_iter().flat_map(|s| s.table.loans()).filter(|loan| loan.attends()) {
         let view = LoanView { loan: held.loan, epoch: held.epoch, visible: held.placed as u32 };
         match parts.iter_mut().find(|part| part.creditor == held.creditor) {
             Some(part) => part.entry.loans.push(view),
             None => parts.push(RemotePart {
                 creditor: held.creditor,
-                rows: item.rows.clone(),
-                entry: PlanEntry { rows: item.rows.len() as u32, position: item.position, loans: vec![view] },
+                half,
+                rows: rows.start - half_rows.start..rows.end - half_rows.start,
+                entry: PlanEntry { rows: rows.len() as u32, position, loans: vec![view] },
             }),
         }
     }

@@ -122,7 +122,7 @@ impl Rig {
     /// Begins a step of two rows that attends to `view`.
     fn step(&mut self, view: LoanView) -> Verdict {
         let entry = PlanEntry { rows: 2, position: 4, loans: vec![view] };
-        let part = RemotePart { creditor: CREDITOR, rows: 3..5, entry };
+        let part = RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry };
         self.debtor.begin_step(at(2), [part]);
         let sent = self.debtor.send_plans(true, |(), plan| {
             self.sent.push_back(plan.to_vec());
@@ -176,6 +176,37 @@ fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
         assert_eq!(rig.arrived(slot, &header), Some(77));
         assert!(rig.debtor.awaited().is_none());
         assert_eq!(rig.arrived(slot, &header), None, "it was merged already");
+    }
+}
+
+#[test]
+fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
+    let mut rig = Rig::new();
+    let (grant, _) = rig.lend();
+    let part = |half, rows, position| {
+        let entry = PlanEntry { rows, position, loans: vec![view(&grant)] };
+        RemotePart { creditor: CREDITOR, half, rows: 0..rows, entry }
+    };
+    rig.debtor.begin_step(at(2), [part(0, 2, 4), part(1, 1, 6)]);
+    let mut in_flight = VecDeque::new();
+    for (layer, half) in (0..3).flat_map(|layer| [(layer, 0), (layer, 1)]) {
+        rig.debtor.select_half(half);
+        assert_eq!(rig.debtor.awaited().is_some(), layer > 0);
+        if layer > 0 {
+            let (slot, header) = in_flight.pop_front().unwrap();
+            assert_eq!(rig.arrived(1 - slot, &header), None, "that is the other half's slot");
+            assert_eq!((rig.arrived(slot, &header), rig.debtor.awaited().is_some()), (Some(77), false));
+        }
+        let creditor = rig.creditor.lane(0).unwrap();
+        rig.debtor.send_plans(true, |(), plan| {
+            assert_eq!(creditor.message(plan), Verdict::Planned);
+            Ok(())
+        });
+        let (_, lane) = rig.debtor.asked().next().unwrap();
+        let post = lane.post(layer, 77);
+        let seq = creditor.admit(&post.header).unwrap().plan.seqs[0];
+        assert_eq!((post.slot, seq.rows, seq.position), [(0, 2, 4), (1, 1, 6)][usize::from(half)]);
+        in_flight.push_back((post.slot, post.header));
     }
 }
 
@@ -250,7 +281,7 @@ fn a_host_tier_has_the_rows_of_prompts_near_and_no_step_direct() {
         debtor.message(at(0), CREDITOR, &accepted_with(Some(RemoteKey(vec![2]))));
         let begin = |debtor: &mut Debtor<()>, rows: u32| {
             let entry = PlanEntry { rows, position: 4, loans: Vec::new() };
-            debtor.begin_step(at(1), [RemotePart { creditor: CREDITOR, rows: 0..rows, entry }]);
+            debtor.begin_step(at(1), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..rows, entry }]);
         };
         let ways = |debtor: &mut Debtor<()>| debtor.asked().next().map(|(_, lane)| (lane.is_near(), lane.is_direct()));
         begin(&mut debtor, 16);
@@ -302,7 +333,7 @@ fn nothing_is_written_or_asked_once_a_lease_may_be_over() {
     assert!(rig.debtor.target(at(2), &of, 0).is_none());
     assert_eq!(rig.lost(), "its loans were not renewed in time");
     let entry = PlanEntry { rows: 1, position: 4, loans: vec![view(&grant)] };
-    rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, rows: 0..1, entry }]);
+    rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry }]);
     rig.debtor.send_plans(true, |(), _| panic!("sent"));
     assert!(rig.debtor.is_idle());
     assert_eq!(rig.debtor.take_lost(), [(CREDITOR, "no lane is open".to_string())]);

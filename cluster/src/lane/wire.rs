@@ -14,10 +14,10 @@ use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 
 /// Version of everything in this file; lanes of another version are refused.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 9;
 /// That of a hello whose layers have heads of several kinds, or share keys: who does not
 /// know it refuses the lane.
-const MIXED: u32 = 8;
+const MIXED: u32 = 10;
 /// rBlocks of a lane that may be on their way home at once, each to a landing
 /// slot of its own.
 pub const LANDING_SLOTS: usize = 4;

@@ -16,7 +16,7 @@ use crate::control::row::{LinkRow, Row, Tier};
 use crate::kv::name::{BlockName, Segment};
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::kv::tiers::{CacheTier, DiskIndex, Source};
-use crate::schedule::locate::{Locations, Locator, Query, Team, TeamQuery, ranges};
+use crate::schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
 
 /// Nominal memory bandwidth in bytes/s and compute in FLOP/s.
 const GPU: (f64, f64) = (3e12, 450e12);
@@ -170,7 +170,7 @@ impl<'a> Prices<'a> {
         Speed { decode: row.perf.unwrap_or(typical.decode), prefill: row.backlog.prefill.unwrap_or(typical.prefill) }
     }
 
-    fn on_gpu(&self, pool: InstanceId) -> bool {
+    pub fn on_gpu(&self, pool: InstanceId) -> bool {
         !pool.is_host_tier() && self.ledger.get(pool).is_some_and(|row| row.tier() == Tier::Device)
     }
 
@@ -222,13 +222,17 @@ impl<'a> Prices<'a> {
             Some(host) if pool.is_host_tier() => host.debts.len(),
             _ => row.debts.len() + usize::from(row.running > 0),
         });
+        let exchanges_ns = self.exchange_ns(debtor, pool, queries.steps, queries.rows + queries.steps);
+        exchanges_ns + self.speed(pool).attention_ns(queries, keys) * (1 + sharers) as f64
+    }
+
+    /// The round trips, transfers and waits for `pool`'s own kernels in `steps` steps with `rows` query rows in all.
+    pub fn exchange_ns(&self, debtor: InstanceId, pool: InstanceId, steps: f64, rows: f64) -> f64 {
         let rtt_ns =
             self.links(debtor, pool.owner()).next().map_or(NOMINAL_RTT_NS, |link| f64::from(link.rtt_us) * 1e3);
         let wait_ns = self.ledger.pool(pool).map_or(0.0, |row| launch_wait_ns(&row, self.speed(pool).decode));
-        let round_trips = queries.steps * (f64::from(self.sizes.layers) * rtt_ns + wait_ns);
-        let bytes = 2.0 * (queries.rows + queries.steps) * self.sizes.query_bytes as f64;
-        let transfer = bytes / self.link_bytes_s(debtor, pool.owner()) * 1e9;
-        round_trips + transfer + self.speed(pool).attention_ns(queries, keys) * (1 + sharers) as f64
+        let transfer_ns = 2.0 * rows * self.sizes.query_bytes as f64 / self.link_bytes_s(debtor, pool.owner()) * 1e9;
+        steps * (f64::from(self.sizes.layers) * rtt_ns + wait_ns) + transfer_ns
     }
 }
 
@@ -391,6 +395,10 @@ impl Locator for ClusterLocator {
 
     fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
         super::team::choose(&Prices::new(self.sizes, self.own, &self.directory.read().ledger), self.own, query)
+    }
+
+    fn pays_to_split(&self, halves: &[HalfWork; 2]) -> bool {
+        super::split::pays(&Prices::new(self.sizes, self.own, &self.directory.read().ledger), self.own, halves)
     }
 
     fn observe(&mut self, source: Source, bytes: u64, time: Duration) {

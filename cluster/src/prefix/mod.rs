@@ -2,6 +2,7 @@
 
 pub mod cost;
 pub mod routing;
+pub(crate) mod split;
 mod team;
 #[cfg(test)]
 mod tests;

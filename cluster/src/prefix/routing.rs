@@ -33,8 +33,8 @@ const LOAD_IMBALANCE: (u32, u32) = (2, 8);
 const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
 /// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
 const DUPLICATE_COST: f64 = 0.25;
-/// The number of running requests at which an unavoidable delay counts half.
-const HALF_DELAY_REQUESTS: f64 = 8.0;
+/// An unavoidable delay counts once for the first request that it delays, and less than this many times for all.
+const MAX_DELAY_WEIGHT: f64 = 2.0;
 /// Fewest uncached blocks that two requests must share to be placed together.
 const MIN_SHARED_BLOCKS: usize = 4;
 /// An instance with this much more backlog than another is in a long prefill.
@@ -74,6 +74,8 @@ pub struct Load {
     pub free: u32,
     /// The part of `free` that holds cached KV.
     pub cached: u32,
+    /// rBlocks that other instances attend to here.
+    pub lent: u32,
     /// Requests in the running batch.
     pub running: u32,
     /// Requests waiting for free blocks.
@@ -87,7 +89,7 @@ impl Load {
     pub fn of(row: &Row) -> Self {
         let Row { running, waiting, backlog, .. } = *row;
         let cached = row.tiers.iter().fold(0, |sum, tier| tier.cached.saturating_add(sum));
-        Self { total: row.total(), free: row.free(), cached, running, waiting, queued: 0, backlog }
+        Self { total: row.total(), free: row.free(), cached, lent: row.lent(), running, waiting, queued: 0, backlog }
     }
 }
 
@@ -171,7 +173,7 @@ struct Estimate<'a> {
     holds: bool,
     /// The request can start at once without borrowing.
     has_capacity: bool,
-    /// The instance is a helper in a pipeline, which a request of its own would break.
+    /// The instance works only for others, as a helper or a creditor. A request of its own would delay them.
     is_helping: bool,
     /// Requests ahead of a new arrival.
     queue: u32,
@@ -367,13 +369,14 @@ impl Router {
 }
 
 /// Adds the delay that the request inflicts on an instance's other requests. The part that it inflicts even on
-/// the best instance counts less than once. Counted per request, it would make long prompts queue behind each other on
+/// the best instance has a bounded weight. Counted per request, it would make long prompts queue behind each other on
 /// a few instances, while the others run small decode batches that leave their compute unused.
 fn add_delays(estimates: &mut [Estimate<'_>]) {
     let unavoidable_ns = estimates.iter().map(|e| e.delay_ns).fold(f64::INFINITY, f64::min);
     for e in estimates {
         let others = f64::from(e.requests);
-        e.total_ns += others * (e.delay_ns - unavoidable_ns + unavoidable_ns / (others + HALF_DELAY_REQUESTS));
+        e.total_ns += others
+            * (e.delay_ns - unavoidable_ns + MAX_DELAY_WEIGHT * unavoidable_ns / (others + MAX_DELAY_WEIGHT - 1.0));
     }
 }
 
@@ -503,7 +506,10 @@ impl<'a> Forecast<'a> {
 
         let mut backlog = Work { rows: load.backlog.prefill_rows as f64, pairs: load.backlog.prefill_pairs as f64 };
         unreported.iter().for_each(|placement| backlog.add(placement.work, 1.0));
-        let keys = load.backlog.keys as f64 + unreported.iter().map(|placement| placement.tokens as f64).sum::<f64>();
+        let lent_keys = f64::from(load.lent) * f64::from(self.prices.sizes.block_tokens);
+        let keys = load.backlog.keys as f64
+            + lent_keys
+            + unreported.iter().map(|placement| placement.tokens as f64).sum::<f64>();
         let (steps, others) = (expected_steps(demand.max_output_tokens), f64::from(requests));
         let (backlog_ns, prefill_ns) = (speed.prefill_ns(backlog), speed.prefill_ns(prefix.work));
         let step_before_ns = speed.decode.step_ns(others, keys);
@@ -521,7 +527,7 @@ impl<'a> Forecast<'a> {
             target,
             holds,
             has_capacity,
-            is_helping: requests == 0 && load.backlog.prefill_rows > 0,
+            is_helping: requests == 0 && (load.backlog.prefill_rows > 0 || load.lent > 0),
             queue,
             requests,
             busy_ns: backlog_ns + step_before_ns,

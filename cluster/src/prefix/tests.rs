@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::cost::{ClusterLocator, Sizes};
+use super::cost::{ClusterLocator, Prices, Sizes};
 use super::routing::{Candidate, Demand, Hints, Load, Route, Router, candidates};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
@@ -15,7 +15,7 @@ use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use crate::kv::name::{BlockHash, BlockName, Chain, Salt, Segment};
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{CacheTier, Source};
-use crate::schedule::locate::{Locations, Locator, Query};
+use crate::schedule::locate::{HalfWork, Locations, Locator, Query};
 
 const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
 const POOL: u32 = 50_000;
@@ -242,6 +242,23 @@ fn fetches_of_a_hot_prefix_spread_over_its_holders() {
     (1..4).for_each(|instance| cluster.cache(instance, CacheTier::Main, &prompt(64, 64, 0)));
     let first: Vec<_> = (0..90).map(|variant| cluster.locate(&prompt(70, 64, variant), &[], true).load[0].0).collect();
     assert!((1..4).all(|instance| first.iter().filter(|source| **source == peer(instance)).count() >= 15), "{first:?}");
+}
+
+#[test]
+fn a_step_is_split_only_if_that_hides_more_than_it_costs() {
+    // Each half has `rows` rows of one sequence.
+    let pays = |tier, rows, local_keys, remote_keys| {
+        let mut cluster = Cluster::new(2);
+        (0..2).for_each(|instance| cluster.row(instance).tiers[0].tier = tier);
+        let mut half = HalfWork { rows, ..HalfWork::default() };
+        half.local.add(rows, local_keys);
+        half.remote.entry(InstanceId(1)).or_default().add(rows, remote_keys);
+        super::split::pays(&Prices::new(Sizes::of(&SHAPE, 32), OWN, &cluster.ledger), OWN, &[half.clone(), half])
+    };
+    assert!(pays(Tier::Device, 2048, 4096, 100_000));
+    assert!(!pays(Tier::Device, 2048, 400_000, 100_000), "local attention hides the exchange already");
+    assert!(!pays(Tier::Device, 1, 4096, 16_000), "reading the weights twice costs more");
+    assert!(!pays(Tier::Host, 2048, 4096, 100_000), "the creditor uses the same cores");
 }
 
 #[test]

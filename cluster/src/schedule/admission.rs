@@ -1,11 +1,14 @@
 //! Admission of the head of the queue: looks a prompt up in the prefix cache, then lets it run, borrow or wait.
 
+use std::time::Duration;
+
 use super::PROMPT_TOO_LONG;
 use super::block_table::HeldLoan;
 use super::interface::Action;
 use super::loads::LoadPlan;
 use super::locate::{Locations, Locator, Query};
 use super::memory::{MIN_LOCAL_BLOCKS, Memory};
+use super::oversized;
 use super::queue::Queue;
 use super::sequence::{Pending, SeqId, Sequence, Stage};
 use crate::kv::name::Segment;
@@ -29,7 +32,7 @@ struct Room {
     missing: usize,
     /// What is left for them next to the sliding windows.
     available: usize,
-    /// Blocks to leave free for another instance's long prompt.
+    /// Blocks to leave free for an oversized prompt.
     hold: usize,
     /// No other sequence is admitted, so waiting frees no local memory.
     alone: bool,
@@ -47,7 +50,7 @@ impl Room {
         Self {
             missing: s.need() - s.table.held(),
             available: memory.available(admitted).saturating_sub(s.window_need() + chunk.min(memory.blocks() / 8)),
-            hold: if alone { 0 } else { memory.cluster.hold },
+            hold: if alone { 0 } else { memory.cluster.hold + memory.claimed },
             alone,
             must_borrow: alone || s.footprint() > memory.blocks(),
             may_borrow: memory.worth_borrowing(admitted),
@@ -88,12 +91,13 @@ impl Admission {
     }
 
     /// Admits sequences until one has to wait.
-    pub fn admit(&mut self, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
+    pub fn admit(&mut self, now: Duration, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
         if queue.wake(admitted) {
             memory.blocked = false;
         }
         let mut reuse = true;
         loop {
+            oversized::reorder(now, queue, admitted, memory);
             let mut s = match admitted.iter().position(|s| s.stage == Stage::Pinning) {
                 // Later sequences wait for the reply, or they could take this one's memory.
                 Some(index) if admitted[index].pending.is_some() => return,
@@ -207,6 +211,7 @@ impl Admission {
                 pin.push(*creditor);
             }
         }
+        pin.retain(|pool| !pool.is_host_tier() || !borrows || memory.may_use_host_tiers(s, true));
         if pin.is_empty() && load.is_empty() {
             s.scheduled = s.gaps.trim(s.scheduled);
             return;
@@ -257,7 +262,12 @@ fn reserve(s: &mut Sequence, room: &Room, memory: &mut Memory) -> bool {
         s.stage = Stage::Running;
         return true;
     }
-    let share = memory.local_share(room.available).min(room.missing);
+    let mut share = memory.local_share(room.available).min(room.missing);
+    if s.footprint() > memory.blocks() && memory.cluster.contention.is_some() {
+        let unlendable = room.missing.saturating_sub(memory.cluster.free);
+        let even = oversized::local_share(s, memory).saturating_sub(s.table.local());
+        share = share.min(even.max(unlendable).max(memory.chunk_blocks));
+    }
     // With less than a chunk of local memory, every step of the prefill would be small.
     let least = if room.alone { 0 } else { memory.chunk_blocks.min(memory.blocks() / 4) };
     // A sequence that will fit once others finish borrows only memory that nobody else is waiting for. Otherwise it

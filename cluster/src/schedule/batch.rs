@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use super::chunk::Chunk;
 use super::fairness::Flow;
+use super::halves::Half;
 use super::interface::SchedulerConfig;
 use super::memory::Memory;
 use super::pipeline::Turn;
@@ -69,6 +70,8 @@ pub struct Batch {
     pub writes: Vec<BlockWrite>,
     /// Set if one of the items is a turn in a pipeline.
     pub turn: Option<Turn>,
+    /// Set if the step is split.
+    pub halves: Option<[Half; 2]>,
 }
 
 impl Batch {
@@ -82,7 +85,7 @@ impl Batch {
         self.windows.iter_mut().for_each(GroupInput::clear);
         self.items.clear();
         self.writes.clear();
-        self.turn = None;
+        (self.turn, self.halves) = (None, None);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -92,6 +95,13 @@ impl Batch {
     /// Each sequence has one row.
     pub fn is_decode(&self) -> bool {
         self.items.iter().all(|item| item.rows.len() == 1)
+    }
+
+    /// The rows of each half, or all rows if the step is not split.
+    pub fn half_rows(&self) -> impl Iterator<Item = Range<u32>> + use<> {
+        let rows = self.tokens.len() as u32;
+        let cut = self.halves.as_ref().map_or(rows, |[first, _]| first.rows.end);
+        [0..cut, cut..rows].into_iter().filter(|rows| !rows.is_empty())
     }
 
     pub fn input(&self) -> StepInput<'_> {

@@ -237,12 +237,23 @@ fn a_loaded_block_that_is_lost_before_the_first_step_is_no_hit() {
 #[test]
 fn an_oversized_prompt_waits_for_running_sequences_before_it_borrows_from_a_host_tier() {
     let mut world = World::new(16, 100);
-    world.report(|report| (report.free, report.host_free) = (0, 100));
+    world.report(|report| (report.free, report.host_free, report.host_cap) = (0, 100, 100));
     world.add(1, 100, 10);
     world.add(2, 1000, 2);
     while !world.step().contains(&1) {
         assert_eq!(world.scheduler.borrowed(), 0);
     }
+    world.finish(1);
+    assert!(world.failed.is_empty());
+}
+
+#[test]
+fn a_prompt_that_main_pools_can_hold_waits_for_them_instead_of_using_a_host_tier() {
+    let mut world = World::new(16, 200);
+    world.report(|report| (report.free, report.host_free, report.host_cap) = (0, 100, 100));
+    world.add(1, 1000, 2);
+    (0..10).for_each(|_| assert!(world.step().is_empty() && world.scheduler.borrowed() == 0));
+    world.report(|report| report.free = 100);
     world.finish(1);
     assert!(world.failed.is_empty());
 }

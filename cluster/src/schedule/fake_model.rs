@@ -108,6 +108,7 @@ impl World {
             replicas,
             move_blocks: 4,
             share_prompts: SharePrompts::Off,
+            split_steps: Default::default(),
         };
         let mut world = Self {
             scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers))

@@ -3,11 +3,13 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+pub use super::halves::SplitSteps;
 use super::pipeline::Order;
 use super::sequence::SeqId;
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::{CacheStats, Load};
+pub use crate::lendable::Lendable;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SchedulerConfig {
@@ -29,6 +31,7 @@ pub struct SchedulerConfig {
     /// Most rBlocks that planned migrations move per step; 0 disables them.
     pub move_blocks: usize,
     pub share_prompts: SharePrompts,
+    pub split_steps: SplitSteps,
 }
 
 /// Which prompts are computed by a [pipeline](super::pipeline) of idle instances.
@@ -94,25 +97,6 @@ pub enum Action {
     },
 }
 
-/// What other instances can lend, in rBlocks.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lendable {
-    /// Lendable now, excluding host tiers.
-    pub free: usize,
-    /// The part of `free` on instances that are not `busy` and have no waiting requests.
-    pub spare: usize,
-    /// The part of `free` on GPUs that run steps of their own.
-    pub busy: usize,
-    /// Lendable now in host tiers.
-    pub host_free: usize,
-    /// The most that could ever be lent, including host tiers.
-    pub cap: usize,
-    /// Local blocks to keep free for a prompt that is too long for its own instance.
-    pub hold: usize,
-    /// This instance's creditors that have requests of their own.
-    pub busy_creditors: Vec<InstanceId>,
-}
-
 /// Counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
@@ -126,6 +110,8 @@ pub struct Counters {
     pub cache: CacheStats,
     /// Tokens that this instance has computed for other instances' prompts.
     pub helped_tokens: u64,
+    /// Steps that were computed in two halves.
+    pub split_steps: u64,
 }
 
 /// Accepted work that is not done yet.

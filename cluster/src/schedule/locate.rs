@@ -1,6 +1,7 @@
-//! The scheduler's questions to the cost model: how should it get the blocks of a prompt that are not in its pool, and
-//! which instances should help to compute them?
+//! The scheduler's questions to the cost model: how should it get the blocks of a prompt that are not in its pool,
+//! which instances should help to compute them, and should a step be split?
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -61,6 +62,32 @@ pub struct Team {
     pub shares_decode: bool,
 }
 
+/// Attention in one pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Attended {
+    pub rows: usize,
+    /// Keys of the sequences that have one row.
+    pub keys: f64,
+    /// Query-key pairs of the others.
+    pub pairs: f64,
+}
+
+impl Attended {
+    /// Adds a sequence.
+    pub fn add(&mut self, rows: usize, keys: usize) {
+        self.rows += rows;
+        *if rows == 1 { &mut self.keys } else { &mut self.pairs } += rows as f64 * keys as f64;
+    }
+}
+
+/// The work in one [half](super::halves) of a step.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct HalfWork {
+    pub rows: usize,
+    pub local: Attended,
+    pub remote: BTreeMap<InstanceId, Attended>,
+}
+
 pub trait Locator: Send {
     fn locate(&mut self, query: &Query<'_>) -> Locations;
 
@@ -68,6 +95,12 @@ pub trait Locator: Send {
     fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
         let _ = query;
         None
+    }
+
+    /// True if a step is predicted to be faster in these halves than whole.
+    fn pays_to_split(&self, halves: &[HalfWork; 2]) -> bool {
+        let _ = halves;
+        false
     }
 
     /// Reports that loading `bytes` from `source` took `time`.

@@ -26,6 +26,8 @@ pub(super) struct Memory {
     pub actions: Vec<Action>,
     /// The control plane's last report, adjusted for repayments and refusals since then.
     pub cluster: Lendable,
+    /// Local blocks to keep free for an [oversized](super::oversized) prompt that is deferred here.
+    pub claimed: usize,
     /// `free + host_free` as last reported.
     reported: usize,
     /// Admission failed for lack of memory, and is not retried until some is released or becomes lendable.
@@ -50,6 +52,7 @@ impl Memory {
             batch_invariant: false,
             actions: Vec::new(),
             cluster: Lendable::default(),
+            claimed: 0,
             reported: 0,
             blocked: false,
             retry_on_report: false,
@@ -92,11 +95,20 @@ impl Memory {
         available.saturating_sub(self.blocks() / 4).max(self.chunk_blocks.min(available))
     }
 
-    /// CPUs attend to a host tier, which is slower than waiting for other sequences or reloading after preemption.
-    fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
+    /// The part of [`reach`](Self::reach) that is not in host tiers.
+    pub fn main_reach(&self) -> usize {
+        self.reach().saturating_sub(self.cluster.host_cap)
+    }
+
+    /// CPUs attend to a host tier, which slows every step of the batch far more than waiting for memory in main pools or
+    /// reloading after preemption.
+    pub fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
         let is_oversized = s.footprint() > self.blocks();
-        // Until its first step, even an oversized sequence loses nothing by waiting for more local memory.
-        if alone { is_oversized || !self.batch_invariant } else { is_oversized && s.hits.is_none() }
+        match s.hits {
+            // Until its first step, a sequence loses nothing by waiting.
+            Some(_) => alone && s.footprint() > self.main_reach(),
+            None => is_oversized || alone && !self.batch_invariant,
+        }
     }
 
     /// True if a loan for `s` has a chance of being granted.

@@ -22,6 +22,9 @@ use crate::kv::table::BlockRef;
 /// Between two creditors, how many blocks may leave before others have arrived. They make room for the arrivals.
 const LEAD: usize = 4;
 
+/// A move borrows what it can fill in this many steps at the highest pace.
+const INSTALLMENT_STEPS: usize = 32;
+
 /// An rBlock on its way home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
@@ -48,6 +51,8 @@ pub(super) struct Migrations {
     pub fetches: Vec<Fetch>,
     next_ticket: u64,
     pub pace: Pace,
+    /// Most blocks that a move borrows ahead.
+    installment: usize,
     /// Blocks moved to creditors since startup.
     pub sent: u64,
     /// Blocks moved home since startup.
@@ -77,7 +82,15 @@ pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut
 
 impl Migrations {
     pub fn new(max_blocks: usize) -> Self {
-        Self { plan: Vec::new(), fetches: Vec::new(), next_ticket: 0, pace: Pace::new(max_blocks), sent: 0, fetched: 0 }
+        Self {
+            plan: Vec::new(),
+            fetches: Vec::new(),
+            next_ticket: 0,
+            pace: Pace::new(max_blocks),
+            installment: INSTALLMENT_STEPS * max_blocks,
+            sent: 0,
+            fetched: 0,
+        }
     }
 
     /// Replaces the plan. Fetches in flight count toward the new one.
@@ -100,6 +113,7 @@ impl Migrations {
             return;
         }
         self.pace.begin_step();
+        let installment = self.installment;
         for entry in &mut self.plan {
             let Migration { request: seq, blocks, from, to: Some(to) } = entry.migration else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == seq) else { continue };
@@ -107,9 +121,11 @@ impl Migrations {
             let due = if from.is_some() { rest.min((entry.arrived + LEAD).saturating_sub(entry.sent)) } else { rest };
             let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == to);
             let room: usize = loans.map(HeldLoan::unassigned).sum();
-            if room < rest && s.is_steady() && s.pending.is_none() {
+            // A long move may end early, so it borrows in installments.
+            let wanted = rest.min(installment);
+            if room < wanted.div_ceil(2) && s.is_steady() && s.pending.is_none() {
                 s.pending = Some(Pending::Migration);
-                let (blocks, host_tiers) = (rest - room, to.is_host_tier());
+                let (blocks, host_tiers) = (wanted - room, to.is_host_tier());
                 memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
             }
             if !batch.items.iter().any(|item| item.seq == seq && item.rows.len() == 1 && !item.fills_gap) {

@@ -10,11 +10,11 @@
 //! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
 //! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
-//! | [`batch`], `chunk` | the step and its prefill budget |
+//! | [`batch`], `chunk`, [`halves`] | the step, its prefill budget, and its split |
 //! | [`pipeline`] | a long prompt that several instances compute together |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
-//! `borrowing`, [`fairness`], `sharing` and `recovery` are policies over that state.
+//! `borrowing`, [`fairness`], `oversized`, `sharing` and `recovery` are policies over that state.
 
 mod admission;
 pub mod batch;
@@ -24,11 +24,13 @@ mod checkpoints;
 mod chunk;
 pub mod fairness;
 pub mod gaps;
+pub mod halves;
 pub mod interface;
 mod loads;
 pub mod locate;
 mod memory;
 pub mod migration;
+mod oversized;
 mod pace;
 pub mod pipeline;
 mod queue;
@@ -50,6 +52,8 @@ mod fairness_tests;
 mod fake_model;
 #[cfg(test)]
 mod overlap_tests;
+#[cfg(test)]
+mod oversized_tests;
 #[cfg(test)]
 mod recovery_tests;
 #[cfg(test)]

@@ -90,6 +90,7 @@ impl World {
             replicas: 1,
             move_blocks: 4,
             share_prompts: SharePrompts::Off,
+            split_steps: Default::default(),
         };
         Self {
             scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers)),

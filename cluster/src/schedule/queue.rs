@@ -1,6 +1,8 @@
 //! The sequences that are not admitted: a fair queue, and followers that wait for a prefix which another sequence is
 //! computing or loading.
 
+use std::collections::VecDeque;
+
 use super::fairness::Shares;
 use super::sequence::{SeqId, Sequence};
 use super::waiting::Waiting;
@@ -20,6 +22,8 @@ struct Follower {
 pub(super) struct Queue {
     pub waiting: Waiting,
     followers: Vec<Follower>,
+    /// Oversized prompts that let others pass, oldest first.
+    pub deferred: VecDeque<Sequence>,
 }
 
 impl Queue {
@@ -33,7 +37,8 @@ impl Queue {
 
     pub fn remove(&mut self, seq: SeqId) -> Option<Sequence> {
         let follower = || Some(self.followers.extract_if(.., |follower| follower.sequence.id == seq).next()?.sequence);
-        self.waiting.remove(seq).or_else(follower)
+        let deferred = || self.deferred.remove(self.deferred.iter().position(|s| s.id == seq)?);
+        self.waiting.remove(seq).or_else(follower).or_else(deferred)
     }
 
     /// Followers count as running, or a request with a shared prefix would always seem to have the smallest share.

@@ -24,7 +24,7 @@ use super::pipeline::runner::Runner;
 use super::pipeline::wire::{Body, Message};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
-use super::{borrowing, recovery, sharing};
+use super::{borrowing, halves, oversized, recovery, sharing};
 use crate::kv::groups::Windows;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
@@ -200,8 +200,8 @@ impl Scheduler {
         self.displace();
         loop {
             self.recover();
-            self.admission.admit(&mut self.queue, &mut self.admitted, &mut self.memory);
-            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::reserved).sum());
+            self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
+            self.memory.pool.cache().set_demand(self.promised());
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             if self.admitted.iter().any(can_rewind) {
                 continue;
@@ -220,6 +220,8 @@ impl Scheduler {
                 break;
             }
         }
+        halves::split(batch, self.config.split_steps, &self.admitted, &*self.admission.locator);
+        self.counters.split_steps += u64::from(batch.halves.is_some());
         self.migrations.send(batch, &mut self.admitted, &mut self.memory);
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.time_pins(now);
@@ -561,9 +563,14 @@ impl Scheduler {
         self.waiting_by_tenant().map(|(_, count)| count).sum()
     }
 
-    /// [`waiting`](Self::waiting) for each tenant that has any.
+    /// [`waiting`](Self::waiting) by tenant. A tenant may be listed more than once.
     pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
-        self.queue.waiting.by_tenant()
+        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.flow.tenant, 1)))
+    }
+
+    /// The [`waiting`](Self::waiting) sequences that let others pass, and so say nothing about this instance's capacity.
+    pub fn deferred(&self) -> usize {
+        self.queue.deferred.len()
     }
 
     /// Admitted sequences, and those whose prefix an admitted one is computing.
@@ -571,10 +578,14 @@ impl Scheduler {
         self.admitted.len() + self.queue.followers()
     }
 
-    /// rBlocks that the first waiting prompt must borrow because it is too long for this instance, or 0.
+    /// rBlocks that the next prompt that is too long for this instance is about to borrow, or 0.
     pub fn wanted(&self) -> usize {
-        let (pool, need) = (self.memory.blocks(), self.queue.head(&self.admitted).map_or(0, Sequence::footprint));
-        if need > pool { need - (pool - pool / 4) } else { 0 }
+        oversized::wanted(&self.queue, &self.admitted, &self.memory)
+    }
+
+    /// Local rBlocks that are set aside for admitted sequences and not allocated yet.
+    pub fn promised(&self) -> usize {
+        self.admitted.iter().map(Sequence::reserved).sum()
     }
 
     /// Borrowed rBlocks, including replicas and helpers' copies.

@@ -1,6 +1,7 @@
 //! One sequence: its tokens, how far they are computed, and what it waits for.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use super::batch::BlockWrite;
 use super::block_table::{BlockTable, LoanKey};
@@ -116,6 +117,8 @@ pub struct Sequence {
     pub(super) reuse_limit: usize,
     /// A lookup has tried a checkpoint that only a peer might have.
     pub(super) guessed_checkpoint: bool,
+    /// When an oversized prompt first let others pass.
+    pub(super) deferred_at: Option<Duration>,
 }
 
 impl Sequence {
@@ -159,6 +162,7 @@ impl Sequence {
             rewinds: false,
             reuse_limit: usize::MAX,
             guessed_checkpoint: false,
+            deferred_at: None,
         }
     }
 

@@ -9,6 +9,7 @@ use super::interface::{Action, Lendable, SchedulerConfig, SharePrompts};
 use super::locate::OwnTiers;
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
+use crate::kv::migration::Migration;
 use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
@@ -24,6 +25,7 @@ pub(crate) struct World {
     pub(crate) batch: Batch,
     /// The creditor's free blocks and its loans.
     pub(super) lendable: usize,
+    pub(super) now: Duration,
     loans: BTreeMap<LoanId, usize>,
     /// The last report given to the scheduler.
     report: Lendable,
@@ -53,6 +55,7 @@ impl World {
             replicas: 1,
             move_blocks: 4,
             share_prompts: SharePrompts::Off,
+            split_steps: Default::default(),
         }
     }
 
@@ -68,6 +71,7 @@ impl World {
             pool,
             batch,
             lendable,
+            now: Duration::ZERO,
             report,
             cached: BTreeSet::new(),
             loads: Vec::new(),
@@ -98,7 +102,7 @@ impl World {
         let mut moves = Vec::new();
         self.scheduler.plan_spills(&mut moves);
         self.scheduler.written(&mut moves);
-        self.scheduler.next_batch(Duration::ZERO, &mut self.batch);
+        self.scheduler.next_batch(self.now, &mut self.batch);
         self.answer();
         self.rows = self.batch.items.iter().map(|i| (i.seq, i.rows.len())).collect();
         // Every row has its own local slot.
@@ -363,6 +367,21 @@ fn a_long_prompt_waits_until_creditors_have_room() {
     world.report(|report| (report.free, report.cap) = (200, 200));
     world.finish(1);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
+}
+
+#[test]
+fn a_long_planned_move_borrows_in_installments() {
+    let mut world = World::new(1024, 2000);
+    world.add(1, 15_000, 400);
+    while world.scheduler.get(1).is_none_or(|s| !s.is_decoding()) {
+        world.step();
+    }
+    world.scheduler.set_migrations([Migration { request: 1, blocks: 300, from: None, to: Some(LENDER) }]);
+    for _ in 0..320 {
+        world.step();
+        assert!(world.scheduler.get(1).unwrap().table.unassigned() <= 128, "the creditor's memory lies idle");
+    }
+    assert_eq!((world.scheduler.planned_moves().0, world.scheduler.borrowed()), (300, 300));
 }
 
 /// A pool of 32 rBlocks whose only creditor is an idle or a busy GPU.

@@ -10,7 +10,7 @@ use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::workload::{self, Job, Synthetic};
 use crate::kv::groups::Windows;
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 
 /// Number of requests of [`Config::small`].
 const SMALL_REQUESTS: usize = 24;
@@ -121,7 +121,7 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas, sliding windows and clearing.
+    /// replicas, sliding windows, split steps and clearing.
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -162,6 +162,7 @@ impl Config {
                 replicas: if rng.random_bool(0.2) { 2 } else { 1 },
                 move_blocks: 4,
                 share_prompts: SharePrompts::From(32),
+                split_steps: if seed % 3 == 2 { SplitSteps::Always } else { SplitSteps::Never },
             },
             host_blocks: if rng.random_bool(0.4) { rng.random_range(blocks / 2..blocks * 3) } else { 0 },
             disk_blocks: if rng.random_bool(0.3) { rng.random_range(blocks..blocks * 6) } else { 0 },

@@ -11,11 +11,11 @@ use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
 use crate::control::row::{Profile, Tier};
-use crate::control::slack::Slack;
 use crate::kv::migration::Migration;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::kv::tiers::DiskIndex;
 use crate::schedule::block_table::HeldLoan;
+use crate::schedule::interface::Lendable;
 
 /// A network operation requested by the controller.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ pub enum EngineEvent {
     LoansLost(Vec<(InstanceId, LoanId)>),
     CreditorLost(InstanceId),
     /// The amount of memory that other instances can lend has changed.
-    Slack(Slack),
+    Slack(Lendable),
     /// The creditor's loans are valid at least until this time.
     LeaseUntil(InstanceId, Duration),
     /// A creditor is draining.
@@ -85,7 +85,7 @@ pub struct Control {
     next_ask: u64,
     creditors: BTreeMap<InstanceId, Slot>,
     /// The last summary of remote memory reported to the engine; `None` forces a new report.
-    slack: Option<Slack>,
+    slack: Option<Lendable>,
     lent: u32,
     calls: Vec<Call>,
     events: Vec<EngineEvent>,
@@ -147,7 +147,7 @@ impl Control {
             asks: BTreeMap::new(),
             next_ask: 0,
             creditors: BTreeMap::new(),
-            slack: Some(Slack::default()),
+            slack: Some(Lendable::default()),
             lent: 0,
             calls: Vec::new(),
             events: Vec::new(),

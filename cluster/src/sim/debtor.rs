@@ -65,6 +65,8 @@ pub struct Debtor {
     cost: CostModel,
     /// Start time of the current step.
     begun: Duration,
+    /// How long the partials of a split step's first half took.
+    first_half_time: Option<Duration>,
     /// Estimated time that the creditors need for the current step.
     remote_time: Duration,
     /// Creditors have reported that they are working on the current step until this time.
@@ -99,6 +101,7 @@ impl Debtor {
             calls: Vec::new(),
             cost: cost.clone(),
             begun: Duration::ZERO,
+            first_half_time: None,
             remote_time: Duration::ZERO,
             busy_until: Duration::ZERO,
         }
@@ -185,8 +188,21 @@ impl Debtor {
     }
 
     /// Returns true while a creditor's partial attention result is outstanding.
-    pub fn awaits(&self) -> bool {
+    pub fn awaits(&mut self) -> bool {
+        if self.lanes.half() == Some(0) && self.lanes.awaited().is_none() {
+            self.first_half_time = Some(self.now - self.begun);
+            self.lanes.select_half(1);
+        }
         self.lanes.awaited().is_some()
+    }
+
+    /// When a step ends that has waited until `now`, if the device is not the bottleneck. `gemms` are the times
+    /// of its halves without attention; the second is zero if the step is not split.
+    pub fn end_of_exchanges(&self, now: Duration, gemms: [Duration; 2]) -> Duration {
+        // Each half computes only between its own exchanges, and a creditor serves the halves one after the other.
+        let all = now - self.begun;
+        let first = self.first_half_time.unwrap_or(all);
+        self.begun + all.max(first + gemms[0]).max(all - first + gemms[1])
     }
 
     /// Estimated time that idle GPUs need for the creditors' part of the current step, including transfers.
@@ -196,16 +212,47 @@ impl Debtor {
 
     /// Times out the partial attention results still outstanding in this step.
     pub fn give_up(&mut self) {
-        self.lanes.give_up();
+        while self.awaits() {
+            self.lanes.give_up();
+        }
         self.execute_orders();
     }
 
-    /// The creditors' partial attention results for the sequence that occupies the batch rows `rows` in this step.
-    pub fn partials(&mut self, rows: &Range<u32>) -> impl Iterator<Item = &Partial> {
+    /// The creditors' partial attention results for the sequence that has `rows` in `half` of this step.
+    pub fn partials(&mut self, half: u8, rows: &Range<u32>) -> impl Iterator<Item = &Partial> {
+        if self.lanes.half().is_some() {
+            self.lanes.select_half(half);
+        }
         self.lanes.asked().filter_map(move |(_, lane)| {
             let at = lane.rows().iter().position(|of| of == rows)?;
             lane.link.partials[lane.slot() as usize].get(at)
         })
+    }
+
+    /// Sends the plans and queries of the step that has begun. One simulated round trip of query and partial result
+    /// stands in for the round trips of all layers.
+    pub fn send_queries(&mut self, is_split: bool) {
+        let Self { lanes, calls, cost, .. } = self;
+        for half in 0..=u8::from(is_split) {
+            if is_split {
+                lanes.select_half(half);
+            }
+            lanes.send_plans(true, |link, plan| {
+                link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
+                Ok(())
+            });
+            for (_, lane) in lanes.asked() {
+                let post = lane.post(0, self.now.as_nanos() as u64);
+                let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
+                let notify = SlotNotify::Query(post.slot).encode();
+                let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
+                post.link.send(calls, bytes, None, packet);
+            }
+        }
+        if is_split {
+            lanes.select_half(0);
+        }
+        self.execute_orders();
     }
 
     /// Drains the pending network operations.
@@ -250,7 +297,7 @@ impl Lanes for Debtor {
     }
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, _: &[BlockMove]) {
-        let Self { lanes, calls, cost, .. } = self;
+        let Self { lanes, cost, .. } = self;
         let mut remote_time = 0.0;
         let parts = parts.inspect(|part| {
             let rows = part.rows.len();
@@ -259,19 +306,7 @@ impl Lanes for Debtor {
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         lanes.begin_step(self.now, parts);
-        lanes.send_plans(true, |link, plan| {
-            link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
-            Ok(())
-        });
-        // One simulated round trip of query and partial result stands in for the round trips of all layers.
-        for (_, lane) in lanes.asked() {
-            let post = lane.post(0, self.now.as_nanos() as u64);
-            let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
-            let notify = SlotNotify::Query(post.slot).encode();
-            let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
-            post.link.send(calls, bytes, None, packet);
-        }
-        self.busy_until = Duration::ZERO;
+        (self.busy_until, self.first_half_time) = (Duration::ZERO, None);
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
         self.execute_orders();
     }

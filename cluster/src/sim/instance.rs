@@ -1,6 +1,7 @@
 //! One simulated instance: a controller, a KV pool and the engine's real iteration logic ([`Iteration`]), on a toy device
 //! whose step times come from the cost model.
 
+mod compute;
 pub mod pipeline;
 
 use std::collections::BTreeMap;
@@ -19,18 +20,18 @@ use super::oracle::FINGERPRINT;
 use super::packet::{LaneCall, Packet};
 use super::service::{Message, Service, Timer};
 use super::toy;
-use super::windows::Rows;
 use super::workload::Job;
 use crate::control::controller::{Input, LocalStats};
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::control::row::Backlog;
-use crate::kv::rblock::{InstanceId, KvRun};
+use crate::control::row::{Backlog, Tier};
+use crate::kv::rblock::InstanceId;
 use crate::kv::step::AttnSeq;
 use crate::kv::tiers::{DiskIndex, Tiers};
 use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::cost::{ClusterLocator, Sizes};
 use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
+use crate::prefix::split::SWITCH_NS;
 use crate::schedule::batch::BatchItem;
 use crate::schedule::interface::Action;
 use crate::schedule::scheduler::Scheduler;
@@ -161,8 +162,8 @@ struct Step {
     number: u64,
     /// Time at which the local computation finishes.
     local: Duration,
-    /// Duration of the step's non-attention work.
-    rows: Duration,
+    /// Duration of each half's non-attention work.
+    gemms: [Duration; 2],
     launches: Launches,
     ending: bool,
 }
@@ -266,7 +267,7 @@ impl Instance {
     /// Runs the controller's timers and, when due, the migration planner.
     pub fn tick(&mut self, now: Duration) {
         let scheduler = &self.iteration.scheduler;
-        let (running, waiting) = (scheduler.running() as u32, scheduler.waiting() as u32);
+        let (running, waiting) = (scheduler.running() as u32, (scheduler.waiting() - scheduler.deferred()) as u32);
         let wanted = scheduler.wanted() as u32;
         let cost = &self.setup.cost;
         let (perf, host_key_ns) = (Some(self.perf(cost.key_ns)), Some((cost.key_ns * cost.cpu_slowdown) as f32));
@@ -292,13 +293,14 @@ impl Instance {
     pub fn route(&mut self, now: Duration, demand: &Demand<'_>, failed: &[InstanceId]) -> (InstanceId, Ticket) {
         let mut others = routing::candidates(self.id, self.control.controller().ledger());
         others.retain(|other| !failed.contains(&other.instance));
-        let (counts, scheduler) = (self.tiers.main.table().counts(), &self.iteration.scheduler);
+        let (usage, scheduler) = (self.control.controller().rmanager().usage(Tier::Device), &self.iteration.scheduler);
         let here = Load {
-            total: counts.total,
-            free: counts.free + counts.cached,
-            cached: counts.cached,
+            total: usage.total,
+            free: usage.free,
+            cached: usage.cached,
+            lent: usage.lent,
             running: scheduler.running() as u32,
-            waiting: scheduler.waiting() as u32,
+            waiting: (scheduler.waiting() - scheduler.deferred()) as u32,
             queued: 0,
             backlog: self.backlog(),
         };
@@ -388,6 +390,11 @@ impl Instance {
             Wake::Answer(conn) => {
                 self.lender.finish_query(&self.debtor.memory, conn);
                 self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
+                while let Some(packet) =
+                    std::iter::once(&mut self.lender).chain(&mut self.host_lender).find_map(|it| it.next_deferred(conn))
+                {
+                    self.lane(now, conn, packet);
+                }
             }
             Wake::Cache(timer) => self.service.on_timer(now, timer, &mut self.debtor.memory),
             Wake::Turn(step) => self.fail_turn(step),
@@ -511,7 +518,7 @@ impl Instance {
             EngineEvent::Refused { request, reason } => self.iteration.refused(request, &reason),
             EngineEvent::LoansLost(loans) => self.iteration.loans_lost(loans),
             EngineEvent::CreditorLost(creditor) => self.iteration.creditor_lost(&mut self.debtor, creditor),
-            EngineEvent::Slack(slack) => self.iteration.set_slack(slack),
+            EngineEvent::Slack(slack) => self.iteration.scheduler.set_lendable(slack),
             EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
             EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
             EngineEvent::Moves(migrations) => self.iteration.scheduler.set_migrations(migrations),
@@ -542,34 +549,40 @@ impl Instance {
 
     fn begin_step(&mut self, now: Duration) {
         self.iteration.begin_step(&mut self.debtor);
+        self.debtor.send_queries(self.iteration.batch.halves.is_some());
         let (cost, batch) = (&self.setup.cost, &self.iteration.batch);
         let attention = |seq: &AttnSeq| {
             let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
             cost.attention_ns(seq.rows as usize, runs.iter().map(|run| u64::from(run.tokens)).sum())
         };
         let local: f64 = batch.seqs.iter().map(attention).sum();
-        let rows = Duration::from_nanos(cost.rows_ns(batch.tokens.len()) as u64);
+        let ns = |ns: f64| Duration::from_nanos(ns as u64);
+        let mut gemms = [Duration::ZERO; 2];
+        let switches_ns = if batch.halves.is_some() { f64::from(cost.layers) * SWITCH_NS } else { 0.0 };
+        batch.half_rows().zip(&mut gemms).for_each(|(rows, time)| *time = ns(cost.rows_ns(rows.len()) + switches_ns));
+        let overhead = (gemms[0] + gemms[1]).saturating_sub(ns(cost.rows_ns(batch.tokens.len())));
         let lends = self.control.controller().rmanager().lent() > 0;
         let launches = Launches::new(cost, now, batch.tokens.len(), local, lends);
         // Charge the device time spent on debtors during the previous step.
-        let local = now + launches.duration(cost) + std::mem::take(&mut self.lent_time);
+        let local = now + launches.duration(cost) + overhead + std::mem::take(&mut self.lent_time);
         self.steps += 1;
         let number = self.steps;
         if self.debtor.awaits() {
             let at = now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
             self.effects.push(Effect::Wake { at, what: Wake::StepDeadline(number) });
         }
-        self.step = Some(Step { number, local, rows, launches, ending: false });
+        self.step = Some(Step { number, local, gemms, launches, ending: false });
         self.begin_turn(now);
         self.schedule_step_end(now);
     }
 
     /// Sets the timer for the end of the step, once that waits for no peer.
     fn schedule_step_end(&mut self, now: Duration) {
-        let is_ready = || !self.debtor.awaits() && self.member.waiting_since.is_none();
+        let mut is_ready = || !self.debtor.awaits() && self.member.waiting_since.is_none();
         if let Some(step) = self.step.as_mut().filter(|step| !step.ending && is_ready()) {
             step.ending = true;
-            self.effects.push(Effect::Wake { at: step.local.max(now + step.rows), what: Wake::StepEnd(step.number) });
+            let at = step.local.max(self.debtor.end_of_exchanges(now, step.gemms));
+            self.effects.push(Effect::Wake { at, what: Wake::StepEnd(step.number) });
         }
     }
 
@@ -591,42 +604,6 @@ impl Instance {
             self.control.feed(now, Input::Advertise);
         }
         self.execute_actions(now);
-    }
-
-    /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
-    fn compute(&mut self, index: usize) -> (SeqId, u32) {
-        let batch = &self.iteration.batch;
-        let (item, seq) = (&batch.items[index], &batch.seqs[index]);
-        let (start, end) = (item.position, item.position + item.rows.len() as u32);
-        let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
-        // Exclude the positions that this step has yet to write.
-        let before = runs.iter().filter(|run| run.position < start).map(|run| {
-            let tokens = run.tokens.min(start - run.position);
-            KvRun { tokens, ..*run }
-        });
-        let mut merged = self.debtor.memory.attend(before, start, end);
-        self.debtor.partials(&item.rows).for_each(|partial| merged.merge(partial));
-        let tenant = self.running.get(&item.seq).map_or(self.member.tenant, |running| running.tenant);
-        let mut total = merged.before.wrapping_add(tenant);
-        if let Some(sequence) = self.iteration.scheduler.get(item.seq) {
-            let rows = Rows { index, tokens: &sequence.tokens, before: total };
-            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.windows, self.setup.windows.tokens));
-        }
-        let rows = item.rows.start as usize..item.rows.end as usize;
-        let mut tokens = batch.tokens[rows.clone()].iter();
-        let mut values = Vec::new();
-        for slots in batch.slots[rows].chunk_by(|a, b| (a.block, a.offset + 1) == (b.block, b.offset)) {
-            values.clear();
-            for (slot, token) in slots.iter().zip(&mut tokens) {
-                let value = toy::kv(*token, slot.position, total);
-                values.push(value);
-                // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
-                let remote = merged.within.iter().filter(|(position, _)| *position == slot.position);
-                total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
-            }
-            self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
-        }
-        (item.seq, toy::next(total))
     }
 
     fn deliver(&mut self, item: &BatchItem, token: u32) {

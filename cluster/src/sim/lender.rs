@@ -1,7 +1,7 @@
 //! Drives the creditor's end of the lanes ([`lane::creditor`](crate::lane::creditor)) over the simulated network with
 //! toy attention. A real node does this in `attention/creditor.rs`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ struct Link {
     guard: LoanGuard,
     /// The attention query in progress, and the index of the mailbox buffer that it arrived in.
     query: Option<(SlotHeader, u8)>,
+    /// Packets that arrived during that query.
+    deferred: VecDeque<Packet>,
 }
 
 /// The simulated duration of an attention query. Call [`Lender::finish_query`] after it has elapsed.
@@ -95,6 +97,10 @@ impl Lender {
             self.expel(conn);
             return None;
         };
+        if lane.link.query.is_some() {
+            lane.link.deferred.push_back(packet);
+            return None;
+        }
         match packet {
             Packet::Message(bytes) => match lane.message(&bytes) {
                 Verdict::Planned => {}
@@ -118,10 +124,20 @@ impl Lender {
         None
     }
 
+    /// The next packet that had to wait for a query, once that has finished.
+    pub fn next_deferred(&mut self, conn: u64) -> Option<Packet> {
+        self.lanes.lane(conn).filter(|lane| lane.link.query.is_none())?.link.deferred.pop_front()
+    }
+
     fn open(&mut self, conn: u64, hello: Vec<u8>) -> Result<LaneMessage, String> {
         let (request, pool) = self.lanes.greet(&hello)?;
-        let link =
-            Link { debtor: slot_of_instance(request.debtor), hello, guard: self.lanes.guard(&pool), query: None };
+        let link = Link {
+            debtor: slot_of_instance(request.debtor),
+            hello,
+            guard: self.lanes.guard(&pool),
+            query: None,
+            deferred: VecDeque::new(),
+        };
         let (key, blocks) = (RemoteKey(Vec::new()), pool.blocks());
         for (earlier, _) in self.lanes.open(conn, (request, pool), link) {
             self.conns.remove(&earlier);

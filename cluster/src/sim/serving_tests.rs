@@ -117,6 +117,7 @@ impl Results {
             replicas: 1,
             move_blocks: 0,
             share_prompts: SharePrompts::Off,
+            split_steps: Default::default(),
         };
         let mut world = World::with(config, clients as u32 * (prompt.1 + Self::OUTPUT_TOKENS + 16).div_ceil(16), 0);
         let (mut now, mut tokens, mut next) = (0.0, 0, clients);

@@ -9,7 +9,7 @@ use super::report::Report;
 use super::workload::{Job, Synthetic};
 use super::world::{Config, Outcome, World};
 use crate::planted::{Bug, with_bug};
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 
 /// Runs a simulation with faults that expose `bug`. The bug is enabled only if `planted` is true.
 fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
@@ -197,6 +197,7 @@ fn a100s(instances: usize, requests: usize, prompt: (u32, u32), long_share: f64,
         replicas: 1,
         move_blocks: 1,
         share_prompts: SharePrompts::Auto,
+        split_steps: SplitSteps::Auto,
         ..small.schedule
     };
     let cost = CostModel::preset("a100").unwrap().with_block_tokens(128);
@@ -235,6 +236,20 @@ fn pooling_does_not_lose_on_a_heavy_tail_near_saturation() {
 #[test]
 fn pooling_does_not_lose_when_memory_is_short_everywhere() {
     assert_pooling_does_not_lose(a100s(8, 400, (1000, 60_000), 0.0, 1.2), 1.02);
+}
+
+/// The debtor reaches its creditor over the network.
+#[test]
+fn split_steps_shorten_a_prefill_that_waits_for_its_creditor() {
+    let ttft_ms = |split_steps| {
+        let mut config = a100s(2, 1, (1, 1), 0.0, 1.0);
+        config.jobs = vec![Job { prompt: 200_000, output: 2, ..Job::default() }];
+        (config.setup.cost.host_instances, config.setup.schedule.split_steps) = (1, split_steps);
+        World::new(config).run().report.first_token_ms.max
+    };
+    let [whole, split] = [SplitSteps::Never, SplitSteps::Auto].map(ttft_ms);
+    println!("TTFT {whole} ms in whole steps, {split} ms in halves");
+    assert!(split < 0.95 * whole);
 }
 
 #[test]

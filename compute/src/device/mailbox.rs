@@ -4,8 +4,8 @@
 //! A lane has [`SLOTS`] query slots on the creditor and as many partial slots on the debtor. In one exchange, the
 //! debtor's device fills an outbox slot, which is written with a notification to the same slot of the creditor's inbox.
 //! The creditor computes from its inbox into its outbox and writes the result to the debtor's inbox, which also frees
-//! the slot. Layer l+1 cannot start before layer l's partials are merged, so a lane has at most one exchange in flight
-//! and two slots are enough.
+//! the slot. Layer l+1 cannot start before layer l's partials are merged, so a lane has one exchange in flight, or
+//! one for each half of a split step, and two slots are enough.
 //!
 //! Transports write this memory and devices read it. A GPU pins the pages and accesses them at their host address.
 #![allow(unsafe_code)]

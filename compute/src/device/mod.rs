@@ -175,6 +175,34 @@ pub trait Device: Send {
     /// KV on creditors; these lanes must be open.
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass>;
 
+    /// Continues a split step with `half` (0 or 1) of its rows, whose metadata is `step` and whose next layer uses
+    /// `rope`. That half's exchanges use the mailbox slot of its number. The step must have been begun without logit
+    /// rows, so that it is not padded. No fused norm may be pending.
+    fn switch_half(
+        &mut self,
+        half: u8,
+        rope: &Rope,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<()> {
+        let _ = (half, rope, step, pool, lanes);
+        Err(DeviceError::Unsupported("this device cannot split a step".into()))
+    }
+
+    /// Appends the current half's rows of `second` to the first half's in `first`, both f32, and continues with the
+    /// whole `step`. No attention may follow.
+    fn join_halves(
+        &mut self,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        second: &Self::Buffer,
+        first: &mut Self::Buffer,
+    ) -> Result<()> {
+        let _ = (step, pool, second, first);
+        Err(DeviceError::Unsupported("this device cannot split a step".into()))
+    }
+
     /// Ends the step, after its last kernel call. A kernel's error is returned here, or at the latest by the next call
     /// that waits for the device.
     fn end_step(&mut self) -> Result<()> {
@@ -311,10 +339,11 @@ pub trait Device: Send {
     /// Forgets the closed lane to `creditor`: the device no longer waits for or merges that creditor's partials.
     fn close_lane(&mut self, creditor: InstanceId);
 
-    /// Writes the queries (after RoPE) of the rows that have KV on `creditor` to outbox slot `layer % SLOTS`.
+    /// Writes the queries (after RoPE) of the rows that have KV on `creditor` to outbox slot `layer % SLOTS`, or
+    /// to the current [half's](Self::switch_half).
     fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Self::Buffer);
 
-    /// Merges a creditor's partials from inbox slot `layer % SLOTS` into the local attention output and log-sum-exp.
+    /// Merges a creditor's partials from the same slot of the inbox into the local attention output and log-sum-exp.
     fn merge_partials(
         &mut self,
         shape: &AttentionShape,
@@ -525,16 +554,16 @@ pub trait HolderKernel: Send {
     }
 
     /// Like [`micro_attention`](Self::micro_attention), for a joined lane: reads the queries where the debtor's device
-    /// wrote them, and writes the partials to that device's inbox.
+    /// wrote them, and writes the partials to the same `slot` of that device's inbox.
     fn attend_joined(
         &mut self,
         lane: u64,
-        (index, layer): (usize, &LayerAttention),
+        (slot, layer): (usize, &LayerAttention),
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
         let _ = (layer, pool, step);
-        Err(DeviceError::System(format!("lane {lane} has no direct device connection (layer {index})")))
+        Err(DeviceError::System(format!("lane {lane} has no direct device connection (slot {slot})")))
     }
 
     /// Enqueues all layers of a step on a direct GPU-to-GPU lane and returns. Each layer runs when its queries arrive.

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use distkv_fabric::Write;
 
 use super::{Debtor, Link, Reach};
-use crate::attention::LayerHook;
 use crate::attention::exchange::{Stage, monotonic_ns};
 use crate::attention::paths::LaneEntry;
 use crate::attention::rooms::Rooms;
+use crate::attention::{LayerHook, SplitHook};
 use crate::device::gpudirect::GpuDirectLayout;
 use crate::device::inbox::PeerInbox;
 use crate::device::mailbox::HEADER;
@@ -191,9 +191,20 @@ impl Debtor {
         self.streaming = streaming;
     }
 
+    fn lane_rows(&self) -> Vec<LaneRows<'_>> {
+        let asked = self.lanes.lanes().filter(|(_, lane)| lane.row_count() > 0);
+        asked.map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows(), peer_mapped: lane.is_near() }).collect()
+    }
+
+    /// True if KV leaves during this step, and the current rows are the last to append to their layer.
+    fn streams_now(&self) -> bool {
+        !self.streaming.is_empty() && self.lanes.half() != Some(0)
+    }
+
     /// Marks the end of a layer's attention on the device, if that completes a pool layer of KV that is to leave.
     fn mark_layer(&mut self, layer: usize) {
-        if let Some(copier) = self.config.layer_copier.as_mut().filter(|_| !self.streaming.is_empty()) {
+        let streams = self.streams_now();
+        if let Some(copier) = self.config.layer_copier.as_mut().filter(|_| streams) {
             // After an error the layer is written behind the step, which reports a lost device.
             self.marked =
                 completed_pool_layer(&self.config.layers, self.pool.shape(), layer).filter(|_| copier.mark().is_ok());
@@ -215,7 +226,7 @@ impl Debtor {
     /// The step was broken off: whoever was asked is not waited for any more, nor by the
     /// device.
     fn break_off(&mut self) {
-        let asked: Vec<_> = self.lanes.asked().map(|(creditor, _)| creditor).collect();
+        let asked: Vec<_> = self.lanes.used().map(|(creditor, _)| creditor).collect();
         asked.into_iter().for_each(|creditor| self.lanes.lose(creditor, "the step was broken off"));
         self.execute_orders();
     }
@@ -229,7 +240,7 @@ impl<D: Device> LayerHook<D> for Debtor {
         }
         self.gone.drain(..).for_each(|creditor| device.close_lane(creditor));
         let layer_bytes = self.pool.shape().layer_bytes();
-        for (creditor, lane) in self.lanes.asked() {
+        for (creditor, lane) in self.lanes.used() {
             if !lane.link.known {
                 if let (Some(ours), Some(theirs)) = (lane.link.room.clone(), lane.room().cloned()) {
                     let their_size =
@@ -262,10 +273,7 @@ impl<D: Device> LayerHook<D> for Debtor {
                     .set_lane(creditor, Some(LaneEntry { transport, direct: lane.is_direct(), device_memory }));
             }
         }
-        let asked = self.lanes.lanes().filter(|(_, lane)| lane.row_count() > 0);
-        Ok(asked
-            .map(|(creditor, lane)| LaneRows { creditor, rows: lane.rows(), peer_mapped: lane.is_near() })
-            .collect())
+        Ok(self.lane_rows())
     }
 
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
@@ -284,7 +292,7 @@ impl<D: Device> LayerHook<D> for Debtor {
             };
         }
         self.post(layer);
-        if !self.streaming.is_empty()
+        if self.streams_now()
             && let Some(kv) = completed_pool_layer(&self.config.layers, self.pool.shape(), layer)
         {
             let streaming = std::mem::take(&mut self.streaming);
@@ -321,6 +329,13 @@ impl<D: Device> LayerHook<D> for Debtor {
         }
         // If they know of the step, it was given layer by layer.
         self.given = Some(if self.tell_plans(true) { Given::Whole } else { Given::ByLayers });
+    }
+}
+
+impl<D: Device> SplitHook<D> for Debtor {
+    fn select_half(&mut self, half: u8) -> Vec<LaneRows<'_>> {
+        self.lanes.select_half(half);
+        self.lane_rows()
     }
 }
 

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::{cache, context, shape, wanted};
 use crate::control::message::{BlockRange, Refusal};
 use crate::control::rmanager::{PoolSource, RManager, ranges};
+use crate::control::row::Tier;
 use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, LoanId};
@@ -300,4 +301,14 @@ fn prefix_cache_blocks_are_evicted_for_a_loan() {
         RManager::new(PoolSource::Nothing, 1.0, LEASE).reserve(now, InstanceId(1), 1, 1, &shape(1)),
         Err(Refusal::NotLending)
     );
+}
+
+#[test]
+fn blocks_that_are_promised_to_an_admitted_prompt_are_neither_advertised_nor_lent() {
+    let pool = Arc::new(KvPool::new(shape(2), 16).unwrap());
+    let mut manager = RManager::new(PoolSource::Pool(pool.clone()), 1.0, LEASE);
+    pool.cache().set_demand(10);
+    assert_eq!(manager.usage(Tier::Host).free, 6);
+    assert_eq!(manager.reserve(Duration::ZERO, InstanceId(1), 1, 7, &shape(2)).err(), Some(Refusal::NoRoom));
+    assert!(manager.reserve(Duration::ZERO, InstanceId(1), 1, 6, &shape(2)).is_ok());
 }

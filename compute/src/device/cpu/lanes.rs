@@ -19,6 +19,8 @@ struct Lane {
 #[derive(Default)]
 pub(super) struct Lanes {
     open: BTreeMap<InstanceId, Lane>,
+    /// The current half of a split step.
+    half: Option<u8>,
 }
 
 /// A creditor's reply for one layer.
@@ -38,7 +40,8 @@ impl Lanes {
     }
 
     /// Records which rows of the step have KV on which creditor.
-    pub fn begin(&mut self, lanes: &[LaneRows<'_>]) -> Result<()> {
+    pub fn begin(&mut self, half: Option<u8>, lanes: &[LaneRows<'_>]) -> Result<()> {
+        self.half = half;
         for LaneRows { creditor, rows, .. } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else {
                 return Err(DeviceError::System(format!("step needs KV on {creditor}, but no lane to it is open")));
@@ -49,11 +52,15 @@ impl Lanes {
         Ok(())
     }
 
+    fn slot(&self, layer: usize) -> u8 {
+        self.half.unwrap_or((layer % SLOTS) as u8)
+    }
+
     pub fn send(&self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
         let Some(lane) = self.open.get(&creditor) else { return };
         for (i, row) in lane.rows.iter().cloned().flatten().enumerate() {
             let queries = &qkv.row(row as usize)[..shape.q_width()];
-            lane.port.outbox.write_row((layer % SLOTS) as u8, i, bytemuck::cast_slice(queries));
+            lane.port.outbox.write_row(self.slot(layer), i, bytemuck::cast_slice(queries));
         }
         lane.port.words.increment_sent();
     }
@@ -63,7 +70,7 @@ impl Lanes {
         let Lane { port, rows } = self.open.get(&creditor)?;
         let count = rows.iter().map(ExactSizeIterator::len).sum::<usize>();
         let floats = count * (shape.q_width() + shape.heads);
-        let floats: &[f32] = bytemuck::cast_slice(port.inbox.body((layer % SLOTS) as u8, floats * 4));
+        let floats: &[f32] = bytemuck::cast_slice(port.inbox.body(self.slot(layer), floats * 4));
         let (o, lse) = floats.split_at(count * shape.q_width());
         Some(Partials { rows, o, lse })
     }

@@ -180,7 +180,7 @@ impl Device for CpuDevice {
     }
 
     fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        self.lanes.begin(lanes)?;
+        self.lanes.begin(None, lanes)?;
         if pool.on_host().is_none() {
             return Err(DeviceError::Unsupported("the CPU device needs the KV cache in host memory".into()));
         }
@@ -188,6 +188,25 @@ impl Device for CpuDevice {
         self.step.begin(rope, &StepInput { decoding, ..*step }, self.options.max_rows)?;
         self.matmul.decoding = self.step.decoding;
         Ok(Pass::Run { rows: step.tokens.len(), logits: step.logit_rows.len() })
+    }
+
+    fn switch_half(
+        &mut self,
+        half: u8,
+        rope: &Rope,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<()> {
+        self.begin_step(rope, step, pool, &[])?;
+        self.lanes.begin(Some(half), lanes)
+    }
+
+    fn join_halves(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &mut Buffer) -> Result<()> {
+        let (len, end) = (self.step.rows() * first.cols(), step.tokens.len() * first.cols());
+        first.as_mut_slice()[end - len..end].copy_from_slice(&second.as_slice()[..len]);
+        let no_rope = Rope { inv_freq: Vec::new(), magnitude: 1.0, interleaved: false };
+        self.begin_step(&no_rope, step, pool, &[]).map(drop)
     }
 
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {

@@ -17,6 +17,7 @@ mod exchange;
 mod gemm;
 mod moe;
 mod options;
+mod pass;
 mod rows;
 mod sampling;
 mod step;
@@ -37,7 +38,7 @@ use attention::paged::{Attention, AttentionIo};
 use attention::short::{NormAddresses, ShortStep};
 use copier::{Loads, Overlaps};
 use driver::clock::Clock;
-use driver::graphs::{GraphCache, GraphKey, MAX_GRAPH_ROWS};
+use driver::graphs::{GraphCache, MAX_GRAPH_ROWS};
 use driver::kernels::Kernels;
 use driver::memory::{GpuMemory, Placement};
 use driver::step_lock::StepLock;
@@ -287,56 +288,6 @@ impl CudaDevice {
         self.kv_loads.wait_for_layer(layer)?;
         Ok(base + (pool.offset(layer, 0) + part) as u64)
     }
-
-    /// See [`Device::begin_step`].
-    fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        self.kv_loads = self.overlaps.take();
-        self.flush_loads()?;
-        (self.failed, self.gathered) = (None, false);
-        self.attention.begin();
-        self.context.deferred_free().free_pending();
-        let pages = step.groups().map(|group| group.runs.len()).sum();
-        let moved = self.step.reserve(pages, 1 + step.windows.len(), &self.stream)?;
-        let rope_changed = self.rows.begin_step(&self.stream, rope)?;
-        let closed = self.lanes.retire(&self.stream)?;
-        self.lanes.begin(&self.stream, lanes)?;
-        if moved | rope_changed | closed {
-            self.graphs.clear();
-        }
-        self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
-        self.sm_reserve.iter().for_each(|reserve| reserve.begin_step(&self.stream, pool, self.info.rows));
-        self.clock.begin(&self.stream)?;
-        self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
-        let (mut rows, mut logits) = (self.info.rows, self.info.logits);
-        let padded = driver::graphs::padded_batch_size(rows);
-        let fits = self.attention.is_prepared(pool);
-        // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
-        let scaled =
-            self.query_scaling_interval.is_some_and(|every| self.info.max_position + self.info.max_seq_rows > every);
-        let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
-        self.short = shares.map(|shares| ShortStep { split: shares, norms: NormAddresses::default() });
-        let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
-        let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
-        if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
-            // A CUDA graph launches all layers at once.
-            self.kv_loads.finish()?;
-            let creditors = lanes.iter().map(|lane| lane.creditor).collect();
-            let key = GraphKey { rows: padded, short_split: shares, creditors, free_sms: self.stream.free_sms() };
-            if self.graphs.begin(&self.stream, key)? {
-                self.clock.end_forward(&self.stream)?;
-                return Ok(Pass::Replayed);
-            }
-            (rows, logits) = (padded, padded);
-        }
-        self.try_launch(|d| d.rows.fill_rope_tables(&d.stream, &d.metadata, rows));
-        Ok(Pass::Run { rows, logits })
-    }
-
-    /// Call once a step is launched or abandoned.
-    fn release_gpu(&mut self) -> Result<()> {
-        let ended = self.sm_reserve.as_ref().map_or(Ok(()), |reserve| reserve.end_step(&self.stream));
-        self.step_lock.release(&self.stream).and(ended)
-    }
 }
 
 impl Device for CudaDevice {
@@ -392,6 +343,23 @@ impl Device for CudaDevice {
             self.release_gpu()?;
         }
         begun
+    }
+
+    fn switch_half(
+        &mut self,
+        half: u8,
+        rope: &Rope,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<()> {
+        self.try_launch(|d| d.switch(half, rope, step, pool, lanes));
+        Ok(())
+    }
+
+    fn join_halves(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &mut Buffer) -> Result<()> {
+        self.try_launch(|d| d.join(step, pool, second, first));
+        Ok(())
     }
 
     fn end_step(&mut self) -> Result<()> {

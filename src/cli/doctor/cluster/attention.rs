@@ -101,6 +101,7 @@ impl TestModel {
             replicas: 1,
             move_blocks: 0,
             share_prompts: SharePrompts::Off,
+            split_steps: Default::default(),
         };
         let parts = ModelParts {
             config: self.files.config.clone(),

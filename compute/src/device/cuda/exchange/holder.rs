@@ -218,11 +218,11 @@ impl HolderKernel for CudaHolder {
     fn attend_joined(
         &mut self,
         lane: u64,
-        (index, layer): (usize, &LayerAttention),
+        (slot, layer): (usize, &LayerAttention),
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
-        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.inboxes.addresses(index);
+        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.inboxes.addresses(slot);
         self.attend_in_place(layer, pool, step, addresses)
     }
 

@@ -164,11 +164,11 @@ impl HolderKernel for TierHolder {
     fn attend_joined(
         &mut self,
         lane: u64,
-        (index, layer): (usize, &LayerAttention),
+        (slot, layer): (usize, &LayerAttention),
         pool: &Arc<KvPool>,
         step: &HeldStep<'_>,
     ) -> Result<()> {
-        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.addresses(index);
+        let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.addresses(slot);
         self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, addresses)
     }
 

@@ -74,6 +74,8 @@ pub struct Lanes {
     changed: bool,
     /// Cached result of [`supports_capture`](Self::supports_capture).
     can_capture: Option<bool>,
+    /// The current half of a split step, which is also its mailbox slot.
+    half: Option<u8>,
 }
 
 impl Lanes {
@@ -88,6 +90,7 @@ impl Lanes {
             closed: Vec::new(),
             changed: false,
             can_capture: None,
+            half: None,
         })
     }
 
@@ -188,7 +191,8 @@ impl Lanes {
     }
 
     /// Uploads, for each creditor, the list of rows that have KV there, if the list has changed.
-    pub fn begin(&mut self, stream: &Stream, lanes: &[LaneRows<'_>]) -> Result<()> {
+    pub fn begin(&mut self, stream: &Stream, half: Option<u8>, lanes: &[LaneRows<'_>]) -> Result<()> {
+        self.half = half;
         for LaneRows { creditor, rows, peer_mapped: near } in lanes {
             let Some(lane) = self.open.get_mut(creditor) else { return Err(no_lane(*creditor)) };
             lane.is_peer_mapped = *near;
@@ -235,7 +239,7 @@ impl Lanes {
         let arguments = api::SendQueries {
             qkv: qkv.address(),
             rows: lane.rows.address(),
-            out: peer.unwrap_or(lane.outbox).slot(geometry, layer),
+            out: peer.unwrap_or(lane.outbox).slot(geometry, self.half.map_or(layer, usize::from)),
             sent: lane.words.address(LaneWords::sent_at()),
             counts: lane.counts.address(),
             gate: peer.filter(|_| capturing).map_or(0, |peer| peer.gate(layer)),
@@ -303,7 +307,7 @@ impl Lanes {
         assert!(!o.is_f32() && o.cols() == shape.q_width() && fits, "merge: `o` does not match the lane");
         assert!(lse.is_f32() && lse.cols() == geometry.heads, "merge: `lse` does not match the lane");
         let arguments = api::Merge {
-            remote_o: inbox.slot(geometry, layer),
+            remote_o: inbox.slot(geometry, self.half.map_or(layer, usize::from)),
             rows: lane.rows.address(),
             gate: inbox.gate(layer),
             start_time: lane.words.address(lane.port.words.merge_time_at(layer)),

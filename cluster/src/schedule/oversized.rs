@@ -1,0 +1,77 @@
+//! Prompts that are too long for one instance, in a loaded cluster.
+//!
+//! One of them keeps only a few devices busy, but takes memory on all. If several ran at once, the other requests would
+//! have no memory left, and devices would idle. So such a prompt is *deferred*, and the requests behind it pass. When
+//! enough would be left for them, it *claims* its memory: every instance keeps a share free, until the prompt can start.
+
+use std::time::Duration;
+
+use super::memory::Memory;
+use super::queue::Queue;
+use super::sequence::{Sequence, Stage};
+
+/// An oversized prompt and the existing loans may together take this fraction of the main pools.
+const MAX_MEMORY_SHARE: f64 = 0.6;
+/// After this time a prompt claims its memory however little is left, and blocks its instance's queue until it starts.
+const MAX_DEFERRAL: Duration = Duration::from_secs(300);
+
+/// The part of an oversized prompt that its own instance should hold, in rBlocks. In a loaded cluster, the engines of a
+/// host take equal parts, so that each has memory left for requests that keep it busy.
+pub(super) fn local_share(s: &Sequence, memory: &Memory) -> usize {
+    let engines = memory.cluster.contention.map_or(1, |contention| contention.neighbors + 1);
+    (s.footprint() / engines).min(memory.blocks() - memory.blocks() / 4)
+}
+
+/// True if other requests and prompts leave room for `s`, once short ones have finished.
+fn may_claim(s: &Sequence, memory: &Memory) -> bool {
+    memory.cluster.contention.is_none_or(|contention| {
+        let has_few_loans = contention.lent <= memory.blocks() / 8;
+        let limit = memory.main_reach() as f64 * MAX_MEMORY_SHARE;
+        !contention.is_claimed && (has_few_loans || (contention.lent + s.footprint()) as f64 <= limit)
+    })
+}
+
+fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memory) -> bool {
+    let is_oversized = (memory.blocks() + 1..=memory.reach()).contains(&s.footprint());
+    if !is_oversized || memory.cluster.contention.is_none() || s.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL)
+    {
+        return false;
+    }
+    // A prompt that needs host tiers starts alone.
+    let has_memory = s.footprint() <= memory.cluster.free + memory.available(admitted);
+    !may_claim(s, memory) || !has_memory && s.footprint() <= memory.main_reach()
+}
+
+/// The oversized prompt that admission is working on.
+fn starting<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> Option<&'a Sequence> {
+    let is_starting = |s: &&Sequence| s.stage != Stage::Running && s.hits.is_some();
+    admitted.iter().filter(is_starting).chain(queue.head(admitted)).find(|s| s.footprint() > memory.blocks())
+}
+
+/// Moves oversized prompts between the head of the queue and the deferred ones, and updates the local claim.
+pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], memory: &mut Memory) {
+    while let Some(flow) = queue.head(admitted).filter(|s| must_defer(s, now, admitted, memory)).map(|s| s.flow) {
+        let Some(mut s) = queue.waiting.pop(flow) else { break };
+        let since = *s.deferred_at.get_or_insert(now);
+        let place = queue.deferred.partition_point(|other| other.deferred_at <= Some(since));
+        queue.deferred.insert(place, s);
+        memory.blocked = false;
+    }
+    let mut claimed = 0;
+    if let Some(next) = queue.deferred.front().filter(|_| starting(queue, admitted, memory).is_none()) {
+        if !must_defer(next, now, admitted, memory) {
+            queue.deferred.pop_front().into_iter().for_each(|s| queue.waiting.push_front(s));
+            memory.blocked = false;
+        } else if may_claim(next, memory) {
+            claimed = local_share(next, memory);
+        }
+    }
+    memory.blocked &= claimed >= memory.claimed;
+    memory.claimed = claimed;
+}
+
+/// The rBlocks that other instances should keep free for the next oversized prompt, or 0.
+pub(super) fn wanted(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> usize {
+    let next = starting(queue, admitted, memory).or(queue.deferred.front().filter(|_| memory.claimed > 0));
+    next.map_or(0, |s| s.footprint() - local_share(s, memory))
+}

@@ -1,0 +1,104 @@
+//! The start and end of a step's forward pass, and the switches between the halves of a split step.
+
+use super::attention::short::{NormAddresses, ShortStep};
+use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
+use super::driver::memory::copy_within;
+use super::{Buffer, CudaDevice};
+use crate::device::{LaneRows, Pass, Result, Rope, StepInput};
+use crate::kv::pool::KvPool;
+
+impl CudaDevice {
+    /// See [`Device::begin_step`](crate::device::Device::begin_step).
+    pub(super) fn begin(
+        &mut self,
+        rope: &Rope,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<Pass> {
+        self.kv_loads = self.overlaps.take();
+        self.flush_loads()?;
+        (self.failed, self.gathered) = (None, false);
+        self.attention.begin();
+        self.context.deferred_free().free_pending();
+        let pages = step.groups().map(|group| group.runs.len()).sum();
+        let moved = self.step.reserve(pages, 1 + step.windows.len(), &self.stream)?;
+        let rope_changed = self.rows.begin_step(&self.stream, rope)?;
+        let closed = self.lanes.retire(&self.stream)?;
+        self.lanes.begin(&self.stream, None, lanes)?;
+        if moved | rope_changed | closed {
+            self.graphs.clear();
+        }
+        self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        self.sm_reserve.iter().for_each(|reserve| reserve.begin_step(&self.stream, pool, self.info.rows));
+        self.clock.begin(&self.stream)?;
+        self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
+        let (mut rows, mut logits) = (self.info.rows, self.info.logits);
+        let padded = padded_batch_size(rows);
+        let fits = self.attention.is_prepared(pool);
+        // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
+        let scaled =
+            self.query_scaling_interval.is_some_and(|every| self.info.max_position + self.info.max_seq_rows > every);
+        let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
+        self.short = shares.map(|shares| ShortStep { split: shares, norms: NormAddresses::default() });
+        let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
+        let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
+        if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
+            // A CUDA graph launches all layers at once.
+            self.kv_loads.finish()?;
+            let creditors = lanes.iter().map(|lane| lane.creditor).collect();
+            let key = GraphKey { rows: padded, short_split: shares, creditors, free_sms: self.stream.free_sms() };
+            if self.graphs.begin(&self.stream, key)? {
+                self.clock.end_forward(&self.stream)?;
+                return Ok(Pass::Replayed);
+            }
+            (rows, logits) = (padded, padded);
+        }
+        self.try_launch(|d| d.rows.fill_rope_tables(&d.stream, &d.metadata, rows));
+        Ok(Pass::Run { rows, logits })
+    }
+
+    /// Call once a step is launched or abandoned.
+    pub(super) fn release_gpu(&mut self) -> Result<()> {
+        let ended = self.sm_reserve.as_ref().map_or(Ok(()), |reserve| reserve.end_step(&self.stream));
+        self.step_lock.release(&self.stream).and(ended)
+    }
+
+    /// See [`Device::switch_half`](crate::device::Device::switch_half).
+    pub(super) fn switch(
+        &mut self,
+        half: u8,
+        rope: &Rope,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<()> {
+        self.lanes.begin(&self.stream, Some(half), lanes)?;
+        self.replace_metadata(step, pool)?;
+        self.rows.select_rope(rope)?;
+        self.rows.fill_rope_tables(&self.stream, &self.metadata, self.info.rows)
+    }
+
+    /// See [`Device::join_halves`](crate::device::Device::join_halves).
+    pub(super) fn join(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &Buffer) -> Result<()> {
+        let (rows, all, row_bytes) = (self.info.rows, step.tokens.len(), first.cols() * size_of::<f32>());
+        let is_alike = first.is_f32() && second.is_f32() && first.cols() == second.cols();
+        assert!(is_alike && rows <= second.rows() && rows <= all && all <= first.rows(), "join_halves: shape mismatch");
+        let to = first.address() + ((all - rows) * row_bytes) as u64;
+        copy_within(&self.stream, to, second.address(), rows * row_bytes)?;
+        self.replace_metadata(step, pool)
+    }
+
+    /// The copy is ordered behind the kernels that read the previous metadata.
+    fn replace_metadata(&mut self, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
+        assert!(self.graphs.capturing_rows().is_none(), "a split step is not captured as a CUDA graph");
+        self.attention.begin();
+        let pages = step.groups().map(|group| group.runs.len()).sum();
+        if self.step.reserve(pages, 1 + step.windows.len(), &self.stream)? {
+            self.graphs.clear();
+        }
+        self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        (self.metadata, self.short) = (self.step.addresses(self.info.rows, self.info.seqs), None);
+        Ok(())
+    }
+}

@@ -1,0 +1,55 @@
+//! Steps that are split in two give the completions of whole ones.
+
+use std::sync::atomic::Ordering;
+
+use distkv::kv::rblock::KvDtype;
+use distkv::node::Node;
+use distkv::node::transports::FabricChoice;
+use distkv::schedule::interface::SplitSteps;
+use serde_json::json;
+
+use super::with_software_hca;
+use crate::common::cluster::{Setup, model, prompt, tokens, until};
+
+fn splitting(fabric: FabricChoice, pools: &[usize]) -> Setup {
+    Setup { split_steps: SplitSteps::Always, ..Setup::new(fabric, KvDtype::F32, pools) }
+}
+
+/// Prefill chunks, mixed steps and decode batches are split, with remote KV in one half or in both.
+#[test]
+fn concurrent_requests_match_their_runs_alone() {
+    with_software_hca();
+    let dir = tempfile::tempdir().unwrap();
+    let files = model(dir.path(), json!({}));
+    let requests = || (0..).zip([700, 17, 600, 64, 5, 33]).map(|(seed, length)| prompt(seed, length));
+    let one = Setup::new(FabricChoice::Shm, KvDtype::F32, &[1024]).start(&files);
+    let alone: Vec<_> = requests().map(|prompt| tokens(one.submit(prompt, 40, false))).collect();
+    one.stop();
+    for fabric in [FabricChoice::Shm, FabricChoice::Tcp, FabricChoice::Verbs] {
+        let cluster = splitting(fabric, &[512, 640, 640]).start(&files);
+        let streams: Vec<_> = requests().map(|prompt| cluster.submit(prompt, 40, false)).collect();
+        assert_eq!(streams.into_iter().map(tokens).collect::<Vec<_>>(), alone, "{fabric:?}");
+        cluster.assert_all_returned();
+        let stats = cluster.node.stats();
+        assert!(stats.split_steps > 0 && (stats.recoveries, stats.partials_rejected) == (0, 0), "{stats:?}");
+        cluster.stop();
+    }
+}
+
+#[test]
+fn a_request_survives_the_loss_of_a_creditor() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = model(dir.path(), json!({}));
+    let one = Setup::new(FabricChoice::Shm, KvDtype::F32, &[4096]).start(&files);
+    let expected = tokens(one.submit(prompt(1, 3000), 200, false));
+    one.stop();
+    let mut cluster = splitting(FabricChoice::Tcp, &[512, 4096, 4096]).start(&files);
+    let stream = cluster.submit(prompt(1, 3000), 200, false);
+    let attends = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+    until("a split step", || cluster.lenders.iter().any(attends));
+    let creditor = cluster.lenders.iter().position(attends).unwrap();
+    cluster.lenders.remove(creditor).vanish();
+    assert_eq!(tokens(stream), expected);
+    cluster.assert_all_returned();
+    cluster.stop();
+}
