@@ -130,8 +130,8 @@ pub struct EngineOptions {
     /// When to compare the GPU kernels that the model uses with the CPU at startup. A mismatch stops the node.
     #[arg(long, env = "DISTKV_GPU_SELF_TEST", value_enum, default_value_t, help_heading = "Computing")]
     pub gpu_self_test: self_test::Mode,
-    /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many in
-    /// prefill). Experimental.
+    /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many above
+    /// 128 rows). Experimental.
     #[arg(long, env = "DISTKV_RESERVE_SMS", value_name = "N", default_value_t = 0, help_heading = "Computing")]
     pub reserve_sms: usize,
     /// On a GPU, send KV to creditors layer by layer during a step, and store debtors' KV in the background.

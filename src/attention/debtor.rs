@@ -297,6 +297,11 @@ impl Debtor {
     /// Moves lanes along and notices those that were lost. Called once a step and
     /// whenever the engine is idle.
     pub fn poll(&mut self) {
+        self.poll_transports();
+        self.reach_devices();
+    }
+
+    fn poll_transports(&mut self) {
         let mut events = std::mem::take(&mut self.events);
         for index in 0..self.transports.len() {
             let polled = self.transports[index].0.poll(&mut |event| events.push(event.into()));
@@ -309,14 +314,15 @@ impl Debtor {
         }
         self.events = events;
         self.lanes.tick(self.now());
-        if self.config.ahead {
-            self.reach_devices();
-        }
         self.execute_orders();
     }
 
-    /// Maps the inboxes of creditors whose GPUs this one can signal directly.
+    /// Maps the inboxes of creditors whose GPUs this one can signal directly. This switches a creditor to the ring in
+    /// its GPU, so it must not happen while a layer is being written to the other ring.
     fn reach_devices(&mut self) {
+        if !self.config.ahead {
+            return;
+        }
         let (transports, inboxes) = (&mut self.transports, &self.config.inboxes);
         let waiting = |lane: &Lane<Link>| matches!(lane.link.reach, Reach::Open | Reach::Asked);
         for (creditor, lane) in self.lanes.lanes_mut().filter(|(_, lane)| waiting(lane)) {
@@ -414,7 +420,7 @@ impl Debtor {
                 tracing::warn!(%error, "waiting on a transport failed");
             }
         }
-        self.poll();
+        self.poll_transports();
     }
 }
 

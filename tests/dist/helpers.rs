@@ -3,15 +3,17 @@
 
 use std::sync::atomic::Ordering;
 
+use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
 use distkv::node::Node;
 use distkv::node::transports::FabricChoice;
 use distkv::schedule::interface::SharePrompts;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{difference, with_software_hca};
 use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
+use crate::common::golden::GoldenModel;
 
 const PROMPT: usize = 3_000;
 const OUTPUT: usize = 32;
@@ -29,9 +31,13 @@ fn helped_tokens(node: &Node) -> u64 {
     node.stats().helped_tokens
 }
 
-fn same_as_one_node(config: Value, fabric: FabricChoice, dtype: KvDtype, tolerance: f32) {
+fn llama_matches_one_node(fabric: FabricChoice) {
     let dir = tempfile::tempdir().unwrap();
-    let (one, team) = clusters(&model(dir.path(), config), fabric, dtype);
+    same_as_one_node(&model(dir.path(), json!({})), fabric, KvDtype::F32, 1e-4);
+}
+
+fn same_as_one_node(files: &ModelFiles, fabric: FabricChoice, dtype: KvDtype, tolerance: f32) {
+    let (one, team) = clusters(files, fabric, dtype);
     let has_helped = |node: &Node| {
         helped_tokens(node) >= PROMPT as u64 / 6 && node.creditor_stats().rows.load(Ordering::Relaxed) > 0
     };
@@ -58,18 +64,29 @@ fn same_as_one_node(config: Value, fabric: FabricChoice, dtype: KvDtype, toleran
 
 #[test]
 fn idle_engines_compute_a_prompt_together_over_shm() {
-    same_as_one_node(json!({}), FabricChoice::Shm, KvDtype::F32, 1e-4);
+    llama_matches_one_node(FabricChoice::Shm);
 }
 
 #[test]
 fn idle_engines_compute_a_prompt_together_over_tcp() {
-    same_as_one_node(json!({}), FabricChoice::Tcp, KvDtype::F32, 1e-4);
+    llama_matches_one_node(FabricChoice::Tcp);
 }
 
 #[test]
 fn idle_engines_compute_a_prompt_together_over_verbs() {
     with_software_hca();
-    same_as_one_node(json!({}), FabricChoice::Verbs, KvDtype::F32, 1e-4);
+    llama_matches_one_node(FabricChoice::Verbs);
+}
+
+#[test]
+fn idle_engines_compute_a_prompt_together_with_shared_and_packed_kv_layers() {
+    let models = GoldenModel::all();
+    for name in ["gemma4-e", "gemma4-moe"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = models.iter().find(|model| model.name == name).unwrap().open(dir.path(), DType::F32);
+        (files.config.max_positions, files.config.extras.keeps_all_kv) = (4096, true);
+        same_as_one_node(&files, FabricChoice::Shm, KvDtype::F32, 1e-3);
+    }
 }
 
 /// Calls `interrupt` once the first helper has computed part of a prompt that is not finished.

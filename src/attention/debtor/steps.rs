@@ -83,6 +83,7 @@ impl Debtor {
             }
             waited = true;
             self.relax(transport, &mut spin);
+            self.reach_devices();
         }
         waited
     }

@@ -83,6 +83,7 @@ impl Debtor {
             return;
         }
         let Some(to) = self.lanes.target(self.start.elapsed(), of, layer) else { return };
+        assert!(to.link.ring.is_none(), "a creditor whose GPU is mapped reads only the ring there");
         let transport = &mut self.transports[to.link.transport].0;
         let write = Write {
             local,
