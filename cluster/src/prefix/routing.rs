@@ -34,7 +34,7 @@ const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
 /// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
 const DUPLICATE_COST: f64 = 0.25;
 /// An unavoidable delay counts once for the first request that it delays, and less than this many times for all.
-const MAX_DELAY_WEIGHT: f64 = 2.0;
+const MAX_DELAY_WEIGHT: f64 = 1.5;
 /// Fewest uncached blocks that two requests must share to be placed together.
 const MIN_SHARED_BLOCKS: usize = 4;
 /// An instance with this much more backlog than another is in a long prefill.
