@@ -60,7 +60,7 @@ pub struct LocalState {
     pub shape: KvShape,
     /// KV pool size in rBlocks.
     pub total: u32,
-    /// rBlocks that are unallocated or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub free: u32,
     /// Running requests.
     pub requests: Vec<Held>,

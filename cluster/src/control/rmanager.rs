@@ -193,7 +193,7 @@ impl RManager {
         self.pool().map_or(0, |pool| self.share(pool.blocks()))
     }
 
-    /// Number of blocks that are unallocated or held only by the prefix cache.
+    /// Number of blocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub fn free(&self) -> u32 {
         self.pool().map_or(0, |pool| unpromised(&pool))
     }

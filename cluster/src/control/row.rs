@@ -37,7 +37,7 @@ pub enum Tier {
 pub struct TierRow {
     pub tier: Tier,
     pub total: u32,
-    /// rBlocks that are unallocated or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub free: u32,
     /// The part of `free` that holds cached KV.
     #[serde(default)]
@@ -172,7 +172,7 @@ pub struct PoolRow<'a> {
 }
 
 impl PoolRow<'_> {
-    /// The pool is on a GPU that runs steps of its own, whose kernels a debtor's queries wait for.
+    /// The pool is on a GPU with requests of its own, whose kernels a debtor's queries wait for.
     pub fn is_busy(&self) -> bool {
         self.usage.tier == Tier::Device && (self.owner.running > 0 || self.owner.waiting > 0)
     }

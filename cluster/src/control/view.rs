@@ -102,7 +102,7 @@ pub struct RowEntry {
     pub version: u32,
     pub service: Service,
     pub total: u32,
-    /// rBlocks that are unallocated or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub free: u32,
     pub lent: u32,
     /// Maximum number of rBlocks that may be lent.

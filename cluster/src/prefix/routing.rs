@@ -70,7 +70,7 @@ impl Demand<'_> {
 pub struct Load {
     /// Size of the main pool in rBlocks.
     pub total: u32,
-    /// rBlocks that are unallocated or held only by the prefix cache.
+    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub free: u32,
     /// The part of `free` that holds cached KV.
     pub cached: u32,

@@ -1,5 +1,5 @@
-//! The sequences that are not admitted: a fair queue, and followers that wait for a prefix which another sequence is
-//! computing or loading.
+//! The sequences that are not admitted: a fair queue, followers that wait for a prefix which another sequence is
+//! computing or loading, and deferred [oversized](super::oversized) prompts.
 
 use std::collections::VecDeque;
 
@@ -31,6 +31,7 @@ impl Queue {
         self.followers.len()
     }
 
+    /// All but the deferred sequences, which delay no other.
     pub fn iter(&self) -> impl Iterator<Item = &Sequence> {
         self.waiting.iter().chain(self.followers.iter().map(|follower| &follower.sequence))
     }

@@ -188,7 +188,7 @@ impl Scheduler {
             return batch.clear();
         }
         let may_help = self.windows.groups == 0 && !self.memory.batch_invariant && !self.runner.is_active();
-        let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none();
+        let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
             self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory);
             batch.turn = self.helper.turn();
