@@ -53,7 +53,7 @@ impl Room {
             hold: if alone { 0 } else { memory.cluster.hold + memory.claimed },
             alone,
             must_borrow: alone || s.footprint() > memory.blocks(),
-            may_borrow: memory.worth_borrowing(admitted),
+            may_borrow: memory.cluster.spare,
         }
     }
 

@@ -81,7 +81,7 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
     sharing::end_all(admitted, memory);
     let mut wanted = needed.saturating_sub(obtainable).min(MAX_SPILLS);
     let alone = admitted.len() == 1;
-    let prefers_preemption = !alone && memory.only_busy_creditors(admitted);
+    let prefers_preemption = !alone && memory.only_busy_creditors();
     let mut largest_first: Vec<_> = admitted.iter_mut().filter(|s| s.is_runnable()).collect();
     largest_first.sort_by_key(|s| std::cmp::Reverse(s.table.local()));
     let mut borrower = None;

@@ -13,8 +13,6 @@ use crate::kv::rblock::InstanceId;
 
 /// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
 pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
-/// A sequence that has generated fewer tokens is expected to finish soon.
-const SHORT_OUTPUT_TOKENS: usize = 1024;
 /// Number of recent creditors to remember.
 const RECENT_CREDITORS: usize = 8;
 
@@ -36,12 +34,6 @@ pub(super) struct Memory {
     retry_on_report: bool,
     /// The creditors that blocks were last written to, newest first. Gossip may not have announced those blocks yet.
     recent_creditors: Vec<InstanceId>,
-}
-
-/// True unless all of `admitted` have long outputs. A busy creditor delays every layer of the debtor's whole batch,
-/// which costs more than waiting for a short request to finish.
-fn frees_memory_soon(admitted: &[Sequence]) -> bool {
-    admitted.iter().any(|s| s.tokens.len() - s.prompt_len < SHORT_OUTPUT_TOKENS)
 }
 
 impl Memory {
@@ -116,14 +108,10 @@ impl Memory {
         self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone)
     }
 
-    /// The blocks that are worth borrowing for a prompt that could also wait for local memory.
-    pub fn worth_borrowing(&self, admitted: &[Sequence]) -> usize {
-        self.cluster.spare.saturating_add(if frees_memory_soon(admitted) { 0 } else { self.cluster.busy })
-    }
-
-    /// True if only busy GPUs can lend, and it is better to wait for local memory.
-    pub fn only_busy_creditors(&self, admitted: &[Sequence]) -> bool {
-        self.cluster.busy > 0 && self.cluster.free <= self.cluster.busy && frees_memory_soon(admitted)
+    /// True if only busy GPUs can lend. They delay every layer of the debtor's whole batch, which costs more than waiting
+    /// for local memory.
+    pub fn only_busy_creditors(&self) -> bool {
+        self.cluster.busy > 0 && self.cluster.free <= self.cluster.busy
     }
 
     pub fn recent_creditors(&self) -> &[InstanceId] {

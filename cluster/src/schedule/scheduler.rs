@@ -522,7 +522,7 @@ impl Scheduler {
 
     pub fn holdings(&self) -> Vec<Held> {
         let mut holdings: Vec<_> = self.admitted.iter().map(migration::holdings).collect();
-        let stays = self.memory.batch_invariant || self.memory.only_busy_creditors(&self.admitted);
+        let stays = self.memory.batch_invariant || self.memory.only_busy_creditors();
         holdings.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
         holdings
     }

@@ -413,7 +413,7 @@ fn short_requests_wait_for_each_other_rather_than_for_a_busy_creditor() {
 }
 
 #[test]
-fn a_busy_creditor_is_used_if_waiting_would_not_help_soon() {
+fn a_busy_creditor_is_used_only_if_waiting_would_not_help() {
     let mut oversized = with_creditor(true);
     oversized.add(1, 20, 200);
     oversized.add(2, 800, 100);
@@ -422,5 +422,5 @@ fn a_busy_creditor_is_used_if_waiting_would_not_help_soon() {
     let mut long_outputs = World::new(160, 200);
     long_outputs.report(|report| (report.spare, report.busy) = (0, 200));
     (1..=2).for_each(|id| long_outputs.add(id, 20, 1500));
-    assert!(borrows(long_outputs, 2));
+    assert!(!borrows(long_outputs, 2));
 }
