@@ -43,13 +43,19 @@ fn a_request_survives_the_loss_of_a_creditor() {
     let one = Setup::new(FabricChoice::Shm, KvDtype::F32, &[4096]).start(&files);
     let expected = tokens(one.submit(prompt(1, 3000), 200, false));
     one.stop();
-    let mut cluster = splitting(FabricChoice::Tcp, &[512, 4096, 4096]).start(&files);
-    let stream = cluster.submit(prompt(1, 3000), 200, false);
-    let attends = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
-    until("a split step", || cluster.lenders.iter().any(attends));
-    let creditor = cluster.lenders.iter().position(attends).unwrap();
-    cluster.lenders.remove(creditor).vanish();
-    assert_eq!(tokens(stream), expected);
-    cluster.assert_all_returned();
-    cluster.stop();
+    // The request may finish before the creditor is stopped.
+    let is_interrupted = || {
+        let mut cluster = splitting(FabricChoice::Tcp, &[512, 4096, 4096]).start(&files);
+        let stream = cluster.submit(prompt(1, 3000), 200, false);
+        let attends = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+        until("a creditor to attend", || cluster.lenders.iter().any(attends));
+        let creditor = cluster.lenders.iter().position(attends).unwrap();
+        cluster.lenders.remove(creditor).vanish();
+        assert_eq!(tokens(stream), expected);
+        cluster.assert_all_returned();
+        let stats = cluster.node.stats();
+        cluster.stop();
+        stats.split_steps > 0 && stats.recoveries > 0
+    };
+    assert!((0..20).any(|_| is_interrupted()), "no request lost its creditor");
 }
