@@ -139,7 +139,7 @@ pub fn has_lm_head(dir: &Path) -> Result<bool> {
 }
 
 /// Lists the checkpoint's files, without duplicates.
-fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
+pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let single = dir.join("model.safetensors");
     if single.exists() {
         return Ok(vec![single]);
