@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
-use distkv::cli::web::Trust;
+use distkv::args::web::Trust;
 use distkv::device::tensor::DType;
 use distkv::model::synth;
 use rustix::fs::{CWD, FileType, Mode, mknodat};

@@ -9,6 +9,7 @@ mod cuda_on_cpu;
 mod dist;
 mod doctor;
 mod doctor_cluster;
+mod hub;
 mod ingress;
 mod launch;
 mod loading;

@@ -202,7 +202,7 @@ fn a_model_in_the_hugging_face_cache_is_served_by_name() {
     let any = ["--port", "0", "--fabric-listen", "127.0.0.1:0", "--kv-tokens", "256", "--max-num-seqs", "2"];
     let names = ["--served-model-name", "tiny", "small"];
     let mut serve = distkv(&[&["serve", "org/tiny"], &any[..], &names].concat());
-    let mut node = Running(serve.env("HF_HUB_CACHE", cache.path()).spawn().unwrap());
+    let mut node = Running(serve.env("HF_HUB_CACHE", cache.path()).env("HF_HUB_OFFLINE", "1").spawn().unwrap());
     let mut lines = BufReader::new(node.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     let instance = lines.find(|line| line.contains("http://") || !line.starts_with("distkv: ")).unwrap();
     let address = instance.split("http://").nth(1).unwrap_or_else(|| panic!("{instance}")).split(' ').next().unwrap();
@@ -228,9 +228,6 @@ fn usage_errors_exit_with_code_2() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(2) && stderr.contains(expected), "{args:?}: {stderr}");
     }
-    let missing = run_with_input(distkv(&["serve", "org/none", "--port", "0"]).env("HF_HUB_CACHE", "/nowhere"), b"");
-    let stderr = String::from_utf8_lossy(&missing.stderr);
-    assert!(missing.status.code() == Some(1) && stderr.contains("hf download org/none"), "{stderr}");
 }
 
 /// The client commands work against a node with a self-signed certificate once they are told to trust it.

@@ -1,9 +1,11 @@
 //! Command-line arguments that the subcommands and the benchmarks share.
 
+pub mod hub;
 pub mod model;
 pub mod options;
 pub mod requests;
 pub mod text_file;
+pub mod web;
 
 /// Base URL of the OpenAI API of the server at `url`, which may be given with or without `/v1`.
 pub fn api_base(url: &str) -> String {

@@ -25,8 +25,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::signal::unix::SignalKind;
 
-use super::web::Trust;
 use super::{serve, signals};
+use crate::args::web::Trust;
 use crate::log::status_line;
 use crate::node::host;
 use plan::Plan;

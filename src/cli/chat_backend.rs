@@ -6,8 +6,8 @@ use anyhow::{Context, anyhow, bail};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use super::web::{Trust, hint};
 use crate::args::api_base;
+use crate::args::web::{Trust, hint};
 use crate::engine::{EngineHandle, FinishReason, Output, Request};
 use crate::model::chat::{Chat, ChatTemplate};
 use crate::model::sampler::SamplingParams;

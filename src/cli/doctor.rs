@@ -18,8 +18,8 @@ use distkv_fabric::verbs::device::SYSFS;
 use distkv_fabric::{ofi, tcp};
 
 use super::status;
-use super::web::Trust;
 use crate::args::options::RdmaOptions;
+use crate::args::web::Trust;
 use serde::Serialize;
 
 /// Check this machine's transports, RDMA devices, GPUs, limits and CPU, or the paths between the ranks of a job.

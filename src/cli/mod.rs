@@ -16,7 +16,6 @@ mod signals;
 pub mod sim;
 pub mod status;
 pub mod vllm;
-pub mod web;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -63,7 +62,7 @@ enum Command {
         /// Shell to generate completions for.
         shell: clap_complete::Shell,
     },
-    /// Inspect a model, or create one with random weights.
+    /// Download or inspect a model, or create one with random weights.
     Model(model::Args),
     /// Run benchmarks of attention, transports, models or servers.
     Bench(Box<bench::Args>),

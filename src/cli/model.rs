@@ -1,4 +1,4 @@
-//! `distkv model`: inspects model files and creates models with random weights.
+//! `distkv model`: downloads and inspects models, and creates models with random weights.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,16 +8,17 @@ use clap::builder::PossibleValue;
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
+use crate::args::model::{self as model_arg, Revision};
 use crate::args::options::Bytes;
-use crate::args::{model as model_arg, text_file};
+use crate::args::{hub, text_file};
 use crate::device::tensor::DType;
 use crate::kv::rblock::KvDtype;
-use crate::model::load::{self, ModelFiles};
+use crate::model::load::ModelFiles;
 use crate::model::rope::RopeScaling;
 use crate::model::synth::{self, Scaling};
 use crate::model::weights::{LayerParam, Param};
 
-/// Inspect models, or create models with random weights.
+/// Download or inspect models, or create models with random weights.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -26,14 +27,23 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Download a model from the Hugging Face Hub into its cache, unless it is there, and print its path.
+    Download {
+        /// org/name, or org/name:Q4_K_M for GGUF.
+        model: PathBuf,
+        #[command(flatten)]
+        revision: Revision,
+    },
     /// Show a model's family, shape, weights, tokenizer, chat template and KV cache size per token.
     #[command(
         after_help = "Examples:\n  distkv model inspect SmolLM2-135M-Instruct.Q4_1.gguf\n  distkv model inspect ./Llama-3.2-1B --json"
     )]
     Inspect {
-        /// A Hugging Face directory, a .gguf file or a directory containing one; or just a config.json, to check
-        /// whether the model is supported.
+        /// A Hugging Face directory, a .gguf file or a directory containing one. Just a config.json, or org/name on the
+        /// Hub, shows whether the model is supported without downloading its weights.
         path: PathBuf,
+        #[command(flatten)]
+        revision: Revision,
         /// Print one JSON object instead of text.
         #[arg(long, env = "DISTKV_JSON")]
         json: bool,
@@ -81,12 +91,14 @@ enum Dtype {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
-        Command::Inspect { path, json } => {
-            let name = || format!("--model {}", path.display());
-            let report = match load::open_config(&path).with_context(name)? {
-                Some(config) => inspect(&config),
-                None => inspect(&model_arg::open(&path)?),
-            };
+        Command::Download { model, revision } => {
+            let name = revision.hub_model(&model)?;
+            let name = name.with_context(|| format!("{} is a local path, not org/name", model.display()))?;
+            println!("{}", hub::download(&name).with_context(|| name.to_string())?.display());
+            Ok(())
+        }
+        Command::Inspect { path, revision, json } => {
+            let report = inspect(&model_arg::preview(&path, &revision)?);
             if json {
                 println!("{report}");
             } else {
@@ -286,6 +298,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     use super::*;
+    use crate::model::load;
 
     #[derive(Debug, Parser)]
     struct Cli {

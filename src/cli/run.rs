@@ -12,10 +12,10 @@ use tokio::sync::Notify;
 
 use super::chat_backend::{ChatBackend, LocalModel, Piece, Server};
 use super::generate::private_cluster;
-use super::web::Trust;
 use crate::args::model::{ModelArg, default_sampling};
 use crate::args::options::{EngineOptions, FabricOptions};
 use crate::args::text_file;
+use crate::args::web::Trust;
 use crate::log::status_line;
 use crate::model::sampler::SamplingParams;
 use crate::node::device::DeviceName;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
-use super::web::{Trust, hint};
 use crate::args::options::Bytes;
+use crate::args::web::{Trust, hint};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.

@@ -14,8 +14,8 @@ use super::driver::{self, Backend, Failure, Reply, Settings};
 use super::plan::Plan;
 use super::{Args, Ending};
 use crate::args::api_base;
+use crate::args::web::hint;
 use crate::cli::signals::Signals;
-use crate::cli::web::hint;
 use crate::log::status_line;
 use crate::node::host::Launcher;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 
 use super::{Args, Placement};
-use crate::args::{model as model_arg, options::Bytes};
+use crate::args::options::Bytes;
 use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
@@ -45,7 +45,7 @@ pub fn start(
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     let launcher = rank.and_then(|_| Launcher::find());
 
-    let files = args.model.path().map(model_arg::open).transpose()?;
+    let files = args.model.path().map(|_| args.model.open()).transpose()?;
     let kv_bytes = kv_bytes(args, files.as_ref(), rank)?;
     let local = rank.map_or(1, |rank| rank.local_size as usize);
     let threads = args.engine.threads.unwrap_or_else(|| host::cores(launcher.as_ref(), local));

@@ -19,6 +19,23 @@ use crate::model::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::model::tokenizer::Tokenizer;
 use crate::model::weights::{Param, WeightSource};
 
+/// The files of a Hugging Face directory that [`open`] reads, other than the tokenizer and the weights.
+pub const METADATA_FILES: [&str; 11] = [
+    "config.json",
+    "generation_config.json",
+    "hf_quant_config.json",
+    "model.safetensors.index.json",
+    "tokenizer_config.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    "modules.json",
+    "config_sentence_transformers.json",
+    "sentence_bert_config.json",
+    "1_Pooling/config.json",
+];
+/// The first of these that exists is the tokenizer.
+pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
+
 /// An opened model.
 pub struct ModelFiles {
     pub config: ModelConfig,
@@ -51,7 +68,7 @@ impl ModelFiles {
 pub fn open(path: &Path) -> Result<ModelFiles> {
     let meta = std::fs::metadata(path).map_err(|e| ModelError::io(path, e))?;
     if !meta.is_dir() {
-        return open_gguf(path);
+        return open_gguf(path, true);
     }
     let (mut files, mut safetensors) = (Vec::new(), false);
     for entry in std::fs::read_dir(path).map_err(|e| ModelError::io(path, e))? {
@@ -68,7 +85,7 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
         return open_hf(path, true);
     }
     match files.as_slice() {
-        [file] => open_gguf(file),
+        [file] => open_gguf(file, true),
         [] => Err(ModelError::file(
             &path.display().to_string(),
             "the directory has neither a config.json nor a .gguf file",
@@ -126,6 +143,11 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
     open_hf(dir, false).map(Some)
 }
 
+/// Opens a Hugging Face directory or a GGUF file whose weights have not been downloaded.
+pub fn open_without_weights(path: &Path) -> Result<ModelFiles> {
+    if path.is_dir() { open_hf(path, false) } else { open_gguf(path, false) }
+}
+
 fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     let config = read_json(&dir.join("config.json"))?
         .ok_or_else(|| ModelError::file(&dir.display().to_string(), "the directory has no config.json"))?;
@@ -181,8 +203,13 @@ fn is_embedding_model(dir: &Path) -> Result<bool> {
     }
 }
 
-fn open_gguf(path: &Path) -> Result<ModelFiles> {
-    let paths = split_part(path).map_or_else(|| vec![path.to_owned()], |part| part.all());
+/// All files of the GGUF model that `path` is a part of, in order.
+pub fn gguf_parts(path: &Path) -> Vec<PathBuf> {
+    split_part(path).map_or_else(|| vec![path.to_owned()], |part| part.all())
+}
+
+fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
+    let paths = gguf_parts(path);
     let files = paths.iter().map(|path| Mapping::open(path).map(Arc::new)).collect::<Result<Vec<_>>>()?;
     let mapping = &files[0];
     let mut parsed = gguf::parse(mapping.name(), mapping.bytes())?;
@@ -198,7 +225,10 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
         return Err(ModelError::field(mapping.name(), "split.count", problem));
     }
     let config = gguf::read_config(&parsed)?;
-    let weights = GgufWeights::new(files.clone(), &parsed, &config.model, config.params)?;
+    let weights: Arc<dyn WeightSource> = match weights {
+        true => Arc::new(GgufWeights::new(files.clone(), &parsed, &config.model, config.params)?),
+        false => Arc::new(NoWeights),
+    };
     let tokenizer = Tokenizer::from_gguf(&parsed)?;
     let template = parsed.get("tokenizer.chat_template").and_then(|v| v.as_str());
     let chat = match (template, &tokenizer) {
@@ -212,7 +242,7 @@ fn open_gguf(path: &Path) -> Result<ModelFiles> {
         config: config.model,
         params: config.params,
         scaling: config.scaling,
-        weights: Arc::new(weights),
+        weights,
         tokenizer,
         chat,
         name: name(path),

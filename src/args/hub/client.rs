@@ -1,0 +1,228 @@
+//! Requests to the Hub. Everything that it returns is validated before it becomes a path.
+
+use std::io::{self, Read};
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use ureq::config::RedirectAuthHeaders;
+use ureq::http::Response;
+use ureq::{Agent, Body};
+
+use super::name::{is_hash, is_safe_path};
+use super::settings::Settings;
+use crate::args::web::Trust;
+
+/// Applies to name resolution and to connecting, so that a node without a network fails quickly.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Attempts in a row that may fail without progress. The delay between them doubles.
+const ATTEMPTS: u32 = 6;
+const FIRST_DELAY: Duration = Duration::from_millis(250);
+/// A page lists 1,000 files.
+const MAX_PAGES: usize = 100;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// The Hub did not respond.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot reach {endpoint}: {cause}")]
+pub(super) struct Unreachable {
+    endpoint: String,
+    cause: ureq::Error,
+}
+
+/// A failure after which the request is worth repeating.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Transient(pub String);
+
+pub(super) struct Listing {
+    pub commit: String,
+    pub files: Vec<RemoteFile>,
+}
+
+pub(super) struct RemoteFile {
+    pub path: String,
+    pub size: u64,
+    /// The content's SHA-256 for a file in LFS, else its Git object ID.
+    pub id: String,
+    url: String,
+}
+
+#[derive(Deserialize)]
+struct Revision {
+    sha: String,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    r#type: String,
+    path: String,
+    #[serde(default)]
+    size: u64,
+    #[serde(default)]
+    oid: String,
+    lfs: Option<Lfs>,
+}
+
+#[derive(Deserialize)]
+struct Lfs {
+    oid: String,
+    size: u64,
+}
+
+pub(super) struct Client {
+    listing_agent: Agent,
+    download_agent: Agent,
+    endpoint: String,
+    repository: String,
+    token: Option<String>,
+}
+
+impl Client {
+    pub fn new(settings: &Settings, repository: &str) -> Result<Self> {
+        let endpoint = settings.endpoint.clone();
+        let is_url = endpoint.starts_with("https://") || endpoint.starts_with("http://");
+        ensure!(is_url, "HF_ENDPOINT={endpoint} must start with https:// or http://");
+        let agent = |silence: Duration| -> Result<Agent> {
+            let config = Trust::default()
+                .config()?
+                .user_agent(concat!("distkv/", env!("CARGO_PKG_VERSION")))
+                .https_only(endpoint.starts_with("https://"))
+                // The Hub redirects to itself, and to a CDN that must not get the token.
+                .redirect_auth_headers(RedirectAuthHeaders::SameHost)
+                .timeout_resolve(Some(CONNECT_TIMEOUT))
+                .timeout_connect(Some(CONNECT_TIMEOUT))
+                .timeout_per_read(Some(silence));
+            Ok(config.build().into())
+        };
+        let (listing_agent, download_agent) = (agent(settings.listing_timeout)?, agent(settings.download_timeout)?);
+        Ok(Self { listing_agent, download_agent, endpoint, repository: repository.into(), token: settings.token() })
+    }
+
+    /// Resolves `revision` and lists its files. Files with unsafe paths are left out.
+    pub fn list(&self, revision: &str) -> Result<Listing> {
+        let api = format!("{}/api/models/{}", self.endpoint, self.repository);
+        let url = format!("{api}/revision/{}", utf8_percent_encode(revision, ESCAPED));
+        let (Revision { sha: commit }, _) = self.json(&url)?;
+        ensure!(is_hash(&commit, 40), "{} returned an invalid commit hash", self.endpoint);
+        let (mut files, mut query) = (Vec::new(), "recursive=true".to_owned());
+        for _ in 0..MAX_PAGES {
+            let (entries, next): (Vec<Entry>, _) = self.json(&format!("{api}/tree/{commit}?{query}"))?;
+            for entry in entries.into_iter().filter(|entry| entry.r#type == "file" && is_safe_path(&entry.path)) {
+                files.push(self.remote_file(&commit, entry)?);
+            }
+            match next {
+                Some(next) => query = next,
+                None => return Ok(Listing { commit, files }),
+            }
+        }
+        bail!("the repository has too many files")
+    }
+
+    fn remote_file(&self, commit: &str, entry: Entry) -> Result<RemoteFile> {
+        let Entry { path, size, oid, lfs, .. } = entry;
+        let (id, size, digits) = lfs.map_or((oid, size, 40), |lfs| (lfs.oid, lfs.size, 64));
+        // The Hub lists a gated repository to anyone, with the hashes masked.
+        if id.starts_with('*') {
+            return Err(self.gated());
+        }
+        ensure!(is_hash(&id, digits), "{} returned an invalid hash for {path}", self.endpoint);
+        let escaped: Vec<String> = path.split('/').map(|part| utf8_percent_encode(part, ESCAPED).to_string()).collect();
+        let url = format!("{}/{}/resolve/{commit}/{}", self.endpoint, self.repository, escaped.join("/"));
+        Ok(RemoteFile { path, size, id, url })
+    }
+
+    /// Also returns the query string of the next page. The rest of that link is ignored: a mirror may pass on the Hub's.
+    fn json<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<String>)> {
+        let mut response = with_retries(|| 0, || self.get(&self.listing_agent, url, None))?;
+        let next = header(&response, "link").split(',').find(|link| link.contains("rel=\"next\""));
+        let next = next.and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0.to_owned()));
+        Ok((response.body_mut().read_json().with_context(|| format!("invalid response from {url}"))?, next))
+    }
+
+    /// Reads a byte range of a file. The reader ends early if the connection does.
+    pub fn read(&self, file: &RemoteFile, range: Range<u64>) -> Result<impl Read + use<>> {
+        let wanted = (range != (0..file.size)).then(|| format!("bytes={}-{}", range.start, range.end - 1));
+        let response = self.get(&self.download_agent, &file.url, wanted.as_deref());
+        let response = response.map_err(|error| match error.is::<Unreachable>() {
+            true => Transient(error.to_string()).into(),
+            false => error,
+        })?;
+        let is_partial = response.status() == 206;
+        let is_expected = header(&response, "content-range").starts_with(&format!("bytes {}-", range.start));
+        ensure!(!is_partial || is_expected, "{} returned another byte range than the one requested", self.endpoint);
+        let mut body = response.into_body().into_reader();
+        if !is_partial {
+            // The server does not support ranges.
+            let skipped = io::copy(&mut body.by_ref().take(range.start), &mut io::sink());
+            skipped.map_err(|error| Transient(error.to_string()))?;
+        }
+        Ok(body.take(range.end - range.start))
+    }
+
+    fn get(&self, agent: &Agent, url: &str, range: Option<&str>) -> Result<Response<Body>> {
+        let mut request = agent.get(url).header("accept-encoding", "identity");
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        if let Some(range) = range {
+            request = request.header("range", range);
+        }
+        let Self { endpoint, repository, .. } = self;
+        let response = request.call().map_err(|cause| Unreachable { endpoint: endpoint.clone(), cause })?;
+        let status = response.status();
+        Err(match (status.as_u16(), header(&response, "x-error-code")) {
+            (200 | 206, _) => return Ok(response),
+            (_, "GatedRepo") => self.gated(),
+            (_, "RevisionNotFound") => anyhow!("{endpoint} has no such revision of {repository}"),
+            (401 | 403 | 404, _) => anyhow!(
+                "{endpoint} returned {status}: {repository} does not exist, or it is private; {}",
+                self.token_advice()
+            ),
+            (408 | 429 | 500.., _) => Transient(format!("{endpoint} returned {status}")).into(),
+            _ => anyhow!("{endpoint} returned {status}"),
+        })
+    }
+
+    fn gated(&self) -> anyhow::Error {
+        anyhow!(
+            "the model is gated: request access at {}/{}, and {}",
+            self.endpoint,
+            self.repository,
+            self.token_advice()
+        )
+    }
+
+    fn token_advice(&self) -> &'static str {
+        match self.token {
+            Some(_) => "check that your token (HF_TOKEN, or `hf auth login`) is valid and has access",
+            None => "set HF_TOKEN to a token that has access",
+        }
+    }
+}
+
+/// Repeats `attempt` after [`Transient`] failures. A change of `progress` resets the count of attempts.
+pub(super) fn with_retries<T>(progress: impl Fn() -> u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut failures = 0;
+    loop {
+        let before = progress();
+        match attempt() {
+            Err(error) if error.is::<Transient>() => {
+                failures = if progress() == before { failures + 1 } else { 1 };
+                if failures == ATTEMPTS {
+                    return Err(error);
+                }
+                tracing::warn!("retrying a request to the Hub: {error:#}");
+                std::thread::sleep(FIRST_DELAY * (1 << (failures - 1)));
+            }
+            result => return result,
+        }
+    }
+}
+
+fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
+    response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
