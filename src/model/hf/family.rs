@@ -68,7 +68,9 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<Family> {
         FAMILIES.iter().map(each).chain(more).collect::<Vec<_>>().join(", ")
     };
     let by_class = class.map(|name| {
-        FAMILIES.iter().find(|f| f.1 == name).ok_or_else(|| {
+        // An embedding model is saved without its LM head, as `LlamaModel` or `Gemma3TextModel`.
+        let headless = name.strip_suffix("Model").map(|stem| format!("{}ForCausalLM", stem.trim_end_matches("Text")));
+        FAMILIES.iter().find(|f| f.1 == headless.as_deref().unwrap_or(name)).ok_or_else(|| {
             let supported = names(|f| f.1, MULTIMODAL.map(|f| f.1));
             fields.error("architectures", format!("\"{name}\" is not supported; supported: {supported}"))
         })
