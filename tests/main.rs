@@ -9,6 +9,7 @@ mod cuda_on_cpu;
 mod dist;
 mod doctor;
 mod doctor_cluster;
+mod embeddings;
 mod hub;
 mod ingress;
 mod launch;

@@ -371,6 +371,15 @@ fn require_gpudirect_registers_gpu_memory_at_startup() {
 }
 
 #[test]
+fn embeddings_match_sentence_transformers() {
+    for (gpu, case) in [(AMPERE, "llama"), (HOPPER, "qwen3-chat")] {
+        let mut command = distkv();
+        command.args(["serve", "--device", "cuda:0"]).env("LD_LIBRARY_PATH", libraries(gpu));
+        crate::embeddings::compare(command, case, 0.03);
+    }
+}
+
+#[test]
 fn structured_output_follows_its_grammar() {
     let folder = tempfile::tempdir().unwrap();
     let server = serve(&model(folder.path()), 512, &[]);

@@ -19,6 +19,7 @@ use super::state::{ServerState, TextModel};
 use super::text::tokenize_error;
 use crate::engine::{Flow, Output, Request, Stream};
 use crate::kv::name::Salt;
+use crate::model::load::EmbeddingConfig;
 use crate::model::sampler::SamplingParams;
 use crate::model::tokenizer::Purpose;
 
@@ -30,9 +31,9 @@ const BATCH_SIZE: usize = 32;
 pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
-    if !model.embeds {
+    let Some(config) = model.embedding.clone() else {
         return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
-    }
+    };
     let _admitted = state.admit()?;
     let use_base64 = match fields.string("encoding_format")? {
         None | Some("float") => false,
@@ -43,16 +44,16 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
         }
     };
     let (salt, flow) = (cache::salt(&fields, caller)?, caller.flow(&fields)?);
-    let dimensions = fields.count("dimensions")?;
+    let (dimensions, keeps_length) = (fields.count("dimensions")?.or(config.dimensions), config.keeps_length);
     let sources = read_inputs(&fields, "input", model)?;
     if sources.len() > MAX_INPUTS {
         return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MAX_INPUTS}", sources.len())));
     }
-    let (text, context) = (model.text.clone(), model.max_len);
+    let (text, context) = (model.text.clone(), model.max_len.min(config.max_tokens.unwrap_or(usize::MAX)));
     let inputs: Vec<Vec<u32>> = blocking(move || {
         // Keeps the reservation until the texts are tokenized.
         let _fields = fields;
-        sources.into_iter().map(|source| tokens(source, &*text, context, salt)).collect()
+        sources.into_iter().map(|source| tokens(source, &*text, &config, context, salt)).collect()
     })
     .await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
@@ -72,7 +73,9 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
             }
             embedding.truncate(dimensions);
         }
-        normalize(&mut embedding);
+        if !keeps_length {
+            normalize(&mut embedding);
+        }
         let embedding =
             if use_base64 { STANDARD.encode(bytemuck::cast_slice(&embedding)).into() } else { json!(embedding) };
         data.push(json!({"object": "embedding", "index": index, "embedding": embedding}));
@@ -82,11 +85,21 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
     Ok(Json(response).into_response())
 }
 
-fn tokens(source: Input, text: &dyn TextModel, context: usize, salt: Salt) -> Result<Vec<u32>, ApiError> {
+fn tokens(
+    source: Input,
+    text: &dyn TextModel,
+    config: &EmbeddingConfig,
+    context: usize,
+    salt: Salt,
+) -> Result<Vec<u32>, ApiError> {
+    let purpose = Purpose::Prompt { context, salt };
     let tokens = match source {
-        Input::Text(input) => text
-            .encode_for(Purpose::Prompt { context, salt }, &input, true)
-            .map_err(|error| tokenize_error("input", &error))?,
+        Input::Text(input) => match config.conversation(&input) {
+            Some(chat) => text.prompt(&chat, None, false, purpose).map(|prompt| prompt.tokens),
+            None if config.prompt.is_empty() => text.encode_for(purpose, &input, true),
+            None => text.encode_for(purpose, &(config.prompt.clone() + &input), true),
+        }
+        .map_err(|error| tokenize_error("input", &error))?,
         Input::Tokens(tokens) => tokens,
     };
     match tokens.len() {

@@ -15,6 +15,7 @@ use super::responses::ResponseStore;
 use crate::engine::{EngineHandle, EngineStats};
 use crate::ingress::Runner;
 use crate::model::chat::{Chat, Prompt};
+use crate::model::load::EmbeddingConfig;
 use crate::model::sampler::SamplingParams;
 use crate::model::structured_output::Constraint;
 use crate::model::tokenizer::Purpose;
@@ -84,8 +85,8 @@ pub struct Model {
     pub eos: Vec<u32>,
     /// Default sampling parameters (from generation_config.json).
     pub defaults: SamplingParams,
-    /// Whether this is an embedding model.
-    pub embeds: bool,
+    /// Set for an embedding model.
+    pub embedding: Option<EmbeddingConfig>,
 }
 
 impl Model {

@@ -29,7 +29,7 @@ fn recording() -> (ServerState, Salts) {
         submitted.finish(FinishReason::Stop);
         Ok(())
     });
-    (toy::state(Some(Model { embeds: true, ..model })), salts)
+    (toy::state(Some(Model { embedding: Some(Default::default()), ..model })), salts)
 }
 
 /// Accepts the keys `operator`, `north` and `south`.

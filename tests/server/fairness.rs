@@ -25,7 +25,7 @@ fn key_and_priority_reach_the_engine_from_every_route() {
         submitted.finish(FinishReason::Stop);
         Ok(())
     });
-    let (state, _keys) = with_keys(toy::state(Some(Model { embeds: true, ..model })));
+    let (state, _keys) = with_keys(toy::state(Some(Model { embedding: Some(Default::default()), ..model })));
     let server = Server::with(state);
     let tenants = [("north", Some(-7)), ("north", None), ("south", Some(3))].map(|(key, priority)| {
         for (path, mut body) in routes() {

@@ -22,7 +22,7 @@ fn server() -> Server {
     let chat = ChatTemplate::with_tokenizer("test", "{{ messages[0].content }}", &tokenizer).unwrap();
     let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), 320, vec![257]));
     let text = Arc::new(ModelText::new(tokenizer, Some(chat), compiler));
-    Server::start(Model { text, vocab: 320, embeds: true, ..toy::fixed_model("ok") })
+    Server::start(Model { text, vocab: 320, embedding: Some(Default::default()), ..toy::fixed_model("ok") })
 }
 
 fn user(text: &str) -> Value {
@@ -76,7 +76,7 @@ fn a_running_request_does_not_hold_up_other_large_bodies() {
         sender.send(request).unwrap();
         Ok(())
     });
-    let server = Server::start(Model { embeds: true, ..model });
+    let server = Server::start(Model { embedding: Some(Default::default()), ..model });
     // More than half of what may be preprocessed at once.
     let padding = " ".repeat(17 << 20);
     // The second completion shows that the embedding request does not hold its share either.

@@ -63,7 +63,7 @@ impl RealServer {
             vocab: files.config.vocab,
             eos,
             defaults: SamplingParams::default(),
-            embeds: files.is_embedding_model,
+            embedding: files.embedding,
         };
         Self { server: Some(Server::start(served)), cluster: Some(cluster), _dir: dir }
     }

@@ -199,7 +199,7 @@ pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 
         vocab: VOCAB,
         eos: vec![EOS],
         defaults: SamplingParams::default(),
-        embeds: false,
+        embedding: None,
     }
 }
 

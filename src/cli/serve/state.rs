@@ -10,7 +10,7 @@ use crate::args::model::default_sampling;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
-use crate::node::{ControlMetrics, Node, device::DeviceName};
+use crate::node::{ControlMetrics, Node};
 use crate::prefix::{cost::Sizes, routing::Router};
 use crate::server::{Model, ModelText, ServerState};
 
@@ -82,7 +82,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         vocab: files.config.vocab,
         eos: files.config.eos,
         defaults,
-        embeds: files.is_embedding_model && args.engine.device == DeviceName::Cpu,
+        embedding: files.embedding,
     };
     Ok((model, runner))
 }

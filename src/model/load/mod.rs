@@ -1,5 +1,7 @@
 //! Opens a model: a Hugging Face directory, a GGUF file, or a directory that contains one GGUF model.
 
+mod sentence_transformers;
+
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +20,8 @@ use crate::model::rope::RopeScaling;
 use crate::model::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::model::tokenizer::Tokenizer;
 use crate::model::weights::{Param, WeightSource};
+
+pub use sentence_transformers::EmbeddingConfig;
 
 /// The files of a Hugging Face directory that [`open`] reads, other than the tokenizer and the weights.
 pub const METADATA_FILES: [&str; 11] = [
@@ -50,8 +54,8 @@ pub struct ModelFiles {
     pub name: String,
     /// Sampling defaults recommended by the model's author.
     pub generation: GenerationDefaults,
-    /// True for an embedding model (last-token pooling).
-    pub is_embedding_model: bool,
+    /// Set for an embedding model.
+    pub embedding: Option<EmbeddingConfig>,
 }
 
 impl ModelFiles {
@@ -130,7 +134,7 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
             chat: None,
             name: name(path),
             generation: GenerationDefaults::default(),
-            is_embedding_model: false,
+            embedding: None,
         }));
     }
     let dir = if is_config { path.parent().unwrap_or(path) } else { path };
@@ -162,9 +166,10 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     if let Some(eos) = eos.filter(|eos| !parsed.model.eos.contains(eos)) {
         parsed.model.eos.push(eos);
     }
-    let is_embedding_model = is_embedding_model(dir)?;
+    let chat = ChatTemplate::open(dir)?;
+    let embedding = sentence_transformers::read(dir, &config, chat.is_some())?;
     // An embedding model's checkpoint has no LM head, regardless of its configuration.
-    parsed.model.tied_embeddings |= is_embedding_model;
+    parsed.model.tied_embeddings |= embedding.is_some();
     // In a multimodal model, the top-level and text configurations may disagree on tied embeddings, so look for an
     // `lm_head` tensor.
     if weights && !parsed.model.tied_embeddings && config["tie_word_embeddings"] == true {
@@ -180,27 +185,11 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         scaling: parsed.scaling,
         weights,
         tokenizer,
-        chat: ChatTemplate::open(dir)?,
+        chat,
         name: name(dir),
         generation: generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default(),
-        is_embedding_model,
+        embedding,
     })
-}
-
-/// Returns true if the sentence-transformers pooling configuration marks this as an embedding model.
-fn is_embedding_model(dir: &Path) -> Result<bool> {
-    let path = dir.join("1_Pooling/config.json");
-    let Some(pooling) = read_json(&path)? else { return Ok(false) };
-    // Only last-token pooling is supported; the other modes combine several tokens.
-    let on = |name: &&String| name.starts_with("pooling_mode_") && pooling[name.as_str()] == true;
-    let modes: Vec<&String> = pooling.as_object().into_iter().flat_map(|fields| fields.keys()).filter(on).collect();
-    match modes.as_slice() {
-        [mode] if *mode == "pooling_mode_lasttoken" => Ok(true),
-        _ => {
-            let problem = format!("pooling modes {modes:?} are not supported; expected only pooling_mode_lasttoken");
-            Err(ModelError::file(&path.display().to_string(), problem))
-        }
-    }
 }
 
 /// All files of the GGUF model that `path` is a part of, in order.
@@ -247,7 +236,7 @@ fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
         chat,
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
-        is_embedding_model: false,
+        embedding: None,
     })
 }
 
