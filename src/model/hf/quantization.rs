@@ -9,8 +9,8 @@
 //! | `compressed-tensors` | llm-compressor (RedHatAI) | `weight_scale`, per tensor, channel or 128 × 128 |
 //! | `modelopt` | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
 //!
-//! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, FP4 by
-//! `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
+//! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8 by
+//! `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
 //!
 //! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
 //!
@@ -121,7 +121,11 @@ fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
         let Some(weights) = group.object("weights")? else { continue };
         match format {
             Some("pack-quantized") => {
-                check_4bit_weights(&weights, "int")?;
+                match weights.required("num_bits", weights.count("num_bits", 64)?)? {
+                    4 => check_4bit_weights(&weights, "int")?,
+                    8 => check_int8_weights(&weights)?,
+                    bits => return Err(weights.error("num_bits", format!("{bits} is not supported; expected 4 or 8"))),
+                }
                 packing = Packing::Compressed;
             }
             Some("nvfp4-pack-quantized" | "mxfp4-pack-quantized") => check_4bit_weights(&weights, "float")?,

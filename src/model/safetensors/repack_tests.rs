@@ -217,8 +217,13 @@ fn unsupported_bit_widths_and_shapes_are_rejected() {
         (json!({"quant_method": "awq", "bits": 4, "version": "gemv"}), "quantization_config.version`: \"gemv\""),
         (
             json!({"quant_method": "compressed-tensors", "format": "pack-quantized",
-                   "config_groups": {"a": {"weights": {"num_bits": 8, "type": "int"}}}}),
-            "num_bits`: 8 is not supported",
+                   "config_groups": {"a": {"weights": {"num_bits": 6, "type": "int"}}}}),
+            "num_bits`: 6 is not supported",
+        ),
+        (
+            json!({"quant_method": "compressed-tensors", "format": "pack-quantized",
+                   "config_groups": {"a": {"weights": {"num_bits": 8, "type": "int", "symmetric": false}}}}),
+            "symmetric`: false is not supported",
         ),
     ] {
         let error = hf::parse(&config(quantization), None).unwrap_err().to_string();
@@ -402,10 +407,19 @@ fn fp4_weights_are_read() {
 
 /// llm-compressor's W8A8, with per-tensor, per-channel and per-group scales.
 #[test]
-fn int8_weights_are_read() {
+fn w8a8_weights_are_read() {
+    check_int8("int-quantized");
+}
+
+#[test]
+fn w8a16_weights_are_read() {
+    check_int8("pack-quantized");
+}
+
+fn check_int8(format: &str) {
     let weights = json!({"num_bits": 8, "type": "int", "strategy": "channel", "symmetric": true});
     let quantization = json!({
-        "quant_method": "compressed-tensors", "format": "int-quantized", "config_groups": {"group_0": {"weights": weights}}
+        "quant_method": "compressed-tensors", "format": format, "config_groups": {"group_0": {"weights": weights}}
     });
     let mut plain = config(Value::Null);
     plain.as_object_mut().unwrap().remove("quantization_config");
@@ -426,7 +440,14 @@ fn int8_weights_are_read() {
                 continue;
             }
             let (outs, ins) = (view.shape()[0], view.shape()[1]);
-            tensors.push((name.to_owned(), Dtype::I8, vec![outs, ins], (0..outs * ins).map(byte).collect()));
+            tensors.push(if format == "pack-quantized" {
+                let word =
+                    |w: usize| (0..4).fold(0, |word, n| word | (i32::from(byte(4 * w + n) as i8) + 128) << (8 * n));
+                let words = (0..outs * ins / 4).flat_map(|w| word(w).to_le_bytes()).collect();
+                (format!("{name}_packed"), Dtype::I32, vec![outs, ins / 4], words)
+            } else {
+                (name.to_owned(), Dtype::I8, vec![outs, ins], (0..outs * ins).map(byte).collect())
+            });
             let shape = if groups == 0 { vec![1] } else { vec![outs, groups] };
             let scales = (0..shape.iter().product()).flat_map(|i| scale(i).to_le_bytes()).collect();
             tensors.push((format!("{name}_scale"), Dtype::F32, shape, scales));
@@ -459,10 +480,11 @@ fn int8_weights_are_read() {
         let error = open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("up_proj.weight_scale`: shape [0, 1152921504606846976]"), "{error}");
 
-        let zero = ("model.layers.0.mlp.down_proj.weight_zero_point".to_owned(), Dtype::I8, vec![1], vec![3]);
-        tensors.push(zero);
-        write(&path, &tensors);
-        let error = open(dir.path()).err().unwrap().to_string();
-        assert!(error.contains("down_proj.weight_zero_point") && error.contains("not supported"), "{error}");
+        for name in ["down_proj.weight_g_idx", "down_proj.weight_zero_point"] {
+            tensors.push((format!("model.layers.0.mlp.{name}"), Dtype::I8, vec![1], vec![3]));
+            write(&path, &tensors);
+            let error = open(dir.path()).err().unwrap().to_string();
+            assert!(error.contains(name) && error.contains("not supported"), "{error}");
+        }
     }
 }
