@@ -3,19 +3,17 @@
 
 use tokenizers::decoders::DecoderWrapper;
 use tokenizers::decoders::byte_fallback::ByteFallback;
-use tokenizers::decoders::byte_level::ByteLevel;
 use tokenizers::decoders::fuse::Fuse;
 use tokenizers::decoders::sequence::Sequence as Decoders;
 use tokenizers::decoders::strip::Strip;
-use tokenizers::models::bpe::{BPE, BpeBuilder, Vocab};
+use tokenizers::models::bpe::{BPE, BpeBuilder};
 use tokenizers::normalizers::{NormalizerWrapper, Prepend, Replace, Sequence as Normalizers};
-use tokenizers::pre_tokenizers::PreTokenizerWrapper;
-use tokenizers::pre_tokenizers::sequence::Sequence as PreTokenizers;
-use tokenizers::pre_tokenizers::split::{Split, SplitPattern};
-use tokenizers::{AddedToken, SplitDelimiterBehavior, Tokenizer as Inner};
+use tokenizers::{AddedToken, Tokenizer as Inner};
 
+use super::bpe;
 use super::patterns::{
-    DIGIT, DIGITS, FALCON_PUNCTUATION, GPT2, GPT4O, LLAMA3, PUNCTUATION, QWEN2, QWEN35, TEKKEN, THREE_DIGITS,
+    DEEPSEEK_V2, DEEPSEEK_V3, DIGIT, DIGITS, FALCON_PUNCTUATION, GPT2, GPT4O, KIMI, LLAMA3, PUNCTUATION, QWEN2, QWEN35,
+    TEKKEN, THREE_DIGITS,
 };
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::{Array, Gguf};
@@ -24,8 +22,6 @@ use crate::model::tokenizer::Tokenizer;
 const TOKENS: &str = "tokenizer.ggml.tokens";
 /// Gemma 4's tokenizer model: SentencePiece with explicit merges instead of scores.
 const GEMMA4: &str = "gemma4";
-/// Sanity limit on the length of a SentencePiece token, in bytes.
-const MAX_PIECE: usize = 1024;
 
 /// GGUF's token types.
 mod kind {
@@ -54,6 +50,9 @@ fn pre_tokenizer(name: &str) -> Option<PreTokenizer> {
         }
         "falcon" => plain(&[FALCON_PUNCTUATION, GPT2, THREE_DIGITS]),
         "qwen35" => plain(&[QWEN35]),
+        "deepseek-llm" => plain(&DEEPSEEK_V2),
+        "deepseek-v3" => plain(&DEEPSEEK_V3),
+        "kimi-k2" => PreTokenizer { splits: &[KIMI], ignore_merges: true, add_bos: false },
         "gpt-4o" | "llama4" => plain(&[GPT4O]),
         "qwen2" | "deepseek-r1-qwen" | "stablelm2" => plain(&[QWEN2]),
         "llama3" | "llama-v3" | "llama-bpe" | "falcon3" | "falcon-h1" | "pixtral" | "lfm2" => {
@@ -128,10 +127,6 @@ fn model(gguf: &Gguf<'_>, builder: BpeBuilder) -> Result<BPE> {
     builder.build().map_err(|e| ModelError::field(gguf.file, "tokenizer.ggml.merges", e.to_string()))
 }
 
-fn ids(tokens: &[&str]) -> Vocab {
-    tokens.iter().enumerate().map(|(id, text)| ((*text).to_owned(), id as u32)).collect()
-}
-
 /// Reads the BPE merges, highest priority first.
 fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
     let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
@@ -159,19 +154,8 @@ fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
     });
     let pre = pre_tokenizer(name)
         .ok_or_else(|| ModelError::field(gguf.file, "tokenizer.ggml.pre", format!("\"{name}\" is not supported")))?;
-    let builder = BPE::builder().vocab_and_merges(ids(tokens), merges(gguf)?).ignore_merges(pre.ignore_merges);
-    let mut inner = Inner::new(model(gguf, builder)?);
-    let mut steps: Vec<PreTokenizerWrapper> = Vec::new();
-    for pattern in pre.splits {
-        let pattern = SplitPattern::Regex((*pattern).to_owned());
-        let split = Split::new(pattern, SplitDelimiterBehavior::Isolated, false)
-            .map_err(|e| ModelError::Tokenizer(format!("cannot build pre-tokenizer {name}: {e}")))?;
-        steps.push(split.into());
-    }
-    steps.push(ByteLevel::new(false, false, false).into());
-    inner.with_pre_tokenizer(Some(PreTokenizers::new(steps)));
-    inner.with_decoder(Some(ByteLevel::new(false, false, false)));
-    Ok((inner, pre.add_bos))
+    let builder = BPE::builder().vocab_and_merges(bpe::vocab(tokens), merges(gguf)?).ignore_merges(pre.ignore_merges);
+    Ok((bpe::byte_level(model(gguf, builder)?, pre.splits)?, pre.add_bos))
 }
 
 fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Inner, bool)> {
@@ -180,13 +164,17 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
         let at = kinds.iter().position(|kind| *kind == kind::UNKNOWN)?;
         Some(tokens[at])
     });
-    if let Some(token) = tokens.iter().find(|token| token.len() > MAX_PIECE) {
+    if let Some(token) = tokens.iter().find(|token| token.len() > bpe::MAX_TOKEN_BYTES) {
         return Err(ModelError::field(gguf.file, TOKENS, format!("a token is too long ({} bytes)", token.len())));
     }
-    let vocab = ids(tokens);
+    let vocab = bpe::vocab(tokens);
     let merges = match gguf.get("tokenizer.ggml.model").and_then(|model| model.as_str()) {
         Some(GEMMA4) => merges(gguf)?,
-        _ => merges_from_scores(tokens, kinds, &scores(gguf, tokens.len())?, &vocab),
+        _ => {
+            let scores = scores(gguf, tokens.len())?;
+            let score = |id: usize| (!matches!(kinds[id], kind::CONTROL | kind::UNKNOWN)).then(|| scores[id]);
+            bpe::merges_by_score(tokens, &vocab, score)
+        }
     };
     let mut builder = BPE::builder().vocab_and_merges(vocab, merges).byte_fallback(true).fuse_unk(true);
     if let Some(unknown) = unknown {
@@ -219,22 +207,4 @@ fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {
     } else {
         Err(error(format!("found {} scores for {tokens} tokens", scores.len())))
     }
-}
-
-/// Derives BPE merges from SentencePiece scores. SentencePiece merges the adjacent pair whose result has the best
-/// score, so list every pair that forms a token, ordered by that token's score. No merge produces a special token.
-fn merges_from_scores(tokens: &[&str], kinds: &[u64], scores: &[f64], vocab: &Vocab) -> Vec<(String, String)> {
-    let mut joins: Vec<(u32, u32, u32)> = Vec::new();
-    let control = |id: usize| matches!(kinds[id], kind::CONTROL | kind::UNKNOWN);
-    for (id, token) in tokens.iter().enumerate().filter(|(id, _)| !control(*id)) {
-        for (at, _) in token.char_indices().skip(1) {
-            let (left, right) = token.split_at(at);
-            if let (Some(left), Some(right)) = (vocab.get(left), vocab.get(right)) {
-                joins.push((id as u32, *left, *right));
-            }
-        }
-    }
-    joins.sort_by(|a, b| scores[b.0 as usize].total_cmp(&scores[a.0 as usize]).then(a.cmp(b)));
-    let text = |id: u32| tokens[id as usize].to_owned();
-    joins.into_iter().map(|(_, left, right)| (text(left), text(right))).collect()
 }

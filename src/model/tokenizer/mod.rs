@@ -1,5 +1,6 @@
-//! The tokenizer, built from `tokenizer.json` or from GGUF metadata.
+//! The tokenizer, built from `tokenizer.json`, `tiktoken.model` or GGUF metadata.
 
+mod bpe;
 mod cache;
 mod encoder;
 mod gate;
@@ -8,6 +9,7 @@ mod patterns;
 mod pieces;
 mod special;
 mod stream;
+mod tiktoken;
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -17,6 +19,7 @@ use tokenizers::{Encoding, Token, Tokenizer as Inner};
 
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::Gguf;
+use crate::model::load::{TOKENIZER_FILES, read_json};
 
 use encoder::Encoder;
 use pieces::Splitter;
@@ -59,17 +62,21 @@ enum ByteMapping {
 }
 
 impl Tokenizer {
-    /// Reads `tokenizer.json` in `dir`, and the BOS and EOS tokens from `tokenizer_config.json`. Returns `None` if
-    /// there is no `tokenizer.json`.
+    /// Reads `tokenizer.json` or `tiktoken.model` in `dir`, and the BOS and EOS tokens from `tokenizer_config.json`.
+    /// Returns `None` if there is neither.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
-        let path = dir.join("tokenizer.json");
-        let text = match std::fs::read(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(ModelError::io(&path, e)),
-        };
-        let config = crate::model::load::read_json(&dir.join("tokenizer_config.json"))?;
-        Self::from_json(&path.display().to_string(), &text, config.as_ref()).map(Some)
+        let [path, tiktoken] = TOKENIZER_FILES.map(|name| dir.join(name));
+        let config = || read_json(&dir.join("tokenizer_config.json"));
+        match std::fs::read(&path) {
+            Ok(text) => Self::from_json(&path.display().to_string(), &text, config()?.as_ref()).map(Some),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(ModelError::io(&path, e)),
+            Err(_) if tiktoken.exists() => {
+                let config = config()?.unwrap_or_default();
+                let inner = tiktoken::build(&tiktoken, &config)?;
+                Self::with_config(&tiktoken.display().to_string(), inner, Some(&config)).map(Some)
+            }
+            Err(_) => Ok(None),
+        }
     }
 
     /// Builds a tokenizer from the contents of `tokenizer.json` and `tokenizer_config.json`. `file` is used in error
@@ -77,6 +84,10 @@ impl Tokenizer {
     pub fn from_json(file: &str, text: &[u8], config: Option<&Value>) -> Result<Self> {
         let inner =
             Inner::from_bytes(text).map_err(|e| ModelError::file(file, format!("cannot parse the tokenizer: {e}")))?;
+        Self::with_config(file, inner, config)
+    }
+
+    fn with_config(file: &str, inner: Inner, config: Option<&Value>) -> Result<Self> {
         let id = |name: &str| special_text(config?, name).and_then(|token| inner.token_to_id(token));
         let (bos, eos) = (id("bos_token"), id("eos_token"));
         Self::new(file, inner, None, None, bos, eos)

@@ -196,6 +196,7 @@ fn byte_level_pieces_give_the_tokens_of_the_whole_text() {
     let removing = json!({"type": "Split", "pattern": {"Regex": LLAMA3}, "behavior": "Removed", "invert": true});
     pre_tokenizers.extend([
         split_by(&[PUNCTUATION, GPT2, DIGITS, THREE_DIGITS]),
+        split_by(&patterns::DEEPSEEK_V3),
         split_by(&[DIGIT, FALCON_PUNCTUATION, GPT2]),
         sequence(vec![removing, byte_level_step(false, false)]),
         sequence(vec![json!({"type": "Digits", "individual_digits": true}), byte_level_step(true, false)]),

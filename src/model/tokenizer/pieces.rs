@@ -145,8 +145,11 @@ impl Rule {
                 let is_words = |step: &&Value| splits_by(step, &patterns::WORDS);
                 let is_known =
                     |step: &&Value| is_words(step) || splits_by(step, &patterns::RUNS) || step["type"] == "Digits";
-                if splits.iter().any(is_words) || last["use_regex"] == true {
-                    let known = splits.iter().all(is_known) && normalizers.iter().all(|step| step["type"] == "NFC");
+                let is_deepseek = splits.len() == patterns::DEEPSEEK_V3.len()
+                    && splits.iter().zip(patterns::DEEPSEEK_V3).all(|(step, pattern)| splits_by(step, &[pattern]));
+                if is_deepseek || splits.iter().any(is_words) || last["use_regex"] == true {
+                    let known = (is_deepseek || splits.iter().all(is_known))
+                        && normalizers.iter().all(|step| step["type"] == "NFC");
                     return if known { Self::Words } else { Self::Never };
                 }
                 (splits.is_empty() && normalizers.is_empty()).then_some(Symbols::Bytes)

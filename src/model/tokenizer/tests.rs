@@ -139,3 +139,54 @@ fn unsupported_decoders_are_rejected() {
     let error = Tokenizer::from_json("tokenizer.json", b"{}", None).err().unwrap().to_string();
     assert!(error.starts_with("tokenizer.json: cannot parse the tokenizer"), "{error}");
 }
+
+#[test]
+fn deepseek_and_kimi_split_text_their_own_way() {
+    use tokenizers::{OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer};
+    let text = "It's 12345 camelCase中文かな.py\n";
+    for (name, expected) in [
+        ("deepseek-llm", "It|'|s| |12345| camelCase|中文かな|.|py|\n"),
+        ("deepseek-v3", "It|'s| |123|45| camelCase|中文かな|.py|\n"),
+        ("kimi-k2", "It's| |123|45| camel|Case|中文|かな|.py|\n"),
+    ] {
+        let fields = [
+            ("tokenizer.ggml.model", Field::Str("gpt2")),
+            ("tokenizer.ggml.pre", Field::Str(name)),
+            ("tokenizer.ggml.tokens", Field::Strs(vec!["a"])),
+            ("tokenizer.ggml.merges", Field::Strs(vec![])),
+        ];
+        let bytes = write(&fields, &[]);
+        let tokenizer = Tokenizer::from_gguf(&gguf::parse("test.gguf", &bytes).unwrap()).unwrap().unwrap();
+        let mut split = PreTokenizedString::from(text);
+        tokenizer.shared.inner.get_pre_tokenizer().unwrap().pre_tokenize(&mut split).unwrap();
+        let words = split.get_splits(OffsetReferential::Original, OffsetType::Byte);
+        let words: Vec<&str> = words.iter().map(|(_, (start, end), _)| &text[*start..*end]).collect();
+        assert_eq!(words.join("|"), expected, "{name}");
+    }
+}
+
+#[test]
+fn tiktoken_merges_by_rank() {
+    use base64::Engine;
+    let dir = tempfile::tempdir().unwrap();
+    let open = |ranks: &str, class: &str| {
+        let added = json!({"260": {"content": "[EOS]", "special": true}, "262": {"content": "<t>", "special": false}});
+        let config =
+            json!({"auto_map": {"AutoTokenizer": [class, null]}, "added_tokens_decoder": added, "eos_token": "[EOS]"});
+        std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
+        std::fs::write(dir.path().join("tiktoken.model"), ranks).unwrap();
+        Tokenizer::open(dir.path()).map_err(|error| error.to_string())
+    };
+    let tokens = (0..=255u8).map(|byte| vec![byte]).chain(["bc", "ab", "bcd", "xyz"].map(Vec::from));
+    let line = |(rank, token)| format!("{} {rank}\n", base64::engine::general_purpose::STANDARD.encode(token));
+    let (ranks, kimi) = (tokens.enumerate().map(line).collect::<String>(), "tokenization_kimi.TikTokenTokenizer");
+    let tokenizer = open(&ranks, kimi).unwrap().unwrap();
+    // No merge leads to `xyz`, so it is found only as a whole word.
+    let ids = tokenizer.encode("abcd<t>xyz[EOS]xyzz", true).unwrap();
+    assert_eq!(ids, [97, 258, 262, 259, 260, 120, 121, 122, 122]);
+    assert_eq!(tokenizer.decode(&ids, true).unwrap(), "abcd<t>xyzxyzz");
+    assert_eq!((tokenizer.eos(), tokenizer.vocab_size(), tokenizer.is_special(261)), (Some(260), 516, true));
+    assert!(open(&ranks, "other.Tokenizer").err().unwrap().contains("\"other.Tokenizer\" is not supported"));
+    assert!(open("YQ== 0\nYg== 5\n", kimi).err().unwrap().contains("rank 1"));
+    assert!(open("YQ== 0\n", kimi).err().unwrap().contains("a byte has no token"));
+}
