@@ -1,5 +1,6 @@
 //! The inputs of the chat template: messages, tools, documents and template variables.
 
+mod calls;
 pub(super) mod content;
 mod fit;
 mod message;

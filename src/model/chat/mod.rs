@@ -184,6 +184,11 @@ impl ChatTemplate {
     }
 }
 
+/// `value` as templates write JSON: like Python's `json.dumps`.
+pub fn python_json(value: &Value) -> String {
+    python::Json { ensure_ascii: false, sort_keys: false, indent: None, separators: None }.dumps(value)
+}
+
 /// Reads the special token strings from `tokenizer_config.json`.
 fn special_tokens(config: &Value) -> Map<String, Value> {
     const NAMES: [&str; 5] = ["bos_token", "eos_token", "unk_token", "pad_token", "sep_token"];

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 
+use super::calls::{describe_tools, use_kimi_ids};
 use super::message::REASONING_FIELDS;
 use super::probe::{Probe, Reasoning, SHORT_ID_LEN};
-use crate::model::chat::{Chat, Ending};
+use crate::model::chat::{Chat, Ending, python_json};
 use crate::server::parser::ToolCallFormat;
 
 /// The content of a message that is there only because roles must alternate.
@@ -30,6 +31,9 @@ pub(super) fn fit(chat: &mut Chat, probe: &Probe<'_>, format: ToolCallFormat) {
         // The text of a message that is continued must stay a string.
         let settled = messages.len() - usize::from(chat.ending == Ending::ContinueMessage);
         fit_reasoning(&mut messages[..settled], probe.reasoning());
+    }
+    if messages.iter().any(has_calls) {
+        probe.call_style().apply(messages);
     }
     fit_tools(chat, probe, format);
 }
@@ -76,6 +80,9 @@ fn fit_system_messages(messages: &mut Vec<Value>, probe: &Probe<'_>) {
 }
 
 fn fit_tool_calls(messages: &mut Vec<Value>, probe: &Probe<'_>, format: ToolCallFormat) {
+    if format == ToolCallFormat::Kimi {
+        use_kimi_ids(messages);
+    }
     let shows_calls = probe.shows_calls();
     if !shows_calls {
         *messages = std::mem::take(messages).into_iter().flat_map(|message| calls_as_text(message, format)).collect();
@@ -109,6 +116,17 @@ fn calls_as_text(mut message: Value, format: ToolCallFormat) -> Vec<Value> {
     let Some(Value::Array(calls)) = message.as_object_mut().and_then(|message| message.remove("tool_calls")) else {
         return vec![message];
     };
+    if let Some(syntax) = format.call_syntax() {
+        let name = if format == ToolCallFormat::Kimi { "/id" } else { "/function/name" };
+        let calls = calls.iter().map(|call| {
+            (
+                call.pointer(name).and_then(Value::as_str).unwrap_or_default(),
+                python_json(&call["function"]["arguments"]),
+            )
+        });
+        append(&mut message, "content", &format!("{}{}{}", format.opening(), syntax.write(calls), format.closing()));
+        return vec![message];
+    }
     let call = |call: &Value| json!({"name": call["function"]["name"], "arguments": call["function"]["arguments"]});
     let calls = calls.iter().map(call);
     if format == ToolCallFormat::NameLine {
@@ -237,6 +255,12 @@ fn fit_tools(chat: &mut Chat, probe: &Probe<'_>, format: ToolCallFormat) {
             chat.messages.insert(0, json!({"role": "system", "content": "You are a helpful assistant with tools."}));
         }
         chat.messages[0]["tools"] = functions.to_string().into();
+        chat.tools = None;
+    } else if let Some(text) = describe_tools(tools, format).filter(|_| !probe.uses_tools()) {
+        if !chat.messages.first().is_some_and(|first| is(first, "system")) {
+            chat.messages.insert(0, json!({"role": "system", "content": ""}));
+        }
+        append(&mut chat.messages[0], "content", &text);
         chat.tools = None;
     }
 }

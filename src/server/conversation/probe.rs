@@ -3,8 +3,11 @@
 //! The answers depend on the template and not on a conversation's history, so a message is fitted the same way in every
 //! turn and stays in the prefix cache.
 
+use std::cell::OnceCell;
+
 use serde_json::{Value, json};
 
+use super::calls::CallStyle;
 use super::message::REASONING_FIELDS;
 use crate::model::chat::Chat;
 use crate::server::state::TextModel;
@@ -29,6 +32,7 @@ pub(super) struct Probe<'a> {
     template: Option<&'a str>,
     /// Has the request's variables, and one tool if the request has any.
     base: Chat,
+    call_style: OnceCell<CallStyle>,
 }
 
 fn say(role: &str, content: &str) -> Value {
@@ -49,12 +53,26 @@ impl<'a> Probe<'a> {
     pub(super) fn new(text: &'a dyn TextModel, template: Option<&'a str>, chat: &Chat) -> Self {
         let function = json!({"name": "f", "description": "d", "parameters": {"type": "object", "properties": {}}});
         let tools = chat.tools.as_ref().map(|_| vec![json!({"type": "function", "function": function})]);
-        Self { text, template, base: Chat { tools, variables: chat.variables.clone(), ..Chat::default() } }
+        let base = Chat { tools, variables: chat.variables.clone(), ..Chat::default() };
+        Self { text, template, base, call_style: OnceCell::new() }
     }
 
     /// Whether `messages` are accepted, and the prompt has the `expected` strings in this order.
     fn shows(&self, messages: &[Value], expected: &[&str]) -> bool {
-        let chat = Chat { messages: messages.to_vec(), ..self.base.clone() };
+        let has_calls = messages.iter().any(|message| message.get("tool_calls").is_some());
+        self.shows_in(if has_calls { self.call_style() } else { CallStyle::Object }, messages, expected)
+    }
+
+    /// The first style in which the template shows a call; objects if it shows none.
+    pub(super) fn call_style(&self) -> CallStyle {
+        let shows = |style: &CallStyle| self.shows_in(*style, &[say("user", "u"), calls(&IDS[..1])], &["@probe0001"]);
+        let styles = [CallStyle::Object, CallStyle::Text, CallStyle::TextAlone];
+        *self.call_style.get_or_init(|| styles.into_iter().find(shows).unwrap_or(CallStyle::Object))
+    }
+
+    fn shows_in(&self, style: CallStyle, messages: &[Value], expected: &[&str]) -> bool {
+        let mut chat = Chat { messages: messages.to_vec(), ..self.base.clone() };
+        style.apply(&mut chat.messages);
         self.text.render(&chat, self.template).is_ok_and(|prompt| {
             expected.iter().try_fold(prompt.as_str(), |rest, text| Some(rest.split_once(text)?.1)).is_some()
         })
@@ -145,6 +163,6 @@ impl<'a> Probe<'a> {
 
     pub(super) fn accepts_tools_without_description(&self) -> bool {
         let tools = Some(vec![json!({"type": "function", "function": {"name": "f"}})]);
-        Self { base: Chat { tools, ..self.base.clone() }, ..*self }.works()
+        Self { base: Chat { tools, ..self.base.clone() }, call_style: OnceCell::new(), ..*self }.works()
     }
 }

@@ -216,3 +216,42 @@ fn no_order_of_messages_is_refused_and_no_message_is_lost() {
         }
     }
 }
+
+#[test]
+fn deepseek_gets_arguments_as_text_and_tools_in_the_system_message() {
+    let template = |condition: &str| {
+        format!(
+            "{{% for m in messages %}}[{{{{ m.role }}}}]{{{{ m.content or '' }}}}{{% for c in m.tool_calls if {condition} %}}\
+             {{{{ '<｜tool▁calls▁begin｜>' + c.type + c.function.arguments }}}}{{% endfor %}}{{% endfor %}}"
+        )
+    };
+    let mut calling = calls(&[1]);
+    calling["content"] = "I look.".into();
+    let messages = [say("system", "s"), say("user", "u"), calling, result(1)];
+    let call = "<｜tool▁calls▁begin｜>function{\"n\": 1}[tool]r1";
+    assert_eq!(prompt(&template("true"), &messages), format!("[system]s[user]u[assistant]I look.{call}"));
+    let alone = prompt(&template("m.content is none"), &messages);
+    assert_eq!(alone, format!("[system]s[user]u[assistant]I look.[assistant]{call}"));
+
+    let tools = json!([{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"a": 1}}}]);
+    for (messages, start) in [(&messages[..2], "[system]s\n\n## Tools"), (&messages[1..2], "[system]## Tools")] {
+        let shown = render(&template("true"), json!({"messages": messages, "tools": tools})).unwrap();
+        assert!(
+            shown.starts_with(start) && shown.contains("### f\nDescription: d\n\nParameters: {\"a\": 1}\n"),
+            "{shown}"
+        );
+        assert!(shown.contains("<｜tool▁call▁begin｜>tool_name<｜tool▁sep｜>arguments<｜tool▁call▁end｜>"), "{shown}");
+    }
+}
+
+#[test]
+fn kimi_gets_call_ids_that_name_the_tool() {
+    let template = "{# <|tool_calls_section_begin|> #}{% for m in messages %}[{{ m.tool_call_id }}]{{ m.content }}\
+        {% for c in m.tool_calls %}({{ c.id }} {{ c.function.arguments.n or c.function.arguments }}){% endfor %}{% endfor %}";
+    let messages = [say("user", "u"), calls(&[7, 8]), result(8), result(7), calls(&[7]), result(7)];
+    let expected = "[]u[](functions.f:0 7)(functions.f:1 8)[functions.f:1]r8[functions.f:0]r7\
+                    [](functions.f:2 7)[functions.f:2]r7";
+    assert_eq!(prompt(template, &messages), expected);
+    let without_calls = format!("{{# tool_declare<|im_middle|> #}}{TWO_ROLES}");
+    assert!(prompt(&without_calls, &messages).contains("functions.f:2<|tool_call_argument_begin|>{\"n\": 7}"));
+}

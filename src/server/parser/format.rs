@@ -1,6 +1,7 @@
 //! Reasoning and tool call formats: their markers, and their detection from the chat template.
 
 use super::arguments::gemma;
+use super::sections::{DEEPSEEK, KIMI};
 
 /// The start and end markers of a reasoning block.
 type Markers = (&'static str, &'static str);
@@ -21,10 +22,11 @@ pub(in crate::server) enum ReasoningMode {
 impl ReasoningMode {
     /// Detects the mode from the chat template and the rendered prompt.
     pub(in crate::server) fn detect(template: &str, prompt: &str) -> Self {
-        let Some(markers) = MARKERS.into_iter().find(|markers| template.contains(markers.1)) else {
-            return Self::Never;
-        };
         let end = prompt.trim_end();
+        // The template of OLMo 3 Think has only the start marker.
+        let is_used =
+            |(start, stop): &Markers| template.contains(stop) || template.contains(start) && end.ends_with(start);
+        let Some(markers) = MARKERS.into_iter().find(is_used) else { return Self::Never };
         if end.ends_with(markers.0) {
             Self::Open(markers)
         } else if end.ends_with(markers.1) {
@@ -74,6 +76,14 @@ pub(in crate::server) enum ToolCallFormat {
     GraniteList,
     /// The same, closed by `<|/tool_call|>`: Phi-4-mini.
     PhiList,
+    /// `<function_calls>f(a=1)</function_calls>`, with one call per line: OLMo 3.
+    PythonLines,
+    /// A [section](super::sections) of `<｜tool▁call▁begin｜>f<｜tool▁sep｜>{}<｜tool▁call▁end｜>`: DeepSeek-V3.1.
+    DeepSeek,
+    /// The same, with `function` before the separator and the arguments in a code fence: DeepSeek-V3 and R1.
+    DeepSeekFenced,
+    /// A section of `<|tool_call_begin|>functions.f:0<|tool_call_argument_begin|>{}<|tool_call_end|>`: Kimi K2.
+    Kimi,
 }
 
 impl ToolCallFormat {
@@ -82,6 +92,12 @@ impl ToolCallFormat {
         let has = |text: &str| template.contains(text);
         if has("<function=") && has("<parameter=") {
             Self::Tagged
+        } else if has(DEEPSEEK[0]) {
+            if has("```json") { Self::DeepSeekFenced } else { Self::DeepSeek }
+        } else if has(KIMI[0]) || has("tool_declare<|im_middle|>") {
+            Self::Kimi
+        } else if has("<function_calls>") && has("<functions>") {
+            Self::PythonLines
         } else if has("[TOOL_CALLS]") {
             if has("[ARGS]") { Self::MistralNamed } else { Self::MistralList }
         } else if has("<|tool_call>") {
@@ -115,6 +131,9 @@ impl ToolCallFormat {
             Self::Python => "<|python_start|>",
             Self::MistralList | Self::MistralNamed => "[TOOL_CALLS]",
             Self::Gemma => "<|tool_call>",
+            Self::PythonLines => "<function_calls>",
+            Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[0],
+            Self::Kimi => KIMI[0],
         }
     }
 
@@ -134,6 +153,9 @@ impl ToolCallFormat {
             Self::Hermes | Self::Tagged | Self::KeyValue => "</tool_call>",
             Self::PhiList => "<|/tool_call|>",
             Self::Gemma => "<tool_call|>",
+            Self::PythonLines => "</function_calls>",
+            Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[1],
+            Self::Kimi => KIMI[1],
             _ => "",
         }
     }
@@ -156,6 +178,9 @@ impl ToolCallFormat {
             Self::Python => &["<|python_start|>", "<|python_end|>"],
             Self::MistralList | Self::MistralNamed => &["[TOOL_CALLS]", "[ARGS]", "[CALL_ID]"],
             Self::Gemma => &["<|tool_call>", "<tool_call|>", gemma::QUOTE],
+            Self::PythonLines => &["<function_calls>", "</function_calls>"],
+            Self::DeepSeek | Self::DeepSeekFenced => &DEEPSEEK,
+            Self::Kimi => &KIMI,
         }
     }
 }

@@ -52,6 +52,11 @@ impl ToolCallFormat {
             Self::Llama => one.clone() + &more("\"; \""),
             Self::Python | Self::MistralList | Self::GraniteList => format!("\"[\" {one}{} \"]\"", more("\", \"")),
             Self::MistralNamed | Self::Gemma => one.clone() + &more(&open),
+            Self::PythonLines | Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
+                let separator = self.call_syntax().map_or("\n", |syntax| syntax.separator);
+                let separator = if separator.is_empty() { String::new() } else { literal(separator) };
+                format!("{one}{} {}", more(&separator), marker(self.closing()))
+            }
         };
         let mut rules = format!("calls: {open} begun\nbegun: {begun}\n");
         for (index, tool) in tools.iter().enumerate() {
@@ -106,7 +111,10 @@ impl ToolCallFormat {
             }
             Self::KeyValue => (format!("{} {rule} \"\\n\"? {}", name("", ""), close()), key_values(tool, rule, text)),
             Self::Tagged => (format!("{function} {rule}"), until(self.closing(), rule, text)),
-            Self::Python => {
+            Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
+                (self.call_syntax().map(|syntax| syntax.rule(tool, text)).unwrap_or_default(), String::new())
+            }
+            Self::Python | Self::PythonLines => {
                 let arguments = if tool.strict { rules::python(rule, tool) } else { rules::any_python(rule) };
                 (format!("{} {rule} \")\"", name("", "(")), arguments)
             }

@@ -6,6 +6,7 @@ mod format;
 mod grammar;
 mod reasoning;
 mod scan;
+mod sections;
 mod tool_calls;
 
 use super::constraint::quoted::TextGrammar;
@@ -14,6 +15,7 @@ use channels::ChannelParser;
 pub(super) use format::{ReasoningMode, ToolCallFormat};
 pub(super) use grammar::{control_token, grammar};
 pub(super) use reasoning::ReasoningSplitter;
+pub(super) use sections::kimi_id;
 use tool_calls::ToolCallParser;
 
 /// A fragment of parsed output.

@@ -67,6 +67,10 @@ fn tool_calls_are_parsed_in_every_format() {
         (ToolCallFormat::GraniteList, format!("<|tool_call|>{list}")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>{list}<|/tool_call|>")),
         (ToolCallFormat::Gemma, "<|tool_call>call:f{x:<|\"|>}\"<|\"|>,y:[1,{z:null}]}<tool_call|><|tool_call>call:g{}<tool_call|>".into()),
+        (ToolCallFormat::PythonLines, "<function_calls>f(x=\"}\\\"\", y=[1, {\"z\": null}])\ng()</function_calls>".into()),
+        (ToolCallFormat::DeepSeek, format!("<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>f<｜tool▁sep｜>{arguments}<｜tool▁call▁end｜><｜tool▁call▁begin｜>g<｜tool▁sep｜>{{}}<｜tool▁call▁end｜><｜tool▁calls▁end｜>")),
+        (ToolCallFormat::DeepSeekFenced, format!("<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{arguments}\n```<｜tool▁call▁end｜>\n<｜tool▁call▁begin｜>function<｜tool▁sep｜>g\n```json\n{{}}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>")),
+        (ToolCallFormat::Kimi, format!("<|tool_calls_section_begin|>\n<|tool_call_begin|>functions.f:0<|tool_call_argument_begin|> {arguments} <|tool_call_end|>\n<|tool_call_begin|>functions.g:11<|tool_call_argument_begin|>{{}}<|tool_call_end|>\n<|tool_calls_section_end|>")),
     ] {
         check(&config_for(format), &output, "", "", &two);
         let one = ParserConfig { parallel: false, ..config_for(format) };
@@ -88,6 +92,10 @@ fn text_that_resembles_a_call_stays_content() {
         (ToolCallFormat::KeyValue, "<tool_call>never <b>mind"),
         (ToolCallFormat::NameLine, "\nf\nis a letter"),
         (ToolCallFormat::NameLine, "h\n{}"),
+        (ToolCallFormat::PythonLines, "f(x=1)"),
+        (ToolCallFormat::PythonLines, "<function_calls>never mind"),
+        (ToolCallFormat::DeepSeek, "<｜tool▁calls▁begin｜>never mind"),
+        (ToolCallFormat::Kimi, "<|tool_calls_section_begin|><|tool_call_begin|>f<|tool_call_argument_begin|>no"),
     ] {
         check(&config_for(format), output, output, "", &[]);
     }
@@ -152,6 +160,10 @@ fn formats_are_detected_from_the_chat_template() {
         ("[TOOL_CALLS][", ToolCallFormat::MistralList),
         ("[TOOL_CALLS]f[ARGS]", ToolCallFormat::MistralNamed),
         ("<|tool_call>call:f{", ToolCallFormat::Gemma),
+        ("<functions></functions><function_calls>", ToolCallFormat::PythonLines),
+        ("<｜tool▁calls▁begin｜>", ToolCallFormat::DeepSeek),
+        ("<｜tool▁calls▁begin｜> ```json", ToolCallFormat::DeepSeekFenced),
+        ("<|tool_calls_section_begin|>", ToolCallFormat::Kimi),
         ("[func_name1(params_name1=params_value1)]", ToolCallFormat::Python),
         (
             "<|python_tag|> {\"name\": function name, \"parameters\": dictionary of argument name and its value}",
@@ -170,6 +182,7 @@ fn formats_are_detected_from_the_chat_template() {
         assert_eq!(ReasoningMode::detect(template, prompt), mode);
         assert_eq!(ReasoningMode::detect("plain", prompt), ReasoningMode::Never);
     }
+    assert_eq!(ReasoningMode::detect("assistant\n<think>", "assistant\n<think>"), ReasoningMode::Open(markers));
 }
 
 /// Checks outputs against compiled grammars, using the toy tokenizer.
@@ -229,6 +242,15 @@ fn optional_strict_calls_must_match_their_schema() {
         (ToolCallFormat::KeyValue, "<tool_call>f<arg_key>x</arg_key><arg_value>#</arg_value></tool_call>"),
         (ToolCallFormat::NameLine, "f\n{\"x\": #}"),
         (ToolCallFormat::PhiList, "<|tool_call|>[{\"name\": \"f\", \"arguments\": {\"x\": #}}]<|/tool_call|>"),
+        (ToolCallFormat::PythonLines, "<function_calls>f(x=1)\nf(x=#)</function_calls>"),
+        (
+            ToolCallFormat::DeepSeek,
+            "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>f<｜tool▁sep｜>{\"x\": #}<｜tool▁call▁end｜><｜tool▁calls▁end｜>",
+        ),
+        (
+            ToolCallFormat::Kimi,
+            "<|tool_calls_section_begin|><|tool_call_begin|>functions.f:12<|tool_call_argument_begin|>{\"x\": #}<|tool_call_end|><|tool_calls_section_end|>",
+        ),
     ] {
         for mode in [ReasoningMode::Never, ReasoningMode::Optional(("<think>", "</think>"))] {
             let tools = vec![Tool { name: "f".into(), parameters: parameters.clone(), strict: true, input: None }];
@@ -255,7 +277,7 @@ fn harmony_enforces_structured_output_with_strict_tools() {
 }
 
 /// A call of `name` in each format. Arguments are JSON values other than strings.
-fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 11] {
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 15] {
     fn gemma(value: &Value) -> String {
         let Value::Object(map) = value else { return value.to_string() };
         format!(
@@ -269,7 +291,15 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 11] {
         pairs().map(|(key, value)| format!("\n<arg_key>{key}</arg_key>\n<arg_value>{value}</arg_value>")).collect();
     let python = pairs().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
     let object = json!({"name": name, "arguments": arguments});
+    let section = |format: ToolCallFormat, name: &str| {
+        let twice = [(name, arguments.to_string()), (name, arguments.to_string())].into_iter();
+        (format, format!("{}{}{}", format.opening(), format.call_syntax().unwrap().write(twice), format.closing()))
+    };
     [
+        section(ToolCallFormat::DeepSeek, name),
+        section(ToolCallFormat::DeepSeekFenced, name),
+        section(ToolCallFormat::Kimi, &kimi_id(name, 3)),
+        (ToolCallFormat::PythonLines, format!("<function_calls>{name}({python})</function_calls>")),
         (ToolCallFormat::Hermes, format!("<tool_call>\n{object}\n</tool_call>")),
         (ToolCallFormat::Tagged, format!("<tool_call>\n<function={name}>\n{tags}</function>\n</tool_call>")),
         (ToolCallFormat::MistralList, format!("[TOOL_CALLS][{object}]")),

@@ -30,6 +30,8 @@ enum State {
     Tail,
     /// Skipping the marker that closes a list of calls, if it comes.
     ListEnd,
+    /// After a call in a section: either another call or the closing marker follows.
+    BetweenCalls,
     /// No further call is allowed; the remaining output is discarded.
     Done,
 }
@@ -103,6 +105,14 @@ impl ToolCallParser {
                 self.state = State::Text(false);
                 true
             }
+            State::BetweenCalls => {
+                let (text, closing) = (self.held.trim_start(), self.format.closing());
+                if text.len() < closing.len() && closing.starts_with(text) {
+                    return false;
+                }
+                self.state = if text.starts_with(closing) { State::ListEnd } else { State::Head };
+                true
+            }
             State::Done => {
                 self.held.clear();
                 false
@@ -172,11 +182,12 @@ impl ToolCallParser {
                 Some((call, len)) => self.emit_calls(vec![call], len, parts),
                 None => false,
             },
-            ToolCallFormat::KeyValue => match arguments::parse_key_values(&self.held, &self.tools) {
-                arguments::Head::Complete { call, len } => self.emit_calls(vec![call], len, parts),
-                arguments::Head::Incomplete => false,
-                _ => self.emit_as_text(parts),
-            },
+            ToolCallFormat::KeyValue => self.accept(arguments::parse_key_values(&self.held, &self.tools), 0, parts),
+            ToolCallFormat::PythonLines => self.accept(python::parse_call(&self.held), 0, parts),
+            ToolCallFormat::DeepSeek | ToolCallFormat::DeepSeekFenced | ToolCallFormat::Kimi => {
+                let head = self.format.call_syntax().map(|syntax| syntax.parse_head(&self.held));
+                self.accept(head.unwrap_or(arguments::Head::Invalid), 0, parts)
+            }
             ToolCallFormat::NameLine => match self.starts_with_name_line() {
                 Some(true) => {
                     let held = std::mem::take(&mut self.held);
@@ -215,19 +226,21 @@ impl ToolCallParser {
             | ToolCallFormat::GraniteList
             | ToolCallFormat::PhiList => {
                 let text = self.held.trim_start_matches(|c: char| c.is_whitespace() || ['[', ',', ';'].contains(&c));
-                match arguments::parse_head(text) {
-                    arguments::Head::Streamable { name, at } => {
-                        self.held = text[at..].to_owned();
-                        self.begin_call(name, parts)
-                    }
-                    arguments::Head::Complete { call, len } => {
-                        let skipped = self.held.len() - text.len();
-                        self.emit_calls(vec![call], skipped + len, parts)
-                    }
-                    arguments::Head::Incomplete => false,
-                    arguments::Head::Invalid => self.emit_as_text(parts),
-                }
+                self.accept(arguments::parse_head(text), self.held.len() - text.len(), parts)
             }
+        }
+    }
+
+    /// Acts on the result of parsing the held text after its first `skipped` bytes.
+    fn accept(&mut self, head: arguments::Head, skipped: usize, parts: &mut Vec<Part>) -> bool {
+        match head {
+            arguments::Head::Streamable { name, at } => {
+                self.held.drain(..skipped + at);
+                self.begin_call(name, parts)
+            }
+            arguments::Head::Complete { call, len } => self.emit_calls(vec![call], skipped + len, parts),
+            arguments::Head::Incomplete => false,
+            arguments::Head::Invalid => self.emit_as_text(parts),
         }
     }
 
@@ -268,6 +281,16 @@ impl ToolCallParser {
     fn tail(&mut self) -> bool {
         if !self.parallel {
             self.state = State::Done;
+            return true;
+        }
+        if self.format == ToolCallFormat::PythonLines {
+            self.state = State::BetweenCalls;
+            return true;
+        }
+        if let Some(syntax) = self.format.call_syntax() {
+            let Some(at) = self.held.find(syntax.end) else { return false };
+            self.held.drain(..at + syntax.end.len());
+            self.state = State::BetweenCalls;
             return true;
         }
         let closing = self.format.closing();

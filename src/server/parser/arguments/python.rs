@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Number, Value};
 
-use super::MAX_DEPTH;
+use super::{Head, MAX_DEPTH};
 
 /// Parses a list of calls and returns it with its length in bytes; `None` if it is incomplete or invalid.
 pub(in super::super) fn parse_calls(text: &str) -> Option<(Vec<(String, Value)>, usize)> {
@@ -10,16 +10,7 @@ pub(in super::super) fn parse_calls(text: &str) -> Option<(Vec<(String, Value)>,
     cursor.take("[")?;
     let mut calls = Vec::new();
     while cursor.take("]").is_none() {
-        let name = cursor.name()?.to_owned();
-        cursor.take("(")?;
-        let mut arguments = Map::new();
-        while cursor.take(")").is_none() {
-            let argument = cursor.name()?.to_owned();
-            cursor.take("=")?;
-            arguments.insert(argument, cursor.value(MAX_DEPTH)?);
-            cursor.separator(")")?;
-        }
-        calls.push((name, arguments.into()));
+        calls.push(cursor.call()?);
         cursor.separator("]")?;
     }
     (!calls.is_empty()).then_some((calls, text.len() - cursor.0.len()))
@@ -31,9 +22,16 @@ pub(in super::super) fn cannot_be_call(text: &str) -> bool {
     if cursor.take("[").is_none() || cursor.0.trim_start().is_empty() {
         return !text.trim_start().is_empty() && !text.trim_start().starts_with('[');
     }
-    match cursor.name() {
-        None => true,
-        Some(_) => !cursor.0.trim_start().is_empty() && cursor.take("(").is_none(),
+    cursor.cannot_be_call()
+}
+
+/// Parses one call without brackets.
+pub(in super::super) fn parse_call(text: &str) -> Head {
+    let mut cursor = Cursor(text);
+    match cursor.call() {
+        Some(call) => Head::Complete { call, len: text.len() - cursor.0.len() },
+        None if !text.trim_start().is_empty() && Cursor(text).cannot_be_call() => Head::Invalid,
+        None => Head::Incomplete,
     }
 }
 
@@ -43,6 +41,24 @@ impl<'a> Cursor<'a> {
     fn take(&mut self, token: &str) -> Option<()> {
         self.0 = self.0.trim_start().strip_prefix(token)?;
         Some(())
+    }
+
+    fn call(&mut self) -> Option<(String, Value)> {
+        let name = self.name()?.to_owned();
+        self.take("(")?;
+        let mut arguments = Map::new();
+        while self.take(")").is_none() {
+            let argument = self.name()?.to_owned();
+            self.take("=")?;
+            arguments.insert(argument, self.value(MAX_DEPTH)?);
+            self.separator(")")?;
+        }
+        Some((name, arguments.into()))
+    }
+
+    /// True if the text, which is not blank, does not start with a name and a parenthesis or a prefix of them.
+    fn cannot_be_call(&mut self) -> bool {
+        self.name().is_none() || !self.0.trim_start().is_empty() && self.take("(").is_none()
     }
 
     /// Consumes a comma, or succeeds without one if `end` is next.
