@@ -5,10 +5,10 @@
 
 use std::time::Instant;
 
-use distkv::device::Device;
 use distkv::device::cpu::bandwidth::{ReadSweep, measure_peak};
 use distkv::device::cpu::quant::dequantize_row;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
+use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
 
 const THREADS: usize = 2;

@@ -74,6 +74,8 @@ def weights(name, shape, seed):
     u = (splitmix64(index) >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1)
     if "norm" in name or name.endswith(("scale", "layer_scalar")):
         base, amplitude = 1.0, 0.5
+    elif name.endswith("A_log"):
+        base, amplitude = -3.0, 2.0
     elif name.endswith("bias"):
         base, amplitude = 0.0, 0.2
     elif "embed_tokens" in name or name.endswith("sinks"):
@@ -110,6 +112,15 @@ def model_configs():
             "qwen3_moe": "Qwen3Moe",
             "glm4_moe": "Glm4Moe",
             "gpt_oss": "GptOss",
+            "olmo2": "Olmo2",
+            "olmo3": "Olmo3",
+            "smollm3": "SmolLM3",
+            "qwen3_next": "Qwen3Next",
+            "qwen3_5_text": "Qwen3_5",
+            "qwen3_5_moe_text": "Qwen3_5Moe",
+            "deepseek_v2": "DeepseekV2",
+            "deepseek_v3": "DeepseekV3",
+            "mistral4": "Mistral4",
         }
         common = dict(
             architectures=[names[kind] + "ForCausalLM"],
@@ -142,7 +153,78 @@ def model_configs():
         layer_types=["sliding_attention", "full_attention"] * 2,
         pad_token_id=None,
     )
+    hybrid = dict(
+        num_hidden_layers=4,
+        layer_types=["linear_attention", "full_attention"] * 2,
+        head_dim=32,
+        linear_num_key_heads=4,
+        linear_num_value_heads=8,
+        linear_key_head_dim=16,
+        linear_value_head_dim=32,
+        linear_conv_kernel_dim=4,
+        rope_parameters=dict(rope_type="default", rope_theta=10000.0, partial_rotary_factor=0.25),
+    )
+    mrope = dict(rope_parameters=hybrid["rope_parameters"] | dict(mrope_section=[2, 1, 1], mrope_interleaved=True))
+    shared_expert = dict(num_experts=8, num_experts_per_tok=3, moe_intermediate_size=32, shared_expert_intermediate_size=64)
+    latent = dict(
+        num_key_value_heads=4,
+        kv_lora_rank=64,
+        qk_nope_head_dim=16,
+        qk_rope_head_dim=16,
+        v_head_dim=32,
+        n_routed_experts=16,
+        num_experts_per_tok=3,
+        moe_intermediate_size=32,
+        first_k_dense_replace=1,
+        pad_token_id=None,
+    )
+    latent_yarn = yarn | dict(rope_theta=10000.0, beta_fast=32.0, beta_slow=1.0, mscale=0.707, mscale_all_dim=0.707)
     return {
+        "olmo2": config("olmo2", rope_theta=500000.0, pad_token_id=None),
+        "olmo3": config(
+            "olmo3",
+            num_hidden_layers=4,
+            sliding_window=20,
+            rope_theta=500000.0,
+            rope_scaling=yarn | dict(attention_factor=1.2),
+            pad_token_id=None,
+        ),
+        "smollm3": config("smollm3", no_rope_layers=[1, 0, 1], rope_theta=50000.0, pad_token_id=None),
+        "qwen3.5": config(
+            "qwen3_5_text", **hybrid | mrope | dict(layer_types=["linear_attention"] * 3 + ["full_attention"])
+        ),
+        "qwen3.5-moe": config("qwen3_5_moe_text", **hybrid | mrope, **shared_expert),
+        "qwen3-next": config("qwen3_next", **hybrid, **shared_expert, norm_topk_prob=True),
+        "deepseek-v2-lite": config(
+            "deepseek_v2", **latent, q_lora_rank=None, n_shared_experts=2, rope_parameters=latent_yarn
+        ),
+        "deepseek-v2": config(
+            "deepseek_v2",
+            **latent,
+            q_lora_rank=32,
+            n_shared_experts=2,
+            topk_method="group_limited_greedy",
+            n_group=4,
+            topk_group=2,
+            routed_scaling_factor=2.0,
+            rope_theta=10000.0,
+        ),
+        "deepseek-v3": config(
+            "deepseek_v3",
+            **latent,
+            q_lora_rank=32,
+            n_group=4,
+            topk_group=2,
+            routed_scaling_factor=1.5,
+            rope_parameters=latent_yarn | dict(mscale=1.0, mscale_all_dim=1.0),
+        ),
+        "mistral4": config(
+            "mistral4",
+            **latent | dict(first_k_dense_replace=0),
+            q_lora_rank=32,
+            rope_interleave=False,
+            rope_parameters=latent_yarn | dict(llama_4_scaling_beta=0.3),
+        ),
         "llama2-mha": config("llama", num_key_value_heads=4, rope_theta=10000.0),
         "llama3-scaled-tied": config(
             "llama",
@@ -357,6 +439,8 @@ def model_configs():
     }
 
 
+# The first tensor with one of these in its name is sampled.
+SAMPLED = ("k_proj.weight", "qkv_proj.weight", "kv_b_proj.weight")
 PROMPT_TOKENS = 80
 GREEDY_TOKENS = 64
 # Of the logits' spread: what the best token leads by, at least, at every step.
@@ -367,11 +451,13 @@ DISTINCT = 24
 
 def build_model(config, seed):
     import torch
-    from transformers import AutoConfig, AutoModelForCausalLM
+    from transformers import AutoConfig, AutoModelForCausalLM, Mistral4ForCausalLM
 
     fields = {k: v for k, v in config.items() if k not in ("architectures", "model_type")}
     hf = AutoConfig.for_model(config["model_type"], **json.loads(json.dumps(fields)))
-    model = AutoModelForCausalLM.from_config(hf, attn_implementation="eager", dtype=torch.float32).eval()
+    # Mistral Small 4's language model is not among the auto classes.
+    build = Mistral4ForCausalLM._from_config if config["model_type"] == "mistral4" else AutoModelForCausalLM.from_config
+    model = build(hf, attn_implementation="eager", dtype=torch.float32).eval()
     with torch.no_grad():
         kept = ("e_score_correction_bias", "layer_scalar")
         buffers = [(n, b) for n, b in model.named_buffers() if n.endswith(kept)]
@@ -427,7 +513,7 @@ def golden_model(config, seed):
     greedy = ids[PROMPT_TOKENS:]
     if len(set(greedy)) < DISTINCT:
         return None, min(margins)
-    sample = next(n for n, _ in model.named_parameters() if "k_proj.weight" in n or "qkv_proj.weight" in n)
+    sample = next(n for n, _ in model.named_parameters() if any(part in n for part in SAMPLED))
     tensor = weights(sample, tuple(dict(model.named_parameters())[sample].shape), seed)
     positions = [0, PROMPT_TOKENS // 2, PROMPT_TOKENS - 1]
     return {
@@ -438,7 +524,7 @@ def golden_model(config, seed):
             "inv_freq": floats(rotary(model, "inv_freq")),
             "magnitude": float(rotary(model, "attention_scaling")),
         },
-        "windows": [window(model.config, layer.self_attn) for layer in model.model.layers],
+        "windows": [window(model.config, getattr(layer, "self_attn", None)) for layer in model.model.layers],
         "prompt": prompt,
         "greedy": greedy,
         "smallest_margin": round(min(margins), 6),

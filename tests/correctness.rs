@@ -96,7 +96,7 @@ fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
         let values = values.iter().map(|v| if tensor.scales.is_some() { bf16::from_f32(*v).to_f32() } else { *v });
         let bytes: Vec<u8> = values.flat_map(f32::to_le_bytes).collect();
         let shape = if rows == 1 { vec![cols] } else { vec![rows, cols] };
-        tensors.push((tensor_name(Naming::Llama, param), shape, bytes));
+        tensors.push((tensor_name(Naming::LLAMA, param), shape, bytes));
     }
     let views = tensors.iter().map(|(name, shape, bytes)| {
         (name, safetensors::tensor::TensorView::new(safetensors::Dtype::F32, shape.clone(), bytes).unwrap())

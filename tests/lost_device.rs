@@ -10,9 +10,11 @@ use crate::common::cluster::{Setup, model, outcome, prompt, tokens, until};
 use distkv::device::cpu::{Buffer, CpuDevice, Matrix, Vector};
 use distkv::device::experts::{Experts, Gating};
 use distkv::device::mailbox::LanePort;
+use distkv::device::prelude::*;
 use distkv::device::tensor::RawTensor;
 use distkv::device::{
-    AttentionShape, Device, DeviceError, HeadNorms, LaneRows, Norm, Pass, QueryScaling, Result, Rope, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass,
+    PositionEncoding, Result, StateLayer, StepInput,
 };
 use distkv::engine::{Rejected, Request};
 use distkv::kv::pool::KvPool;
@@ -43,29 +45,40 @@ impl EngineDevice for Failing {
     }
 }
 
-impl Device for Failing {
+/// Implements methods by calling the CPU's.
+macro_rules! forward {
+    ($(fn $name:ident($($arg:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        fn $name(&mut self, $($arg: $type),*) $(-> $result)? {
+            self.cpu.$name($($arg),*)
+        }
+    )*};
+}
+
+impl Storage for Failing {
     type Matrix = Matrix;
     type Vector = Vector;
     type Buffer = Buffer;
+    type HeadMatrices = Vec<Matrix>;
 
     fn describe(&self) -> String {
         "failing cpu".into()
     }
 
-    fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        self.cpu.load_matrix(parts)
+    forward! {
+        fn load_matrix(parts: &[RawTensor<'_>]) -> Result<Matrix>;
+        fn load_heads(heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>>;
+        fn load_vector(parts: &[RawTensor<'_>]) -> Result<Vector>;
+        fn buffer(rows: usize, cols: usize) -> Result<Buffer>;
+        fn reserve_experts(rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()>;
+        fn reserve_latent(rows: usize, layer: &LatentOf<Self>) -> Result<()>;
+        fn download(x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
     }
+}
 
-    fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
-        self.cpu.load_vector(parts)
-    }
-
-    fn buffer(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
-        self.cpu.buffer(rows, cols)
-    }
-
-    fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        self.cpu.begin_step(rope, step, pool, lanes)
+impl Steps for Failing {
+    forward! {
+        fn begin_step(positions: &PositionEncoding, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>])
+            -> Result<Pass>;
     }
 
     fn end_step(&mut self) -> Result<()> {
@@ -75,122 +88,52 @@ impl Device for Failing {
         }
         self.cpu.end_step()
     }
+}
 
-    fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        self.cpu.embed(table, out);
-    }
-
-    fn rms_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        self.cpu.rms_norm(x, rows, norm, out);
-    }
-
-    fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        self.cpu.linear(x, rows, weight, bias, out);
-    }
-
-    fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
-        self.cpu.linear_add(x, rows, weight, bias, out);
-    }
-
-    fn rope_append(
-        &mut self,
-        shape: &AttentionShape,
-        norms: Option<HeadNorms<'_, Vector>>,
-        layer: distkv::device::KvLayer,
-        pool: &KvPool,
-        qkv: &mut Buffer,
-    ) {
-        self.cpu.rope_append(shape, norms, layer, pool, qkv);
-    }
-
-    fn scale_queries(&mut self, shape: &AttentionShape, growth: QueryScaling, qkv: &mut Buffer) {
-        self.cpu.scale_queries(shape, growth, qkv);
-    }
-
-    fn attention(
-        &mut self,
-        shape: &AttentionShape,
-        window: Option<u32>,
-        layer: distkv::device::KvLayer,
-        pool: &KvPool,
-        qkv: &Buffer,
-        o: &mut Buffer,
-        lse: &mut Buffer,
-    ) {
-        self.cpu.attention(shape, window, layer, pool, qkv, o, lse);
-    }
-
-    fn open_lane(&mut self, creditor: InstanceId, port: LanePort) -> Result<()> {
-        self.cpu.open_lane(creditor, port)
-    }
-
-    fn close_lane(&mut self, creditor: InstanceId) {
-        self.cpu.close_lane(creditor);
-    }
-
-    fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
-        self.cpu.send_queries(shape, creditor, layer, qkv);
-    }
-
-    fn merge_partials(
-        &mut self,
-        shape: &AttentionShape,
-        creditor: InstanceId,
-        layer: usize,
-        o: &mut Buffer,
-        lse: &mut Buffer,
-    ) {
-        self.cpu.merge_partials(shape, creditor, layer, o, lse);
-    }
-
-    fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
-        self.cpu.glu(gate_up, rows, gating, out);
-    }
-
-    fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
-        self.cpu.copy(x, rows, out);
-    }
-
-    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
-        self.cpu.gelu_mul(gate, rows, up, part, out);
-    }
-
-    fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
-        self.cpu.scale(x, rows, factor);
-    }
-
-    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
-        self.cpu.softcap(x, rows, limit);
-    }
-
-    fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
-        self.cpu.add_normed(x, rows, norm, out);
-    }
-
-    fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
-        self.cpu.experts(x, routed, rows, layer, out);
-    }
-
-    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        self.cpu.reserve_experts(rows, layer)
-    }
-
-    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
-        self.cpu.apply_sinks(rows, sinks, lse, o);
-    }
-
-    fn select_rope(&mut self, rope: &Rope) {
-        self.cpu.select_rope(rope);
-    }
-
-    fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
-        self.cpu.gather(x, rows, out);
-    }
-
-    fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
-        self.cpu.download(x, rows, dst)
+impl LayerKernels for Failing {
+    forward! {
+        fn embed(table: &Matrix, out: &mut Buffer);
+        fn gather(x: &Buffer, rows: &[u32], out: &mut Buffer);
+        fn rms_norm(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
+        fn add_normed(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
+        fn linear(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
+        fn linear_add(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
+        fn glu(gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer);
+        fn gelu_mul(gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer);
+        fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
+        fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
+        fn scale(x: &mut Buffer, rows: usize, factor: f32);
+        fn softcap(x: &mut Buffer, rows: usize, limit: f32);
+        fn experts(x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer);
     }
 }
+
+impl MixerKernels for Failing {
+    forward! {
+        fn rope_append(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
+            pool: &KvPool, qkv: &mut Buffer);
+        fn attention(shape: &AttentionShape, window: Option<u32>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
+            o: &mut Buffer, lse: &mut Buffer);
+        fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
+        fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
+            kv: &mut Buffer);
+        fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
+        fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
+        fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
+    }
+}
+
+impl Exchange for Failing {
+    forward! {
+        fn open_lane(creditor: InstanceId, port: LanePort) -> Result<()>;
+        fn close_lane(creditor: InstanceId);
+        fn send_queries(shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer);
+        fn merge_partials(shape: &AttentionShape, creditor: InstanceId, layer: usize, o: &mut Buffer,
+            lse: &mut Buffer);
+    }
+}
+
+impl Sampling for Failing {}
 
 #[test]
 fn requests_fail_and_loans_are_repaid() {

@@ -6,7 +6,6 @@ use distkv::model::hf;
 use distkv::model::load;
 use distkv::model::safetensors::locate;
 use distkv::model::synth;
-use distkv::model::weights::{LayerParam, Param};
 use safetensors::SafeTensors;
 
 #[test]
@@ -14,11 +13,11 @@ fn golden_models_have_the_weights_that_numpy_computed() {
     for model in GoldenModel::all() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
-        let place = |param| locate(&files.params, &files.config, Param::Layer(0, param), 32);
-        // K may follow Q in a fused tensor.
-        let param = if place(LayerParam::K).first == 0 { LayerParam::K } else { LayerParam::Q };
-        assert_eq!(place(param).tensor, model.weights.name);
-        let param = Param::Layer(0, param);
+        let is_sampled = |param| {
+            let place = locate(&files.params, &files.config, param, 32);
+            place.first == 0 && place.tensor == model.weights.name
+        };
+        let (param, _) = files.params.all(&files.config).find(|(param, _)| is_sampled(*param)).expect(&model.name);
         let tensor = files.weights.get(param).unwrap();
         let first: Vec<f32> = tensor.bytes.as_chunks::<4>().0.iter().take(4).map(|b| f32::from_le_bytes(*b)).collect();
         assert_eq!(first, model.weights.first, "{}", model.name);

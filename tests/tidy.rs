@@ -41,6 +41,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/attention_prefill.rs",        // SIMD intrinsics
     "compute/src/device/cpu/bandwidth.rs",                // SIMD intrinsics
     "compute/src/device/cpu/buffer.rs",                   // aligned memory shared between threads by rows
+    "compute/src/device/cpu/delta.rs",                    // recurrent states in the pool; threads write disjoint heads
     "compute/src/device/cpu/dot.rs",                      // SIMD intrinsics
     "compute/src/device/cpu/experts.rs",                  // threads write disjoint rows
     "compute/src/device/cpu/format.rs",                   // SIMD intrinsics
@@ -50,6 +51,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/gemv.rs",                     // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/gemv_int8.rs",                // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/kv_view.rs",                  // casts pool bytes to keys and values
+    "compute/src/device/cpu/latent.rs",                   // latents in the pool; threads write disjoint rows
     "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
     "compute/src/device/cpu/matmul.rs",                   // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/reference.rs",                // casts pool bytes to keys and values
@@ -80,6 +82,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/driver/registered.rs",       // pins host memory
     "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
     "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
+    "compute/src/device/cuda/rope.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/attention/short.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries

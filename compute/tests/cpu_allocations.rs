@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::experts::Gating;
+use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{AttentionShape, AttnSeq, Device, KvLayer, Norm, Rope, RowSlot, StepInput};
+use distkv_compute::device::{AttentionShape, AttnSeq, KvLayer, Norm, PositionEncoding, Rope, RowSlot, StepInput};
 use distkv_compute::kv::pool::KvPool;
 use distkv_compute::kv::rblock::{KvDtype, KvRun, KvShape};
 
@@ -40,7 +41,7 @@ fn a_decode_step_allocates_nothing() {
 }
 
 fn allocates_nothing(math: Math) {
-    let shape = AttentionShape { heads: 4, kv_heads: 2, head_dim: 64, scale: 0.125 };
+    let shape = AttentionShape { heads: 4, kv_heads: 2, head_dim: 64, scale: 0.125, latent: None };
     let hidden = shape.q_width();
     let kv = KvShape { layers: 1, kv_heads: 2, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 };
     let pool = KvPool::new(kv, 64).unwrap();
@@ -60,22 +61,29 @@ fn allocates_nothing(math: Math) {
     let mut buffer = |cols| device.buffer(4, cols).unwrap();
     let (mut x, mut h, mut qkv) = (buffer(hidden), buffer(hidden), buffer(shape.qkv_width()));
     let (mut o, mut lse, mut up, mut act) = (buffer(hidden), buffer(4), buffer(2 * hidden), buffer(hidden));
-    let rope = Rope { inv_freq: vec![0.01; 32], magnitude: 1.0, interleaved: false };
+    let positions = PositionEncoding::from(Rope { inv_freq: vec![0.01; 32], magnitude: 1.0, interleaved: false });
     let runs: Vec<KvRun> = (0..64).map(|b| KvRun { block: b, position: b * 16, tokens: 16 }).collect();
     let seqs = [AttnSeq { row: 0, rows: 1, position: 1023, run: 0, runs: 64 }];
     let slots = [RowSlot { position: 1023, block: 63, offset: 15 }];
-    let step =
-        StepInput { tokens: &[3], slots: &slots, seqs: &seqs, runs: &runs, decoding: 1, logit_rows: &[], windows: &[] };
+    let step = StepInput {
+        tokens: &[3],
+        slots: &slots,
+        seqs: &seqs,
+        runs: &runs,
+        decoding: 1,
+        logit_rows: &[],
+        local_groups: &[],
+    };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();
     // A worker may allocate the first time it gets work, and on a busy machine that can be after the first step.
     while counts.len() < 3 || counts.len() < 100 && !counts.ends_with(&[0, 0]) {
         let before = ALLOCATIONS.load(Ordering::SeqCst);
-        device.begin_step(&rope, &step, &pool, &[]).unwrap();
+        device.begin_step(&positions, &step, &pool, &[]).unwrap();
         device.embed(&o_weight, &mut x);
         device.rms_norm(&x, 1, Norm { weight: &norm, eps: 1e-5 }, &mut h);
         device.linear(&h, 1, &qkv_weight, None, &mut qkv);
-        device.rope_append(&shape, None, KvLayer::full(0), &pool, &mut qkv);
+        device.rope_append(&shape, 0, None, KvLayer::full(0), &pool, &mut qkv);
         device.attention(&shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
         device.linear_add(&o, 1, &o_weight, None, &mut x);
         device.rms_norm(&x, 1, Norm { weight: &norm, eps: 1e-5 }, &mut h);

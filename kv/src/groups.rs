@@ -5,9 +5,13 @@
 //! allocator serves all. Their blocks stay in the local pool and are released as the window moves on.
 //!
 //! If all layers are in group 0, they keep the KV of all tokens. So does a model without full-attention layers.
+//!
+//! The recurrent layers of a hybrid model have one state of fixed size, an array of f32 that is laid over as many local
+//! rBlocks as it needs. Each of these blocks is named and cached as a group of its own.
 
 use super::heads::{AttentionShape, LayerAttention};
-use super::rblock::{KvDtype, KvShape};
+use super::rblock::{KvDtype, KvRun, KvShape};
+use super::step::{GroupInput, RowSlot, StepInput};
 
 /// Where a model layer's KV is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,14 +55,112 @@ impl Windows {
     }
 }
 
+/// The groups from 1 on, whose blocks are never lent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalGroups {
+    Windows(Windows),
+    /// A recurrent state of this many blocks.
+    State(usize),
+}
+
+impl Default for LocalGroups {
+    fn default() -> Self {
+        Self::Windows(Windows::default())
+    }
+}
+
+impl From<Windows> for LocalGroups {
+    fn from(windows: Windows) -> Self {
+        Self::Windows(windows)
+    }
+}
+
+impl LocalGroups {
+    pub fn count(&self) -> usize {
+        match *self {
+            Self::Windows(windows) => windows.groups,
+            Self::State(blocks) => blocks,
+        }
+    }
+
+    /// The length of [`StepInput::local_groups`].
+    pub fn inputs(&self) -> usize {
+        match self {
+            Self::Windows(windows) => windows.groups,
+            Self::State(_) => 1,
+        }
+    }
+
+    /// The blocks that a sequence of `length` blocks needs besides group 0. A state starts from a checkpoint, which is as
+    /// large as itself.
+    pub fn min_blocks(&self, length: usize, block_tokens: usize) -> usize {
+        match *self {
+            Self::Windows(windows) => windows.groups * length.min(windows.decode_blocks(block_tokens)),
+            Self::State(blocks) => 2 * blocks,
+        }
+    }
+
+    /// The length in blocks of the longest sequence that fits in `blocks` blocks.
+    pub fn longest(&self, blocks: usize, block_tokens: usize) -> usize {
+        match *self {
+            Self::Windows(windows) => windows.longest(blocks, block_tokens),
+            Self::State(_) => blocks.saturating_sub(self.min_blocks(blocks, block_tokens)),
+        }
+    }
+
+    /// The size of a pool that holds `full` blocks of group 0 and, without releasing any, the other blocks of the
+    /// `sequences` that they belong to.
+    pub fn pool_blocks(&self, full: usize, sequences: usize) -> usize {
+        match *self {
+            Self::Windows(windows) => full * (1 + windows.groups),
+            Self::State(blocks) => full + sequences * blocks,
+        }
+    }
+
+    /// The inverse of [`pool_blocks`](Self::pool_blocks).
+    pub fn full_blocks(&self, pool: usize, sequences: usize) -> usize {
+        match *self {
+            Self::Windows(windows) => pool / (1 + windows.groups),
+            Self::State(blocks) => pool.saturating_sub(sequences * blocks),
+        }
+    }
+
+    /// The inputs of a step that is built without a scheduler, in a pool of `pool` blocks. `sequences` numbers the step's
+    /// sequences. Each sliding-window group has an equal part of the pool; states are at its end.
+    pub fn unscheduled(
+        &self,
+        step: &StepInput<'_>,
+        pool: u32,
+        sequences: impl Iterator<Item = u32>,
+    ) -> Vec<GroupInput> {
+        let count = self.count() as u32;
+        if let Self::State(_) = self {
+            let mut input = GroupInput::default();
+            for (seq, number) in step.seqs.iter().zip(sequences) {
+                input.add_state(*seq, pool - (number + 1) * count..pool - number * count, std::iter::empty());
+            }
+            return vec![input];
+        }
+        let group = |shift: u32| GroupInput {
+            slots: step.slots.iter().map(|slot| RowSlot { block: slot.block + shift, ..*slot }).collect(),
+            seqs: step.seqs.to_vec(),
+            runs: step.runs.iter().map(|run| KvRun { block: run.block + shift, ..*run }).collect(),
+        };
+        (1..=count).map(|index| group(index * (pool / (1 + count)))).collect()
+    }
+}
+
 /// The assignment of a model's layers to groups.
 #[derive(Clone, Debug)]
 pub struct LayerGroups {
-    layers: Vec<(LayerAttention, KvLayer)>,
+    /// Recurrent layers have no attention.
+    layers: Vec<(Option<LayerAttention>, KvLayer)>,
     widest: AttentionShape,
     /// See [`KvShape::layers`].
     pool_layers: usize,
     windows: Windows,
+    /// Size of a sequence's recurrent state in all layers.
+    state_bytes: usize,
 }
 
 impl LayerGroups {
@@ -93,7 +195,8 @@ impl LayerGroups {
             groups: windowed().map(|(_, kv)| kv.group).max().unwrap_or(0),
             tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
         };
-        Self { layers: assigned, widest, pool_layers, windows }
+        let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
+        Self { layers, widest, pool_layers, windows, state_bytes: 0 }
     }
 
     /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
@@ -101,17 +204,38 @@ impl LayerGroups {
         let widest = widest(layers);
         let assign = |layer: &LayerAttention| {
             let kv = layer.kv * (widest.kv_width() / layer.heads.kv_width());
-            (LayerAttention { kv, ..*layer }, KvLayer::full(kv))
+            (Some(LayerAttention { kv, ..*layer }), KvLayer::full(kv))
         };
         let pool_layers = layers.iter().map(|layer| layer.kv + 1).max().unwrap_or(0);
-        Self { layers: layers.iter().map(assign).collect(), widest, pool_layers, windows: Windows::default() }
+        let layers = layers.iter().map(assign).collect();
+        Self { layers, widest, pool_layers, windows: Windows::default(), state_bytes: 0 }
+    }
+
+    /// For a hybrid model: `None` is a recurrent layer with a state of `state_bytes`. The other layers must have the same
+    /// heads and their own KV.
+    pub fn hybrid(layers: &[Option<LayerAttention>], state_bytes: usize) -> Self {
+        let mut counts = [0; 2];
+        let assign = |layer: &Option<LayerAttention>| {
+            let group = usize::from(layer.is_none());
+            let index = counts[group];
+            counts[group] += 1;
+            (layer.map(|layer| LayerAttention { kv: index, ..layer }), KvLayer { group, index })
+        };
+        let assigned = layers.iter().map(assign).collect();
+        Self {
+            layers: assigned,
+            widest: widest(&layers.iter().flatten().copied().collect::<Vec<_>>()),
+            pool_layers: counts[0],
+            windows: Windows::default(),
+            state_bytes: counts[1] * state_bytes,
+        }
     }
 
     pub fn shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
         KvShape {
             layers: self.pool_layers as u32,
             kv_heads: self.widest.kv_heads as u32,
-            head_dim: self.widest.head_dim as u32,
+            head_dim: self.widest.stored_head_dim() as u32,
             block_tokens: block_tokens as u32,
             dtype,
         }
@@ -121,9 +245,16 @@ impl LayerGroups {
         self.windows
     }
 
-    /// Number of groups.
-    pub fn count(&self) -> usize {
-        1 + self.windows.groups
+    pub fn state_bytes(&self) -> usize {
+        self.state_bytes
+    }
+
+    /// The local groups in a pool of this [`shape`](Self::shape).
+    pub fn local(&self, shape: &KvShape) -> LocalGroups {
+        match self.state_bytes {
+            0 => LocalGroups::Windows(self.windows),
+            bytes => LocalGroups::State(bytes.div_ceil(shape.block_bytes())),
+        }
     }
 
     pub fn kv(&self, layer: usize) -> KvLayer {
@@ -132,7 +263,7 @@ impl LayerGroups {
 
     /// The layers of group 0, which exchange queries with creditors.
     pub fn pooled(&self) -> impl Iterator<Item = LayerAttention> + '_ {
-        self.layers.iter().filter(|(_, kv)| kv.group == 0).map(|(layer, _)| *layer)
+        self.layers.iter().filter(|(_, kv)| kv.group == 0).filter_map(|(layer, _)| *layer)
     }
 
     /// The position of `layer` in [`pooled`](Self::pooled), if it is there.
@@ -160,7 +291,7 @@ mod tests {
             let (kv_heads, head_dim) = if is_full(index) { full } else { window };
             let source = (0..=index.min(count - shared - 1)).rfind(|&other| is_full(other) == is_full(index));
             LayerAttention {
-                heads: AttentionShape { heads: 32, kv_heads, head_dim, scale: 1.0 },
+                heads: AttentionShape { heads: 32, kv_heads, head_dim, scale: 1.0, latent: None },
                 window: (!is_full(index)).then_some(1024),
                 kv: source.unwrap(),
             }
@@ -184,6 +315,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_recurrent_state_takes_whole_blocks_of_the_attention_layers() {
+        // Qwen3.5-9B: 8 of 32 layers attend.
+        let layers: Vec<_> =
+            model(32, 4, 0, [(4, 256); 2]).into_iter().map(|layer| layer.window.is_none().then_some(layer)).collect();
+        let groups = LayerGroups::hybrid(&layers, 4 * (32 * 128 * 128 + 3 * 8192));
+        let shape = groups.shape(16, KvDtype::Bf16);
+        assert_eq!((shape.token_bytes(), groups.local(&shape)), (8 * 4096, LocalGroups::State(101)));
+        assert_eq!([groups.kv(6), groups.kv(7)], [KvLayer { group: 1, index: 5 }, KvLayer::full(1)]);
+        assert!(groups.pooled().map(|layer| layer.kv).eq(0..8));
+    }
+
     proptest! {
         #[test]
         fn layers_overlap_only_if_they_share_kv(
@@ -197,7 +340,7 @@ mod tests {
             for (index, layer) in layers.iter().enumerate() {
                 let kv = groups.kv(index);
                 prop_assert_eq!(kv, groups.kv(layer.kv));
-                prop_assert!(kv.group < groups.count() && (kv.group == 0) == (single || layer.window.is_none()));
+                prop_assert!(kv.group <= groups.windows().groups && (kv.group == 0) == (single || layer.window.is_none()));
                 let (pool_layer, offset) = shape.locate(&layer.heads, kv.index).expect("inside the block");
                 let bytes = 2 * layer.heads.kv_width() * 16 * 2;
                 prop_assert!(offset + bytes <= shape.layer_bytes());

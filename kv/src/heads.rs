@@ -12,6 +12,9 @@ pub struct AttentionShape {
     pub head_dim: usize,
     /// Factor on the scores, usually 1/sqrt(head_dim).
     pub scale: f32,
+    /// Set for multi-head latent attention (MLA) in the absorbed form. There is one KV head and no separate value: the
+    /// first `latent` elements of a key are its value. An output head is padded with zeros to `head_dim`.
+    pub latent: Option<usize>,
 }
 
 impl AttentionShape {
@@ -20,9 +23,15 @@ impl AttentionShape {
         self.heads * self.head_dim
     }
 
-    /// Elements of all key (or value) heads of one row.
+    /// The head size by which a [`KvShape`](super::rblock::KvShape) counts. A layer of latents,
+    /// `[block_tokens, head_dim]`, is as large as the keys and values of a head of half the size.
+    pub const fn stored_head_dim(&self) -> usize {
+        if self.latent.is_some() { self.head_dim / 2 } else { self.head_dim }
+    }
+
+    /// Half the elements that one token stores.
     pub const fn kv_width(&self) -> usize {
-        self.kv_heads * self.head_dim
+        self.kv_heads * self.stored_head_dim()
     }
 
     /// Elements of a fused QKV row.

@@ -71,8 +71,7 @@ pub enum KvDtype {
     F16,
     /// IEEE single precision.
     F32,
-    /// 8-bit float E4M3, unscaled: half the memory of bf16,
-    /// three bits of mantissa, values cut off at 448.
+    /// 8-bit float E4M3: three bits of mantissa, and values clamped to ±448.
     Fp8,
 }
 
@@ -140,7 +139,7 @@ impl KvShape {
     /// For layer `index` of a group whose layers have these heads: its pool layer, and its byte offset in that layer of
     /// a block. `None` if the block has no such layer.
     pub fn locate(&self, heads: &AttentionShape, index: usize) -> Option<(usize, usize)> {
-        let (shape, packed) = self.with_heads(heads.kv_heads, heads.head_dim)?;
+        let (shape, packed) = self.with_heads(heads.kv_heads, heads.stored_head_dim())?;
         let (layer, part) = (index / packed as usize, index % packed as usize);
         (layer < self.layers as usize).then_some((layer, part * shape.layer_bytes()))
     }

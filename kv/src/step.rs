@@ -1,7 +1,7 @@
 //! A step's metadata: which tokens are computed, where their KV goes, and which
 //! KV they attend to. Made by the scheduler, taken by the device.
 
-use super::rblock::KvRun;
+use super::rblock::{BlockIndex, KvRun};
 
 /// Set in the token of a row that is known to the device alone: the rest is the row of
 /// logits from which it was chosen last (`Device::choose`).
@@ -34,6 +34,10 @@ pub struct AttnSeq {
 }
 
 /// The part of a [`StepInput`] that differs between layer groups.
+///
+/// For a recurrent state, a sequence's runs are the blocks that receive its state, optionally followed by as many blocks
+/// of a checkpoint. The rows start from zeros at position 0, from the checkpoint if its runs have the position of the
+/// first row, and otherwise from what the receiving blocks hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupInput {
     pub slots: Vec<RowSlot>,
@@ -46,6 +50,24 @@ impl GroupInput {
         self.slots.clear();
         self.seqs.clear();
         self.runs.clear();
+    }
+
+    /// Adds the rows of `seq`, which leave their recurrent state in `blocks`. `checkpoint` may be empty.
+    pub fn add_state(
+        &mut self,
+        seq: AttnSeq,
+        blocks: impl Iterator<Item = BlockIndex>,
+        checkpoint: impl Iterator<Item = BlockIndex>,
+    ) {
+        let run = self.runs.len();
+        self.runs.extend(blocks.chain(checkpoint).map(|block| KvRun { block, position: seq.position, tokens: 1 }));
+        let block = self.runs[run].block;
+        self.slots.extend((seq.position..seq.position + seq.rows).map(|position| RowSlot {
+            position,
+            block,
+            offset: 0,
+        }));
+        self.seqs.push(AttnSeq { run: run as u32, runs: (self.runs.len() - run) as u32, ..seq });
     }
 }
 
@@ -66,27 +88,16 @@ pub struct StepInput<'a> {
     pub decoding: u32,
     /// Rows whose logits are wanted, ascending.
     pub logit_rows: &'a [u32],
-    /// The sliding-window groups, from group 1.
-    pub windows: &'a [GroupInput],
+    /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state.
+    pub local_groups: &'a [GroupInput],
 }
 
 impl StepInput<'_> {
     /// The step as each layer group sees it.
     pub fn groups(&self) -> impl Iterator<Item = Self> + Clone {
-        let full = Self { windows: &[], ..*self };
-        let windows =
-            self.windows.iter().map(move |GroupInput { slots, seqs, runs }| Self { slots, seqs, runs, ..full });
-        std::iter::once(full).chain(windows)
-    }
-
-    /// Sliding-window groups for a step that is built without a scheduler: group `g` uses the blocks of group 0 plus
-    /// `g · stride`.
-    pub fn strided_windows(&self, groups: usize, stride: u32) -> Vec<GroupInput> {
-        let group = |shift: u32| GroupInput {
-            slots: self.slots.iter().map(|slot| RowSlot { block: slot.block + shift, ..*slot }).collect(),
-            seqs: self.seqs.to_vec(),
-            runs: self.runs.iter().map(|run| KvRun { block: run.block + shift, ..*run }).collect(),
-        };
-        (1..=groups as u32).map(|index| group(index * stride)).collect()
+        let full = Self { local_groups: &[], ..*self };
+        let local =
+            self.local_groups.iter().map(move |GroupInput { slots, seqs, runs }| Self { slots, seqs, runs, ..full });
+        std::iter::once(full).chain(local)
     }
 }

@@ -16,6 +16,7 @@ use crate::device::cuda::LendingOptions;
 use crate::device::tensor::DType;
 use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use crate::model::config::ModelConfig;
+use crate::model::kv_scales;
 use crate::model::load::ModelFiles;
 use crate::model::weights::{LayerParam, Param};
 use crate::node::device::DeviceName;
@@ -146,6 +147,9 @@ pub struct EngineOptions {
     /// loading.
     #[arg(long, env = "DISTKV_KV_DTYPE", value_enum, default_value_t, help_heading = "Memory")]
     pub kv_dtype: KvDtypeArg,
+    /// With --kv-dtype fp8, ignore the KV cache scales that a checkpoint was calibrated with.
+    #[arg(long, env = "DISTKV_NO_KV_SCALES", hide_short_help = true)]
+    pub no_kv_scales: bool,
     /// What sliding-window layers do with KV that has left their window [default: release on CPUs, keep on GPUs].
     #[arg(long, env = "DISTKV_SLIDING_WINDOW_KV", value_enum, help_heading = "Memory")]
     pub sliding_window_kv: Option<SlidingWindowKv>,
@@ -307,10 +311,17 @@ impl EngineOptions {
         }
         let weights = files.weights.get(Param::Layer(0, LayerParam::Down)).map(|tensor| tensor.dtype);
         let schedule = self.schedule(weights, files.config.mixture.is_some());
+        let mut config = self.with_kv_layout(&files.config).with_max_len(max_model_len);
+        if KvDtype::from(self.kv_dtype) == KvDtype::Fp8 && !self.no_kv_scales {
+            config.kv_scales = kv_scales::read(&config, &*files.weights).unwrap_or_else(|reason| {
+                tracing::warn!("the checkpoint's KV cache scales are not used, because {reason}");
+                Vec::new()
+            });
+        }
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
-            config: self.with_kv_layout(&files.config).with_max_len(max_model_len),
+            config,
             host_kv_bytes: 0,
             weights: Arc::clone(&files.weights),
             kv_dtype: self.kv_dtype.into(),

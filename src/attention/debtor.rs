@@ -264,6 +264,7 @@ impl Debtor {
             scale,
             windows,
             keys,
+            latent: layers.first().and_then(|layer| layer.heads.latent).map(|rank| rank as u32),
             max_rows: geometry.max_rows as u32,
             queries: geometry.dtype,
             partial_key: transport.remote_key(inbox_region)?,

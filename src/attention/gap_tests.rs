@@ -23,7 +23,7 @@ fn noise(count: usize, seed: u64) -> Vec<f32> {
 /// placed. For rows in a gap some lie behind the row: kernels mask by position.
 #[test]
 fn blocks_behind_a_row_are_not_attended_to() {
-    let shape = AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25 };
+    let shape = AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25, latent: None };
     let kv = KvShape { layers: 1, kv_heads: 2, head_dim: 16, block_tokens: 16, dtype: KvDtype::F32 };
     let pool = Arc::new(KvPool::new(kv, 8).unwrap());
     let mut values = noise(1 << 14, 3).into_iter().cycle();

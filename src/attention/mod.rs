@@ -12,7 +12,7 @@
 //! ```
 //!
 //! which is exact, associative and commutative up to rounding; it is done in
-//! f32 by [`Device::merge_partials`](crate::device::Device::merge_partials).
+//! f32 by [`Exchange::merge_partials`](crate::device::Exchange::merge_partials).
 //!
 //! The **debtor** ([`debtor::Debtor`], owned by the engine thread) sends each
 //! layer's queries to the **creditors** ([`creditor::Creditor`], a thread of

@@ -14,9 +14,10 @@ use crate::device::cpu::{CpuHolder, CpuOptions, Math};
 use crate::device::cuda::driver::{Event, Graph, Stream};
 use crate::device::cuda::{CudaDevice, CudaOptions, Element};
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
+use crate::device::prelude::*;
 use crate::device::{
-    AttentionShape, AttnSeq, Device, DeviceError, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope,
-    RowSlot, SlotBody, StepInput,
+    AttentionShape, AttnSeq, DeviceError, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope, RowSlot,
+    SlotBody, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -115,6 +116,7 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
         kv_heads: args.kv_heads,
         head_dim: args.head_dim,
         scale: 1.0 / (args.head_dim as f32).sqrt(),
+        latent: None,
     };
     let mut kv = KvShape {
         layers: 1,
@@ -191,9 +193,10 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     device.upload(&mut qkv, &work.queries(rows, shape.qkv_width()))?;
     let tokens = vec![0; rows];
     let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
-    let step = StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], windows: &[] };
+    let step =
+        StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], local_groups: &[] };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
-    device.begin_step(&rope, &step, &pool, &[])?;
+    device.begin_step(&rope.clone().into(), &step, &pool, &[])?;
     // Run once so that lazy initialization happens outside graph capture.
     device.attention(shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
     device.end_step()?;
@@ -223,7 +226,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
         opened => opened?,
     }
     device.begin_step(
-        &rope,
+        &rope.clone().into(),
         &step,
         &pool,
         &[LaneRows { creditor, rows: std::slice::from_ref(&all), peer_mapped: false }],

@@ -14,7 +14,8 @@ use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::CudaDevice;
 use crate::device::{self, Device, nvtx};
 use crate::engine::by_hand::ByHand;
-use crate::model::config::{Mixture, ModelConfig};
+use crate::model::config::{Mixer, Mixture, ModelConfig};
+use crate::model::load::ModelFiles;
 use crate::model::transformer::Transformer;
 use crate::model::weights::{LayerParam, Param};
 use crate::node::device::{DeviceName, EngineDevice};
@@ -75,7 +76,7 @@ where
     // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
     let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
     let blocks = (blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4);
-    parts.kv_bytes = Some(blocks * groups.count() * shape.block_bytes());
+    parts.kv_bytes = Some(groups.local(&shape).pool_blocks(blocks, batch) * shape.block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
     let rows = parts.schedule.max_rows;
     nvtx::open();
@@ -124,7 +125,7 @@ where
         report.latency(format!("prefill {prefill}"), times);
         report.figure(format!("prefill {prefill} median"), prefill as f64 / median, "tokens/s");
         report.figure(format!("prefill {prefill} best"), prefill as f64 / best.as_secs_f64(), "tokens/s");
-        report.figure(format!("prefill {prefill}"), flops(&config, prefill) / median / 1e12, "TFLOP/s");
+        report.figure(format!("prefill {prefill}"), flops(&files, prefill) / median / 1e12, "TFLOP/s");
     }
     let mut best = sweep(bench.device)?;
     for &depth in &args.depth {
@@ -167,22 +168,36 @@ fn checked_step<D: Device>(
 
 /// The key and value elements that one row reads in a context of `tokens` tokens.
 fn kv_elements(config: &ModelConfig, tokens: usize) -> usize {
-    let layers = (0..config.layers).map(|layer| config.layer_attention(layer));
-    layers
+    config
+        .attention_layers()
         .map(|layer| 2 * layer.heads.kv_width() * layer.window.map_or(tokens, |window| tokens.min(window as usize)))
         .sum()
 }
 
 /// FLOPs to prefill `tokens` tokens: two per weight and token in the linear layers, plus causal attention.
-fn flops(config: &ModelConfig, tokens: usize) -> f64 {
-    let shape = &config.attention;
+fn flops(ModelFiles { config, params, .. }: &ModelFiles, tokens: usize) -> f64 {
     let features = |layer| {
         let chosen = config.experts(layer).map_or(0, |mixture| mixture.routing.chosen * mixture.ffn);
         3 * (config.dense_ffn(layer) + chosen)
     };
     // The last layer's feed-forward runs for one token only.
     let features: usize = (0..config.layers - 1).map(features).sum();
-    let weights = config.hidden * (config.layers * (shape.qkv_width() + shape.q_width()) + features);
+    let is_mixer = |param: Param| {
+        use LayerParam as P;
+        let is_mlp = matches!(
+            param,
+            Param::Layer(_, P::Gate | P::Up | P::Down | P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
+        );
+        matches!(param, Param::Layer(..)) && param.is_linear() && !is_mlp
+    };
+    let mixers: usize =
+        params.all(config).filter(|(param, _)| is_mixer(*param)).map(|(_, (rows, cols))| rows * cols).sum();
+    let per_pair = |mixer: &Mixer| match mixer {
+        Mixer::Attention(_) => 4 * config.attention.q_width(),
+        Mixer::Latent { shape, .. } => 2 * shape.heads * (shape.qk_dim() + shape.value_dim),
+        Mixer::GatedDelta(_) => 0,
+    };
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
-    2.0 * weights as f64 * tokens as f64 + 4.0 * (config.layers * shape.q_width()) as f64 * pairs
+    2.0 * (mixers + config.hidden * features) as f64 * tokens as f64
+        + config.mixers.iter().map(per_pair).sum::<usize>() as f64 * pairs
 }

@@ -180,6 +180,7 @@ pub fn inspect(model: &ModelFiles) -> Value {
     let types: serde_json::Map<String, Value> =
         types.into_iter().map(|(name, (tensors, bytes))| (name, json!({"tensors": tensors, "bytes": bytes}))).collect();
     let windows = config.windows.iter().flatten().count();
+    let (groups, token_bytes) = (config.layer_groups(), config.kv_shape(1, KvDtype::Bf16).token_bytes());
     let rope = match &model.scaling {
         RopeScaling::Default => "default",
         RopeScaling::Linear { .. } => "linear",
@@ -216,8 +217,11 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "rope": rope,
         "sliding_layers": windows,
         "sliding_window": config.windows.iter().flatten().next(),
-        "kv_bytes_per_token": config.kv_bytes(1, 1, KvDtype::Bf16),
-        "kv_bytes_per_token_beyond_window": config.kv_shape(1, KvDtype::Bf16).token_bytes(),
+        "latent_rank": config.attention.latent,
+        "recurrent_layers": config.layers - config.attention_layers().count(),
+        "state_bytes": groups.state_bytes(),
+        "kv_bytes_per_token": token_bytes * (1 + groups.windows().groups),
+        "kv_bytes_per_token_beyond_window": token_bytes,
         "tokenizer": model.tokenizer.as_ref().map(|t| t.vocab_size()),
         "chat_template": model.chat.is_some(),
         "bos": config.bos,
@@ -252,7 +256,16 @@ fn print_report(report: &Value) {
         heads +=
             &format!("; full attention: {} KV heads, head dim {}", report["full_kv_heads"], report["full_head_dim"]);
     }
+    if number("latent_rank") > 0 {
+        heads = format!("{} heads, one latent of rank {}", report["heads"], report["latent_rank"]);
+    }
     line("attention", heads);
+    if number("recurrent_layers") > 0 {
+        line(
+            "recurrent",
+            format!("{} layers, {} per sequence", report["recurrent_layers"], bytes(number("state_bytes"))),
+        );
+    }
     let mut options = vec![format!("rope {}", report["rope"].as_str().unwrap_or_default())];
     for (name, text) in [
         ("tied_embeddings", "tied embeddings"),

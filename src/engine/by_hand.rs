@@ -10,8 +10,8 @@ use crate::kv::rblock::KvRun;
 use crate::model::sampler::{Sampler, SamplingParams};
 use crate::model::transformer::Transformer;
 
-/// Runs steps of sequences whose rBlocks are consecutive in an otherwise unused pool, of which each layer group
-/// has an equal part.
+/// Runs steps of sequences whose rBlocks are consecutive in an otherwise unused pool of
+/// [this size](crate::kv::groups::LocalGroups::pool_blocks).
 pub struct ByHand<'a, D: Device> {
     pub device: &'a mut D,
     model: &'a mut Transformer<D>,
@@ -73,7 +73,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             runs: &runs,
             decoding: 0,
             logit_rows: &[last],
-            windows: &[],
+            local_groups: &[],
         })
     }
 
@@ -98,7 +98,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             runs: &runs,
             decoding,
             logit_rows: &wanted,
-            windows: &[],
+            local_groups: &[],
         })
     }
 
@@ -109,9 +109,8 @@ impl<'a, D: Device> ByHand<'a, D> {
         let likeliest = sampler.device_params(0, vocab);
         let choices: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..likeliest }).collect();
         let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
-        let groups = self.model.groups();
-        let windows = input.strided_windows(groups.windows().groups, self.pool.blocks() / groups.count() as u32);
-        let input = &StepInput { windows: &windows, ..*input };
+        let local_groups = &self.model.groups().local(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
+        let input = &StepInput { local_groups, ..*input };
         let started = Instant::now();
         let _step = range(c"step");
         let pass = range(if input.decoding > 0 { c"decode" } else { c"prefill" });
@@ -144,7 +143,8 @@ const SLOW: Duration = Duration::from_millis(100);
 /// for autotuning or kernel loading.
 pub fn first_steps<D: Device>(device: &mut D, model: &mut Transformer<D>, pool: &KvPool, longest: usize) -> Result<()> {
     let started = Instant::now();
-    let longest = longest.min(pool.blocks() as usize / model.groups().count() * pool.shape().block_tokens as usize);
+    let blocks = model.groups().local(pool.shape()).full_blocks(pool.blocks() as usize, 1);
+    let longest = longest.min(blocks * pool.shape().block_tokens as usize);
     let mut steps = ByHand::new(device, model, pool, 1, 0);
     steps.decode(1, 0)?;
     let (mut tokens, mut took) = (1, steps.decode(1, 1)?);

@@ -11,7 +11,7 @@ use super::handle::{EngineStats, Output, Rejected, Request, Submit};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
 use crate::attention::exchange::ExchangeStats;
-use crate::kv::groups::Windows;
+use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 
 pub(super) struct Shared {
@@ -24,7 +24,7 @@ pub(super) struct Shared {
     /// If both are needed, `stats` is locked first.
     pub queue: Mutex<QueueLimit>,
     pub pool: Arc<KvPool>,
-    pub windows: Windows,
+    pub local_groups: LocalGroups,
     pub exchange: Arc<ExchangeStats>,
     pub lost: Lost,
 }
@@ -40,7 +40,7 @@ impl Shared {
 
     fn reach_tokens(&self) -> usize {
         let block_tokens = self.pool.shape().block_tokens as usize;
-        self.windows.longest(self.reach.load(Ordering::Relaxed), block_tokens) * block_tokens
+        self.local_groups.longest(self.reach.load(Ordering::Relaxed), block_tokens) * block_tokens
     }
 }
 

@@ -135,7 +135,7 @@ where
         (commands, inbox): (SyncSender<Command>, Receiver<Command>),
     ) -> Result<Running, DeviceError> {
         let (pool, draining, lost) = (parts.tiers.main.clone(), Arc::new(AtomicBool::new(false)), Lost::default());
-        let windows = parts.model.groups().windows();
+        let local_groups = parts.model.groups().local(pool.shape());
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
             stats: Mutex::default(),
@@ -144,7 +144,7 @@ where
             reach: AtomicUsize::new(pool.blocks() as usize),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
             pool: pool.clone(),
-            windows,
+            local_groups,
             exchange: parts.exchange,
             lost: lost.clone(),
         });
@@ -158,7 +158,7 @@ where
             model: parts.model,
             pool,
             iteration: Iteration::new(
-                scheduler.batch_invariant(config.batch_invariant).windows(windows),
+                scheduler.batch_invariant(config.batch_invariant).local_groups(local_groups),
                 config.schedule.move_blocks > 0,
             ),
             start: Instant::now(),
@@ -548,10 +548,10 @@ where
     }
 
     fn start_host_load(&mut self, load: Load) -> bool {
-        // Rows of other sequences would have to wait for the load too. With sliding windows, the blocks may be given
+        // Rows of other sequences would have to wait for the load too. With local groups, the blocks may be given
         // up again before the first step.
         let scheduler = &self.iteration.scheduler;
-        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && self.shared.windows.groups == 0;
+        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && self.shared.local_groups.count() == 0;
         let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap)) else { return false };
         self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
         true

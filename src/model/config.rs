@@ -2,7 +2,7 @@
 //! parsers (`hf`, `gguf`) reject unknown fields that could change the computation.
 
 use crate::device::experts::{Gating, Routing};
-use crate::device::{AttentionShape, LayerAttention, QueryScaling, Rope};
+use crate::device::{AttentionShape, DeltaShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope};
 use crate::kv::groups::LayerGroups;
 use crate::kv::rblock::{KvDtype, KvShape};
 
@@ -36,6 +36,55 @@ pub enum Family {
     /// GLM-4.5, GLM-4.5-Air and GLM-4.6.
     Glm4Moe,
     GptOss,
+    Olmo2,
+    Olmo3,
+    SmolLm3,
+    Qwen3Next,
+    /// Qwen3.5 and Qwen3.6, dense (text model only).
+    Qwen35,
+    Qwen35Moe,
+    DeepseekV2,
+    /// DeepSeek-V3, DeepSeek-R1 and Kimi K2.
+    DeepseekV3,
+    /// Mistral Small 4 (text model only).
+    Mistral4,
+}
+
+/// How a layer mixes tokens.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Mixer {
+    /// With the heads of [`ModelConfig::layer_attention`].
+    Attention(AttentionKind),
+    /// Multi-head latent attention. With `query_rank`, queries too pass through a bottleneck of that size.
+    Latent { shape: LatentShape, query_rank: Option<usize> },
+    /// A recurrent layer, which stores no KV.
+    GatedDelta(DeltaShape),
+}
+
+impl Mixer {
+    /// Llama's attention.
+    pub const ATTENTION: Self = Self::Attention(AttentionKind::PLAIN);
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AttentionKind {
+    /// False for a layer without position encoding (NoPE).
+    pub rope: bool,
+    /// The Q projection also yields a sigmoid gate for each head's output.
+    pub gated: bool,
+    /// QK-norm normalizes all heads as one vector.
+    pub norm_spans_heads: bool,
+}
+
+impl AttentionKind {
+    pub const PLAIN: Self = Self { rope: true, gated: false, norm_spans_heads: false };
+}
+
+/// A layer stores its keys and values divided by these powers of two, so that they fit the range of FP8.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct KvScales {
+    pub key: f32,
+    pub value: f32,
 }
 
 /// Configuration of the mixture-of-experts (MoE) layers.
@@ -50,11 +99,11 @@ pub struct Mixture {
     /// Gated activation function of the experts.
     pub gating: Gating,
     /// Number of leading layers that have a dense MLP instead of experts.
-    pub plain_layers: usize,
+    pub dense_layers: usize,
     /// Intermediate size of the shared expert, which processes every token; 0 if there is none.
     pub shared: usize,
     /// The shared expert and the routed experts have separate pre- and post-norms (Gemma 4).
-    pub apart: bool,
+    pub parallel: bool,
 }
 
 /// Dimensions of the per-layer input embeddings (Gemma 3n and 4).
@@ -66,7 +115,7 @@ pub struct TokenInputs {
     pub vocab: usize,
 }
 
-/// Family-specific deviations from the Llama architecture.
+/// Deviations from the Llama architecture that the loader turns into weights and layer settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Extras {
     /// Multiplier of the token embeddings.
@@ -83,7 +132,7 @@ pub struct Extras {
     /// longer.
     pub short_rope: Option<(usize, Rope)>,
     /// Position-dependent query scaling for long contexts (Llama 4 style).
-    pub growth: Option<QueryScaling>,
+    pub query_scaling: Option<QueryScaling>,
     /// Head configuration of the full-attention layers, if it differs from [`ModelConfig::attention`].
     pub full_heads: Option<AttentionShape>,
     /// Number of trailing layers without their own KV. Each attends to the KV of the last layer that has KV and the
@@ -112,7 +161,7 @@ impl Default for Extras {
             norm_offset: 0.0,
             local_rope: None,
             short_rope: None,
-            growth: None,
+            query_scaling: None,
             full_heads: None,
             shared_kv: 0,
             wide_ffn: false,
@@ -137,11 +186,13 @@ impl Extras {
     }
 }
 
-/// A decoder-only transformer: pre-norm, RMSNorm, GQA with RoPE, gated MLP.
+/// A decoder-only model: a list of layers, each a [`Mixer`] and a feed-forward block with RMSNorms.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelConfig {
     pub family: Family,
     pub layers: usize,
+    /// One for each layer.
+    pub mixers: Vec<Mixer>,
     /// Size of the residual stream.
     pub hidden: usize,
     /// Attention heads; see [`layer_attention`](Self::layer_attention).
@@ -166,6 +217,8 @@ pub struct ModelConfig {
     pub eos: Vec<u32>,
     pub bos: Option<u32>,
     pub extras: Extras,
+    /// One entry for each layer, or none; see [`kv_scales`](super::kv_scales).
+    pub kv_scales: Vec<KvScales>,
 }
 
 impl ModelConfig {
@@ -196,6 +249,38 @@ impl ModelConfig {
         LayerAttention { heads, window, kv: kv.expect("every KV-sharing layer has a source layer") }
     }
 
+    /// The layers that attend.
+    pub fn attention_layers(&self) -> impl Iterator<Item = LayerAttention> + '_ {
+        self.attention_by_layer().flatten()
+    }
+
+    fn attention_by_layer(&self) -> impl Iterator<Item = Option<LayerAttention>> + '_ {
+        let attends = |layer: usize| !matches!(self.mixers[layer], Mixer::GatedDelta(_));
+        (0..self.layers).map(move |layer| attends(layer).then(|| self.layer_attention(layer)))
+    }
+
+    /// The shape of the recurrent layers of a hybrid model.
+    pub fn delta_shape(&self) -> Option<DeltaShape> {
+        self.mixers.iter().find_map(|mixer| if let Mixer::GatedDelta(shape) = mixer { Some(*shape) } else { None })
+    }
+
+    /// The distinct RoPEs of the layers, and the index of each layer's among them.
+    pub fn position_encoding(&self) -> (PositionEncoding, Vec<usize>) {
+        let (mut ropes, none) = (Vec::new(), Rope { inv_freq: Vec::new(), ..self.rope });
+        let index = |layer: usize| {
+            let rope = match self.mixers[layer] {
+                Mixer::Attention(AttentionKind { rope: false, .. }) => &none,
+                _ => self.extras.local_rope.as_ref().filter(|_| self.window(layer).is_some()).unwrap_or(&self.rope),
+            };
+            if !ropes.contains(rope) {
+                ropes.push(rope.clone());
+            }
+            ropes.iter().position(|known| known == rope).expect("it was just added")
+        };
+        let indices = (0..self.layers).map(index).collect();
+        (PositionEncoding { ropes, query_scaling: self.extras.query_scaling }, indices)
+    }
+
     /// Specializes the configuration for sequences of up to `tokens` tokens.
     pub fn with_max_len(&self, tokens: usize) -> Self {
         let mut config = self.clone();
@@ -203,13 +288,14 @@ impl ModelConfig {
             config.rope = rope;
         }
         // Position-dependent query scaling has no effect within the original context length.
-        config.extras.growth = config.extras.growth.filter(|growth| tokens > growth.interval as usize);
+        config.extras.query_scaling =
+            config.extras.query_scaling.filter(|query_scaling| tokens > query_scaling.interval as usize);
         config
     }
 
     /// Returns the MoE configuration if `layer` is a MoE layer.
     pub fn experts(&self, layer: usize) -> Option<&Mixture> {
-        self.mixture.as_ref().filter(|mixture| layer >= mixture.plain_layers)
+        self.mixture.as_ref().filter(|mixture| layer >= mixture.dense_layers)
     }
 
     /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.
@@ -219,7 +305,11 @@ impl ModelConfig {
     }
 
     pub fn layer_groups(&self) -> LayerGroups {
-        let layers: Vec<_> = (0..self.layers).map(|layer| self.layer_attention(layer)).collect();
+        if let Some(shape) = self.delta_shape() {
+            let layers: Vec<_> = self.attention_by_layer().collect();
+            return LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>());
+        }
+        let layers: Vec<_> = self.attention_layers().collect();
         if self.extras.keeps_all_kv { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) }
     }
 
@@ -228,9 +318,10 @@ impl ModelConfig {
         self.layer_groups().shape(block_tokens, dtype)
     }
 
-    /// Size of a pool that holds `tokens` tokens in all layers, so that any sequences of that total length fit.
+    /// Size of a pool that holds `tokens` tokens in all layers, so that any sequences of that total length fit. A
+    /// hybrid model gets room for one sequence's state and checkpoint; further states take the place of tokens.
     pub fn kv_bytes(&self, tokens: usize, block_tokens: usize, dtype: KvDtype) -> usize {
         let shape = self.kv_shape(block_tokens, dtype);
-        shape.blocks_for(tokens) * self.layer_groups().count() * shape.block_bytes()
+        self.layer_groups().local(&shape).pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes()
     }
 }

@@ -1,9 +1,19 @@
 //! The feed-forward block of a layer: a dense MLP or a mixture of experts (MoE).
 
-use crate::device::experts::{Experts, Gating};
-use crate::device::{self, Device, Norm};
+use crate::device::Device;
+use crate::device::experts::{Expert, Experts, Gating};
 
-pub enum FeedForward<D: Device> {
+use super::buffers::{Buffers, Slot};
+use super::config::Mixture;
+use super::layer::{Input, Projection, Stream};
+use super::loader::{LoadError, Loader, NormWeights};
+use super::owned::OwnedTensor;
+use super::weights::{LayerParam as P, Param};
+
+/// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.
+const GATE_COPIES: usize = 32;
+
+pub(super) enum FeedForward<D: Device> {
     Dense(DenseMlp<D>),
     /// Routed experts and an optional shared expert.
     Experts(Box<Experts<D::Matrix, D::Vector>>, Option<DenseMlp<D>>),
@@ -12,7 +22,18 @@ pub enum FeedForward<D: Device> {
 }
 
 impl<D: Device> FeedForward<D> {
-    /// Returns true if the preceding RMSNorm can be fused with [`Device::linear_add_norm`]: the block's input must go
+    pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Self, LoadError> {
+        Ok(match loader.config.experts(layer) {
+            None => Self::Dense(DenseMlp::load(loader, layer, Some(P::MlpPostNorm))?),
+            Some(mixture) if mixture.parallel => Self::Parallel(Box::new(ParallelMoe::load(loader, layer, mixture)?)),
+            Some(mixture) => {
+                let shared = (mixture.shared > 0).then(|| DenseMlp::load(loader, layer, None)).transpose()?;
+                Self::Experts(Box::new(load_experts(loader, layer, mixture)?), shared)
+            }
+        })
+    }
+
+    /// Returns true if the preceding RMSNorm can be fused into the linear layer before it: the block's input must go
     /// only to linear layers that the small-batch kernels support (a MoE router needs a multiple of 4 experts).
     pub fn accepts_fused_norm(&self) -> bool {
         match self {
@@ -21,121 +42,159 @@ impl<D: Device> FeedForward<D> {
             Self::Experts(..) | Self::Parallel(_) => false,
         }
     }
+
+    /// Adds the block's output to the residual stream, and reads that for the `next` block.
+    pub fn run(
+        &self,
+        device: &mut D,
+        stream: &mut Stream<'_, D>,
+        scratch: &mut Buffers<D>,
+        next: Option<Input<'_, D>>,
+    ) {
+        match self {
+            Self::Dense(dense) => {
+                let activated = dense.activate(device, stream, scratch);
+                return dense.down.add(device, activated, stream, next);
+            }
+            Self::Experts(experts, shared) => {
+                device.experts(stream.normed, stream.normed, stream.rows, experts, stream.residual);
+                if let Some(shared) = shared {
+                    let activated = shared.activate(device, stream, scratch);
+                    shared.down.add(device, activated, stream, None);
+                }
+            }
+            Self::Parallel(parallel) => parallel.run(device, stream, scratch),
+        }
+        next.into_iter().for_each(|next| next.read(device, stream));
+    }
 }
 
 /// A gated MLP.
-pub struct DenseMlp<D: Device> {
-    pub width: usize,
-    pub gate_up: D::Matrix,
-    pub gate_up_bias: Option<D::Vector>,
-    pub down: D::Matrix,
-    pub down_bias: Option<D::Vector>,
+pub(super) struct DenseMlp<D: Device> {
+    gate_up: D::Matrix,
+    gate_up_bias: Option<D::Vector>,
+    gating: Gating,
+    /// The gate and up projections, and their activation.
+    slots: [Slot; 2],
+    /// A sigmoid gate on the output, and its buffer.
+    output_gate: Option<(D::Matrix, Slot)>,
+    down: Projection<D>,
 }
 
-/// A dense MLP in parallel with routed experts; each branch has its own norms.
-pub struct ParallelMoe<D: Device> {
-    pub dense: DenseMlp<D>,
-    pub dense_post_norm: D::Vector,
-    pub experts: Experts<D::Matrix, D::Vector>,
-    pub router_norm: D::Vector,
-    pub experts_norm: D::Vector,
-    pub experts_post_norm: D::Vector,
-}
-
-/// Activations between the two matmuls of a dense MLP.
-pub struct MlpBuffers<D: Device> {
-    width: usize,
-    gate_up: D::Buffer,
-    activated: D::Buffer,
-}
-
-/// Scratch buffers of [`ParallelMoe`].
-struct ParallelMoeBuffers<D: Device> {
-    router_input: D::Buffer,
-    experts: D::Buffer,
-    sum: D::Buffer,
-}
-
-/// Feed-forward activations, shared by all layers.
-pub struct Scratch<D: Device> {
-    /// One entry per distinct intermediate size.
-    mlp_buffers: Vec<MlpBuffers<D>>,
-    parallel_moe: Option<ParallelMoeBuffers<D>>,
-}
-
-impl<D: Device> Scratch<D> {
-    /// Allocates the buffers that `layers` need for steps of up to `rows` rows.
-    pub fn new<'a>(
-        device: &mut D,
-        layers: impl Iterator<Item = &'a FeedForward<D>>,
-        rows: usize,
-        hidden: usize,
-    ) -> device::Result<Self>
-    where
-        D: 'a,
-    {
-        let mut scratch = Self { mlp_buffers: Vec::new(), parallel_moe: None };
-        for layer in layers {
-            let dense = match layer {
-                FeedForward::Dense(dense) | FeedForward::Experts(_, Some(dense)) => dense,
-                FeedForward::Experts(_, None) => continue,
-                FeedForward::Parallel(parallel) => {
-                    if scratch.parallel_moe.is_none() {
-                        let (experts, sum) = (device.buffer_f32(rows, hidden)?, device.buffer_f32(rows, hidden)?);
-                        scratch.parallel_moe =
-                            Some(ParallelMoeBuffers { router_input: device.buffer(rows, hidden)?, experts, sum });
-                    }
-                    &parallel.dense
-                }
-            };
-            let width = dense.width;
-            if !scratch.mlp_buffers.iter().any(|mlp_buffers| mlp_buffers.width == width) {
-                let (gate_up, activated) = (device.buffer(rows, 2 * width)?, device.buffer(rows, width)?);
-                scratch.mlp_buffers.push(MlpBuffers { width, gate_up, activated });
-            }
-        }
-        Ok(scratch)
+impl<D: Device> DenseMlp<D> {
+    fn load(loader: &mut Loader<'_, D>, layer: usize, post_norm: Option<P>) -> Result<Self, LoadError> {
+        let (at, width) = (|param| Param::Layer(layer, param), loader.config.dense_ffn(layer));
+        let copies = GATE_COPIES.min(1 << width.trailing_zeros());
+        let output_gate = loader.has(at(P::SharedGate)).then(|| {
+            let rows = vec![std::ops::Range { start: 0, end: 1 }; copies];
+            loader.load(&[at(P::SharedGate)], |device, gate| {
+                device.load_matrix(&[OwnedTensor::gather(&gate[0], &rows).view()])
+            })
+        });
+        Ok(Self {
+            gate_up: loader.matrix(&[at(P::Gate), at(P::Up)])?,
+            gate_up_bias: loader.optional(&[at(P::GateBias), at(P::UpBias)])?,
+            gating: if loader.config.extras.gelu { Gating::Gelu } else { Gating::Silu },
+            slots: [loader.scratch.buffer("gate and up", 2 * width), loader.scratch.buffer("activated", width)],
+            output_gate: output_gate.transpose()?.map(|gate| (gate, loader.scratch.buffer("output gate", copies))),
+            down: Projection::load(loader, [P::Down, P::DownBias].map(at), post_norm.map(at))?,
+        })
     }
 
-    /// Runs the gate/up projection and the gated activation; returns the input of the down projection.
-    pub fn gated(&mut self, device: &mut D, rows: usize, x: &D::Buffer, dense: &DenseMlp<D>, gelu: bool) -> &D::Buffer {
-        let mlp_buffers = self.mlp_buffers.iter_mut().find(|mlp_buffers| mlp_buffers.width == dense.width);
-        let MlpBuffers { gate_up, activated, .. } = mlp_buffers.expect("every MLP size has buffers");
-        let bias = dense.gate_up_bias.as_ref();
-        if gelu {
-            device.linear(x, rows, &dense.gate_up, bias, gate_up);
-            device.glu(gate_up, rows, Gating::Gelu, activated);
+    /// Returns the input of the down projection.
+    fn activate<'a>(&self, device: &mut D, stream: &Stream<'_, D>, scratch: &'a mut Buffers<D>) -> &'a D::Buffer {
+        let (x, rows, bias) = (&*stream.normed, stream.rows, self.gate_up_bias.as_ref());
+        let [gate_up, activated] = scratch.get(self.slots);
+        if self.gating == Gating::Silu {
+            device.linear_swiglu(x, rows, &self.gate_up, bias, gate_up, activated);
         } else {
-            device.linear_swiglu(x, rows, &dense.gate_up, bias, gate_up, activated);
+            device.linear(x, rows, &self.gate_up, bias, gate_up);
+            device.glu(gate_up, rows, self.gating, activated);
         }
+        if let Some((weight, slot)) = &self.output_gate {
+            let [gate, activated] = scratch.get([*slot, self.slots[1]]);
+            device.linear(x, rows, weight, None, gate);
+            device.sigmoid_gate(gate, rows, activated);
+        }
+        let [activated] = scratch.get([self.slots[1]]);
         activated
     }
 }
 
+fn load_experts<D: Device>(
+    loader: &mut Loader<'_, D>,
+    layer: usize,
+    mixture: &Mixture,
+) -> Result<Experts<D::Matrix, D::Vector>, LoadError> {
+    let at = |param| Param::Layer(layer, param);
+    let mut experts = Vec::with_capacity(mixture.experts);
+    for e in 0..mixture.experts as u32 {
+        experts.push(Expert {
+            gate_up: loader
+                .load(&[at(P::ExpertGate(e)), at(P::ExpertUp(e))], |device, parts| device.load_expert(layer, parts))?,
+            down: loader.load(&[at(P::ExpertDown(e))], |device, parts| device.load_expert(layer, parts))?,
+            gate_up_bias: loader.optional(&[at(P::ExpertGateBias(e)), at(P::ExpertUpBias(e))])?,
+            down_bias: loader.optional(&[at(P::ExpertDownBias(e))])?,
+        });
+    }
+    let experts = Experts {
+        router: loader.matrix(&[at(P::Router)])?,
+        router_bias: loader.optional(&[at(P::RouterBias)])?,
+        correction: loader.optional(&[at(P::RouterCorrection)])?,
+        scales: loader.optional(&[at(P::ExpertScales)])?,
+        experts,
+        gating: mixture.gating,
+        routing: mixture.routing,
+    };
+    loader.device.reserve_experts(loader.rows, &experts)?;
+    Ok(experts)
+}
+
+/// A dense MLP in parallel with routed experts; each branch has its own norms.
+pub(super) struct ParallelMoe<D: Device> {
+    dense: DenseMlp<D>,
+    dense_post_norm: NormWeights<D>,
+    experts: Experts<D::Matrix, D::Vector>,
+    router_norm: NormWeights<D>,
+    experts_norm: NormWeights<D>,
+    experts_post_norm: NormWeights<D>,
+    /// Of the branches' sum.
+    post_norm: NormWeights<D>,
+    /// The router's input, the experts' output, and the sum.
+    slots: [Slot; 3],
+}
+
 impl<D: Device> ParallelMoe<D> {
-    /// Sums the outputs of the dense MLP and the experts, applies the `post` norm, and adds the result to `residual`.
-    /// `normed` holds the dense MLP's input and is overwritten.
-    pub fn run(
-        &self,
-        device: &mut D,
-        rows: usize,
-        post: Norm<'_, D::Vector>,
-        scratch: &mut Scratch<D>,
-        normed: &mut D::Buffer,
-        residual: &mut D::Buffer,
-    ) {
-        let norm = |weight| Norm { weight, eps: post.eps };
-        let activated = scratch.gated(device, rows, normed, &self.dense, true);
-        device.linear(activated, rows, &self.dense.down, self.dense.down_bias.as_ref(), normed);
-        let ParallelMoeBuffers { router_input, experts, sum } =
-            scratch.parallel_moe.as_mut().expect("parallel MoE buffers are allocated");
+    fn load(loader: &mut Loader<'_, D>, layer: usize, mixture: &Mixture) -> Result<Self, LoadError> {
+        let (at, hidden, plan) = (|param| Param::Layer(layer, param), loader.config.hidden, &mut loader.scratch);
+        Ok(Self {
+            slots: [
+                plan.buffer("router input", hidden),
+                plan.buffer_f32("experts", hidden),
+                plan.buffer_f32("sum", hidden),
+            ],
+            dense: DenseMlp::load(loader, layer, None)?,
+            dense_post_norm: loader.norm(at(P::PlainPostNorm), 1.0)?,
+            experts: load_experts(loader, layer, mixture)?,
+            router_norm: loader.norm(at(P::RouterNorm), (hidden as f32).sqrt().recip())?,
+            experts_norm: loader.norm(at(P::ExpertsNorm), 1.0)?,
+            experts_post_norm: loader.norm(at(P::ExpertsPostNorm), 1.0)?,
+            post_norm: loader.norm(at(P::MlpPostNorm), 1.0)?,
+        })
+    }
+
+    fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
+        let activated = self.dense.activate(device, stream, scratch);
+        let (rows, Stream { residual, normed, .. }) = (stream.rows, stream);
+        device.linear(activated, rows, &self.dense.down.weight, self.dense.down.bias.as_ref(), normed);
+        let [router_input, experts, sum] = scratch.get(self.slots);
         device.scale(sum, rows, 0.0);
-        device.add_normed(normed, rows, norm(&self.dense_post_norm), sum);
-        device.rms_norm(residual, rows, norm(&self.router_norm), router_input);
-        device.rms_norm(residual, rows, norm(&self.experts_norm), normed);
+        device.add_normed(normed, rows, self.dense_post_norm.view(), sum);
+        device.rms_norm(residual, rows, self.router_norm.view(), router_input);
+        device.rms_norm(residual, rows, self.experts_norm.view(), normed);
         device.scale(experts, rows, 0.0);
         device.experts(normed, router_input, rows, &self.experts, experts);
-        device.add_normed(experts, rows, norm(&self.experts_post_norm), sum);
-        device.add_normed(sum, rows, post, residual);
+        device.add_normed(experts, rows, self.experts_post_norm.view(), sum);
+        device.add_normed(sum, rows, self.post_norm.view(), residual);
     }
 }

@@ -85,6 +85,11 @@ impl<'a> Fields<'a> {
         self.typed(name, &expected, |v| usize::try_from(as_integer(v)?).ok().filter(|n| (1..=limit).contains(n)))
     }
 
+    /// Reads an integer in `0..=limit`.
+    pub fn count_or_zero(&self, name: &str, limit: usize) -> Result<Option<usize>> {
+        if self.raw(name).and_then(as_integer) == Some(0) { Ok(Some(0)) } else { self.count(name, limit) }
+    }
+
     pub fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
         value.ok_or_else(|| self.error(name, "the field is missing"))
     }

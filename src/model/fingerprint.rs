@@ -7,10 +7,10 @@ use std::sync::Arc;
 use rayon::prelude::*;
 
 use crate::device::disk::Stored;
-use crate::device::experts::{Gating, Routing};
+use crate::device::experts::{ExpertGroups, Gating, Routing};
 use crate::device::tensor::{RawTensor, Scales};
-use crate::device::{AttentionShape, QueryScaling, Rope};
-use crate::model::config::{Extras, Family, Mixture, ModelConfig, TokenInputs};
+use crate::device::{AttentionShape, DeltaShape, LatentShape, QueryScaling, Rope};
+use crate::model::config::{AttentionKind, Extras, Family, KvScales, Mixer, Mixture, ModelConfig, TokenInputs};
 use crate::model::params::possible_params;
 use crate::model::weights::{RepackInput, WeightSource};
 
@@ -22,6 +22,19 @@ const CRC_BYTES: usize = 64 << 10;
 pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("distkv model config v1");
     config.feed(&mut hasher);
+    // Settings that the first release lacked are appended only where they are used, so that its caches stay valid.
+    if config.mixers.iter().any(|mixer| *mixer != Mixer::ATTENTION) {
+        "mixers".feed(&mut hasher);
+        config.mixers.feed(&mut hasher);
+    }
+    if let Some(groups) = config.mixture.as_ref().and_then(|mixture| mixture.routing.groups) {
+        "expert groups".feed(&mut hasher);
+        groups.feed(&mut hasher);
+    }
+    if !config.kv_scales.is_empty() {
+        "kv scales".feed(&mut hasher);
+        config.kv_scales.feed(&mut hasher);
+    }
     *hasher.finalize().as_bytes()
 }
 
@@ -134,12 +147,13 @@ macro_rules! feed_numbers {
     )*};
 }
 
-/// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error.
+/// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error; [`hash_config`]
+/// covers the ones after a semicolon.
 macro_rules! feed_structs {
-    ($($type:ty { $($field:ident),* })*) => {$(
+    ($($type:ty { $($field:ident),* $(; $($later:ident),*)? })*) => {$(
         impl Feed for $type {
             fn feed(&self, hasher: &mut blake3::Hasher) {
-                let Self { $($field),* } = self;
+                let Self { $($field,)* $($($later: _),*)? } = self;
                 $($field.feed(hasher);)*
             }
         }
@@ -172,24 +186,48 @@ feed_numbers! {
         Family::Glm4Moe => 12,
         Family::GptOss => 13,
         Family::Granite4 => 14,
+        Family::Olmo2 => 15,
+        Family::Olmo3 => 16,
+        Family::SmolLm3 => 17,
+        Family::Qwen3Next => 18,
+        Family::Qwen35 => 19,
+        Family::Qwen35Moe => 20,
+        Family::DeepseekV2 => 21,
+        Family::DeepseekV3 => 22,
+        Family::Mistral4 => 23,
     };
 }
 
 feed_structs! {
     ModelConfig {
         family, layers, hidden, attention, ffn, mixture, vocab, norm_eps, rope, max_positions, tied_embeddings, windows,
-        eos, bos, extras
+        eos, bos, extras; mixers, kv_scales
     }
     Extras {
-        embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, growth, full_heads, shared_kv,
+        embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
         wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv
     }
-    AttentionShape { heads, kv_heads, head_dim, scale }
-    Mixture { experts, ffn, routing, gating, plain_layers, shared, apart }
-    Routing { chosen, logistic, normalised, scale }
+    AttentionShape { heads, kv_heads, head_dim, scale; latent }
+    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel }
+    Routing { chosen, logistic, normalised, scale; groups }
     Rope { inv_freq, magnitude, interleaved }
     QueryScaling { beta, interval }
     TokenInputs { width, vocab }
+    AttentionKind { rope, gated, norm_spans_heads }
+    LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
+    DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads }
+    ExpertGroups { count, chosen, by_top_two }
+    KvScales { key, value }
+}
+
+impl Feed for Mixer {
+    fn feed(&self, hasher: &mut blake3::Hasher) {
+        match *self {
+            Self::Attention(kind) => (0u32, kind).feed(hasher),
+            Self::Latent { shape, query_rank } => (1u32, (shape, query_rank)).feed(hasher),
+            Self::GatedDelta(shape) => (2u32, shape).feed(hasher),
+        }
+    }
 }
 
 impl Feed for Scales<'_> {
@@ -245,17 +283,19 @@ mod tests {
         ModelConfig {
             family: Family::Llama,
             layers: 1,
+            mixers: vec![Mixer::ATTENTION],
+            kv_scales: Vec::new(),
             hidden: 8,
-            attention: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4, scale: 0.5 },
+            attention: AttentionShape { heads: 2, kv_heads: 1, head_dim: 4, scale: 0.5, latent: None },
             ffn: 16,
             mixture: Some(Mixture {
                 experts: 4,
                 ffn: 32,
-                routing: Routing { chosen: 2, logistic: false, normalised: true, scale: 1.5 },
+                routing: Routing { chosen: 2, logistic: false, normalised: true, scale: 1.5, groups: None },
                 gating: Gating::Clamped,
-                plain_layers: 0,
+                dense_layers: 0,
                 shared: 3,
-                apart: false,
+                parallel: false,
             }),
             vocab: 100,
             norm_eps: 1e-5,
@@ -266,7 +306,7 @@ mod tests {
             eos: vec![2],
             bos: None,
             extras: Extras {
-                growth: Some(QueryScaling { beta: 0.1, interval: 16 }),
+                query_scaling: Some(QueryScaling { beta: 0.1, interval: 16 }),
                 token_inputs: Some(TokenInputs { width: 5, vocab: 6 }),
                 ..Extras::default()
             },
@@ -306,13 +346,19 @@ mod tests {
 
     #[test]
     fn configurations_have_different_hashes() {
-        let edits: [fn(&mut ModelConfig); 7] = [
+        let edits: [fn(&mut ModelConfig); 10] = [
+            |config| config.mixers = vec![Mixer::Attention(AttentionKind { rope: false, ..AttentionKind::PLAIN })],
+            |config| config.kv_scales = vec![KvScales { key: 0.5, value: 1.0 }],
+            |config| {
+                config.mixture.as_mut().unwrap().routing.groups =
+                    Some(ExpertGroups { count: 2, chosen: 1, by_top_two: true })
+            },
             |_| {},
             |config| config.rope.inv_freq[1] = 0.01f32.next_up(),
             |config| config.rope.interleaved = true,
             |config| config.windows = vec![None],
             |config| config.extras.local_rope = Some(config.rope.clone()),
-            |config| config.extras.growth = Some(QueryScaling { beta: 0.1, interval: 17 }),
+            |config| config.extras.query_scaling = Some(QueryScaling { beta: 0.1, interval: 17 }),
             |config| config.bos = config.eos.pop(),
         ];
         let hashes = edits.map(|edit| {

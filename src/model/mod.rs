@@ -1,5 +1,6 @@
 //! Models: configuration, weights, tokenizer, chat template, transformer, sampler and structured output.
 
+mod buffers;
 pub mod chat;
 pub mod config;
 pub mod error;
@@ -9,9 +10,13 @@ pub mod fingerprint;
 mod forward;
 pub mod gguf;
 pub mod hf;
+pub mod kv_scales;
 mod layer;
 pub mod load;
+mod loader;
 pub mod mapping;
+mod mixer;
+mod owned;
 pub mod params;
 mod per_layer_inputs;
 pub mod rope;

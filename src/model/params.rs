@@ -2,7 +2,7 @@
 
 use crate::device::disk::Stored;
 use crate::device::tensor::RawTensor;
-use crate::model::config::ModelConfig;
+use crate::model::config::{AttentionKind, Mixer, ModelConfig};
 use crate::model::mapping::Mapping;
 use crate::model::safetensors::{Naming, Packing};
 use crate::model::weights::{LayerParam, Param};
@@ -20,6 +20,12 @@ pub struct OptionalParams {
     pub qk_norm: bool,
     /// RMSNorm of the attention and MLP outputs.
     pub post_norms: bool,
+    /// The mixer and the MLP read the residual stream without a norm (OLMo).
+    pub no_pre_norms: bool,
+    /// A sigmoid gate on the shared expert.
+    pub shared_gate: bool,
+    /// A delta net has [`LayerParam::DeltaQkvz`] and [`LayerParam::DeltaBa`] instead of four projections.
+    pub grouped_delta_inputs: bool,
     /// Bias on the router scores, used only to select experts (`e_score_correction_bias`).
     pub router_correction: bool,
     /// Biases of the router and the experts.
@@ -34,7 +40,7 @@ pub struct OptionalParams {
     pub packing: Packing,
 }
 
-/// A layer's parameters, except the per-expert ones.
+/// A layer's parameters in the first release, except the per-expert ones.
 const LAYER_PARAMS: [LayerParam; 33] = [
     LayerParam::AttentionNorm,
     LayerParam::Q,
@@ -71,6 +77,27 @@ const LAYER_PARAMS: [LayerParam; 33] = [
     LayerParam::InputPostNorm,
 ];
 
+/// The parameters that were added since. Append new ones.
+const LATER_PARAMS: &[LayerParam] = &[
+    LayerParam::SharedGate,
+    LayerParam::QDown,
+    LayerParam::QDownNorm,
+    LayerParam::KvDown,
+    LayerParam::KvDownNorm,
+    LayerParam::KvUp,
+    LayerParam::DeltaQkv,
+    LayerParam::DeltaZ,
+    LayerParam::DeltaB,
+    LayerParam::DeltaA,
+    LayerParam::DeltaQkvz,
+    LayerParam::DeltaBa,
+    LayerParam::DeltaConv,
+    LayerParam::DeltaLogRate,
+    LayerParam::DeltaTimeBias,
+    LayerParam::DeltaNorm,
+    LayerParam::DeltaOut,
+];
+
 fn expert_params(expert: u32) -> [LayerParam; 6] {
     use LayerParam as P;
     [P::ExpertGate, P::ExpertUp, P::ExpertDown, P::ExpertGateBias, P::ExpertUpBias, P::ExpertDownBias]
@@ -88,6 +115,7 @@ pub(crate) fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Para
     [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
         .into_iter()
         .chain(layers)
+        .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
 }
 
 impl OptionalParams {
@@ -107,21 +135,11 @@ impl OptionalParams {
         if layer >= config.layers {
             return None;
         }
-        let heads = config.layer_attention(layer).heads;
-        let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
         let ffn = config.dense_ffn(layer);
         let experts = config.experts(layer);
         match param {
-            LayerParam::AttentionNorm | LayerParam::MlpNorm => Some((1, hidden)),
+            LayerParam::AttentionNorm | LayerParam::MlpNorm => (!self.no_pre_norms).then_some((1, hidden)),
             LayerParam::AttentionPostNorm | LayerParam::MlpPostNorm => self.post_norms.then_some((1, hidden)),
-            LayerParam::Q => Some((q, hidden)),
-            LayerParam::K | LayerParam::V => has_kv.then_some((kv, hidden)),
-            LayerParam::QBias => self.qkv_bias.then_some((1, q)),
-            LayerParam::KBias | LayerParam::VBias => (self.qkv_bias && has_kv).then_some((1, kv)),
-            LayerParam::QNorm => self.qk_norm.then_some((1, heads.head_dim)),
-            LayerParam::KNorm => (self.qk_norm && has_kv).then_some((1, heads.head_dim)),
-            LayerParam::O => Some((hidden, q)),
-            LayerParam::OBias => self.o_bias.then_some((1, hidden)),
             LayerParam::Gate | LayerParam::Up => (ffn > 0).then_some((ffn, hidden)),
             LayerParam::Down => (ffn > 0).then_some((hidden, ffn)),
             LayerParam::GateBias | LayerParam::UpBias => self.mlp_bias.then_some((1, ffn)),
@@ -137,16 +155,63 @@ impl OptionalParams {
                 experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.ffn))
             }
             LayerParam::ExpertDownBias(_) => experts.filter(|_| self.expert_bias).map(|_| (1, hidden)),
-            LayerParam::Sinks => self.sinks.then_some((1, heads.heads)),
+            LayerParam::SharedGate => experts.filter(|_| self.shared_gate).map(|_| (1, hidden)),
             LayerParam::Scale => self.scaled_layers.then_some((1, 1)),
             LayerParam::PlainPostNorm
             | LayerParam::ExpertsNorm
             | LayerParam::ExpertsPostNorm
-            | LayerParam::RouterNorm => experts.filter(|mixture| mixture.apart).map(|_| (1, hidden)),
-            LayerParam::ExpertScales => experts.filter(|mixture| mixture.apart).map(|mixture| (1, mixture.experts)),
+            | LayerParam::RouterNorm => experts.filter(|mixture| mixture.parallel).map(|_| (1, hidden)),
+            LayerParam::ExpertScales => experts.filter(|mixture| mixture.parallel).map(|mixture| (1, mixture.experts)),
             LayerParam::InputGate => inputs.map(|inputs| (inputs.width, hidden)),
             LayerParam::InputProjection => inputs.map(|inputs| (hidden, inputs.width)),
             LayerParam::InputPostNorm => inputs.map(|_| (1, hidden)),
+            _ => self.mixer_shape(config, layer, param),
+        }
+    }
+
+    fn mixer_shape(&self, config: &ModelConfig, layer: usize, param: LayerParam) -> Option<(usize, usize)> {
+        use LayerParam as P;
+        let hidden = config.hidden;
+        match config.mixers[layer] {
+            Mixer::Attention(AttentionKind { gated, norm_spans_heads, .. }) => {
+                let heads = config.layer_attention(layer).heads;
+                let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
+                let norm = |width| self.qk_norm.then_some((1, if norm_spans_heads { width } else { heads.head_dim }));
+                match param {
+                    P::Q => Some((if gated { 2 * q } else { q }, hidden)),
+                    P::K | P::V if has_kv => Some((kv, hidden)),
+                    P::QBias if self.qkv_bias => Some((1, q)),
+                    P::KBias | P::VBias if self.qkv_bias && has_kv => Some((1, kv)),
+                    P::QNorm => norm(q),
+                    P::KNorm if has_kv => norm(kv),
+                    P::O => Some((hidden, q)),
+                    P::OBias if self.o_bias => Some((1, hidden)),
+                    P::Sinks if self.sinks => Some((1, heads.heads)),
+                    _ => None,
+                }
+            }
+            Mixer::Latent { shape, query_rank } => match param {
+                P::QDown => query_rank.map(|rank| (rank, hidden)),
+                P::QDownNorm => query_rank.map(|rank| (1, rank)),
+                P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),
+                P::KvDown => Some((shape.rank + shape.rope_dim, hidden)),
+                P::KvDownNorm => Some((1, shape.rank)),
+                P::KvUp => Some((shape.heads * (shape.nope_dim + shape.value_dim), shape.rank)),
+                P::O => Some((hidden, shape.heads * shape.value_dim)),
+                _ => None,
+            },
+            Mixer::GatedDelta(shape) => match (param, self.grouped_delta_inputs) {
+                (P::DeltaQkv, false) => Some((shape.channels(), hidden)),
+                (P::DeltaZ, false) => Some((shape.value_width(), hidden)),
+                (P::DeltaB | P::DeltaA, false) => Some((shape.value_heads, hidden)),
+                (P::DeltaQkvz, true) => Some((shape.channels() + shape.value_width(), hidden)),
+                (P::DeltaBa, true) => Some((2 * shape.value_heads, hidden)),
+                (P::DeltaConv, _) => Some((shape.channels(), shape.taps)),
+                (P::DeltaLogRate | P::DeltaTimeBias, _) => Some((1, shape.value_heads)),
+                (P::DeltaNorm, _) => Some((1, shape.value_dim)),
+                (P::DeltaOut, _) => Some((hidden, shape.value_width())),
+                _ => None,
+            },
         }
     }
 

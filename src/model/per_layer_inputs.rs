@@ -1,85 +1,89 @@
 //! Per-layer input embeddings (Gemma 3n and 4). Besides the residual stream, each layer gets an input per token: a row
 //! of a separate embedding table plus a projection of the token embedding.
 
-use crate::device::{self, Device, Norm};
+use crate::device::Device;
+
+use super::buffers::{Buffers, Slot};
+use super::config::TokenInputs;
+use super::layer::Stream;
+use super::loader::{LoadError, Loader, NormWeights};
+use super::weights::{LayerParam as P, Param};
+
+/// The buffer with the input embeddings of all layers, `[rows, layers · width]`.
+fn inputs_slot<D: Device>(loader: &mut Loader<'_, D>, width: usize) -> Slot {
+    loader.kept.buffer_f32("per-layer inputs", loader.config.layers * width)
+}
 
 /// Model-wide weights that compute the per-layer input embeddings of all layers.
-pub struct PerLayerInputs<D: Device> {
+pub(super) struct PerLayerInputs<D: Device> {
     /// Embedding size per layer.
-    pub width: usize,
+    width: usize,
     /// Embedding table, `[vocab, layers · width]`.
-    pub table: D::Matrix,
+    table: D::Matrix,
     /// Projection of the token embedding, `[layers · width, hidden]`.
-    pub context: D::Matrix,
-    /// RMSNorm weights for the projected token embedding, `[width]`.
-    pub norm: D::Vector,
-}
-
-/// A layer's weights for adding its per-layer input embedding to the residual stream.
-pub struct PerLayerInputBlock<D: Device> {
-    pub gate: D::Matrix,
-    pub projection: D::Matrix,
-    pub post_norm: D::Vector,
-}
-
-/// Activations of one step.
-pub struct Scratch<D: Device> {
-    /// The input embeddings of all layers, f32 `[rows, layers · width]`.
-    inputs: D::Buffer,
-    context: D::Buffer,
-    /// Output of one layer's gate projection, `[rows, width]`.
-    gate: D::Buffer,
-    gated: D::Buffer,
+    context: D::Matrix,
+    /// Of the projected token embedding, `[width]`.
+    norm: NormWeights<D>,
+    inputs: Slot,
+    projected: Slot,
 }
 
 impl<D: Device> PerLayerInputs<D> {
-    /// Allocates buffers for steps of up to `rows` rows.
-    pub fn scratch(&self, device: &mut D, rows: usize, layers: usize) -> device::Result<Scratch<D>> {
-        Ok(Scratch {
-            inputs: device.buffer_f32(rows, layers * self.width)?,
-            context: device.buffer(rows, layers * self.width)?,
-            gate: device.buffer(rows, self.width)?,
-            gated: device.buffer(rows, self.width)?,
-        })
+    pub fn load(loader: &mut Loader<'_, D>) -> Result<Option<Self>, LoadError> {
+        let Some(TokenInputs { width, .. }) = loader.config.extras.token_inputs else { return Ok(None) };
+        Ok(Some(Self {
+            width,
+            table: loader.matrix(&[Param::TokenInputs])?,
+            context: loader.matrix(&[Param::ContextInputs])?,
+            norm: loader.norm(Param::InputsNorm, 1.0)?,
+            inputs: inputs_slot(loader, width),
+            projected: loader.scratch.buffer("projected embedding", loader.config.layers * width),
+        }))
     }
 
-    /// Computes the input embeddings of all layers. `residual` holds the step's token embeddings; `x` is scratch.
-    pub fn prepare(
-        &self,
-        device: &mut D,
-        rows: usize,
-        eps: f32,
-        residual: &D::Buffer,
-        x: &mut D::Buffer,
-        scratch: &mut Scratch<D>,
-    ) {
-        let Scratch { inputs, context, .. } = scratch;
+    /// Computes the input embeddings of all layers. The residual stream holds the step's token embeddings.
+    pub fn prepare(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {
+        let ([inputs], [projected], rows) = (kept.get([self.inputs]), scratch.get([self.projected]), stream.rows);
         device.embed(&self.table, inputs);
         device.scale(inputs, rows, (self.width as f32).sqrt());
-        device.copy(residual, rows, x);
-        device.linear(x, rows, &self.context, None, context);
-        device.add_normed(context, rows, Norm { weight: &self.norm, eps }, inputs);
+        device.copy(stream.residual, rows, stream.normed);
+        device.linear(stream.normed, rows, &self.context, None, projected);
+        device.add_normed(projected, rows, self.norm.view(), inputs);
         device.scale(inputs, rows, std::f32::consts::FRAC_1_SQRT_2);
     }
 }
 
+/// A layer's weights for adding its per-layer input embedding to the residual stream.
+pub(super) struct PerLayerInputBlock<D: Device> {
+    layer: usize,
+    gate: D::Matrix,
+    projection: D::Matrix,
+    post_norm: NormWeights<D>,
+    inputs: Slot,
+    /// The gate, and the gated input.
+    slots: [Slot; 2],
+}
+
 impl<D: Device> PerLayerInputBlock<D> {
-    /// Gates, projects and normalizes the input embedding of `layer`, and adds it to `residual`. `x` is scratch.
-    pub fn run(
-        &self,
-        device: &mut D,
-        rows: usize,
-        layer: usize,
-        eps: f32,
-        scratch: &mut Scratch<D>,
-        x: &mut D::Buffer,
-        residual: &mut D::Buffer,
-    ) {
-        let Scratch { inputs, gate, gated, .. } = scratch;
-        device.copy(residual, rows, x);
-        device.linear(x, rows, &self.gate, None, gate);
-        device.gelu_mul(gate, rows, inputs, layer, gated);
-        device.linear(gated, rows, &self.projection, None, x);
-        device.add_normed(x, rows, Norm { weight: &self.post_norm, eps }, residual);
+    pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Option<Self>, LoadError> {
+        let Some(TokenInputs { width, .. }) = loader.config.extras.token_inputs else { return Ok(None) };
+        Ok(Some(Self {
+            layer,
+            gate: loader.matrix(&[Param::Layer(layer, P::InputGate)])?,
+            projection: loader.matrix(&[Param::Layer(layer, P::InputProjection)])?,
+            post_norm: loader.norm(Param::Layer(layer, P::InputPostNorm), 1.0)?,
+            inputs: inputs_slot(loader, width),
+            slots: ["input gate", "gated input"].map(|role| loader.scratch.buffer(role, width)),
+        }))
+    }
+
+    /// Gates, projects and normalizes the layer's input embedding, and adds it to the residual stream.
+    pub fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>, kept: &mut Buffers<D>) {
+        let ([inputs], [gate, gated], rows) = (kept.get([self.inputs]), scratch.get(self.slots), stream.rows);
+        device.copy(stream.residual, rows, stream.normed);
+        device.linear(stream.normed, rows, &self.gate, None, gate);
+        device.gelu_mul(gate, rows, inputs, self.layer, gated);
+        device.linear(gated, rows, &self.projection, None, stream.normed);
+        device.add_normed(stream.normed, rows, self.post_norm.view(), stream.residual);
     }
 }

@@ -6,20 +6,24 @@ use crate::device::{self, Device, Pass, SampleRequest, StepInput};
 use crate::kv::groups::LayerGroups;
 use crate::kv::pool::KvPool;
 
+use super::buffers::Plan;
 use super::config::ModelConfig;
-use super::feed_forward;
-use super::forward::{Forward, RowState, Scratch, Weights, row_layouts};
-pub use super::layer::LoadError;
-use super::layer::{Layer, Loader};
-use super::weights::{Param, WeightSource};
+use super::forward::{Forward, RowState, Scratch, Weights};
+pub use super::loader::LoadError;
+use super::loader::Loader;
+use super::weights::WeightSource;
 
 /// A model loaded on a device.
 pub struct Transformer<D: Device> {
+    config: ModelConfig,
+    groups: LayerGroups,
     weights: Weights<D>,
     scratch: Scratch<D>,
     /// Of a whole step, or of the first half of a split one.
     state: RowState<D>,
     second_half: Option<RowState<D>>,
+    /// The buffers of a [`RowState`].
+    kept: Plan,
     max_rows: usize,
     max_logits: usize,
 }
@@ -37,54 +41,31 @@ impl<D: Device> Transformer<D> {
         mut progress: impl FnMut(u64),
     ) -> Result<Self, LoadError> {
         let _load = range(c"load");
-        if let Some(growth) = config.extras.growth {
-            device.enable_query_scaling(growth);
-        }
-        if let Some(local) = &config.extras.local_rope {
-            device.reserve_rope(&config.rope)?;
-            device.reserve_rope(local)?;
-        }
         let mut loader = Loader::new(device, source, config, max_rows, &mut progress);
-        // Load the largest tensors first, while little else is loaded: during loading a tensor is in memory twice, in
-        // the file mapping and in the device's layout.
-        let embedding = loader.matrix(&[Param::Embedding])?;
-        let lm_head = if config.tied_embeddings { None } else { Some(loader.matrix(&[Param::LmHead])?) };
-        let layers = (0..config.layers).map(|layer| loader.layer(layer)).collect::<Result<Vec<_>, _>>()?;
-        let final_norm = loader.norm(Param::FinalNorm, config.extras.logit_scale)?;
-
-        let inputs = loader.per_layer_inputs()?;
-
-        let feed_forwards = layers.iter().map(|layer: &Layer<D>| &layer.feed_forward);
+        let weights = Weights::load(&mut loader)?;
+        let Loader { groups, scratch, kept, .. } = loader;
         let scratch = Scratch {
             normed: device.buffer(max_rows, config.hidden)?,
-            qkv: row_layouts(config)
-                .iter()
-                .map(|heads| device.buffer(max_rows, heads.qkv_width()))
-                .collect::<Result<_, _>>()?,
-            feed_forward: feed_forward::Scratch::new(device, feed_forwards, max_rows, config.hidden)?,
+            layers: scratch.allocate(device, max_rows)?,
             selected: device.buffer_f32(max_logits, config.hidden)?,
             logits: device.buffer_f32(max_logits, config.vocab)?,
         };
-        let state = RowState::new(device, config, inputs.as_ref(), max_rows)?;
-        let (config, groups) = (config.clone(), config.layer_groups());
-        let layouts = row_layouts(&config);
-        let weights = Weights { config, groups, layouts, embedding, layers, final_norm, lm_head, inputs };
-        Ok(Self { weights, scratch, state, second_half: None, max_rows, max_logits })
+        let (state, config) = (RowState::new(device, &kept, config.hidden, max_rows)?, config.clone());
+        Ok(Self { config, groups, weights, scratch, state, second_half: None, kept, max_rows, max_logits })
     }
 
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
     pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
-        let Weights { config, inputs, .. } = &self.weights;
-        self.second_half = Some(RowState::new(device, config, inputs.as_ref(), self.max_rows.div_ceil(2))?);
+        self.second_half = Some(RowState::new(device, &self.kept, self.config.hidden, self.max_rows.div_ceil(2))?);
         Ok(())
     }
 
     pub fn config(&self) -> &ModelConfig {
-        &self.weights.config
+        &self.config
     }
 
     pub fn groups(&self) -> &LayerGroups {
-        &self.weights.groups
+        &self.groups
     }
 
     /// Maximum rows (tokens) per step.
@@ -130,10 +111,14 @@ impl<D: Device> Transformer<D> {
         result
     }
 
-    fn check(&self, step: &StepInput<'_>) {
+    fn check(&self, step: &StepInput<'_>, pool: &KvPool) {
         let fits = step.tokens.len() <= self.max_rows && step.logit_rows.len() <= self.max_logits;
         assert!(fits, "step exceeds the row limits");
-        assert_eq!(step.windows.len(), self.groups().windows().groups, "a step has an input for each layer group");
+        assert_eq!(
+            step.local_groups.len(),
+            self.groups.local(pool.shape()).inputs(),
+            "a step has an input for each layer group"
+        );
     }
 
     /// Enqueues the operations of a step on the device.
@@ -144,11 +129,11 @@ impl<D: Device> Transformer<D> {
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        self.check(step);
+        self.check(step, pool);
         let Self { weights, scratch, state, .. } = self;
         let lanes = hook.begin(device)?;
         let is_local = lanes.is_empty();
-        let Pass::Run { rows, logits } = device.begin_step(&weights.config.rope, step, pool, &lanes)? else {
+        let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
             return Ok(());
         };
         let mut pass =
@@ -171,26 +156,20 @@ impl<D: Device> Transformer<D> {
         halves: &[StepInput<'_>; 2],
         hook: &mut impl SplitHook<D>,
     ) -> device::Result<()> {
-        self.check(step);
+        self.check(step, pool);
         assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
         let Self { weights, scratch, state, second_half, .. } = self;
         let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
         let (layers, logits) = (weights.layers.len(), step.logit_rows.len());
         hook.select_half(0);
         let lanes = hook.begin(device)?;
-        device.begin_step(&weights.config.rope, &halves[0], pool, &lanes)?;
+        device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
         let gathers_early = weights.gathers_early(step.tokens.len(), logits);
         let mut pass = Forward { weights, device, pool, scratch, is_local: false, gathers_early };
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
                 let (_layer, rows) = (range(c"layer"), half.tokens.len());
-                pass.device.switch_half(
-                    number,
-                    weights.rope(index.min(layers - 1)),
-                    half,
-                    pool,
-                    &hook.select_half(number),
-                )?;
+                pass.device.switch_half(number, half, pool, &hook.select_half(number))?;
                 match index.checked_sub(1) {
                     None => pass.embed(rows, state),
                     Some(previous) => pass.finish_layer(previous, rows, state, hook),
@@ -216,7 +195,7 @@ impl<D: Device> Transformer<D> {
         device.download(&self.scratch.normed, rows, to)
     }
 
-    /// Samples tokens from the last step's logits on the device; [`Device::read_sampled`] returns them. Returns false
+    /// Samples tokens from the last step's logits on the device; [`Sampling::read_sampled`] returns them. Returns false
     /// if the device leaves sampling to the host.
     pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
         device.sample(&mut self.scratch.logits, params)

@@ -4,6 +4,7 @@ use rayon::prelude::*;
 
 use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor};
+use crate::model::config::KvScales;
 
 /// A parameter of the transformer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -68,6 +69,31 @@ pub enum LayerParam {
     ExpertDownBias(u32),
     /// Attention sinks: per head, the score of an extra key whose value is zero (gpt-oss).
     Sinks,
+    /// Gate of the shared expert's output `[1, hidden]`.
+    SharedGate,
+    /// Latent attention: the bottleneck before `Q` `[query_rank, hidden]`, and its RMSNorm.
+    QDown,
+    QDownNorm,
+    /// Latent attention: the latent and the rotated key `[rank + rope_dim, hidden]`, and the latent's RMSNorm.
+    KvDown,
+    KvDownNorm,
+    /// See [`Latent::expand`](crate::device::Latent::expand).
+    KvUp,
+    /// Projections of a [gated delta net](crate::device::DeltaNet), with all heads of one input before the next.
+    DeltaQkv,
+    DeltaZ,
+    DeltaB,
+    DeltaA,
+    /// The same projections in two matrices, with all inputs of one key head before the next (Qwen3-Next).
+    DeltaQkvz,
+    DeltaBa,
+    /// `[channels, taps]`.
+    DeltaConv,
+    /// The logarithm of the negated decay rate `[value_heads]`.
+    DeltaLogRate,
+    DeltaTimeBias,
+    DeltaNorm,
+    DeltaOut,
     /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
     Scale,
     /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
@@ -96,6 +122,8 @@ impl Param {
             Self::Embedding | Self::FinalNorm | Self::TokenInputs | Self::InputsNorm => false,
             Self::Layer(_, param) => {
                 matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
+                    || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
+                    || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
                     || matches!(param, P::InputGate | P::InputProjection)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
             }
@@ -129,6 +157,12 @@ pub trait WeightSource: Send + Sync {
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let _ = param;
         Vec::new()
+    }
+
+    /// The scales of a layer's keys and values that the checkpoint was calibrated with, for an FP8 KV cache.
+    fn kv_scales(&self, layer: usize) -> Option<KvScales> {
+        let _ = layer;
+        None
     }
 
     /// Allows the pages of a loaded parameter to be dropped, so that the weights are never resident twice.

@@ -249,15 +249,19 @@ impl ModelParts {
         self.config.kv_shape(self.block_tokens, self.kv_dtype)
     }
 
-    /// `kv_bytes`, raised if necessary to hold one sliding window, which cannot be borrowed.
+    /// `kv_bytes`, raised if necessary to hold one sliding window or recurrent state, which cannot be borrowed.
     fn pool_bytes(&self) -> Option<usize> {
-        let (given, shape, windows) = (self.kv_bytes?, self.kv_shape(), self.config.layer_groups().windows());
-        let window = windows.decode_blocks(self.block_tokens).min(shape.blocks_for(self.max_model_len + 1));
-        let minimum = (windows.groups * window + MIN_BLOCKS) * shape.block_bytes();
-        if windows.groups == 0 || given >= minimum {
+        let (given, shape) = (self.kv_bytes?, self.kv_shape());
+        let local = self
+            .config
+            .layer_groups()
+            .local(&shape)
+            .min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
+        let minimum = (local + MIN_BLOCKS) * shape.block_bytes();
+        if local == 0 || given >= minimum {
             return Some(given);
         }
-        tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window");
+        tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window or recurrent state");
         Some(minimum)
     }
 }
@@ -276,6 +280,13 @@ impl Node {
     /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
+        if let Some(delta) = model.config.delta_shape().filter(|delta| !delta.fits(&shape)) {
+            let (bytes, row) = (shape.layer_bytes(), delta.value_dim * size_of::<f32>());
+            let problem = format!(
+                "a layer of an rBlock has {bytes} bytes, not a multiple of the recurrent state's rows of {row}; change --block-tokens"
+            );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
         let mut sockets = Sockets::open(config, model.host_kv_bytes > 0)?;
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         nvtx::open();
@@ -344,7 +355,7 @@ impl Node {
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
-        let sizes = Sizes::of(&shape, model.config.layer_attention(0).heads.heads);
+        let sizes = Sizes::of(&shape, &model.config.layer_attention(0).heads);
         let parts = Parts {
             device,
             model: transformer,

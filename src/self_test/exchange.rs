@@ -7,9 +7,10 @@ use super::probe::{Probe, Probed, Shared};
 use super::step::{BLOCK_TOKENS, Step};
 use super::system;
 use crate::attention::LayerHook;
+use crate::device::Exchange as _;
 use crate::device::cuda::CudaDevice;
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
-use crate::device::{AttnSeq, Device, HeldStep, HolderKernel, LaneRows, LayerAttention, Result, SlotBody};
+use crate::device::{AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, Result, SlotBody};
 use crate::kv::exchange::SLOTS;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvRun};
@@ -142,7 +143,7 @@ pub fn run_steps<D: Probed>(
     let config = &model.config().clone();
     let layers = &config.layer_groups().pooled().collect::<Vec<_>>();
     for (step_id, (step, borrows)) in (1..).zip(steps) {
-        let step = step.with_windows(config, pool);
+        let step = step.with_local_groups(config, pool);
         let borrows = borrows && !creditors.is_empty();
         let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
         let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);

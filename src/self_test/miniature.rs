@@ -58,6 +58,8 @@ impl Miniature {
             expert_bias: true,
             sinks: true,
             scaled_layers: true,
+            shared_gate: true,
+            grouped_delta_inputs: formats.keys().any(|param| matches!(param, Param::Layer(_, LayerParam::DeltaQkvz))),
             ..OptionalParams::default()
         };
         let params: Vec<_> = optional.all(&config).collect();
@@ -105,8 +107,10 @@ fn distinct_layers(subject: &Subject<'_>, formats: &HashMap<Param, Format>) -> V
     let (config, mut kinds, mut seen) = (subject.config, HashSet::new(), HashSet::new());
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
-        let mut is_new = kinds.insert((config.window(layer), layer < config.kv_layers(), experts_on_host));
-        let dense = [P::Q, P::K, P::V, P::O, P::Gate, P::Up, P::Down].map(|param| (param, false));
+        let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
+        let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), experts_on_host));
+        let dense = [P::Q, P::K, P::V, P::O, P::KvDown, P::DeltaQkv, P::DeltaOut, P::Gate, P::Up, P::Down]
+            .map(|param| (param, false));
         let experts = [P::ExpertGate(0), P::ExpertUp(0), P::ExpertDown(0)].map(|param| (param, true));
         for (param, is_expert) in dense.into_iter().chain(experts) {
             is_new |= formats.get(&Param::Layer(layer, param)).is_some_and(|format| seen.insert((*format, is_expert)));
@@ -122,6 +126,8 @@ fn shrink(model: &ModelConfig, layers: &[usize], keeps_ffn: bool) -> ModelConfig
     let count_before = |end: usize| layers.partition_point(|&layer| layer < end);
     let mut config = model.clone();
     config.layers = layers.len();
+    config.mixers = layers.iter().map(|&layer| model.mixers[layer]).collect();
+    config.kv_scales.clear();
     config.windows = layers.iter().map(|&layer| model.window(layer).map(|window| window.min(SPAN))).collect();
     reduce(&mut config.hidden, HIDDEN);
     reduce(&mut config.vocab, VOCAB);
@@ -129,15 +135,18 @@ fn shrink(model: &ModelConfig, layers: &[usize], keeps_ffn: bool) -> ModelConfig
         reduce(&mut config.ffn, FFN);
     }
     if let Some(mixture) = &mut config.mixture {
-        mixture.plain_layers = count_before(mixture.plain_layers);
+        mixture.dense_layers = count_before(mixture.dense_layers);
         mixture.experts = mixture.experts.min(EXPERTS.max(2 * mixture.routing.chosen));
+        if let Some(groups) = mixture.routing.groups {
+            mixture.experts = groups.count * mixture.routing.chosen.div_ceil(groups.chosen).max(4);
+        }
         reduce(&mut mixture.ffn, EXPERT_FFN);
         reduce(&mut mixture.shared, FFN);
     }
     let extras = &mut config.extras;
     extras.shared_kv = layers.len() - count_before(model.kv_layers());
     extras.norm_offset = 0.0;
-    if let Some(scaling) = &mut extras.growth {
+    if let Some(scaling) = &mut extras.query_scaling {
         scaling.interval = scaling.interval.min(SPAN);
     }
     if let Some(inputs) = &mut extras.token_inputs {
@@ -155,7 +164,7 @@ fn random_tensor(
     use LayerParam as P;
     let values = match param {
         // The probe recognizes near-ties only if the experts are selected by the scores, and those are exact.
-        Param::Layer(_, P::Router) => {
+        Param::Layer(_, P::Router | P::SharedGate) => {
             return Tensor::matrix(random, Format { dtype: DType::Bf16, scale_block: None }, shape);
         }
         Param::Layer(_, P::RouterBias | P::RouterCorrection) => vec![0.0; cols],
@@ -164,6 +173,7 @@ fn random_tensor(
         | Param::Layer(_, P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) | P::Sinks) => {
             noise(random, cols, 0.5)
         }
+        Param::Layer(_, P::DeltaLogRate) => (0..cols).map(|_| random.random_range(-4.0..0.0)).collect(),
         Param::Layer(_, P::Scale) => vec![0.5],
         // Norm weights and other factors.
         _ => (0..cols).map(|_| random.random_range(0.75..1.25)).collect(),

@@ -92,7 +92,9 @@ pub fn run(gpu: &CudaDevice, subject: &Subject<'_>) -> Result<Errors> {
     let (started, miniature) = (Instant::now(), Miniature::new(subject));
     let config = &miniature.config;
     let rows = if config.mixture.is_some() && subject.max_rows >= MOE_PREFILL - 1 { MOE_PREFILL } else { PREFILL };
-    let blocks = config.layer_groups().count() * SEQUENCES * (rows + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
+    let full = SEQUENCES * (rows + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
+    let blocks =
+        |dtype| config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, dtype)).pool_blocks(full, SEQUENCES);
     let rules = Rules {
         kv: subject.kv_dtype,
         fp8_activations: miniature.has_fp8() && subject.math == Math::Fast,
@@ -105,7 +107,7 @@ pub fn run(gpu: &CudaDevice, subject: &Subject<'_>) -> Result<Errors> {
     let options = CpuOptions { threads, pin: false, math: Math::Exact, max_rows: rows, ..CpuOptions::default() };
     let mut reference = Probe::new(CpuDevice::new(options)?, rules, None);
     let model = load(&mut reference, &miniature, rows)?;
-    let pool = KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks as u32).map_err(system)?;
+    let pool = KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks(KvDtype::F32) as u32).map_err(system)?;
     run_steps(&mut reference, model, steps(config, rows), &Arc::new(pool), &mut [])?;
     let (tape, _) = reference.finish();
 
@@ -114,10 +116,10 @@ pub fn run(gpu: &CudaDevice, subject: &Subject<'_>) -> Result<Errors> {
     let model = load(&mut probe, &miniature, rows)?;
     let device = probe.device();
     device.finish_loading()?;
-    let pool = Arc::new(device.pool(config.kv_shape(BLOCK_TOKENS, subject.kv_dtype), blocks)?);
+    let pool = Arc::new(device.pool(config.kv_shape(BLOCK_TOKENS, subject.kv_dtype), blocks(subject.kv_dtype))?);
     let mut creditors = Creditor::all(device, config, rows)?;
     run_steps(&mut probe, model, steps(config, rows), &pool, &mut creditors)?;
-    sampling::check(probe.device(), &pool, &config.rope, subject.config.vocab)?;
+    sampling::check(probe.device(), &pool, subject.config.vocab)?;
     let (_, errors) = probe.finish();
     tracing::info!(took = ?started.elapsed(), ?errors, "the GPU self-test passed");
     Ok(errors)

@@ -8,6 +8,8 @@
 //! Stages end only where the GPU launches its queued GEMMs anyway, so the fused decode chain stays in one piece. With
 //! [`Rules::per_kernel`], every call of the device ends a stage.
 
+mod device;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -17,15 +19,12 @@ use super::{blame, system};
 use crate::device::cpu::CpuDevice;
 use crate::device::cuda::CudaDevice;
 use crate::device::cuda::driver::launch_log;
-use crate::device::experts::{Experts, Gating};
-use crate::device::mailbox::LanePort;
-use crate::device::tensor::RawTensor;
-use crate::device::{AttentionShape, Device, HeadNorms, KvLayer, LaneRows, Norm, Pass, QueryScaling, Result, Rope};
-use crate::device::{DeviceError, RowSlot, StepInput};
+use crate::device::experts::Experts;
+use crate::device::prelude::*;
+use crate::device::{AttentionShape, Device, DeviceError, KvLayer, Result, RowSlot};
 use crate::e4m3;
-use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{InstanceId, KvDtype};
+use crate::kv::rblock::KvDtype;
 
 /// In steps of more rows, `Math::Fast` quantizes the activations of GEMMs with FP8 weights.
 const FP8_ACTIVATIONS_ABOVE: usize = 32;
@@ -40,6 +39,8 @@ pub enum Stage {
     Kv,
     /// The attention output, after all partials are merged.
     Attention,
+    /// The output of a gated delta net. Its state is not forced, and is checked through later steps.
+    Recurrence,
     /// The router's scores, from the GPU's own input.
     Router,
     /// The router's scores from the reference's input. These select the experts.
@@ -330,7 +331,7 @@ impl<D: Probed> Probe<D> {
         }
         let mut offsets = Vec::new();
         for slot in &self.slots[group] {
-            for head in 0..2 * heads.kv_heads {
+            for head in 0..2 * heads.kv_width() / heads.head_dim {
                 let first = (head * block_tokens + slot.offset as usize) * heads.head_dim;
                 let block = pool.offset(layer, slot.block) + part - start;
                 offsets.extend((first..first + heads.head_dim).map(|element| block + element * dtype.size()));
@@ -409,192 +410,6 @@ fn decode(dtype: KvDtype, bytes: &[u8]) -> f32 {
         KvDtype::Bf16 => bf16::from_le_bytes([bytes[0], bytes[1]]).to_f32(),
         KvDtype::F16 => f16::from_le_bytes([bytes[0], bytes[1]]).to_f32(),
         KvDtype::Fp8 => e4m3::to_f32(bytes[0]),
-    }
-}
-
-/// Implements `Device` methods by calling the wrapped device. An argument's `[...]` says how to unwrap it, and
-/// `=> Stage(buffers)` names the outputs to [check](Probe::check_output).
-macro_rules! forward {
-    ($(fn $name:ident($($arg:ident: $type:ty $([$access:ident])?),*) -> $result:ty;)*) => {$(
-        fn $name(&mut self, $($arg: $type),*) -> $result {
-            self.device.$name($(forward!(@ $arg $($access)?)),*)
-        }
-    )*};
-    ($(fn $name:ident($($arg:ident: $type:ty $([$access:ident])?),*) $(=> $stage:ident($($out:ident),*))?;)*) => {$(
-        fn $name(&mut self, $($arg: $type),*) {
-            self.device.$name($(forward!(@ $arg $($access)?)),*);
-            $($(self.check_output(Stage::$stage, $out);)*)?
-        }
-    )*};
-    (@ $arg:ident) => { $arg };
-    (@ $arg:ident read) => { &$arg.lock() };
-    (@ $arg:ident write) => { &mut $arg.lock() };
-}
-
-impl<D: Probed> Device for Probe<D> {
-    type Matrix = D::Matrix;
-    type Vector = D::Vector;
-    type Buffer = Shared<D::Buffer>;
-
-    forward! {
-        fn load_matrix(parts: &[RawTensor<'_>]) -> Result<D::Matrix>;
-        fn load_expert(parts: &[RawTensor<'_>]) -> Result<D::Matrix>;
-        fn load_vector(parts: &[RawTensor<'_>]) -> Result<D::Vector>;
-        fn reserve_experts(rows: usize, layer: &Experts<D::Matrix, D::Vector>) -> Result<()>;
-        fn reserve_rope(rope: &Rope) -> Result<()>;
-        fn open_lane(creditor: InstanceId, port: LanePort) -> Result<()>;
-    }
-
-    fn describe(&self) -> String {
-        self.device.describe()
-    }
-
-    fn query_dtype(&self) -> QueryDtype {
-        self.device.query_dtype()
-    }
-
-    fn buffer(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer> {
-        Ok(Shared::new(self.device.buffer(rows, cols)?, cols, self.rules.activations()))
-    }
-
-    fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer> {
-        Ok(Shared::new(self.device.buffer_f32(rows, cols)?, cols, KvDtype::F32))
-    }
-
-    fn begin_step(&mut self, rope: &Rope, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<Pass> {
-        self.slots = step.groups().map(|group| group.slots.to_vec()).collect();
-        (self.rows, self.residual) = (step.slots.len(), None);
-        self.residual_before.clear();
-        self.step_start = self.tape.len();
-        let pass = self.device.begin_step(rope, step, pool, lanes);
-        let new: Vec<_> = launch_log::take().into_iter().filter(|name| !self.setup_kernels.contains(name)).collect();
-        self.setup_kernels.extend(new);
-        pass
-    }
-
-    fn end_step(&mut self) -> Result<()> {
-        let ended = self.device.end_step();
-        self.failure.take().map_or(ended, Err)
-    }
-
-    fn embed(&mut self, table: &D::Matrix, out: &mut Self::Buffer) {
-        // A later lookup in the same step is for Gemma's per-layer inputs.
-        self.residual.get_or_insert_with(|| out.share());
-        self.device.embed(table, &mut out.lock());
-        self.check_output(Stage::Embedding, out);
-    }
-
-    fn rms_norm(&mut self, x: &Self::Buffer, rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer) {
-        self.attempt(|probe| probe.check_residual(Stage::Residual));
-        self.device.rms_norm(&x.lock(), rows, norm, &mut out.lock());
-        self.check_output(Stage::Norm, out);
-    }
-
-    fn rope_append(
-        &mut self,
-        shape: &AttentionShape,
-        norms: Option<HeadNorms<'_, D::Vector>>,
-        layer: KvLayer,
-        pool: &KvPool,
-        qkv: &mut Self::Buffer,
-    ) {
-        self.attempt(|probe| {
-            probe.check_residual(Stage::Residual)?;
-            probe.check_and_force(Stage::Qkv, qkv, qkv.cols)?;
-            probe.device.rope_append(shape, norms, layer, pool, &mut qkv.lock());
-            if probe.device.fuses_rope_into_attention() {
-                // The rotated queries never reach memory: skip their entry on the tape.
-                probe.expected(&[], KvDtype::F32);
-                probe.pending_append = Some(*shape);
-                return Ok(());
-            }
-            probe.check_and_force(Stage::Queries, qkv, shape.q_width())?;
-            probe.check_kv(shape, layer, pool)
-        });
-    }
-
-    fn attention(
-        &mut self,
-        shape: &AttentionShape,
-        window: Option<u32>,
-        layer: KvLayer,
-        pool: &KvPool,
-        qkv: &Self::Buffer,
-        o: &mut Self::Buffer,
-        lse: &mut Self::Buffer,
-    ) {
-        self.attempt(|probe| {
-            probe.device.attention(shape, window, layer, pool, &qkv.lock(), &mut o.lock(), &mut lse.lock());
-            probe.pending_append.take().map_or(Ok(()), |heads| probe.check_kv(&heads, layer, pool))
-        });
-        // Only group 0 has partials to merge first.
-        if layer.group > 0 {
-            self.check_attention(o);
-        }
-    }
-
-    fn experts(
-        &mut self,
-        x: &Self::Buffer,
-        routed: &Self::Buffer,
-        _: usize,
-        layer: &Experts<D::Matrix, D::Vector>,
-        out: &mut Self::Buffer,
-    ) {
-        self.attempt(|probe| probe.run_experts(x, routed, layer, out));
-        self.check_output(Stage::Experts, out);
-    }
-
-    fn gather(&mut self, x: &Self::Buffer, rows: &[u32], out: &mut Self::Buffer) {
-        assert!(self.residual.as_ref().is_some_and(|residual| residual.is(x)), "only the residual stream is gathered");
-        self.attempt(|probe| {
-            probe.check_residual(Stage::Residual)?;
-            let row = |&row: &u32| &probe.residual_before[row as usize * x.cols..][..x.cols];
-            probe.residual_before = rows.iter().flat_map(row).copied().collect();
-            Ok(())
-        });
-        self.device.gather(&x.lock(), rows, &mut out.lock());
-        (self.rows, self.residual) = (rows.len(), Some(out.share()));
-    }
-
-    /// The `Transformer` downloads only its logits.
-    fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
-        self.attempt(|probe| {
-            probe.device.download(&x.lock(), rows, dst)?;
-            probe.measure(Stage::Logits, (dst, KvDtype::F32), &[], x.cols, x.cols).map(drop)
-        });
-        self.failure.take().map_or(Ok(()), Err)
-    }
-
-    forward! {
-        fn begin_experts(layer: usize);
-        fn enable_query_scaling(growth: QueryScaling);
-        fn select_rope(rope: &Rope);
-        fn close_lane(creditor: InstanceId);
-        fn linear(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,
-            out: &mut Self::Buffer [write]) => Linear(out);
-        fn linear_add(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,
-            out: &mut Self::Buffer [write]) => Linear(out);
-        fn linear_swiglu(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,
-            gate_up: &mut Self::Buffer [write], out: &mut Self::Buffer [write]) => Linear(out);
-        fn linear_add_norm(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,
-            out: &mut Self::Buffer [write], norm: Norm<'_, D::Vector>, normed: &mut Self::Buffer [write])
-            => Linear(out, normed);
-        fn scale_queries(shape: &AttentionShape, growth: QueryScaling, qkv: &mut Self::Buffer [write]);
-        fn send_queries(shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Self::Buffer [read]);
-        fn merge_partials(shape: &AttentionShape, creditor: InstanceId, layer: usize, o: &mut Self::Buffer [write],
-            lse: &mut Self::Buffer [write]);
-        fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
-            => Elementwise(o);
-        fn glu(gate_up: &Self::Buffer [read], rows: usize, gating: Gating, out: &mut Self::Buffer [write])
-            => Elementwise(out);
-        fn copy(x: &Self::Buffer [read], rows: usize, out: &mut Self::Buffer [write]) => Elementwise(out);
-        fn gelu_mul(gate: &Self::Buffer [read], rows: usize, up: &Self::Buffer [read], part: usize,
-            out: &mut Self::Buffer [write]) => Elementwise(out);
-        fn scale(x: &mut Self::Buffer [write], rows: usize, factor: f32) => Elementwise(x);
-        fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);
-        fn add_normed(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer [write])
-            => Norm(out);
     }
 }
 

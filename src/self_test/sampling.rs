@@ -7,7 +7,8 @@ use super::step::Step;
 use super::{blame, system};
 use crate::device::cuda::CudaDevice;
 use crate::device::cuda::driver::launch_log;
-use crate::device::{Device, Result, Rope, SampleRequest};
+use crate::device::prelude::*;
+use crate::device::{PositionEncoding, Result, SampleRequest};
 use crate::kv::pool::KvPool;
 use crate::model::sampler::{Sampler, SamplingParams};
 
@@ -30,10 +31,15 @@ pub struct Case {
 impl Case {
     /// Returns the number of rows that gave a token, and how many of those tokens are the host's. Fails if the
     /// logprobs differ, or if only one side rejects a row. `pool` needs an rBlock for every 16 rows.
-    pub fn compare(mut self, device: &mut CudaDevice, pool: &KvPool, rope: &Rope) -> Result<(usize, usize)> {
+    pub fn compare(mut self, device: &mut CudaDevice, pool: &KvPool) -> Result<(usize, usize)> {
         let (rows, vocab) = (self.params.len(), self.vocab);
         // The kernels read the number of rows from the last step's metadata.
-        device.begin_step(rope, &Step::new(&[vec![0; rows]], &[(0, 0..rows)], true).input(), pool, &[])?;
+        device.begin_step(
+            &PositionEncoding::default(),
+            &Step::new(&[vec![0; rows]], &[(0, 0..rows)], true).input(),
+            pool,
+            &[],
+        )?;
         device.end_step()?;
         launch_log::take();
         let mut buffer = device.buffer_f32(rows, vocab)?;
@@ -72,7 +78,7 @@ impl Case {
 }
 
 /// Compares greedy sampling, random sampling with each filter, and logprobs.
-pub(super) fn check(device: &mut CudaDevice, pool: &KvPool, rope: &Rope, vocab: usize) -> Result<()> {
+pub(super) fn check(device: &mut CudaDevice, pool: &KvPool, vocab: usize) -> Result<()> {
     let greedy = SamplingParams { temperature: 0.0, ..SamplingParams::default() };
     let seeded = |seed| SamplingParams { temperature: 0.8, seed: Some(seed), ..SamplingParams::default() };
     let filtered = vec![
@@ -91,7 +97,7 @@ pub(super) fn check(device: &mut CudaDevice, pool: &KvPool, rope: &Rope, vocab: 
                 prompt.extend((index % 2 == 0).then_some(token as u32));
             }
         }
-        let outcome = Case { vocab, logits, params, prompt, masks: vec![None; rows] }.compare(device, pool, rope);
+        let outcome = Case { vocab, logits, params, prompt, masks: vec![None; rows] }.compare(device, pool);
         let problem = match outcome {
             Ok((_, same)) if same == rows => continue,
             Ok((_, same)) => format!("{} of {rows} sampled tokens differ from the CPU's", rows - same),

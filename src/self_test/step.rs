@@ -18,7 +18,9 @@ pub struct Step {
     pub seqs: Vec<AttnSeq>,
     pub runs: Vec<KvRun>,
     pub logit_rows: Vec<u32>,
-    windows: Vec<GroupInput>,
+    /// The number of each of `seqs`.
+    sequences: Vec<u32>,
+    local_groups: Vec<GroupInput>,
 }
 
 impl Step {
@@ -29,6 +31,7 @@ impl Step {
         for (sequence, Range { start, end }) in chunks.iter().cloned() {
             let block = |position: usize| (position / BLOCK_TOKENS * sequences.len() + sequence) as u32;
             let (row, rows, run) = (step.tokens.len() as u32, (end - start) as u32, step.runs.len() as u32);
+            step.sequences.push(sequence as u32);
             step.tokens.extend(&sequences[sequence][start..end]);
             step.slots.extend((start..end).map(|position| RowSlot {
                 position: position as u32,
@@ -46,14 +49,13 @@ impl Step {
         step
     }
 
-    /// Adds the model's sliding-window groups. Each group has an equal part of `pool`.
-    pub fn with_windows(self, config: &ModelConfig, pool: &KvPool) -> Self {
-        let groups = config.layer_groups();
-        let windows = self.input().strided_windows(groups.windows().groups, pool.blocks() / groups.count() as u32);
-        Self { windows, ..self }
+    /// Adds the model's local groups, in a pool of [this size](crate::kv::groups::LocalGroups::pool_blocks).
+    pub fn with_local_groups(self, config: &ModelConfig, pool: &KvPool) -> Self {
+        let groups = config.layer_groups().local(pool.shape());
+        Self { local_groups: groups.unscheduled(&self.input(), pool.blocks(), self.sequences.iter().copied()), ..self }
     }
 
-    /// The same step, attending only to the rBlocks that `keep` accepts. Windows that were added stay whole.
+    /// The same step, attending only to the rBlocks that `keep` accepts. Local groups that were added stay whole.
     pub fn with_runs(&self, keep: impl Fn(&AttnSeq, &KvRun) -> bool) -> Self {
         let mut step = Self { runs: Vec::new(), ..self.clone() };
         for (seq, original) in step.seqs.iter_mut().zip(&self.seqs) {
@@ -66,8 +68,8 @@ impl Step {
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, slots, seqs, runs, logit_rows, windows } = self;
+        let Self { tokens, slots, seqs, runs, logit_rows, local_groups, .. } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, logit_rows, windows }
+        StepInput { tokens, slots, seqs, runs, decoding, logit_rows, local_groups }
     }
 }

@@ -200,9 +200,9 @@ impl Setup {
         let tap = self.taps.then(|| -> LogitTap {
             Box::new(move |_, position, row| seen.lock().unwrap().push((position, row.to_vec())))
         });
-        let windows = files.config.layer_groups().windows();
-        let window_tokens = windows.groups * windows.decode_blocks(16) * 16;
-        let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0] + window_tokens)), tap);
+        let local_groups = files.config.layer_groups().local(&files.config.kv_shape(16, self.kv_dtype));
+        let local_tokens = local_groups.min_blocks(usize::MAX, 16) * 16;
+        let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0] + local_tokens)), tap);
         let name = config.cluster.clone();
         let node = engine(
             &NodeConfig { join, ..config.clone() },

@@ -10,7 +10,8 @@ use distkv::attention::exchange::ExchangeStats;
 use distkv::attention::paths::PathEntry;
 use distkv::attention::probe::PathCost;
 use distkv::device::cpu::{CpuDevice, CpuOptions};
-use distkv::device::{AttentionShape, AttnSeq, Device, LayerAttention, Rope, RowSlot, StepInput};
+use distkv::device::prelude::*;
+use distkv::device::{AttentionShape, AttnSeq, LayerAttention, Rope, RowSlot, StepInput};
 use distkv::kv::exchange::QueryDtype;
 use distkv::kv::leases::Leases;
 use distkv::kv::name::BlockName;
@@ -81,7 +82,7 @@ fn debtor_with(kinds: &[Kind], deadline: Duration, leases: Leases, stats: Arc<Ex
         strict: true,
         instance: InstanceId(1),
         layers: vec![LayerAttention {
-            heads: AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25 },
+            heads: AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25, latent: None },
             window: None,
             kv: 0,
         }],
@@ -171,10 +172,17 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     let rope = Rope { inv_freq: vec![1.0; 8], magnitude: 1.0, interleaved: false };
     let seqs = [AttnSeq { row: 0, rows: 1, position: 16, run: 0, runs: 0 }];
     let slots = [RowSlot { position: 16, block: 0, offset: 0 }];
-    let step =
-        StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] };
+    let step = StepInput {
+        tokens: &[0],
+        slots: &slots,
+        seqs: &seqs,
+        runs: &[],
+        decoding: 0,
+        logit_rows: &[],
+        local_groups: &[],
+    };
     let lanes = LayerHook::<CpuDevice>::begin(&mut debtor, &mut device).unwrap();
-    device.begin_step(&rope, &step, &pool, &lanes).unwrap();
+    device.begin_step(&rope.clone().into(), &step, &pool, &lanes).unwrap();
     let [qkv, mut o, mut lse] = [128, 64, 4].map(|cols| device.buffer(1, cols).unwrap());
     debtor.queries_ready(0, &mut device, &qkv);
     leases.forget(CREDITOR);

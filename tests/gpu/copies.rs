@@ -194,7 +194,7 @@ impl Rig {
         let (shape, blocks) = (config.kv_shape(BLOCK_TOKENS, format.kv), FILLER_BLOCKS + CONTEXT_BLOCKS);
         // Only layer group 0 is copied.
         let per_group = blocks as usize + APPENDED_TOKENS.div_ceil(BLOCK_TOKENS);
-        let pool = Arc::new(device.pool(shape, per_group * model.groups().count()).map_err(text)?);
+        let pool = Arc::new(device.pool(shape, model.groups().local(&shape).pool_blocks(per_group, 1)).map_err(text)?);
         pool.write(0, &vec![0; shape.block_bytes() * pool.blocks() as usize]).map_err(text)?;
         let (mut copier, host) = (pool.copier()?, host_pool(shape, blocks)?);
         copier.register(&host.memory)?;
@@ -210,7 +210,7 @@ impl Rig {
         let mut step = Step::new(&[prompt(1, start + rows)], &[(0, start..start + rows)], false);
         step.slots.iter_mut().for_each(|slot| slot.block += FILLER_BLOCKS);
         step.runs.iter_mut().for_each(|run| run.block += FILLER_BLOCKS);
-        let step = step.with_windows(self.model.config(), &self.pool);
+        let step = step.with_local_groups(self.model.config(), &self.pool);
         self.model.forward(&mut self.device, &self.pool, &step.input(), &mut LocalOnly).map_err(text)?;
         let mut logits = vec![0.0; self.model.config().vocab];
         self.model.logits(&mut self.device, 1, &mut logits).map_err(text)?;

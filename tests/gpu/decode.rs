@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
+use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, KvLayer, Norm, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;
@@ -127,9 +128,9 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
         runs: &[],
         decoding: 0,
         logit_rows: &[],
-        windows: &[],
+        local_groups: &[],
     };
-    checked(device.begin_step(&ROPE(8), &step, pool, &[]))?;
+    checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?;
     let mut residual = checked(device.buffer_f32(rows, hidden))?;
     let mut normed = checked(device.buffer(rows, hidden))?;
     let mut attended = checked(device.buffer(rows, width))?;
@@ -224,8 +225,13 @@ impl Case {
         let head_dim = *[64, 128].choose(random).expect("not empty");
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..9));
         let block_tokens = *[16u32, 32, 48, 64, 256].choose(random).expect("not empty");
-        let shape =
-            AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 / (head_dim as f32).sqrt() };
+        let shape = AttentionShape {
+            heads: kv_heads * group,
+            kv_heads,
+            head_dim,
+            scale: 1.0 / (head_dim as f32).sqrt(),
+            latent: None,
+        };
         let kv = KvShape {
             layers: 2,
             kv_heads: kv_heads as u32,
@@ -322,7 +328,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             runs: &case.runs,
             decoding: 0,
             logit_rows: &logit_rows,
-            windows: &[],
+            local_groups: &[],
         };
         let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;
@@ -330,11 +336,11 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             let mut o = checked(device.buffer(rows, shape.q_width()))?;
             let mut lse = checked(device.buffer_f32(rows, shape.heads))?;
             checked(device.upload(&mut qkv, &values))?;
-            checked(device.begin_step(&rope, &step, &pool, &[]))?;
+            checked(device.begin_step(&rope.clone().into(), &step, &pool, &[]))?;
             if device.is_short() != fused {
                 return Err(format!("{:?}: is_short is {}", case.seqs, device.is_short()));
             }
-            device.rope_append(&shape, norms, KvLayer::full(LAYER), &pool, &mut qkv);
+            device.rope_append(&shape, 0, norms, KvLayer::full(LAYER), &pool, &mut qkv);
             device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             checked(device.end_step())?;
             let (mut got, mut got_lse) = (vec![0.0; rows * shape.q_width()], vec![0.0; rows * shape.heads]);

@@ -7,9 +7,10 @@ use distkv::device::cuda::driver::Event;
 use distkv::device::cuda::{CudaDevice, Element};
 use distkv::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
 use distkv::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
+use distkv::device::prelude::*;
 use distkv::device::{
-    AttentionShape, AttnSeq, Device, DirectEndpoints, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Pass,
-    RowSlot, StepInput,
+    AttentionShape, AttnSeq, DirectEndpoints, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Pass, RowSlot,
+    StepInput,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape};
@@ -20,7 +21,7 @@ use crate::kernels::{ROPE, gpu};
 
 /// The layers and heads of Llama-3-8B.
 const LAYERS: usize = 32;
-const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 0.088 };
+const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 0.088, latent: None };
 const ROUNDS: u64 = 9;
 
 fn map_again(memory: &Memory) -> Result<Arc<Memory>, String> {
@@ -91,7 +92,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         runs: &[],
         decoding: rows as u32,
         logit_rows: &logit_rows,
-        windows: &[],
+        local_groups: &[],
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true }];
@@ -110,12 +111,12 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
                 }
                 first.record(&stream).map_err(failed)?;
             }
-            let pass = device.begin_step(&ROPE(64), &step, pool, &lanes).map_err(failed)?;
+            let pass = device.begin_step(&ROPE(64).into(), &step, pool, &lanes).map_err(failed)?;
             if is_replayed != (pass == Pass::Replayed) {
                 return Err(format!("step {round} was {}replayed", if is_replayed { "not " } else { "" }));
             }
             if !is_replayed {
-                device.rope_append(&SHAPE, None, KvLayer::full(0), pool, &mut qkv);
+                device.rope_append(&SHAPE, 0, None, KvLayer::full(0), pool, &mut qkv);
                 for layer in 0..LAYERS {
                     device.send_queries(&SHAPE, id, layer, &qkv);
                     device.merge_partials(&SHAPE, id, layer, &mut o, &mut lse);

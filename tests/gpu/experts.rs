@@ -61,6 +61,7 @@ impl Case {
                 logistic: random.random(),
                 normalised: random.random(),
                 scale: 1.5,
+                groups: None,
             },
             quantized: (hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random())
                 .then_some([DType::Mxfp4; 3]),
@@ -103,7 +104,7 @@ impl Case {
                 stored: None,
                 scales: None,
             });
-            checked(device.load_expert(&raw.collect::<Vec<_>>()))
+            checked(device.load_expert(0, &raw.collect::<Vec<_>>()))
         };
         for types in self.quantized.iter().cycle().take(self.experts) {
             pairs.push((quantized(device, ffn, hidden, &types[..2])?, quantized(device, hidden, ffn, &types[2..])?));
@@ -145,9 +146,9 @@ impl Case {
             runs: &[],
             decoding: 0,
             logit_rows: &[],
-            windows: &[],
+            local_groups: &[],
         };
-        assert!(matches!(checked(device.begin_step(&ROPE(8), &step, pool, &[]))?, Pass::Run { .. }));
+        assert!(matches!(checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?, Pass::Run { .. }));
         // Call the kernels as a model does; see `FeedForward::begins_linear`.
         let next = Norm { weight: &norm, eps: 0.0 };
         if self.experts.is_multiple_of(4) {

@@ -3,8 +3,9 @@
 use distkv::device::cpu::Math;
 use distkv::device::cuda::fp8_trial::Trial;
 use distkv::device::cuda::{Buffer, CudaDevice, Element, Matrix, Vector};
+use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttnSeq, Device, Norm, RowSlot, StepInput};
+use distkv::device::{AttnSeq, Norm, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
@@ -101,9 +102,9 @@ impl GemmCheck {
             runs: &[],
             decoding: 0,
             logit_rows: &[],
-            windows: &[],
+            local_groups: &[],
         };
-        self.device.begin_step(&ROPE(8), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
+        self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
         let mut out = self.buffer(5, raw.cols, true, None)?;
         self.device.embed(&table, &mut out);
         self.device.end_step().map_err(|e| e.to_string())?;
@@ -143,9 +144,9 @@ impl GemmCheck {
             runs: &[],
             decoding: 0,
             logit_rows: &[],
-            windows: &[],
+            local_groups: &[],
         };
-        self.device.begin_step(&ROPE(8), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
+        self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
 
         // For large batches the weights are dequantized to 16 bits, which rounds them. 16-bit output is always rounded.
         let (small_rows, small_batch) = self.small_batch;

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use distkv::device::cuda::{CudaDevice, Element};
-use distkv::device::{self, AttnSeq, Device, RowSlot, StepInput, StepTime};
+use distkv::device::prelude::*;
+use distkv::device::{self, AttnSeq, RowSlot, StepInput, StepTime};
 use distkv::kv::rblock::{KvDtype, KvShape};
 use distkv::model::sampler::{Sampler, SamplingParams};
 
@@ -30,11 +31,18 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
     device.upload(&mut logits, &vec![1.0; VOCAB])?;
     let slots = [RowSlot { position: 0, block: 0, offset: 0 }];
     let seqs = [AttnSeq { row: 0, rows: 1, position: 0, run: 0, runs: 0 }];
-    let step =
-        StepInput { tokens: &[0], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[0], windows: &[] };
+    let step = StepInput {
+        tokens: &[0],
+        slots: &slots,
+        seqs: &seqs,
+        runs: &[],
+        decoding: 0,
+        logit_rows: &[0],
+        local_groups: &[],
+    };
 
     let started = Instant::now();
-    device.begin_step(&ROPE(32), &step, &pool, &[])?;
+    device.begin_step(&ROPE(32).into(), &step, &pool, &[])?;
     device.end_step()?;
     device.stream().synchronize()?;
     let waiting = Instant::now();

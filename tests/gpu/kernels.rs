@@ -5,8 +5,9 @@ use std::sync::Arc;
 use distkv::device::cpu::reference;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
+use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, Device, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv::model::sampler::SamplingParams;
@@ -80,6 +81,7 @@ impl Case {
             kv_heads,
             head_dim,
             scale: extreme * 3.0 / (head_dim as f32).sqrt(),
+            latent: None,
         };
         // Other layers of the model may have wider heads.
         let widening = if random.random_bool(0.3) { 2 } else { 1 };
@@ -197,9 +199,9 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 runs: &case.runs,
                 decoding: 0,
                 logit_rows: &[],
-                windows: &[],
+                local_groups: &[],
             };
-            let begun = device.begin_step(&ROPE(shape.head_dim / 2), &step, &pool, &[]);
+            let begun = device.begin_step(&ROPE(shape.head_dim / 2).into(), &step, &pool, &[]);
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
             device.attention(&shape, case.window, KvLayer::full(LAYER), &pool, &qkv, &mut o, &mut lse);
             device.end_step().map_err(|e| e.to_string())?;
@@ -317,10 +319,10 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         runs: &[],
         decoding: 0,
         logit_rows: &logit_rows,
-        windows: &[],
+        local_groups: &[],
     };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
-    device.begin_step(&rope, &step, pool, &[]).expect("the step is valid");
+    device.begin_step(&rope.clone().into(), &step, pool, &[]).expect("the step is valid");
 
     let mut residual = device.buffer_f32(rows, hidden).expect("memory for activations");
     let mut normed = device.buffer(rows, hidden).expect("memory for activations");
@@ -344,7 +346,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         v: case.seed.is_multiple_of(3).then_some(&vectors[3]),
         eps: 1e-6,
     });
-    device.rope_append(&shape, heads, KvLayer::full(0), pool, &mut qkv);
+    device.rope_append(&shape, 0, heads, KvLayer::full(0), pool, &mut qkv);
     let queries: Vec<f32> = device
         .get(&qkv, rows, shape.qkv_width())
         .chunks_exact(shape.qkv_width())
@@ -378,7 +380,7 @@ pub fn rows(settings: &Settings) -> Result<String, String> {
     for (i, &rows) in all.iter().cycle().take(42).enumerate() {
         let (kv_heads, group) = (random.random_range(1..4), random.random_range(1..5));
         let head_dim = *[16, 64, 80, 128].choose(&mut random).expect("not empty");
-        let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 };
+        let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0, latent: None };
         let case = RowsCase {
             rows,
             hidden: *[64, 96, 576, 1024].choose(&mut random).expect("not empty"),
@@ -472,7 +474,7 @@ pub fn sampling(settings: &Settings) -> Result<String, String> {
             .map(|_| random.random_bool(0.3).then(|| (0..vocab.div_ceil(32)).map(|_| random.random()).collect()))
             .collect();
         let case = sampling::Case { vocab, logits, params, prompt, masks };
-        let (sampled, matching) = case.compare(&mut device, &pool, &ROPE(32)).map_err(|e| e.to_string())?;
+        let (sampled, matching) = case.compare(&mut device, &pool).map_err(|e| e.to_string())?;
         if sampled != rows - usize::from(broken.is_some()) {
             return Err(format!("{sampled} of {rows} rows gave a token; the row with NaN is {broken:?}"));
         }

@@ -79,7 +79,9 @@ impl<'a> LayerCheck<'a> {
     /// Runs the reference. `prefill` is the number of rows of the first and largest step.
     pub fn new(files: &'a ModelFiles, format: Format, prefill: usize) -> Result<Self, String> {
         let config = &files.config;
-        let blocks = config.layer_groups().count() * SEQUENCES * (prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
+        // A recurrent state takes the most blocks if their elements are small.
+        let groups = config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, format.kv));
+        let blocks = groups.pool_blocks(SEQUENCES * (prefill + LATER_TOKENS).div_ceil(BLOCK_TOKENS), SEQUENCES);
         let pool = Arc::new(KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks as u32).map_err(text)?);
         let mut probe = Probe::new(cpu_device(config, prefill)?, rules(format), None);
         let model = Transformer::load(&mut probe, config, &*files.weights, prefill, prefill, |_| {}).map_err(text)?;

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use distkv::device::cpu::{CpuHolder, CpuOptions, reference};
 use distkv::device::cuda::Element;
 use distkv::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
+use distkv::device::prelude::*;
 use distkv::device::{
-    AttentionShape, AttnSeq, Device, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepInput,
+    AttentionShape, AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepInput,
 };
 use distkv::kv::exchange::QueryDtype;
 use distkv::kv::pool::KvPool;
@@ -66,7 +67,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
         for case in 0..60 {
             let (kv_heads, group) = (random.random_range(1..9), random.random_range(1..5));
             let head_dim = *[64, 80, 96, 128, 192, 256].choose(&mut random).expect("not empty");
-            let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0 };
+            let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim, scale: 1.0, latent: None };
             let rows = *[1, 2, 7, 32, 33, 200, 700].choose(&mut random).expect("not empty");
             let (width, heads) = (shape.q_width(), shape.heads);
             let describe = |what: &str| format!("{what}; {}, case {case}: {rows} rows, {shape:?}", element.suffix());
@@ -109,11 +110,11 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 runs: &[],
                 decoding: 0,
                 logit_rows: &[],
-                windows: &[],
+                local_groups: &[],
             };
             let lane_rows: Vec<_> =
                 lanes.iter().map(|l| LaneRows { creditor: l.creditor, rows: &l.rows, peer_mapped: false }).collect();
-            device.begin_step(&ROPE(8), &step, &pool, &lane_rows).map_err(failed)?;
+            device.begin_step(&ROPE(8).into(), &step, &pool, &lane_rows).map_err(failed)?;
             let mut merged = vec![false; rows * heads];
             for layer in 0..LAYERS {
                 lanes.iter().for_each(|lane| device.send_queries(&shape, lane.creditor, layer, &qkv));

@@ -228,7 +228,8 @@ impl Reference {
         let sequence = [[&completion.request.prompt[..], &completion.tokens].concat()];
         let (last, end) = (completion.request.prompt.len() - 1, sequence[0].len());
         let shape = self.model.config().kv_shape(BLOCK_TOKENS, self.kv);
-        let pool = KvPool::new(shape, (shape.blocks_for(end) * self.model.groups().count()) as u32).map_err(text)?;
+        let pool = KvPool::new(shape, self.model.groups().local(&shape).pool_blocks(shape.blocks_for(end), 1) as u32)
+            .map_err(text)?;
         let logits = self.forward(&pool, &sequence, 0..end, 0..0)?;
         // The last quarter of the prompt's full rBlocks, or one: sliding windows reach no others.
         let blocks = last / BLOCK_TOKENS;
@@ -252,7 +253,7 @@ impl Reference {
         for start in positions.clone().step_by(CHUNK) {
             let step = Step::new(sequence, &[(0, start..positions.end.min(start + CHUNK))], true);
             let step = step.with_runs(|_, run| !lost.contains(&(run.block as usize)));
-            let step = step.with_windows(self.model.config(), pool);
+            let step = step.with_local_groups(self.model.config(), pool);
             self.model.forward(&mut self.device, pool, &step.input(), &mut LocalOnly).map_err(text)?;
             let mut logits = vec![0.0; step.slots.len() * vocab];
             self.model.logits(&mut self.device, step.slots.len(), &mut logits).map_err(text)?;

@@ -43,6 +43,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
         queries,
         windows,
         keys,
+        latent: None,
         max_rows,
         partial_key,
         landing_key,

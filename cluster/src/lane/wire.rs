@@ -18,6 +18,8 @@ pub const VERSION: u32 = 9;
 /// That of a hello whose layers have heads of several kinds, or share keys: who does not
 /// know it refuses the lane.
 const MIXED: u32 = 10;
+/// The version of a hello for latent attention, which earlier releases refuse.
+const LATENT: u32 = 11;
 /// rBlocks of a lane that may be on their way home at once, each to a landing
 /// slot of its own.
 pub const LANDING_SLOTS: usize = 4;
@@ -53,6 +55,8 @@ pub struct LaneHello {
     pub windows: Vec<u32>,
     /// The layers' keys, where they are not those of `shape`, one layer after the other.
     pub keys: Vec<LayerKeys>,
+    /// See [`AttentionShape::latent`]. If set, `keys` is empty.
+    pub latent: Option<u32>,
     /// Most query rows of one exchange.
     pub max_rows: u32,
     /// Type of queries and partials.
@@ -212,7 +216,11 @@ impl LaneHello {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32(HELLO_MAGIC);
-        out.put_u32(if self.keys.is_empty() { VERSION } else { MIXED });
+        out.put_u32(match self.latent {
+            Some(_) => LATENT,
+            None if self.keys.is_empty() => VERSION,
+            None => MIXED,
+        });
         out.put_u64(self.debtor.0);
         out.put_shape(&self.shape);
         out.put_u32(self.heads);
@@ -230,7 +238,9 @@ impl LaneHello {
         out.put_bytes(&self.partial_key.0);
         out.put_bytes(&self.landing_key.0);
         out.put_option(&self.device_key, |out, key| out.put_bytes(&key.0));
-        if !self.keys.is_empty() {
+        if let Some(rank) = self.latent {
+            out.put_u32(rank);
+        } else if !self.keys.is_empty() {
             out.put_count(self.keys.len());
             self.keys.iter().for_each(|of| [of.kv_heads, of.head_dim, of.kv].into_iter().for_each(|n| out.put_u32(n)));
         }
@@ -243,7 +253,7 @@ impl LaneHello {
         let windows = if layers.iter().any(|layer| layer.window.is_some()) { windows.collect() } else { Vec::new() };
         let keys = layers.iter().map(|LayerAttention { heads, kv, .. }| LayerKeys {
             kv_heads: heads.kv_heads as u32,
-            head_dim: heads.head_dim as u32,
+            head_dim: heads.stored_head_dim() as u32,
             kv: *kv as u32,
         });
         let plain = |(layer, of): (u32, LayerKeys)| {
@@ -263,8 +273,9 @@ impl LaneHello {
                 heads: AttentionShape {
                     heads: self.heads as usize,
                     kv_heads: kv_heads as usize,
-                    head_dim: head_dim as usize,
+                    head_dim: head_dim as usize * if self.latent.is_some() { 2 } else { 1 },
                     scale: self.scale,
+                    latent: self.latent.map(|rank| rank as usize),
                 },
                 window: self.windows.get(index as usize).copied().filter(|window| *window > 0),
                 kv: kv as usize,
@@ -280,7 +291,7 @@ impl LaneHello {
             return Err(DecodeError::Invalid("not a lane hello"));
         }
         let version = r.u32()?;
-        if version != VERSION && version != MIXED {
+        if ![VERSION, MIXED, LATENT].contains(&version) {
             return Err(DecodeError::Invalid("a lane hello of another version"));
         }
         let mut hello = Self {
@@ -300,6 +311,7 @@ impl LaneHello {
             landing_key: get_key(&mut r)?,
             device_key: r.option(get_key)?,
             keys: Vec::new(),
+            latent: (version == LATENT).then(|| r.u32()).transpose()?,
         };
         if version == MIXED {
             hello.keys = r.list("layers", MAX_LAYERS, 12, |r| {
@@ -314,6 +326,10 @@ impl LaneHello {
         let divides = |kv_heads: u32| kv_heads > 0 && heads.is_multiple_of(kv_heads);
         if heads == 0 || heads > 4096 || !divides(shape.kv_heads) && hello.keys.is_empty() {
             return Err(DecodeError::Invalid("query heads that KV heads do not divide"));
+        }
+        let is_latent = |rank: u32| shape.kv_heads == 1 && shape.head_dim <= MAX_HEAD / 2 && rank <= 2 * shape.head_dim;
+        if hello.latent.is_some_and(|rank| rank == 0 || !is_latent(rank)) {
+            return Err(DecodeError::Invalid("a latent that does not fit the KV shape"));
         }
         let fits = |of: &LayerKeys| {
             let packed = shape.with_heads(of.kv_heads as usize, of.head_dim as usize);

@@ -13,6 +13,7 @@ use crate::control::directory::{Directory, Hint, Prefills};
 use crate::control::ledger::Ledger;
 use crate::control::perf::{NOMINAL_CHUNK_ROWS, PerfModel, launch_wait_ns};
 use crate::control::row::{LinkRow, Row, Tier};
+use crate::kv::heads::AttentionShape;
 use crate::kv::name::{BlockName, Segment};
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::kv::tiers::{CacheTier, DiskIndex, Source};
@@ -61,9 +62,10 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of a model with `heads` query heads per layer.
-    pub fn of(shape: &KvShape, heads: usize) -> Self {
-        let query_bytes = 2 * u64::from(shape.layers) * heads as u64 * u64::from(shape.head_dim);
+    /// The sizes of a model with these `heads` in each layer.
+    pub fn of(shape: &KvShape, heads: &AttentionShape) -> Self {
+        let head_dim = if heads.latent.is_some() { heads.head_dim as u64 } else { shape.head_dim.into() };
+        let query_bytes = 2 * u64::from(shape.layers) * heads.heads as u64 * head_dim;
         let token_bytes = shape.token_bytes() as u64;
         Self { block_tokens: shape.block_tokens, layers: shape.layers, token_bytes, query_bytes }
     }

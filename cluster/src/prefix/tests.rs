@@ -12,11 +12,13 @@ use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
+use crate::kv::heads::AttentionShape;
 use crate::kv::name::{BlockHash, BlockName, Chain, Salt, Segment};
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{CacheTier, Source};
 use crate::schedule::locate::{HalfWork, Locations, Locator, Query};
 
+const HEADS: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0, latent: None };
 const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };
 const POOL: u32 = 50_000;
 /// 98,304 tokens, which end with a segment.
@@ -79,7 +81,7 @@ impl Cluster {
     fn new(instances: u64) -> Self {
         let mut ledger = Ledger::default();
         (0..instances).for_each(|instance| assert!(ledger.merge(row(instance))));
-        let sizes = Sizes::of(&SHAPE, 32);
+        let sizes = Sizes::of(&SHAPE, &HEADS);
         let locator = ClusterLocator::new(Directory::new(OWN), sizes, None);
         Self {
             ledger,
@@ -253,7 +255,7 @@ fn a_step_is_split_only_if_that_hides_more_than_it_costs() {
         let mut half = HalfWork { rows, ..HalfWork::default() };
         half.local.add(rows, local_keys);
         half.remote.entry(InstanceId(1)).or_default().add(rows, remote_keys);
-        super::split::pays(&Prices::new(Sizes::of(&SHAPE, 32), OWN, &cluster.ledger), OWN, &[half.clone(), half])
+        super::split::pays(&Prices::new(Sizes::of(&SHAPE, &HEADS), OWN, &cluster.ledger), OWN, &[half.clone(), half])
     };
     assert!(pays(Tier::Device, 2048, 4096, 100_000));
     assert!(!pays(Tier::Device, 2048, 400_000, 100_000), "local attention hides the exchange already");

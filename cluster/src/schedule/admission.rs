@@ -30,7 +30,7 @@ pub(super) struct Admission {
 struct Room {
     /// Blocks that the sequence needs and does not have.
     missing: usize,
-    /// What is left for them next to the sliding windows.
+    /// What is left for them next to the local groups.
     available: usize,
     /// Blocks to leave free for an oversized prompt.
     hold: usize,
@@ -46,10 +46,10 @@ impl Room {
     fn of(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> Self {
         let alone = admitted.is_empty();
         // The windows of a prefill chunk take more memory for one step. All sequences share the room for that.
-        let chunk = if alone { 0 } else { s.windows.groups() * memory.chunk_blocks.min(s.need()) };
+        let chunk = if alone { 0 } else { s.local.chunk_need(memory.chunk_blocks.min(s.need())) };
         Self {
             missing: s.need() - s.table.held(),
-            available: memory.available(admitted).saturating_sub(s.window_need() + chunk.min(memory.blocks() / 8)),
+            available: memory.available(admitted).saturating_sub(s.local_need() + chunk.min(memory.blocks() / 8)),
             hold: if alone { 0 } else { memory.cluster.hold + memory.claimed },
             alone,
             must_borrow: alone || s.footprint() > memory.blocks(),
@@ -115,15 +115,12 @@ impl Admission {
                             if queue.followers() >= self.max_sequences {
                                 return queue.waiting.push_front(s);
                             }
-                            admitted
-                                .iter_mut()
-                                .filter(|s| s.id == leader)
-                                .for_each(|s| s.windows.add_checkpoint(shared));
+                            admitted.iter_mut().filter(|s| s.id == leader).for_each(|s| s.local.add_checkpoint(shared));
                             queue.follow(s, leader, shared);
                             continue;
                         }
                         self.locate_misses(&mut s, &mut tiers, admitted, memory);
-                        if s.windows.groups() > 0 && s.scheduled > 0 {
+                        if s.local.groups() > 0 && s.scheduled > 0 {
                             s.loading.get_or_insert_with(|| LoadPlan::new(Vec::new()));
                         }
                     }
@@ -152,7 +149,7 @@ impl Admission {
     fn pin_local_hits(&self, s: &mut Sequence, memory: &Memory) -> Vec<Option<CacheTier>> {
         // A sequence that is too long for the pool needs some of it to compute the rest.
         let limit = match s.footprint() > memory.blocks() {
-            true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.window_need()),
+            true => memory.blocks().saturating_sub(MIN_LOCAL_BLOCKS + s.local_need()),
             false => usize::MAX,
         };
         let mut tiers = vec![None; s.reusable()];
@@ -228,14 +225,17 @@ impl Admission {
 
 /// The error for a sequence that the cluster's memory cannot hold.
 fn never_fits(s: &Sequence, memory: &Memory) -> Option<String> {
-    let (need, windows, local, lent) = (s.footprint(), s.window_need(), memory.blocks(), memory.cluster.cap);
+    let (need, unlendable, local, lent) = (s.footprint(), s.local_need(), memory.blocks(), memory.cluster.cap);
     if need > memory.reach() {
         return Some(format!(
             "{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
         ));
     }
-    (windows > 0 && local < need.min(windows + MIN_LOCAL_BLOCKS)).then(|| {
-        format!("{PROMPT_TOO_LONG}: its sliding windows need {windows} rBlocks, which cannot be borrowed; this node has {local}")
+    (unlendable > 0 && local < need.min(unlendable + MIN_LOCAL_BLOCKS)).then(|| {
+        let subject = s.local.subject();
+        format!(
+            "{PROMPT_TOO_LONG}: its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"
+        )
     })
 }
 

@@ -63,7 +63,7 @@ pub struct Batch {
     pub runs: Vec<KvRun>,
     pub decoding: u32,
     pub logit_rows: Vec<u32>,
-    pub windows: Vec<GroupInput>,
+    pub local_groups: Vec<GroupInput>,
     /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
@@ -82,7 +82,7 @@ impl Batch {
         self.runs.clear();
         self.decoding = 0;
         self.logit_rows.clear();
-        self.windows.iter_mut().for_each(GroupInput::clear);
+        self.local_groups.iter_mut().for_each(GroupInput::clear);
         self.items.clear();
         self.writes.clear();
         (self.turn, self.halves) = (None, None);
@@ -112,7 +112,7 @@ impl Batch {
             runs: &self.runs,
             decoding: self.decoding,
             logit_rows: &self.logit_rows,
-            windows: &self.windows,
+            local_groups: &self.local_groups,
         }
     }
 }
@@ -138,6 +138,8 @@ pub(super) struct Batcher {
     pub prefill_rows: usize,
     /// The last step had no room for a pipeline's turn, so that goes first in the next.
     turn_is_overdue: bool,
+    /// Blocks that the step may still take for checkpoints of recurrent states.
+    checkpoint_room: usize,
 }
 
 impl Batcher {
@@ -150,11 +152,15 @@ impl Batcher {
             next_tenant: 0,
             prefill_rows: config.chunk_rows,
             turn_is_overdue: false,
+            checkpoint_room: 0,
         }
     }
 
     pub fn fill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], queue: &Queue, memory: &Memory) {
         batch.clear();
+        if admitted.first_mut().is_some_and(|s| s.local.state().is_some()) {
+            self.checkpoint_room = memory.available(admitted);
+        }
         for s in admitted.iter_mut().filter(|s| s.is_runnable() && s.is_decoding()) {
             if batch.tokens.len() < self.config.max_rows {
                 self.add_rows(batch, s, 1, memory);
@@ -176,7 +182,8 @@ impl Batcher {
         let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
         let oldest = self.order.iter().map(|prefill| prefill.index).min();
         let mut kept = budget / 4;
-        for &Prefill { index, .. } in &self.order {
+        for at in 0..self.order.len() {
+            let index = self.order[at].index;
             if Some(index) == oldest {
                 kept = 0;
             }
@@ -191,7 +198,7 @@ impl Batcher {
                 }
                 continue;
             }
-            let limit = window_rows(&admitted[index], budget - kept, admitted, memory);
+            let limit = rows_with_room(&admitted[index], budget - kept, admitted, memory);
             budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
         }
     }
@@ -219,7 +226,7 @@ impl Batcher {
     }
 
     /// Adds up to `limit` rows of `s`, as memory and the logits buffer allow. Returns their number.
-    fn add_rows(&self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
+    fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
         let size = s.table.block_tokens();
         let (next, fills_gap, decoding) = (s.next(), !s.gaps.is_empty(), s.is_decoding());
         let start = next.start;
@@ -234,6 +241,9 @@ impl Batcher {
             if end < next.end && end / size * size > start {
                 end = end / size * size;
             }
+            if let Some(state) = s.local.state().filter(|state| self.checkpoint_room >= state.size()) {
+                end = state.step_end(start..end);
+            }
         }
         if !fills_gap && end == next.end && batch.logit_rows.len() >= self.config.max_logits {
             return 0;
@@ -242,8 +252,11 @@ impl Batcher {
         if end == start {
             return 0;
         }
+        if let Some(state) = s.local.state() {
+            state.plan_checkpoint(end, &mut self.checkpoint_room, &mut memory.pool.cache());
+        }
         s.raise_quota(0);
-        (s.step, s.reuse_limit, s.guessed_checkpoint) = (start..end, usize::MAX, false);
+        (s.step, s.reuse_limit, s.checkpoint_guesses) = (start..end, usize::MAX, 0);
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
         batch.tokens.extend_from_slice(&s.tokens[start..end]);
         for position in start..end {
@@ -255,7 +268,7 @@ impl Batcher {
         let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
         let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
         batch.seqs.push(seq);
-        s.windows.add_rows(seq, memory.batch_invariant, &mut batch.windows);
+        s.local.add_rows(seq, memory.batch_invariant, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
         let ends = !fills_gap && end == s.tokens.len();
@@ -295,10 +308,10 @@ impl Batcher {
     }
 }
 
-/// How many of the next `rows` rows of `s` have room in its sliding windows, next to the memory that is set aside for
+/// How many of the next `rows` rows of `s` have room in its local groups, next to the memory that is set aside for
 /// other sequences.
-fn window_rows(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
-    if s.windows.groups() == 0 || rows == 0 {
+fn rows_with_room(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
+    if s.local.groups() == 0 || rows == 0 {
         return rows;
     }
     let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();

@@ -1,11 +1,11 @@
-//! Finds the sliding window that goes with a cached prefix; see [`windows`](super::windows).
+//! Finds the checkpoint that goes with a cached prefix; see [`local`](super::local).
 //!
-//! A model with sliding windows cannot recompute a gap, because the window before the gap is gone. It continues from a
-//! prefix without gaps whose window is cached. If the longest prefix has none, the sequence is looked up again with a
-//! shorter one.
+//! A model with local groups continues from a prefix without gaps whose checkpoint is cached. If the longest prefix has
+//! none, the sequence is looked up again with a shorter one.
 
 use std::collections::VecDeque;
 
+use super::local::{LocalTable, in_groups};
 use super::locate::{Locator, Query};
 use super::sequence::Sequence;
 use crate::kv::name::BlockName;
@@ -20,45 +20,47 @@ pub(super) enum Next {
     Rewind(usize),
 }
 
-/// The search for the window of one prefix.
+/// The search for the checkpoint of one prefix.
 #[derive(Debug, Default)]
-pub(super) struct WindowSearch {
+pub(super) struct CheckpointSearch {
     /// The sources that have not been tried; `None` before the first attempt.
     sources: Option<VecDeque<Source>>,
     asked_peers: bool,
 }
 
-impl WindowSearch {
+impl CheckpointSearch {
     /// `s` has all the full-attention blocks that it could get.
     pub fn next(&mut self, s: &mut Sequence, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
         let size = s.table.block_tokens();
         if let Some(gap) = s.gaps.first() {
-            return Next::Rewind(gap.start / size);
+            return Next::Rewind(s.local.round_down(gap.start / size));
         }
         let names = &s.chain.names()[..s.scheduled / size];
-        s.windows.add_checkpoint(names.len());
+        s.local.add_checkpoint(names.len());
+        if s.local.round_down(names.len()) < names.len() {
+            return Next::Rewind(s.local.round_down(names.len()));
+        }
         let mut cache = tiers.main.cache();
-        if s.windows.pin(names, &mut cache) {
+        if s.local.pin(names, &mut cache) {
             return Next::Run;
         }
         // Touching keeps the load from evicting the blocks that are here already.
-        let window = s.windows.names(&names[s.windows.window_before(names.len())]);
-        let missing: Vec<_> = window.filter(|name| !cache.touch(&name.hash)).collect();
+        let checkpoint = in_groups(&names[s.local.checkpoint(names.len())], s.local.groups());
+        let missing: Vec<_> = checkpoint.filter(|name| !cache.touch(&name.hash)).collect();
         drop(cache);
         let sources = self.sources.get_or_insert_with(|| sources(s, names, &missing, tiers, locator));
         if let Some(source) = sources.pop_front() {
             self.asked_peers |= matches!(source, Source::Peer(_));
             return Next::Load(source, missing);
         }
-        // Hints cannot tell which windows a peer has, so one regular checkpoint is worth a try, but not all of them.
-        let regular = (names.len() - 1) / s.windows.interval() * s.windows.interval();
-        let guess = if self.asked_peers && !s.guessed_checkpoint { regular } else { 0 };
-        s.guessed_checkpoint |= self.asked_peers;
+        // Hints cannot tell which checkpoints a peer has, so the likeliest are worth a try, but not all of them.
+        let guess = if self.asked_peers { s.local.guess(names.len(), s.checkpoint_guesses, size) } else { 0 };
+        s.checkpoint_guesses = s.checkpoint_guesses.saturating_add(u8::from(self.asked_peers));
         Next::Rewind(longest_on_this_node(s, &names[..names.len() - 1], tiers).max(guess))
     }
 }
 
-/// Where to look for the `missing` blocks of the window after the prefix `names`, fastest first.
+/// Where to look for the `missing` blocks of the checkpoint after the prefix `names`, fastest first.
 fn sources(
     s: &Sequence,
     names: &[BlockName],
@@ -71,8 +73,8 @@ fn sources(
     let on_disk = tiers.disk.as_ref().is_some_and(|disk| disk.contains(missing).contains(&true));
     let own =
         [(in_host, Source::Host), (on_disk, Source::Disk)].into_iter().filter_map(|(has, tier)| has.then_some(tier));
-    let window = s.windows.window_before(names.len());
-    let found: Vec<_> = (0..names.len()).map(|index| (index < window.start).then_some(CacheTier::Main)).collect();
+    let first = s.local.checkpoint(names.len()).start;
+    let found: Vec<_> = (0..names.len()).map(|index| (index < first).then_some(CacheTier::Main)).collect();
     let locations = locator.locate(&Query {
         names: &names.iter().map(|name| name.in_group(1)).collect::<Vec<_>>(),
         tiers: &found,
@@ -85,19 +87,37 @@ fn sources(
         .collect()
 }
 
-/// The length of the longest prefix of `names` whose window is in this node's tiers.
-fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
-    let all: Vec<_> = s.windows.names(names).collect();
-    let mut found = tiers.disk.as_ref().map_or_else(|| vec![false; all.len()], |disk| disk.contains(&all));
+/// Which of `names` are in this node's tiers.
+fn on_this_node(names: impl Iterator<Item = BlockName>, tiers: &Tiers) -> Vec<bool> {
+    let names: Vec<_> = names.collect();
+    let mut found = tiers.disk.as_ref().map_or_else(|| vec![false; names.len()], |disk| disk.contains(&names));
     for pool in std::iter::once(&tiers.main).chain(&tiers.host) {
         let cache = pool.cache();
-        found.iter_mut().zip(&all).for_each(|(found, name)| *found |= cache.get(&name.hash).is_some());
+        found.iter_mut().zip(&names).for_each(|(found, name)| *found |= cache.get(&name.hash).is_some());
+    }
+    found
+}
+
+/// The length of the longest prefix of `names` whose checkpoint is in this node's tiers.
+fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
+    let groups = s.local.groups();
+    if let LocalTable::State(state) = &s.local {
+        // A state has many blocks, so its first is looked up alone.
+        let lengths: Vec<_> = (state.grid()..=names.len()).step_by(state.grid()).collect();
+        let found = on_this_node(lengths.iter().map(|length| names[length - 1].in_group(1)), tiers);
+        let is_whole =
+            |length: usize| !on_this_node(in_groups(&names[length - 1..length], groups), tiers).contains(&false);
+        return lengths
+            .into_iter()
+            .zip(found)
+            .rfind(|&(length, found)| found && is_whole(length))
+            .map_or(0, |(length, _)| length);
     }
     let (mut longest, mut run_start) = (0, 0);
-    for (index, groups) in found.chunks(s.windows.groups()).enumerate() {
-        if groups.contains(&false) {
+    for (index, found) in on_this_node(in_groups(names, groups), tiers).chunks(groups).enumerate() {
+        if found.contains(&false) {
             run_start = index + 1;
-        } else if run_start <= s.windows.window_before(index + 1).start {
+        } else if run_start <= s.local.checkpoint(index + 1).start {
             longest = index + 1;
         }
     }

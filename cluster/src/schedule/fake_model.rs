@@ -15,7 +15,7 @@ use super::locate::OwnTiers;
 use super::migration::Fetch;
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
-use crate::kv::groups::Windows;
+use crate::kv::groups::{LocalGroups, Windows};
 use crate::kv::migration::Migration;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
@@ -80,7 +80,7 @@ pub struct World {
     chosen: Vec<(SeqId, u32)>,
     /// The step that the device is still computing.
     uncommitted: Vec<BatchItem>,
-    windows: Windows,
+    groups: LocalGroups,
     pub failed: BTreeMap<SeqId, String>,
     pub done: BTreeSet<SeqId>,
     /// Tokens whose KV was lost so far. Steps that were rolled back do not count.
@@ -91,10 +91,17 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, blocks: u32, lenders: &[usize], replicas: usize) -> Self {
-        Self::with_windows(seed, blocks, lenders, replicas, Windows::default())
+        Self::with_groups(seed, blocks, lenders, replicas, Windows::default())
     }
 
-    pub fn with_windows(seed: u64, blocks: u32, lenders: &[usize], replicas: usize, windows: Windows) -> Self {
+    pub fn with_groups(
+        seed: u64,
+        blocks: u32,
+        lenders: &[usize],
+        replicas: usize,
+        groups: impl Into<LocalGroups>,
+    ) -> Self {
+        let groups = groups.into();
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
         let config = SchedulerConfig {
@@ -112,7 +119,7 @@ impl World {
         };
         let mut world = Self {
             scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers))
-                .windows(windows),
+                .local_groups(groups),
             pool,
             rng: ChaCha8Rng::seed_from_u64(seed),
             batch: Batch::default(),
@@ -127,7 +134,7 @@ impl World {
             ahead: false,
             chosen: Vec::new(),
             uncommitted: Vec::new(),
-            windows,
+            groups,
             failed: BTreeMap::new(),
             done: BTreeSet::new(),
             lost: 0,
@@ -397,16 +404,15 @@ impl World {
     }
 
     /// Writes and checks the KV of the sliding-window groups.
-    fn attend_in_windows(&mut self, batch: &Batch) {
-        assert!(batch.is_empty() || batch.windows.len() == self.windows.groups);
-        for (group, input) in (1..).zip(&batch.windows) {
+    fn attend_in_windows(&mut self, batch: &Batch, windows: Windows) {
+        for (group, input) in (1..).zip(&batch.local_groups) {
             for (item, attn) in batch.items.iter().zip(&input.seqs) {
                 let names = names(&self.scheduler.get(item.seq).unwrap().tokens);
                 for slot in &input.slots[attn.row as usize..][..attn.rows as usize] {
                     self.local[slot.block as usize][slot.offset as usize] = name(names[slot.position as usize], group);
                 }
-                let visible = (attn.position as usize + 1).saturating_sub(self.windows.tokens)
-                    ..(attn.position + attn.rows) as usize;
+                let visible =
+                    (attn.position as usize + 1).saturating_sub(windows.tokens)..(attn.position + attn.rows) as usize;
                 let runs = &input.runs[attn.run as usize..][..attn.runs as usize];
                 let found = runs.iter().flat_map(|run| {
                     (run.position as usize..).zip(self.local[run.block as usize]).take(run.tokens as usize)
@@ -417,6 +423,25 @@ impl World {
                     "sequence {} has a wrong window",
                     item.seq
                 );
+            }
+        }
+    }
+
+    /// Checks and advances the recurrent states. Each block holds a hash of the tokens so far and of its place.
+    fn advance_states(&mut self, batch: &Batch, size: usize) {
+        for input in &batch.local_groups {
+            for (item, attn) in batch.items.iter().zip(&input.seqs) {
+                let names = names(&self.scheduler.get(item.seq).unwrap().tokens);
+                let (blocks, checkpoint) = input.runs[attn.run as usize..][..attn.runs as usize].split_at(size);
+                let before = if checkpoint.is_empty() { blocks } else { checkpoint };
+                for ((from, to), place) in before.iter().zip(blocks).zip(1..) {
+                    if let Some(last) = (attn.position as usize).checked_sub(1) {
+                        let found = self.local[from.block as usize];
+                        assert!(found == [name(names[last], place); SIZE], "sequence {} has a wrong state", item.seq);
+                    }
+                    self.local[to.block as usize] =
+                        [name(names[(attn.position + attn.rows) as usize - 1], place); SIZE];
+                }
             }
         }
     }
@@ -437,7 +462,11 @@ impl World {
         self.next_batch(&mut batch);
         self.answer();
 
-        self.attend_in_windows(&batch);
+        assert!(batch.is_empty() || batch.local_groups.len() == self.groups.inputs());
+        match self.groups {
+            LocalGroups::Windows(windows) => self.attend_in_windows(&batch, windows),
+            LocalGroups::State(size) => self.advance_states(&batch, size),
+        }
         let views = self.attend(&batch);
         let spills = batch.writes.clone();
         spills.iter().for_each(|s| self.write(s));
@@ -536,13 +565,14 @@ impl World {
 }
 
 /// Random requests in little memory, with losses at random points of an iteration.
-pub fn one_seed(seed: u64, windows: Windows) -> (u64, u64, (u64, u64)) {
+pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u64)) {
+    let groups = groups.into();
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = chance.random_range(12..60);
-    let pool = blocks + (windows.groups * windows.decode_blocks(SIZE)) as u32;
+    let pool = blocks + groups.min_blocks(usize::MAX, SIZE) as u32;
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
-    let mut world = World::with_windows(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), windows);
-    world.scheduler = world.scheduler.batch_invariant(windows.groups > 0 && seed.is_multiple_of(11));
+    let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
+    world.scheduler = world.scheduler.batch_invariant(groups.count() > 0 && seed.is_multiple_of(11));
     world.slow = chance.random_bool(0.5);
     world.ahead = seed % 4 > 1;
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
@@ -575,10 +605,11 @@ pub fn one_seed(seed: u64, windows: Windows) -> (u64, u64, (u64, u64)) {
 }
 
 /// More sequences than places, of several tenants, requests and priorities. Returns the number of preemptions.
-pub fn competing_flows(seed: u64, windows: Windows) -> u64 {
+pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
+    let groups = groups.into();
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
-    let blocks = [40, 200][chance.random_range(0..2)] + 8 * windows.groups * windows.decode_blocks(SIZE);
-    let mut world = World::with_windows(seed, blocks as u32, &[30, 30], 1, windows);
+    let blocks = [40, 200][chance.random_range(0..2)] + 8 * groups.min_blocks(usize::MAX, SIZE);
+    let mut world = World::with_groups(seed, blocks as u32, &[30, 30], 1, groups);
     (world.slow, world.ahead, world.planned) = (chance.random_bool(0.3), seed.is_multiple_of(2), 0.1);
     let rate = [0.0, 0.05][chance.random_range(0..2)];
     for id in 1..=24 {

@@ -1,7 +1,7 @@
 //! A step that is split in two, so that the device computes one half while the other half's queries are at creditors.
 //!
 //! The halves take turns layer by layer, and the first half goes first. A prefill chunk may therefore be cut anywhere: when
-//! the second half attends in a layer, the first half's KV of that layer is in the pool.
+//! the second half attends in a layer, the first half's KV or recurrent state of that layer is in the pool.
 
 use std::ops::Range;
 use std::str::FromStr;
@@ -43,7 +43,7 @@ impl FromStr for SplitSteps {
 pub struct Half {
     /// The half's rows in the batch.
     pub rows: Range<u32>,
-    /// Layer group 0, then the sliding-window groups.
+    /// Layer group 0, then the local groups.
     groups: Vec<GroupInput>,
 }
 
@@ -58,7 +58,7 @@ impl Half {
             runs,
             decoding: batch.decoding.clamp(self.rows.start, self.rows.end) - self.rows.start,
             logit_rows: &[],
-            windows: &self.groups[1..],
+            local_groups: &self.groups[1..],
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A sequence tries its sources one after another. The blocks that none of them has stay gaps and are recomputed.
 //! If a borrowing sequence has more to load than fits locally, the blocks pass through the pool to its creditors.
-//! Its sliding windows, if any, are loaded last.
+//! Its checkpoint, if the model needs one, is loaded last.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::admission::Admission;
 use super::borrowing::spillable;
-use super::checkpoints::{Next, WindowSearch};
+use super::checkpoints::{CheckpointSearch, Next};
 use super::interface::Action;
 use super::locate::{Locator, ranges};
 use super::memory::Memory;
@@ -31,12 +31,12 @@ pub(super) struct LoadPlan {
     ticket: Option<u64>,
     /// When to stop waiting for write-back.
     deadline: Option<Duration>,
-    window: WindowSearch,
+    checkpoint: CheckpointSearch,
 }
 
 impl LoadPlan {
     pub fn new(sources: Vec<(Source, Vec<Range<usize>>)>) -> Self {
-        Self { sources: sources.into(), ticket: None, deadline: None, window: WindowSearch::default() }
+        Self { sources: sources.into(), ticket: None, deadline: None, checkpoint: CheckpointSearch::default() }
     }
 
     /// The most blocks that the remaining sources may supply.
@@ -59,7 +59,7 @@ struct InFlight {
     seq: SeqId,
     /// Holds its own reference to each destination block, since the sequence may end first.
     load: Load,
-    /// The blocks' places in the sequence; empty for sliding windows, which are loaded into the cache.
+    /// The blocks' places in the sequence; empty for a checkpoint, which is loaded into the cache.
     indices: Vec<usize>,
     started: Duration,
 }
@@ -88,14 +88,14 @@ impl Loads {
             while plan.ticket.is_none() && !plan.sources.is_empty() && self.start(now, s, &mut plan, memory) {}
             if plan.ticket.is_none() && plan.sources.is_empty() {
                 s.scheduled = s.gaps.trim(s.scheduled);
-                self.load_window(now, s, &mut plan, memory, admission);
+                self.load_checkpoint(now, s, &mut plan, memory, admission);
             }
             s.loading = Some(plan).filter(|plan| plan.ticket.is_some() || !plan.sources.is_empty());
         }
     }
 
-    /// Gives the sequence its sliding window, starts a load of it, or has the sequence rewound.
-    fn load_window(
+    /// Gives the sequence its checkpoint, starts a load of it, or has the sequence rewound.
+    fn load_checkpoint(
         &mut self,
         now: Duration,
         s: &mut Sequence,
@@ -103,8 +103,8 @@ impl Loads {
         memory: &mut Memory,
         admission: &mut Admission,
     ) {
-        while s.windows.groups() > 0 && plan.ticket.is_none() {
-            match plan.window.next(s, &admission.tiers, &mut *admission.locator) {
+        while s.local.groups() > 0 && plan.ticket.is_none() {
+            match plan.checkpoint.next(s, &admission.tiers, &mut *admission.locator) {
                 Next::Run => return,
                 Next::Rewind(length) => return (s.rewinds, s.reuse_limit) = (true, length),
                 Next::Load(source, names) => {

@@ -122,7 +122,7 @@ impl Memory {
     /// groups.
     pub fn allocate(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
         let end = self.allocate_full(s, tokens.clone());
-        if s.windows.groups() == 0 { end } else { s.windows.allocate(tokens.start..end, &mut self.pool.cache()) }
+        if s.local.groups() == 0 { end } else { s.local.allocate(tokens.start..end, &mut self.pool.cache()) }
     }
 
     fn allocate_full(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
@@ -150,9 +150,9 @@ impl Memory {
         let (blocks, loans) = s.table.clear();
         let mut cache = self.pool.cache();
         // The end of a context is the first to be evicted.
-        for index in (0..blocks.len().max(s.windows.end())).rev() {
+        for index in (0..blocks.len().max(s.local.end())).rev() {
             blocks.get(index).into_iter().flatten().for_each(|&block| cache.release(block));
-            s.windows.release(index, s.chain.names().get(index), &mut cache);
+            s.local.release(index, s.chain.names().get(index), &mut cache);
         }
         drop(cache);
         loans.into_iter().for_each(|loan| self.repay(&loan));

@@ -5,7 +5,8 @@
 //!
 //! | module | state |
 //! |---|---|
-//! | [`sequence`], [`block_table`], [`windows`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
+//! | [`sequence`], [`block_table`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
+//! | [`local`], [`windows`], [`state`] | its blocks that are never lent |
 //! | `queue`, `waiting` | sequences that are not admitted yet |
 //! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
@@ -27,6 +28,7 @@ pub mod gaps;
 pub mod halves;
 pub mod interface;
 mod loads;
+pub mod local;
 pub mod locate;
 mod memory;
 pub mod migration;
@@ -38,6 +40,7 @@ mod recovery;
 pub mod scheduler;
 pub mod sequence;
 mod sharing;
+pub mod state;
 mod waiting;
 pub mod windows;
 
@@ -56,6 +59,8 @@ mod overlap_tests;
 mod oversized_tests;
 #[cfg(test)]
 mod recovery_tests;
+#[cfg(test)]
+mod state_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 #[cfg(test)]

@@ -4,7 +4,8 @@
 //! them is found as for a prompt. If nobody lends, the sequence waits for memory that others release; if that cannot
 //! suffice, it restarts from the queue with the tokens generated so far. The client sees only a pause.
 //!
-//! A model with sliding windows cannot fill gaps. It restarts, and continues from a [checkpoint](super::checkpoints).
+//! A model with sliding windows or a recurrent state cannot fill gaps. It restarts, and continues from a
+//! [checkpoint](super::checkpoints).
 
 use super::block_table::Role;
 use super::interface::Action;
@@ -25,7 +26,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.committed = s.committed.min(index);
     }
     let tokens = s.tokens_of(dropped.missing.len()).start;
-    s.rewinds |= tokens > 0 && s.windows.groups() > 0 && s.loading.is_none();
+    s.rewinds |= tokens > 0 && s.local.groups() > 0 && s.loading.is_none();
     match &mut s.hits {
         // Cached blocks that are lost before the first step were no hits.
         Some(hits) => {
@@ -70,5 +71,5 @@ pub(super) fn replace_memory(s: &mut Sequence, available: usize, alone: bool, me
 pub(super) fn wait_for_local_memory(s: &mut Sequence, alone: bool, memory: &Memory) -> bool {
     s.raise_quota(s.shortfall());
     s.short = false;
-    !alone && s.local_quota + s.window_need() <= memory.blocks()
+    !alone && s.local_quota + s.local_need() <= memory.blocks()
 }

@@ -25,7 +25,7 @@ use super::pipeline::wire::{Body, Message};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
 use super::{borrowing, halves, oversized, recovery, sharing};
-use crate::kv::groups::Windows;
+use crate::kv::groups::LocalGroups;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
@@ -39,7 +39,7 @@ const MAX_STALLS: u32 = 200;
 pub struct Scheduler {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
-    windows: Windows,
+    local_groups: LocalGroups,
     /// In order of admission.
     admitted: Vec<Sequence>,
     queue: Queue,
@@ -75,7 +75,7 @@ impl Scheduler {
         Self {
             config,
             fingerprint: fingerprint.to_vec(),
-            windows: Windows::default(),
+            local_groups: LocalGroups::default(),
             admitted: Vec::new(),
             queue: Queue::default(),
             memory: Memory::new(tiers.main.clone(), config.chunk_rows),
@@ -96,9 +96,8 @@ impl Scheduler {
         self
     }
 
-    /// Sets the model's sliding-window groups.
-    pub fn windows(self, windows: Windows) -> Self {
-        Self { windows, ..self }
+    pub fn local_groups(self, groups: impl Into<LocalGroups>) -> Self {
+        Self { local_groups: groups.into(), ..self }
     }
 
     // ---- sequences ------------------------------------------------------------------
@@ -106,7 +105,8 @@ impl Scheduler {
     pub fn add(&mut self, new: NewSequence) {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
-        let mut s = Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.windows);
+        let mut s =
+            Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.local_groups);
         s.expected_hits = self.admission.expected_hits(&s);
         let id = s.id;
         self.queue.waiting.push_back(s);
@@ -187,7 +187,7 @@ impl Scheduler {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
-        let may_help = self.windows.groups == 0 && !self.memory.batch_invariant && !self.runner.is_active();
+        let may_help = self.local_groups.count() == 0 && !self.memory.batch_invariant && !self.runner.is_active();
         let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
             self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory);
@@ -283,7 +283,7 @@ impl Scheduler {
             self.requeue(index);
             self.counters.preemptions += 1;
         } else if s.gaps.is_empty()
-            && self.memory.pool.shape().blocks_for(s.scheduled + 1) + s.window_need() > self.memory.reach()
+            && self.memory.pool.shape().blocks_for(s.scheduled + 1) + s.local_need() > self.memory.reach()
         {
             let (tokens, local, lent) = (s.scheduled, self.memory.blocks(), self.memory.cluster.cap);
             let message = format!(
@@ -345,6 +345,7 @@ impl Scheduler {
                 self.counters.recomputed_tokens += repeated as u64;
             } else {
                 (s.scheduled, s.stalls) = (end, 0);
+                s.local.state().into_iter().for_each(|state| state.complete(end));
                 self.counters.recomputed_tokens += s.restarted_at.min(end).saturating_sub(start) as u64;
             }
             true
@@ -368,9 +369,9 @@ impl Scheduler {
             let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
             let committed = std::mem::replace(&mut s.committed, complete);
             self.memory.name_blocks(s, committed..complete);
-            if s.windows.groups() > 0 && end > 0 {
+            if s.local.groups() > 0 && end > 0 {
                 s.name(end - 1);
-                s.windows.commit(&s.chain.names()[..end], &mut self.memory.pool.cache());
+                s.local.commit(&s.chain.names()[..end], &mut self.memory.pool.cache());
             }
         }
     }

@@ -8,8 +8,8 @@ use super::block_table::{BlockTable, LoanKey};
 use super::fairness::Flow;
 use super::gaps::Gaps;
 use super::loads::LoadPlan;
-use super::windows::WindowTable;
-use crate::kv::groups::Windows;
+use super::local::LocalTable;
+use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
@@ -73,7 +73,8 @@ pub struct Sequence {
     pub gaps: Gaps,
     /// The blocks of layer group 0.
     pub table: BlockTable,
-    pub windows: WindowTable,
+    /// The blocks of the other groups.
+    pub local: LocalTable,
     pub stage: Stage,
     pub pending: Option<Pending>,
     /// Prompt tokens that came from the prefix cache.
@@ -111,18 +112,18 @@ pub struct Sequence {
     pub(super) lost: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
     pub(super) restarted_at: usize,
-    /// The sequence must return to the queue: it has no sliding window to continue with, or it is displaced.
+    /// The sequence must return to the queue: it has no checkpoint to continue with, or it is displaced.
     pub(super) rewinds: bool,
-    /// Most blocks that the next lookup may reuse, because no longer prefix has a cached window.
+    /// Most blocks that the next lookup may reuse, because no longer prefix has a cached checkpoint.
     pub(super) reuse_limit: usize,
-    /// A lookup has tried a checkpoint that only a peer might have.
-    pub(super) guessed_checkpoint: bool,
+    /// Lookups that have tried a checkpoint which only a peer might have.
+    pub(super) checkpoint_guesses: u8,
     /// When an oversized prompt first let others pass.
     pub(super) deferred_at: Option<Duration>,
 }
 
 impl Sequence {
-    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize, windows: Windows) -> Self {
+    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
         let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, flow, salt } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
@@ -138,7 +139,7 @@ impl Sequence {
             scheduled: 0,
             gaps: Gaps::default(),
             table: BlockTable::new(block_tokens),
-            windows: WindowTable::new(windows, block_tokens, prompt_len),
+            local: LocalTable::new(groups, block_tokens, prompt_len),
             stage: Stage::Queued,
             pending: None,
             cached_tokens: 0,
@@ -161,14 +162,14 @@ impl Sequence {
             restarted_at: 0,
             rewinds: false,
             reuse_limit: usize::MAX,
-            guessed_checkpoint: false,
+            checkpoint_guesses: 0,
             deferred_at: None,
         }
     }
 
     /// Returns to the queued state. The block table must be empty.
     pub(super) fn reset(&mut self) {
-        assert!(self.table.held() == 0 && self.table.loans().is_empty() && self.windows.end() == 0);
+        assert!(self.table.held() == 0 && self.table.loans().is_empty() && self.local.end() == 0);
         self.expected_hits = self.scheduled - self.gaps.tokens();
         (self.stage, self.pending, self.loading, self.rewinds) = (Stage::Queued, None, None, false);
         (self.scheduled, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
@@ -230,19 +231,20 @@ impl Sequence {
         (self.tokens.len() + 1).div_ceil(self.table.block_tokens())
     }
 
-    /// Local blocks needed for the sliding-window groups.
-    pub(super) fn window_need(&self) -> usize {
-        self.windows.need(self.need())
+    /// Blocks needed for the local groups.
+    pub(super) fn local_need(&self) -> usize {
+        self.local.need(self.need())
     }
 
     /// Blocks needed in all layer groups.
     pub(super) fn footprint(&self) -> usize {
-        self.need() + self.window_need()
+        self.need() + self.local_need()
     }
 
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
     pub(super) fn reusable(&self) -> usize {
-        if self.prompt_logits { 0 } else { ((self.tokens.len() - 1) / self.table.block_tokens()).min(self.reuse_limit) }
+        let length = if self.prompt_logits { 0 } else { (self.tokens.len() - 1) / self.table.block_tokens() };
+        self.local.round_down(length.min(self.reuse_limit))
     }
 
     /// The unused part of the local quota.
@@ -252,12 +254,13 @@ impl Sequence {
 
     /// The local blocks that are set aside for the sequence, in all layer groups.
     pub(super) fn reserved(&self) -> usize {
-        self.promised() + self.window_need().saturating_sub(self.windows.blocks().len())
+        self.promised() + self.local_need().saturating_sub(self.local.held())
     }
 
     /// The blocks of all layer groups that must be allocated before block `index` can be written.
     pub(super) fn missing(&self, index: usize) -> usize {
-        usize::from(self.table.is_absent(index)) + self.windows.missing(index)
+        usize::from(self.table.is_absent(index))
+            + self.local.missing(self.next().start / self.table.block_tokens(), index)
     }
 
     /// Blocks that it needs and neither has nor was promised, locally or by creditors.
@@ -304,6 +307,8 @@ impl Sequence {
 
     /// Invalidates the step in progress: its rows, and its writes to creditors.
     pub(super) fn undo_step(&mut self) {
+        // A step overwrites a recurrent state, so the sequence goes back to its last checkpoint.
+        self.rewinds |= !self.step.is_empty() && self.local.state().is_some_and(|state| !state.can_repeat_step());
         self.step = 0..0;
         self.table.undo_assignments();
     }

@@ -8,11 +8,11 @@ use crate::kv::groups::Windows;
 const WINDOWS: Windows = Windows { groups: 5, tokens: 64 };
 
 fn world(blocks: u32, lenders: &[usize]) -> World {
-    World::with_windows(1, blocks, lenders, 1, WINDOWS)
+    World::with_groups(1, blocks, lenders, 1, WINDOWS)
 }
 
 /// Runs a request to its end, and returns its cached tokens.
-fn run(world: &mut World, id: SeqId, prompt: &[u32], generate: usize) -> u64 {
+pub fn run(world: &mut World, id: SeqId, prompt: &[u32], generate: usize) -> u64 {
     let before = world.scheduler.counters().cached_tokens;
     world.add(id, prompt.to_vec(), generate);
     world.run_until(|scheduler| scheduler.running() + scheduler.waiting() == 0);
@@ -21,7 +21,7 @@ fn run(world: &mut World, id: SeqId, prompt: &[u32], generate: usize) -> u64 {
 }
 
 /// The first `length` tokens of `prompt`, continued differently for each `id`.
-fn branch(prompt: &[u32], length: usize, id: SeqId) -> Vec<u32> {
+pub fn branch(prompt: &[u32], length: usize, id: SeqId) -> Vec<u32> {
     [&prompt[..length], &World::prompt(id, 100)].concat()
 }
 
@@ -32,7 +32,7 @@ fn blocks_that_leave_the_window_are_released() {
     world.add(1, World::prompt(1, 3200), 64);
     while world.done.is_empty() {
         world.step(0.0);
-        let held = world.scheduler.get(1).map_or(0, |s| s.windows.blocks().len());
+        let held = world.scheduler.get(1).map_or(0, |s| s.local.held());
         assert!(held <= WINDOWS.groups * WINDOWS.decode_blocks(16) && world.failed.is_empty());
     }
     assert_eq!(world.steps, 3200 / CHUNK + 63, "every chunk was whole");

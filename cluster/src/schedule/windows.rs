@@ -11,17 +11,13 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use super::local::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
 use crate::kv::cache::PrefixCache;
 use crate::kv::groups::Windows;
 use crate::kv::name::BlockName;
 use crate::kv::rblock::KvRun;
 use crate::kv::step::{AttnSeq, GroupInput, RowSlot};
 use crate::kv::table::BlockRef;
-
-/// The regular checkpoints take one block for this many of the full-attention group.
-const CHECKPOINT_RATIO: usize = 4;
-/// Chat templates render the end of a prompt differently once it has been answered; this many tokens may change.
-const PROMPT_SUFFIX_TOKENS: usize = 64;
 
 #[derive(Debug)]
 pub struct WindowTable {
@@ -72,9 +68,8 @@ impl WindowTable {
     }
 
     /// The names in all groups of the blocks with these names in group 0.
-    pub(super) fn names<'a>(&self, full: &'a [BlockName]) -> impl Iterator<Item = BlockName> + use<'a> {
-        let groups = self.groups();
-        full.iter().flat_map(move |name| (1..=groups).map(|group| name.in_group(group)))
+    fn names<'a>(&self, full: &'a [BlockName]) -> impl Iterator<Item = BlockName> + use<'a> {
+        in_groups(full, self.groups())
     }
 
     /// The distance between regular checkpoints, in blocks.

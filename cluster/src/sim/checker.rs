@@ -14,7 +14,7 @@ pub fn instance(it: &Instance) -> Result<(), String> {
     let (scheduler, mut own) = (&it.iteration.scheduler, Vec::new());
     for sequence in scheduler.admitted().iter().chain(scheduler.helped()) {
         sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
-        own.extend(sequence.table.local_blocks().chain(sequence.windows.blocks()));
+        own.extend(sequence.table.local_blocks().chain(sequence.local.blocks()));
     }
     own.extend(scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| *block));
     own.extend(scheduler.fetches().iter().map(|fetch| fetch.local));

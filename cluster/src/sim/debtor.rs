@@ -83,6 +83,7 @@ impl Debtor {
             scale: 1.0,
             windows: Vec::new(),
             keys: Vec::new(),
+            latent: None,
             max_rows: 1 << 16,
             queries: QueryDtype::F32,
             partial_key: RemoteKey(Vec::new()),

@@ -222,7 +222,7 @@ impl Instance {
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
         let scheduler =
-            Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).windows(setup.windows);
+            Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).local_groups(setup.windows);
         Self {
             id,
             control,

@@ -12,6 +12,22 @@ pub struct Routing {
     pub normalised: bool,
     /// Factor on the routing weights.
     pub scale: f32,
+    pub groups: Option<ExpertGroups>,
+}
+
+/// Group-limited routing (DeepSeek): the experts form equal, consecutive groups, and only the best groups' are selected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExpertGroups {
+    /// At most [`MAX`](Self::MAX).
+    pub count: usize,
+    /// Groups per token.
+    pub chosen: usize,
+    /// A group's score is the sum of its two best experts' probabilities, with their correction; otherwise the best one.
+    pub by_top_two: bool,
+}
+
+impl ExpertGroups {
+    pub const MAX: usize = 64;
 }
 
 /// The gated activation that combines the gate and up projections.

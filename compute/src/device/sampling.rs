@@ -2,6 +2,8 @@
 //! same as in `SamplingParams` (`model/sampler`) and apply in the same order: bias, penalties, token mask, temperature,
 //! min_p, top_k, top_p, random draw.
 
+use super::{Result, Storage};
+
 /// Sampling parameters for one row of logits.
 #[derive(Clone, Copy, Debug)]
 pub struct SampleRequest<'a> {
@@ -47,4 +49,24 @@ pub struct Logprobs {
     pub sampled: f32,
     /// The likeliest tokens in descending order; ties go to the lower token id.
     pub top: Vec<(u32, f32)>,
+}
+
+pub trait Sampling: Storage {
+    /// True if the device implements [`sample`](Self::sample).
+    const SAMPLES_ON_DEVICE: bool = false;
+
+    /// Starts sampling one token per request from `logits`, which may be overwritten.
+    /// [`read_sampled`](Self::read_sampled) returns the tokens; the next step can use them before that, through
+    /// [`CHOSEN`](crate::kv::step::CHOSEN) placeholders. Returns false if this device leaves sampling to the host.
+    fn sample(&mut self, logits: &mut Self::Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
+        let _ = (logits, requests);
+        Ok(false)
+    }
+
+    /// Waits for the tokens of the last [`sample`](Self::sample) call and appends them to `out` in request order. A
+    /// step begun since then keeps running.
+    fn read_sampled(&mut self, out: &mut Vec<SampledToken>) -> Result<()> {
+        let _ = out;
+        Ok(())
+    }
 }

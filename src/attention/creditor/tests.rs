@@ -50,6 +50,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
         scale: 0.25,
         windows: Vec::new(),
         keys: Vec::new(),
+        latent: None,
         max_rows: 4,
         queries: QueryDtype::F32,
         partial_key: RemoteKey(vec![1]),

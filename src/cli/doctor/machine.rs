@@ -8,8 +8,8 @@ use distkv_fabric::Memory;
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 
-use crate::device::Device;
 use crate::device::cpu::{CpuDevice, CpuOptions, Isa, Math};
+use crate::device::prelude::*;
 
 /// A locked memory limit below this many bytes is too small for a KV pool.
 const LOCKED_ENOUGH: u64 = 64 << 30;

@@ -65,7 +65,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
         runner = Some(Arc::new(remote.with_guides(guides.clone())));
         let pool = node.pool().ok_or_else(|| anyhow!("the node has no KV pool"))?;
-        let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), files.config.attention.heads));
+        let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), &files.config.attention));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));
     }

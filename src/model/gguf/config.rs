@@ -1,7 +1,7 @@
 //! Reads the model configuration from GGUF metadata.
 
 use crate::device::AttentionShape;
-use crate::model::config::{Family, ModelConfig};
+use crate::model::config::{Family, Mixer, ModelConfig};
 use crate::model::error::{ModelError, Result};
 use crate::model::gguf::parse::{Gguf, Value};
 use crate::model::gguf::{family, gemma4};
@@ -234,6 +234,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
         model: ModelConfig {
             family,
             layers,
+            mixers: vec![Mixer::ATTENTION; layers],
             hidden,
             attention,
             ffn,
@@ -247,6 +248,7 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
             eos,
             bos,
             extras,
+            kv_scales: Vec::new(),
         },
         scaling,
     })
@@ -313,7 +315,7 @@ fn attention(metadata: &Metadata<'_, '_>, hidden: usize) -> Result<AttentionShap
     if heads.checked_mul(head_dim).is_none_or(|width| width > MAX_DIM) {
         return Err(metadata.error("attention.head_count", format!("{heads} heads of size {head_dim} are too large")));
     }
-    Ok(AttentionShape { heads, kv_heads, head_dim, scale: (head_dim as f64).powf(-0.5) as f32 })
+    Ok(AttentionShape { heads, kv_heads, head_dim, scale: (head_dim as f64).powf(-0.5) as f32, latent: None })
 }
 
 fn rotary(

@@ -74,14 +74,14 @@ pub fn moe_config(metadata: &Metadata<'_, '_>, family: Family, dense_ffn: usize)
     }
     let ffn = metadata.count("expert_feed_forward_length", MAX_DIM)?.unwrap_or(dense_ffn);
     // All families except GLM-4.5 renormalize the top-k weights, regardless of the metadata.
-    let routing = Routing { chosen: top_k, logistic: false, normalised: true, scale: 1.0 };
+    let routing = Routing { chosen: top_k, logistic: false, normalised: true, scale: 1.0, groups: None };
     let (gating, dense_width) = match family {
         Family::GptOss => (Gating::Clamped, None),
         Family::Gemma4 => (Gating::Gelu, Some(dense_ffn)),
         _ => (Gating::Silu, None),
     };
-    let (shared, apart) = (dense_width.unwrap_or(0), dense_width.is_some());
-    let base = Mixture { experts, ffn, routing, gating, plain_layers: 0, shared, apart };
+    let (shared, parallel) = (dense_width.unwrap_or(0), dense_width.is_some());
+    let base = Mixture { experts, ffn, routing, gating, dense_layers: 0, shared, parallel };
     if family != Family::Glm4Moe {
         return Ok(Some(base));
     }
@@ -100,7 +100,7 @@ pub fn moe_config(metadata: &Metadata<'_, '_>, family: Family, dense_ffn: usize)
     let scale = metadata.positive("expert_weights_scale")?.unwrap_or(1.0) as f32;
     Ok(Some(Mixture {
         routing: Routing { logistic: true, normalised, scale, ..routing },
-        plain_layers: metadata.count_or_zero("leading_dense_block_count", MAX_LAYERS)?,
+        dense_layers: metadata.count_or_zero("leading_dense_block_count", MAX_LAYERS)?,
         shared: metadata.count_or_zero("expert_shared_count", MAX_EXPERTS)? * ffn,
         ..base
     }))
@@ -142,7 +142,7 @@ pub fn extras(metadata: &Metadata<'_, '_>, family: Family, hidden: usize, eps: f
             let every = original.or(metadata.count("context_length", MAX_DIM)?).unwrap_or(MAX_DIM) as u32;
             Ok((
                 Extras {
-                    growth: (by > 0.0).then_some(QueryScaling { beta: by, interval: every }),
+                    query_scaling: (by > 0.0).then_some(QueryScaling { beta: by, interval: every }),
                     ..Extras::default()
                 },
                 eps as f32,
@@ -235,7 +235,7 @@ fn locate_in_layer(config: &ModelConfig, layer: usize, layer_param: P, rows: usi
         P::ExpertGateBias(e) | P::ExpertUpBias(e) | P::ExpertDownBias(e) => expert_rows(e),
         _ => (0, rows),
     };
-    let shared = config.experts(layer).is_some_and(|mixture| !mixture.apart);
+    let shared = config.experts(layer).is_some_and(|mixture| !mixture.parallel);
     let name = match layer_param {
         P::Gate if shared => "ffn_gate_shexp.weight",
         P::Up if shared => "ffn_up_shexp.weight",
@@ -282,6 +282,7 @@ fn locate_in_layer(config: &ModelConfig, layer: usize, layer_param: P, rows: usi
         P::InputGate => "inp_gate.weight",
         P::InputProjection => "proj.weight",
         P::InputPostNorm => "post_norm.weight",
+        _ => unreachable!("no supported architecture has {layer_param:?}"),
     };
     (format!("blk.{layer}.{name}"), first, all)
 }

@@ -70,7 +70,7 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
         if all.any(|other| other != kv_heads) || heads % kv_heads != 0 || !head_dim.is_multiple_of(2) {
             return Err(differs("attention.head_count_kv"));
         }
-        Ok(AttentionShape { heads, kv_heads, head_dim, scale: 1.0 })
+        Ok(AttentionShape { heads, kv_heads, head_dim, scale: 1.0, latent: None })
     };
     let full = shape(false, required("attention.key_length", MAX_HEAD_DIM)?)?;
     let sliding = shape(true, required("attention.key_length_swa", MAX_HEAD_DIM)?)?;

@@ -3,6 +3,7 @@ use serde_json::{Map, json};
 
 use super::*;
 use crate::kv::rblock::KvDtype;
+use crate::model::config::Family;
 
 /// A small config with `model_type` `kind` and `changes` applied. The value `"absent"` removes a field.
 fn config(kind: &str, changes: Value) -> Value {
@@ -388,8 +389,8 @@ fn text_config_of_a_multimodal_model_is_read() {
     without.as_object_mut().unwrap().remove("text_config");
     assert!(error(&without).contains("`text_config`: the field is missing"), "{}", error(&without));
     let mut other = multimodal;
-    other["text_config"]["model_type"] = json!("mistral4");
-    assert!(error(&other).contains("`text_config.model_type`: \"mistral4\" is not supported"), "{}", error(&other));
+    other["text_config"]["model_type"] = json!("mistral9");
+    assert!(error(&other).contains("`text_config.model_type`: \"mistral9\" is not supported"), "{}", error(&other));
 }
 
 #[test]
@@ -405,10 +406,14 @@ fn ministral_scales_queries_beyond_its_original_context() {
     let model = parse(&multimodal, None).unwrap().model;
     assert_eq!((model.family, model.max_positions, model.rope.magnitude), (Family::Ministral3, 1024, 1.0));
     assert!(model.windows.is_empty());
-    let growth = model.extras.growth.unwrap();
-    assert_eq!((growth.beta, growth.interval, growth.factor(63)), (0.1, 64, 1.0));
-    assert!((growth.factor(64) - 1.069_314_7).abs() < 1e-6 && growth.factor(127) == growth.factor(64));
-    assert!(model.with_max_len(64).extras.growth.is_none() && model.with_max_len(65).extras.growth.is_some());
+    let query_scaling = model.extras.query_scaling.unwrap();
+    assert_eq!((query_scaling.beta, query_scaling.interval, query_scaling.factor(63)), (0.1, 64, 1.0));
+    assert!(
+        (query_scaling.factor(64) - 1.069_314_7).abs() < 1e-6 && query_scaling.factor(127) == query_scaling.factor(64)
+    );
+    assert!(
+        model.with_max_len(64).extras.query_scaling.is_none() && model.with_max_len(65).extras.query_scaling.is_some()
+    );
 
     let error = |kind, rope: Value| parse(&config(kind, rope), None).unwrap_err().to_string();
     let without = error("ministral3", json!({"rope_parameters": {"rope_type": "default"}}));

@@ -4,9 +4,10 @@
 
 use safetensors::Dtype;
 
+use super::names::{ExpertTensors, Naming};
 use super::repack::{Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::device::tensor::DType;
-use crate::model::config::{Family, ModelConfig};
+use crate::model::config::ModelConfig;
 use crate::model::error::Result;
 use crate::model::mapping::Mapping;
 use crate::model::weights::{LayerParam, Param, par_fill_rows};
@@ -30,13 +31,13 @@ pub(super) struct ExpertSlice {
 
 /// Returns the name and shape of the unquantized fused tensor (gpt-oss, Gemma 4) if `param` is its first parameter,
 /// `Some(None)` for its other parameters, and `None` if `param` is not in such a tensor.
-pub fn fused_tensor(config: &ModelConfig, param: Param) -> Option<Option<(String, Vec<usize>)>> {
+pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Option<Option<(String, Vec<usize>)>> {
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return None };
-    let transposed = match config.family {
-        Family::GptOss => true,
-        Family::Gemma4 => false,
-        _ => return None,
+    let (prefix, transposed) = match naming.experts {
+        ExpertTensors::Interleaved => ("mlp.experts", true),
+        ExpertTensors::Stacked(module) => (module, false),
+        ExpertTensors::Separate(..) => return None,
     };
     let mixture = config.experts(layer)?;
     let (experts, ffn, hidden) = (mixture.experts, mixture.ffn, config.hidden);
@@ -51,7 +52,6 @@ pub fn fused_tensor(config: &ModelConfig, param: Param) -> Option<Option<(String
         P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) => return Some(None),
         _ => return None,
     };
-    let prefix = if transposed { "mlp.experts" } else { "experts" };
     Some(Some((format!("model.layers.{layer}.{prefix}.{name}"), shape)))
 }
 

@@ -15,14 +15,14 @@ use safetensors::{Dtype, SafeTensors};
 
 use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor};
-use crate::model::config::ModelConfig;
+use crate::model::config::{KvScales, ModelConfig};
 use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
 use crate::model::weights::{Param, RepackInput, WeightSource};
 pub use fused_experts::fused_tensor as tensor_of_experts;
 pub use int4::Packing;
-pub use names::{Location, Naming, locate, tensor_name};
+pub use names::{ExpertTensors, Location, Naming, locate, tensor_name};
 use repack::{Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
@@ -34,6 +34,8 @@ pub struct SafetensorsWeights {
     scales: HashMap<Param, OwnedScales>,
     /// Parameters that must be repacked when they are loaded.
     repacks: HashMap<Param, (Repack, Vec<Source>)>,
+    /// By layer.
+    kv_scales: Vec<Option<KvScales>>,
     total: u64,
 }
 
@@ -44,10 +46,13 @@ type Extents = HashMap<Param, (usize, Extent)>;
 type File<'a> = (&'a str, &'a [u8]);
 
 /// The result of matching parameters to tensors. `total` is the bytes of all parameters, excluding scales.
+#[derive(Default)]
 struct Assigned {
     tensors: Extents,
     scales: HashMap<Param, OwnedScales>,
     repacks: HashMap<Param, (Repack, Vec<Source>)>,
+    /// By layer.
+    kv_scales: Vec<Option<KvScales>>,
     total: u64,
 }
 
@@ -94,8 +99,8 @@ impl SafetensorsWeights {
             files.push(mapping);
         }
         let all: Vec<File<'_>> = files.iter().map(|f| (f.name(), f.bytes())).collect();
-        let Assigned { tensors, scales, repacks, total } = assign(&all, found, config, params)?;
-        Ok(Self { files, tensors, scales, repacks, total })
+        let Assigned { tensors, scales, repacks, kv_scales, total } = assign(&all, found, config, params)?;
+        Ok(Self { files, tensors, scales, repacks, kv_scales, total })
     }
 }
 
@@ -116,6 +121,10 @@ impl WeightSource for SafetensorsWeights {
             RepackInput { stored, len: source.len, encoding: source.encoding.clone() }
         };
         self.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
+    }
+
+    fn kv_scales(&self, layer: usize) -> Option<KvScales> {
+        *self.kv_scales.get(layer)?
     }
 
     fn release(&self, param: Param) {
@@ -209,9 +218,9 @@ fn assign(
     files: &[File<'_>],
     mut found: HashMap<String, TensorInfo>,
     config: &ModelConfig,
-    params: OptionalParams,
+    mut params: OptionalParams,
 ) -> Result<Assigned> {
-    let mut assigned = Assigned { tensors: HashMap::new(), scales: HashMap::new(), repacks: HashMap::new(), total: 0 };
+    let mut assigned = Assigned::default();
     if found.keys().any(|name| name.starts_with("language_model.") || name.starts_with("model.language_model.")) {
         found =
             found.into_iter().filter_map(|(name, tensor)| Some((names::language_model_name(&name)?, tensor))).collect();
@@ -220,6 +229,14 @@ fn assign(
         // Embedding models are saved without the causal LM wrapper and its `model.` prefix.
         found = found.into_iter().map(|(name, tensor)| (format!("model.{name}"), tensor)).collect();
     }
+    if let ExpertTensors::Separate(module, _) = params.naming.experts
+        && found.contains_key(&format!("model.layers.{}.{module}.gate_up_proj", config.layers - 1))
+    {
+        // This is how transformers holds the experts of every family, and how some checkpoints store them.
+        params.naming.experts = ExpertTensors::Stacked(module);
+    }
+    let kv_scales = |layer| scales::of_kv(files, &found, layer);
+    assigned.kv_scales = (0..config.layers).map(kv_scales).collect();
     // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
     let mut used = BTreeSet::new();
     for (param, shape) in params.all(config) {
@@ -260,7 +277,7 @@ fn assign(
         assigned.tensors.insert(param, (file, extent));
     }
     found.retain(|name, _| !used.contains(name));
-    for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(config, name)) {
+    for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(params.naming, config, name)) {
         reject_unexpected(files[tensor.file].0, name, config)?;
         scales::reject_unused(files[tensor.file].0, name, &found)?;
     }

@@ -1,29 +1,47 @@
 //! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
 
-use crate::model::config::{Family, ModelConfig};
+use crate::model::config::ModelConfig;
 use crate::model::params::OptionalParams;
 use crate::model::weights::{LayerParam as P, Param};
 
-/// A checkpoint's tensor naming scheme.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Naming {
-    /// Llama's names, used by most families.
-    #[default]
-    Llama,
-    /// Fused QKV and fused gate/up tensors.
-    Phi3,
-    /// The MLP is `shared_mlp`, with a fused gate/up tensor.
-    Granite4,
-    /// Fused gate/up tensor; post-attention and post-MLP norms.
-    Glm4,
-    /// Post-attention and post-MLP norms; the pre-MLP norm is `pre_feedforward_layernorm`.
-    Gemma3,
-    /// Gemma 3's names, plus fused experts and per-layer inputs.
-    Gemma4,
-    /// Expert matrices are named `w1`, `w2` and `w3`.
-    Mixtral,
-    /// All experts of a layer are fused into one tensor per projection.
-    GptOss,
+/// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Naming {
+    pub renamed: &'static [(P, &'static str)],
+    /// Tensors that stack several parameters, in this order.
+    pub fused: &'static [(&'static str, &'static [P])],
+    /// The module of the dense MLP in a layer that also has experts.
+    pub shared_expert: &'static str,
+    pub experts: ExpertTensors,
+    /// Layers after the last are for multi-token prediction (MTP), and are skipped.
+    pub has_mtp_layers: bool,
+}
+
+/// How a layer's experts are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpertTensors {
+    /// A module per expert below this one, with these names for its gate, up and down projections.
+    Separate(&'static str, [&'static str; 3]),
+    /// `gate_up_proj [experts, 2 · ffn, hidden]` and `down_proj [experts, hidden, ffn]` in this module.
+    Stacked(&'static str),
+    /// Transposed, with gate and up features interleaved (gpt-oss).
+    Interleaved,
+}
+
+impl Naming {
+    pub const LLAMA: Self = Self {
+        renamed: &[],
+        fused: &[],
+        shared_expert: "mlp.shared_experts",
+        experts: ExpertTensors::Separate("mlp.experts", ["gate_proj", "up_proj", "down_proj"]),
+        has_mtp_layers: false,
+    };
+}
+
+impl Default for Naming {
+    fn default() -> Self {
+        Self::LLAMA
+    }
 }
 
 /// The location of a parameter in a possibly fused tensor.
@@ -38,7 +56,6 @@ pub struct Location {
 
 /// Returns the tensor name of a parameter that is not fused with others.
 pub fn tensor_name(naming: Naming, param: Param) -> String {
-    let gemma = matches!(naming, Naming::Gemma3 | Naming::Gemma4);
     let (layer, param) = match param {
         Param::Embedding => return "model.embed_tokens.weight".into(),
         Param::FinalNorm => return "model.norm.weight".into(),
@@ -48,6 +65,9 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
         Param::Layer(layer, param) => (layer, param),
     };
+    if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
+        return format!("model.layers.{layer}.{name}");
+    }
     let name = match param {
         P::AttentionNorm => "input_layernorm.weight",
         P::Q => "self_attn.q_proj.weight",
@@ -60,31 +80,41 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::KNorm => "self_attn.k_norm.weight",
         P::O => "self_attn.o_proj.weight",
         P::OBias => "self_attn.o_proj.bias",
-        P::AttentionPostNorm if gemma => "post_attention_layernorm.weight",
         P::AttentionPostNorm => "post_self_attn_layernorm.weight",
-        P::MlpNorm if gemma => "pre_feedforward_layernorm.weight",
         P::MlpNorm => "post_attention_layernorm.weight",
         P::Gate => "mlp.gate_proj.weight",
         P::Up => "mlp.up_proj.weight",
-        P::Down if naming == Naming::Granite4 => "shared_mlp.output_linear.weight",
         P::Down => "mlp.down_proj.weight",
         P::GateBias => "mlp.gate_proj.bias",
         P::UpBias => "mlp.up_proj.bias",
         P::DownBias => "mlp.down_proj.bias",
-        P::MlpPostNorm if gemma => "post_feedforward_layernorm.weight",
         P::MlpPostNorm => "post_mlp_layernorm.weight",
-        P::Router if naming == Naming::Mixtral => "block_sparse_moe.gate.weight",
-        P::Router if naming == Naming::GptOss => "mlp.router.weight",
-        P::Router if naming == Naming::Gemma4 => "router.proj.weight",
         P::Router => "mlp.gate.weight",
         P::RouterBias => "mlp.router.bias",
         P::Sinks => "self_attn.sinks",
         P::RouterCorrection => "mlp.gate.e_score_correction_bias",
-        P::ExpertGate(e) => return expert_name(naming, layer, e, ["gate_proj", "w1"]),
-        P::ExpertUp(e) => return expert_name(naming, layer, e, ["up_proj", "w3"]),
-        P::ExpertDown(e) => return expert_name(naming, layer, e, ["down_proj", "w2"]),
+        P::ExpertGate(e) => return expert_name(naming, layer, e, 0),
+        P::ExpertUp(e) => return expert_name(naming, layer, e, 1),
+        P::ExpertDown(e) => return expert_name(naming, layer, e, 2),
         P::ExpertGateBias(_) | P::ExpertUpBias(_) => "mlp.experts.gate_up_proj_bias",
         P::ExpertDownBias(_) => "mlp.experts.down_proj_bias",
+        P::SharedGate => "mlp.shared_expert_gate.weight",
+        P::QDown => "self_attn.q_a_proj.weight",
+        P::QDownNorm => "self_attn.q_a_layernorm.weight",
+        P::KvDown => "self_attn.kv_a_proj_with_mqa.weight",
+        P::KvDownNorm => "self_attn.kv_a_layernorm.weight",
+        P::KvUp => "self_attn.kv_b_proj.weight",
+        P::DeltaQkv => "linear_attn.in_proj_qkv.weight",
+        P::DeltaZ => "linear_attn.in_proj_z.weight",
+        P::DeltaB => "linear_attn.in_proj_b.weight",
+        P::DeltaA => "linear_attn.in_proj_a.weight",
+        P::DeltaQkvz => "linear_attn.in_proj_qkvz.weight",
+        P::DeltaBa => "linear_attn.in_proj_ba.weight",
+        P::DeltaConv => "linear_attn.conv1d.weight",
+        P::DeltaLogRate => "linear_attn.A_log",
+        P::DeltaTimeBias => "linear_attn.dt_bias",
+        P::DeltaNorm => "linear_attn.norm.weight",
+        P::DeltaOut => "linear_attn.out_proj.weight",
         P::Scale => "layer_scalar",
         P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
         P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
@@ -98,56 +128,48 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
     format!("model.layers.{layer}.{name}")
 }
 
-/// Returns the name of an expert's matrix, given its usual name and its name in Mixtral.
-fn expert_name(naming: Naming, layer: usize, expert: u32, [usual, mixtral]: [&str; 2]) -> String {
-    match naming {
-        Naming::Mixtral => format!("model.layers.{layer}.block_sparse_moe.experts.{expert}.{mixtral}.weight"),
-        _ => format!("model.layers.{layer}.mlp.experts.{expert}.{usual}.weight"),
+/// Returns the tensor with an expert's gate (0), up (1) or down (2) projection.
+fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> String {
+    let stacked = if projection == 2 { "down_proj" } else { "gate_up_proj" };
+    match naming.experts {
+        ExpertTensors::Separate(module, names) => {
+            format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
+        }
+        ExpertTensors::Stacked(module) => format!("model.layers.{layer}.{module}.{stacked}"),
+        ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
     }
 }
 
 /// Locates `param`, which has `rows` rows.
 pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Location {
-    let (q, kv, ffn) = (config.attention.q_width(), config.attention.kv_width(), config.ffn);
-    let fused = match (params.naming, param) {
-        (Naming::Phi3, Param::Layer(layer, P::Q)) => Some((layer, "self_attn.qkv_proj", 0, q + 2 * kv)),
-        (Naming::Phi3, Param::Layer(layer, P::K)) => Some((layer, "self_attn.qkv_proj", q, q + 2 * kv)),
-        (Naming::Phi3, Param::Layer(layer, P::V)) => Some((layer, "self_attn.qkv_proj", q + kv, q + 2 * kv)),
-        (Naming::Phi3 | Naming::Glm4, Param::Layer(layer, P::Gate)) => Some((layer, "mlp.gate_up_proj", 0, 2 * ffn)),
-        (Naming::Phi3 | Naming::Glm4, Param::Layer(layer, P::Up)) => Some((layer, "mlp.gate_up_proj", ffn, 2 * ffn)),
-        (Naming::Granite4, Param::Layer(layer, P::Gate)) => Some((layer, "shared_mlp.input_linear", 0, 2 * ffn)),
-        (Naming::Granite4, Param::Layer(layer, P::Up)) => Some((layer, "shared_mlp.input_linear", ffn, 2 * ffn)),
-        _ => None,
-    };
-    if let (Naming::Gemma4, Param::Layer(layer, of)) = (params.naming, param) {
-        let expert = match of {
-            // All experts are fused into one tensor per projection.
-            P::ExpertGate(e) => Some(("gate_up_proj", 2 * e as usize, 2)),
-            P::ExpertUp(e) => Some(("gate_up_proj", 2 * e as usize + 1, 2)),
-            P::ExpertDown(e) => Some(("down_proj", e as usize, 1)),
-            _ => None,
+    let (naming, name) = (params.naming, |param| tensor_name(params.naming, param));
+    let whole = |tensor| Location { tensor, first: 0, rows };
+    let Param::Layer(layer, of) = param else { return whole(name(param)) };
+    if let Some((tensor, parts)) = naming.fused.iter().find(|(_, parts)| parts.contains(&of)) {
+        let rows_of = |part: &P| params.shape(config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
+        let first = parts.iter().take_while(|part| **part != of).map(rows_of).sum();
+        return Location {
+            tensor: format!("model.layers.{layer}.{tensor}"),
+            first,
+            rows: parts.iter().map(rows_of).sum(),
         };
-        if let (Some((name, at, parts)), Some(mixture)) = (expert, config.experts(layer)) {
-            let tensor = format!("model.layers.{layer}.experts.{name}");
-            return Location { tensor, first: at * rows, rows: parts * mixture.experts * rows };
-        }
-        let is_key = of == P::V && config.values_are_keys(layer);
-        let param = if is_key { Param::Layer(layer, P::K) } else { param };
-        return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
     }
-    match fused {
-        Some((layer, name, first, rows)) => {
-            Location { tensor: format!("model.layers.{layer}.{name}.weight"), first, rows }
+    let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
+    let stacked = |expert: u32, part: usize, parts: usize| Location {
+        tensor: name(param),
+        first: (expert as usize * parts + part) * rows,
+        rows: experts * parts * rows,
+    };
+    match (of, naming.experts) {
+        (P::ExpertGate(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 2),
+        (P::ExpertUp(e), ExpertTensors::Stacked(_)) => stacked(e, 1, 2),
+        (P::ExpertDown(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 1),
+        (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(param).replace("mlp", naming.shared_expert)),
+        (P::V, _) if config.values_are_keys(layer) => whole(name(Param::Layer(layer, P::K))),
+        (P::Q, _) if params.shape(config, Param::Layer(layer, P::QDown)).is_some() => {
+            whole(name(param).replace("q_proj", "q_b_proj"))
         }
-        None => {
-            let mut tensor = tensor_name(params.naming, param);
-            if let Param::Layer(layer, P::Gate | P::Up | P::Down) = param
-                && config.experts(layer).is_some()
-            {
-                tensor = tensor.replace(".mlp.", ".mlp.shared_experts.");
-            }
-            Location { tensor, first: 0, rows }
-        }
+        _ => whole(name(param)),
     }
 }
 
@@ -160,8 +182,8 @@ pub fn language_model_name(name: &str) -> Option<String> {
     name.strip_prefix("language_model.").or((name == "lm_head.weight").then_some(name)).map(str::to_owned)
 }
 
-/// Returns true for tensors of GLM-4.5's multi-token prediction (MTP) layers, which follow the last layer.
-pub fn is_mtp_tensor(config: &ModelConfig, name: &str) -> bool {
+/// Returns true for the tensors of multi-token prediction (MTP).
+pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    config.family == Family::Glm4Moe && layer.is_some_and(|layer| layer >= config.layers)
+    name.starts_with("mtp.") || naming.has_mtp_layers && layer.is_some_and(|layer| layer >= config.layers)
 }

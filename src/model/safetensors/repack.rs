@@ -14,7 +14,7 @@ use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
 use crate::model::weights::Param;
 
-use super::names::{Location, Naming};
+use super::names::{ExpertTensors, Location};
 use super::{fp4, fused_experts, int4, int8};
 
 /// A tensor's file, byte range and dtype.
@@ -138,7 +138,7 @@ pub(super) fn find(
     location: &Location,
     shape: (usize, usize),
 ) -> Result<Option<RepackPlan>> {
-    if params.naming == Naming::GptOss
+    if params.naming.experts == ExpertTensors::Interleaved
         && let Some(plan) = fused_experts::find(tensors, config, param, shape)?
     {
         return Ok(Some(plan));

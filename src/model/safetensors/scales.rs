@@ -3,7 +3,8 @@
 //! - per tensor: `[]`, `[1]` or `[1, 1]`;
 //! - per channel: `[rows]` or `[rows, 1]`;
 //! - per 128 × 128 block: `[ceil(rows / 128), ceil(cols / 128)]`; Model Optimizer adds a 1 after each dimension;
-//! - per 32 elements of a row (MXFP8, whose exponents may be stored as U8): `[rows, ceil(cols / 32)]`.
+//! - per 32 elements of a row (MXFP8, whose exponents may be stored as U8): `[rows, ceil(cols / 32)]`;
+//! - for stacked experts, per expert, `[experts, 1, 1]`, or per block, `[experts, rows / 128, ceil(cols / 128)]`.
 
 use std::collections::HashMap;
 
@@ -12,6 +13,7 @@ use safetensors::Dtype;
 
 use super::{File, TensorInfo};
 use crate::device::tensor::Scales;
+use crate::model::config::KvScales;
 use crate::model::error::{ModelError, Result};
 
 /// Rows and columns per scale block.
@@ -45,6 +47,9 @@ impl OwnedScales {
         let (high, wide) = self.block;
         if self.values.len() == 1 {
             return Some(Self { block: (rows, wide), ..self });
+        }
+        if self.width == 1 && high != 1 && high != BLOCK && first / high == (first + rows - 1) / high {
+            return Some(Self { block: (rows, wide), values: vec![self.values[first / high]], ..self });
         }
         let width = self.width;
         self.values = self.values[first / high * width..(first + rows).div_ceil(high) * width].to_vec();
@@ -82,6 +87,24 @@ pub(super) fn load(
     }
 }
 
+/// Reads the scales of a layer's KV cache, under the names of llm-compressor, Model Optimizer or AutoFP8. Of scales per
+/// head, returns the largest. `None` if a scale is missing or invalid.
+pub(super) fn of_kv(files: &[File<'_>], found: &HashMap<String, TensorInfo>, layer: usize) -> Option<KvScales> {
+    let largest = |of: &str| {
+        let names = [
+            format!("{of}_scale"),
+            format!("{of}_proj.{of}_scale"),
+            format!("{of}_proj.output_scale"),
+            "kv_scale".into(),
+        ];
+        let tensor = names.iter().find_map(|name| found.get(&format!("model.layers.{layer}.self_attn.{name}")))?;
+        let count = tensor.shape.iter().product::<usize>().max(1);
+        let flat = TensorInfo { shape: vec![count], ..*tensor };
+        read(files[tensor.file], of, &flat, (count, 1)).ok()?.values.into_iter().reduce(f32::max)
+    };
+    Some(KvScales { key: largest("k")?, value: largest("v")? })
+}
+
 /// Rejects an unused scale of a loaded weight, since ignoring it would give wrong values. `unused` holds the tensors
 /// that no parameter uses.
 pub(super) fn reject_unused(file: &str, name: &str, unused: &HashMap<String, TensorInfo>) -> Result<()> {
@@ -110,6 +133,10 @@ fn read((file, bytes): File<'_>, name: &str, tensor: &TensorInfo, (rows, cols): 
         [n] | [n, 1] if n == rows => (1, cols),
         [r, c] | [r, 1, c, 1] if (r, c) == (high, wide) => (BLOCK, BLOCK),
         [r, c] if (r, c) == (rows, cols.div_ceil(MX_GROUP)) => (1, MX_GROUP),
+        [experts, r, c] if rows.is_multiple_of(BLOCK) && (experts.checked_mul(r), c) == (Some(high), wide) => {
+            (BLOCK, BLOCK)
+        }
+        [experts, 1, 1] if experts > 0 && rows.is_multiple_of(experts) => (rows / experts, cols),
         _ => {
             return Err(error(format!(
                 "found shape {:?}; a [{rows}, {cols}] weight needs scale shape [1], [{rows}, 1] or [{high}, {wide}]",

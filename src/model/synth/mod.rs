@@ -5,6 +5,7 @@
 //! splitmix64(seed ^ fnv1a64(t))`, and element `i` (row-major) has `u = (splitmix64(key + i) >> 40) · 2⁻²³ − 1`,
 //! uniform in [−1, 1). Its value, computed in f32 and then rounded to the dtype, is
 //! - `1 + 0.5·u` for norm weights and scale factors,
+//! - `−3 + 2·u` for the logarithms of decay rates, so that a recurrent state lasts from a few tokens to hundreds,
 //! - `0.2·u` for biases (names that end with `bias`),
 //! - `0.5·u` for the token embedding and attention sinks,
 //! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
@@ -74,6 +75,7 @@ impl Generator {
     fn new(seed: u64, tensor: &str, cols: usize) -> Self {
         let (base, amplitude) = match tensor {
             _ if tensor.contains("norm") || FACTORS.iter().any(|name| tensor.ends_with(name)) => (1.0, 0.5),
+            _ if tensor.ends_with("A_log") => (-3.0, 2.0),
             _ if tensor.ends_with("bias") => (0.0, 0.2),
             _ if tensor.contains("embed_tokens") || tensor.ends_with("sinks") => (0.0, 0.5),
             _ if [".q_proj.", ".k_proj."].iter().any(|part| tensor.contains(part)) => (0.0, spread(4.0, cols)),
@@ -257,7 +259,7 @@ fn write_model(
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
     let mut names = BTreeSet::new();
     for (param, (rows, cols)) in config.params.all(&config.model) {
-        let (name, shape) = match tensor_of_experts(&config.model, param) {
+        let (name, shape) = match tensor_of_experts(config.params.naming, &config.model, param) {
             Some(Some(fused)) => fused,
             // A fused expert tensor is planned once, with the first parameter that it holds.
             Some(None) => continue,
@@ -267,7 +269,7 @@ fn write_model(
                 if first > 0 || !names.insert(tensor.clone()) {
                     continue;
                 }
-                (tensor, if is_vector(param) { vec![cols] } else { vec![rows, cols] })
+                (tensor, stored_shape(param, rows, cols))
             }
         };
         let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
@@ -314,8 +316,15 @@ fn write_model(
     Ok(Synthesized { files: shards.len(), ..written })
 }
 
-fn is_vector(param: Param) -> bool {
-    !param.is_linear() && !matches!(param, Param::Embedding | Param::TokenInputs | Param::Layer(_, LayerParam::Router))
+fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
+    match param {
+        Param::Layer(_, LayerParam::DeltaConv) => vec![rows, 1, cols],
+        Param::Embedding | Param::TokenInputs | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate) => {
+            vec![rows, cols]
+        }
+        _ if param.is_linear() => vec![rows, cols],
+        _ => vec![cols],
+    }
 }
 
 fn write_json(path: &Path, value: &Value) -> Result<()> {

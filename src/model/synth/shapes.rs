@@ -3,8 +3,16 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 6] =
-    ["bench-125m", "bench-500m", "qwen2.5-0.5b", "llama-3.2-1b", "llama-3-8b", "qwen3-30b-a3b"];
+pub const SHAPES: [&str; 8] = [
+    "bench-125m",
+    "bench-500m",
+    "qwen2.5-0.5b",
+    "llama-3.2-1b",
+    "llama-3-8b",
+    "qwen3-30b-a3b",
+    "qwen3.5-9b",
+    "deepseek-v2-lite",
+];
 
 /// Returns the `config.json` of the model `name`.
 pub fn shape(name: &str) -> Option<Value> {
@@ -46,6 +54,29 @@ pub fn shape(name: &str) -> Option<Value> {
             "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "vocab_size": 151936,
             "max_position_embeddings": 40960, "rope_theta": 1000000.0, "tie_word_embeddings": false,
             "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768, "norm_topk_prob": true
+        }),
+        "qwen3.5-9b" => json!({
+            "architectures": ["Qwen3_5ForCausalLM"], "model_type": "qwen3_5_text", "hidden_act": "silu",
+            "rms_norm_eps": 1e-6, "hidden_size": 4096, "intermediate_size": 12288, "num_hidden_layers": 32,
+            "num_attention_heads": 16, "num_key_value_heads": 4, "head_dim": 256, "vocab_size": 248320,
+            "max_position_embeddings": 262144, "tie_word_embeddings": false, "full_attention_interval": 4,
+            "rope_parameters": {"rope_type": "default", "rope_theta": 10000000.0, "partial_rotary_factor": 0.25},
+            "linear_num_key_heads": 16, "linear_num_value_heads": 32, "linear_key_head_dim": 128,
+            "linear_value_head_dim": 128, "linear_conv_kernel_dim": 4
+        }),
+        "deepseek-v2-lite" => json!({
+            "architectures": ["DeepseekV2ForCausalLM"], "model_type": "deepseek_v2", "hidden_act": "silu",
+            "rms_norm_eps": 1e-6, "hidden_size": 2048, "intermediate_size": 10944, "num_hidden_layers": 27,
+            "num_attention_heads": 16, "num_key_value_heads": 16, "vocab_size": 102400, "q_lora_rank": null,
+            "kv_lora_rank": 512, "qk_nope_head_dim": 128, "qk_rope_head_dim": 64, "v_head_dim": 128,
+            "max_position_embeddings": 163840, "rope_theta": 10000.0, "tie_word_embeddings": false,
+            "rope_scaling": {
+                "type": "yarn", "factor": 40.0, "original_max_position_embeddings": 4096, "beta_fast": 32.0,
+                "beta_slow": 1.0, "mscale": 0.707, "mscale_all_dim": 0.707
+            },
+            "n_routed_experts": 64, "n_shared_experts": 2, "num_experts_per_tok": 6, "moe_intermediate_size": 1408,
+            "first_k_dense_replace": 1, "moe_layer_freq": 1, "n_group": 1, "topk_group": 1, "topk_method": "greedy",
+            "scoring_func": "softmax", "norm_topk_prob": false, "routed_scaling_factor": 1.0
         }),
         _ => return None,
     })

@@ -47,6 +47,7 @@ fn hello() -> LaneHello {
         scale: 0.125,
         windows: vec![0, 4096],
         keys: Vec::new(),
+        latent: None,
         max_rows: 320,
         queries: QueryDtype::Bf16,
         partial_key: RemoteKey(vec![1, 2, 3]),
@@ -95,6 +96,14 @@ fn a_hello_that_cannot_be_served_is_refused() {
     ];
     for hello in wrong {
         assert!(decode(&hello).is_err(), "{hello:?}");
+    }
+
+    let latent = LaneHello { shape: KvShape { kv_heads: 1, head_dim: 288, ..shape }, latent: Some(512), ..hello() };
+    let heads = decode(&latent).unwrap().layers()[1].heads;
+    assert_eq!((heads.head_dim, heads.latent), (576, Some(512)));
+    assert_eq!(LaneHello::describe(&latent.layers(), &latent.shape).3, []);
+    for (latent, shape) in [(Some(0), latent.shape), (Some(577), latent.shape), (Some(64), shape)] {
+        assert!(decode(&LaneHello { latent, shape, ..hello() }).is_err(), "{latent:?} in {shape:?}");
     }
 
     // Layers of two kinds, the last with the keys of the first.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::plan::Plan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
 use super::{Order, PipelineId, Turn, assign_chunk, order, send};
-use crate::kv::groups::Windows;
+use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockHash, Chain};
 use crate::kv::rblock::InstanceId;
 use crate::schedule::interface::Outstanding;
@@ -136,7 +136,7 @@ impl Helper {
         }
         let new = NewSequence { id: HELPED, prompt, limit: len, salt: invitation.salt, ..NewSequence::default() };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, invitation.salt), size);
-        let mut s = Sequence::new(new, chain, size, Windows::default());
+        let mut s = Sequence::new(new, chain, size, LocalGroups::default());
         let mut cache = memory.pool.cache();
         for (index, name) in s.chain.names().iter().take(invitation.computed as usize / size).enumerate() {
             let Some(block) = cache.pin(&name.hash) else { break };

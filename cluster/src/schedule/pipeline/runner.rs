@@ -59,7 +59,7 @@ pub(in crate::schedule) struct Runner {
 /// True if all KV of `s` is local and will stay so, and only its last token needs logits.
 fn is_shareable(s: &Sequence) -> bool {
     let is_local = s.table.loans().is_empty() && s.pending.is_none() && s.gaps.is_empty() && !s.short;
-    s.is_runnable() && is_local && !s.prompt_logits && s.windows.groups() == 0 && s.shortfall() == 0
+    s.is_runnable() && is_local && !s.prompt_logits && s.local.groups() == 0 && s.shortfall() == 0
 }
 
 /// The blocks of `s` that a pipeline may cover.

@@ -40,7 +40,7 @@ impl Instance {
         let mut total = merged.before.wrapping_add(tenant);
         if let Some(sequence) = self.iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
             let rows = Rows { index, tokens: &sequence.tokens, before: total };
-            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.windows, self.setup.windows.tokens));
+            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.windows.tokens));
         }
         let rows = rows.start as usize..rows.end as usize;
         let mut tokens = batch.tokens[rows.clone()].iter();

@@ -228,7 +228,8 @@ impl Attention {
         self.plans.clear();
         self.items.clear();
         let group = shape.heads / shape.kv_heads;
-        let is_prefill = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prefill_from || group >= LARGE_GROUP;
+        let is_compute_bound = group >= LARGE_GROUP || shape.latent.is_some();
+        let is_prefill = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prefill_from || is_compute_bound;
         let tiles = |seq: &AttnSeq| (seq.rows as usize * group).div_ceil(LANES) * shape.kv_heads;
         // Split a prefill's KV across threads only if there are too few query tiles to occupy them all, because every
         // KV split needs its own partials.
@@ -269,7 +270,7 @@ fn spans(runs: &[KvRun]) -> impl Iterator<Item = &[KvRun]> {
     runs.chunk_by(|a, b| a.position / SPAN == b.position / SPAN)
 }
 
-fn runs_of<'a>(seq: &AttnSeq, runs: &'a [KvRun]) -> &'a [KvRun] {
+pub(super) fn runs_of<'a>(seq: &AttnSeq, runs: &'a [KvRun]) -> &'a [KvRun] {
     if seq.runs == 0 { &[] } else { &runs[seq.run as usize..][..seq.runs as usize] }
 }
 

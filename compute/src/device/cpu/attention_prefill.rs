@@ -121,10 +121,18 @@ impl Kernel for Prefill<'_> {
                         count = 0;
                     }
                     let key = block.add(self.head * kv.head_bytes + token as usize * kv.row_bytes());
-                    let value = key.add(kv.kv_heads * kv.head_bytes);
-                    let (to_key, to_value) = (buffers.keys.add(count * padded), buffers.values.add(count * padded));
-                    upcast::<S>(key, d, kv.dtype, key.wrapping_offset(ahead), to_key, S::LANES);
-                    upcast::<S>(value, d, kv.dtype, value.wrapping_offset(ahead), to_value, S::LANES);
+                    upcast::<S>(
+                        key,
+                        d,
+                        kv.dtype,
+                        key.wrapping_offset(ahead),
+                        buffers.keys.add(count * padded),
+                        S::LANES,
+                    );
+                    if kv.latent.is_none() {
+                        let (value, to) = (key.add(kv.kv_heads * kv.head_bytes), buffers.values.add(count * padded));
+                        upcast::<S>(value, d, kv.dtype, value.wrapping_offset(ahead), to, S::LANES);
+                    }
                     positions[count] = position;
                     count += 1;
                 }
@@ -179,6 +187,10 @@ impl Prefill<'_> {
         count: usize,
     ) {
         let d = self.kv.head_dim;
+        let (values, value_dim) = match self.kv.latent {
+            Some(rank) => (buffers.keys, rank),
+            None => (buffers.values, d),
+        };
         let mut newest = 0;
         let mut oldest = u32::MAX;
         for &position in &positions[..count] {
@@ -226,14 +238,14 @@ impl Prefill<'_> {
                     S::store(buffers.max.add(lane), max);
                     S::store(buffers.sum.add(lane), sum);
                     if S::largest(S::sub(max, S::max(old, S::splat(f32::MIN)))) > 0.0 {
-                        for i in 0..d {
+                        for i in 0..value_dim {
                             let at = acc.add(i * PANEL + v * S::LANES);
                             S::store(at, S::mul(S::load(at), factor));
                         }
                     }
                 }
                 // Output `[element][lane]`.
-                gemm::<S, V>(buffers.values, 1, padded, buffers.scores, count, d, acc, true);
+                gemm::<S, V>(values, 1, padded, buffers.scores, count, value_dim, acc, true);
             }
         }
     }

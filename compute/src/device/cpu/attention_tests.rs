@@ -2,11 +2,15 @@
 
 use proptest::prelude::*;
 
+use std::sync::Arc;
+
 use super::attention::{Attend, Attention};
 use super::matmul_tests::noise;
 use super::simd::tests::isas;
 use super::threads::ThreadPool;
 use super::*;
+use crate::device::AttentionShape;
+use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun, KvShape};
 use crate::kv::step::AttnSeq;
 
@@ -71,6 +75,7 @@ impl Spec {
             kv_heads: self.kv_heads,
             head_dim: self.head_dim,
             scale: self.extreme * 3.0 / (self.head_dim as f32).sqrt(),
+            latent: None,
         };
         let kv = KvShape {
             layers: LAYERS,

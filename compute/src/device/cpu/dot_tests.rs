@@ -9,7 +9,9 @@ use super::dot::DotIsa;
 use super::layout::BLOCK;
 use super::matmul_tests::{DTYPES, noise, raw};
 use super::*;
+use crate::device::prelude::*;
 use crate::device::tensor::DType;
+use crate::device::tensor::RawTensor;
 
 /// All dtypes except the floats.
 const QUANTIZED: &[DType] = DTYPES.split_at(3).1;

@@ -8,7 +8,7 @@ use super::matrix::Matrix;
 use super::rows;
 use super::simd::Isa;
 use super::threads::ThreadPool;
-use crate::device::experts::{Expert, Experts, Routing};
+use crate::device::experts::{Expert, ExpertGroups, Experts, Routing};
 use crate::device::{DeviceError, Result};
 
 /// An expert selected for a row, with its routing weight.
@@ -227,11 +227,15 @@ fn each_kind(runs: &[Run], gemv_runs: usize, mut visit: impl FnMut(&[Run], bool)
 
 /// Top-k routing: selects the highest-scoring experts (ties go to the lower index) and computes their weights.
 fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &mut [Pick]) {
-    let logistic = |score: f32| 1.0 / (1.0 + (-score).exp());
+    let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+    let weight = |score: f32| if routing.logistic { rows::sigmoid(score) } else { (score - largest).exp() };
+    let corrected = |expert: usize, score: f32| score + correction.map_or(0.0, |correction| correction[expert]);
+    let group_size = scores.len() / routing.groups.map_or(1, |groups| groups.count);
+    let allowed =
+        routing.groups.map_or(1, |groups| best_groups(groups, group_size, |e| corrected(e, weight(scores[e]))));
     let mut filled = 0;
-    for (expert, &score) in scores.iter().enumerate() {
-        let score = if routing.logistic { logistic(score) } else { score };
-        let score = score + correction.map_or(0.0, |correction| correction[expert]);
+    for (expert, &score) in scores.iter().enumerate().filter(|(expert, _)| allowed >> (expert / group_size) & 1 == 1) {
+        let score = corrected(expert, if routing.logistic { rows::sigmoid(score) } else { score });
         let at = picks[..filled].iter().rposition(|pick| pick.weight >= score).map_or(0, |i| i + 1);
         if at < picks.len() {
             filled = (filled + 1).min(picks.len());
@@ -239,8 +243,6 @@ fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &
             picks[at] = Pick { expert: expert as u32, weight: score };
         }
     }
-    let largest = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let weight = |score: f32| if routing.logistic { logistic(score) } else { (score - largest).exp() };
     picks.iter_mut().for_each(|pick| pick.weight = weight(scores[pick.expert as usize]));
     let sum: f32 = if routing.normalised {
         picks.iter().map(|pick| pick.weight).sum()
@@ -251,4 +253,16 @@ fn route(scores: &[f32], correction: Option<&[f32]>, routing: &Routing, picks: &
     };
     picks.iter_mut().for_each(|pick| pick.weight *= routing.scale / sum);
     picks.sort_unstable_by_key(|pick| pick.expert);
+}
+
+/// The bit mask of the selected groups of `size` experts each. Ties go to the lower index.
+fn best_groups(groups: ExpertGroups, size: usize, score: impl Fn(usize) -> f32) -> u64 {
+    let mut ranked = [(0.0, 0); ExpertGroups::MAX];
+    for (group, entry) in ranked[..groups.count].iter_mut().enumerate() {
+        let top_two = |(first, second): (f32, f32), score: f32| (first.max(score), second.max(first.min(score)));
+        let (first, second) = (group * size..(group + 1) * size).map(&score).fold((f32::MIN, f32::MIN), top_two);
+        *entry = (if groups.by_top_two { first + second } else { first }, group);
+    }
+    ranked[..groups.count].sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+    ranked[..groups.chosen].iter().fold(0, |mask, (_, group)| mask | 1 << group)
 }

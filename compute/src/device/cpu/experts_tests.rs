@@ -6,7 +6,10 @@ use super::matmul_tests::{noise, raw};
 use super::simd::tests::isas;
 use super::*;
 use crate::device::experts::{Expert, Routing};
+use crate::device::experts::{Experts, Gating};
+use crate::device::prelude::*;
 use crate::device::tensor::DType;
+use crate::device::tensor::RawTensor;
 
 const HIDDEN: usize = 64;
 const FFN: usize = 96;
@@ -82,7 +85,7 @@ proptest! {
         threads in 1usize..4,
         seed in 0u64..1 << 40,
     ) {
-        let routing = Routing { chosen: chosen.min(experts), logistic, normalised, scale: 1.5 };
+        let routing = Routing { chosen: chosen.min(experts), logistic, normalised, scale: 1.5, groups: None };
         // Two dtypes, to cover quantization with and without offsets.
         let (dtype, down_dtype) = if quantized { (DType::Q8_0, DType::Q5_1) } else { (DType::Bf16, DType::Bf16) };
         for isa in isas() {

@@ -17,6 +17,8 @@ pub(super) struct KvView {
     pub head_bytes: usize,
     pub kv_heads: usize,
     pub head_dim: usize,
+    /// See [`AttentionShape::latent`].
+    pub latent: Option<usize>,
     pub block_tokens: usize,
     pub dtype: KvDtype,
     blocks: u32,
@@ -31,7 +33,7 @@ impl KvView {
     pub fn new(pool: &KvPool, layer: usize, heads: &AttentionShape) -> Self {
         let (shape, _) = pool
             .shape()
-            .with_heads(heads.kv_heads, heads.head_dim)
+            .with_heads(heads.kv_heads, heads.stored_head_dim())
             .expect("the KV pool fits the attention heads of the layer");
         let (layer, part) = pool.shape().locate(heads, layer).expect("the KV pool has the layer");
         Self {
@@ -39,7 +41,8 @@ impl KvView {
             block_bytes: pool.shape().layer_bytes(),
             head_bytes: shape.head_bytes(),
             kv_heads: shape.kv_heads as usize,
-            head_dim: shape.head_dim as usize,
+            head_dim: heads.head_dim,
+            latent: heads.latent,
             block_tokens: shape.block_tokens as usize,
             dtype: shape.dtype,
             blocks: pool.blocks(),

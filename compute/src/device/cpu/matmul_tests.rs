@@ -2,9 +2,14 @@
 
 use proptest::prelude::*;
 
+use super::matmul::GEMV_ROWS;
 use super::simd::tests::isas;
 use super::*;
+use crate::device::prelude::*;
+use crate::device::tensor::RawTensor;
 use crate::device::tensor::{DType, Scales};
+use crate::device::{Rope, StepInput};
+use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 use crate::kv::step::AttnSeq;
 
@@ -305,9 +310,9 @@ fn embedding_lookup_returns_table_rows() {
             runs: &[],
             decoding: 0,
             logit_rows: &[],
-            windows: &[],
+            local_groups: &[],
         };
-        device.begin_step(&rope, &step, &pool, &[]).unwrap();
+        device.begin_step(&rope.clone().into(), &step, &pool, &[]).unwrap();
         let mut out = device.buffer(5, 256).unwrap();
         device.embed(&table, &mut out);
         for (i, token) in tokens.into_iter().enumerate() {

@@ -158,10 +158,7 @@ pub(super) struct RopeAppend<'a> {
     pub head_dim: usize,
     /// Norm weights for q, k and v (each `[head_dim]`, or null for no norm), and epsilon.
     pub norms: ([*const f32; 3], f32),
-    /// RoPE cosines and sines, one per rotated pair. Dimensions beyond them are not rotated (partial RoPE).
-    pub cos: &'a [f32],
-    pub sin: &'a [f32],
-    pub interleaved: bool,
+    pub rotation: Rotation<'a>,
     /// This token's KV cache address in the first K head. Heads are `head_stride` bytes apart; V heads follow K heads.
     pub kv: *mut u8,
     pub head_stride: usize,
@@ -185,7 +182,7 @@ impl Kernel for RopeAppend<'_> {
                     RmsNorm { x: head, weight, cols: d, eps, add: false, out: head }.run::<S, V>();
                 }
                 if !is_value {
-                    self.rotate::<S>(head);
+                    self.rotation.apply::<S>(head, d);
                 }
                 if h >= self.heads {
                     store_kv::<S>(head, d, self.kv.add((h - self.heads) * self.head_stride), self.dtype);
@@ -195,11 +192,20 @@ impl Kernel for RopeAppend<'_> {
     }
 }
 
-impl RopeAppend<'_> {
+/// RoPE at one position.
+#[derive(Clone, Copy)]
+pub(super) struct Rotation<'a> {
+    /// One per rotated pair. Dimensions beyond them are not rotated (partial RoPE).
+    pub cos: &'a [f32],
+    pub sin: &'a [f32],
+    pub interleaved: bool,
+}
+
+impl Rotation<'_> {
     #[inline(always)]
-    unsafe fn rotate<S: Simd>(&self, head: *mut f32) {
+    pub unsafe fn apply<S: Simd>(&self, head: *mut f32, head_dim: usize) {
         let half = self.cos.len();
-        assert!(2 * half <= self.head_dim && self.sin.len() == half);
+        assert!(2 * half <= head_dim && self.sin.len() == half, "RoPE dimension exceeds the head dimension");
         // SAFETY: `head` is valid for `head_dim` elements.
         unsafe {
             let mut i = 0;
@@ -226,7 +232,7 @@ impl RopeAppend<'_> {
 
 /// Stores `len` elements in the KV cache dtype, rounded to nearest even.
 #[inline(always)]
-unsafe fn store_kv<S: Simd>(from: *const f32, len: usize, to: *mut u8, dtype: KvDtype) {
+pub(super) unsafe fn store_kv<S: Simd>(from: *const f32, len: usize, to: *mut u8, dtype: KvDtype) {
     // SAFETY: both pointers are valid for `len` elements. Rows of a block are element-aligned, since head_dim is even
     // and the pool is page-aligned.
     unsafe {

@@ -18,7 +18,7 @@ use crate::kv::pool::KvPool;
 const MIN_CHUNK: usize = 1 << 14;
 
 /// Rows of `cols` elements that a thread claims at a time.
-fn grain(cols: usize) -> usize {
+pub(super) fn grain(cols: usize) -> usize {
     MIN_CHUNK.div_ceil(cols.max(1))
 }
 
@@ -44,6 +44,34 @@ pub(super) fn rms_norm(
                 let kernel = RmsNorm { x: x.as_ptr(), weight: weight.as_ptr(), cols, eps, add, out: out.as_mut_ptr() };
                 // SAFETY: each pointer is valid for `cols` elements.
                 unsafe { dispatch(isa, kernel) };
+            }
+        }
+    });
+}
+
+pub(super) fn norm_in_place(isa: Isa, x: &mut [f32], norm: Norm<'_, Vector>) {
+    let (weight, cols, out) = (norm.weight.as_slice(), x.len(), x.as_mut_ptr());
+    assert!(weight.len() == cols, "norm length differs from its input");
+    // SAFETY: each pointer is valid for `cols` elements.
+    unsafe { dispatch(isa, RmsNorm { x: out, weight: weight.as_ptr(), cols, eps: norm.eps, add: false, out }) };
+}
+
+pub(super) fn sigmoid(x: f32) -> f32 {
+    1.0 / (1.0 + (-x).exp())
+}
+
+/// See [`LayerKernels::sigmoid_gate`](crate::device::LayerKernels::sigmoid_gate).
+pub(super) fn sigmoid_gate(threads: &mut ThreadPool, gate: &Buffer, rows: usize, x: &mut Buffer) {
+    let cols = x.cols();
+    assert!(cols.is_multiple_of(gate.cols()) && rows <= gate.rows() && rows <= x.rows());
+    let target = Shared::new(x.as_mut_slice());
+    threads.run(rows, grain(8 * cols), &|_, range| {
+        for r in range {
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
+            let row = unsafe { target.range(r * cols..(r + 1) * cols) };
+            for (slice, &gate) in row.chunks_exact_mut(cols / gate.cols()).zip(gate.row(r)) {
+                let factor = sigmoid(gate);
+                slice.iter_mut().for_each(|x| *x *= factor);
             }
         }
     });
@@ -98,6 +126,7 @@ pub(super) fn rope_append(
     isa: Isa,
     step: &Step,
     shape: &AttentionShape,
+    rope: usize,
     norms: Option<HeadNorms<'_, Vector>>,
     layer: KvLayer,
     pool: &KvPool,
@@ -108,31 +137,36 @@ pub(super) fn rope_append(
     assert!(stride >= shape.qkv_width() && step.rows() <= qkv.rows());
     let slots = &step.groups[layer.group].slots;
     let (layer, part) = pool.shape().locate(shape, layer.index).expect("the KV pool has the layer");
-    assert!(step.pairs <= d / 2, "RoPE dimension exceeds the head dimension");
     assert!(slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot is outside the pool");
     let eps = norms.map_or(0.0, |norms| norms.eps);
-    let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
-        let weight = weight.map(Vector::as_slice);
-        assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
-        SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
-    });
+    let spanning = norms.filter(|norms| norms.q.as_slice().len() > d);
+    let norms = norms
+        .filter(|_| spanning.is_none())
+        .map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v])
+        .map(|weight| {
+            let weight = weight.map(Vector::as_slice);
+            assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
+            SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
+        });
     let token_bytes = d * kv.dtype.size();
     let target = Shared::new(qkv.as_mut_slice());
     threads.run(step.rows(), grain(4 * shape.qkv_width()), &|_, range| {
         for r in range {
             let slot = slots[r];
-            let (cos, sin) = step.angles(r);
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let row = unsafe { target.range(r * stride..r * stride + shape.qkv_width()) };
+            if let Some(HeadNorms { q, k, .. }) = spanning {
+                let (queries, keys) = row.split_at_mut(shape.q_width());
+                norm_in_place(isa, queries, Norm { weight: q, eps });
+                norm_in_place(isa, &mut keys[..shape.kv_width()], Norm { weight: k, eps });
+            }
             let kernel = RopeAppend {
                 qkv: row.as_mut_ptr(),
                 heads: shape.heads,
                 kv_heads: shape.kv_heads,
                 head_dim: d,
                 norms: (norms.map(SendPtr::get), eps),
-                cos,
-                sin,
-                interleaved: step.interleaved,
+                rotation: step.rotation(rope, r),
                 // SAFETY: layer, block and offset were checked above.
                 kv: unsafe {
                     pool.memory()
@@ -144,6 +178,7 @@ pub(super) fn rope_append(
             };
             // SAFETY: as above; the destination KV block belongs to this step.
             unsafe { dispatch(isa, kernel) };
+            step.scale_queries(r, &mut row[..shape.q_width()]);
         }
     });
 }

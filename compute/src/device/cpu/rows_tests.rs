@@ -4,13 +4,18 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 
+use std::sync::Arc;
+
 use super::matmul_tests::noise;
 use super::simd::tests::isas;
 use super::*;
 use crate::device::experts::Gating;
 use crate::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
+use crate::device::prelude::*;
+use crate::device::{AttentionShape, HeadNorms, Norm, Rope, StepInput};
 use crate::device::{LaneRows, RowSlot};
 use crate::kv::exchange::QueryDtype;
+use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::step::AttnSeq;
 
@@ -40,10 +45,15 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
         runs: &[],
         decoding: 0,
         logit_rows: &[],
-        windows: &[],
+        local_groups: &[],
     };
     device
-        .begin_step(&rope, &step, &pool, &[LaneRows { creditor: CREDITOR, rows: ranges, peer_mapped: false }])
+        .begin_step(
+            &rope.clone().into(),
+            &step,
+            &pool,
+            &[LaneRows { creditor: CREDITOR, rows: ranges, peer_mapped: false }],
+        )
         .unwrap();
 }
 
@@ -123,7 +133,7 @@ proptest! {
         seed in 0u64..1 << 40,
     ) {
         let d = 2 * half;
-        let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim: d, scale: 1.0 };
+        let shape = AttentionShape { heads: kv_heads * group, kv_heads, head_dim: d, scale: 1.0, latent: None };
         // The pool may be sized for other layers with more KV heads.
         let wide = kv_heads as u32 * (1 + seed as u32 % 2);
         let kv = KvShape { layers: 2, kv_heads: wide, head_dim: d as u32, block_tokens: 16, dtype };
@@ -132,17 +142,17 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], local_groups: &[] };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
             let mut device = device(isa, 2);
-            device.begin_step(&rope, &step, &pool, &[]).unwrap();
+            device.begin_step(&rope.clone().into(), &step, &pool, &[]).unwrap();
             let mut qkv = filled(&mut device, rows, shape.qkv_width(), seed);
             let before = qkv.as_slice().to_vec();
             let (q, k) = (Vector::new(q_norm.clone()), Vector::new(k_norm.clone()));
             let norms = HeadNorms { q: &q, k: &k, v: (seed % 4 < 2).then_some(&q), eps: 1e-6 };
-            device.rope_append(&shape, normed.then_some(norms), crate::device::KvLayer::full(1), &pool, &mut qkv);
+            device.rope_append(&shape, 0, normed.then_some(norms), crate::device::KvLayer::full(1), &pool, &mut qkv);
             for (r, slot) in slots.iter().enumerate() {
                 let angles: Vec<f32> = rope.inv_freq.iter().map(|f| slot.position as f32 * f).collect();
                 let cos: Vec<f32> = angles.iter().map(|a| a.cos() * rope.magnitude).collect();
@@ -184,7 +194,7 @@ proptest! {
         d in prop::sample::select(vec![2usize, 8, 48, 64, 80]),
         seed in 0u64..1 << 40,
     ) {
-        let shape = AttentionShape { heads, kv_heads: 1, head_dim: d, scale: 1.0 };
+        let shape = AttentionShape { heads, kv_heads: 1, head_dim: d, scale: 1.0, latent: None };
         let mut row = 0;
         let ranges: Vec<Range<u32>> = ranges
             .iter()
@@ -264,8 +274,8 @@ fn an_inconsistent_step_is_rejected() {
     let mut begin = |tokens: &[u32], slots: &[RowSlot], seqs: &[AttnSeq]| {
         device
             .begin_step(
-                &rope,
-                &StepInput { tokens, slots, seqs, runs: &[], decoding: 0, logit_rows: &[], windows: &[] },
+                &rope.clone().into(),
+                &StepInput { tokens, slots, seqs, runs: &[], decoding: 0, logit_rows: &[], local_groups: &[] },
                 &pool,
                 &[],
             )

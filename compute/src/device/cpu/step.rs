@@ -1,6 +1,7 @@
 //! Per-step inputs shared by the kernels: tokens, KV slots, attention metadata and the RoPE cos/sin tables.
 
-use crate::device::{DeviceError, Result, Rope, RowSlot, StepInput};
+use super::row_kernels::Rotation;
+use crate::device::{DeviceError, PositionEncoding, Result, RowSlot, StepInput};
 use crate::kv::step::GroupInput;
 
 /// The device's copy of a [`StepInput`]. Its buffers are reused across steps.
@@ -11,12 +12,9 @@ pub(super) struct Step {
     pub groups: Vec<GroupInput>,
     /// Number of decode rows, which come first in the batch.
     pub decoding: usize,
-    /// RoPE cosines, `[rows, pairs]`.
-    pub cos: Vec<f32>,
-    /// RoPE sines, `[rows, pairs]`.
-    pub sin: Vec<f32>,
-    pub pairs: usize,
-    pub interleaved: bool,
+    encoding: PositionEncoding,
+    /// The cosines and sines of each RoPE, `[rows, pairs]`.
+    tables: Vec<[Vec<f32>; 2]>,
 }
 
 impl Step {
@@ -36,41 +34,56 @@ impl Step {
     }
 
     /// Validates and copies a step's inputs.
-    pub fn begin(&mut self, rope: &Rope, step: &StepInput<'_>, max_rows: usize) -> Result<()> {
+    pub fn begin(&mut self, step: &StepInput<'_>, max_rows: usize) -> Result<()> {
         step.groups().try_for_each(|group| check(&group, max_rows))?;
         refill(&mut self.tokens, step.tokens);
-        self.groups.resize_with(1 + step.windows.len(), GroupInput::default);
+        self.groups.resize_with(1 + step.local_groups.len(), GroupInput::default);
         for (to, from) in self.groups.iter_mut().zip(step.groups()) {
             refill(&mut to.slots, from.slots);
             refill(&mut to.seqs, from.seqs);
             refill(&mut to.runs, from.runs);
         }
         self.decoding = step.decoding as usize;
-        self.set_rope(rope);
+        self.fill_tables();
         Ok(())
     }
 
-    /// Computes the RoPE cos/sin tables for the positions of all rows.
-    pub fn set_rope(&mut self, rope: &Rope) {
-        self.pairs = rope.inv_freq.len();
-        self.interleaved = rope.interleaved;
-        self.cos.clear();
-        self.sin.clear();
-        for slot in self.groups.first().map_or(&[][..], |group| &group.slots) {
-            for &f in &rope.inv_freq {
-                // Compute the angle in f32, as in training.
-                let angle = slot.position as f32 * f;
-                let (sin, cos) = angle.sin_cos();
-                self.cos.push(cos * rope.magnitude);
-                self.sin.push(sin * rope.magnitude);
+    /// Applies to the rows of the following [`begin`](Self::begin) calls.
+    pub fn set_encoding(&mut self, encoding: &PositionEncoding) {
+        if self.encoding != *encoding {
+            self.encoding = encoding.clone();
+            self.tables.resize_with(encoding.ropes.len(), Default::default);
+        }
+    }
+
+    fn fill_tables(&mut self) {
+        for (rope, [cosines, sines]) in self.encoding.ropes.iter().zip(&mut self.tables) {
+            cosines.clear();
+            sines.clear();
+            for slot in &self.groups[0].slots {
+                for &f in &rope.inv_freq {
+                    // Compute the angle in f32, as in training.
+                    let (sin, cos) = (slot.position as f32 * f).sin_cos();
+                    cosines.push(cos * rope.magnitude);
+                    sines.push(sin * rope.magnitude);
+                }
             }
         }
     }
 
-    /// RoPE cos and sin for a row's position.
-    pub fn angles(&self, row: usize) -> (&[f32], &[f32]) {
-        let range = row * self.pairs..(row + 1) * self.pairs;
-        (&self.cos[range.clone()], &self.sin[range])
+    /// What RoPE number `rope` does to the heads of a row.
+    pub fn rotation(&self, rope: usize, row: usize) -> Rotation<'_> {
+        let ([cos, sin], rope) = (&self.tables[rope], &self.encoding.ropes[rope]);
+        let range = row * rope.inv_freq.len()..(row + 1) * rope.inv_freq.len();
+        Rotation { cos: &cos[range.clone()], sin: &sin[range], interleaved: rope.interleaved }
+    }
+
+    /// Applies query scaling, if the model has it, to the `queries` of a row.
+    pub fn scale_queries(&self, row: usize, queries: &mut [f32]) {
+        let factor = self.encoding.query_scaling.map_or(1.0, |scaling| scaling.factor(self.slots()[row].position));
+        if factor != 1.0 {
+            queries.iter_mut().for_each(|x| *x *= factor);
+        }
     }
 }
 

@@ -4,14 +4,14 @@ use super::attention::short::{NormAddresses, ShortStep};
 use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
 use super::driver::memory::copy_within;
 use super::{Buffer, CudaDevice};
-use crate::device::{LaneRows, Pass, Result, Rope, StepInput};
+use crate::device::{LaneRows, Pass, PositionEncoding, Result, StepInput};
 use crate::kv::pool::KvPool;
 
 impl CudaDevice {
-    /// See [`Device::begin_step`](crate::device::Device::begin_step).
+    /// See [`Steps::begin_step`](crate::device::Steps::begin_step).
     pub(super) fn begin(
         &mut self,
-        rope: &Rope,
+        positions: &PositionEncoding,
         step: &StepInput<'_>,
         pool: &KvPool,
         lanes: &[LaneRows<'_>],
@@ -22,8 +22,8 @@ impl CudaDevice {
         self.attention.begin();
         self.context.deferred_free().free_pending();
         let pages = step.groups().map(|group| group.runs.len()).sum();
-        let moved = self.step.reserve(pages, 1 + step.windows.len(), &self.stream)?;
-        let rope_changed = self.rows.begin_step(&self.stream, rope)?;
+        let moved = self.step.reserve(pages, 1 + step.local_groups.len(), &self.stream)?;
+        let rope_changed = self.ropes.set(&self.stream, positions)?;
         let closed = self.lanes.retire(&self.stream)?;
         self.lanes.begin(&self.stream, None, lanes)?;
         if moved | rope_changed | closed {
@@ -37,10 +37,11 @@ impl CudaDevice {
         let padded = padded_batch_size(rows);
         let fits = self.attention.is_prepared(pool);
         // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
-        let scaled =
-            self.query_scaling_interval.is_some_and(|every| self.info.max_position + self.info.max_seq_rows > every);
+        let scaled = positions
+            .query_scaling
+            .is_some_and(|scaling| self.info.max_position + self.info.max_seq_rows > scaling.interval as usize);
         let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
-        self.short = shares.map(|shares| ShortStep { split: shares, norms: NormAddresses::default() });
+        self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
         if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
@@ -54,7 +55,7 @@ impl CudaDevice {
             }
             (rows, logits) = (padded, padded);
         }
-        self.try_launch(|d| d.rows.fill_rope_tables(&d.stream, &d.metadata, rows));
+        self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
         Ok(Pass::Run { rows, logits })
     }
 
@@ -64,22 +65,20 @@ impl CudaDevice {
         self.step_lock.release(&self.stream).and(ended)
     }
 
-    /// See [`Device::switch_half`](crate::device::Device::switch_half).
+    /// See [`Steps::switch_half`](crate::device::Steps::switch_half).
     pub(super) fn switch(
         &mut self,
         half: u8,
-        rope: &Rope,
         step: &StepInput<'_>,
         pool: &KvPool,
         lanes: &[LaneRows<'_>],
     ) -> Result<()> {
         self.lanes.begin(&self.stream, Some(half), lanes)?;
         self.replace_metadata(step, pool)?;
-        self.rows.select_rope(rope)?;
-        self.rows.fill_rope_tables(&self.stream, &self.metadata, self.info.rows)
+        self.ropes.fill(&self.stream, &self.metadata, self.info.rows)
     }
 
-    /// See [`Device::join_halves`](crate::device::Device::join_halves).
+    /// See [`Steps::join_halves`](crate::device::Steps::join_halves).
     pub(super) fn join(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &Buffer) -> Result<()> {
         let (rows, all, row_bytes) = (self.info.rows, step.tokens.len(), first.cols() * size_of::<f32>());
         let is_alike = first.is_f32() && second.is_f32() && first.cols() == second.cols();
@@ -94,7 +93,7 @@ impl CudaDevice {
         assert!(self.graphs.capturing_rows().is_none(), "a split step is not captured as a CUDA graph");
         self.attention.begin();
         let pages = step.groups().map(|group| group.runs.len()).sum();
-        if self.step.reserve(pages, 1 + step.windows.len(), &self.stream)? {
+        if self.step.reserve(pages, 1 + step.local_groups.len(), &self.stream)? {
             self.graphs.clear();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;

@@ -11,30 +11,10 @@ use super::driver::kernels::{Grid, Kernel, Kernels};
 use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Stream};
 use super::element::Element;
+use super::rope::RopeTable;
 use super::step::Addresses;
-use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, QueryScaling, Result, Rope};
+use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, QueryScaling, Result};
 use crate::kv::rblock::{KvDtype, KvShape};
-
-/// Maximum number of cached RoPE tables; a model uses one or two.
-const MAX_ROPES: usize = 4;
-
-/// One RoPE's inverse frequencies and its cos/sin table for the current step.
-struct RopeCache {
-    rope: Rope,
-    inv_freq: GpuMemory,
-    table: GpuMemory,
-}
-
-/// A step's RoPE cos/sin table, as kernels receive it.
-#[derive(Clone, Copy, Debug)]
-pub struct RopeTable {
-    /// f32 `[rows, pairs, 2 (cos, sin)]`.
-    pub table: u64,
-    /// Number of rotated pairs per head.
-    pub pairs: u32,
-    /// RoPE rotates pairs of adjacent elements.
-    pub interleaved: bool,
-}
 
 /// The row-wise kernels and their buffers.
 pub struct RowKernels {
@@ -51,14 +31,7 @@ pub struct RowKernels {
     scale_queries: Kernel,
     softcap: Kernel,
     sink: Kernel,
-    rope_table: Kernel,
     rope_append: Kernel,
-    /// One entry for each RoPE that the model uses.
-    ropes: Vec<RopeCache>,
-    /// Indices into `ropes` of the current layer's RoPE and the first layer's.
-    current: usize,
-    first: usize,
-    max_rows: usize,
     /// RMSNorm uses the same reduction order for every batch size.
     batch_invariant: bool,
     /// Staging buffer for `upload` and `download`.
@@ -66,13 +39,7 @@ pub struct RowKernels {
 }
 
 impl RowKernels {
-    pub fn new(
-        context: &Arc<Context>,
-        kernels: &Kernels,
-        element: Element,
-        max_rows: usize,
-        batch_invariant: bool,
-    ) -> Result<Self> {
+    pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element, batch_invariant: bool) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
             element,
@@ -87,79 +54,10 @@ impl RowKernels {
             scale_queries: kernels.typed("grow", 0)?,
             softcap: kernels.plain("cap", 0)?,
             sink: kernels.typed("sink", 0)?,
-            rope_table: kernels.plain("rope_table", 0)?,
             rope_append: kernels.typed("rope_append", 0)?,
-            ropes: Vec::new(),
-            current: 0,
-            first: 0,
-            max_rows,
             batch_invariant,
             staging: None,
         })
-    }
-
-    /// Selects the RoPE of a step's first layer. Returns true if it differs from the previous step's, which invalidates
-    /// all CUDA graphs.
-    pub fn begin_step(&mut self, stream: &Stream, rope: &Rope) -> Result<bool> {
-        let known = self.ropes.len();
-        self.reserve(stream, rope)?;
-        self.select_rope(rope)?;
-        let changed = self.current != self.first || self.ropes.len() != known;
-        self.first = self.current;
-        Ok(changed)
-    }
-
-    /// Selects the RoPE of the following layers. It must have been reserved before the step.
-    pub fn select_rope(&mut self, rope: &Rope) -> Result<()> {
-        self.current = self.ropes.iter().position(|cache| cache.rope == *rope).ok_or_else(rope_not_reserved)?;
-        Ok(())
-    }
-
-    /// Allocates the tables for `rope`, unless they are cached.
-    pub fn reserve(&mut self, stream: &Stream, rope: &Rope) -> Result<()> {
-        if self.ropes.iter().any(|cache| cache.rope == *rope) {
-            return Ok(());
-        }
-        if self.ropes.len() == MAX_ROPES {
-            // The cached tables belong to other models.
-            stream.synchronize()?;
-            self.ropes.clear();
-        }
-        let bytes: &[u8] = bytemuck::cast_slice(&rope.inv_freq);
-        let mut staging = Pinned::new(&self.context, bytes.len())?;
-        staging.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
-        let inv_freq = GpuMemory::new(&self.context, bytes.len(), "RoPE tables")?;
-        inv_freq.upload(stream, 0, &staging, 0..bytes.len())?;
-        stream.synchronize()?;
-        let table = GpuMemory::new(&self.context, self.max_rows * rope.inv_freq.len() * 8, "RoPE tables")?;
-        self.ropes.push(RopeCache { rope: rope.clone(), inv_freq, table });
-        Ok(())
-    }
-
-    /// Computes cos and sin for the step's positions, once for all layers.
-    pub fn fill_rope_tables(&self, stream: &Stream, at: &Addresses, rows: usize) -> Result<()> {
-        assert!(rows <= self.max_rows, "step has more rows than the RoPE tables");
-        for RopeCache { rope, inv_freq, table } in &self.ropes {
-            let pairs = rope.inv_freq.len();
-            let arguments = api::RopeTable {
-                inv_freq: inv_freq.address(),
-                table: table.address(),
-                slots: at.slots,
-                rows: at.step,
-                pairs: pairs as u32,
-                magnitude: rope.magnitude,
-            };
-            // SAFETY: the table holds `rows` rows of `pairs` pairs.
-            unsafe { self.rope_table.launch_pdl(stream, Grid::new((rows * pairs).div_ceil(256), 256), &arguments)? };
-        }
-        Ok(())
-    }
-
-    /// The current layer's table, as written by [`fill_rope_tables`](Self::fill_rope_tables).
-    pub fn current_rope_table(&self) -> Result<RopeTable> {
-        let Some(RopeCache { rope, table, .. }) = self.ropes.get(self.current) else { return Err(rope_not_reserved()) };
-        let (pairs, interleaved) = (rope.inv_freq.len() as u32, rope.interleaved);
-        Ok(RopeTable { table: table.address(), pairs, interleaved })
     }
 
     /// `out[r] = table[tokens[r]]`. Placeholder tokens are looked up at `sampled`, the output of the last sampling.
@@ -360,7 +258,7 @@ impl RowKernels {
         unsafe { self.scale_queries.launch_pdl(stream, elementwise_grid(rows, width), &arguments) }
     }
 
-    /// See [`Device::apply_sinks`](crate::device::Device::apply_sinks).
+    /// See [`MixerKernels::apply_sinks`](crate::device::MixerKernels::apply_sinks).
     pub fn sink(
         &self,
         stream: &Stream,
@@ -395,12 +293,12 @@ impl RowKernels {
         at: &Addresses,
         rows: usize,
         shape: &AttentionShape,
+        rope: RopeTable,
         norms: Option<HeadNorms<'_, Vector>>,
         kv: u64,
         pool: &KvShape,
         qkv: &Buffer,
     ) -> Result<()> {
-        let rope = self.current_rope_table()?;
         let d = shape.head_dim;
         assert!(
             qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_f32(),
@@ -498,8 +396,4 @@ fn elementwise_grid(rows: usize, cols: usize) -> Grid {
 pub fn head_shape_mismatch(shape: &AttentionShape) -> DeviceError {
     let AttentionShape { kv_heads, head_dim, .. } = shape;
     DeviceError::System(format!("CUDA: the KV pool does not fit {kv_heads} KV heads of dimension {head_dim}"))
-}
-
-fn rope_not_reserved() -> DeviceError {
-    DeviceError::System("the step uses a RoPE configuration whose tables were not allocated".into())
 }

@@ -25,7 +25,7 @@ use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::GpuMemory;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
-use crate::device::cuda::rows::RopeTable;
+use crate::device::cuda::rope::RopeTable;
 use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, DeviceError, Result};
 use crate::kv::pool::KvPool;
@@ -181,7 +181,7 @@ impl Attention {
     }
 
     /// Launches one layer's attention for `rows` rows, which may include padding. See
-    /// [`Device::attention`](crate::device::Device::attention).
+    /// [`MixerKernels::attention`](crate::device::MixerKernels::attention).
     pub fn run(
         &mut self,
         stream: &Stream,
@@ -518,7 +518,7 @@ fn decode_blocks_alongside_prefill(
 mod tests {
     use super::*;
 
-    const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0 };
+    const SHAPE: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0, latent: None };
 
     /// 32 decoding sequences of `pages` pages each, plus a prefill chunk of `rows` rows.
     fn mixed(pages: usize, rows: usize) -> StepInfo {

@@ -8,7 +8,7 @@ use crate::device::cuda::buffer::{Buffer, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::{Properties, Stream};
 use crate::device::cuda::element::Element;
-use crate::device::cuda::rows::RopeTable;
+use crate::device::cuda::rope::RopeTable;
 use crate::device::cuda::step::{Addresses, StepInfo};
 use crate::device::{AttentionShape, HeadNorms, Result};
 use crate::kv::rblock::KvShape;
@@ -86,7 +86,8 @@ pub struct KvSplit {
 pub struct ShortStep {
     /// The result of [`ShortDecode::plan`].
     pub split: KvSplit,
-    /// The current layer's QK-norm weights.
+    /// The current layer's RoPE and QK-norm weights.
+    pub rope: usize,
     pub norms: NormAddresses,
 }
 
@@ -132,7 +133,7 @@ impl ShortDecode {
         rows: usize,
         shape: &AttentionShape,
         window: Option<u32>,
-        ShortStep { split: shares, norms }: ShortStep,
+        ShortStep { split: shares, norms, .. }: ShortStep,
         rope: RopeTable,
         (kv, pool): (u64, &KvShape),
         qkv: &Buffer,

@@ -13,7 +13,7 @@ use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
 impl CudaDevice {
-    /// See [`Device::load_matrix`].
+    /// See [`Storage::load_matrix`].
     pub(crate) fn matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         width(parts)?;
         if parts.iter().all(fp8::is_fp8) && !parts.is_empty() {
@@ -26,14 +26,14 @@ impl CudaDevice {
         self.load_plain(Placement::Gpu, parts)
     }
 
-    /// See [`Device::load_expert`].
-    pub(crate) fn expert(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+    /// See [`Storage::load_expert`].
+    pub(crate) fn expert(&mut self, placement: Placement, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         width(parts)?;
         if QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
-            return self.linears.quantized().load_expert(self.expert_placement, &self.stream, parts);
+            return self.linears.quantized().load_expert(placement, &self.stream, parts);
         }
-        self.load_plain(self.expert_placement, parts)
+        self.load_plain(placement, parts)
     }
 
     fn load_plain(&mut self, placement: Placement, parts: &[RawTensor<'_>]) -> Result<Matrix> {
@@ -43,7 +43,7 @@ impl CudaDevice {
         Ok(Matrix::new(memory, outs, cols, Layout::Plain))
     }
 
-    /// See [`Device::load_vector`].
+    /// See [`Storage::load_vector`].
     pub(crate) fn vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
         if parts.iter().any(fp8::is_fp8) {
             return Err(DeviceError::Unsupported("CUDA: norm weights and biases cannot be FP8".into()));

@@ -117,7 +117,7 @@ impl GpuSampler {
         Ok(staged)
     }
 
-    /// See [`Device::sample`](crate::device::Device::sample). `counts` is the address of the number of rows in use;
+    /// See [`Sampling::sample`](crate::device::Sampling::sample). `counts` is the address of the number of rows in use;
     /// `next` receives the tokens for the next step's embedding.
     pub fn run(
         &mut self,

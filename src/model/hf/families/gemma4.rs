@@ -1,16 +1,31 @@
-//! Parses the fields specific to Gemma 4: head shapes per layer type, KV sharing and per-layer input embeddings.
+//! Gemma 4: Gemma 3 with head shapes per layer type, KV sharing, per-layer input embeddings and optional experts.
 
-use serde_json::Value;
-
-use super::{MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
+use super::gemma3::{GEMMA3, gemma};
+use super::*;
 use crate::device::AttentionShape;
-use crate::model::config::{Extras, TokenInputs};
-use crate::model::error::Result;
+use crate::device::experts::Gating;
+use crate::model::config::{Extras, Mixture, TokenInputs};
 use crate::model::fields::{Fields, show};
+use crate::model::rope::RopeScaling;
 
-/// Gemma 4's specific fields, parsed here or in sibling modules.
-pub const FIELDS: &[&str] = &[
-    "hidden_activation",
+pub const GEMMA4: Description = Description {
+    family: Family::Gemma4,
+    names: &[("gemma4_text", "Gemma4ForCausalLM"), ("gemma4_unified_text", "Gemma4UnifiedForCausalLM")],
+    fields: &[FIELDS],
+    defaults: &[
+        ("vocab_size", 262_144.0),
+        ("max_position_embeddings", 131_072.0),
+        ("num_key_value_heads", 4.0),
+        ("head_dim", 256.0),
+        ("rope_theta", 1e6),
+        ("tie_word_embeddings", 1.0),
+    ],
+    naming: Naming { shared_expert: "mlp", experts: ExpertTensors::Stacked("experts"), ..GEMMA3.naming },
+    describe,
+    ..GEMMA3
+};
+
+const FIELDS: &[&str] = &[
     "final_logit_softcapping",
     "global_head_dim",
     "num_global_key_value_heads",
@@ -32,27 +47,49 @@ fn values_are_keys(fields: &Fields<'_>) -> Result<bool> {
     Ok(fields.bool("attention_k_eq_v")?.unwrap_or(false))
 }
 
-/// Returns Gemma 4's [`Extras`]. `heads` describes the sliding-window layers; `windows` has one entry per layer.
-pub fn extras(
-    fields: &Fields<'_>,
-    heads: AttentionShape,
-    windows: &[Option<u32>],
-    (hidden, vocab): (usize, usize),
-) -> Result<Extras> {
+fn describe(reader: &Reader<'_>) -> Result<HfConfig> {
+    let (fields, windows) = (reader.fields, windows(reader)?);
+    let heads = AttentionShape { scale: 1.0, ..reader.heads()? };
+    let extras = extras(fields, heads, &windows, reader.count("vocab_size", MAX_DIM)?)?;
+    let mut rotary = reader.rotary(extras.full_heads.unwrap_or(heads).head_dim)?;
+    if reader.rope_fields()?.is_none() {
+        rotary.scaling = RopeScaling::Proportional { factor: 1.0, fraction: 0.25 };
+    }
+    let mut config = reader.decoder(heads, rotary)?;
+    config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
+    (config.model.windows, config.params.scaled_layers) = (windows, true);
+    if reader.flag("enable_moe_block")? {
+        let experts =
+            reader.experts(["num_experts", "top_k_experts"], reader.count("moe_intermediate_size", MAX_DIM)?)?;
+        config.model.mixture =
+            Some(Mixture { gating: Gating::Gelu, shared: config.model.ffn, parallel: true, ..experts });
+    }
+    gemma(reader, config)
+}
+
+fn windows(reader: &Reader<'_>) -> Result<Vec<Option<u32>>> {
+    let is_unified = reader.fields.string("model_type")? == Some("gemma4_unified_text");
+    let window = reader.window()?.unwrap_or(if is_unified { 1024 } else { 512 });
+    let (layers, types) = (reader.count("num_hidden_layers", MAX_LAYERS)?, reader.layer_types("sliding_attention")?);
+    // The last layer always uses full attention, regardless of `layer_types`.
+    let is_sliding = |layer: usize| layer + 1 < layers && types.as_ref().map_or(layer % 6 != 5, |types| types[layer]);
+    Ok((0..layers).map(|layer| is_sliding(layer).then_some(window)).collect())
+}
+
+/// `heads` describes the sliding-window layers; `windows` has one entry per layer.
+fn extras(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>], vocab: usize) -> Result<Extras> {
     if fields.string("use_bidirectional_attention")? == Some("all") {
         let problem = "\"all\" is not supported: only causal attention is implemented";
         return Err(fields.error("use_bidirectional_attention", problem));
     }
     let layers = windows.len();
-    let shared_kv = count_or_zero(fields, "num_kv_shared_layers", MAX_LAYERS)?;
+    let shared_kv = fields.count_or_zero("num_kv_shared_layers", MAX_LAYERS)?.unwrap_or(0);
     let kv_windows = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
     if shared_kv > 0 && windows.iter().any(|window| !kv_windows.contains(window)) {
         let problem = format!("sharing KV in {shared_kv} of {layers} layers leaves a layer type with no KV source");
         return Err(fields.error("num_kv_shared_layers", problem));
     }
     Ok(Extras {
-        embedding_scale: (hidden as f64).sqrt() as f32,
-        gelu: true,
         normed_values: true,
         values_are_keys: values_are_keys(fields)?,
         full_heads: Some(full_heads(fields, heads, windows)?),
@@ -111,19 +148,12 @@ fn full_heads(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>
 fn per_layer_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInputs>> {
     // Only `gemma4_text` has per-layer inputs by default.
     let use_default = fields.string("model_type")? == Some("gemma4_text") && !fields.has("hidden_size_per_layer_input");
-    let width = if use_default { 256 } else { count_or_zero(fields, "hidden_size_per_layer_input", MAX_DIM)? };
+    let width =
+        if use_default { 256 } else { fields.count_or_zero("hidden_size_per_layer_input", MAX_DIM)?.unwrap_or(0) };
     let table_rows = fields.count("vocab_size_per_layer_input", MAX_DIM)?.unwrap_or(262_144);
     if width > 0 && table_rows < vocab {
         let problem = format!("{table_rows} is less than vocab_size ({vocab}): some tokens lack a per-layer input");
         return Err(fields.error("vocab_size_per_layer_input", problem));
     }
     Ok((width > 0).then_some(TokenInputs { width, vocab: table_rows }))
-}
-
-/// Reads an integer in `0..=limit`; 0 if the field is absent.
-fn count_or_zero(fields: &Fields<'_>, name: &str, limit: usize) -> Result<usize> {
-    match fields.raw(name).and_then(Value::as_u64) {
-        Some(0) => Ok(0),
-        _ => fields.count(name, limit).map(Option::unwrap_or_default),
-    }
 }

@@ -1,16 +1,51 @@
-//! Granite 4. Its architecture allows Mamba layers and experts; without them it is Granite 3 with a fused MLP.
+//! Granite 3 and 4: Llama with multipliers. Granite 4's architecture also allows Mamba layers and experts.
 
 use serde_json::Value;
 
-use super::MAX_DIM;
-use crate::model::error::Result;
+use super::*;
+use crate::model::config::Extras;
 use crate::model::fields::{Fields, show};
 
-pub const FIELDS: &[&str] = &[
-    "embedding_multiplier",
-    "residual_multiplier",
-    "attention_multiplier",
-    "logits_scaling",
+const MULTIPLIERS: &[&str] = &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"];
+
+pub const GRANITE: Description = Description {
+    family: Family::Granite,
+    names: &[("granite", "GraniteForCausalLM")],
+    fields: &[MULTIPLIERS],
+    describe: granite,
+    ..LLAMA
+};
+
+pub const GRANITE4: Description = Description {
+    family: Family::Granite4,
+    names: &[("granitemoehybrid", "GraniteMoeHybridForCausalLM")],
+    fields: &[MULTIPLIERS, HYBRID_FIELDS],
+    defaults: &[("intermediate_size", 11008.0)],
+    naming: Naming {
+        renamed: &[(P::Down, "shared_mlp.output_linear.weight")],
+        fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up])],
+        ..Naming::LLAMA
+    },
+    describe: |reader| {
+        let (ffn, mut config) = (dense_ffn(reader.fields)?, granite(reader)?);
+        config.model.ffn = ffn;
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+fn granite(reader: &Reader<'_>) -> Result<HfConfig> {
+    reader.reject_windows()?;
+    let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
+    let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
+    let (extras, eps) =
+        Extras::granite(embedding, residual, factor("logits_scaling")?, reader.positive("rms_norm_eps", 1e-6)?);
+    config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
+    (config.model.norm_eps, config.model.attention.scale) = (eps, factor("attention_multiplier")? as f32);
+    Ok(config)
+}
+
+const HYBRID_FIELDS: &[&str] = &[
     "shared_intermediate_size",
     "num_local_experts",
     // No effect without experts and Mamba layers.
@@ -27,21 +62,25 @@ pub const FIELDS: &[&str] = &[
 ];
 
 /// Rejects the variants that cannot run, and returns the intermediate size of the MLP.
-pub fn dense_ffn(fields: &Fields<'_>) -> Result<usize> {
+fn dense_ffn(fields: &Fields<'_>) -> Result<usize> {
     let unsupported = |name: &str, what: &str, why: &str| {
         Err(fields.error(name, format!("unsupported: Granite 4 {what}, because {why}")))
     };
     // Without `layer_types`, transformers makes every layer a Mamba layer.
     let is_mamba = |kind: &Value| kind == "mamba" || kind == "linear_attention";
     if fields.raw("layer_types").is_none_or(|types| types.as_array().is_some_and(|types| types.iter().any(is_mamba))) {
-        return unsupported("layer_types", "with Mamba layers", "DistKV stores only attention KV, not recurrent state");
+        return unsupported(
+            "layer_types",
+            "with Mamba layers",
+            "the only recurrent layer implemented is the gated delta net",
+        );
     }
     // An absent field means 8 experts.
     if fields.number("num_local_experts")? != Some(0.0) {
         return unsupported("num_local_experts", "with experts", "only its dense MLP is implemented; expected 0");
     }
     if fields.string("position_embedding_type")? != Some("rope") {
-        return unsupported("position_embedding_type", "without RoPE", "the attention kernels always apply RoPE");
+        return unsupported("position_embedding_type", "without RoPE", "only its variant with RoPE is implemented");
     }
     if let Some(norm) = fields.raw("normalization_function").filter(|norm| *norm != "rmsnorm") {
         return unsupported("normalization_function", &format!("with {}", show(norm)), "only RMSNorm is implemented");

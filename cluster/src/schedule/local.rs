@@ -1,0 +1,189 @@
+//! A sequence's rBlocks in the [local groups](LocalGroups): its sliding [windows](super::windows), or its recurrent
+//! [state](super::state).
+//!
+//! Neither can be rebuilt for a gap in the context. A sequence continues only from a *checkpoint*: a prefix for which
+//! the cache also has these blocks.
+
+use std::ops::Range;
+
+use super::state::StateTable;
+use super::windows::WindowTable;
+use crate::kv::cache::PrefixCache;
+use crate::kv::groups::LocalGroups;
+use crate::kv::name::BlockName;
+use crate::kv::step::{AttnSeq, GroupInput};
+use crate::kv::table::BlockRef;
+
+/// The regular checkpoints take one block for this many of the full-attention group.
+pub(super) const CHECKPOINT_RATIO: usize = 4;
+/// Chat templates render the end of a prompt differently once it has been answered; this many tokens may change.
+pub(super) const PROMPT_SUFFIX_TOKENS: usize = 64;
+
+/// The names in each of `groups` local groups of the blocks with these names in group 0.
+pub(super) fn in_groups(full: &[BlockName], groups: usize) -> impl Iterator<Item = BlockName> + '_ {
+    full.iter().flat_map(move |name| (1..=groups).map(|group| name.in_group(group)))
+}
+
+/// Lengths are in blocks.
+#[derive(Debug)]
+pub enum LocalTable {
+    Windows(WindowTable),
+    State(StateTable),
+}
+
+/// Calls the method of the same name on either table.
+macro_rules! either {
+    ($self:ident.$method:ident($($argument:expr),*)) => {
+        match $self {
+            Self::Windows(table) => table.$method($($argument),*),
+            Self::State(table) => table.$method($($argument),*),
+        }
+    };
+}
+
+impl LocalTable {
+    pub(super) fn new(groups: LocalGroups, block_tokens: usize, prompt_tokens: usize) -> Self {
+        match groups {
+            LocalGroups::Windows(windows) => Self::Windows(WindowTable::new(windows, block_tokens, prompt_tokens)),
+            LocalGroups::State(blocks) => Self::State(StateTable::new(blocks, block_tokens, prompt_tokens)),
+        }
+    }
+
+    /// 0 if all layers are in group 0.
+    pub fn groups(&self) -> usize {
+        match self {
+            Self::Windows(windows) => windows.groups(),
+            Self::State(state) => state.size(),
+        }
+    }
+
+    pub fn blocks(&self) -> Vec<BlockRef> {
+        match self {
+            Self::Windows(windows) => windows.blocks().collect(),
+            Self::State(state) => state.blocks().collect(),
+        }
+    }
+
+    /// The number of [`blocks`](Self::blocks).
+    pub(super) fn held(&self) -> usize {
+        match self {
+            Self::Windows(windows) => windows.blocks().len(),
+            Self::State(state) => state.held(),
+        }
+    }
+
+    /// What the blocks are, for error messages.
+    pub(super) fn subject(&self) -> &'static str {
+        match self {
+            Self::Windows(_) => "sliding windows need",
+            Self::State(_) => "recurrent state needs",
+        }
+    }
+
+    pub(super) fn state(&mut self) -> Option<&mut StateTable> {
+        match self {
+            Self::Windows(_) => None,
+            Self::State(state) => Some(state),
+        }
+    }
+
+    /// The blocks that a sequence of `length` blocks is guaranteed.
+    pub(super) fn need(&self, length: usize) -> usize {
+        either!(self.need(length))
+    }
+
+    /// The blocks that a prefill chunk of `length` blocks takes for one step.
+    pub(super) fn chunk_need(&self, length: usize) -> usize {
+        match self {
+            Self::Windows(windows) => windows.groups() * length,
+            Self::State(_) => 0,
+        }
+    }
+
+    /// The blocks that must be allocated before block `index` can be written, in a step that begins in block `first`.
+    pub(super) fn missing(&self, first: usize, index: usize) -> usize {
+        match self {
+            Self::Windows(windows) => windows.missing(index),
+            Self::State(state) if index == first => state.missing(),
+            Self::State(_) => 0,
+        }
+    }
+
+    /// The longest prefix, up to `length`, that can have a checkpoint.
+    pub(super) fn round_down(&self, length: usize) -> usize {
+        match self {
+            Self::Windows(_) => length,
+            Self::State(state) => state.round_down(length),
+        }
+    }
+
+    /// The indices of the blocks that name the checkpoint after a prefix of `length`.
+    pub(super) fn checkpoint(&self, length: usize) -> Range<usize> {
+        match self {
+            Self::Windows(windows) => windows.window_before(length),
+            Self::State(_) => length.saturating_sub(1)..length,
+        }
+    }
+
+    /// A prefix shorter than `length` for which a peer is likely to have a checkpoint, or 0 after too many `attempts`.
+    pub(super) fn guess(&self, length: usize, attempts: u8, block_tokens: usize) -> usize {
+        let interval = either!(self.interval());
+        match (self, attempts) {
+            (Self::State(state), 0) => {
+                state.round_down(length.saturating_sub(PROMPT_SUFFIX_TOKENS.div_ceil(block_tokens)))
+            }
+            (Self::State(_), 1) | (Self::Windows(_), 0) => (length - 1) / interval * interval,
+            _ => 0,
+        }
+    }
+
+    /// Another prompt diverges from this one after `length` blocks.
+    pub(super) fn add_checkpoint(&mut self, length: usize) {
+        either!(self.add_checkpoint(length));
+    }
+
+    /// Starts after the cached prefix `names`. Returns false, and holds nothing, unless the pool has its checkpoint.
+    pub(super) fn pin(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> bool {
+        either!(self.pin(names, cache))
+    }
+
+    /// Allocates the blocks for `tokens`. Returns the position up to which that succeeded.
+    pub(super) fn allocate(&mut self, tokens: Range<usize>, cache: &mut PrefixCache) -> usize {
+        match self {
+            Self::Windows(windows) => windows.allocate(tokens, cache),
+            Self::State(state) => {
+                if !tokens.is_empty() && state.allocate(cache) {
+                    tokens.end
+                } else {
+                    tokens.start
+                }
+            }
+        }
+    }
+
+    /// Adds the rows of `seq` to the step's inputs; see [`WindowTable::add_rows`].
+    pub(super) fn add_rows(&self, seq: AttnSeq, whole_context: bool, inputs: &mut Vec<GroupInput>) {
+        match self {
+            Self::Windows(windows) => windows.add_rows(seq, whole_context, inputs),
+            Self::State(state) => state.add_rows(seq, inputs),
+        }
+    }
+
+    /// The device has finished the blocks that `names` covers.
+    pub(super) fn commit(&mut self, names: &[BlockName], cache: &mut PrefixCache) {
+        either!(self.commit(names, cache));
+    }
+
+    /// Call this for each index of an ending sequence, from the last, or from [`end`](Self::end), to the first.
+    pub(super) fn release(&mut self, index: usize, name: Option<&BlockName>, cache: &mut PrefixCache) {
+        either!(self.release(index, name, cache));
+    }
+
+    /// The indices below this must be [released](Self::release).
+    pub(super) fn end(&self) -> usize {
+        match self {
+            Self::Windows(windows) => windows.end(),
+            Self::State(state) => usize::from(state.held() > 0),
+        }
+    }
+}

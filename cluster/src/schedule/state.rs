@@ -1,0 +1,219 @@
+//! A sequence's recurrent state: a fixed number of local rBlocks, which each step updates in place.
+//!
+//! A cached prefix is usable only with the state at its end, a *checkpoint*. Taking one copies nothing: the blocks that
+//! a step has written stay as they are, and the next step reads them and writes to new ones.
+//!
+//! A checkpoint is as large as the KV of a thousand tokens or more, so checkpoints lie on a grid, and are taken only:
+//!
+//! - before the end of the prompt and, moving along, in the generated tokens, for the next turn of a conversation;
+//! - where this sequence is known to diverge from another, such as the end of a system prompt;
+//! - at regular intervals, which bound the recomputation for any other place.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use super::local::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
+use crate::kv::cache::PrefixCache;
+use crate::kv::name::BlockName;
+use crate::kv::step::{AttnSeq, GroupInput};
+use crate::kv::table::BlockRef;
+
+/// A checkpoint is about this many times as large as the KV between two points of the grid.
+const GRID_RATIO: usize = 8;
+
+/// A checkpoint that the next step reads, or that a step in flight writes or reads.
+#[derive(Debug)]
+struct Held {
+    /// The length of its prefix, in tokens.
+    tokens: usize,
+    blocks: Vec<BlockRef>,
+    is_named: bool,
+}
+
+/// Lengths are in blocks.
+#[derive(Debug)]
+pub struct StateTable {
+    /// Blocks of one state.
+    size: usize,
+    block_tokens: usize,
+    prompt_tokens: usize,
+    /// The blocks that the next step writes; empty before the first.
+    current: Vec<BlockRef>,
+    /// Replaces `current` if the step in progress ends at a checkpoint.
+    successor: Vec<BlockRef>,
+    held: VecDeque<Held>,
+    /// The end of the last completed step, in tokens.
+    completed: usize,
+    /// Prefix lengths that have a checkpoint besides the regular ones.
+    wanted: Vec<usize>,
+    /// The length of the checkpoint in the generated tokens, which the next one supersedes.
+    moving: Option<usize>,
+}
+
+impl StateTable {
+    pub(super) fn new(size: usize, block_tokens: usize, prompt_tokens: usize) -> Self {
+        let (current, successor, held, wanted) = Default::default();
+        let mut table =
+            Self { size, block_tokens, prompt_tokens, current, successor, held, completed: 0, wanted, moving: None };
+        table.add_checkpoint(prompt_tokens.saturating_sub(PROMPT_SUFFIX_TOKENS) / block_tokens);
+        table
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.size
+    }
+
+    pub(super) fn blocks(&self) -> impl Iterator<Item = BlockRef> + '_ {
+        self.current.iter().chain(&self.successor).chain(self.held.iter().flat_map(|held| &held.blocks)).copied()
+    }
+
+    pub(super) fn held(&self) -> usize {
+        self.current.len() + self.successor.len() + self.held.len() * self.size
+    }
+
+    /// The blocks that a sequence is guaranteed. Its first step may read a checkpoint; later ones are optional.
+    pub(super) fn need(&self, length: usize) -> usize {
+        if self.current.is_empty() && length > self.grid() { 2 * self.size } else { self.size }
+    }
+
+    /// The blocks that must be allocated before the next step.
+    pub(super) fn missing(&self) -> usize {
+        self.size - self.current.len()
+    }
+
+    pub(super) fn grid(&self) -> usize {
+        (self.size / GRID_RATIO).next_power_of_two()
+    }
+
+    /// The distance between regular checkpoints.
+    pub(super) fn interval(&self) -> usize {
+        (CHECKPOINT_RATIO * self.size).next_power_of_two()
+    }
+
+    /// The last point of the grid up to `length`.
+    pub(super) fn round_down(&self, length: usize) -> usize {
+        length / self.grid() * self.grid()
+    }
+
+    pub(super) fn add_checkpoint(&mut self, length: usize) {
+        let length = self.round_down(length);
+        if length > 0 && !self.wanted.contains(&length) {
+            self.wanted.push(length);
+        }
+    }
+
+    /// Starts after the cached prefix `names`. Returns false, and holds nothing, unless the pool has its checkpoint.
+    pub(super) fn pin(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> bool {
+        assert!(self.held() == 0, "the sequence has started already");
+        let Some(last) = names.last() else { return true };
+        let checkpoint = || in_groups(std::slice::from_ref(last), self.size);
+        if !checkpoint().all(|name| cache.get(&name.hash).is_some()) {
+            return false;
+        }
+        let blocks = checkpoint().map(|name| cache.pin(&name.hash).expect("the block was just found")).collect();
+        self.completed = names.len() * self.block_tokens;
+        self.held.push_back(Held { tokens: self.completed, blocks, is_named: true });
+        true
+    }
+
+    /// The end of the next step, if it could compute `tokens`: the first checkpoint among them, or their end.
+    pub(super) fn step_end(&self, tokens: Range<usize>) -> usize {
+        let done = tokens.start / self.block_tokens;
+        let wanted = self.wanted.iter().copied().filter(|&length| length > done);
+        tokens.end.min(wanted.fold((done + 1).next_multiple_of(self.interval()), usize::min) * self.block_tokens)
+    }
+
+    /// Allocates the state before the first step. Returns false if the pool is full.
+    pub(super) fn allocate(&mut self, cache: &mut PrefixCache) -> bool {
+        fill(&mut self.current, self.size, cache)
+    }
+
+    /// Prepares a checkpoint if one belongs at `end`, where the step that is being scheduled ends. It takes blocks from
+    /// `room`, which nobody was promised.
+    pub(super) fn plan_checkpoint(&mut self, end: usize, room: &mut usize, cache: &mut PrefixCache) {
+        let length = end / self.block_tokens;
+        let is_due = end.is_multiple_of(self.grid() * self.block_tokens)
+            && (end >= self.prompt_tokens || self.is_permanent(length));
+        if !is_due {
+            self.successor.drain(..).for_each(|block| cache.release(block));
+        } else if self.successor.is_empty() && *room >= self.size && fill(&mut self.successor, self.size, cache) {
+            *room -= self.size;
+        }
+    }
+
+    pub(super) fn add_rows(&self, seq: AttnSeq, inputs: &mut Vec<GroupInput>) {
+        inputs.resize_with(1, GroupInput::default);
+        let checkpoint = self.checkpoint().into_iter().flat_map(|held| &held.blocks);
+        inputs[0].add_state(seq, self.current.iter().map(|block| block.index), checkpoint.map(|block| block.index));
+    }
+
+    /// True if the step in progress leaves the state before it intact, so that it can be repeated.
+    pub(super) fn can_repeat_step(&self) -> bool {
+        self.completed == 0 || self.checkpoint().is_some()
+    }
+
+    /// The step that ends at `end` was given to the device.
+    pub(super) fn complete(&mut self, end: usize) {
+        self.completed = end;
+        if !self.successor.is_empty() {
+            let blocks = std::mem::replace(&mut self.current, std::mem::take(&mut self.successor));
+            self.held.push_back(Held { tokens: end, blocks, is_named: false });
+        }
+    }
+
+    /// The device has finished the completed steps, whose full blocks `names` covers: names the checkpoint that they have
+    /// written, and releases the one that they have read.
+    pub(super) fn commit(&mut self, names: &[BlockName], cache: &mut PrefixCache) {
+        while self.held.front().is_some_and(|held| held.tokens < self.completed) {
+            self.held.pop_front().into_iter().flat_map(|held| held.blocks).for_each(|block| cache.release(block));
+        }
+        let Some(held) = self.held.back().filter(|held| !held.is_named) else { return };
+        let length = held.tokens / self.block_tokens;
+        let is_permanent = self.is_permanent(length);
+        for (name, &block) in in_groups(&names[length - 1..length], self.size).zip(&held.blocks) {
+            if cache.insert_transient(name, block) && is_permanent {
+                cache.persist(block);
+            }
+        }
+        if let Some(superseded) = std::mem::replace(&mut self.moving, (!is_permanent).then_some(length)) {
+            for name in in_groups(&names[superseded - 1..superseded], self.size) {
+                cache.pin(&name.hash).into_iter().for_each(|block| cache.release_duplicate(block));
+            }
+        }
+        self.held.iter_mut().for_each(|held| held.is_named = true);
+    }
+
+    /// Called for each index of an ending sequence, from last to first: releases its blocks, and marks the checkpoint at
+    /// `index` as used. Eviction then shortens the cached context from its end.
+    pub(super) fn release(&mut self, index: usize, name: Option<&BlockName>, cache: &mut PrefixCache) {
+        self.blocks().for_each(|block| cache.release(block));
+        self.current.clear();
+        self.successor.clear();
+        self.held.clear();
+        self.completed = 0;
+        let is_last = self.moving.take_if(|length| *length == index + 1).is_some();
+        let Some(name) = name.filter(|_| is_last || self.is_permanent(index + 1)) else { return };
+        for name in in_groups(std::slice::from_ref(name), self.size) {
+            cache.touch(&name.hash);
+            cache.get(&name.hash).filter(|_| is_last).into_iter().for_each(|block| cache.persist(block));
+        }
+    }
+
+    /// The checkpoint that the next step starts from.
+    fn checkpoint(&self) -> Option<&Held> {
+        self.held.back().filter(|held| held.tokens == self.completed)
+    }
+
+    fn is_permanent(&self, length: usize) -> bool {
+        length.is_multiple_of(self.interval()) || self.wanted.contains(&length)
+    }
+}
+
+/// Allocates until there are `size` blocks. If that fails, releases all and returns false.
+fn fill(blocks: &mut Vec<BlockRef>, size: usize, cache: &mut PrefixCache) -> bool {
+    blocks.extend((blocks.len()..size).map_while(|_| cache.allocate()));
+    if blocks.len() < size {
+        blocks.drain(..).for_each(|block| cache.release(block));
+    }
+    !blocks.is_empty()
+}

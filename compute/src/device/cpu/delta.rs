@@ -1,0 +1,251 @@
+//! The gated delta net on the CPU; see [`DeltaNet`].
+//!
+//! Tokens are processed one after another, in prefill too: that takes about 1% of the operations of the layer's
+//! projections, and makes the result independent of how a prompt is cut into chunks.
+#![allow(unsafe_code)]
+
+use super::attention::runs_of;
+use super::buffer::{Buffer, Shared, Vector};
+use super::rows::{norm_in_place, sigmoid};
+use super::simd::{Isa, Kernel, Simd, dispatch};
+use super::threads::ThreadPool;
+use crate::device::{AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvRun;
+use crate::kv::step::GroupInput;
+
+/// The columns of a head's matrix are independent. This many of them stay in L1 over all tokens.
+const COLUMNS: usize = 64;
+/// Rows of a head's matrix whose addresses are kept on the stack.
+const MAX_KEY_DIM: usize = DeltaShape::MAX_DIM;
+
+/// One sequence's state in one layer, as rows of `value_dim` elements.
+struct State<'a> {
+    pool: &'a KvPool,
+    seq: &'a AttnSeq,
+    blocks: &'a [KvRun],
+    checkpoint: &'a [KvRun],
+    width: usize,
+    /// The layer's first row.
+    first: usize,
+}
+
+impl<'a> State<'a> {
+    fn new(pool: &'a KvPool, input: &'a GroupInput, seq: &'a AttnSeq, shape: &DeltaShape, layer: StateLayer) -> Self {
+        let (blocks, checkpoint) = runs_of(seq, &input.runs).split_at(layer.blocks);
+        let checkpoint =
+            if checkpoint.first().is_some_and(|run| run.position == seq.position) { checkpoint } else { &[] };
+        Self {
+            pool,
+            seq,
+            blocks,
+            checkpoint,
+            width: shape.value_dim,
+            first: layer.index * shape.state_len() / shape.value_dim,
+        }
+    }
+
+    /// The address of a row, which lies inside the pool.
+    fn address(&self, blocks: &[KvRun], row: usize) -> *mut f32 {
+        let (shape, at) = (self.pool.shape(), (self.first + row) * self.width * size_of::<f32>());
+        let (page, layers) = (at / shape.layer_bytes(), shape.layers as usize);
+        let offset = self.pool.offset(page % layers, blocks[page / layers].block) + at % shape.layer_bytes();
+        self.pool.memory().as_ptr().wrapping_add(offset).cast()
+    }
+
+    /// Gives a row the value that the step starts from, and returns its address.
+    ///
+    /// # Safety
+    /// No other thread may access this row of the sequence's state.
+    unsafe fn begin_row(&self, row: usize) -> *mut f32 {
+        let to = self.address(self.blocks, row);
+        // SAFETY: both rows are inside the pool, and nothing writes to a checkpoint.
+        unsafe {
+            if self.seq.position == 0 {
+                to.write_bytes(0, self.width);
+            } else if !self.checkpoint.is_empty() {
+                to.copy_from(self.address(self.checkpoint, row), self.width);
+            }
+        }
+        to
+    }
+}
+
+pub(super) fn run(
+    threads: &mut ThreadPool,
+    isa: Isa,
+    input: &GroupInput,
+    net: &DeltaNet<Vector>,
+    layer: StateLayer,
+    pool: &KvPool,
+    DeltaBuffers { qkvz, gates, convolved, out }: DeltaBuffers<'_, Buffer>,
+) {
+    let (shape, rows) = (&net.shape, input.slots.len());
+    let (channels, width) = (shape.channels(), shape.value_width());
+    assert!(shape.fits(pool.shape()) && shape.key_dim <= MAX_KEY_DIM && shape.taps <= DeltaShape::MAX_TAPS);
+    assert!(input.runs.iter().all(|run| run.block < pool.blocks()), "a state's block is outside the pool");
+    assert!(qkvz.cols() == channels + width && convolved.cols() == channels && out.cols() == width);
+    let (qkvz, gates) = (&*qkvz, &*gates);
+    let state = |seq: usize| State::new(pool, input, &input.seqs[seq], shape, layer);
+
+    let (pieces, target) = (channels.div_ceil(shape.value_dim), Shared::new(convolved.as_mut_slice()));
+    threads.run(input.seqs.len() * pieces, (64 / rows.max(1)).max(1), &|_, range| {
+        for item in range {
+            // SAFETY: each work item has its own channels of its own sequence.
+            unsafe { convolve(net, &state(item / pieces), item % pieces, qkvz, &target) };
+        }
+    });
+    threads.run(rows, 8, &|_, range| {
+        for row in range {
+            // SAFETY: only this chunk of the parallel loop accesses row `row`.
+            let heads = unsafe { target.range(row * channels..row * channels + 2 * shape.key_width()) };
+            for (index, head) in heads.chunks_exact_mut(shape.key_dim).enumerate() {
+                let length = (head.iter().map(|x| x * x).sum::<f32>() + DeltaNet::<Vector>::LENGTH_EPS).sqrt();
+                let factor = if index < shape.key_heads { (shape.key_dim as f32).sqrt().recip() } else { 1.0 } / length;
+                head.iter_mut().for_each(|x| *x *= factor);
+            }
+        }
+    });
+
+    let (convolved, out) = (&*convolved, &Shared::new(out.as_mut_slice()));
+    threads.run(input.seqs.len() * shape.value_heads, 1, &|_, range| {
+        for item in range {
+            let (state, head) = (&state(item / shape.value_heads), item % shape.value_heads);
+            // SAFETY: each work item has its own head of its own sequence, in the state and in the output.
+            unsafe { dispatch(isa, Recurrence { net, state, head, convolved, gates, out }) };
+            for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
+                let at = head * shape.value_dim;
+                // SAFETY: as above.
+                let out = unsafe { out.range(row * width + at..row * width + at + shape.value_dim) };
+                norm_in_place(isa, out, Norm { weight: &net.norm, eps: net.eps });
+                out.iter_mut().zip(&qkvz.row(row)[channels + at..]).for_each(|(out, &z)| *out *= z * sigmoid(z));
+            }
+        }
+    });
+}
+
+/// The causal convolution and SiLU of one sequence's rows, in piece `piece` of `value_dim` channels.
+///
+/// # Safety
+/// No other thread may access these channels of the sequence, in the state or in `out`.
+unsafe fn convolve(net: &DeltaNet<Vector>, state: &State<'_>, piece: usize, x: &Buffer, out: &Shared<'_, f32>) {
+    let (shape, first_row, rows) = (&net.shape, state.seq.row as usize, state.seq.rows as usize);
+    let (channels, kept, first) = (shape.channels(), shape.taps - 1, piece * shape.value_dim);
+    let len = shape.value_dim.min(channels - first);
+    let mut history = [std::ptr::null_mut(); DeltaShape::MAX_TAPS];
+    for (age, history) in history[..kept].iter_mut().enumerate() {
+        let row = shape.value_heads * shape.key_dim + age * shape.padded_channels() / shape.value_dim + piece;
+        // SAFETY: guaranteed by the caller.
+        *history = unsafe { state.begin_row(row) };
+    }
+    // The history, followed by the step's rows.
+    let input = |index: usize| match index.checked_sub(kept) {
+        // SAFETY: the row has at least `len` elements, and is written only after its last use.
+        None => unsafe { std::slice::from_raw_parts(history[index].cast_const(), len) },
+        Some(row) => &x.row(first_row + row)[first..first + len],
+    };
+    for row in 0..rows {
+        let at = (first_row + row) * channels + first;
+        // SAFETY: guaranteed by the caller.
+        let out = unsafe { out.range(at..at + len) };
+        out.fill(0.0);
+        for (tap, weights) in net.conv.as_slice().chunks_exact(channels).enumerate() {
+            out.iter_mut()
+                .zip(input(row + tap))
+                .zip(&weights[first..])
+                .for_each(|((out, x), weight)| *out += x * weight);
+        }
+        out.iter_mut().for_each(|x| *x *= sigmoid(*x));
+    }
+    for (age, to) in history[..kept].iter().enumerate() {
+        // SAFETY: the source is a later row of the history or a row of `x`; the caller has exclusive access.
+        unsafe { to.copy_from(input(rows + age).as_ptr(), len) };
+    }
+}
+
+/// The delta rule for one value head over one sequence's rows.
+struct Recurrence<'a> {
+    net: &'a DeltaNet<Vector>,
+    state: &'a State<'a>,
+    head: usize,
+    convolved: &'a Buffer,
+    gates: &'a Buffer,
+    out: &'a Shared<'a, f32>,
+}
+
+impl Kernel for Recurrence<'_> {
+    type Out = ();
+
+    /// The compiler vectorizes the loops over columns for the instruction set.
+    #[inline(always)]
+    unsafe fn run<S: Simd, const V: usize>(self) {
+        let Self { net, state, head, convolved, gates, out } = self;
+        let shape @ DeltaShape { key_dim, value_dim, value_heads, .. } = net.shape;
+        let mut matrix = [std::ptr::null_mut(); MAX_KEY_DIM];
+        for i in 0..key_dim {
+            // SAFETY: the caller guarantees exclusive access to this head's rows.
+            matrix[i] = unsafe { state.begin_row(head * key_dim + i) };
+        }
+        for first in (0..value_dim).step_by(COLUMNS) {
+            let len = COLUMNS.min(value_dim - first);
+            for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
+                let (x, gates) = (convolved.row(row), gates.row(row));
+                let time = gates[value_heads + head] + net.time_bias.as_slice()[head];
+                let softplus = time.max(0.0) + (-time.abs()).exp().ln_1p();
+                let token = Token {
+                    q: &x[shape.key_head(head) * key_dim..][..key_dim],
+                    k: &x[shape.key_width() + shape.key_head(head) * key_dim..][..key_dim],
+                    v: &x[2 * shape.key_width() + head * value_dim + first..][..len],
+                    alpha: (net.rate.as_slice()[head] * softplus).exp(),
+                    beta: sigmoid(gates[head]),
+                };
+                let at = row * shape.value_width() + head * value_dim + first;
+                // SAFETY: as above; the columns are inside the rows. A constant length keeps the sums in registers.
+                unsafe {
+                    match len {
+                        COLUMNS => token.apply(&matrix[..key_dim], first, COLUMNS, out.range(at..at + len)),
+                        _ => token.apply(&matrix[..key_dim], first, len, out.range(at..at + len)),
+                    }
+                }
+            }
+        }
+    }
+}
+
+struct Token<'a> {
+    q: &'a [f32],
+    k: &'a [f32],
+    v: &'a [f32],
+    alpha: f32,
+    beta: f32,
+}
+
+impl Token<'_> {
+    /// Updates `len` columns of a head's matrix from column `first`, and writes their output.
+    ///
+    /// # Safety
+    /// The caller must have exclusive access to these columns of the rows in `matrix`.
+    #[inline(always)]
+    unsafe fn apply(&self, matrix: &[*mut f32], first: usize, len: usize, out: &mut [f32]) {
+        let (mut delta, mut sum) = ([0f32; COLUMNS], [0f32; COLUMNS]);
+        for (row, k) in matrix.iter().zip(self.k) {
+            // SAFETY: guaranteed by the caller.
+            let row = unsafe { std::slice::from_raw_parts(row.add(first), len) };
+            for c in 0..len {
+                delta[c] += row[c] * k;
+            }
+        }
+        for c in 0..len {
+            delta[c] = self.beta * (self.v[c] - self.alpha * delta[c]);
+        }
+        for ((row, k), q) in matrix.iter().zip(self.k).zip(self.q) {
+            // SAFETY: guaranteed by the caller.
+            let row = unsafe { std::slice::from_raw_parts_mut(row.add(first), len) };
+            for c in 0..len {
+                row[c] = self.alpha * row[c] + k * delta[c];
+                sum[c] += row[c] * q;
+            }
+        }
+        out.copy_from_slice(&sum[..len]);
+    }
+}

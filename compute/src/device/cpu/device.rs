@@ -1,0 +1,319 @@
+//! The device traits of the CPU. Most methods hand their work to the module that has the kernel.
+
+use super::attention::Attend;
+use super::lanes::Partials;
+use super::latent::{self, LatentKernels, LatentScratch};
+use super::matmul::GEMV_ROWS;
+use super::{Buffer, CpuDevice, Math, Matrix, Vector, delta, matrix, reference, rows};
+use crate::device::experts::{Experts, Gating};
+use crate::device::mailbox::LanePort;
+use crate::device::prelude::*;
+use crate::device::tensor::RawTensor;
+use crate::device::{
+    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
+    Pass, PositionEncoding, Result, StateLayer, StepInput,
+};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
+
+impl CpuDevice {
+    fn set_rows(&mut self, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
+        if pool.on_host().is_none() {
+            return Err(DeviceError::Unsupported("the CPU device needs the KV cache in host memory".into()));
+        }
+        let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
+        self.step.begin(&StepInput { decoding, ..*step }, self.options.max_rows)?;
+        self.matmul.decoding = self.step.decoding;
+        Ok(())
+    }
+
+    fn latent_kernels<'a>(&'a mut self, weights: &'a LatentOf<Self>) -> LatentKernels<'a> {
+        let Self { threads, isa, step, matmul, attention, latent, .. } = self;
+        let scratch = latent.as_mut().expect("the scratch space of latent attention is reserved");
+        LatentKernels { threads, isa: *isa, step, matmul, attention, scratch, weights }
+    }
+}
+
+impl Storage for CpuDevice {
+    type Matrix = Matrix;
+    type Vector = Vector;
+    type Buffer = Buffer;
+    type HeadMatrices = Vec<Matrix>;
+
+    fn describe(&self) -> String {
+        let math = match self.options.math {
+            Math::Exact => "exact f32 activations",
+            Math::Fast => match (self.matmul.dots.is_some(), self.matmul.amx) {
+                (true, true) => "int8 activations with quantised weights, bf16 prefill on AMX",
+                (true, false) => "int8 activations with quantised weights",
+                (false, _) => "exact f32 activations, as nothing else is faster here",
+            },
+        };
+        format!("cpu ({:?}, {math}, {} threads)", self.isa, self.threads.threads())
+    }
+
+    fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        let matrix = Matrix::new(parts, &mut self.weights, &mut self.threads)?;
+        let max_rows = self.options.max_rows;
+        self.matmul.reserve(max_rows, max_rows.min(GEMV_ROWS), 1, &matrix)?;
+        Ok(matrix)
+    }
+
+    fn load_heads(&mut self, heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>> {
+        let head = |bytes| RawTensor { rows: tensor.rows / heads, bytes, stored: None, ..tensor };
+        let heads = tensor.bytes.chunks_exact(tensor.bytes.len() / heads).map(head);
+        heads.map(|head| Matrix::new(&[head], &mut self.weights, &mut self.threads)).collect()
+    }
+
+    fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
+        let mut data = Vec::new();
+        for part in parts {
+            matrix::check(part, part.cols)?;
+            data.extend(reference::dequantize(part));
+        }
+        Ok(Vector::new(data))
+    }
+
+    fn buffer(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
+        Buffer::new(rows, cols)
+    }
+
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
+        self.mixture.reserve(&mut self.matmul, rows, layer)
+    }
+
+    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
+        LatentScratch::reserve(&mut self.latent, &mut self.matmul, rows, layer)
+    }
+
+    fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
+        let len = rows * x.cols();
+        dst[..len].copy_from_slice(&x.as_slice()[..len]);
+        Ok(())
+    }
+}
+
+impl Steps for CpuDevice {
+    fn begin_step(
+        &mut self,
+        positions: &PositionEncoding,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<Pass> {
+        self.lanes.begin(None, lanes)?;
+        self.step.set_encoding(positions);
+        self.set_rows(step, pool)?;
+        Ok(Pass::Run { rows: step.tokens.len(), logits: step.logit_rows.len() })
+    }
+
+    fn switch_half(&mut self, half: u8, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<()> {
+        self.set_rows(step, pool)?;
+        self.lanes.begin(Some(half), lanes)
+    }
+
+    fn join_halves(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &mut Buffer) -> Result<()> {
+        let (len, end) = (self.step.rows() * first.cols(), step.tokens.len() * first.cols());
+        first.as_mut_slice()[end - len..end].copy_from_slice(&second.as_slice()[..len]);
+        self.set_rows(step, pool)
+    }
+}
+
+impl LayerKernels for CpuDevice {
+    fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
+        let (stride, cols) = (out.cols(), table.cols());
+        for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
+            assert!((token as usize) < table.outs(), "token {token} is outside a vocabulary of {}", table.outs());
+            table.read_row(token as usize, &mut row[..cols]);
+        }
+    }
+
+    fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
+        let (cols, stride) = (x.cols(), out.cols());
+        // Later matmuls run on the gathered rows, so count the decode rows among them.
+        self.matmul.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
+        for (&row, out) in rows.iter().zip(out.as_mut_slice().chunks_exact_mut(stride)) {
+            out[..cols].copy_from_slice(x.row(row as usize));
+        }
+    }
+
+    fn rms_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
+        rows::rms_norm(&mut self.threads, self.isa, x, rows, norm, false, out);
+    }
+
+    fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
+        rows::rms_norm(&mut self.threads, self.isa, x, rows, norm, true, out);
+    }
+
+    fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
+        self.matmul.run(&mut self.threads, x, rows, (weight, bias), false, out);
+    }
+
+    fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
+        self.matmul.run(&mut self.threads, x, rows, (weight, bias), true, out);
+    }
+
+    fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
+        rows::glu(&mut self.threads, self.isa, gate_up, rows, gating, out);
+    }
+
+    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
+        rows::gate_by(&mut self.threads, self.isa, gate, rows, up, part, out);
+    }
+
+    fn sigmoid_gate(&mut self, gate: &Buffer, rows: usize, x: &mut Buffer) {
+        rows::sigmoid_gate(&mut self.threads, gate, rows, x);
+    }
+
+    fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
+        assert!(x.cols() == out.cols(), "source and destination differ in row width");
+        let len = rows * x.cols();
+        out.as_mut_slice()[..len].copy_from_slice(&x.as_slice()[..len]);
+    }
+
+    fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
+        let len = rows * x.cols();
+        match factor {
+            0.0 => x.as_mut_slice()[..len].fill(0.0),
+            _ => x.as_mut_slice()[..len].iter_mut().for_each(|x| *x *= factor),
+        }
+    }
+
+    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
+        let cols = x.cols();
+        x.as_mut_slice()[..rows * cols].iter_mut().for_each(|x| *x = limit * (*x / limit).tanh());
+    }
+
+    fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
+        self.mixture.run(&mut self.threads, (self.isa, &mut self.matmul), (x, routed), rows, layer, out);
+    }
+}
+
+impl MixerKernels for CpuDevice {
+    fn rope_append(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Buffer,
+    ) {
+        rows::rope_append(&mut self.threads, self.isa, &self.step, shape, rope, norms, layer, pool, qkv);
+    }
+
+    fn attention(
+        &mut self,
+        shape: &AttentionShape,
+        window: Option<u32>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &Buffer,
+        o: &mut Buffer,
+        lse: &mut Buffer,
+    ) {
+        let (o_stride, lse_stride) = (o.cols(), lse.cols());
+        let job = Attend {
+            shape,
+            window,
+            layer: layer.index,
+            pool,
+            q: qkv.as_slice(),
+            q_stride: qkv.cols(),
+            seqs: &self.step.groups[layer.group].seqs,
+            runs: &self.step.groups[layer.group].runs,
+            prefill_from: self.step.decoding,
+            o: o.as_mut_slice(),
+            o_stride,
+            lse: lse.as_mut_slice(),
+            lse_stride,
+        };
+        self.attention.run(&mut self.threads, job);
+    }
+
+    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
+        let (sinks, stride) = (sinks.as_slice(), o.cols());
+        let head_dim = stride / sinks.len();
+        for (r, o) in o.as_mut_slice().chunks_exact_mut(stride).enumerate().take(rows) {
+            for ((o, lse), sink) in o.chunks_exact_mut(head_dim).zip(lse.row(r)).zip(sinks) {
+                let share = 1.0 / (1.0 + (sink - lse).exp());
+                o.iter_mut().for_each(|o| *o *= share);
+            }
+        }
+    }
+
+    fn latent_append(
+        &mut self,
+        latent: &LatentOf<Self>,
+        rope: usize,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &mut Buffer,
+        kv: &mut Buffer,
+    ) {
+        latent::append(&mut self.threads, self.isa, &self.step, latent, rope, layer, pool, q, kv);
+    }
+
+    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
+        self.latent_kernels(latent).absorb(q, 0..rows, absorbed);
+    }
+
+    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
+        self.latent_kernels(latent).project(o, 0..rows, values);
+    }
+
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Buffer,
+        _: usize,
+        buffers: LatentBuffers<'_, Buffer>,
+    ) {
+        // The two forms round differently.
+        let may_expand = !self.options.batch_invariant;
+        self.latent_kernels(latent).attend(layer, pool, q, may_expand, buffers);
+    }
+
+    fn gated_delta(
+        &mut self,
+        net: &DeltaNet<Vector>,
+        layer: StateLayer,
+        pool: &KvPool,
+        buffers: DeltaBuffers<'_, Buffer>,
+    ) {
+        delta::run(&mut self.threads, self.isa, &self.step.groups[1], net, layer, pool, buffers);
+    }
+}
+
+impl Exchange for CpuDevice {
+    fn open_lane(&mut self, creditor: InstanceId, port: LanePort) -> Result<()> {
+        self.lanes.open(creditor, port);
+        Ok(())
+    }
+
+    fn close_lane(&mut self, creditor: InstanceId) {
+        self.lanes.close(creditor);
+    }
+
+    fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
+        self.lanes.send(shape, creditor, layer, qkv);
+    }
+
+    fn merge_partials(
+        &mut self,
+        shape: &AttentionShape,
+        creditor: InstanceId,
+        layer: usize,
+        o: &mut Buffer,
+        lse: &mut Buffer,
+    ) {
+        let Some(Partials { rows, o: remote_o, lse: remote_lse }) = self.lanes.partials(shape, creditor, layer) else {
+            return;
+        };
+        rows::merge(&mut self.threads, self.isa, shape, rows, remote_o, remote_lse, o, lse);
+    }
+}
+
+impl Sampling for CpuDevice {}

@@ -1,0 +1,347 @@
+//! Multi-head latent attention on the CPU: the append of latents, the per-head products of the absorbed form, and the
+//! expanded form for large prefill chunks. Both forms attend with the kernels of `attention`.
+#![allow(unsafe_code)]
+
+use std::ops::Range;
+
+use super::attention::{Attend, Attention, PAD, runs_of};
+use super::buffer::{Buffer, Shared};
+use super::kv_view::{KvView, upcast};
+use super::matmul::{GEMV_ROWS, Group, Grouped, Matmul};
+use super::row_kernels::{Rotation, store_kv};
+use super::simd::{Isa, Kernel, Simd, dispatch};
+use super::step::Step;
+use super::threads::ThreadPool;
+use super::{CpuDevice, Matrix, rows};
+use crate::device::{AttnSeq, DeviceError, KvLayer, LatentBuffers, LatentOf, LatentShape, Norm, Result};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{KvDtype, KvRun, KvShape};
+
+/// Latents are expanded in up to this many pieces at a time, each of up to [`PIECE_TOKENS`] consecutive tokens.
+const PIECES: usize = 16;
+const PIECE_TOKENS: usize = 16;
+
+pub(super) struct LatentScratch {
+    shape: LatentShape,
+    rows: usize,
+    /// The input and output of the per-head products, with each head's rows contiguous.
+    by_head: [Buffer; 2],
+    /// Stored rows in f32, and their product with [`Latent::expand`](crate::device::Latent::expand).
+    latents: Buffer,
+    expanded: Buffer,
+    /// The expanded keys and values, one block per piece.
+    pool: KvPool,
+    /// The log-sum-exp of the attention to `pool`.
+    lse: Buffer,
+}
+
+impl LatentScratch {
+    pub fn reserve(
+        known: &mut Option<Self>,
+        matmul: &mut Matmul,
+        rows: usize,
+        layer: &LatentOf<CpuDevice>,
+    ) -> Result<()> {
+        let (shape @ LatentShape { heads, rank, .. }, tokens) = (layer.shape, PIECES * PIECE_TOKENS);
+        for weights in [&layer.absorb, &layer.project] {
+            matmul.reserve(heads * rows, heads * rows.min(GEMV_ROWS), heads, &weights[0])?;
+        }
+        matmul.reserve(tokens, GEMV_ROWS, 1, &layer.expand)?;
+        if known.as_ref().is_some_and(|known| known.shape == shape && known.rows >= rows) {
+            return Ok(());
+        }
+        let by_head = || Buffer::new(heads * rows, rank.max(shape.nope_dim).max(shape.value_dim));
+        let (kv_heads, head_dim, block_tokens) = (heads as u32, shape.qk_dim() as u32, PIECE_TOKENS as u32);
+        let pool =
+            KvPool::new(KvShape { layers: 1, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }, PIECES as u32);
+        *known = Some(Self {
+            shape,
+            rows,
+            by_head: [by_head()?, by_head()?],
+            latents: Buffer::new(tokens, (rank + shape.rope_dim).next_multiple_of(PAD))?,
+            expanded: Buffer::new(tokens, layer.expand.outs())?,
+            pool: pool.map_err(|error| DeviceError::OutOfMemory(error.to_string()))?,
+            lse: Buffer::new(rows, heads)?,
+        });
+        Ok(())
+    }
+}
+
+/// See [`MixerKernels::latent_append`](crate::device::MixerKernels::latent_append).
+pub(super) fn append(
+    threads: &mut ThreadPool,
+    isa: Isa,
+    step: &Step,
+    latent: &LatentOf<CpuDevice>,
+    rope: usize,
+    layer: KvLayer,
+    pool: &KvPool,
+    q: &mut Buffer,
+    kv: &mut Buffer,
+) {
+    let (shape, slots) = (&latent.shape, &step.groups[layer.group].slots);
+    let (view, q_width, kv_width) = (KvView::new(pool, layer.index, &shape.absorbed()), q.cols(), kv.cols());
+    assert!(q_width == shape.heads * shape.qk_dim() && kv_width == view.head_dim);
+    let (q, kv) = (Shared::new(q.as_mut_slice()), Shared::new(kv.as_mut_slice()));
+    threads.run(step.rows(), rows::grain(q_width), &|_, range| {
+        for r in range {
+            let run = KvRun { block: slots[r].block, position: 0, tokens: slots[r].offset + 1 };
+            assert!(view.contains(&run), "KV slot is outside the pool");
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
+            let (q, kv) =
+                unsafe { (q.range(r * q_width..(r + 1) * q_width), kv.range(r * kv_width..(r + 1) * kv_width)) };
+            rows::norm_in_place(isa, &mut kv[..shape.rank], Norm { weight: &latent.norm, eps: latent.eps });
+            step.scale_queries(r, q);
+            let to = view.block(&run).cast_mut().wrapping_add(slots[r].offset as usize * view.row_bytes());
+            // SAFETY: the slot was checked above, and belongs to this step.
+            unsafe {
+                dispatch(isa, RotateAndStore { shape, rotation: step.rotation(rope, r), q, kv, to, dtype: view.dtype })
+            };
+        }
+    });
+}
+
+struct RotateAndStore<'a> {
+    shape: &'a LatentShape,
+    rotation: Rotation<'a>,
+    q: &'a mut [f32],
+    kv: &'a mut [f32],
+    /// Holds as many elements as `kv`.
+    to: *mut u8,
+    dtype: KvDtype,
+}
+
+impl Kernel for RotateAndStore<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    unsafe fn run<S: Simd, const V: usize>(self) {
+        let LatentShape { rank, nope_dim, rope_dim, .. } = *self.shape;
+        // SAFETY: each rotated slice has `rope_dim` elements; the caller guarantees `to`.
+        unsafe {
+            for head in self.q.chunks_exact_mut(nope_dim + rope_dim) {
+                self.rotation.apply::<S>(head[nope_dim..].as_mut_ptr(), rope_dim);
+            }
+            self.rotation.apply::<S>(self.kv[rank..rank + rope_dim].as_mut_ptr(), rope_dim);
+            store_kv::<S>(self.kv.as_ptr(), self.kv.len(), self.to, self.dtype);
+        }
+    }
+}
+
+/// Consecutive tokens of a block.
+#[derive(Clone, Copy)]
+struct Piece {
+    /// The address of the first token's row.
+    stored: *const u8,
+    position: u32,
+    tokens: u32,
+}
+
+/// Upcasts the rows of `pieces` into consecutive rows of `out`.
+struct Upcast<'a> {
+    view: &'a KvView,
+    pieces: &'a [Piece],
+    out: &'a mut Buffer,
+}
+
+impl Kernel for Upcast<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    unsafe fn run<S: Simd, const V: usize>(self) {
+        let (cols, mut row) = (self.out.cols(), 0);
+        for piece in self.pieces {
+            for token in 0..piece.tokens as usize {
+                let from = piece.stored.wrapping_add(token * self.view.row_bytes());
+                let to = self.out.as_mut_slice()[row * cols..][..cols].as_mut_ptr();
+                // SAFETY: the caller guarantees that the pieces are in the pool; the output rows are padded.
+                unsafe { upcast::<S>(from, self.view.head_dim, self.view.dtype, from, to, S::LANES) };
+                row += 1;
+            }
+        }
+    }
+}
+
+/// One layer's latent attention in the current step.
+pub(super) struct LatentKernels<'a> {
+    pub threads: &'a mut ThreadPool,
+    pub isa: Isa,
+    pub step: &'a Step,
+    pub matmul: &'a mut Matmul,
+    pub attention: &'a mut Attention,
+    pub scratch: &'a mut LatentScratch,
+    pub weights: &'a LatentOf<CpuDevice>,
+}
+
+impl LatentKernels<'_> {
+    pub fn absorb(&mut self, q: &Buffer, rows: Range<usize>, absorbed: &mut Buffer) {
+        let (shape, cols) = (self.weights.shape, absorbed.cols());
+        self.multiply_heads(&self.weights.absorb, q, rows.clone(), absorbed);
+        for row in rows {
+            let to = absorbed.as_mut_slice()[row * cols..][..cols].chunks_exact_mut(shape.rank + shape.rope_dim);
+            for (to, from) in to.zip(q.row(row).chunks_exact(shape.qk_dim())) {
+                to[shape.rank..].copy_from_slice(&from[shape.nope_dim..]);
+            }
+        }
+    }
+
+    pub fn project(&mut self, o: &Buffer, rows: Range<usize>, values: &mut Buffer) {
+        self.multiply_heads(&self.weights.project, o, rows, values);
+    }
+
+    /// Multiplies the start of each head of `x` by that head's matrix, into the start of the same head of `out`.
+    fn multiply_heads(&mut self, weights: &[Matrix], x: &Buffer, rows: Range<usize>, out: &mut Buffer) {
+        let (heads, ins, outs, out_cols) = (weights.len(), weights[0].cols(), weights[0].outs(), out.cols());
+        let cut = self.matmul.decoding.clamp(rows.start, rows.end);
+        let [input, product] = &mut self.scratch.by_head;
+        for (rows, is_decode) in [(rows.start..cut, true), (cut..rows.end, false)] {
+            let (count, cols) = (rows.len(), input.cols());
+            if count == 0 {
+                continue;
+            }
+            for (index, to) in input.as_mut_slice().chunks_exact_mut(cols).take(heads * count).enumerate() {
+                to[..ins]
+                    .copy_from_slice(&x.row(rows.start + index % count)[index / count * (x.cols() / heads)..][..ins]);
+            }
+            let (tiles, uses_gemv) = (self.matmul.tiles(count), self.matmul.uses_gemv(count, is_decode, &weights[0]));
+            let group = |head: usize| Group {
+                first: head * count,
+                rows: count,
+                tiles: head * tiles,
+                weight: &weights[head],
+                bias: None,
+            };
+            let job = Grouped { x: input, groups: heads, group: &group, add: false, out: product };
+            self.matmul.grouped(self.threads, job, uses_gemv);
+            for index in 0..heads * count {
+                let at = (rows.start + index % count) * out_cols + index / count * (out_cols / heads);
+                out.as_mut_slice()[at..at + outs].copy_from_slice(&product.row(index)[..outs]);
+            }
+        }
+    }
+
+    /// See [`MixerKernels::latent_attention`](crate::device::MixerKernels::latent_attention).
+    pub fn attend(
+        &mut self,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Buffer,
+        may_expand: bool,
+        buffers: LatentBuffers<'_, Buffer>,
+    ) {
+        let LatentBuffers { absorbed, o, lse, values } = buffers;
+        let (shape, input) = (self.weights.shape, &self.step.groups[layer.group]);
+        let expands = |seq: &AttnSeq| may_expand && shape.prefers_expanded(seq.position, seq.rows);
+        for seqs in input.seqs.chunk_by(|a, b| !expands(a) && !expands(b)) {
+            let (first, last) = (&seqs[0], &seqs[seqs.len() - 1]);
+            let rows = first.row as usize..(last.row + last.rows) as usize;
+            if expands(first) {
+                let view = KvView::new(pool, layer.index, &shape.absorbed());
+                self.attend_expanded(first, runs_of(first, &input.runs), &view, q, [absorbed, o, lse]);
+                for row in rows {
+                    let to =
+                        values.as_mut_slice()[row * shape.heads * shape.value_dim..].chunks_exact_mut(shape.value_dim);
+                    let heads = o.row(row).chunks_exact(shape.qk_dim()).take(shape.heads);
+                    heads.zip(to).for_each(|(from, to)| to.copy_from_slice(&from[..shape.value_dim]));
+                }
+                continue;
+            }
+            self.absorb(q, rows.clone(), absorbed);
+            let (o_stride, lse_stride) = (o.cols(), lse.cols());
+            let job = Attend {
+                shape: &shape.absorbed(),
+                window: None,
+                layer: layer.index,
+                pool,
+                q: absorbed.as_slice(),
+                q_stride: absorbed.cols(),
+                seqs,
+                runs: &input.runs,
+                prefill_from: self.step.decoding,
+                o: o.as_mut_slice(),
+                o_stride,
+                lse: lse.as_mut_slice(),
+                lse_stride,
+            };
+            self.attention.run(self.threads, job);
+            self.project(o, rows, values);
+        }
+    }
+
+    /// Leaves the output of `seq` in its rows of `o`, with heads of the expanded shape.
+    fn attend_expanded(&mut self, seq: &AttnSeq, runs: &[KvRun], view: &KvView, q: &Buffer, buffers: [&mut Buffer; 3]) {
+        let ([partial, o, lse], shape, rows) = (buffers, self.weights.shape.expanded(), seq.row..seq.row + seq.rows);
+        assert!(runs.iter().all(|run| view.contains(run)), "KV run is outside the pool");
+        lse.as_mut_slice()[rows.start as usize * shape.heads..rows.end as usize * shape.heads].fill(f32::NEG_INFINITY);
+        let mut remaining = runs.iter().flat_map(|run| {
+            (0..run.tokens).step_by(PIECE_TOKENS).map(|first| Piece {
+                stored: view.block(run).wrapping_add(first as usize * view.row_bytes()),
+                position: run.position + first,
+                tokens: (run.tokens - first).min(PIECE_TOKENS as u32),
+            })
+        });
+        let mut pieces = [Piece { stored: std::ptr::null(), position: 0, tokens: 0 }; PIECES];
+        while let count @ 1.. = pieces.iter_mut().zip(&mut remaining).map(|(slot, piece)| *slot = piece).count() {
+            self.expand(view, &pieces[..count]);
+            let run = |block: usize| KvRun {
+                block: block as u32,
+                position: pieces[block].position,
+                tokens: pieces[block].tokens,
+            };
+            let job = Attend {
+                shape: &shape,
+                window: None,
+                layer: 0,
+                pool: &self.scratch.pool,
+                q: &q.as_slice()[seq.row as usize * q.cols()..],
+                q_stride: q.cols(),
+                seqs: &[AttnSeq { row: 0, run: 0, runs: count as u32, ..*seq }],
+                runs: &std::array::from_fn::<_, PIECES, _>(run),
+                prefill_from: 0,
+                o: partial.as_mut_slice(),
+                o_stride: shape.q_width(),
+                lse: self.scratch.lse.as_mut_slice(),
+                lse_stride: shape.heads,
+            };
+            self.attention.run(self.threads, job);
+            let (partial, partial_lse) = (partial.as_slice(), self.scratch.lse.as_slice());
+            rows::merge(self.threads, self.isa, &shape, std::slice::from_ref(&rows), partial, partial_lse, o, lse);
+        }
+    }
+
+    /// Fills one block of the scratch pool with the keys and values of each of `pieces`, which lie in `view`.
+    fn expand(&mut self, view: &KvView, pieces: &[Piece]) {
+        let LatentScratch { latents, expanded, pool, .. } = &mut *self.scratch;
+        let LatentShape { heads, rank, nope_dim, rope_dim, value_dim, .. } = self.weights.shape;
+        // SAFETY: the pieces are parts of runs that were checked against the pool.
+        unsafe { dispatch(self.isa, Upcast { view, pieces, out: latents }) };
+        let (weight, tokens) =
+            (&self.weights.expand, |pieces: &[Piece]| pieces.iter().map(|p| p.tokens as usize).sum());
+        let rows = tokens(pieces);
+        let group = |_| Group { first: 0, rows, tiles: 0, weight, bias: None };
+        let job = Grouped { x: latents, groups: 1, group: &group, add: false, out: expanded };
+        let uses_gemv = self.matmul.uses_gemv(rows, false, weight);
+        self.matmul.grouped(self.threads, job, uses_gemv);
+
+        let first_rows: [usize; PIECES] = std::array::from_fn(|piece| tokens(&pieces[..piece.min(pieces.len())]));
+        let counts: [usize; PIECES] = std::array::from_fn(|piece| pieces.get(piece).map_or(0, |p| p.tokens as usize));
+        let (latents, expanded, pool, dim) = (&*latents, &*expanded, &*pool, nope_dim + rope_dim);
+        self.threads.run(pieces.len(), 1, &|_, range| {
+            for piece in range {
+                let block = pool.memory().as_ptr().wrapping_add(pool.offset(0, piece as u32)).cast::<f32>();
+                // SAFETY: the scratch pool is ours, and only this chunk of the parallel loop accesses this block.
+                let block = unsafe { std::slice::from_raw_parts_mut(block, 2 * heads * PIECE_TOKENS * dim) };
+                let (keys, values) = block.split_at_mut(heads * PIECE_TOKENS * dim);
+                for token in 0..counts[piece] {
+                    let row = first_rows[piece] + token;
+                    for (head, from) in expanded.row(row).chunks_exact(nope_dim + value_dim).enumerate() {
+                        let at = (head * PIECE_TOKENS + token) * dim;
+                        keys[at..at + nope_dim].copy_from_slice(&from[..nope_dim]);
+                        keys[at + nope_dim..at + dim].copy_from_slice(&latents.row(row)[rank..rank + rope_dim]);
+                        values[at..at + value_dim].copy_from_slice(&from[nope_dim..]);
+                    }
+                }
+            }
+        });
+    }
+}

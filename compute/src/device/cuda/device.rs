@@ -1,0 +1,410 @@
+//! The device traits of a GPU. Most methods hand their work to the module that launches the kernel.
+
+use std::sync::Arc;
+
+use super::attention::paged::AttentionIo;
+use super::attention::short::NormAddresses;
+use super::driver::memory::Placement;
+use super::gemm::job::{Epilogue, LinearOp};
+use super::gemm::linear::{Linears, NormFusion};
+use super::sampling::sampler::GpuSampler;
+use super::{Buffer, CudaDevice, LOGIT_ROWS, Matrix, Vector};
+use crate::device::experts::{Experts, Gating};
+use crate::device::inbox::{InboxAllocator, PeerInbox};
+use crate::device::mailbox::LanePort;
+use crate::device::prelude::*;
+use crate::device::tensor::RawTensor;
+use crate::device::{
+    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass,
+    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+};
+use crate::kv::exchange::QueryDtype;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
+
+fn no_kernel(what: &str) -> DeviceError {
+    DeviceError::Unsupported(format!("CUDA: there is no kernel for {what}"))
+}
+
+impl Storage for CudaDevice {
+    type Matrix = Matrix;
+    type Vector = Vector;
+    type Buffer = Buffer;
+    type HeadMatrices = Matrix;
+
+    fn describe(&self) -> String {
+        let p = self.properties();
+        format!(
+            "cuda:{} ({}, {} multiprocessors, {:.0} GiB, {})",
+            self.options.ordinal,
+            p.name,
+            p.multiprocessors,
+            p.memory as f64 / (1u64 << 30) as f64,
+            self.options.element.suffix()
+        )
+    }
+
+    fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        self.matrix(parts)
+    }
+
+    fn load_expert(&mut self, layer: usize, parts: &[RawTensor<'_>]) -> Result<Matrix> {
+        self.expert(if layer < self.options.host_experts { Placement::Host } else { Placement::Gpu }, parts)
+    }
+
+    fn load_heads(&mut self, _: usize, tensor: RawTensor<'_>) -> Result<Matrix> {
+        self.matrix(&[tensor])
+    }
+
+    fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Vector> {
+        self.vector(parts)
+    }
+
+    fn buffer(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
+        let buffer = Buffer::new(&self.context, self.options.element, Linears::row_capacity(rows), cols, false)?;
+        buffer.memory().fill(&self.stream, 0xff)?;
+        Ok(buffer)
+    }
+
+    fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Buffer> {
+        let buffer = Buffer::new(&self.context, self.options.element, Linears::row_capacity(rows), cols, true)?;
+        buffer.memory().fill(&self.stream, 0xff)?;
+        Ok(buffer)
+    }
+
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
+        self.context.bind()?;
+        if layer.routing.groups.is_some() {
+            return Err(no_kernel("group-limited routing"));
+        }
+        self.moe.reserve(&self.stream, rows, layer)
+    }
+
+    fn reserve_latent(&mut self, _: usize, _: &LatentOf<Self>) -> Result<()> {
+        Err(no_kernel("latent attention"))
+    }
+
+    fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
+        self.context.bind()?;
+        self.linears.flush(&self.stream)?;
+        self.rows.download(&self.stream, x, rows, dst)
+    }
+}
+
+impl Steps for CudaDevice {
+    const IS_ASYNC: bool = true;
+
+    fn begin_step(
+        &mut self,
+        positions: &PositionEncoding,
+        step: &StepInput<'_>,
+        pool: &KvPool,
+        lanes: &[LaneRows<'_>],
+    ) -> Result<Pass> {
+        self.context.bind()?;
+        self.step_lock.acquire(&self.stream)?;
+        let begun = self.begin(positions, step, pool, lanes);
+        if !matches!(begun, Ok(Pass::Run { .. })) {
+            self.release_gpu()?;
+        }
+        begun
+    }
+
+    fn switch_half(&mut self, half: u8, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<()> {
+        self.try_launch(|d| d.switch(half, step, pool, lanes));
+        Ok(())
+    }
+
+    fn join_halves(&mut self, step: &StepInput<'_>, pool: &KvPool, second: &Buffer, first: &mut Buffer) -> Result<()> {
+        self.try_launch(|d| d.join(step, pool, second, first));
+        Ok(())
+    }
+
+    fn end_step(&mut self) -> Result<()> {
+        self.try_launch(|d| d.kv_loads.finish());
+        let ended = self.graphs.end(&self.stream, self.failed.take());
+        self.release_gpu().and(ended)?;
+        self.clock.end_forward(&self.stream)
+    }
+
+    fn is_capturing(&self) -> bool {
+        self.graphs.capturing_rows().is_some()
+    }
+
+    fn is_healthy(&mut self) -> bool {
+        self.failed.is_none() && self.stream.is_done().is_ok()
+    }
+
+    fn needs_drain(&self) -> bool {
+        self.context.deferred_free().has_pending()
+    }
+
+    fn step_time(&mut self) -> Result<Option<StepTime>> {
+        self.clock.last()
+    }
+}
+
+impl LayerKernels for CudaDevice {
+    fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
+        out.deferred_norm = None;
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            let chosen = d.sampled.address();
+            match d.linears.quantized().embed(&d.stream, &d.metadata, chosen, rows, table, out)? {
+                true => Ok(()),
+                false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, table, out),
+            }
+        });
+    }
+
+    fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
+        (self.gathered, out.deferred_norm) = (true, None);
+        let rows = self.graphs.capturing_rows().unwrap_or(rows.len());
+        self.try_launch(|d| d.rows.gather(&d.stream, &d.metadata, d.counts(), rows, x, out));
+    }
+
+    fn rms_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.norm(&d.stream, d.counts(), rows, x, norm, out));
+    }
+
+    fn add_normed(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer) {
+        self.try_launch(|d| d.rows.add_normed(&d.stream, d.counts(), rows, x, norm, out));
+    }
+
+    fn linear(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
+        out.deferred_norm = None;
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::store_for(out) };
+        self.try_enqueue(|d| d.linears.plain(&d.stream, job));
+    }
+
+    fn linear_add(&mut self, x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer) {
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Add };
+        self.try_enqueue(|d| d.linears.add(&d.stream, job, None));
+    }
+
+    fn linear_swiglu(
+        &mut self,
+        x: &Buffer,
+        rows: usize,
+        weight: &Matrix,
+        bias: Option<&Vector>,
+        gate_up: &mut Buffer,
+        out: &mut Buffer,
+    ) {
+        out.deferred_norm = None;
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Swiglu };
+        self.try_enqueue(|d| d.linears.swiglu(&d.stream, job, gate_up));
+    }
+
+    fn linear_add_norm(
+        &mut self,
+        x: &Buffer,
+        rows: usize,
+        weight: &Matrix,
+        bias: Option<&Vector>,
+        out: &mut Buffer,
+        norm: Norm<'_, Vector>,
+        normed: &mut Buffer,
+    ) {
+        let job = LinearOp { counts: self.counts(), x, rows, weight, bias, out, epilogue: Epilogue::Add };
+        let fused = self.try_enqueue(|d| d.linears.add(&d.stream, job, Some((norm, normed))));
+        normed.deferred_norm = (fused == NormFusion::Deferred).then_some(norm.eps);
+        if fused == NormFusion::Unfused {
+            self.rms_norm(out, rows, norm, normed);
+        }
+    }
+
+    fn glu(&mut self, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.linears.activate(&d.stream, d.counts(), gate_up, (rows, 1), None, gating, out));
+    }
+
+    fn gelu_mul(&mut self, gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.gelu_mul(&d.stream, d.counts(), rows, gate, (up, part), out));
+    }
+
+    fn sigmoid_gate(&mut self, _: &Buffer, _: usize, _: &mut Buffer) {
+        self.try_launch::<()>(|_| Err(no_kernel("sigmoid gates")));
+    }
+
+    fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
+    }
+
+    fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
+        self.try_launch(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
+    }
+
+    fn softcap(&mut self, x: &mut Buffer, rows: usize, limit: f32) {
+        self.try_launch(|d| d.rows.softcap(&d.stream, d.counts(), rows, x, limit));
+    }
+
+    fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
+        // The router's GEMV may join the launch of the preceding linear layers.
+        self.try_enqueue(|d| {
+            let counts = d.counts();
+            d.moe.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
+        });
+    }
+}
+
+impl MixerKernels for CudaDevice {
+    fn rope_append(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Buffer,
+    ) {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            let (kv, (at, _)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
+                d.graphs.clear();
+                d.short = None; // the KV split was computed for another head shape or pool
+            }
+            if norms.is_some_and(|norms| norms.v.is_some()) {
+                d.attention.disable_short();
+            }
+            if norms.is_some_and(|norms| norms.q.len() > shape.head_dim) {
+                return Err(no_kernel("a QK-norm over all heads"));
+            }
+            if let Some(step) = &mut d.short {
+                // `begin` selects that kernel only if every query scaling factor is 1.
+                (step.rope, step.norms) = (rope, NormAddresses::new(shape, norms));
+                return Ok(());
+            }
+            d.rows.rope_append(&d.stream, &at, rows, shape, d.ropes.table(rope)?, norms, kv, pool.shape(), qkv)?;
+            let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, shape.q_width(), scaling, qkv);
+            d.ropes.query_scaling().map_or(Ok(()), scale)
+        });
+    }
+
+    fn attention(
+        &mut self,
+        shape: &AttentionShape,
+        window: Option<u32>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &Buffer,
+        o: &mut Buffer,
+        lse: &mut Buffer,
+    ) {
+        o.deferred_norm = None;
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            d.layer(pool, shape, layer)?;
+            let ((at, info), layer) = (d.step.group(layer.group)?, layer.index);
+            if d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
+                d.graphs.clear();
+            }
+            match d.short {
+                Some(step) => {
+                    let rope_table = d.ropes.table(step.rope)?;
+                    d.attention.run_short(&d.stream, &at, rows, window, layer, step, rope_table, qkv, o, lse)
+                }
+                None => {
+                    let ends = AttentionIo::from_buffers(shape, qkv, o, lse);
+                    d.attention.run(&d.stream, &at, &info, rows, window, layer, ends)
+                }
+            }
+        });
+    }
+
+    fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
+        self.try_launch(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
+    }
+
+    fn latent_append(&mut self, _: &LatentOf<Self>, _: usize, _: KvLayer, _: &KvPool, _: &mut Buffer, _: &mut Buffer) {
+        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    }
+
+    fn absorb_queries(&mut self, _: &LatentOf<Self>, _: &Buffer, _: usize, _: &mut Buffer) {
+        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    }
+
+    fn project_values(&mut self, _: &LatentOf<Self>, _: &Buffer, _: usize, _: &mut Buffer) {
+        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    }
+
+    fn gated_delta(&mut self, _: &DeltaNet<Vector>, _: StateLayer, _: &KvPool, _: DeltaBuffers<'_, Buffer>) {
+        self.try_launch::<()>(|_| Err(no_kernel("gated delta nets")));
+    }
+}
+
+impl Exchange for CudaDevice {
+    fn query_dtype(&self) -> QueryDtype {
+        self.options.element.query_dtype()
+    }
+
+    fn open_lane(&mut self, creditor: InstanceId, port: LanePort) -> Result<()> {
+        self.context.bind()?;
+        self.lanes.open(&self.stream, creditor, port)
+    }
+
+    fn inbox_allocator(&self) -> Option<Arc<dyn InboxAllocator>> {
+        Some(self.new_inbox_allocator())
+    }
+
+    fn join_lane(&mut self, creditor: InstanceId, peer_inbox: PeerInbox) -> Result<()> {
+        self.context.bind()?;
+        self.lanes.join(creditor, peer_inbox)
+    }
+
+    fn close_lane(&mut self, creditor: InstanceId) {
+        self.lanes.close(creditor);
+    }
+
+    fn send_queries(&mut self, shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer) {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let capturing = self.graphs.capturing_rows().is_some();
+        self.try_launch(|d| d.lanes.send(&d.stream, shape, creditor, layer, rows, qkv, capturing));
+    }
+
+    fn merge_partials(
+        &mut self,
+        shape: &AttentionShape,
+        creditor: InstanceId,
+        layer: usize,
+        o: &mut Buffer,
+        lse: &mut Buffer,
+    ) {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        let capturing = self.graphs.capturing_rows().is_some();
+        self.try_launch(|d| match capturing {
+            true => d.lanes.receive(&d.stream, shape, creditor, layer, rows, o, lse),
+            false => d.lanes.merge(&d.stream, shape, creditor, layer, rows, o, lse),
+        });
+    }
+}
+
+impl Sampling for CudaDevice {
+    const SAMPLES_ON_DEVICE: bool = true;
+
+    fn sample(&mut self, logits: &mut Buffer, requests: &[SampleRequest<'_>]) -> Result<bool> {
+        self.context.bind()?;
+        let rows = self.info.logits;
+        if !self.sampler.as_ref().is_some_and(|c| c.fits(rows, logits.cols())) {
+            let max_rows = self.options.max_seqs.max(rows);
+            self.sampler = Some(GpuSampler::new(&self.context, &self.kernels, max_rows, logits.cols())?);
+        }
+        let counts = self.metadata.step + LOGIT_ROWS;
+        let Self { sampler: Some(sampler), stream, sampled: chosen, clock, .. } = self else {
+            unreachable!("created above")
+        };
+        let staged = sampler.stage(rows, requests)?;
+        clock.begin_sampling(stream)?;
+        sampler.run(stream, counts, logits, staged, chosen)?;
+        clock.end(stream)?;
+        Ok(true)
+    }
+
+    fn read_sampled(&mut self, chosen: &mut Vec<SampledToken>) -> Result<()> {
+        self.sampler.as_mut().map_or(Ok(()), |sampler| sampler.read(chosen))
+    }
+}

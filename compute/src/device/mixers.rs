@@ -1,0 +1,291 @@
+//! The kernels that mix tokens: attention over the pool's KV, latent attention, and the gated delta net.
+
+use super::{AttentionShape, KvLayer, Storage};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvShape;
+
+/// RMSNorm weights for each head of Q and K (QK-norm) and optionally V, `[head_dim]` each. If `q` is as long as all query
+/// heads together, `q` and `k` each normalize all their heads as one vector.
+#[derive(Debug)]
+pub struct HeadNorms<'a, V> {
+    pub q: &'a V,
+    pub k: &'a V,
+    pub v: Option<&'a V>,
+    pub eps: f32,
+}
+
+// Deriving `Clone` and `Copy` would require them of `V` too.
+impl<V> Clone for HeadNorms<'_, V> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<V> Copy for HeadNorms<'_, V> {}
+
+/// The sizes of multi-head latent attention (MLA; DeepSeek-V2, arXiv 2405.04434).
+///
+/// A token stores a latent of `rank` elements and one rotated key of `rope_dim`. Each head's unrotated key and its value
+/// are linear functions of the latent.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct LatentShape {
+    pub heads: usize,
+    pub rank: usize,
+    /// Elements of a query or key head without RoPE.
+    pub nope_dim: usize,
+    pub rope_dim: usize,
+    pub value_dim: usize,
+    /// Factor on the scores.
+    pub scale: f32,
+}
+
+impl LatentShape {
+    /// Elements of a query or key head.
+    pub const fn qk_dim(&self) -> usize {
+        self.nope_dim + self.rope_dim
+    }
+
+    /// The absorbed form, in which all heads attend to the stored latents directly.
+    pub const fn absorbed(&self) -> AttentionShape {
+        let Self { heads, rank, rope_dim, scale, .. } = *self;
+        AttentionShape { heads, kv_heads: 1, head_dim: rank + rope_dim, scale, latent: Some(rank) }
+    }
+
+    /// The expanded form, with values padded to the size of the keys.
+    pub const fn expanded(&self) -> AttentionShape {
+        AttentionShape {
+            heads: self.heads,
+            kv_heads: self.heads,
+            head_dim: self.qk_dim(),
+            scale: self.scale,
+            latent: None,
+        }
+    }
+
+    /// True if a prefill chunk of `rows` rows after `position` tokens takes fewer operations in the expanded form. That
+    /// form is cheaper per query-key pair, but projects every key instead of every query.
+    pub fn prefers_expanded(&self, position: u32, rows: u32) -> bool {
+        let pairs = f64::from(rows) * (f64::from(position) + (f64::from(rows) + 1.0) / 2.0);
+        let saved_per_pair = (2 * self.rank + self.rope_dim) as f64 - (2 * self.qk_dim()) as f64;
+        let projection = (self.rank * (self.nope_dim + self.value_dim)) as f64;
+        rows > 1 && self.value_dim <= self.qk_dim() && pairs * saved_per_pair > f64::from(position) * projection
+    }
+}
+
+/// The weights that turn latents into keys and values.
+pub struct Latent<M, V, H> {
+    pub shape: LatentShape,
+    /// RMSNorm of the latent, `[rank]`.
+    pub norm: V,
+    pub eps: f32,
+    /// `[heads · (nope_dim + value_dim), rank]`: for each head, its key rows and then its value rows.
+    pub expand: M,
+    /// The key rows of `expand`, transposed: `[rank, nope_dim]` per head.
+    pub absorb: H,
+    /// The value rows of `expand`: `[value_dim, rank]` per head.
+    pub project: H,
+}
+
+pub type LatentOf<D> = Latent<<D as Storage>::Matrix, <D as Storage>::Vector, <D as Storage>::HeadMatrices>;
+
+/// The output of [`MixerKernels::latent_attention`], and scratch space with the widths of the absorbed form.
+pub struct LatentBuffers<'a, B> {
+    pub absorbed: &'a mut B,
+    pub o: &'a mut B,
+    pub lse: &'a mut B,
+    pub values: &'a mut B,
+}
+
+/// The sizes of a gated delta net (arXiv 2412.06464).
+///
+/// A sequence's state is an array of f32. Each layer has [`state_len`](Self::state_len) of them: a matrix
+/// `[key_dim, value_dim]` per value head, then the convolution's last inputs, `[taps − 1, padded channels]`, oldest first.
+/// The array fills the pool layers of the state's first block, then its second block, and so on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct DeltaShape {
+    /// Query and key heads; divides `value_heads`.
+    pub key_heads: usize,
+    pub value_heads: usize,
+    pub key_dim: usize,
+    pub value_dim: usize,
+    /// Length of the causal convolution.
+    pub taps: usize,
+    /// Consecutive value heads use different key heads, as in GGUF, instead of the same.
+    pub tiled_heads: bool,
+}
+
+impl DeltaShape {
+    /// Limits on `key_dim` and `value_dim`, and on `taps`.
+    pub const MAX_DIM: usize = 256;
+    pub const MAX_TAPS: usize = 8;
+
+    /// Elements of all query (or key) heads.
+    pub const fn key_width(&self) -> usize {
+        self.key_heads * self.key_dim
+    }
+
+    pub const fn value_width(&self) -> usize {
+        self.value_heads * self.value_dim
+    }
+
+    /// Elements that are convolved: queries, keys and values.
+    pub const fn channels(&self) -> usize {
+        2 * self.key_width() + self.value_width()
+    }
+
+    /// The stride of the convolution's inputs in the state.
+    pub const fn padded_channels(&self) -> usize {
+        self.channels().next_multiple_of(self.value_dim)
+    }
+
+    pub const fn state_len(&self) -> usize {
+        self.key_dim * self.value_width() + (self.taps - 1) * self.padded_channels()
+    }
+
+    pub const fn key_head(&self, value_head: usize) -> usize {
+        if self.tiled_heads { value_head % self.key_heads } else { value_head / (self.value_heads / self.key_heads) }
+    }
+
+    /// Kernels address the state in rows of `value_dim` elements, which must not cross the end of a block's layer.
+    pub const fn fits(&self, pool: &KvShape) -> bool {
+        pool.layer_bytes().is_multiple_of(self.value_dim * size_of::<f32>())
+    }
+}
+
+/// The weights of a gated delta net between its projections.
+///
+/// After the convolution and SiLU, `q` and `k` are scaled to unit length, and `q` by `key_dim^-½`. Each token then
+/// updates a head's matrix: `S ← α S`, `S ← S + β k (v − Sᵀ k)ᵀ`, with `α = exp(rate · softplus(a + time_bias))` and
+/// `β = sigmoid(b)`. The output is `rms_norm(Sᵀ q) · silu(z)`.
+pub struct DeltaNet<V> {
+    pub shape: DeltaShape,
+    /// `[taps, channels]`; the last tap applies to the current token.
+    pub conv: V,
+    /// `[value_heads]`, negative.
+    pub rate: V,
+    /// `[value_heads]`.
+    pub time_bias: V,
+    /// `[value_dim]`.
+    pub norm: V,
+    pub eps: f32,
+}
+
+impl<V> DeltaNet<V> {
+    /// Added to the squared length of a query or key.
+    pub const LENGTH_EPS: f32 = 1e-6;
+}
+
+/// Where a recurrent layer's state is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StateLayer {
+    /// Index among the recurrent layers.
+    pub index: usize,
+    /// Blocks of a sequence's state in all layers.
+    pub blocks: usize,
+}
+
+/// The activations of [`MixerKernels::gated_delta`].
+pub struct DeltaBuffers<'a, B> {
+    /// `[channels + value_width]`: all heads of `q`, then of `k`, `v` and `z`.
+    pub qkvz: &'a mut B,
+    /// f32, at least `[2 · value_heads]`: all `b`, then all `a`.
+    pub gates: &'a mut B,
+    /// Scratch space, `[channels]`.
+    pub convolved: &'a mut B,
+    /// The output, `[value_width]`.
+    pub out: &'a mut B,
+}
+
+pub trait MixerKernels: Storage {
+    /// On the step's fused QKV rows: applies `norms`, applies the step's RoPE with index `rope` to Q and K and its query
+    /// scaling to Q, in place, and appends each row's K and V to `layer` of `pool`. If `shape` has no KV heads, only the
+    /// queries are processed.
+    fn rope_append(
+        &mut self,
+        shape: &AttentionShape,
+        rope: usize,
+        norms: Option<HeadNorms<'_, Self::Vector>>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &mut Self::Buffer,
+    );
+
+    /// Causal MicroAttention of the step's rows over their local KV in `layer`, limited to the last `window` positions
+    /// if given. Each row gets `[heads · head_dim]` in `o` and `[heads]` natural-log values in `lse`; a row without
+    /// keys gets (0, −∞).
+    fn attention(
+        &mut self,
+        shape: &AttentionShape,
+        window: Option<u32>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &Self::Buffer,
+        o: &mut Self::Buffer,
+        lse: &mut Self::Buffer,
+    );
+
+    /// Attention sinks: rescales `o` as if each head had one more key, with the score in `sinks` and a zero value.
+    /// `lse` must cover all keys, so remote partials are merged first.
+    fn apply_sinks(&mut self, rows: usize, sinks: &Self::Vector, lse: &Self::Buffer, o: &mut Self::Buffer);
+
+    /// The counterpart of [`rope_append`](Self::rope_append) for latent attention. Rotates and scales the queries `q`,
+    /// `[heads, nope_dim + rope_dim]`, in place. Normalizes the latent and rotates the key of `kv`, `[rank + rope_dim]`,
+    /// and appends both to `layer` of `pool`; `kv` is undefined afterwards.
+    fn latent_append(
+        &mut self,
+        latent: &LatentOf<Self>,
+        rope: usize,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &mut Self::Buffer,
+        kv: &mut Self::Buffer,
+    );
+
+    /// Turns queries into the input of [`attention`](Self::attention) with the [absorbed](LatentShape::absorbed) shape: each
+    /// head's unrotated part is multiplied by [`Latent::absorb`], and its rotated part is copied.
+    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Self::Buffer, rows: usize, absorbed: &mut Self::Buffer);
+
+    /// Turns the output of absorbed attention into values, `[heads, value_dim]`, with [`Latent::project`].
+    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Self::Buffer, rows: usize, values: &mut Self::Buffer);
+
+    /// Latent attention of a step whose keys are all local, from queries to values. The device may
+    /// [expand](LatentShape::prefers_expanded) a sequence's latents to keys and values instead of absorbing its queries.
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        rows: usize,
+        LatentBuffers { absorbed, o, lse, values }: LatentBuffers<'_, Self::Buffer>,
+    ) {
+        self.absorb_queries(latent, q, rows, absorbed);
+        self.attention(&latent.shape.absorbed(), None, layer, pool, absorbed, o, lse);
+        self.project_values(latent, o, rows, values);
+    }
+
+    /// A gated delta net between its projections: the causal convolution, the recurrence over each sequence's rows, and
+    /// the gated norm. Advances the sequences' states in `pool`; see [`GroupInput`](crate::kv::step::GroupInput).
+    fn gated_delta(
+        &mut self,
+        net: &DeltaNet<Self::Vector>,
+        layer: StateLayer,
+        pool: &KvPool,
+        buffers: DeltaBuffers<'_, Self::Buffer>,
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_chunks_and_prompt_starts_are_expanded() {
+        let v3 = LatentShape { heads: 128, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 1.0 };
+        let chunks = [(0, 1), (0, 2), (100_000, 1), (100_000, 180), (100_000, 190)];
+        assert_eq!(
+            chunks.map(|(position, rows)| v3.prefers_expanded(position, rows)),
+            [false, true, false, false, true]
+        );
+    }
+}

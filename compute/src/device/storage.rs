@@ -1,0 +1,52 @@
+//! A device's memory: weights in its own layouts, and activation buffers.
+
+use super::experts::Experts;
+use super::tensor::RawTensor;
+use super::{LatentOf, Result};
+
+pub trait Storage: Send {
+    /// A linear layer's weights `[out, in]`, in a device-specific layout.
+    type Matrix: Send + Sync;
+    /// A norm's weights or a bias, f32.
+    type Vector: Send + Sync;
+    /// Activations `[rows, cols]`.
+    type Buffer: Send;
+    /// One small dense matrix `[out, in]` per attention head.
+    type HeadMatrices: Send + Sync;
+
+    /// A human-readable description, such as `cpu (AVX-512 VNNI, 2 threads)`.
+    fn describe(&self) -> String;
+
+    /// Loads a weight matrix by stacking the tensors `parts` along the output features, so that Q, K and V, or the gate
+    /// and up projections, take one GEMM. The tensors may differ in dtype.
+    fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Matrix>;
+
+    /// Like [`load_matrix`](Self::load_matrix), for an expert of `layer`: MoE kernels may need a different weight layout.
+    fn load_expert(&mut self, layer: usize, parts: &[RawTensor<'_>]) -> Result<Self::Matrix> {
+        let _ = layer;
+        self.load_matrix(parts)
+    }
+
+    /// Loads an f32, f16 or bf16 tensor `[heads · out, in]`.
+    fn load_heads(&mut self, heads: usize, tensor: RawTensor<'_>) -> Result<Self::HeadMatrices>;
+
+    /// Loads `parts`, concatenated, as one f32 vector.
+    fn load_vector(&mut self, parts: &[RawTensor<'_>]) -> Result<Self::Vector>;
+
+    /// Allocates activations for up to `rows` rows.
+    fn buffer(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer>;
+
+    /// Like [`buffer`](Self::buffer), but always f32: for the residual stream, logits and attention's log-sum-exp.
+    fn buffer_f32(&mut self, rows: usize, cols: usize) -> Result<Self::Buffer> {
+        self.buffer(rows, cols)
+    }
+
+    /// Allocates the scratch space that [`experts`](super::LayerKernels::experts) needs for up to `rows` rows of `layer`.
+    fn reserve_experts(&mut self, rows: usize, layer: &Experts<Self::Matrix, Self::Vector>) -> Result<()>;
+
+    /// Allocates the scratch space that the latent attention kernels need for up to `rows` rows of `layer`.
+    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()>;
+
+    /// Waits for all earlier kernels and copies `rows` rows to the host.
+    fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+}

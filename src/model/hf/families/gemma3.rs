@@ -1,0 +1,53 @@
+//! Gemma 3: norms before and after each block, GeGLU, and sliding windows with their own RoPE.
+
+use super::*;
+
+pub const GEMMA3: Description = Description {
+    family: Family::Gemma3,
+    names: &[("gemma3_text", "Gemma3ForCausalLM")],
+    fields: &[&["sliding_window_pattern", "_sliding_window_pattern", "rope_local_base_freq", "query_pre_attn_scalar"]],
+    rope_by_layer_type: true,
+    defaults: &[
+        ("vocab_size", 262_208.0),
+        ("max_position_embeddings", 131_072.0),
+        ("num_attention_heads", 8.0),
+        ("num_key_value_heads", 4.0),
+        ("head_dim", 256.0),
+        ("rope_theta", 1e6),
+        ("tie_word_embeddings", 1.0),
+        ("sliding_window", 4096.0),
+    ],
+    bos: Some(2),
+    eos: &[1],
+    activation: ("hidden_activation", &["gelu_pytorch_tanh"]),
+    naming: Naming {
+        renamed: &[
+            (P::AttentionPostNorm, "post_attention_layernorm.weight"),
+            (P::MlpNorm, "pre_feedforward_layernorm.weight"),
+            (P::MlpPostNorm, "post_feedforward_layernorm.weight"),
+            // Gemma 4 only.
+            (P::Router, "router.proj.weight"),
+        ],
+        ..Naming::LLAMA
+    },
+    describe: |reader| {
+        let mut config = gemma(reader, reader.llama()?)?;
+        let is_public = reader.fields.has("sliding_window_pattern");
+        let period = reader
+            .nullable(if is_public { "sliding_window_pattern" } else { "_sliding_window_pattern" }, MAX_LAYERS)?;
+        config.model.windows = reader.periodic_windows(period.unwrap_or(6))?;
+        config.model.attention.scale = reader.positive("query_pre_attn_scalar", 256.0)?.powf(-0.5) as f32;
+        config.model.extras.norm_offset = 1.0;
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+/// What Gemma 3 and 4 have in common.
+pub fn gemma(reader: &Reader<'_>, mut config: HfConfig) -> Result<HfConfig> {
+    let (model, theta) = (&mut config.model, reader.positive("rope_local_base_freq", 10_000.0)?);
+    model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
+    (model.extras.embedding_scale, model.extras.gelu) = ((model.hidden as f64).sqrt() as f32, true);
+    (config.params.qk_norm, config.params.post_norms) = (true, true);
+    Ok(config)
+}

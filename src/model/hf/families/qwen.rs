@@ -1,0 +1,79 @@
+//! Qwen2, Qwen2.5 and Qwen3.
+
+use super::*;
+
+pub const QWEN2: Description = Description {
+    family: Family::Qwen2,
+    names: &[("qwen2", "Qwen2ForCausalLM")],
+    defaults: &[("num_key_value_heads", 32.0), ("sliding_window", 4096.0), ("max_window_layers", 28.0)],
+    bos: None,
+    eos: &[],
+    describe: |reader| {
+        reader.require("attention_bias", true)?;
+        let mut config = with_windows(reader)?;
+        (config.params.qkv_bias, config.params.o_bias) = (true, false);
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+pub const QWEN3: Description = Description {
+    family: Family::Qwen3,
+    names: &[("qwen3", "Qwen3ForCausalLM")],
+    defaults: &[
+        ("num_key_value_heads", 32.0),
+        ("head_dim", 128.0),
+        ("sliding_window", 4096.0),
+        ("max_window_layers", 28.0),
+    ],
+    describe: |reader| {
+        let mut config = with_windows(reader)?;
+        config.params.qk_norm = true;
+        Ok(config)
+    },
+    ..QWEN2
+};
+
+pub const QWEN3_MOE: Description = Description {
+    family: Family::Qwen3Moe,
+    names: &[("qwen3_moe", "Qwen3MoeForCausalLM")],
+    fields: &[moe::QWEN_FIELDS],
+    defaults: &[
+        ("num_key_value_heads", 4.0),
+        ("sliding_window", 4096.0),
+        ("num_experts", 128.0),
+        ("num_experts_per_tok", 8.0),
+        ("moe_intermediate_size", 768.0),
+    ],
+    describe: |reader| {
+        let mut config = reader.llama()?;
+        // The window applies to all layers, regardless of `layer_types` and `max_window_layers`.
+        config.model.windows = window(reader)?.map_or(Vec::new(), |window| vec![Some(window); config.model.layers]);
+        (config.model.mixture, config.params.qk_norm) = (Some(reader.qwen_experts()?), true);
+        Ok(config)
+    },
+    ..QWEN2
+};
+
+fn window(reader: &Reader<'_>) -> Result<Option<u32>> {
+    let is_used = reader.flag("use_sliding_window")?;
+    Ok(reader.window()?.filter(|_| is_used))
+}
+
+/// Without `layer_types`, the layers from `max_window_layers` on have the sliding window.
+fn with_windows(reader: &Reader<'_>) -> Result<HfConfig> {
+    let (mut config, types) = (reader.llama()?, reader.layer_types("sliding_attention")?);
+    config.model.windows = match (window(reader)?, types) {
+        (None, Some(types)) if types.contains(&true) => {
+            let problem = "the list has sliding_attention, but use_sliding_window is not true";
+            return Err(reader.fields.error("layer_types", problem));
+        }
+        (None, _) => Vec::new(),
+        (Some(window), Some(types)) => types.into_iter().map(|is_sliding| is_sliding.then_some(window)).collect(),
+        (Some(window), None) => {
+            let full = reader.count_or_zero("max_window_layers", MAX_DIM)?;
+            (0..config.model.layers).map(|layer| (layer >= full).then_some(window)).collect()
+        }
+    };
+    Ok(config)
+}

@@ -1,0 +1,135 @@
+//! Uploads a model's parameters to a device.
+
+use crate::device::cpu::reference::dequantize;
+use crate::device::tensor::RawTensor;
+use crate::device::{self, Device, Norm};
+use crate::kv::groups::LayerGroups;
+
+use super::buffers::Plan;
+use super::config::ModelConfig;
+use super::kv_scales;
+use super::owned::OwnedTensor;
+use super::weights::{Param, WeightSource};
+
+/// A model could not be loaded onto a device.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The files lack a parameter that the configuration requires.
+    #[error("parameter {0:?} is missing from the model's weights")]
+    Missing(Param),
+    /// The device failed to load a parameter.
+    #[error("cannot load parameter {param:?}: {source}")]
+    Device { param: Param, source: device::DeviceError },
+    /// The device failed to allocate activation buffers.
+    #[error("cannot allocate activation buffers: {0}")]
+    Activations(#[from] device::DeviceError),
+}
+
+/// An RMSNorm on a device.
+pub(super) struct NormWeights<D: Device> {
+    pub weight: D::Vector,
+    pub eps: f32,
+}
+
+impl<D: Device> NormWeights<D> {
+    pub fn view(&self) -> Norm<'_, D::Vector> {
+        Norm { weight: &self.weight, eps: self.eps }
+    }
+}
+
+pub(super) struct Loader<'a, D: Device> {
+    pub device: &'a mut D,
+    pub source: &'a dyn WeightSource,
+    pub config: &'a ModelConfig,
+    pub groups: LayerGroups,
+    /// Maximum rows (tokens) per step.
+    pub rows: usize,
+    /// The buffers that the loaded layers need only while they compute.
+    pub scratch: Plan,
+    /// The buffers that they keep while they wait for creditors.
+    pub kept: Plan,
+    loaded: u64,
+    progress: &'a mut dyn FnMut(u64),
+}
+
+impl<'a, D: Device> Loader<'a, D> {
+    pub fn new(
+        device: &'a mut D,
+        source: &'a dyn WeightSource,
+        config: &'a ModelConfig,
+        rows: usize,
+        progress: &'a mut dyn FnMut(u64),
+    ) -> Self {
+        let (groups, scratch, kept) = (config.layer_groups(), Plan::default(), Plan::default());
+        Self { device, source, config, groups, rows, scratch, kept, loaded: 0, progress }
+    }
+
+    pub fn has(&self, param: Param) -> bool {
+        self.source.get(param).is_some()
+    }
+
+    /// Loads `params` as one matrix, concatenated by rows.
+    pub fn matrix(&mut self, params: &[Param]) -> Result<D::Matrix, LoadError> {
+        self.load(params, D::load_matrix)
+    }
+
+    pub fn vector(&mut self, params: &[Param]) -> Result<D::Vector, LoadError> {
+        self.load(params, D::load_vector)
+    }
+
+    /// Loads `params` as one vector. Returns `None` if the first is absent; otherwise all must be present.
+    pub fn optional(&mut self, params: &[Param]) -> Result<Option<D::Vector>, LoadError> {
+        self.has(params[0]).then(|| self.vector(params)).transpose()
+    }
+
+    /// Loads a vector that is a function of the values of `param`.
+    pub fn derived(&mut self, param: Param, derive: impl FnOnce(Vec<f32>) -> Vec<f32>) -> Result<D::Vector, LoadError> {
+        self.load(&[param], |device, parts| {
+            device.load_vector(&[OwnedTensor::vector(&derive(dequantize(&parts[0]))).view()])
+        })
+    }
+
+    /// Loads a norm whose weights are `(weight + norm_offset) · factor`.
+    pub fn norm(&mut self, param: Param, factor: f32) -> Result<NormWeights<D>, LoadError> {
+        // `load` has applied its factor to the stored weights only.
+        let offset = self.config.extras.norm_offset * kv_scales::factor(self.config, self.source, param);
+        let weight = match (offset, factor) {
+            (0.0, 1.0) => self.vector(&[param])?,
+            _ => self.derived(param, |weights| weights.iter().map(|weight| (weight + offset) * factor).collect())?,
+        };
+        Ok(NormWeights { weight, eps: self.config.norm_eps })
+    }
+
+    pub fn optional_norm(&mut self, param: Param) -> Result<Option<NormWeights<D>>, LoadError> {
+        self.has(param).then(|| self.norm(param, 1.0)).transpose()
+    }
+
+    /// Calls `load` with `params` in a format that devices accept, then releases their pages.
+    pub fn load<T>(
+        &mut self,
+        params: &[Param],
+        load: impl FnOnce(&mut D, &[RawTensor<'_>]) -> device::Result<T>,
+    ) -> Result<T, LoadError> {
+        let mut parts =
+            params.iter().map(|&p| self.source.get(p).ok_or(LoadError::Missing(p))).collect::<Result<Vec<_>, _>>()?;
+        let size = parts.iter().map(|p| p.bytes.len() as u64).sum::<u64>();
+        let repacked: Vec<_> = params.iter().map(|&param| self.source.repacked(param)).collect();
+        for (part, repacked) in parts.iter_mut().zip(&repacked) {
+            if let Some((dtype, bytes)) = repacked {
+                *part = RawTensor { dtype: *dtype, bytes, stored: None, scales: None, ..*part };
+            }
+        }
+        let factors = params.iter().map(|&param| kv_scales::factor(self.config, self.source, param));
+        let scaled = |(part, factor): (&RawTensor<'_>, f32)| (factor != 1.0).then(|| OwnedTensor::scaled(part, factor));
+        let scaled: Vec<_> = parts.iter().zip(factors).map(scaled).collect();
+        let parts: Vec<_> =
+            parts.iter().zip(&scaled).map(|(part, scaled)| scaled.as_ref().map_or(*part, OwnedTensor::view)).collect();
+        let loaded = load(self.device, &parts).map_err(|source| LoadError::Device { param: params[0], source })?;
+        self.loaded += size;
+        for &param in params {
+            self.source.release(param);
+        }
+        (self.progress)(self.loaded);
+        Ok(loaded)
+    }
+}

@@ -1,0 +1,139 @@
+//! Multi-head latent attention (MLA); see [`LatentShape`].
+//!
+//! Creditors have no weights, so a step with remote keys uses the absorbed form: its queries are projected into the
+//! latent space before they leave, and the merged partials are projected back. In a local step the device chooses.
+
+use super::MixerPass;
+use crate::attention::LayerHook;
+use crate::device::cpu::reference::dequantize;
+use crate::device::nvtx::range;
+use crate::device::tensor::RawTensor;
+use crate::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
+use crate::model::buffers::{Buffers, Slot};
+use crate::model::loader::{LoadError, Loader, NormWeights};
+use crate::model::owned::OwnedTensor;
+use crate::model::weights::{LayerParam as P, Param};
+
+/// The norms of both bottlenecks have this epsilon, whatever the model's other norms have.
+const BOTTLENECK_EPS: f32 = 1e-6;
+
+pub struct LatentAttention<D: Device> {
+    rope: usize,
+    kv: KvLayer,
+    pooled: Option<usize>,
+    /// The queries' bottleneck, its norm, and the outputs of both.
+    q_down: Option<(D::Matrix, NormWeights<D>, [Slot; 2])>,
+    q: D::Matrix,
+    kv_down: D::Matrix,
+    latent: LatentOf<D>,
+    /// The queries, the latent with the rotated key, and the absorbed queries.
+    inputs: [Slot; 3],
+    /// The output in the latent space, its log-sum-exp, and the values.
+    outputs: [Slot; 3],
+}
+
+impl<D: Device> LatentAttention<D> {
+    pub(super) fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        shape: LatentShape,
+        query_rank: Option<usize>,
+        rope: usize,
+    ) -> Result<Self, LoadError> {
+        let (at, heads, absorbed) = (|param| Param::Layer(layer, param), shape.heads, shape.absorbed());
+        let q_down = query_rank.map(|rank| {
+            let slots = [loader.scratch.buffer_f32("query latent", rank), loader.scratch.buffer("query latent", rank)];
+            let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps: BOTTLENECK_EPS };
+            Ok::<_, LoadError>((loader.matrix(&[at(P::QDown)])?, norm, slots))
+        });
+        let norm = loader.vector(&[at(P::KvDownNorm)])?;
+        let latent = loader.load(&[at(P::KvUp)], |device, parts| {
+            let [absorb, project] = split_heads(&parts[0], &shape);
+            let (absorb, project) =
+                (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
+            Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(parts)?, absorb, project })
+        })?;
+        loader.device.reserve_latent(loader.rows, &latent)?;
+        let Loader { scratch, kept, .. } = loader;
+        Ok(Self {
+            inputs: [
+                scratch.buffer("queries", heads * shape.qk_dim()),
+                scratch.buffer("latent", absorbed.head_dim),
+                scratch.buffer("absorbed queries", absorbed.q_width()),
+            ],
+            outputs: [
+                kept.buffer("attention", absorbed.q_width()),
+                kept.buffer_f32("lse", heads),
+                kept.buffer("values", heads * shape.value_dim),
+            ],
+            rope,
+            kv: loader.groups.kv(layer),
+            pooled: loader.groups.pooled_index(layer),
+            q_down: q_down.transpose()?,
+            q: loader.matrix(&[at(P::Q)])?,
+            kv_down: loader.matrix(&[at(P::KvDown)])?,
+            latent,
+        })
+    }
+
+    pub(super) fn start(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
+    ) {
+        let (rows, pool) = (pass.rows, pass.pool);
+        let [q, kv] = scratch.get([self.inputs[0], self.inputs[1]]);
+        pass.device.linear(x, rows, &self.kv_down, None, kv);
+        if let Some((weight, norm, [down, normed])) = &self.q_down {
+            let [down, normed, q] = scratch.get([*down, *normed, self.inputs[0]]);
+            pass.device.linear(x, rows, weight, None, down);
+            pass.device.rms_norm(down, rows, norm.view(), normed);
+            pass.device.linear(normed, rows, &self.q, None, q);
+        } else {
+            pass.device.linear(x, rows, &self.q, None, q);
+        }
+        let ([q, kv, absorbed], [o, lse, values]) = (scratch.get(self.inputs), kept.get(self.outputs));
+        pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
+        if !pass.is_local {
+            pass.device.absorb_queries(&self.latent, q, rows, absorbed);
+        }
+        // A local step sends no queries, but may send KV.
+        pass.send(self.pooled, absorbed);
+        let _attention = range(c"attention");
+        if pass.is_local {
+            pass.device.latent_attention(
+                &self.latent,
+                self.kv,
+                pool,
+                q,
+                rows,
+                LatentBuffers { absorbed, o, lse, values },
+            );
+        } else {
+            pass.device.attention(&self.latent.shape.absorbed(), None, self.kv, pool, absorbed, o, lse);
+        }
+    }
+
+    pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
+        let [o, lse, values] = kept.get(self.outputs);
+        pass.merge(self.pooled, o, lse);
+        if !pass.is_local {
+            pass.device.project_values(&self.latent, o, pass.rows, values);
+        }
+        self.outputs[2]
+    }
+}
+
+/// Derives [`Latent::absorb`] and [`Latent::project`] from [`Latent::expand`].
+fn split_heads(expand: &RawTensor<'_>, shape: &LatentShape) -> [OwnedTensor; 2] {
+    let LatentShape { rank, nope_dim, value_dim, .. } = *shape;
+    let (mut absorb, mut project) = (Vec::new(), Vec::new());
+    for head in dequantize(expand).chunks_exact((nope_dim + value_dim) * rank) {
+        let (keys, values) = head.split_at(nope_dim * rank);
+        absorb.extend((0..rank).flat_map(|column| keys[column..].iter().step_by(rank)));
+        project.extend_from_slice(values);
+    }
+    [OwnedTensor::dense(expand.dtype, nope_dim, &absorb), OwnedTensor::dense(expand.dtype, rank, &project)]
+}
