@@ -171,10 +171,11 @@ constexpr uint32_t QUANT_OUT_STORE_F32 = 2; // epilogue: store as f32
 constexpr uint32_t QUANT_INT4 = 0; // 4-bit integer weights
 constexpr uint32_t QUANT_INT8 = 1; // 8-bit integer weights
 constexpr uint32_t QUANT_LUT4 = 2; // 4-bit indices into a lookup table
+constexpr uint32_t QUANT_E4M3 = 4; // FP8 weights; only for experts
 
 // The format of quantized weights.
 struct QuantFormat {
-    uint32_t form;       // QUANT_INT4, QUANT_INT8 or QUANT_LUT4
+    uint32_t form;       // QUANT_INT4, QUANT_INT8, QUANT_LUT4 or QUANT_E4M3
     uint32_t halves;     // 1: quantization groups of 16 elements; 0: of 32
     uint32_t floats;     // 1: the lookup table holds 2 * value + 16 for the E2M1 (FP4) values
     uint32_t reserved;   // 0
@@ -364,7 +365,8 @@ struct Glu {
 // row in the experts' inputs and outputs.
 
 // Kernel `route`: selects each row's top-k experts (ties go to the lower index) and computes their routing weights.
-// `route_few`, for up to 32 rows and 128 experts, also does the work of `place`.
+// `route_few`, for up to 32 rows and 128 experts, also does the work of `place`. `route_grouped` selects among the
+// experts of each row's best groups.
 struct Route {
     const float *scores;     // [rows, experts]
     const float *bias;       // [experts], added to the scores; or null
@@ -381,7 +383,9 @@ struct Route {
     uint32_t logistic;       // 1: weights are the sigmoid of the scores; 0: their softmax over all experts
     uint32_t normalised;     // 1: the selected weights are renormalized to sum to 1
     float scale;             // multiplier of all routing weights
-    uint32_t reserved;       // 0
+    uint32_t groups;         // equal groups of consecutive experts, at most 32; 0 except for `route_grouped`
+    uint32_t chosen_groups;  // groups per row
+    uint32_t by_top_two;     // 1: a group's score is the sum of its two best experts'; 0: its best expert's
 };
 
 // Kernel `place`: sorts the picks, the (row, expert) pairs that routing selected, by expert.

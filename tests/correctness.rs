@@ -11,7 +11,7 @@ use distkv::device::cpu::{Math, reference};
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::{self, ModelFiles};
-use distkv::model::safetensors::{Naming, tensor_name};
+use distkv::model::safetensors::locate;
 use distkv::model::synth::{Scaling, synth_fp8_to};
 use distkv::node::transports::FabricChoice;
 use distkv::schedule::interface::SplitSteps;
@@ -96,7 +96,7 @@ fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
         let values = values.iter().map(|v| if tensor.scales.is_some() { bf16::from_f32(*v).to_f32() } else { *v });
         let bytes: Vec<u8> = values.flat_map(f32::to_le_bytes).collect();
         let shape = if rows == 1 { vec![cols] } else { vec![rows, cols] };
-        tensors.push((tensor_name(Naming::LLAMA, param), shape, bytes));
+        tensors.push((locate(&files.params, &files.config, param, rows).tensor, shape, bytes));
     }
     let views = tensors.iter().map(|(name, shape, bytes)| {
         (name, safetensors::tensor::TensorView::new(safetensors::Dtype::F32, shape.clone(), bytes).unwrap())
@@ -114,7 +114,8 @@ fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
 fn fp8_models_match_their_dequantized_copies() {
     let models = GoldenModel::all();
     let mut checked = 0;
-    for model in models.iter().filter(|m| ["llama-biases", "qwen2", "qwen3"].contains(&m.name.as_str())) {
+    let names = ["llama-biases", "qwen2", "qwen3", "deepseek-v3", "qwen3-next"];
+    for model in models.iter().filter(|m| names.contains(&m.name.as_str())) {
         for scaling in [Scaling::Tensor, Scaling::Channel, Scaling::Block] {
             let (dir, plain_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
             synth_fp8_to(dir.path(), &model.config, model.seed, scaling).unwrap();
@@ -132,7 +133,7 @@ fn fp8_models_match_their_dequantized_copies() {
             checked += 1;
         }
     }
-    assert_eq!(checked, 9, "goldens are missing");
+    assert_eq!(checked, 15, "goldens are missing");
 }
 
 #[test]

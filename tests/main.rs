@@ -2,6 +2,7 @@
 //!
 //! Run them with cargo-nextest, which gives each test its own process: some set environment variables.
 
+mod checkpoints;
 mod common;
 mod correctness;
 mod cuda_kernels;

@@ -9,11 +9,11 @@ constexpr uint32_t ROUTE_WARPS = 4;
 constexpr uint32_t PLACE_WARPS = 32;
 
 // Top-k routing, one warp per row. The lane that holds the row's nth expert calls `found(row, n, expert)`.
-template <uint32_t HELD, uint32_t WARPS, class Found>
+template <uint32_t HELD, uint32_t WARPS, bool GROUPED = false, class Found>
 __device__ __forceinline__ void route(const Route &p, Found found) {
     const uint32_t rows = begin_kernel(p.rows);
     for (uint32_t row = blockIdx.x * WARPS + threadIdx.x / 32; row < rows; row += gridDim.x * WARPS) {
-        select_experts<HELD>(p, row, [&](uint32_t n, uint32_t expert, float weight) {
+        select_experts<HELD, GROUPED>(p, row, [&](uint32_t n, uint32_t expert, float weight) {
             p.picked[uint64_t(row) * p.chosen + n] = expert;
             p.weights[uint64_t(row) * p.chosen + n] = weight;
             found(row, n, expert);
@@ -143,6 +143,9 @@ extern "C" __global__ void __launch_bounds__(32 * distkv::ROUTE_WARPS) route(con
     } else {
         distkv::route<512 / 32, distkv::ROUTE_WARPS>(p, found);
     }
+}
+extern "C" __global__ void __launch_bounds__(32 * distkv::ROUTE_WARPS) route_grouped(const __grid_constant__ distkv::Route p) {
+    distkv::route<512 / 32, distkv::ROUTE_WARPS, true>(p, [](uint32_t, uint32_t, uint32_t) {});
 }
 // Grid: one thread block. Also sorts the rows by expert, so the kernel `place` is not needed.
 extern "C" __global__ void __launch_bounds__(32 * distkv::FEW_ROWS, 1) route_few(const __grid_constant__ distkv::Route p) {

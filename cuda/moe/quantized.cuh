@@ -6,7 +6,11 @@
 //                               element i at bit 4 * (i / 2) + 16 * (i % 2)
 //   [4 or 8 words]              scale and offset as T, per strip or per half strip
 // A *strip* is the 32 elements that one thread dequantizes at a time.
+//
+// FP8 weights have two planes, whose words hold the first and the last 4 of those 8 elements as bytes. They need no
+// offset, so its place holds the rounding error of the scale, which would otherwise bias a whole block.
 #pragma once
+#include "driver/e4m3.cuh"
 #include "gemm/dequantize.cuh"
 
 namespace distkv {
@@ -16,7 +20,7 @@ constexpr uint32_t STRIP = 32;
 constexpr uint32_t QUANT_E2M1 = 3;
 
 template <class T, uint32_t FORM> struct Strip {
-    static constexpr uint32_t PLANES = FORM == QUANT_INT8 ? 2 : 1;
+    static constexpr uint32_t PLANES = FORM == QUANT_INT8 || FORM == QUANT_E4M3 ? 2 : 1;
     uint32_t words[4][PLANES], qparams[2];
 
     static __device__ __forceinline__ uint32_t chunk_bytes(const QuantFormat &coding) { return PLANES * 64 + (16 << coding.halves); }
@@ -43,6 +47,11 @@ template <class T, uint32_t FORM> struct Strip {
             return {dequant.of(a.x), dequant.of(a.y), dequant.of(b.x), dequant.of(b.y)};
         } else if constexpr (FORM == QUANT_E2M1) {
             return {dequant.of(e2m1<0>(codes)), dequant.of(e2m1<4>(codes)), dequant.of(e2m1<8>(codes)), dequant.of(e2m1<12>(codes))};
+        } else if constexpr (FORM == QUANT_E4M3) {
+            const auto scaled = [&](uint32_t pair) { return fma2<T>(pair, dequant.scale, mul2<T>(pair, dequant.offset)); };
+            const uint32_t last = words[word][1];
+            return {scaled(upcast_pair<T, 0, 1>(codes)), scaled(upcast_pair<T, 2, 3>(codes)), scaled(upcast_pair<T, 0, 1>(last)),
+                    scaled(upcast_pair<T, 2, 3>(last))};
         } else {
             return {dequant.at(words[word], 0), dequant.at(words[word], 4), dequant.at(words[word], 8), dequant.at(words[word], 12)};
         }
@@ -64,6 +73,8 @@ template <class T, class F> __device__ __forceinline__ void with_strip(const Qua
         f(Strip<T, QUANT_INT4>());
     } else if (coding.form == QUANT_INT8) {
         f(Strip<T, QUANT_INT8>());
+    } else if (coding.form == QUANT_E4M3) {
+        f(Strip<T, QUANT_E4M3>());
     } else if (coding.floats != 0) {
         f(Strip<T, QUANT_E2M1>());
     } else {

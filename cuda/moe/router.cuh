@@ -4,10 +4,43 @@
 
 namespace distkv {
 
+// Returns the bit mask of a row's best expert groups; ties go to the lower index. `probability` is laid out like the
+// scores in `select_experts`. Lane g ranks group g.
+template <uint32_t HELD> __device__ __forceinline__ uint32_t select_groups(const Route &p, const float (&probability)[HELD]) {
+    const uint32_t lane = threadIdx.x % 32, ones = ~0u, size = p.experts / p.groups;
+    float corrected[HELD], own = 0.0f;
+#pragma unroll
+    for (uint32_t i = 0; i < HELD; i++) {
+        corrected[i] = probability[i] + (p.correction != nullptr ? p.correction[min(i * 32 + lane, p.experts - 1)] : 0.0f);
+    }
+#pragma unroll 1
+    for (uint32_t group = 0; group < p.groups; group++) {
+        float first = -INFINITY, second = -INFINITY;
+#pragma unroll
+        for (uint32_t i = 0; i < HELD; i++) {
+            const float value = i * 32 + lane - group * size < size ? corrected[i] : -INFINITY;
+            second = fmaxf(second, fminf(first, value)), first = fmaxf(first, value);
+        }
+#pragma unroll
+        for (uint32_t step = 16; step > 0; step /= 2) {
+            const float other_first = __shfl_xor_sync(ones, first, step), other_second = __shfl_xor_sync(ones, second, step);
+            second = fmaxf(fmaxf(second, other_second), fminf(first, other_first)), first = fmaxf(first, other_first);
+        }
+        own = lane != group ? own : p.by_top_two != 0 ? first + second : first;
+    }
+    uint32_t rank = 0;
+#pragma unroll 1
+    for (uint32_t group = 0; group < p.groups; group++) {
+        const float other = __shfl_sync(ones, own, group);
+        rank += other > own || (other == own && group < lane);
+    }
+    return __ballot_sync(ones, lane < p.groups && rank < p.chosen_groups);
+}
+
 // Selects a row's experts with one warp. P is `Route` or `MoeGemv`. Lane l holds the scores of experts l, l + 32, and
 // so on, at most HELD. Each selected expert is reported by one lane as `found(n, expert, weight)`, where n is its rank
-// by expert index.
-template <uint32_t HELD, class P, class Found>
+// by expert index. GROUPED limits the selection to the best groups, and needs a `Route`.
+template <uint32_t HELD, bool GROUPED = false, class P, class Found>
 __device__ __forceinline__ void select_experts(const P &p, uint32_t row, Found found) {
     const uint32_t lane = threadIdx.x % 32, ones = ~0u;
     // `score` gives the routing weight; `rank_score` decides the selection.
@@ -57,6 +90,14 @@ __device__ __forceinline__ void select_experts(const P &p, uint32_t row, Found f
     for (uint32_t i = 0; i < HELD; i++) {
         const uint32_t bits = __float_as_uint(rank_score[i] == rank_score[i] ? rank_score[i] + 0.0f : -INFINITY);
         order[i] = i * 32 + lane < p.experts ? bits ^ (bits >> 31 != 0 ? ones : 0x80000000) : 0;
+    }
+    if constexpr (GROUPED) {
+        const uint32_t allowed = select_groups(p, score), size = p.experts / p.groups;
+#pragma unroll
+        for (uint32_t i = 0; i < HELD; i++) {
+            // 1 ranks below every score, while 0 would mark the expert as selected.
+            order[i] = order[i] != 0 && (allowed >> (i * 32 + lane) / size & 1) == 0 ? 1 : order[i];
+        }
     }
     uint32_t picked = 0; // lane n holds the nth selected expert
 #pragma unroll 1

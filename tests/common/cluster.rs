@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use distkv::cache::disk::DiskConfig;
 use distkv::device::cpu::Math;
 use distkv::device::cuda::LendingOptions;
 use distkv::device::tensor::DType;
@@ -92,6 +93,8 @@ pub struct Setup {
     pub device_lends: bool,
     /// KV capacity in tokens of node 0's host tier.
     pub host_tier: usize,
+    /// Node 0's disk cache.
+    pub disk: Option<DiskConfig>,
 }
 
 impl Setup {
@@ -116,6 +119,7 @@ impl Setup {
             whole_device: false,
             device_lends: false,
             host_tier: 0,
+            disk: None,
         }
     }
 
@@ -205,7 +209,7 @@ impl Setup {
         let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0] + local_tokens)), tap);
         let name = config.cluster.clone();
         let node = engine(
-            &NodeConfig { join, ..config.clone() },
+            &NodeConfig { join, disk: self.disk.clone(), ..config.clone() },
             ModelParts { host_kv_bytes: bytes(self.host_tier), ..parts },
         )?;
         let cluster = Cluster { name, node, lenders, logits };

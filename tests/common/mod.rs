@@ -8,3 +8,4 @@ pub mod hca_path;
 pub mod server;
 #[allow(dead_code)] // one field is read by the GPU checks only
 pub mod smollm2;
+pub mod tiers;

@@ -1,5 +1,6 @@
 //! DistAttention end to end: a cluster produces the same completions as one large node.
 
+mod families;
 mod halves;
 mod helpers;
 mod host_tier;

@@ -2,13 +2,13 @@
 
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
-use distkv::kv::table::BlockRef;
 use distkv::kv::tiers::CacheStats;
 use distkv::model::load::ModelFiles;
 use distkv::node::transports::FabricChoice;
 
-use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
+use crate::common::cluster::{Setup, prompt, tokens};
 use crate::common::golden::GoldenModel;
+use crate::common::tiers::Tier;
 
 /// Between them, they pack narrow full-attention layers and narrow window layers, share KV, and have attention sinks.
 const MODELS: [&str; 4] = ["gemma3", "gemma4-moe", "gemma4-e", "gpt-oss"];
@@ -23,15 +23,16 @@ fn for_each_model(check: impl Fn(&str, &ModelFiles)) {
     }
 }
 
-/// Runs a first turn of `length` tokens, then `between`, then a second turn. Checks that turn's logits against a node
-/// without cached blocks, and returns its cache hits.
-fn second_turn(files: &ModelFiles, setup: Setup, length: usize, between: impl Fn(&Cluster)) -> CacheStats {
-    let cluster = setup.start(files);
+/// Runs a first turn of `length` tokens, then a second turn with its prefix in `tier`. Checks that turn's logits against
+/// a node without cached blocks, and returns its cache hits.
+fn second_turn(files: &ModelFiles, setup: Setup, length: usize, tier: Tier) -> CacheStats {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = tier.add_to(setup, dir.path()).start(files);
     let mut history = prompt(1, length);
     history.extend(tokens(cluster.submit(history.clone(), 30, false)));
     history.extend(prompt(2, 20));
     cluster.assert_all_returned();
-    between(&cluster);
+    tier.demote(&cluster);
     cluster.logits.lock().unwrap().clear();
     let found = tokens(cluster.submit(history.clone(), 30, false));
     cluster.assert_all_returned();
@@ -46,17 +47,10 @@ fn second_turn(files: &ModelFiles, setup: Setup, length: usize, between: impl Fn
     stats.cache
 }
 
-/// Waits until the main pool has been written back, and empties it.
-fn evict(cluster: &Cluster) {
-    let pool = cluster.node.pool().unwrap();
-    until("write-back", || pool.cache().spare() == pool.blocks() as usize);
-    pool.cache().clear();
-}
-
 #[test]
 fn a_follow_up_continues_from_the_local_pool() {
     for_each_model(|name, files| {
-        let hits = second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]), 400, |_| {});
+        let hits = second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]), 400, Tier::Local);
         assert_eq!(hits.local.tokens, 416, "{name}");
     });
 }
@@ -64,8 +58,7 @@ fn a_follow_up_continues_from_the_local_pool() {
 #[test]
 fn a_follow_up_loads_its_window_from_the_host_tier() {
     for_each_model(|name, files| {
-        let setup = Setup { host_tier: 16384, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]) };
-        let hits = second_turn(files, setup, 400, evict);
+        let hits = second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]), 400, Tier::Host);
         assert_eq!((hits.host.tokens, hits.host.operations), (416, 2), "{name}");
     });
 }
@@ -73,27 +66,15 @@ fn a_follow_up_loads_its_window_from_the_host_tier() {
 #[test]
 fn a_follow_up_pins_full_attention_blocks_at_a_creditor() {
     for_each_model(|name, files| {
-        let hits = second_turn(files, Setup::new(FabricChoice::Tcp, KvDtype::F32, &[384, 1024]), 600, |_| {});
+        let hits = second_turn(files, Setup::new(FabricChoice::Tcp, KvDtype::F32, &[384]), 600, Tier::Creditor);
         assert!(hits.pinned.tokens >= 600 - 384, "{name}: {hits:?}");
     });
 }
 
 #[test]
 fn a_follow_up_fetches_its_window_from_a_peer() {
-    let written_to_lender = |cluster: &Cluster| {
-        evict(cluster);
-        let lender = &cluster.lenders[0];
-        let pool = lender.lent_pool().unwrap();
-        until("the lender to store the blocks", || pool.table().counts().used == 0);
-        let block = |index| Some(BlockRef { index, generation: pool.table().entry(index)?.generation });
-        for name in (0..pool.blocks()).filter_map(|index| pool.cache().name_of(block(index)?)) {
-            let hints = || cluster.node.directory().read().holders(name.segment);
-            until("hints", || hints().iter().any(|hint| hint.instance == lender.instance()));
-        }
-    };
     for_each_model(|name, files| {
-        let hits =
-            second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512, 16384]), 400, written_to_lender);
+        let hits = second_turn(files, Setup::new(FabricChoice::Shm, KvDtype::F32, &[512]), 400, Tier::Peer);
         assert!(hits.local.tokens == 0 && hits.peer.operations > 0, "{name}: {hits:?}");
     });
 }

@@ -16,6 +16,8 @@ mod golden;
 #[allow(dead_code)] // the integration tests use the rest
 #[path = "../common/smollm2.rs"]
 mod smollm2;
+#[path = "../common/tiers.rs"]
+mod tiers;
 
 mod busy;
 mod circle;
@@ -97,6 +99,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("borrowed", goldens::cpu_creditors),
     ("lent", goldens::gpu_creditors),
     ("tier", goldens::host_tier),
+    ("prefix_hits", goldens::prefix_hits),
     ("copies", copies::copies),
     ("overlap", overlap::overlap),
     ("halves", halves::halves),

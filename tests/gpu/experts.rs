@@ -1,9 +1,9 @@
 //! Mixture-of-experts layers on the GPU against the CPU device.
 
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
-use distkv::device::cuda::Element;
-use distkv::device::experts::{Expert, Experts, Gating, Routing};
-use distkv::device::tensor::{DType, RawTensor};
+use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
+use distkv::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing};
+use distkv::device::tensor::{DType, RawTensor, Scales};
 use distkv::device::{Norm, Pass, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvShape};
@@ -14,12 +14,13 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{ROPE, TestDevice, gpu, noise, relative_error};
+use crate::kernels::{ROPE, TestDevice, noise, ordinal, relative_error};
 
 const MAX_ROWS: usize = 400;
 
 /// Types of the gate, up and down projections that cover every quantized layout. In the last, gate and up differ.
-const MIXES: [[DType; 3]; 4] = [
+const MIXES: [[DType; 3]; 5] = [
+    [DType::F8E4m3; 3],
     [DType::Q4K, DType::Q4K, DType::Q6K],
     [DType::Mxfp4, DType::Mxfp4, DType::Nvfp4],
     [DType::Iq4Xs, DType::Iq4Xs, DType::Q3K],
@@ -42,6 +43,30 @@ struct Case {
 
 fn checked<T>(result: distkv::device::Result<T>) -> Result<T, String> {
     result.map_err(|e| e.to_string())
+}
+
+/// Loads one random `[rows, cols]` tensor of each of `types` as an expert's matrix.
+fn quantized<D: TestDevice>(
+    device: &mut D,
+    random: &mut ChaCha8Rng,
+    (rows, cols): (usize, usize),
+    types: &[DType],
+) -> Result<D::Matrix, String> {
+    const FP8_BLOCK: (usize, usize) = (48, 128);
+    let mut tensor = |dtype: DType| match TYPES.into_iter().find(|(known, _)| *known == dtype) {
+        Some(layout) => (dtype, random_blocks(random, layout, rows * cols, 1.0), None),
+        None => {
+            let bytes = noise(random, rows * cols, 100.0).into_iter().map(distkv::e4m3::from_f32).collect();
+            let count = rows.div_ceil(FP8_BLOCK.0) * cols.div_ceil(FP8_BLOCK.1);
+            (dtype, bytes, Some((0..count).map(|_| random.random_range(2e-4..2e-3)).collect::<Vec<f32>>()))
+        }
+    };
+    let parts: Vec<_> = types.iter().map(|dtype| tensor(*dtype)).collect();
+    let raw = parts.iter().map(|(dtype, bytes, scales)| {
+        let scales = scales.as_deref().map(|values| Scales { block: FP8_BLOCK, values });
+        RawTensor { dtype: *dtype, rows, cols, bytes, stored: None, scales }
+    });
+    checked(device.load_expert(0, &raw.collect::<Vec<_>>()))
 }
 
 impl Case {
@@ -92,22 +117,9 @@ impl Case {
                 pairs.push((matrix(device, 2 * ffn, hidden)?, matrix(device, hidden, ffn)?));
             }
         }
-        let mut quantized = |device: &mut D, rows: usize, cols: usize, types: &[DType]| {
-            let types = types.iter().flat_map(|dtype| TYPES.into_iter().find(|(known, _)| known == dtype));
-            let parts: Vec<_> =
-                types.map(|layout| (layout.0, random_blocks(&mut random, layout, rows * cols, 1.0))).collect();
-            let raw = parts.iter().map(|(dtype, bytes)| RawTensor {
-                dtype: *dtype,
-                rows,
-                cols,
-                bytes,
-                stored: None,
-                scales: None,
-            });
-            checked(device.load_expert(0, &raw.collect::<Vec<_>>()))
-        };
         for types in self.quantized.iter().cycle().take(self.experts) {
-            pairs.push((quantized(device, ffn, hidden, &types[..2])?, quantized(device, hidden, ffn, &types[2..])?));
+            let gate_up = quantized(device, &mut random, (ffn, hidden), &types[..2])?;
+            pairs.push((gate_up, quantized(device, &mut random, (hidden, ffn), &types[2..])?));
         }
         let mut random_vector = |device: &mut D, len: usize| {
             let values = noise(&mut random, len, 0.5);
@@ -177,6 +189,20 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let case = Case { quantized: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
         cases.push((case, [Element::Bf16, Element::F16][i % 2]));
     }
+    // FP8 rows that end inside a strip.
+    let any = Case::random(&mut random, 1);
+    let routing = Routing { chosen: 2, ..any.routing };
+    let case = Case { quantized: Some(MIXES[0]), rows: 7, hidden: 200, ffn: 72, experts: 5, routing, ..any };
+    cases.push((case, Element::Bf16));
+    // The routing of DeepSeek V2, whose groups straddle the lanes of a warp, and of V3.
+    for (rows, experts, count, is_v3) in [(5, 160, 8, false), (4, 256, 8, true), (33, 12, 4, true), (130, 8, 4, false)]
+    {
+        let groups = Some(ExpertGroups { count, chosen: count / 2, by_top_two: is_v3 });
+        let routing = Routing { chosen: 3, logistic: is_v3, normalised: is_v3, scale: 2.5, groups };
+        let any = Case::random(&mut random, rows as u64);
+        let case = Case { quantized: None, rows, hidden: 64, ffn: 32, experts, biased: is_v3, routing, ..any };
+        cases.push((case, Element::Bf16));
+    }
     if settings.is_short() {
         cases.retain(|(case, _)| case.rows * case.experts * case.hidden <= 70_000);
     }
@@ -186,7 +212,8 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let mut cpu = checked(CpuDevice::new(options))?;
         let want = case.run(&mut cpu, &host)?;
         // Use a fresh device: its choice of kernels depends on all weights that it has loaded.
-        let mut device = gpu(settings, element)?;
+        let options = CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256);
+        let mut device = checked(CudaDevice::new(CudaOptions { experimental_kernels: true, ..options }))?;
         let dtype = if element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
         let gpu_pool = checked(device.pool(KvShape { dtype, ..kv }, 1))?;
         let error = relative_error(&case.run(&mut device, &gpu_pool)?, &want);

@@ -13,6 +13,7 @@ use crate::cluster::{Cluster, Setup, prompt, tokens};
 use crate::models::{Format, Model};
 use crate::reference::{Completion, Margins, Pending, Reference, greedy};
 use crate::smollm2::{self, Greedy};
+use crate::tiers::Tier;
 use crate::{Settings, layers, text};
 
 const PROMPT_TOKENS: usize = 77;
@@ -127,6 +128,34 @@ pub fn gpu_creditors(settings: &Settings) -> Result<String, String> {
 
 pub fn host_tier(settings: &Settings) -> Result<String, String> {
     end_to_end(settings, &Model::selected(settings), Format::BF16, Placement::HostTier)
+}
+
+/// A second turn matches the reference after a prefix hit in each tier.
+pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
+    let mut passed = Vec::new();
+    for model in Model::selected(settings) {
+        let checkpoint = model.write_conditioned(Format::BF16)?;
+        let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
+        for tier in Tier::ALL {
+            let dir = tempfile::tempdir().map_err(text)?;
+            let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 }];
+            let setup = Setup { tokens, taps: false, ..Placement::Local.setup(settings, Format::BF16) };
+            let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
+            let mut history = prompt(model.seed, PROMPT_TOKENS);
+            history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);
+            cluster.assert_all_returned();
+            tier.demote(&cluster);
+            reference.compare(&Pending::submit(&cluster.node, greedy(history, 4))?.finish()?)?;
+            cluster.assert_all_returned();
+            let stats = cluster.node.stats().cache;
+            cluster.stop();
+            if tier.hits(&stats) == 0 {
+                return Err(format!("{}: no hit in {tier:?}: {stats:?}", model.name));
+            }
+        }
+        passed.push(reference.verdict().map_err(|error| format!("{}: {error}", model.name))?);
+    }
+    Ok(passed.into_iter().reduce(Margins::merge).expect("a model is selected").to_string())
 }
 
 pub fn fp8_kv(settings: &Settings) -> Result<String, String> {

@@ -137,7 +137,7 @@ impl Model {
 pub fn condition(files: &mut ModelFiles) {
     let config = &mut files.config;
     if let Some(mixture) = &mut config.mixture {
-        mixture.routing.chosen = mixture.experts;
+        (mixture.routing.chosen, mixture.routing.groups) = (mixture.experts, None);
     }
     // The variance of an element of Q or K; see `distkv::model::synth`.
     let variance = match files.weights.get(Param::Layer(0, LayerParam::QNorm)) {

@@ -43,6 +43,11 @@ const MULTIMODAL: &[(&str, &str)] = &[
     ("kimi_k25", "KimiK25ForConditionalGeneration"),
 ];
 
+/// Every supported `model_type`, with its class.
+pub fn supported() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    ALL.iter().flat_map(|family| family.names).chain(MULTIMODAL)
+}
+
 /// Returns the family and, for a multimodal model, its `text_config`.
 pub fn read<'a>(root: &Fields<'a>) -> Result<(&'static Description, Option<Fields<'a>>)> {
     let class = architecture(root)?;
@@ -72,8 +77,7 @@ fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<&'static Descripti
     type Pick = fn(&(&'static str, &'static str)) -> &'static str;
     let find = |field: &str, given: &str, name: &str, pick: Pick| {
         ALL.iter().find(|family| family.names.iter().any(|names| pick(names) == name)).ok_or_else(|| {
-            let mut supported: Vec<_> =
-                ALL.iter().flat_map(|family| family.names).chain(MULTIMODAL).map(pick).collect();
+            let mut supported: Vec<_> = supported().map(pick).collect();
             supported.dedup();
             fields.error(field, format!("\"{given}\" is not supported; supported: {}", supported.join(", ")))
         })

@@ -7,6 +7,7 @@ mod quantization;
 mod reader;
 mod rope;
 
+pub use family::supported;
 use serde_json::Value;
 
 use crate::model::config::ModelConfig;

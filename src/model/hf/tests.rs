@@ -200,6 +200,35 @@ fn config_errors_name_the_field_and_value() {
 }
 
 #[test]
+fn hybrid_and_latent_configs_that_would_compute_something_else_are_refused() {
+    let hybrid = json!({
+        "linear_num_key_heads": 2, "linear_num_value_heads": 4, "linear_key_head_dim": 16, "linear_value_head_dim": 16,
+        "linear_conv_kernel_dim": 4
+    });
+    let latent = json!({
+        "kv_lora_rank": 32, "qk_rope_head_dim": 16, "qk_nope_head_dim": 16, "v_head_dim": 16, "n_routed_experts": 16,
+        "num_experts_per_tok": 2, "moe_intermediate_size": 32
+    });
+    for (kind, base, field, value) in [
+        ("qwen3_5_text", &hybrid, "linear_num_key_heads", json!(3)),
+        ("qwen3_5_text", &hybrid, "attn_output_gate", json!(false)),
+        ("qwen3_5_text", &hybrid, "output_gate_type", json!("sigmoid")),
+        ("qwen3_5_text", &hybrid, "layer_types", json!(vec!["linear_attention"; 4])),
+        ("deepseek_v2", &latent, "norm_topk_prob", json!(true)),
+        ("deepseek_v2", &latent, "kv_lora_rank", json!(33)),
+        ("deepseek_v3", &latent, "scoring_func", json!("softmax")),
+        ("deepseek_v3", &latent, "n_group", json!(5)),
+        ("deepseek_v3", &latent, "attention_bias", json!(true)),
+    ] {
+        let mut config = config(kind, base.clone());
+        parse(&config, None).unwrap();
+        config[field] = value;
+        let error = parse(&config, None).err().unwrap_or_else(|| panic!("{kind} accepts {field}")).to_string();
+        assert!(error.contains(field), "{error}");
+    }
+}
+
+#[test]
 fn irrelevant_fields_are_ignored() {
     read(
         "llama",

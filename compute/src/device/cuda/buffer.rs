@@ -108,7 +108,14 @@ pub(super) enum Layout {
     /// See `cuda/gemm/quantized.cuh`.
     Quantized(QuantParams),
     /// See `cuda/moe/quantized.cuh`.
-    QuantizedExpert(CodeFormat),
+    QuantizedExpert(ExpertFormat),
+}
+
+/// The type of an expert's weights, if it is not the compute dtype.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpertFormat {
+    Codes(CodeFormat),
+    Fp8,
 }
 
 /// A linear layer's weights `[outs, ins]`: in the compute dtype, FP8, or quantized.
@@ -140,7 +147,7 @@ impl Matrix {
     }
 
     /// The quantization format, if the weights are a quantized expert's.
-    pub(super) fn expert_format(&self) -> Option<CodeFormat> {
+    pub(super) fn expert_format(&self) -> Option<ExpertFormat> {
         if let Layout::QuantizedExpert(form) = self.layout { Some(form) } else { None }
     }
 

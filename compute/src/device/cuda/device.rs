@@ -74,7 +74,7 @@ impl Storage for CudaDevice {
 
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
-        if layer.routing.groups.is_some() {
+        if layer.routing.groups.is_some() && !self.options.experimental_kernels {
             return Err(no_kernel("group-limited routing"));
         }
         self.moe.reserve(&self.stream, rows, layer)

@@ -40,6 +40,7 @@ pub struct CudaOptions {
     /// override it to cover both paths.
     pub fenced_below: u64,
     pub lending: LendingOptions,
+    pub experimental_kernels: bool,
 }
 
 impl CudaOptions {
@@ -56,6 +57,7 @@ impl CudaOptions {
             batch_invariant: false,
             fenced_below: FENCED_BELOW,
             lending: LendingOptions::default(),
+            experimental_kernels: false,
         }
     }
 

@@ -10,7 +10,7 @@ use super::job::{Epilogue, LinearOp};
 use super::repack::{pack_expert, pack_matrix};
 use crate::device::cpu::affine::{self, CodeFormat, RUN};
 use crate::device::cuda::api;
-use crate::device::cuda::buffer::{Buffer, Layout, Matrix, Vector};
+use crate::device::cuda::buffer::{Buffer, ExpertFormat, Layout, Matrix, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned, Placement};
 use crate::device::cuda::driver::{Context, Stream};
@@ -50,6 +50,14 @@ pub fn coding(element: Element, form: CodeFormat) -> api::QuantFormat {
         reserved: 0,
         table: bytemuck::cast(table),
         numbers: bytemuck::cast(numbers),
+    }
+}
+
+/// Like [`coding`], for an expert's weights.
+pub fn expert_coding(element: Element, format: ExpertFormat) -> api::QuantFormat {
+    match format {
+        ExpertFormat::Codes(form) => coding(element, form),
+        ExpertFormat::Fp8 => api::QuantFormat { form: api::QUANT_E4M3, ..bytemuck::Zeroable::zeroed() },
     }
 }
 
@@ -115,6 +123,7 @@ impl QuantizedLinear {
     /// Loads an expert's matrix, which is never dequantized as a whole.
     pub fn load_expert(&mut self, place: Placement, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let outs = check(parts)?;
+        parts.iter().try_for_each(crate::device::fp8::check)?;
         let Some((words, form)) = pack_expert(parts, self.element) else { return Err(non_finite_error(&parts[0])) };
         Ok(Matrix::new(
             Arc::new(self.upload(place, stream, &words)?),

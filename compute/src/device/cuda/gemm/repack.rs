@@ -4,11 +4,14 @@ use half::f16;
 use rayon::prelude::*;
 
 use crate::device::cpu::affine::{self, CodeFormat, RUN, Terms};
+use crate::device::cuda::buffer::ExpertFormat;
 use crate::device::cuda::element::Element;
 use crate::device::tensor::{DType, RawTensor};
 
 /// Input features per chunk; rows are padded to whole chunks.
 const CHUNK: usize = 128;
+/// Input features that one thread of an MoE kernel dequantizes with one scale.
+const STRIP: usize = 32;
 /// Output features whose scales TMA loads together.
 pub const FEATURES: usize = 16;
 /// Scales and offsets are normalized to at most this (f16's limit is 65504), so that small ones keep their precision.
@@ -47,7 +50,10 @@ impl Packing {
 }
 
 /// Packs an expert's stacked tensors as one matrix; `None` if a scale or offset is not finite in the compute dtype.
-pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, CodeFormat)> {
+pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32>, ExpertFormat)> {
+    if parts.iter().all(is_fp8_expert) {
+        return Some((pack_fp8_expert(parts, element)?, ExpertFormat::Fp8));
+    }
     let (packing, codes, terms) = pack_parts(parts, true)?;
     let (mut words, mut all_finite) = (Vec::with_capacity(codes.len() + terms.len()), true);
     let infinite = element.downcast(f32::INFINITY);
@@ -61,7 +67,46 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
         words.extend_from_slice(codes);
         words.extend(terms.iter().map(|terms| downcast(terms.scale) | downcast(terms.offset) << 16));
     }
-    all_finite.then_some((words, packing.form))
+    all_finite.then_some((words, ExpertFormat::Codes(packing.form)))
+}
+
+/// True if `part` is FP8 and no strip spans two scales.
+pub fn is_fp8_expert(part: &RawTensor<'_>) -> bool {
+    let whole_strips = |block: usize| block.is_multiple_of(STRIP) || block >= part.cols;
+    part.dtype == DType::F8E4m3 && part.scales.is_some_and(|scales| whole_strips(scales.block.1))
+}
+
+fn pack_fp8_expert(parts: &[RawTensor<'_>], element: Element) -> Option<Vec<u32>> {
+    const PLANE: usize = CHUNK / 8;
+    const CHUNK_WORDS: usize = 2 * PLANE + CHUNK / STRIP;
+    let row_words = parts[0].cols.div_ceil(CHUNK) * CHUNK_WORDS;
+    let mut words = vec![0; parts.iter().map(|part| part.rows).sum::<usize>() * row_words];
+    let mut rest = &mut words[..];
+    for part in parts {
+        let scales = part.scales?;
+        // 448 is the largest FP8 value.
+        if !scales.values.iter().all(|scale| element.upcast(element.downcast(scale * 448.0)).is_finite()) {
+            return None;
+        }
+        let own = rest.split_off_mut(..part.rows * row_words)?;
+        own.par_chunks_mut(row_words).zip(part.bytes.par_chunks(part.cols)).enumerate().for_each(
+            |(row, (to, from))| {
+                for (i, bytes) in from.chunks(STRIP).enumerate() {
+                    let (chunk, strip) = (&mut to[i * STRIP / CHUNK * CHUNK_WORDS..], i % (CHUNK / STRIP));
+                    let mut padded = [0; STRIP];
+                    padded[..bytes.len()].copy_from_slice(bytes);
+                    for (j, four) in padded.as_chunks::<4>().0.iter().enumerate() {
+                        chunk[j % 2 * PLANE + strip * 4 + j / 2] = u32::from_le_bytes(*four);
+                    }
+                    let scale = scales.row(row, part.cols)[i * STRIP / scales.block.1];
+                    let rounded = element.downcast(scale);
+                    let error = element.downcast(scale - element.upcast(rounded));
+                    chunk[2 * PLANE + strip] = u32::from(rounded) | u32::from(error) << 16;
+                }
+            },
+        );
+    }
+    Some(words)
 }
 
 /// The quantized weights, scales and offsets of all tensors, concatenated, in a format that can represent each.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::fp8;
 use super::load::{self, Loader};
 use super::quantized::QuantizedLinear;
+use super::repack::is_fp8_expert;
 use crate::device::cuda::CudaDevice;
 use crate::device::cuda::buffer::Layout;
 use crate::device::cuda::buffer::{Matrix, Vector};
@@ -28,8 +29,8 @@ impl CudaDevice {
 
     /// See [`Storage::load_expert`].
     pub(crate) fn expert(&mut self, placement: Placement, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        width(parts)?;
-        if QuantizedLinear::is_quantized(parts) {
+        let stays_fp8 = width(parts)? > 0 && self.options.experimental_kernels && parts.iter().all(is_fp8_expert);
+        if stays_fp8 || QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
             return self.linears.quantized().load_expert(placement, &self.stream, parts);
         }

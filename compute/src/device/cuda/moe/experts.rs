@@ -8,22 +8,23 @@ use std::sync::Arc;
 
 use super::gemm_sm90::Sm90GroupedGemm;
 use super::gemv::{self, MoeGemv, MoeOp};
-use crate::device::cpu::affine::CodeFormat;
 use crate::device::cuda::api;
-use crate::device::cuda::buffer::{Buffer, Matrix, Vector};
+use crate::device::cuda::buffer::{Buffer, ExpertFormat, Matrix, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::gemm::job::{Epilogue, LinearOp};
 use crate::device::cuda::gemm::linear::Linears;
-use crate::device::cuda::gemm::quantized::coding;
+use crate::device::cuda::gemm::quantized::expert_coding;
 use crate::device::cuda::options::CudaOptions;
 use crate::device::experts::{Expert, Experts};
 use crate::device::{DeviceError, Result};
 
 /// Maximum experts per layer and per token (`cuda/moe/dispatch.cu`).
 const MAX_EXPERTS: (usize, usize) = (512, 32);
+/// Maximum expert groups of the `route_grouped` kernel.
+const MAX_GROUPS: usize = 32;
 /// Threads per thread block of the `place` kernel.
 const PLACE_THREADS: u32 = 1024;
 /// Maximum rows and experts of the single-block routing kernel `route_few`.
@@ -40,7 +41,7 @@ pub struct ExpertWeights {
     /// Bytes per output feature.
     pub feature_bytes: usize,
     /// The quantization format, if any.
-    pub form: Option<CodeFormat>,
+    pub form: Option<ExpertFormat>,
     /// `form` as the kernels receive it.
     pub coding: api::QuantFormat,
 }
@@ -93,6 +94,7 @@ pub struct Moe {
     element: Element,
     route: Kernel,
     route_few: Kernel,
+    route_grouped: Kernel,
     place: Kernel,
     gemv: MoeGemv,
     /// Every batch size uses the grouped GEMM.
@@ -114,6 +116,7 @@ impl Moe {
             element,
             route: kernels.plain("route", 0)?,
             route_few: kernels.plain("route_few", 0)?,
+            route_grouped: kernels.plain("route_grouped", 0)?,
             place: kernels.plain("place", 0)?,
             gemv: MoeGemv::new(context, kernels, stream)?,
             batch_invariant,
@@ -136,6 +139,9 @@ impl Moe {
                 "CUDA: the model has {experts} experts with {top_k} per token; the limits are {} and {}",
                 MAX_EXPERTS.0, MAX_EXPERTS.1
             )));
+        }
+        if layer.routing.groups.is_some_and(|groups| groups.count > MAX_GROUPS) {
+            return Err(DeviceError::Unsupported(format!("CUDA: the model has more than {MAX_GROUPS} expert groups")));
         }
         if !gate_up.ins().is_multiple_of(8) || !down.ins().is_multiple_of(8) {
             return Err(DeviceError::Unsupported("CUDA: expert dimensions must be multiples of 8".into()));
@@ -208,7 +214,7 @@ impl Moe {
             maps: maps.map(|maps| self.upload(stream, bytemuck::cast_slice(&maps))).transpose()?,
             feature_bytes,
             form,
-            coding: form.map_or_else(bytemuck::Zeroable::zeroed, |form| coding(self.element, form)),
+            coding: form.map_or_else(bytemuck::Zeroable::zeroed, |form| expert_coding(self.element, form)),
         })
     }
 
@@ -271,7 +277,9 @@ impl Moe {
             logistic: layer.routing.logistic.into(),
             normalised: layer.routing.normalised.into(),
             scale: layer.routing.scale,
-            reserved: 0,
+            groups: layer.routing.groups.map_or(0, |groups| groups.count as u32),
+            chosen_groups: layer.routing.groups.map_or(0, |groups| groups.chosen as u32),
+            by_top_two: layer.routing.groups.is_some_and(|groups| groups.by_top_two).into(),
         };
         let LayerWeights { gate_up, down } = addresses;
         let work =
@@ -320,8 +328,8 @@ impl Moe {
 
     /// Selects each row's experts and sorts the (row, expert) assignments by expert.
     fn route_and_sort(&self, stream: &Stream, route: &api::Route, rows: usize) -> Result<()> {
-        let experts = route.experts as usize;
-        if !self.batch_invariant && rows <= FUSED_ROUTE_LIMITS.0 && experts <= FUSED_ROUTE_LIMITS.1 {
+        let (experts, is_grouped) = (route.experts as usize, route.groups > 0);
+        if !self.batch_invariant && !is_grouped && rows <= FUSED_ROUTE_LIMITS.0 && experts <= FUSED_ROUTE_LIMITS.1 {
             // SAFETY: the scratch buffers hold `rows` rows and their expert assignments, as checked; `first` has
             // `experts + 1` entries.
             return unsafe { self.route_few.launch_pdl(stream, Grid::new(1, PLACE_THREADS), route) };
@@ -335,9 +343,10 @@ impl Moe {
             experts: route.experts,
             chosen: route.chosen,
         };
+        let kernel = if is_grouped { &self.route_grouped } else { &self.route };
         // SAFETY: as above.
         unsafe {
-            self.route.launch_pdl(stream, Grid::new(rows.div_ceil(4), 128), route)?;
+            kernel.launch_pdl(stream, Grid::new(rows.div_ceil(4), 128), route)?;
             self.place.launch_pdl(stream, Grid::new(experts, PLACE_THREADS), &placed)
         }
     }

@@ -167,6 +167,7 @@ impl MoeGemv {
         let supported = op.rows <= api::MOE_FUSED_MAX_ROWS as usize
             && op.assignments() <= api::MOE_FUSED_MAX_PICKS as usize
             && op.route.experts <= api::MOE_FUSED_MAX_EXPERTS
+            && op.route.groups == 0
             && op.activated.cols() <= op.x.cols() // many small `down` tiles would each stall a thread block
             && op.gate_up.form.is_some() == op.down.form.is_some();
         let Some(fused) = self.fused.as_ref().filter(|_| supported) else { return Ok(false) };

@@ -1,0 +1,125 @@
+//! Checkpoints that store a golden model in another way: with KV cache scales, or with stacked experts.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use distkv::device::tensor::DType;
+use distkv::kv::rblock::KvDtype;
+use distkv::model::kv_scales;
+use distkv::model::load::{self, ModelFiles};
+use distkv::node::transports::FabricChoice;
+use safetensors::tensor::TensorView;
+use safetensors::{Dtype, SafeTensors};
+
+use crate::common::cluster::{Setup, tokens};
+use crate::common::golden::GoldenModel;
+
+/// Shapes and values by name.
+type Tensors = BTreeMap<String, (Vec<usize>, Vec<f32>)>;
+
+fn golden(name: &str) -> GoldenModel {
+    GoldenModel::all().into_iter().find(|model| model.name == name).unwrap()
+}
+
+/// Writes `model` to `dir` with its tensors changed by `edit`, and opens it.
+fn edited(model: &GoldenModel, dir: &Path, edit: impl FnOnce(&mut Tensors)) -> ModelFiles {
+    drop(model.open(dir, DType::F32));
+    let path = dir.join("model.safetensors");
+    let bytes = std::fs::read(&path).unwrap();
+    let values = |tensor: &TensorView<'_>| {
+        (tensor.shape().to_vec(), tensor.data().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect())
+    };
+    let mut tensors: Tensors =
+        SafeTensors::deserialize(&bytes).unwrap().iter().map(|(name, tensor)| (name.into(), values(&tensor))).collect();
+    edit(&mut tensors);
+    let views = tensors.iter().map(|(name, (shape, values))| {
+        (name, TensorView::new(Dtype::F32, shape.clone(), bytemuck::cast_slice(values)).unwrap())
+    });
+    std::fs::write(&path, safetensors::serialize(views, None).unwrap()).unwrap();
+    load::open(dir).unwrap()
+}
+
+fn add_kv_scales(tensors: &mut Tensors, key: f32, value: f32) {
+    let attention = tensors.keys().filter_map(|name| name.strip_suffix("o_proj.weight").map(String::from));
+    for module in attention.collect::<Vec<_>>() {
+        tensors.insert(format!("{module}k_scale"), (vec![], vec![key]));
+        tensors.insert(format!("{module}v_scale"), (vec![1], vec![value]));
+    }
+}
+
+fn with_kv_scales(mut files: ModelFiles) -> ModelFiles {
+    files.config.kv_scales = kv_scales::read(&files.config, &*files.weights).unwrap();
+    assert!(!files.config.kv_scales.is_empty());
+    files
+}
+
+/// The logits after the golden prompt.
+fn logits(model: &GoldenModel, files: &ModelFiles, kv_dtype: KvDtype) -> Vec<f32> {
+    let cluster = Setup::new(FabricChoice::Shm, kv_dtype, &[256]).start(files);
+    tokens(cluster.submit(model.prompt.clone(), 1, false));
+    let (_, logits) = cluster.logits.lock().unwrap().remove(0);
+    cluster.stop();
+    logits
+}
+
+fn difference_to_golden(model: &GoldenModel, logits: &[f32]) -> f32 {
+    model.difference(model.positions.iter().position(|&position| position + 1 == model.prompt.len()).unwrap(), logits)
+}
+
+/// With biases, QK-norm of each kind, fused projections, attention sinks and gated attention.
+#[test]
+fn kv_scales_do_not_change_what_a_model_computes() {
+    for model in ["llama-biases", "qwen3", "gemma3", "olmo2", "phi4", "gpt-oss", "qwen3.5"].map(golden) {
+        let dir = tempfile::tempdir().unwrap();
+        let files = with_kv_scales(edited(&model, dir.path(), |tensors| add_kv_scales(tensors, 0.03, 5.0)));
+        let difference = difference_to_golden(&model, &logits(&model, &files, KvDtype::F32));
+        assert!(difference <= 1e-3, "{}: {difference}", model.name);
+    }
+}
+
+#[test]
+fn kv_scales_bring_large_keys_and_values_into_the_range_of_fp8() {
+    let (model, dirs) = (golden("llama2-mha"), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let expected = logits(&model, &model.open(dirs[0].path(), DType::F32), KvDtype::Fp8);
+    let large = edited(&model, dirs[1].path(), |tensors| {
+        for (projection, exponent) in [("q_proj", -10), ("k_proj", 10), ("v_proj", 12), ("o_proj", -12)] {
+            let weights = tensors.iter_mut().filter(|(name, _)| name.contains(projection));
+            weights.flat_map(|(_, (_, values))| values).for_each(|value| *value *= 2f32.powi(exponent));
+        }
+        add_kv_scales(tensors, 1000.0, 4000.0);
+    });
+    let clamped = difference_to_golden(&model, &logits(&model, &large, KvDtype::Fp8));
+    assert!(clamped > 2.0 * difference_to_golden(&model, &expected), "{clamped}");
+    assert_eq!(logits(&model, &with_kv_scales(large), KvDtype::Fp8), expected);
+}
+
+#[test]
+fn kv_scales_of_a_latent_cache_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = edited(&golden("deepseek-v2-lite"), dir.path(), |tensors| add_kv_scales(tensors, 0.03, 5.0));
+    assert!(kv_scales::read(&files.config, &*files.weights).unwrap_err().contains("latent"));
+}
+
+#[test]
+fn stacked_experts_match_transformers() {
+    for model in ["qwen3.5-moe", "mistral4"].map(golden) {
+        let dir = tempfile::tempdir().unwrap();
+        let files = edited(&model, dir.path(), |tensors| {
+            let modules = tensors.keys().filter_map(|name| name.strip_suffix("0.down_proj.weight"));
+            let modules: Vec<String> = modules.filter(|name| name.ends_with(".experts.")).map(String::from).collect();
+            assert!(!modules.is_empty());
+            for module in modules {
+                for (stacked, parts) in [("gate_up_proj", &["gate", "up"][..]), ("down_proj", &["down"])] {
+                    let names = (0..).flat_map(|expert| parts.iter().map(move |part| format!("{expert}.{part}_proj")));
+                    let all: Vec<_> =
+                        names.map_while(|name| tensors.remove(&format!("{module}{name}.weight"))).collect();
+                    let shape = vec![all.len() / parts.len(), parts.len() * all[0].0[0], all[0].0[1]];
+                    let values = all.into_iter().flat_map(|(_, values)| values).collect();
+                    tensors.insert(format!("{module}{stacked}"), (shape, values));
+                }
+            }
+        });
+        let difference = difference_to_golden(&model, &logits(&model, &files, KvDtype::F32));
+        assert!(difference <= 1e-3, "{}: {difference}", model.name);
+    }
+}

@@ -1,0 +1,112 @@
+//! Each kind of layer matches transformers when a request continues from a cached prefix, or loses a creditor.
+
+use distkv::device::tensor::DType;
+use distkv::kv::rblock::KvDtype;
+use distkv::node::transports::FabricChoice;
+
+use super::recovery::held;
+use crate::common::cluster::{Cluster, Setup, tokens, until};
+use crate::common::golden::GoldenModel;
+use crate::common::tiers::Tier;
+
+const MODELS: [&str; 11] = [
+    "deepseek-v2",
+    "deepseek-v2-lite",
+    "deepseek-v3",
+    "granite4",
+    "mistral4",
+    "olmo2",
+    "olmo3",
+    "qwen3-next",
+    "qwen3.5",
+    "qwen3.5-moe",
+    "smollm3",
+];
+
+fn models() -> Vec<GoldenModel> {
+    let models: Vec<_> = GoldenModel::all().into_iter().filter(|model| MODELS.contains(&&*model.name)).collect();
+    assert_eq!(models.len(), MODELS.len());
+    models
+}
+
+/// Checks the logits of the golden's last position, which follows its last greedy token.
+fn assert_last_logits_match(model: &GoldenModel, cluster: &Cluster) {
+    let (last, logits) = (model.positions.len() - 1, cluster.logits.lock().unwrap());
+    let (_, row) = logits.iter().rfind(|(position, _)| *position == model.positions[last]).unwrap();
+    let difference = model.difference(last, row);
+    assert!(difference <= 1e-3, "{}: logits differ by {difference}", model.name);
+}
+
+/// Generates the golden's greedy tokens in two requests, of which the second finds its prefix in `tier`.
+fn continue_from(tier: Tier) {
+    const FIRST: usize = 40;
+    for model in models() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = model.open(dir.path(), DType::F32);
+        let setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[if tier == Tier::Creditor { 64 } else { 1024 }]);
+        let cluster = tier.add_to(setup, dir.path()).start(&files);
+        assert_eq!(tokens(cluster.submit(model.prompt.clone(), FIRST, false)), model.greedy[..FIRST]);
+        cluster.assert_all_returned();
+        tier.demote(&cluster);
+
+        let (history, rest) = ([&model.prompt, &model.greedy[..FIRST]].concat(), &model.greedy[FIRST..]);
+        let found = tokens(cluster.submit(history, rest.len() + 1, false));
+        assert_eq!(found[..rest.len()], *rest, "{}", model.name);
+        assert_last_logits_match(&model, &cluster);
+        cluster.assert_all_returned();
+        let stats = cluster.node.stats();
+        assert!(tier.hits(&stats.cache) > 0, "{}: {:?}", model.name, stats.cache);
+        cluster.stop();
+    }
+}
+
+#[test]
+fn a_prefix_hit_in_the_local_pool_matches_transformers() {
+    continue_from(Tier::Local);
+}
+
+#[test]
+fn a_prefix_hit_in_the_host_tier_matches_transformers() {
+    continue_from(Tier::Host);
+}
+
+#[test]
+fn a_prefix_hit_on_disk_matches_transformers() {
+    continue_from(Tier::Disk);
+}
+
+#[test]
+fn a_prefix_hit_at_a_creditor_matches_transformers() {
+    continue_from(Tier::Creditor);
+}
+
+#[test]
+fn a_prefix_hit_at_a_peer_matches_transformers() {
+    continue_from(Tier::Peer);
+}
+
+#[test]
+fn a_request_that_loses_a_creditor_matches_transformers() {
+    for model in models() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = model.open(dir.path(), DType::F32);
+        let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[64, 512, 512]) };
+        let mut cluster = setup.start(&files);
+        // The engine stops at its first logits while this lock is held, so the request cannot finish first.
+        let logits = cluster.logits.clone();
+        let paused = logits.lock().unwrap();
+        let history = [&model.prompt, &model.greedy[..40]].concat();
+        let rest = &model.greedy[40..];
+        let stream = cluster.submit(history, rest.len() + 1, false);
+        until("a creditor to hold KV", || cluster.lenders.iter().any(|lender| held(lender) > 0));
+        let victim = cluster.lenders.iter().position(|lender| held(lender) > 0).unwrap();
+        cluster.lenders.remove(victim).vanish();
+        drop(paused);
+
+        assert_eq!(tokens(stream)[..rest.len()], *rest, "{}", model.name);
+        assert_last_logits_match(&model, &cluster);
+        cluster.assert_all_returned();
+        assert!(cluster.node.stats().recoveries > 0, "{}", model.name);
+        cluster.stop();
+    }
+}
