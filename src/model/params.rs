@@ -26,6 +26,12 @@ pub struct OptionalParams {
     pub shared_gate: bool,
     /// A delta net has [`LayerParam::DeltaQkvz`] and [`LayerParam::DeltaBa`] instead of four projections.
     pub grouped_delta_inputs: bool,
+    /// A delta net has [`LayerParam::DeltaBa`] even without `grouped_delta_inputs`.
+    pub grouped_delta_gates: bool,
+    /// A delta net has [`LayerParam::DeltaRate`] instead of [`LayerParam::DeltaLogRate`].
+    pub delta_rates: bool,
+    /// Latent attention has [`LayerParam::KeyUp`] and [`LayerParam::ValueUp`] instead of [`LayerParam::KvUp`].
+    pub split_kv_up: bool,
     /// Bias on the router scores, used only to select experts (`e_score_correction_bias`).
     pub router_correction: bool,
     /// Biases of the router and the experts.
@@ -96,6 +102,9 @@ const LATER_PARAMS: &[LayerParam] = &[
     LayerParam::DeltaTimeBias,
     LayerParam::DeltaNorm,
     LayerParam::DeltaOut,
+    LayerParam::KeyUp,
+    LayerParam::ValueUp,
+    LayerParam::DeltaRate,
 ];
 
 fn expert_params(expert: u32) -> [LayerParam; 6] {
@@ -196,18 +205,22 @@ impl OptionalParams {
                 P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),
                 P::KvDown => Some((shape.rank + shape.rope_dim, hidden)),
                 P::KvDownNorm => Some((1, shape.rank)),
-                P::KvUp => Some((shape.heads * (shape.nope_dim + shape.value_dim), shape.rank)),
+                P::KvUp if !self.split_kv_up => Some((shape.heads * (shape.nope_dim + shape.value_dim), shape.rank)),
+                P::KeyUp if self.split_kv_up => Some((shape.heads * shape.rank, shape.nope_dim)),
+                P::ValueUp if self.split_kv_up => Some((shape.heads * shape.value_dim, shape.rank)),
                 P::O => Some((hidden, shape.heads * shape.value_dim)),
                 _ => None,
             },
             Mixer::GatedDelta(shape) => match (param, self.grouped_delta_inputs) {
                 (P::DeltaQkv, false) => Some((shape.channels(), hidden)),
                 (P::DeltaZ, false) => Some((shape.value_width(), hidden)),
-                (P::DeltaB | P::DeltaA, false) => Some((shape.value_heads, hidden)),
+                (P::DeltaB | P::DeltaA, false) if !self.grouped_delta_gates => Some((shape.value_heads, hidden)),
                 (P::DeltaQkvz, true) => Some((shape.channels() + shape.value_width(), hidden)),
-                (P::DeltaBa, true) => Some((2 * shape.value_heads, hidden)),
+                (P::DeltaBa, grouped) if grouped || self.grouped_delta_gates => Some((2 * shape.value_heads, hidden)),
                 (P::DeltaConv, _) => Some((shape.channels(), shape.taps)),
-                (P::DeltaLogRate | P::DeltaTimeBias, _) => Some((1, shape.value_heads)),
+                (P::DeltaLogRate, _) if !self.delta_rates => Some((1, shape.value_heads)),
+                (P::DeltaRate, _) if self.delta_rates => Some((1, shape.value_heads)),
+                (P::DeltaTimeBias, _) => Some((1, shape.value_heads)),
                 (P::DeltaNorm, _) => Some((1, shape.value_dim)),
                 (P::DeltaOut, _) => Some((hidden, shape.value_width())),
                 _ => None,

@@ -79,6 +79,9 @@ pub enum LayerParam {
     KvDownNorm,
     /// See [`Latent::expand`](crate::device::Latent::expand).
     KvUp,
+    /// `KvUp` as GGUF splits it: the key rows transposed, `[rank, nope_dim]` per head, and the value rows.
+    KeyUp,
+    ValueUp,
     /// Projections of a [gated delta net](crate::device::DeltaNet), with all heads of one input before the next.
     DeltaQkv,
     DeltaZ,
@@ -91,6 +94,8 @@ pub enum LayerParam {
     DeltaConv,
     /// The logarithm of the negated decay rate `[value_heads]`.
     DeltaLogRate,
+    /// The decay rate itself, which GGUF stores instead.
+    DeltaRate,
     DeltaTimeBias,
     DeltaNorm,
     DeltaOut,

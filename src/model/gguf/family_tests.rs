@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::names::{Location, Locator, Naming};
 use super::testing::{Field, write};
-use super::*;
 use crate::device::cpu::reference::dequantize;
 use crate::device::tensor::DType;
 use crate::model::config::{Family, ModelConfig};
@@ -16,7 +16,7 @@ use crate::model::synth::synth_to;
 use crate::model::weights::{LayerParam as P, Param};
 
 /// Permutes each head's rows from the half-split RoPE layout to the interleaved one, as the converter does.
-fn interleave_rows(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
+pub(super) fn interleave_rows(values: &[f32], cols: usize, head_dim: usize) -> Vec<f32> {
     let row = |i: usize| {
         let (head, i) = (i / head_dim, i % head_dim);
         head * head_dim + i / 2 + i % 2 * head_dim / 2
@@ -173,10 +173,19 @@ fn gemma4(config: &ModelConfig) -> Vec<(&'static str, Field<'static>)> {
 
 fn convert(files: &ModelFiles, json: &Value) -> Vec<u8> {
     let config = &files.config;
+    let (naming, fused): (_, &[&str]) = match config.family {
+        Family::Phi3 => (Naming::FUSED_GATE_UP, &["attn_qkv.weight", "ffn_up.weight"]),
+        Family::Glm4 => (Naming::FUSED_GATE_UP, &["ffn_up.weight"]),
+        Family::Gemma4 => (Naming::LLAMA, &["ffn_gate_up_exps.weight"]),
+        Family::GptOss | Family::Glm4Moe => (Naming::POST_ATTENTION_NORM, &[]),
+        _ => (Naming::LLAMA, &[]),
+    };
+    let has_tensor = &|name: &str| fused.iter().any(|fused| name.ends_with(fused));
+    let locator = Locator { naming, config, params: &files.params, has_tensor };
     // Fused parameters are concatenated by rows.
     let mut tensors: Vec<(String, Vec<u64>, Vec<f32>)> = Vec::new();
     for (param, (rows, cols)) in files.params.all(config) {
-        let (name, first, all) = family::locate(config, param, rows);
+        let Location { tensor: name, first, rows: all } = locator.locate(param, rows);
         let values = converted(files, param, cols);
         match tensors.iter_mut().find(|tensor| tensor.0 == name) {
             Some(tensor) => tensor.2[first * cols..][..values.len()].copy_from_slice(&values),

@@ -1,12 +1,19 @@
 //! GGUF support: a parser for untrusted bytes, and the model configuration and weights built on it.
 
 mod config;
+mod decoder;
+mod families;
 mod family;
 #[cfg(test)]
 mod family_tests;
-mod gemma4;
+mod metadata;
+mod moe;
+mod names;
 mod nvfp4;
+#[cfg(test)]
+mod output_tests;
 mod parse;
+mod rope;
 mod source;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use crate::device::tensor::{DType, RawTensor};
 use crate::model::config::ModelConfig;
 use crate::model::error::{ModelError, Result};
-use crate::model::gguf::family::{locate, locate_unfused};
+use crate::model::gguf::family;
+use crate::model::gguf::names::{Location, Locator};
 use crate::model::gguf::nvfp4;
 use crate::model::gguf::parse::{Gguf, Tensor};
 use crate::model::mapping::Mapping;
@@ -80,12 +81,11 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
     let mut total = 0u64;
     let mut used: HashSet<&str> =
         HashSet::from(["rope_freqs.weight", "rope_factors_long.weight", "rope_factors_short.weight"]);
+    let arch = gguf.get("general.architecture").and_then(|name| name.as_str()).unwrap_or_default();
+    let naming = family::detect(gguf, arch)?.naming;
+    let locator = Locator { naming, config, params: &params, has_tensor: &|name| gguf.tensor(name).is_some() };
     for (param, shape) in params.all(config) {
-        let usual = locate(config, param, shape.0);
-        let (name, first, rows) = match gguf.tensor(&usual.0) {
-            None => locate_unfused(config, param, shape.0).unwrap_or(usual),
-            Some(_) => usual,
-        };
+        let Location { tensor: name, first, rows } = locator.locate(param, shape.0);
         let Some(tensor) = gguf.tensor(&name) else {
             return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
         };
@@ -104,8 +104,8 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         nvfp4.insert(param, nvfp4::Matrix { rows, cols, global_scale: factor });
         companions.extend(nvfp4::companion_names(tensor.name));
     }
-    // GLM's trailing multi-token prediction (MTP) layers are skipped.
-    let blocks = gguf.get("glm4moe.block_count").and_then(|count| count.as_u64()).unwrap_or(0) as usize;
+    // The trailing blocks for multi-token prediction (MTP) are skipped.
+    let blocks = gguf.get(&format!("{arch}.block_count")).and_then(|count| count.as_u64()).unwrap_or(0) as usize;
     for tensor in &gguf.tensors {
         if used.contains(tensor.name) || companions.contains(tensor.name) {
             continue;

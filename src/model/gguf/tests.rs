@@ -205,7 +205,7 @@ fn invalid_moe_metadata_names_the_key() {
     for (name, value, expected) in [
         ("nextn_predict_layers", Field::U32(1), "1 >= block_count (1)"),
         ("expert_gating_func", Field::U32(1), "1 is not supported; expected 2"),
-        ("expert_group_count", Field::U32(8), "8 is not supported; expected 1"),
+        ("expert_group_count", Field::F32(8.0), "an integer"),
         ("expert_weights_norm", Field::U32(1), "not true or false"),
         ("leading_dense_block_count", Field::F32(1.0), "an integer"),
         ("expert_shared_count", Field::Str("one"), "an integer"),
@@ -267,6 +267,7 @@ fn invalid_metadata_names_the_key() {
         ("llama.vocab_size", Field::U32(11), "10 rows"),
         ("llama.feed_forward_length", Field::I32s(vec![64, 32]), "differs between layers"),
         ("general.alignment", Field::U32(24), "power of two"),
+        ("prism.hadamard.version", Field::U32(1), "not supported"),
         ("general.type", Field::Str("adapter"), "not a model"),
     ] {
         let error = with(name, value);

@@ -27,26 +27,29 @@ pub struct GatedDelta<D: Device> {
 impl<D: Device> GatedDelta<D> {
     pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: DeltaShape) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(layer, param);
-        let (qkvz, gates) = if loader.has(at(P::DeltaQkvz)) {
-            let (DeltaShape { key_heads, key_dim, .. }, ratio) = (shape, shape.value_heads / shape.key_heads);
-            let mut ungrouped = |param, sizes: &[usize]| {
-                let rows = ungroup(key_heads, sizes);
-                loader.load(&[at(param)], |device, parts| {
-                    device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
-                })
-            };
-            let values = ratio * shape.value_dim;
-            (ungrouped(P::DeltaQkvz, &[key_dim, key_dim, values, values])?, ungrouped(P::DeltaBa, &[ratio, ratio])?)
-        } else {
-            (loader.matrix(&[P::DeltaQkv, P::DeltaZ].map(at))?, loader.matrix(&[P::DeltaB, P::DeltaA].map(at))?)
+        let (DeltaShape { key_heads, key_dim, .. }, ratio) = (shape, shape.value_heads / shape.key_heads);
+        let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
+            if !loader.has(at(grouped)) {
+                return loader.matrix(&separate.map(at));
+            }
+            let rows = ungroup(key_heads, sizes);
+            loader.load(&[at(grouped)], |device, parts| {
+                device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
+            })
         };
+        let values = ratio * shape.value_dim;
+        let qkvz = projection(P::DeltaQkvz, &[key_dim, key_dim, values, values], [P::DeltaQkv, P::DeltaZ])?;
+        let gates = projection(P::DeltaBa, &[ratio, ratio], [P::DeltaB, P::DeltaA])?;
         let by_tap = |weights: Vec<f32>| {
             (0..shape.taps).flat_map(|tap| weights[tap..].iter().step_by(shape.taps)).copied().collect()
         };
         let net = DeltaNet {
             shape,
             conv: loader.derived(at(P::DeltaConv), by_tap)?,
-            rate: loader.derived(at(P::DeltaLogRate), |logs| logs.iter().map(|log| -log.exp()).collect())?,
+            rate: match loader.optional(&[at(P::DeltaRate)])? {
+                Some(rate) => rate,
+                None => loader.derived(at(P::DeltaLogRate), |logs| logs.iter().map(|log| -log.exp()).collect())?,
+            },
             time_bias: loader.vector(&[at(P::DeltaTimeBias)])?,
             norm: loader.vector(&[at(P::DeltaNorm)])?,
             eps: loader.config.norm_eps,

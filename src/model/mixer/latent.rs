@@ -47,11 +47,14 @@ impl<D: Device> LatentAttention<D> {
             Ok::<_, LoadError>((loader.matrix(&[at(P::QDown)])?, norm, slots))
         });
         let norm = loader.vector(&[at(P::KvDownNorm)])?;
-        let latent = loader.load(&[at(P::KvUp)], |device, parts| {
-            let [absorb, project] = split_heads(&parts[0], &shape);
+        let up: &[Param] = if loader.has(at(P::KvUp)) { &[at(P::KvUp)] } else { &[at(P::KeyUp), at(P::ValueUp)] };
+        let latent = loader.load(up, |device, parts| {
+            let joined = parts.get(1).map(|values| join_heads(&parts[0], values, &shape));
+            let expand = joined.as_ref().map_or(parts[0], OwnedTensor::view);
+            let [absorb, project] = split_heads(&expand, &shape);
             let (absorb, project) =
                 (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
-            Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(parts)?, absorb, project })
+            Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
         loader.device.reserve_latent(loader.rows, &latent)?;
         let Loader { scratch, kept, .. } = loader;
@@ -124,6 +127,17 @@ impl<D: Device> LatentAttention<D> {
         }
         self.outputs[2]
     }
+}
+
+/// Derives [`Latent::expand`] from [`KeyUp`](P::KeyUp) and [`ValueUp`](P::ValueUp).
+fn join_heads(keys: &RawTensor<'_>, values: &RawTensor<'_>, shape: &LatentShape) -> OwnedTensor {
+    let LatentShape { rank, nope_dim, value_dim, .. } = *shape;
+    let mut expand = Vec::new();
+    for (keys, values) in dequantize(keys).chunks(rank * nope_dim).zip(dequantize(values).chunks(value_dim * rank)) {
+        expand.extend((0..nope_dim).flat_map(|row| keys[row..].iter().step_by(nope_dim)));
+        expand.extend_from_slice(values);
+    }
+    OwnedTensor::dense(keys.dtype, rank, &expand)
 }
 
 /// Derives [`Latent::absorb`] and [`Latent::project`] from [`Latent::expand`].

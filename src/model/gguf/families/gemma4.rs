@@ -1,15 +1,13 @@
 //! Gemma 4's GGUF metadata, some of which is per layer. See [`Extras`].
 
-use super::config::Metadata;
-use super::parse::{Gguf, Value};
+use super::*;
 use crate::device::AttentionShape;
-use crate::model::config::{Extras, TokenInputs};
-use crate::model::error::Result;
-use crate::model::hf::{MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
-use crate::model::rope::RopeScaling;
+use crate::model::config::{Mixture, TokenInputs};
+use crate::model::gguf::parse::Value;
 
-/// Metadata keys specific to Gemma 4.
-pub const FIELDS: &[&str] = &[
+pub const GEMMA4: Architecture = Architecture { family: Family::Gemma4, keys: &[KEYS], describe: gemma4, ..LLAMA };
+
+const KEYS: &[&str] = &[
     "attention.shared_kv_layers",
     "attention.key_length_swa",
     "attention.value_length_swa",
@@ -22,22 +20,37 @@ pub const FIELDS: &[&str] = &[
 const UNROTATED: f32 = 1e20;
 
 /// The settings that vary by layer in Gemma 4.
-pub struct Layers {
+struct Layers {
     /// MLP intermediate size. With `wide_ffn`, the KV-sharing layers have twice this size.
-    pub ffn: usize,
+    ffn: usize,
     /// Head shape of the sliding-window layers.
-    pub heads: AttentionShape,
-    /// The caller fills in `local_rope` and `short_rope`.
-    pub extras: Extras,
+    heads: AttentionShape,
+    extras: Extras,
+}
+
+fn gemma4(metadata: &Metadata<'_, '_>) -> Result<GgufConfig> {
+    let windows = metadata.periodic_windows(6)?;
+    let Layers { ffn, heads, extras } = layers(metadata, &windows)?;
+    let mut rotary = metadata.rotary(extras.full_heads.unwrap_or(heads).head_dim)?;
+    rotary.scaling = detect_proportional_rope(rotary.scaling);
+    let mut config = metadata.decoder(heads, rotary, ffn)?;
+    let (model, local_rope) = (&mut config.model, Some(metadata.sliding_rope(heads.head_dim, 10_000.0)?));
+    (model.windows, model.extras) =
+        (windows, Extras { local_rope, short_rope: model.extras.short_rope.take(), ..extras });
+    if metadata.is_set("expert_count") {
+        model.mixture = Some(Mixture { gating: Gating::Gelu, shared: ffn, parallel: true, ..metadata.experts(ffn)? });
+    }
+    (config.params.qk_norm, config.params.post_norms) = (true, true);
+    Ok(config)
 }
 
 /// Reads the per-layer settings. `windows` has one entry per layer.
-pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u32>], hidden: usize) -> Result<Layers> {
+fn layers(metadata: &Metadata<'_, '_>, windows: &[Option<u32>]) -> Result<Layers> {
     let layers = windows.len();
     if layers == 0 {
         return Err(metadata.error("attention.sliding_window", "the key is missing"));
     }
-    let required = |name: &str, limit| metadata.required(name, metadata.count(name, limit)?);
+    let required = |name: &str, limit| metadata.required_count(name, limit);
     // A metadata value that is not an array applies to all layers.
     let by_layer = |name: &str, limit: usize| -> Result<Vec<usize>> {
         let Some(Value::Array(array)) = metadata.raw(name) else { return Ok(vec![required(name, limit)?; layers]) };
@@ -83,10 +96,11 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
 
     let width = metadata.count_or_zero("embedding_length_per_layer_input", MAX_DIM)?;
     let table_rows =
-        gguf.tensor("per_layer_token_embd.weight").and_then(|table| table.dims.get(1).copied()).unwrap_or(0);
-    let lacks_v = |layer: usize| gguf.tensor(&format!("blk.{layer}.attn_v.weight")).is_none();
+        metadata.gguf.tensor("per_layer_token_embd.weight").and_then(|table| table.dims.get(1).copied()).unwrap_or(0);
+    let lacks_v =
+        |layer: usize| !metadata.has_tensor(layer, "attn_v.weight") && !metadata.has_tensor(layer, "attn_qkv.weight");
     let extras = Extras {
-        embedding_scale: (hidden as f64).sqrt() as f32,
+        embedding_scale: (required("embedding_length", MAX_DIM)? as f64).sqrt() as f32,
         gelu: true,
         full_heads: Some(full),
         shared_kv,
@@ -101,7 +115,7 @@ pub fn layers(metadata: &Metadata<'_, '_>, gguf: &Gguf<'_>, windows: &[Option<u3
 }
 
 /// Recognizes proportional RoPE in the full-attention layers, which GGUF encodes as divisors that are 1 or huge.
-pub fn detect_proportional_rope(scaling: RopeScaling) -> RopeScaling {
+fn detect_proportional_rope(scaling: RopeScaling) -> RopeScaling {
     match scaling {
         RopeScaling::Factors(factors) if factors.iter().all(|f| *f == 1.0 || *f > UNROTATED) => {
             let rotated = factors.iter().filter(|f| **f == 1.0).count();
