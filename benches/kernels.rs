@@ -141,6 +141,7 @@ fn attention() {
             heads,
             kv_heads,
             head_dim,
+            latent_rank: None,
             depth: if cached { 128 } else { depth },
             batch,
             rows,

@@ -143,6 +143,130 @@ struct AttentionHead512 {
     uint32_t shares;       // KV splits per decoding sequence; 0: all sequences go to the prefill kernel
 };
 
+// --- Multi-head latent attention (MLA) ---
+//
+// A token stores `rank` latent elements and a rotated key of `rope_dim`; D is their sum. A layer's pool is
+// [blocks, block_tokens, D].
+
+// Kernel `latent_append_<T>`: rotates the queries in place, and appends the normalized latent and the rotated key.
+struct LatentAppend {
+    void *q;               // T [rows, heads, nope_dim + rope_dim]
+    const void *kv;        // T [rows, D]
+    void *pool;            // the layer's pool: T, or e4m3 if `fp8`
+    const float *table;    // output of `rope_table`
+    const float *norm;     // [rank]
+    const Slot *slots;     // [rows]
+    const uint32_t *rows;  // active rows
+    uint32_t heads;
+    uint32_t rank;
+    uint32_t nope_dim;
+    uint32_t rope_dim;     // even
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
+    uint32_t pairs;        // rotary pairs, at most rope_dim / 2
+    uint32_t interleaved;  // 1: pairs are (2i, 2i + 1); 0: (i, i + pairs)
+    float eps;             // of the norm
+    uint32_t fp8;          // 1: the pool's elements are e4m3
+};
+
+// Kernel `multiply_heads_<T>`: multiplies the start of each head of x by that head's matrix, and copies the next
+// `copied` elements. All sizes are multiples of 8.
+struct MultiplyHeads {
+    const void *x;         // T [rows, heads, x_dim]
+    const void *weights;   // T [heads, out_features, in_features]
+    void *out;             // T [rows, heads, out_features + copied]
+    const uint32_t *rows;  // active rows
+    uint32_t heads;
+    uint32_t x_dim;        // at least in_features + copied
+    uint32_t in_features;
+    uint32_t out_features;
+    uint32_t copied;
+    uint32_t reserved;     // 0
+};
+
+// A sequence's share of the attention grid: `splits` thread blocks for each of its query tiles.
+struct LatentWork {
+    uint32_t block;  // its first thread block
+    uint32_t blocks; // thread block count
+    uint32_t splits; // KV splits
+    uint32_t part;   // its first split-KV partial, if splits > 1
+};
+
+// A query tile whose KV is split.
+struct LatentCut {
+    uint32_t first;  // its first (row, head) pair in the step
+    uint32_t count;  // (row, head) pairs
+    uint32_t splits; // KV splits
+    uint32_t part;   // its first split-KV partial
+};
+
+// Kernel `latent_plan` divides a step among thread blocks. For each layer,
+// `attention_latent_r<rank>_m<tile_rows>_<T>` then computes MicroAttention in the absorbed form, and `latent_merge_<T>`
+// merges the split-KV partials.
+struct LatentAttention {
+    const void *q;         // T [rows, q_stride]; each row starts with heads * D query elements
+    const void *kv;        // T, or e4m3 (kernels `..._fp8_<T>`): the layer's pool
+    void *o;               // T [rows, heads, D]; the last rope_dim elements of a head are 0
+    float *lse;            // [rows, heads]
+    float *parts;          // [max_parts, tile_rows * (rank + 2)]
+    LatentWork *work;      // [step.seqs]
+    LatentCut *cuts;       // [max_parts / 2]
+    uint32_t *cut_count;   // [1]
+    const Step *step;      // [1]
+    const Seq *seqs;       // [step.seqs]
+    const Page *pages;     // all pages of the sequences
+    uint32_t q_stride;     // row stride of q in elements, a multiple of 8
+    uint32_t heads;
+    uint32_t rank;
+    uint32_t head_dim;     // D
+    uint32_t tile_rows;    // (row, head) pairs per query tile
+    uint32_t max_parts;    // thread blocks that can run at once; 1 disables split-KV
+    uint32_t block_tokens; // tokens per KV block
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
+    uint32_t window;       // sliding window, including the row's own position; 0: none
+    float scale;           // softmax scale
+};
+
+// --- Gated delta net ---
+
+constexpr uint32_t DELTA_MAX_KEY_DIM = 128; // most rows of a head's matrix
+constexpr uint32_t DELTA_MAX_TAPS = 4;      // longest convolution
+constexpr uint32_t DELTA_CONV_ROWS = 8;     // rows per thread block of `delta_convolve`
+constexpr uint32_t DELTA_COLUMNS = 64;      // value columns per thread block of `delta_recur`
+
+// Kernels `delta_convolve_<T>`, `delta_recur_<T>` and `delta_norm_<T>`, launched in this order. `DeltaShape` in
+// compute/src/device/mixers.rs defines the state, which kernels address in *lines* of value_dim floats. C, the number of
+// convolved channels, is 2 * key_heads * key_dim + value_heads * value_dim.
+struct GatedDelta {
+    const void *qkvz;       // T [rows, C + value_heads * value_dim]
+    const float *gates;     // [rows, gates_stride]: b of all value heads, then a
+    void *convolved;        // T [rows, C]
+    void *out;              // T [rows, value_heads * value_dim]
+    const float *conv;      // [taps, C]
+    const float *rate;      // [value_heads]
+    const float *time_bias; // [value_heads]
+    const float *norm;      // [value_dim]
+    float *pool;            // [pool_layers, layer_stride]
+    const Step *step;       // [1]
+    const Seq *seqs;        // [step.seqs]
+    const Page *pages;      // per sequence: the `blocks` blocks of its state, then optionally a checkpoint's
+    uint64_t layer_stride;  // floats per pool layer
+    uint32_t pool_layers;
+    uint32_t page_lines;    // lines per KV block and pool layer
+    uint32_t first_line;    // of this model layer in a state
+    uint32_t blocks;        // KV blocks per state
+    uint32_t key_heads;
+    uint32_t value_heads;
+    uint32_t key_dim;       // a multiple of 4, at most DELTA_MAX_KEY_DIM
+    uint32_t value_dim;     // a multiple of 4
+    uint32_t taps;          // at most DELTA_MAX_TAPS
+    uint32_t tiled_heads;   // 1: value head h uses key head h % key_heads; 0: h / (value_heads / key_heads)
+    uint32_t gates_stride;  // row stride in elements
+    float eps;              // of the output norm
+    float length_eps;       // added to the squared length of a query or key
+    uint32_t reserved;      // 0
+};
+
 // --- Row-wise kernels ---
 //
 // `rows` points to the number of active rows: a field of the `Step` in device memory, which no kernel writes. Padding
@@ -281,6 +405,27 @@ struct GateBy {
     const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t stride;
+};
+
+// Kernel `sigmoid_gate_<T>`: x[r] *= sigmoid(gate[r]). Each gate applies to cols / gates consecutive elements.
+struct SigmoidGate {
+    void *x;              // T [rows, cols]
+    const void *gate;     // T [rows, gates]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t gates;       // divides cols
+};
+
+// Kernel `qk_norm_<T>`: in-place RMS norm of all query heads of a row as one vector, and likewise of all key heads.
+struct QkNorm {
+    void *qkv;            // T [rows, q_width + 2 * k_width]
+    const float *q_norm;  // [q_width]
+    const float *k_norm;  // [k_width]
+    const uint32_t *rows; // active rows
+    uint32_t q_width;
+    uint32_t k_width;
+    float eps;
+    uint32_t reserved;    // 0
 };
 
 // Kernel `scale`: x[r] *= factor. A factor of 0 clears x, even if it holds NaN.

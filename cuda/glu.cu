@@ -1,8 +1,10 @@
-// Gated activations (SwiGLU, GeGLU) between the two projections of a feed-forward layer.
+// Gated activations (SwiGLU, GeGLU) between the two projections of a feed-forward layer, and sigmoid output gates.
 #include "gemm/activation.cuh"
 #include "driver/rows.cuh"
 
 namespace distkv {
+
+__device__ __forceinline__ float sigmoid(float x) { return 1.0f / (1.0f + __expf(-x)); }
 
 template <uint32_t W, class T>
 __device__ __forceinline__ void glu_vec(const Glu &p, uint32_t gating) {
@@ -64,8 +66,38 @@ __device__ __forceinline__ void gate_by(const GateBy &p) {
     }
 }
 
+template <uint32_t W, class T>
+__device__ __forceinline__ void sigmoid_gate_vec(const SigmoidGate &p) {
+    const uint32_t slice = p.cols / p.gates;
+    for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+        T *const at = static_cast<T *>(p.x) + uint64_t(row) * p.cols + c;
+        const T *const gate = static_cast<const T *>(p.gate) + uint64_t(row) * p.gates + c / slice;
+        float x[W], g[W];
+        load(at, x);
+        if (slice == 1) {
+            load(gate, g);
+        }
+#pragma unroll
+        for (uint32_t i = 0; i < W; i++) {
+            x[i] *= sigmoid(slice == 1 ? g[i] : to_float(*gate));
+        }
+        store(at, x);
+    });
+}
+
+template <class T>
+__device__ __forceinline__ void sigmoid_gate(const SigmoidGate &p) {
+    const uint32_t contiguous = p.gates == p.cols ? p.cols : p.cols / p.gates;
+    if (contiguous % VEC == 0 && is_aligned(p.x) && is_aligned(p.gate)) {
+        sigmoid_gate_vec<VEC, T>(p);
+    } else {
+        sigmoid_gate_vec<1, T>(p);
+    }
+}
+
 } // namespace distkv
 
 // These kernels work with any grid size.
 DISTKV_KERNELS(glu, Glu, 256)
 DISTKV_KERNELS(gate_by, GateBy, 256)
+DISTKV_KERNELS(sigmoid_gate, SigmoidGate, 256)

@@ -3,6 +3,7 @@
 
 mod fallbacks;
 mod lending;
+mod mixers;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};

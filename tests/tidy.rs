@@ -88,6 +88,8 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries
     "compute/src/device/cuda/exchange/host_tier.rs",      // kernel launches with raw pointers
     "compute/src/device/cuda/attention/head512.rs",       // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/latent.rs",        // kernel launches with raw pointers
+    "compute/src/device/cuda/delta.rs",                   // kernel launches with raw pointers
     "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers
     "compute/src/device/disk/block.rs",                   // threads and the OS write to disjoint memory
     "compute/src/device/disk/page_cache.rs",              // a system call that no crate wraps

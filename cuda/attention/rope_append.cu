@@ -214,6 +214,79 @@ __device__ __forceinline__ void rope_append(const RopeAppend &p) {
     }
 }
 
+template <class T>
+__device__ __forceinline__ void qk_norm(const QkNorm &p) {
+    if (blockIdx.x >= begin_kernel(p.rows)) {
+        return;
+    }
+    const bool keys = blockIdx.y == 1;
+    const uint32_t width = keys ? p.k_width : p.q_width;
+    const float *const weight = keys ? p.k_norm : p.q_norm;
+    T *const heads = static_cast<T *>(p.qkv) + uint64_t(blockIdx.x) * (p.q_width + 2 * p.k_width) + (keys ? p.q_width : 0);
+    float x[2], w[2], sum = 0.0f;
+    for (uint32_t i = 2 * threadIdx.x; i < width; i += 2 * blockDim.x) {
+        load(heads + i, x);
+        sum += x[0] * x[0] + x[1] * x[1];
+    }
+    const float factor = rsqrtf(block_sum(sum) / float(width) + p.eps);
+    for (uint32_t i = 2 * threadIdx.x; i < width; i += 2 * blockDim.x) {
+        load(heads + i, x);
+        load(weight + i, w);
+        x[0] *= factor * w[0], x[1] *= factor * w[1];
+        store(heads + i, x);
+    }
+}
+
+// Rotates pair number `pair` of the `rope_dim` elements at `from`, and stores it at the same offsets from `to`.
+template <class T, class K>
+__device__ __forceinline__ void rotate_latent_pair(const LatentAppend &p, uint32_t row, uint32_t pair, const T *from, K *to) {
+    const bool halves = pair < p.pairs && p.interleaved == 0;
+    const uint32_t a = halves ? pair : 2 * pair, b = halves ? pair + p.pairs : 2 * pair + 1;
+    float angle[2] = {1.0f, 0.0f};
+    if (pair < p.pairs) {
+        load(p.table + (uint64_t(row) * p.pairs + pair) * 2, angle);
+    }
+    const float x = to_float(from[a]), y = to_float(from[b]);
+    to[a] = from_float<K>(x * angle[0] - y * angle[1]);
+    to[b] = from_float<K>(x * angle[1] + y * angle[0]);
+}
+
+template <class T, class K>
+__device__ __forceinline__ void store_latent(const LatentAppend &p, uint32_t row) {
+    const Slot slot = p.slots[row];
+    const uint32_t d = p.rank + p.rope_dim;
+    const T *const from = static_cast<const T *>(p.kv) + uint64_t(row) * d;
+    K *const to = static_cast<K *>(p.pool) + (uint64_t(slot.block) * p.block_stride * p.block_tokens + slot.offset) * d;
+    float sum = 0.0f;
+    for (uint32_t i = threadIdx.x; i < p.rank; i += blockDim.x) {
+        sum += to_float(from[i]) * to_float(from[i]);
+    }
+    const float factor = rsqrtf(block_sum(sum) / float(p.rank) + p.eps);
+    for (uint32_t i = threadIdx.x; i < p.rank; i += blockDim.x) {
+        to[i] = from_float<K>(to_float(from[i]) * factor * p.norm[i]);
+    }
+    for (uint32_t pair = threadIdx.x; pair < p.rope_dim / 2; pair += blockDim.x) {
+        rotate_latent_pair(p, row, pair, from + p.rank, to + p.rank);
+    }
+}
+
+template <class T>
+__device__ __forceinline__ void latent_append(const LatentAppend &p) {
+    const uint32_t row = blockIdx.x;
+    if (row >= begin_kernel(p.rows)) {
+        return;
+    }
+    if (blockIdx.y == 0) {
+        return p.fp8 != 0 ? store_latent<T, E4m3>(p, row) : store_latent<T, T>(p, row);
+    }
+    const uint32_t index = (blockIdx.y - 1) * blockDim.x + threadIdx.x;
+    if (index < p.heads * p.pairs) {
+        const uint64_t head = uint64_t(row) * p.heads + index / p.pairs;
+        T *const rotated = static_cast<T *>(p.q) + head * (p.nope_dim + p.rope_dim) + p.nope_dim;
+        rotate_latent_pair(p, row, index % p.pairs, rotated, rotated);
+    }
+}
+
 } // namespace distkv
 
 // Works with any grid size.
@@ -222,3 +295,7 @@ extern "C" __global__ void __launch_bounds__(256) rope_table(const __grid_consta
 }
 // Grid: rows along x, a row's heads along y.
 DISTKV_KERNELS(rope_append, RopeAppend, 256)
+// Grid: rows along x; queries and keys along y.
+DISTKV_KERNELS(qk_norm, QkNorm, 1024)
+// Grid: rows along x. Along y, one thread block for the latent, then a thread for each rotary pair of the queries.
+DISTKV_KERNELS(latent_append, LatentAppend, 256)

@@ -131,6 +131,10 @@ pub struct EngineOptions {
     /// When to compare the GPU kernels that the model uses with the CPU at startup. A mismatch stops the node.
     #[arg(long, env = "DISTKV_GPU_SELF_TEST", value_enum, default_value_t, help_heading = "Computing")]
     pub gpu_self_test: self_test::Mode,
+    /// Allow the GPU kernels that have not run on a real GPU yet, which hybrid, latent attention and OLMo models need.
+    /// The self-test then checks them at startup.
+    #[arg(long, env = "DISTKV_EXPERIMENTAL_GPU_KERNELS", help_heading = "Computing")]
+    pub experimental_gpu_kernels: bool,
     /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many above
     /// 128 rows). Experimental.
     #[arg(long, env = "DISTKV_RESERVE_SMS", value_name = "N", default_value_t = 0, help_heading = "Computing")]
@@ -337,6 +341,7 @@ impl EngineOptions {
             },
             batch_invariant: self.batch_invariant,
             self_test: self.gpu_self_test,
+            experimental_gpu_kernels: self.experimental_gpu_kernels,
             gpu_lending: LendingOptions {
                 reserved_sms: self.reserve_sms,
                 overlap_transfers: self.overlap_kv_transfers,

@@ -42,6 +42,10 @@ pub struct Args {
     /// Head dimension.
     #[arg(long, default_value_t = 128)]
     pub head_dim: usize,
+    /// Measure multi-head latent attention (MLA) with this rank. A token stores --head-dim elements, of which this many
+    /// are also its value; DeepSeek has `--latent-rank 512 --head-dim 576`.
+    #[arg(long, conflicts_with = "kv_heads")]
+    pub latent_rank: Option<usize>,
     /// Context length of each sequence, in tokens.
     #[arg(long, default_value_t = 8192)]
     pub depth: usize,
@@ -94,9 +98,10 @@ pub struct Figures {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let figures = measure(&args)?;
+    let stored = args.latent_rank.map_or(format!("{} kv heads", args.kv_heads), |rank| format!("latent rank {rank}"));
     let mut report = Report::new(format!(
-        "MicroAttention: {} query heads, {} kv heads, head_dim {}, depth {}, batch {}, rows {}, {:?} KV",
-        args.heads, args.kv_heads, args.head_dim, args.depth, args.batch, args.rows, args.kv_dtype
+        "MicroAttention: {} query heads, {stored}, head_dim {}, depth {}, batch {}, rows {}, {:?} KV",
+        args.heads, args.head_dim, args.depth, args.batch, args.rows, args.kv_dtype
     ));
     figures.histograms.into_iter().for_each(|(name, times)| report.latency(name, times));
     figures.values.into_iter().for_each(|(name, value, unit)| report.figure(name, value, unit));
@@ -104,7 +109,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 pub fn measure(args: &Args) -> anyhow::Result<Figures> {
-    ensure!(args.kv_heads > 0 && args.heads.is_multiple_of(args.kv_heads), "--kv-heads must divide --heads");
+    let kv_heads = if args.latent_rank.is_some() { 1 } else { args.kv_heads };
+    ensure!(kv_heads > 0 && args.heads.is_multiple_of(kv_heads), "--kv-heads must divide --heads");
+    ensure!(
+        args.latent_rank.is_none_or(|rank| (1..args.head_dim).contains(&rank)),
+        "--latent-rank must be greater than 0 and less than --head-dim"
+    );
     ensure!(args.head_dim > 0 && args.head_dim.is_multiple_of(2), "--head-dim must be even");
     ensure!(
         args.batch > 0 && args.rows > 0 && args.block_tokens > 0,
@@ -113,15 +123,15 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     ensure!(args.depth >= args.rows, "--depth must be at least --rows");
     let shape = AttentionShape {
         heads: args.heads,
-        kv_heads: args.kv_heads,
+        kv_heads,
         head_dim: args.head_dim,
         scale: 1.0 / (args.head_dim as f32).sqrt(),
-        latent: None,
+        latent: args.latent_rank,
     };
     let mut kv = KvShape {
         layers: 1,
-        kv_heads: u32::try_from(args.kv_heads)?,
-        head_dim: u32::try_from(args.head_dim)?,
+        kv_heads: u32::try_from(kv_heads)?,
+        head_dim: u32::try_from(shape.stored_head_dim())?,
         block_tokens: u32::try_from(args.block_tokens)?,
         dtype: args.kv_dtype,
     };
@@ -182,6 +192,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     let options = CudaOptions {
         graphs: false,
         math: Math::Fast,
+        experimental_kernels: true,
         ..CudaOptions::new(ordinal, Element::for_kv(args.kv_dtype)?, rows, args.batch)
     };
     let mut device = CudaDevice::new(options)?;
@@ -307,7 +318,8 @@ fn run_timed<D>(
     let seconds = times.value_at_quantile(0.5) as f64 / 1e9;
     // (query, key) pairs under the causal mask; each costs one multiply-add per element with K and one with V.
     let pairs = args.rows * (args.depth - args.rows) + args.rows * (args.rows + 1) / 2;
-    let flops = (4 * args.batch * pairs * args.heads * args.head_dim) as f64;
+    let flops =
+        (2 * args.batch * pairs * args.heads * (args.head_dim + args.latent_rank.unwrap_or(args.head_dim))) as f64;
     Ok(Figures {
         histograms: vec![("attention".into(), times)],
         values: vec![
@@ -357,6 +369,7 @@ mod tests {
             heads: 4,
             kv_heads: 2,
             head_dim: 8,
+            latent_rank: None,
             depth: 50,
             batch: 3,
             rows: 2,

@@ -9,6 +9,7 @@ use crate::device::cuda::{CudaDevice, CudaOptions, Element, TierHolder, driver};
 use crate::device::{Device, DeviceError, HolderKernel, LayerCopier};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvShape};
+use crate::model::config::{Mixer, ModelConfig};
 use crate::self_test;
 
 use super::rank::{self, Rank};
@@ -174,6 +175,18 @@ impl EngineDevice for CpuDevice {
     }
 }
 
+/// An operation of the model whose CUDA kernels have not run on a real GPU yet.
+fn experimental_operation(config: &ModelConfig) -> Option<&'static str> {
+    let of_mixer = |mixer: &Mixer| match mixer {
+        Mixer::Latent { .. } => Some("latent attention"),
+        Mixer::GatedDelta(_) => Some("gated delta nets"),
+        Mixer::Attention(kind) if kind.gated => Some("sigmoid gates"),
+        Mixer::Attention(kind) => kind.norm_spans_heads.then_some("a QK-norm over all heads"),
+    };
+    let groups = config.mixture.as_ref().and_then(|mixture| mixture.routing.groups);
+    config.mixers.iter().find_map(of_mixer).or(groups.map(|_| "group-limited routing"))
+}
+
 impl EngineDevice for CudaDevice {
     const NEEDS_WARMUP: bool = true;
 
@@ -188,6 +201,7 @@ impl EngineDevice for CudaDevice {
             math: model.math,
             batch_invariant: model.batch_invariant,
             lending: model.gpu_lending,
+            experimental_kernels: model.experimental_gpu_kernels,
             ..CudaOptions::new(
                 ordinal,
                 Element::for_kv(model.kv_dtype)?,
@@ -196,7 +210,9 @@ impl EngineDevice for CudaDevice {
             )
         };
         let device = Self::new(options)?;
-        if model.self_test.applies_to(device.kernel_code()) {
+        let experimental = experimental_operation(&model.config);
+        experimental.map_or(Ok(()), |what| options.allow_experimental(what))?;
+        if model.self_test.applies_to(device.kernel_code(), experimental.is_some()) {
             let subject = self_test::Subject {
                 config: &model.config,
                 weights: model.weights.as_ref(),

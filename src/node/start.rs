@@ -182,6 +182,8 @@ pub struct ModelParts {
     /// Makes logits independent of the rest of the batch.
     pub batch_invariant: bool,
     pub self_test: self_test::Mode,
+    /// Allows the GPU kernels that have not run on a real GPU yet.
+    pub experimental_gpu_kernels: bool,
     pub gpu_lending: LendingOptions,
     pub schedule: SchedulerConfig,
     /// Maximum context length, in tokens.

@@ -50,7 +50,7 @@ const MAX_THREADS: usize = 8;
 /// When the self-test runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
-    /// Unless the GPU runs the Hopper kernels (sm_90a), which are tested on real hardware.
+    /// Unless the GPU runs only Hopper kernels (sm_90a) that are tested on real hardware.
     #[default]
     Auto,
     /// On every GPU.
@@ -60,8 +60,9 @@ pub enum Mode {
 }
 
 impl Mode {
-    pub fn applies_to(self, code: KernelCode) -> bool {
-        self == Self::On || (self == Self::Auto && !code.is_hopper())
+    /// `experimental` is true if the model needs kernels that have not run on a real GPU.
+    pub fn applies_to(self, code: KernelCode, experimental: bool) -> bool {
+        self == Self::On || (self == Self::Auto && (experimental || !code.is_hopper()))
     }
 }
 
@@ -172,8 +173,9 @@ mod tests {
     #[test]
     fn by_default_only_the_hopper_kernels_are_trusted() {
         let codes = [KernelCode::Sm80, KernelCode::Ptx, KernelCode::Sm90a];
-        assert_eq!(codes.map(|code| Mode::default().applies_to(code)), [true, true, false]);
-        assert_eq!(codes.map(|code| Mode::On.applies_to(code)), [true; 3]);
-        assert_eq!(codes.map(|code| Mode::Off.applies_to(code)), [false; 3]);
+        assert_eq!(codes.map(|code| Mode::default().applies_to(code, false)), [true, true, false]);
+        assert_eq!(codes.map(|code| Mode::default().applies_to(code, true)), [true; 3]);
+        assert_eq!(codes.map(|code| Mode::On.applies_to(code, false)), [true; 3]);
+        assert_eq!(codes.map(|code| Mode::Off.applies_to(code, true)), [false; 3]);
     }
 }

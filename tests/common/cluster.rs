@@ -176,6 +176,7 @@ impl Setup {
             math: self.math,
             batch_invariant: self.batch_invariant,
             self_test: distkv::self_test::Mode::Off,
+            experimental_gpu_kernels: true,
             gpu_lending: self.gpu_lending,
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,

@@ -111,7 +111,11 @@ impl Engine {
         let ((batch, depth), (rows, context)) = (sizes.decode, sizes.prefill);
         let logits = if sizes.all_logits { rows } else { batch };
         let lending = LendingOptions { reserved_sms, ..Default::default() };
-        let options = CudaOptions { lending, ..CudaOptions::new(ordinal(settings)?, Element::Bf16, rows, logits) };
+        let options = CudaOptions {
+            lending,
+            experimental_kernels: true,
+            ..CudaOptions::new(ordinal(settings)?, Element::Bf16, rows, logits)
+        };
         let mut device = CudaDevice::new(options).map_err(text)?;
         let model =
             Transformer::load(&mut device, &files.config, &*files.weights, rows, logits, |_| {}).map_err(text)?;

@@ -41,6 +41,7 @@ mod large;
 mod layers;
 mod longest;
 mod memory;
+mod mixers;
 mod models;
 mod overlap;
 mod partials;
@@ -82,6 +83,8 @@ type Check = fn(&Settings) -> Result<String, String>;
 const CHECKS: &[(&str, Check)] = &[
     ("attention", kernels::attention),
     ("rows", kernels::rows),
+    ("latent", mixers::latent),
+    ("delta", mixers::delta),
     ("experts", experts::experts),
     ("partials", partials::partials),
     ("held", partials::creditor_attention),

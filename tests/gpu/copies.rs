@@ -187,7 +187,10 @@ impl Rig {
     fn new(settings: &Settings, model: &Model, format: Format) -> Result<Self, String> {
         let checkpoint = model.write(format)?;
         let (config, weights) = (&checkpoint.files.config, &*checkpoint.files.weights);
-        let options = CudaOptions::new(ordinal(settings)?, Element::Bf16, CONTEXT_TOKENS, 1);
+        let options = CudaOptions {
+            experimental_kernels: true,
+            ..CudaOptions::new(ordinal(settings)?, Element::Bf16, CONTEXT_TOKENS, 1)
+        };
         let mut device = CudaDevice::new(options).map_err(text)?;
         let model = Transformer::load(&mut device, config, weights, CONTEXT_TOKENS, 1, |_| {}).map_err(text)?;
         device.finish_loading().map_err(text)?;

@@ -36,7 +36,11 @@ pub fn gpu(settings: &Settings, element: Element) -> Result<CudaDevice, String> 
 }
 
 pub fn gpu_with_math(settings: &Settings, element: Element, math: Math) -> Result<CudaDevice, String> {
-    let options = CudaOptions { math, ..CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256) };
+    let options = CudaOptions {
+        math,
+        experimental_kernels: true,
+        ..CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256)
+    };
     CudaDevice::new(options).map_err(|e| e.to_string())
 }
 

@@ -102,7 +102,9 @@ impl<'a> LayerCheck<'a> {
     fn run_on_gpu(&self, settings: &Settings, last_step_only: bool, fault: Option<Fault>) -> Result<Report, String> {
         let (format, rows) = (self.format, self.prefill);
         let options = CudaOptions::new(ordinal(settings)?, Element::for_kv(format.kv).map_err(text)?, rows, rows);
-        let device = CudaDevice::new(CudaOptions { graphs: false, math: format.math(), ..options }).map_err(text)?;
+        let device =
+            CudaDevice::new(CudaOptions { graphs: false, experimental_kernels: true, math: format.math(), ..options })
+                .map_err(text)?;
         let tape = &self.tape[if last_step_only { self.last_step_start } else { 0 }..];
         let mut probe = Probe::new(device, rules(format), Some(tape));
         let mut config = self.files.config.clone();

@@ -5,7 +5,7 @@ use std::fmt;
 use distkv::device::cpu::Math;
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
-use distkv::model::config::Family;
+use distkv::model::config::{Family, Mixer};
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::synth::{self, Scaling};
 use distkv::model::weights::{LayerParam, Param};
@@ -140,14 +140,21 @@ pub fn condition(files: &mut ModelFiles) {
         (mixture.routing.chosen, mixture.routing.groups) = (mixture.experts, None);
     }
     // The variance of an element of Q or K; see `distkv::model::synth`.
-    let variance = match files.weights.get(Param::Layer(0, LayerParam::QNorm)) {
+    let variance = match (0..config.layers).find_map(|layer| files.weights.get(Param::Layer(layer, LayerParam::QNorm)))
+    {
         Some(_) => (1.0 + config.extras.norm_offset).powi(2),
         None if config.family == Family::Phi3 => 1.0,
         None => 4.0,
     };
+    let mut latent_scale = None;
+    for mixer in &mut config.mixers {
+        if let Mixer::Latent { shape, .. } = mixer {
+            shape.scale = *latent_scale.insert(1.0 / (variance * (shape.qk_dim() as f32).sqrt()));
+        }
+    }
     // A lane carries one scale for all layers, so the widest heads determine it.
     let head_dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for heads in std::iter::once(&mut config.attention).chain(&mut config.extras.full_heads) {
-        heads.scale = 1.0 / (variance * (head_dim as f32).sqrt());
+        heads.scale = latent_scale.unwrap_or(1.0 / (variance * (head_dim as f32).sqrt()));
     }
 }

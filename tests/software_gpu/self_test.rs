@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{AMPERE, HOPPER, check, check_capability, libraries, model, moe_model};
 
-const PASSED: &str = "the GPU self-test passed";
+pub(super) const PASSED: &str = "the GPU self-test passed";
 
 /// The program with its default self-test on an RTX 5090, which runs PTX.
 fn on_blackwell(subcommand: &str, model: &Path) -> Command {
@@ -18,14 +18,14 @@ fn on_blackwell(subcommand: &str, model: &Path) -> Command {
     command
 }
 
-fn generate(model: &Path, prompt: &str) -> Command {
+pub(super) fn generate(model: &Path, prompt: &str) -> Command {
     let mut command = on_blackwell("generate", model);
     command.args(["--prompt", prompt, "--max-tokens", "2", "--ignore-eos", "--chunk-tokens", "160"]);
     command
 }
 
 /// The standard error of a command that must succeed.
-fn succeeds(command: &mut Command) -> String {
+pub(super) fn succeeds(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{stderr}");
@@ -33,7 +33,7 @@ fn succeeds(command: &mut Command) -> String {
 }
 
 /// Corrupts the results of `kernel`, which must stop the node, and returns the kernels that its message blames.
-fn blamed(command: &mut Command, kernel: &str) -> Vec<String> {
+pub(super) fn blamed(command: &mut Command, kernel: &str) -> Vec<String> {
     let output = command.env("FAKE_CUDA_WRONG", kernel).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{kernel}: {stderr}");
@@ -45,7 +45,7 @@ fn blamed(command: &mut Command, kernel: &str) -> Vec<String> {
 }
 
 /// Each of `kernels` in turn is blamed for its own fault, along with at most the rest of a creditor's exchange.
-fn assert_each_is_blamed(model: &Path, flags: &[&str], kernels: &[&str]) {
+pub(super) fn assert_each_is_blamed(model: &Path, flags: &[&str], kernels: &[&str]) {
     for kernel in kernels {
         let names = blamed(generate(model, "a").args(flags), kernel);
         assert!(names.iter().any(|name| name.starts_with(kernel)) && names.len() <= 8, "{kernel}: {names:?}");
@@ -53,7 +53,7 @@ fn assert_each_is_blamed(model: &Path, flags: &[&str], kernels: &[&str]) {
 }
 
 /// Asserts that the self-test passes, and launches every kernel that the node then does for a prompt and its output.
-fn assert_covers(model: &Path, flags: &[&str]) {
+pub(super) fn assert_covers(model: &Path, flags: &[&str]) {
     let mut command = generate(model, &"a b ".repeat(35));
     let trace = succeeds(command.args(flags).args(["--temperature", "1"]).env("FAKE_CUDA_TRACE", "1"));
     let (tested, used) = trace.split_once(PASSED).unwrap_or_else(|| panic!("{trace}"));

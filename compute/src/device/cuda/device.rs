@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
+use super::attention::latent;
 use super::attention::paged::AttentionIo;
 use super::attention::short::NormAddresses;
 use super::driver::memory::Placement;
 use super::gemm::job::{Epilogue, LinearOp};
 use super::gemm::linear::{Linears, NormFusion};
 use super::sampling::sampler::GpuSampler;
-use super::{Buffer, CudaDevice, LOGIT_ROWS, Matrix, Vector};
+use super::{Buffer, CudaDevice, LOGIT_ROWS, Matrix, Vector, pool_address};
 use crate::device::experts::{Experts, Gating};
 use crate::device::inbox::{InboxAllocator, PeerInbox};
 use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass,
-    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
+    Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 
-fn no_kernel(what: &str) -> DeviceError {
-    DeviceError::Unsupported(format!("CUDA: there is no kernel for {what}"))
-}
+/// The layer group of a hybrid model's recurrent state.
+const STATE_GROUP: usize = 1;
 
 impl Storage for CudaDevice {
     type Matrix = Matrix;
@@ -74,14 +74,15 @@ impl Storage for CudaDevice {
 
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
-        if layer.routing.groups.is_some() && !self.options.experimental_kernels {
-            return Err(no_kernel("group-limited routing"));
+        if layer.routing.groups.is_some() {
+            self.options.allow_experimental("group-limited routing")?;
         }
         self.moe.reserve(&self.stream, rows, layer)
     }
 
-    fn reserve_latent(&mut self, _: usize, _: &LatentOf<Self>) -> Result<()> {
-        Err(no_kernel("latent attention"))
+    fn reserve_latent(&mut self, _: usize, layer: &LatentOf<Self>) -> Result<()> {
+        self.options.allow_experimental("latent attention")?;
+        latent::check(&layer.shape)
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -225,8 +226,11 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.gelu_mul(&d.stream, d.counts(), rows, gate, (up, part), out));
     }
 
-    fn sigmoid_gate(&mut self, _: &Buffer, _: usize, _: &mut Buffer) {
-        self.try_launch::<()>(|_| Err(no_kernel("sigmoid gates")));
+    fn sigmoid_gate(&mut self, gate: &Buffer, rows: usize, x: &mut Buffer) {
+        self.try_launch(|d| {
+            d.options.allow_experimental("sigmoid gates")?;
+            d.rows.sigmoid_gate(&d.stream, d.counts(), rows, gate, x)
+        });
     }
 
     fn copy(&mut self, x: &Buffer, rows: usize, out: &mut Buffer) {
@@ -256,7 +260,7 @@ impl MixerKernels for CudaDevice {
         &mut self,
         shape: &AttentionShape,
         rope: usize,
-        norms: Option<HeadNorms<'_, Vector>>,
+        mut norms: Option<HeadNorms<'_, Vector>>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Buffer,
@@ -271,8 +275,9 @@ impl MixerKernels for CudaDevice {
             if norms.is_some_and(|norms| norms.v.is_some()) {
                 d.attention.disable_short();
             }
-            if norms.is_some_and(|norms| norms.q.len() > shape.head_dim) {
-                return Err(no_kernel("a QK-norm over all heads"));
+            if let Some(norms) = norms.take_if(|norms| norms.q.len() > shape.head_dim) {
+                d.options.allow_experimental("a QK-norm over all heads")?;
+                d.rows.qk_norm(&d.stream, &at, rows, shape, norms, qkv)?;
             }
             if let Some(step) = &mut d.short {
                 // `begin` selects that kernel only if every query scaling factor is 1.
@@ -320,20 +325,49 @@ impl MixerKernels for CudaDevice {
         self.try_launch(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
     }
 
-    fn latent_append(&mut self, _: &LatentOf<Self>, _: usize, _: KvLayer, _: &KvPool, _: &mut Buffer, _: &mut Buffer) {
-        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    fn latent_append(
+        &mut self,
+        latent: &LatentOf<Self>,
+        rope: usize,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &mut Buffer,
+        kv: &mut Buffer,
+    ) {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            let (address, (at, _)) = (d.layer(pool, &latent.shape.absorbed(), layer)?, d.step.group(layer.group)?);
+            d.latent.append(&d.stream, &at, rows, latent, d.ropes.table(rope)?, (address, pool.shape()), q, kv)?;
+            let scale = |scaling| d.rows.scale_queries(&d.stream, &d.metadata, rows, q.cols(), scaling, q);
+            d.ropes.query_scaling().map_or(Ok(()), scale)
+        });
     }
 
-    fn absorb_queries(&mut self, _: &LatentOf<Self>, _: &Buffer, _: usize, _: &mut Buffer) {
-        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    fn absorb_queries(&mut self, latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer) {
+        let (heads, weights) = (latent.shape.heads, &latent.absorb);
+        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, q, weights, absorbed));
     }
 
-    fn project_values(&mut self, _: &LatentOf<Self>, _: &Buffer, _: usize, _: &mut Buffer) {
-        self.try_launch::<()>(|_| Err(no_kernel("latent attention")));
+    fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
+        let (heads, weights) = (latent.shape.heads, &latent.project);
+        self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, o, weights, values));
     }
 
-    fn gated_delta(&mut self, _: &DeltaNet<Vector>, _: StateLayer, _: &KvPool, _: DeltaBuffers<'_, Buffer>) {
-        self.try_launch::<()>(|_| Err(no_kernel("gated delta nets")));
+    fn gated_delta(
+        &mut self,
+        net: &DeltaNet<Vector>,
+        layer: StateLayer,
+        pool: &KvPool,
+        buffers: DeltaBuffers<'_, Buffer>,
+    ) {
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            d.options.allow_experimental("gated delta nets")?;
+            // A layer's state is spread over all layers of the pool.
+            d.kv_loads.finish()?;
+            let (at, info) = d.step.group(STATE_GROUP)?;
+            d.delta.run(&d.stream, (&at, &info), rows, net, layer, (pool_address(pool)?, pool), buffers)
+        });
     }
 }
 

@@ -11,6 +11,7 @@ pub mod api;
 mod attention;
 mod buffer;
 mod copier;
+mod delta;
 mod device;
 pub mod driver;
 mod element;
@@ -36,9 +37,11 @@ pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
 pub use options::{CudaOptions, LendingOptions};
 
+use attention::latent::LatentKernels;
 use attention::paged::Attention;
 use attention::short::ShortStep;
 use copier::{Loads, Overlaps};
+use delta::DeltaKernels;
 use driver::clock::Clock;
 use driver::graphs::{GraphCache, MAX_GRAPH_ROWS};
 use driver::kernels::Kernels;
@@ -80,6 +83,8 @@ pub struct CudaDevice {
     linears: Linears,
     moe: Moe,
     attention: Attention,
+    latent: LatentKernels,
+    delta: DeltaKernels,
     lanes: Lanes,
     step_lock: StepLock,
     sm_reserve: Option<Arc<SmReserve>>,
@@ -169,6 +174,8 @@ impl CudaDevice {
                 (padded, capacity.seqs),
                 options.batch_invariant,
             )?,
+            latent: LatentKernels::new(&kernels)?,
+            delta: DeltaKernels::new(&kernels)?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,
             sm_reserve: (reserved_sms > 0).then(|| SmReserve::new(&context, reserved_sms).map(Arc::new)).transpose()?,
@@ -271,11 +278,14 @@ impl CudaDevice {
 
     /// The device address of a layer's first block. Waits for the loads into that layer.
     fn layer(&self, pool: &KvPool, shape: &AttentionShape, layer: KvLayer) -> Result<u64> {
-        let base = pool.device_address().ok_or_else(|| {
-            DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into())
-        })?;
+        let base = pool_address(pool)?;
         let (layer, part) = pool.shape().locate(shape, layer.index).ok_or_else(|| rows::head_shape_mismatch(shape))?;
         self.kv_loads.wait_for_layer(layer)?;
         Ok(base + (pool.offset(layer, 0) + part) as u64)
     }
+}
+
+fn pool_address(pool: &KvPool) -> Result<u64> {
+    pool.device_address()
+        .ok_or_else(|| DeviceError::Unsupported("CUDA: the KV pool is in host memory; it must be on the GPU".into()))
 }

@@ -40,6 +40,7 @@ pub struct CudaOptions {
     /// override it to cover both paths.
     pub fenced_below: u64,
     pub lending: LendingOptions,
+    /// Allows the kernels that have not run on a real GPU yet.
     pub experimental_kernels: bool,
 }
 
@@ -59,6 +60,17 @@ impl CudaOptions {
             lending: LendingOptions::default(),
             experimental_kernels: false,
         }
+    }
+
+    /// Fails unless experimental kernels are allowed. `what` names the operation that needs them.
+    pub fn allow_experimental(&self, what: &str) -> Result<()> {
+        if !self.experimental_kernels {
+            return Err(DeviceError::Unsupported(format!(
+                "CUDA: the kernels for {what} have not run on a real GPU yet; enable them with \
+                 --experimental-gpu-kernels, or use --device cpu"
+            )));
+        }
+        Ok(())
     }
 
     /// Rejects options that `gpu` does not support with `code`.

@@ -27,10 +27,12 @@ pub struct RowKernels {
     add_normed_f32: Kernel,
     downcast: Kernel,
     gelu_mul: Kernel,
+    sigmoid_gate: Kernel,
     scale: Kernel,
     scale_queries: Kernel,
     softcap: Kernel,
     sink: Kernel,
+    qk_norm: Kernel,
     rope_append: Kernel,
     /// RMSNorm uses the same reduction order for every batch size.
     batch_invariant: bool,
@@ -50,10 +52,12 @@ impl RowKernels {
             add_normed_f32: kernels.plain("add_normed_single", 0)?,
             downcast: kernels.typed("narrow", 0)?,
             gelu_mul: kernels.typed("gate_by", 0)?,
+            sigmoid_gate: kernels.typed("sigmoid_gate", 0)?,
             scale: kernels.plain("scale", 0)?,
             scale_queries: kernels.typed("grow", 0)?,
             softcap: kernels.plain("cap", 0)?,
             sink: kernels.typed("sink", 0)?,
+            qk_norm: kernels.typed("qk_norm", 0)?,
             rope_append: kernels.typed("rope_append", 0)?,
             batch_invariant,
             staging: None,
@@ -218,6 +222,17 @@ impl RowKernels {
         unsafe { self.gelu_mul.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
     }
 
+    /// See [`LayerKernels::sigmoid_gate`](crate::device::LayerKernels::sigmoid_gate).
+    pub fn sigmoid_gate(&self, stream: &Stream, counts: u64, rows: usize, gate: &Buffer, x: &Buffer) -> Result<()> {
+        let (cols, gates) = (x.cols(), gate.cols());
+        assert!(!gate.is_f32() && !x.is_f32() && cols.is_multiple_of(gates), "sigmoid gate: shape or dtype mismatch");
+        assert!(rows <= gate.rows() && rows <= x.rows(), "sigmoid gate: too many rows");
+        let (x, gate) = (x.address(), gate.address());
+        let arguments = api::SigmoidGate { x, gate, rows: counts, cols: cols as u32, gates: gates as u32 };
+        // SAFETY: sizes were checked.
+        unsafe { self.sigmoid_gate.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
+    }
+
     /// `x[r] *= factor`.
     pub fn scale(&self, stream: &Stream, counts: u64, rows: usize, x: &Buffer, factor: f32) -> Result<()> {
         assert!(x.is_f32() && rows <= x.rows(), "scale: too many rows, or not f32");
@@ -284,6 +299,38 @@ impl RowKernels {
         };
         // SAFETY: sizes were checked.
         unsafe { self.sink.launch_pdl(stream, elementwise_grid(rows, o.cols()), &arguments) }
+    }
+
+    /// Normalizes all query heads of each row as one vector, and likewise all key heads.
+    pub fn qk_norm(
+        &self,
+        stream: &Stream,
+        at: &Addresses,
+        rows: usize,
+        shape: &AttentionShape,
+        HeadNorms { q, k, v, eps }: HeadNorms<'_, Vector>,
+        qkv: &Buffer,
+    ) -> Result<()> {
+        let (q_width, k_width) = (shape.q_width(), shape.kv_width());
+        assert!(
+            qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_f32() && shape.head_dim.is_multiple_of(2),
+            "QK-norm: QKV shape or dtype mismatch"
+        );
+        assert!(q.len() == q_width && k.len() >= k_width && v.is_none(), "QK-norm: weights must span all heads");
+        let arguments = api::QkNorm {
+            qkv: qkv.address(),
+            q_norm: q.address(),
+            k_norm: k.address(),
+            rows: at.step,
+            q_width: q_width as u32,
+            k_width: k_width as u32,
+            eps,
+            reserved: 0,
+        };
+        let threads = (32 * q_width.div_ceil(256)).min(1024) as u32;
+        let grid = Grid { blocks: (rows.max(1) as u32, 2, 1), threads, cluster: 1 };
+        // SAFETY: sizes were checked.
+        unsafe { self.qk_norm.launch_pdl(stream, grid, &arguments) }
     }
 
     /// Applies the per-head norms and RoPE, and appends K and V to the pool layer at address `kv`.

@@ -86,6 +86,8 @@ pub struct StepInfo {
     pub logits: usize,
     pub min_seq_rows: usize,
     pub max_seq_rows: usize,
+    /// The fewest and the most pages of any sequence.
+    pub seq_pages: [usize; 2],
     /// The largest position of any sequence's first row.
     pub max_position: usize,
     /// Start and end of the page range that covers all sequences with more than one row.
@@ -312,6 +314,8 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
         info.max_seq_rows = info.max_seq_rows.max(rows);
         info.max_position = info.max_position.max(seq.position as usize);
         let pages = seq.runs as usize;
+        let [fewest, most] = if seq.row == 0 { [pages; 2] } else { info.seq_pages };
+        info.seq_pages = [fewest.min(pages), most.max(pages)];
         if rows == 1 {
             info.single_row = (info.single_row.0 + 1, info.single_row.1 + pages);
         } else if let Some(free) = info.multi_row.iter_mut().find(|(rows, _)| *rows == 0) {
@@ -385,6 +389,7 @@ mod tests {
             logits: 2,
             min_seq_rows: 1,
             max_seq_rows: 2,
+            seq_pages: [1, 2],
             max_position: 16,
             multi_row_pages: (0, 2),
             plain_decode: false,

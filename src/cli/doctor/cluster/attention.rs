@@ -116,6 +116,7 @@ impl TestModel {
             threads: 1,
             math: Math::Exact,
             batch_invariant: false,
+            experimental_gpu_kernels: false,
             gpu_lending: Default::default(),
             // Once is enough: only the local run has no expected logits yet.
             self_test: if self.expected.is_empty() { self_test::Mode::Auto } else { self_test::Mode::Off },

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::dequantize_kv::DequantizedKv;
 use super::head512::{self, Head512};
+use super::latent::LatentAttention;
 use super::short::ShortDecode;
 use super::tiles::{DecodeUnit, PrefillTile};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, Swizzle, Tensor, TensorMap};
@@ -42,6 +43,8 @@ pub enum Backend {
     Tiled(Box<Tiled>),
     /// The tensor core kernels for head dimension 512.
     Head512(Head512),
+    /// The tensor core kernels for latent attention.
+    Latent(Box<LatentAttention>),
     /// The fallback: one warp per row and head.
     Generic(Kernel),
 }
@@ -85,7 +88,7 @@ impl KernelSelector<'_> {
         pool: &KvPool,
         address: u64,
     ) -> Result<KernelSet> {
-        let Some((kv, spread)) = pool.shape().with_heads(shape.kv_heads, shape.head_dim) else {
+        let Some((kv, spread)) = pool.shape().with_heads(shape.kv_heads, shape.stored_head_dim()) else {
             return Err(head_shape_mismatch(shape));
         };
         let blocks = pool.blocks() * spread;
@@ -95,11 +98,18 @@ impl KernelSelector<'_> {
                 kv.dtype, self.element
             )));
         }
+        let (shape, pool_shape) = (*shape, *pool.shape());
+        let set = |kernels, short| KernelSet { shape, pool_shape, kv, spread, pool: address, blocks, kernels, short };
+        if let Some(rank) = shape.latent {
+            let latent =
+                LatentAttention::new(self.context, kernels, (&shape, rank), (&kv, spread), self.batch_invariant)?;
+            return Ok(set(Backend::Latent(Box::new(latent)), None));
+        }
         let group = shape.heads / shape.kv_heads;
         let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
         let backend = match tiled {
             true => {
-                Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, shape, &kv, (blocks, spread), address)?))
+                Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, &shape, &kv, (blocks, spread), address)?))
             }
             false if shape.head_dim == head512::HEAD_DIM => Backend::Head512(Head512::new(self.context, kernels, &kv)?),
             false if shape.head_dim > 256 => {
@@ -111,10 +121,8 @@ impl KernelSelector<'_> {
             }
             false => Backend::Generic(kernels.typed(&format!("attention_plain{}", kv_suffix(&kv)), 0)?),
         };
-        let short = ShortDecode::new(self.context.properties(), kernels, self.element, shape, &kv)?;
-        let short = short.filter(|_| !self.batch_invariant);
-        let (shape, pool_shape) = (*shape, *pool.shape());
-        Ok(KernelSet { shape, pool_shape, kv, spread, pool: address, blocks, kernels: backend, short })
+        let short = ShortDecode::new(self.context.properties(), kernels, self.element, &shape, &kv)?;
+        Ok(set(backend, short.filter(|_| !self.batch_invariant)))
     }
 
     fn tiled_kernels(

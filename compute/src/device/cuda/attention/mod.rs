@@ -3,6 +3,7 @@
 pub mod dequantize_kv;
 pub mod head512;
 pub mod kernel_set;
+pub mod latent;
 pub mod paged;
 pub mod pools;
 pub mod short;

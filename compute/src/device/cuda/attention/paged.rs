@@ -145,6 +145,11 @@ impl Attention {
     /// Begins a step, which invalidates the attention work lists (plans) of the previous one.
     pub fn begin(&mut self) {
         self.plans.iter_mut().for_each(|plan| plan.fresh = false);
+        for set in &mut self.kernel_sets {
+            if let Backend::Latent(latent) = &mut set.kernels {
+                latent.begin();
+            }
+        }
     }
 
     /// Sizes decode attention for `sms` SMs, or for all. Call it only before a step's first layer.
@@ -192,16 +197,20 @@ impl Attention {
         layer: usize,
         io: AttentionIo,
     ) -> Result<()> {
-        let Some(set) = self.kernel_sets.get(self.current) else {
+        let (kv, sms) = (self.layer(layer), self.decode_sms(stream));
+        let Some(set) = self.kernel_sets.get_mut(self.current) else {
             return Err(DeviceError::System("attention kernels were not prepared for a KV pool".into()));
         };
         let shape = set.shape;
         let AttentionIo { q, q_stride, o, lse } = io;
         let q_stride = q_stride as u32;
         let window = window.unwrap_or(0);
-        let kv = self.layer(layer);
-        match &set.kernels {
+        match &mut set.kernels {
             Backend::Tiled(_) => {}
+            Backend::Latent(latent) => {
+                latent.reserve(self.max_seqs)?;
+                return latent.run(stream, at, info, rows, sms, window, kv, io);
+            }
             Backend::Head512(wide) => {
                 let (decodes, prefills) = decodes_and_prefills(info, &shape, self.batch_invariant);
                 let seqs = if info.plain_decode { rows } else { info.seqs };

@@ -205,8 +205,10 @@ impl Gpu {
         (q, o): (u64, u64),
     ) -> Result<()> {
         let shape = &layer.heads;
-        let (_, packed) =
-            pool.shape().with_heads(shape.kv_heads, shape.head_dim).ok_or_else(|| head_shape_mismatch(shape))?;
+        let (_, packed) = pool
+            .shape()
+            .with_heads(shape.kv_heads, shape.stored_head_dim())
+            .ok_or_else(|| head_shape_mismatch(shape))?;
         // The GPU staging pool holds a single pool layer.
         let (kv, layer) = (layer.kv / packed as usize, LayerAttention { kv: layer.kv % packed as usize, ..*layer });
         self.context.bind()?;

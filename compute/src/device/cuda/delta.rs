@@ -1,0 +1,118 @@
+//! The gated delta net: see `cuda/delta.cu`.
+
+#![allow(unsafe_code)]
+
+use super::driver::Stream;
+use super::driver::kernels::{Grid, Kernel, Kernels};
+use super::step::{Addresses, StepInfo};
+use super::{Buffer, Vector, api};
+use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, DeviceError, Result, StateLayer};
+use crate::kv::pool::KvPool;
+
+const THREADS: u32 = 128;
+/// Elements that a thread loads at once.
+const VECTOR: usize = 4;
+
+pub struct DeltaKernels {
+    convolve: Kernel,
+    recur: Kernel,
+    norm: Kernel,
+}
+
+/// Rejects sizes that the kernels do not support.
+fn check(&DeltaShape { key_dim, value_dim, taps, .. }: &DeltaShape) -> Result<()> {
+    let (max_dim, max_taps) = (api::DELTA_MAX_KEY_DIM as usize, api::DELTA_MAX_TAPS as usize);
+    if key_dim > max_dim || !(key_dim | value_dim).is_multiple_of(VECTOR) || taps > max_taps {
+        return Err(DeviceError::Unsupported(format!(
+            "CUDA: the gated delta net has key and value heads of {key_dim} and {value_dim} elements and {taps} taps; \
+             supported: multiples of {VECTOR}, keys of up to {max_dim}, and up to {max_taps} taps"
+        )));
+    }
+    Ok(())
+}
+
+impl DeltaKernels {
+    pub fn new(kernels: &Kernels) -> Result<Self> {
+        Ok(Self {
+            convolve: kernels.typed("delta_convolve", 0)?,
+            recur: kernels.typed("delta_recur", 0)?,
+            norm: kernels.typed("delta_norm", 0)?,
+        })
+    }
+
+    /// See [`MixerKernels::gated_delta`](crate::device::MixerKernels::gated_delta). `at` and `info` describe the
+    /// state's layer group, and `rows` may include padding.
+    pub fn run(
+        &self,
+        stream: &Stream,
+        (at, info): (&Addresses, &StepInfo),
+        rows: usize,
+        net: &DeltaNet<Vector>,
+        layer: StateLayer,
+        (address, pool): (u64, &KvPool),
+        DeltaBuffers { qkvz, gates, convolved, out }: DeltaBuffers<'_, Buffer>,
+    ) -> Result<()> {
+        let shape @ DeltaShape { value_heads, value_dim, .. } = net.shape;
+        check(&shape)?;
+        let (channels, width, kv) = (shape.channels(), shape.value_width(), pool.shape());
+        let fits = |x: &Buffer, cols| x.cols() == cols && !x.is_f32() && rows <= x.rows();
+        assert!(
+            fits(qkvz, channels + width) && fits(convolved, channels) && fits(out, width),
+            "gated delta net: shape or dtype mismatch"
+        );
+        assert!(gates.is_f32() && gates.cols() >= 2 * value_heads && rows <= gates.rows(), "wrong delta gates");
+        let lengths = [&net.conv, &net.rate, &net.time_bias, &net.norm].map(Vector::len);
+        assert!(lengths == [shape.taps * channels, value_heads, value_heads, value_dim], "wrong delta net weights");
+        let state_end = (layer.index + 1) * shape.state_len() * size_of::<f32>();
+        assert!(shape.fits(kv) && state_end <= layer.blocks * kv.block_bytes(), "the state does not fit its blocks");
+        if info.seqs > 0 && !info.seq_pages.iter().all(|pages| [layer.blocks, 2 * layer.blocks].contains(pages)) {
+            let problem = format!("a recurrent state takes {} blocks, not {:?}", layer.blocks, info.seq_pages);
+            return Err(DeviceError::Unsupported(format!("invalid step: {problem}")));
+        }
+        let arguments = api::GatedDelta {
+            qkvz: qkvz.address(),
+            gates: gates.address(),
+            convolved: convolved.address(),
+            out: out.address(),
+            conv: net.conv.address(),
+            rate: net.rate.address(),
+            time_bias: net.time_bias.address(),
+            norm: net.norm.address(),
+            pool: address,
+            step: at.step,
+            seqs: at.seqs,
+            pages: at.pages,
+            layer_stride: (pool.layer_stride() / size_of::<f32>()) as u64,
+            pool_layers: kv.layers,
+            page_lines: (kv.layer_bytes() / size_of::<f32>() / value_dim) as u32,
+            first_line: (layer.index * shape.state_len() / value_dim) as u32,
+            blocks: layer.blocks as u32,
+            key_heads: shape.key_heads as u32,
+            value_heads: value_heads as u32,
+            key_dim: shape.key_dim as u32,
+            value_dim: value_dim as u32,
+            taps: shape.taps as u32,
+            tiled_heads: shape.tiled_heads.into(),
+            gates_stride: gates.cols() as u32,
+            eps: net.eps,
+            length_eps: DeltaNet::<Vector>::LENGTH_EPS,
+            reserved: 0,
+        };
+        let (seqs, tiles) = match info.max_seq_rows {
+            1 => (rows, rows),
+            _ => (info.seqs, rows / api::DELTA_CONV_ROWS as usize + info.seqs),
+        };
+        let grid = |x: usize, y: usize, z: usize| Grid {
+            blocks: (x.max(1) as u32, y as u32, z.max(1) as u32),
+            threads: THREADS,
+            cluster: 1,
+        };
+        let (threads, columns) = (THREADS as usize, api::DELTA_COLUMNS as usize);
+        // SAFETY: sizes were checked, and the blocks were checked against the pool when the step was uploaded.
+        unsafe {
+            self.convolve.launch_pdl(stream, grid(tiles, channels.div_ceil(VECTOR * threads), 1), &arguments)?;
+            self.recur.launch_pdl(stream, grid(value_dim.div_ceil(columns), value_heads, seqs), &arguments)?;
+            self.norm.launch_pdl(stream, grid((rows * value_heads).div_ceil(threads / 32), 1, 1), &arguments)
+        }
+    }
+}

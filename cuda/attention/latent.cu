@@ -1,0 +1,437 @@
+// MicroAttention for multi-head latent attention in the absorbed form: all heads attend to one stored row per token,
+// whose first RANK elements are also its value.
+//
+// A thread block takes a query tile of 16 or 64 (row, head) pairs and a range of key tiles. Each key tile is loaded
+// once, while the previous one is processed in three phases:
+//   Q K^T    A warp multiplies 16 queries, which it keeps in registers, over its share of the head dimension.
+//   softmax  The threads add the warps' partial scores and update the online softmax.
+//   P V      A warp accumulates its share of the output.
+//
+// `latent_plan` splits the KV of long sequences so that all thread blocks get similar work, and `latent_merge` merges
+// the partials in a fixed order.
+#include "driver/e4m3.cuh"
+#include "driver/mma.cuh"
+#include "driver/rows.cuh"
+#include "driver/shared_memory.cuh"
+#include "attention/partial.cuh"
+
+namespace distkv {
+
+constexpr uint32_t LATENT_WARPS = 8;
+constexpr uint32_t LATENT_THREADS = LATENT_WARPS * 32;
+constexpr uint32_t LATENT_KEYS = 32;
+// Fewest key tiles per KV split. A shorter split would write more bytes as its partial than it reads.
+constexpr uint32_t MIN_SPLIT_TILES = 4;
+constexpr uint32_t NO_POSITION = 0xffffffff;
+
+// Work decomposition and dynamic shared memory; compute/src/device/cuda/attention/latent.rs mirrors the size.
+template <uint32_t RANK_, uint32_t ROPE, uint32_t ROWS_> struct LatentTile {
+    static constexpr uint32_t RANK = RANK_, D = RANK + ROPE, ROWS = ROWS_;
+    // Q K^T: warps per 16 queries, and steps of 16 elements per warp.
+    static constexpr uint32_t SHARES = LATENT_WARPS * 16 / ROWS, STEPS = (D / 16 + SHARES - 1) / SHARES;
+    // Softmax: lanes per query, and keys per lane.
+    static constexpr uint32_t LANES = LATENT_THREADS / ROWS, LANE_KEYS = LATENT_KEYS / LANES;
+    // P V: warps along the columns, and each warp's accumulator in tiles of 16 x 8.
+    static constexpr uint32_t COLUMN_WARPS = ROWS == 64 ? 4 : 8;
+    static constexpr uint32_t M = ROWS / 16 * COLUMN_WARPS / LATENT_WARPS, N = RANK / 8 / COLUMN_WARPS;
+    // Row pitches in bytes, padded against bank conflicts.
+    static constexpr uint32_t PITCH = (D / 8 | 1) * 16, SCORE_PITCH = (LATENT_KEYS + 8) * 4, WEIGHT_PITCH = LATENT_KEYS * 2 + 16;
+    // Two stages of keys come first. With FP8 KV, the first holds the upcast tile and the second two FP8 tiles.
+    static constexpr uint32_t STAGE = LATENT_KEYS * PITCH;
+    static constexpr uint32_t SCORES = 2 * STAGE;                                 // f32 [SHARES, ROWS]
+    static constexpr uint32_t WEIGHTS = SCORES + SHARES * ROWS * SCORE_PITCH;     // T [ROWS]
+    static constexpr uint32_t FACTORS = WEIGHTS + ROWS * WEIGHT_PITCH;            // f32 [ROWS]
+    static constexpr uint32_t POSITIONS = FACTORS + ROWS * 4;                     // u32 [2, LATENT_KEYS]
+};
+
+__device__ __forceinline__ uint32_t query_tiles(const LatentAttention &p, const Seq &seq) {
+    return (seq.rows * p.heads + p.tile_rows - 1) / p.tile_rows;
+}
+
+__device__ __forceinline__ uint32_t key_tiles(const LatentAttention &p, uint32_t pages) {
+    return uint32_t((uint64_t(pages) * p.block_tokens + LATENT_KEYS - 1) / LATENT_KEYS);
+}
+
+// A split-KV partial: the unnormalized output of each query, then each one's softmax maximum and sum.
+__device__ __forceinline__ float *latent_part(const LatentAttention &p, uint32_t part) {
+    return p.parts + uint64_t(part) * p.tile_rows * (p.rank + 2);
+}
+
+// Rounding the splits down keeps the partials within `max_parts`. The atomics only assign places, not summation order.
+__device__ __forceinline__ void latent_plan(const LatentAttention &p) {
+    __shared__ uint32_t used[3]; // thread blocks, partials, cuts
+    const uint32_t seqs = p.step->seqs;
+    if (threadIdx.x < 3) {
+        used[threadIdx.x] = 0;
+    }
+    float cost = 0.0f;
+    for (uint32_t i = threadIdx.x; i < seqs; i += blockDim.x) {
+        cost += float(query_tiles(p, p.seqs[i])) * float(key_tiles(p, p.seqs[i].pages));
+    }
+    const float split_tiles = fmaxf(block_sum(cost) / float(p.max_parts), float(MIN_SPLIT_TILES));
+    for (uint32_t i = threadIdx.x; i < seqs; i += blockDim.x) {
+        const Seq seq = p.seqs[i];
+        const uint32_t tiles = query_tiles(p, seq), splits = max(uint32_t(float(key_tiles(p, seq.pages)) / split_tiles), 1u);
+        LatentWork work = {atomicAdd(&used[0], tiles * splits), tiles * splits, splits, 0};
+        if (splits > 1) {
+            work.part = atomicAdd(&used[1], tiles * splits);
+            LatentCut *const cuts = p.cuts + atomicAdd(&used[2], tiles);
+            for (uint32_t tile = 0; tile < tiles; tile++) {
+                const uint32_t first = tile * p.tile_rows, count = min(seq.rows * p.heads - first, p.tile_rows);
+                cuts[tile] = {seq.row * p.heads + first, count, splits, work.part + tile * splits};
+            }
+        }
+        p.work[i] = work;
+    }
+    __syncthreads();
+    if (threadIdx.x == 0) {
+        *p.cut_count = used[2];
+    }
+}
+
+// A thread block's work.
+struct LatentItem {
+    Seq seq;
+    uint32_t first, count; // (row, head) pairs, counted from the sequence's first
+    uint32_t begin, end;   // key tiles
+    uint32_t split, splits, part;
+};
+
+// Sets `item.count` to 0 if the thread block has no work.
+__device__ __forceinline__ void find_latent_item(const LatentAttention &p, LatentItem &item) {
+    if (threadIdx.x == 0) {
+        item.count = 0;
+    }
+    __syncthreads();
+    for (uint32_t i = threadIdx.x, seqs = p.step->seqs; i < seqs; i += LATENT_THREADS) {
+        const LatentWork work = p.work[i];
+        const Seq seq = p.seqs[i];
+        const uint32_t index = blockIdx.x - work.block;
+        if (index >= work.blocks) {
+            continue;
+        }
+        // Neighboring thread blocks read the same keys. The last query tiles see the most, and start first.
+        const uint32_t tiles = work.blocks / work.splits, tile = tiles - 1 - index % tiles, split = index / tiles;
+        const uint32_t first = tile * p.tile_rows, count = min(seq.rows * p.heads - first, p.tile_rows);
+        // Pages are sorted by position, which bounds the number that the last query can see.
+        const uint32_t last = seq.position + (first + count - 1) / p.heads;
+        const uint64_t keys = key_tiles(p, min(seq.pages, last / p.block_tokens + 1));
+        const uint32_t begin = uint32_t(keys * split / work.splits), end = uint32_t(keys * (split + 1) / work.splits);
+        item = {seq, first, count, begin, end, split, work.splits, work.part + tile * work.splits + split};
+    }
+    __syncthreads();
+}
+
+// Copies key tiles to shared memory, with eight threads per key.
+template <class T, class K, class S> struct LatentLoader {
+    static constexpr uint32_t UNITS = S::D * sizeof(K) / 16;
+    Page page; // of this thread's key in the next tile
+
+    __device__ __forceinline__ void look_up(const LatentAttention &p, const LatentItem &item, uint32_t tile) {
+        const uint32_t index = (tile * LATENT_KEYS + threadIdx.x / 8) / p.block_tokens;
+        page = index < item.seq.pages ? p.pages[item.seq.page + index] : Page{0, 0, 0};
+    }
+
+    // The offset of this thread's key as it is loaded.
+    static __device__ __forceinline__ uint32_t offset_of(uint32_t tile) {
+        const uint32_t key = tile % 2 * LATENT_KEYS + threadIdx.x / 8;
+        return sizeof(K) == 1 ? S::STAGE + key * S::D : key * S::PITCH;
+    }
+
+    // Starts loading `tile`, which was looked up, and looks up the next.
+    __device__ __forceinline__ void start(const LatentAttention &p, const LatentItem &item, uint32_t tile, uint8_t *memory) {
+        if (tile >= item.end) {
+            return;
+        }
+        const uint32_t key = threadIdx.x / 8, token = (tile * LATENT_KEYS + key) % p.block_tokens;
+        const bool use = token < page.tokens;
+        const uint64_t row = use ? uint64_t(page.block) * p.block_stride * p.block_tokens + token : 0;
+        const uint8_t *const from = static_cast<const uint8_t *>(p.kv) + row * (UNITS * 16) + threadIdx.x % 8 * 16;
+        const uint32_t to = shared_address(memory) + offset_of(tile) + threadIdx.x % 8 * 16;
+#pragma unroll
+        for (uint32_t unit = 0; unit < UNITS; unit += 8) {
+            if (unit + threadIdx.x % 8 < UNITS) {
+                cp_async_16_zfill(use, to + unit * 16, from + unit * 16);
+            }
+        }
+        if (threadIdx.x % 8 == 0) {
+            uint32_t *const positions = reinterpret_cast<uint32_t *>(memory + S::POSITIONS);
+            positions[tile % 2 * LATENT_KEYS + key] = use ? page.position + token : NO_POSITION;
+        }
+        look_up(p, item, tile + 1);
+    }
+
+    // Returns the offset of `tile`, which has arrived, as T. All threads must call it.
+    static __device__ __forceinline__ uint32_t finish(uint32_t tile, uint8_t *memory) {
+        if constexpr (sizeof(K) == 1) {
+            for (uint32_t unit = threadIdx.x % 8; unit < 2 * UNITS; unit += 8) {
+                const uint2 x = reinterpret_cast<const uint2 *>(memory + offset_of(tile))[unit];
+                reinterpret_cast<uint4 *>(memory + threadIdx.x / 8 * S::PITCH)[unit] = make_uint4(
+                    upcast_pair<T, 0, 1>(x.x), upcast_pair<T, 2, 3>(x.x), upcast_pair<T, 0, 1>(x.y), upcast_pair<T, 2, 3>(x.y));
+            }
+            __syncthreads();
+            return 0;
+        } else {
+            return tile % 2 * S::STAGE;
+        }
+    }
+};
+
+// Loads this warp's query fragments through the memory of the key stages.
+template <class T, class S>
+__device__ __forceinline__ void load_latent_queries(const LatentAttention &p, const LatentItem &item, uint32_t base,
+                                                    uint32_t (&q)[S::STEPS][4]) {
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32;
+    for (uint32_t i = threadIdx.x; i < S::ROWS * (S::D / 8); i += LATENT_THREADS) {
+        const uint32_t row = i / (S::D / 8), unit = i % (S::D / 8), m = item.first + row;
+        const bool use = row < item.count;
+        const uint64_t from = use ? uint64_t(item.seq.row + m / p.heads) * p.q_stride + m % p.heads * S::D + unit * 8 : 0;
+        cp_async_16_zfill(use, base + row * S::PITCH + unit * 16, static_cast<const T *>(p.q) + from);
+    }
+    cp_async_wait_all();
+    __syncthreads();
+#pragma unroll
+    for (uint32_t i = 0; i < S::STEPS; i++) {
+        const uint32_t step = min(i * S::SHARES + warp % S::SHARES, S::D / 16 - 1);
+        ldmatrix_x4(q[i], base + (warp / S::SHARES * 16 + lane % 16) * S::PITCH + step * 32 + lane / 16 * 16);
+    }
+    __syncthreads();
+}
+
+template <class T, class S>
+__device__ __forceinline__ void latent_scores(const uint32_t (&q)[S::STEPS][4], uint32_t keys, uint8_t *memory) {
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, share = warp % S::SHARES;
+    const uint32_t at = keys + (lane % 8 + lane / 16 * 8) * S::PITCH + share * 32 + lane / 8 % 2 * 16;
+    uint8_t *const to = memory + S::SCORES + (share * S::ROWS + warp / S::SHARES * 16 + lane / 4) * S::SCORE_PITCH + lane % 4 * 8;
+    // Half of the keys at a time, because the widest tile has no registers to spare.
+#pragma unroll
+    for (uint32_t half = 0; half < 2; half++) {
+        float s[2][4] = {};
+#pragma unroll
+        for (uint32_t i = 0; i < S::STEPS; i++) {
+            if ((i + 1) * S::SHARES <= S::D / 16 || i * S::SHARES + share < S::D / 16) {
+                uint32_t b[4];
+                ldmatrix_x4(b, at + half * 16 * S::PITCH + i * S::SHARES * 32);
+                mma<T>(s[0], q[i], b[0], b[1]);
+                mma<T>(s[1], q[i], b[2], b[3]);
+            }
+        }
+#pragma unroll
+        for (uint32_t n = 0; n < 2; n++) {
+            *reinterpret_cast<float2 *>(to + (2 * half + n) * 32) = make_float2(s[n][0], s[n][1]);
+            *reinterpret_cast<float2 *>(to + (2 * half + n) * 32 + 8 * S::SCORE_PITCH) = make_float2(s[n][2], s[n][3]);
+        }
+    }
+}
+
+// `top` is the running maximum of this thread's query, in base 2, and `sum` covers this thread's keys only.
+template <class T, class S>
+__device__ __forceinline__ void latent_softmax(const LatentAttention &p, uint32_t query, uint32_t tile, uint8_t *memory,
+                                               float &top, float &sum) {
+    const uint32_t row = threadIdx.x / S::LANES, first = threadIdx.x % S::LANES * 2;
+    const uint32_t *const positions = reinterpret_cast<const uint32_t *>(memory + S::POSITIONS) + tile % 2 * LATENT_KEYS;
+    float s[S::LANE_KEYS] = {}, new_top = top;
+#pragma unroll
+    for (uint32_t i = 0; i < S::LANE_KEYS; i += 2) {
+        const uint32_t key = first + i * S::LANES;
+#pragma unroll
+        for (uint32_t share = 0; share < S::SHARES; share++) {
+            const float2 part = *reinterpret_cast<const float2 *>(memory + S::SCORES + (share * S::ROWS + row) * S::SCORE_PITCH + key * 4);
+            s[i] += part.x, s[i + 1] += part.y;
+        }
+#pragma unroll
+        for (uint32_t e = 0; e < 2; e++) {
+            const uint32_t position = positions[key + e];
+            const bool sees = position <= query && (p.window == 0 || query - position < p.window);
+            s[i + e] = sees ? s[i + e] * (p.scale * LOG2_E) : -INFINITY;
+            new_top = fmaxf(new_top, s[i + e]);
+        }
+    }
+#pragma unroll
+    for (uint32_t step = 1; step < S::LANES; step *= 2) {
+        new_top = fmaxf(new_top, __shfl_xor_sync(0xffffffff, new_top, step));
+    }
+    const float factor = fast_exp2(top - new_top);
+    top = new_top, sum *= factor;
+#pragma unroll
+    for (uint32_t i = 0; i < S::LANE_KEYS; i += 2) {
+        const float a = fast_exp2(s[i] - top), b = fast_exp2(s[i + 1] - top);
+        sum += a + b;
+        *reinterpret_cast<uint32_t *>(memory + S::WEIGHTS + row * S::WEIGHT_PITCH + (first + i * S::LANES) * 2) = pack<T>(a, b);
+    }
+    if (first == 0) {
+        reinterpret_cast<float *>(memory + S::FACTORS)[row] = factor;
+    }
+}
+
+template <class T, class S>
+__device__ __forceinline__ void latent_values(uint32_t keys, uint8_t *memory, float (&acc)[S::M][S::N][4]) {
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, first_row = warp / S::COLUMN_WARPS * S::M * 16;
+    uint32_t a[S::M][2][4];
+#pragma unroll
+    for (uint32_t m = 0; m < S::M; m++) {
+        const float *const factors = reinterpret_cast<const float *>(memory + S::FACTORS) + first_row + m * 16 + lane / 4;
+        const float upper = factors[0], lower = factors[8];
+#pragma unroll
+        for (uint32_t n = 0; n < S::N; n++) {
+            acc[m][n][0] *= upper, acc[m][n][1] *= upper, acc[m][n][2] *= lower, acc[m][n][3] *= lower;
+        }
+        const uint32_t at = shared_address(memory) + S::WEIGHTS + (first_row + m * 16 + lane % 16) * S::WEIGHT_PITCH + lane / 16 * 16;
+        ldmatrix_x4(a[m][0], at);
+        ldmatrix_x4(a[m][1], at + 32);
+    }
+#pragma unroll
+    for (uint32_t n = 0; n < S::N; n++) {
+        uint32_t b[4];
+        ldmatrix_x4_trans(b, keys + lane * S::PITCH + (warp % S::COLUMN_WARPS * S::N + n) * 16);
+#pragma unroll
+        for (uint32_t m = 0; m < S::M; m++) {
+            mma<T>(acc[m][n], a[m][0], b[0], b[1]);
+            mma<T>(acc[m][n], a[m][1], b[2], b[3]);
+        }
+    }
+}
+
+// Stores the output and the lse, or the partial if the KV is split.
+template <class T, class S>
+__device__ __forceinline__ void store_latent_output(const LatentAttention &p, const LatentItem &item, uint8_t *memory, float top,
+                                                    float sum, const float (&acc)[S::M][S::N][4]) {
+    const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, count = item.count;
+    const uint64_t first = uint64_t(item.seq.row) * p.heads + item.first;
+    const bool is_split = item.splits > 1;
+    T *const o = static_cast<T *>(p.o) + first * S::D;
+    float *const part = latent_part(p, item.part), *const factors = reinterpret_cast<float *>(memory + S::FACTORS);
+    sum = warp_reduce_sum(sum, S::LANES);
+    __syncthreads(); // the last tile's factors have been read
+    if (const uint32_t row = threadIdx.x / S::LANES; threadIdx.x % S::LANES == 0 && row < count) {
+        factors[row] = sum > 0.0f ? 1.0f / sum : 0.0f;
+        if (is_split) {
+            reinterpret_cast<float2 *>(part + S::ROWS * S::RANK)[row] = make_float2(top, sum);
+        } else {
+            p.lse[first + row] = natural_lse(top, sum);
+        }
+    }
+    constexpr uint32_t PADDING = (S::D - S::RANK) / 8;
+    for (uint32_t i = threadIdx.x; item.split == 0 && i < count * PADDING; i += LATENT_THREADS) {
+        *reinterpret_cast<uint4 *>(o + i / PADDING * S::D + S::RANK + i % PADDING * 8) = make_uint4(0, 0, 0, 0);
+    }
+    __syncthreads();
+#pragma unroll
+    for (uint32_t i = 0; i < 2 * S::M; i++) {
+        const uint32_t row = warp / S::COLUMN_WARPS * S::M * 16 + i * 8 + lane / 4;
+        if (row >= count) {
+            continue;
+        }
+        const float factor = factors[row];
+#pragma unroll
+        for (uint32_t n = 0; n < S::N; n++) {
+            const uint32_t column = (warp % S::COLUMN_WARPS * S::N + n) * 8 + lane % 4 * 2;
+            const float x = acc[i / 2][n][i % 2 * 2], y = acc[i / 2][n][i % 2 * 2 + 1];
+            if (is_split) {
+                *reinterpret_cast<float2 *>(part + row * S::RANK + column) = make_float2(x, y);
+            } else {
+                *reinterpret_cast<uint32_t *>(o + row * S::D + column) = pack<T>(x * factor, y * factor);
+            }
+        }
+    }
+}
+
+template <class T, class K, class S> __device__ __forceinline__ void attend_latent(const LatentAttention &p) {
+    extern __shared__ __align__(16) uint8_t memory[];
+    __shared__ LatentItem item;
+    begin_kernel();
+    find_latent_item(p, item);
+    if (item.count == 0) {
+        return;
+    }
+    LatentLoader<T, K, S> loader;
+    loader.look_up(p, item, item.begin);
+    uint32_t q[S::STEPS][4];
+    load_latent_queries<T, S>(p, item, shared_address(memory), q);
+    loader.start(p, item, item.begin, memory);
+
+    const uint32_t query = item.seq.position + (item.first + threadIdx.x / S::LANES) / p.heads;
+    float top = NO_SCORE, sum = 0.0f, acc[S::M][S::N][4] = {};
+    for (uint32_t tile = item.begin; tile < item.end; tile++) {
+        cp_async_wait_all();
+        __syncthreads(); // this tile has arrived, and the previous one is done
+        loader.start(p, item, tile + 1, memory);
+        const uint32_t keys = shared_address(memory) + loader.finish(tile, memory);
+        latent_scores<T, S>(q, keys, memory);
+        __syncthreads();
+        latent_softmax<T, S>(p, query, tile, memory, top, sum);
+        __syncthreads();
+        latent_values<T, S>(keys, memory, acc);
+    }
+    store_latent_output<T, S>(p, item, memory, top, sum, acc);
+}
+
+// A warp merges 32 columns of one query at a time: eight lanes across the columns, and four across the splits.
+template <class T> __device__ __forceinline__ void latent_merge(const LatentAttention &p) {
+    begin_kernel();
+    const uint32_t lane = threadIdx.x % 32, chunks = p.rank / 32, total = *p.cut_count * p.tile_rows * chunks;
+    for (uint32_t i = blockIdx.x * LATENT_WARPS + threadIdx.x / 32; i < total; i += gridDim.x * LATENT_WARPS) {
+        const LatentCut cut = p.cuts[i / chunks / p.tile_rows];
+        const uint32_t row = i / chunks % p.tile_rows, column = i % chunks * 32 + lane % 8 * 4;
+        if (row >= cut.count) {
+            continue;
+        }
+        float top = NO_SCORE, sum = 0.0f, o[4] = {};
+#pragma unroll 8
+        for (uint32_t split = lane / 8; split < cut.splits; split += 4) {
+            const float *const part = latent_part(p, cut.part + split);
+            float state[2], other[4];
+            load(part + p.tile_rows * p.rank + 2 * row, state);
+            load(part + row * p.rank + column, other);
+            const float new_top = fmaxf(top, state[0]), a = fast_exp2(top - new_top), b = fast_exp2(state[0] - new_top);
+            top = new_top, sum = sum * a + state[1] * b;
+#pragma unroll
+            for (uint32_t e = 0; e < 4; e++) {
+                o[e] = o[e] * a + other[e] * b;
+            }
+        }
+        const auto other_splits = [](float x, uint32_t step) { return __shfl_xor_sync(0xffffffff, x, step); };
+        const auto sum_splits = [&](float x) { return x += other_splits(x, 8), x + other_splits(x, 16); };
+        float all_top = fmaxf(top, other_splits(top, 8));
+        all_top = fmaxf(all_top, other_splits(all_top, 16));
+        const float weight = fast_exp2(top - all_top);
+        sum = sum_splits(sum * weight);
+#pragma unroll
+        for (uint32_t e = 0; e < 4; e++) {
+            o[e] = sum_splits(o[e] * weight) * (sum > 0.0f ? 1.0f / sum : 0.0f);
+        }
+        if (lane < 8) {
+            store(static_cast<T *>(p.o) + uint64_t(cut.first + row) * p.head_dim + column, o);
+        }
+        if (lane == 0 && column == 0) {
+            p.lse[cut.first + row] = natural_lse(all_top, sum);
+        }
+    }
+}
+
+} // namespace distkv
+
+// Grid: one thread block.
+extern "C" __global__ void __launch_bounds__(256) latent_plan(const __grid_constant__ distkv::LatentAttention p) {
+    distkv::latent_plan(p);
+}
+
+// Grid: at least the step's query tiles plus `max_parts`.
+#define LATENT_KERNEL(NAME, T, K, RANK, ROPE, ROWS)                                                                    \
+    extern "C" __global__ void __launch_bounds__(256, ROWS == 16 ? 2 : 1)                                              \
+        attention_latent_r##RANK##_m##ROWS##_##NAME(const __grid_constant__ distkv::LatentAttention p) {               \
+        distkv::attend_latent<T, K, distkv::LatentTile<RANK, ROPE, ROWS>>(p);                                          \
+    }
+#define LATENT_TILE(RANK, ROPE, ROWS)                                                                                  \
+    LATENT_KERNEL(bf16, __nv_bfloat16, __nv_bfloat16, RANK, ROPE, ROWS)                                                \
+    LATENT_KERNEL(f16, __half, __half, RANK, ROPE, ROWS)                                                               \
+    LATENT_KERNEL(fp8_bf16, __nv_bfloat16, distkv::E4m3, RANK, ROPE, ROWS)
+LATENT_TILE(512, 64, 16)
+LATENT_TILE(512, 64, 64)
+LATENT_TILE(256, 64, 16)
+LATENT_TILE(256, 64, 64)
+LATENT_TILE(64, 16, 16)
+LATENT_TILE(64, 16, 64)
+
+// Works with any grid size.
+DISTKV_KERNELS(latent_merge, LatentAttention, 256, 4)

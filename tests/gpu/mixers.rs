@@ -1,0 +1,255 @@
+//! Latent attention and the gated delta net at published sizes, against the CPU device.
+
+use std::ops::Range;
+
+use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
+use distkv::device::cuda::{CudaDevice, Element};
+use distkv::device::tensor::{DType, RawTensor};
+use distkv::device::{
+    self, AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentShape, PositionEncoding, QueryScaling,
+    Rope, StateLayer, StepInput,
+};
+use distkv::kv::pool::KvPool;
+use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
+use distkv::kv::step::GroupInput;
+use distkv::self_test::step::{BLOCK_TOKENS, Step};
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::kernels::{ROPE, TestDevice, gpu, noise, relative_error};
+use crate::{Settings, text};
+
+/// The largest relative error of a row. Nothing is forced between kernels, so their rounding errors add up.
+const LIMIT: f64 = 0.02;
+/// With FP8 KV, a rounding error can move a stored element to the next FP8 value.
+const FP8_LIMIT: f64 = 0.04;
+const SEQUENCES: usize = 3;
+const KV_DTYPES: [KvDtype; 3] = [KvDtype::Bf16, KvDtype::Fp8, KvDtype::F16];
+
+/// Each output's name, row width and values.
+type Outputs = Vec<(&'static str, usize, Vec<f32>)>;
+/// A sequence and its positions in a step.
+type Chunk = (usize, Range<usize>);
+
+fn tensor(values: &[f32], cols: usize) -> RawTensor<'_> {
+    let bytes = bytemuck::cast_slice(values);
+    RawTensor { dtype: DType::F32, rows: values.len() / cols, cols, bytes, stored: None, scales: None }
+}
+
+fn vector<D: TestDevice>(device: &mut D, values: &[f32]) -> device::Result<D::Vector> {
+    device.load_vector(&[tensor(values, values.len())])
+}
+
+/// Runs `on_cpu` and `on_gpu` on pools full of NaN, and returns the largest error of any output row.
+fn compare(
+    settings: &Settings,
+    (kv, blocks): (KvShape, usize),
+    on_cpu: impl FnOnce(&mut CpuDevice, &KvPool) -> device::Result<Outputs>,
+    on_gpu: impl FnOnce(&mut CudaDevice, &KvPool) -> device::Result<Outputs>,
+) -> Result<f64, String> {
+    let options = CpuOptions { pin: false, math: Math::Exact, max_rows: 1024, ..CpuOptions::default() };
+    let mut device = gpu(settings, Element::for_kv(kv.dtype).map_err(text)?)?;
+    let pools = [KvPool::new(kv, blocks as u32).map_err(text)?, device.pool(kv, blocks).map_err(text)?];
+    for pool in &pools {
+        pool.write(0, &vec![0xff; blocks * kv.block_bytes()]).map_err(text)?;
+    }
+    let want = on_cpu(&mut CpuDevice::new(options).map_err(text)?, &pools[0]).map_err(text)?;
+    let got = on_gpu(&mut device, &pools[1]).map_err(text)?;
+    let mut worst = 0f64;
+    for (index, ((name, cols, got), (_, _, want))) in got.iter().zip(&want).enumerate() {
+        for (row, (got, want)) in got.chunks(*cols).zip(want.chunks(*cols)).enumerate() {
+            let error = if got == want { 0.0 } else { relative_error(got, want) };
+            if error.is_nan() || error > if kv.dtype == KvDtype::Fp8 { FP8_LIMIT } else { LIMIT } {
+                return Err(format!("{:?} KV: row {row} of output {index} ({name}) differs by {error}", kv.dtype));
+            }
+            worst = worst.max(error);
+        }
+    }
+    Ok(worst)
+}
+
+struct LatentCase {
+    shape: LatentShape,
+    interleaved: bool,
+    /// Tokens of the first sequence that are appended without attention.
+    context: usize,
+    /// Rows of the prefill chunk.
+    chunk: usize,
+}
+
+impl LatentCase {
+    fn len(&self) -> usize {
+        self.context + self.chunk + 2
+    }
+
+    /// The steps, each with whether it attends.
+    fn steps(&self) -> Vec<(Step, bool)> {
+        let (sequences, context, end) = (vec![vec![0; self.len()]; SEQUENCES], self.context, self.context + self.chunk);
+        let step = |chunks: &[Chunk]| Step::new(&sequences, chunks, false);
+        let append = |first: usize| (step(&[(0, first..context.min(first + 1000))]), false);
+        // As at a creditor, which has some rBlocks of one sequence and none of another.
+        let is_held =
+            |seq: &AttnSeq, run: &KvRun| seq.row == 1 && !(run.position as usize / BLOCK_TOKENS).is_multiple_of(3);
+        let attending = [
+            step(&[(1, 0..1), (0, context..end), (2, 0..2)]),
+            step(&[(2, 2..3), (0, end..end + 1)]),
+            step(&[(1, 1..2), (0, end + 1..end + 2)]).with_runs(is_held),
+        ];
+        (0..context).step_by(1000).map(append).chain(attending.map(|step| (step, true))).collect()
+    }
+
+    fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool) -> device::Result<Outputs> {
+        let (random, layer) = (&mut ChaCha8Rng::seed_from_u64(1), KvLayer::full(1));
+        let (shape @ LatentShape { heads, rank, nope_dim, value_dim, .. }, absorbed) =
+            (self.shape, self.shape.absorbed());
+        let mut weights = |outs: usize, ins: usize| noise(random, heads * outs * ins, 1.7 / (ins as f32).sqrt());
+        let latent = Latent {
+            shape,
+            expand: device.load_matrix(&[tensor(&weights(nope_dim + value_dim, rank), rank)])?,
+            absorb: device.load_heads(heads, tensor(&weights(rank, nope_dim), nope_dim))?,
+            project: device.load_heads(heads, tensor(&weights(value_dim, rank), rank))?,
+            norm: vector(device, &noise(random, rank, 1.5))?,
+            eps: 1e-6,
+        };
+        device.reserve_latent(self.chunk + 3, &latent)?;
+        let positions = PositionEncoding {
+            ropes: vec![Rope { interleaved: self.interleaved, ..ROPE(shape.rope_dim / 2) }],
+            query_scaling: Some(QueryScaling { beta: 0.3, interval: self.context as u32 }),
+        };
+        let mut outputs = Outputs::new();
+        for (step, attends) in self.steps() {
+            let (rows, q_width, width) = (step.tokens.len(), heads * shape.qk_dim(), absorbed.q_width());
+            let (mut q, mut kv) = (device.buffer(rows, q_width)?, device.buffer(rows, absorbed.head_dim)?);
+            let (mut queries, mut o) = (device.buffer(rows, width)?, device.buffer(rows, width)?);
+            let (mut lse, mut values) = (device.buffer_f32(rows, heads)?, device.buffer(rows, heads * value_dim)?);
+            device.put(&mut q, &noise(random, rows * q_width, 1.0));
+            device.put(&mut kv, &noise(random, rows * absorbed.head_dim, 1.0));
+            device.begin_step(&positions, &StepInput { logit_rows: &[], ..step.input() }, pool, &[])?;
+            device.latent_append(&latent, 0, layer, pool, &mut q, &mut kv);
+            if attends {
+                device.absorb_queries(&latent, &q, rows, &mut queries);
+                device.attention(&absorbed, None, layer, pool, &queries, &mut o, &mut lse);
+                device.project_values(&latent, &o, rows, &mut values);
+            }
+            device.end_step()?;
+            let all = [
+                ("queries", &q, q_width),
+                ("absorbed queries", &queries, width),
+                ("o", &o, width),
+                ("lse", &lse, heads),
+                ("values", &values, heads * value_dim),
+            ];
+            for &(name, x, cols) in &all[..if attends { all.len() } else { 1 }] {
+                outputs.push((name, cols, device.get(x, rows, cols)));
+            }
+        }
+        Ok(outputs)
+    }
+}
+
+/// The append, both projections and absorbed attention, in mixed and decode steps whose KV is split.
+pub fn latent(settings: &Settings) -> Result<String, String> {
+    let deepseek = |heads| LatentShape { heads, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 0.15 };
+    let mistral = |heads| LatentShape { rank: 256, nope_dim: 64, ..deepseek(heads) };
+    let cases = match settings.is_short() {
+        true => vec![(deepseek(3), KvDtype::Bf16, 270, 6), (mistral(2), KvDtype::Fp8, 40, 35)],
+        false => {
+            let shapes = [deepseek(16), deepseek(64), deepseek(128), mistral(32), deepseek(20)];
+            let each = |shape| {
+                KV_DTYPES
+                    .into_iter()
+                    .zip([(5000, 3), (700, 130), (3000, 37)])
+                    .map(move |(dtype, (context, chunk))| (shape, dtype, context, chunk))
+            };
+            shapes.into_iter().flat_map(each).collect()
+        }
+    };
+    let mut worst = 0f64;
+    for (index, &(shape, dtype, context, chunk)) in cases.iter().enumerate() {
+        let case = LatentCase { shape, interleaved: index % 2 == 0, context, chunk };
+        let head_dim = shape.absorbed().stored_head_dim() as u32;
+        let kv = KvShape { layers: 2, kv_heads: 1, head_dim, block_tokens: BLOCK_TOKENS as u32, dtype };
+        let pool = (kv, SEQUENCES * kv.blocks_for(case.len()));
+        let error = compare(settings, pool, |cpu, pool| case.run(cpu, pool), |gpu, pool| case.run(gpu, pool));
+        worst = worst.max(error.map_err(|error| format!("{shape:?}, context {context}, chunk {chunk}: {error}"))?);
+    }
+    Ok(format!("{} cases, rows within {worst:.1e}", cases.len()))
+}
+
+/// Runs sequences through one layer's state: from zeros, in place, and twice from the same checkpoint.
+fn run_delta<D: TestDevice>(
+    device: &mut D,
+    pool: &KvPool,
+    shape: DeltaShape,
+    layer: StateLayer,
+    long: usize,
+) -> device::Result<Outputs> {
+    let (random, heads) = (&mut ChaCha8Rng::seed_from_u64(2), shape.value_heads);
+    let net = DeltaNet {
+        shape,
+        conv: vector(device, &noise(random, shape.taps * shape.channels(), 1.0))?,
+        rate: vector(device, &(0..heads).map(|head| -0.002 * 8f32.powi(head as i32 % 4)).collect::<Vec<_>>())?,
+        time_bias: vector(device, &noise(random, heads, 1.0))?,
+        norm: vector(device, &noise(random, shape.value_dim, 2.0))?,
+        eps: 1e-6,
+    };
+    // The states' blocks are interleaved, in descending order.
+    let blocks = |state: usize| (0..layer.blocks).rev().map(move |index| (SEQUENCES * index + state) as u32);
+    // Each chunk with the sequence whose state is its checkpoint.
+    let steps: [&[(Chunk, Option<usize>)]; 4] = [
+        &[((1, 0..1), None), ((0, 0..long), None), ((2, 0..2), None)],
+        &[((2, 2..3), None), ((1, 1..2), None)],
+        &[((1, long..long + 1), Some(0)), ((2, long..long + 9), Some(0))],
+        &[((2, long + 9..long + 10), None), ((0, long..long + 1), None), ((1, long + 1..long + 2), None)],
+    ];
+    let (sequences, mut outputs) = (vec![vec![0; long + 10]; SEQUENCES], Outputs::new());
+    for chunks in steps {
+        let step = Step::new(&sequences, &chunks.iter().map(|(chunk, _)| chunk.clone()).collect::<Vec<_>>(), false);
+        let (mut states, rows, width) = (GroupInput::default(), step.tokens.len(), shape.value_width());
+        for (seq, ((state, _), checkpoint)) in step.seqs.iter().zip(chunks) {
+            states.add_state(*seq, blocks(*state), checkpoint.iter().copied().flat_map(blocks));
+        }
+        let (qkvz, gates) =
+            (&mut device.buffer(rows, shape.channels() + width)?, &mut device.buffer_f32(rows, 2 * heads)?);
+        let (convolved, out) = (&mut device.buffer(rows, shape.channels())?, &mut device.buffer(rows, width)?);
+        device.put(qkvz, &noise(random, rows * (shape.channels() + width), 1.0));
+        device.put(gates, &noise(random, rows * 2 * heads, 3.0));
+        let input = StepInput { logit_rows: &[], local_groups: &[states], ..step.input() };
+        device.begin_step(&PositionEncoding::default(), &input, pool, &[])?;
+        device.gated_delta(&net, layer, pool, DeltaBuffers { qkvz, gates, convolved, out });
+        device.end_step()?;
+        outputs.push(("out", width, device.get(out, rows, width)));
+    }
+    Ok(outputs)
+}
+
+/// The convolution, the recurrence and the gated norm, in mixed and decode steps.
+pub fn delta(settings: &Settings) -> Result<String, String> {
+    let qwen = |key_heads, value_heads, tiled_heads| DeltaShape {
+        key_heads,
+        value_heads,
+        key_dim: 128,
+        value_dim: 128,
+        taps: 4,
+        tiled_heads,
+    };
+    let odd = DeltaShape { key_dim: 20, value_dim: 96, taps: 3, ..qwen(2, 4, true) };
+    let (shapes, long) = match settings.is_short() {
+        true => (vec![qwen(2, 4, false), odd], 35),
+        false => (vec![qwen(16, 32, false), odd, qwen(16, 48, true), qwen(16, 64, false), qwen(16, 16, false)], 700),
+    };
+    let mut worst = 0f64;
+    for (&shape, dtype) in shapes.iter().zip([KvDtype::Bf16, KvDtype::F16].into_iter().cycle()) {
+        let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 144, block_tokens: BLOCK_TOKENS as u32, dtype };
+        let layer =
+            StateLayer { index: 1, blocks: (2 * shape.state_len() * size_of::<f32>()).div_ceil(kv.block_bytes()) };
+        let error = compare(
+            settings,
+            (kv, SEQUENCES * layer.blocks.max(kv.blocks_for(long + 10))),
+            |cpu, pool| run_delta(cpu, pool, shape, layer, long),
+            |gpu, pool| run_delta(gpu, pool, shape, layer, long),
+        );
+        worst = worst.max(error.map_err(|error| format!("{shape:?}: {error}"))?);
+    }
+    Ok(format!("{} shapes, rows within {worst:.1e}", shapes.len()))
+}

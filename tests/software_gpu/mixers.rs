@@ -1,0 +1,115 @@
+//! Hybrid models, latent attention and OLMo, whose kernels need `--experimental-gpu-kernels`.
+
+use std::path::{Path, PathBuf};
+
+use distkv::device::tensor::DType;
+use distkv::model::synth::synth_to;
+use serde_json::{Value, json};
+
+use super::self_test::{PASSED, assert_covers, assert_each_is_blamed, blamed, generate, succeeds};
+use super::{AMPERE, HOPPER, check, check_capability, libraries};
+use crate::common::golden::GoldenModel;
+
+const OPTION: &str = "--experimental-gpu-kernels";
+
+/// Writes a golden model. `sizes` overrides fields of its configuration.
+fn golden(folder: &Path, name: &str, sizes: Value) -> PathBuf {
+    let GoldenModel { mut config, seed, .. } = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap();
+    config.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
+    let model = folder.join(name);
+    std::fs::create_dir(&model).unwrap();
+    synth_to(&model, &config, seed, DType::Bf16).unwrap();
+    model
+}
+
+/// With heads that the fused kernel for short contexts supports.
+fn olmo(folder: &Path) -> PathBuf {
+    let sizes = json!({"hidden_size": 128, "num_attention_heads": 2, "num_key_value_heads": 2, "num_hidden_layers": 1});
+    golden(folder, "olmo2", sizes)
+}
+
+#[test]
+fn latent_attention_matches_the_cpu_with_99_kib_of_shared_memory() {
+    check_capability("89", "latent --models fused");
+}
+
+#[test]
+fn the_delta_net_matches_the_cpu() {
+    check(AMPERE, "delta --models fused");
+}
+
+#[test]
+fn olmo_matches_the_reference() {
+    check(AMPERE, "goldens --models olmo2");
+}
+
+#[test]
+fn a_hybrid_model_matches_the_reference() {
+    check(AMPERE, "goldens lent --models qwen3-next");
+}
+
+#[test]
+fn latent_attention_matches_the_reference() {
+    check(AMPERE, "goldens lent --models mistral4");
+}
+
+#[test]
+fn experimental_kernels_are_refused_without_their_option() {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, what) in [("olmo2", "QK-norm"), ("qwen3.5", "gated delta nets"), ("mistral4", "latent attention")] {
+        let mut command = generate(&golden(folder.path(), name, json!({})), "a");
+        let output = command.args(["--gpu-self-test", "off"]).env("FAKE_CUDA_TRACE", "1").output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains(what) && stderr.contains(OPTION), "{stderr}");
+        assert!(!stderr.contains("convert_"), "weights were loaded: {stderr}");
+    }
+    succeeds(generate(&golden(folder.path(), "smollm3", json!({})), "a").args(["--gpu-self-test", "off"]));
+}
+
+#[test]
+fn experimental_kernels_are_self_tested_on_hopper_too() {
+    let folder = tempfile::tempdir().unwrap();
+    let model = olmo(folder.path());
+    let on_hopper = || {
+        let mut command = generate(&model, "a");
+        command.env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_CAPABILITY", "90");
+        command.env("DISTKV_EXPERIMENTAL_GPU_KERNELS", "true");
+        command
+    };
+    let trace = succeeds(on_hopper().env("FAKE_CUDA_TRACE", "1"));
+    assert!(trace.split_once(PASSED).is_some_and(|(tested, _)| tested.contains("decode_short_")), "{trace}");
+    assert!(blamed(&mut on_hopper(), "qk_norm").contains(&"qk_norm_bf16".into()));
+}
+
+/// Exhaustive variants of the tests above, for `scripts/test --long`.
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_self_test_covers_and_names_the_kernels() {
+        let folder = tempfile::tempdir().unwrap();
+        let hybrid = ["delta_convolve", "delta_recur", "delta_norm", "sigmoid_gate"];
+        let latent = ["latent_append", "multiply_heads", "attention_latent"];
+        for (name, kernels) in [("qwen3-next", &hybrid[..]), ("deepseek-v2-lite", &latent)] {
+            let model = golden(folder.path(), name, json!({}));
+            assert_covers(&model, &[OPTION]);
+            assert_each_is_blamed(&model, &[OPTION], kernels);
+        }
+    }
+
+    /// The GEMM chain computes the narrow gate projections.
+    #[test]
+    fn models_match_the_reference_on_hopper() {
+        check(HOPPER, "goldens invariant --models olmo3,qwen3.5-moe,deepseek-v2-lite");
+    }
+
+    #[test]
+    fn kv_can_reside_anywhere_and_steps_can_be_split() {
+        check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite");
+    }
+
+    #[test]
+    fn f16_and_fp8_kv_match_the_reference() {
+        check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4");
+    }
+}
