@@ -285,7 +285,7 @@ impl ModelConfig {
     pub fn with_max_len(&self, tokens: usize) -> Self {
         let mut config = self.clone();
         if let Some((_, rope)) = config.extras.short_rope.take().filter(|(limit, _)| tokens <= *limit) {
-            config.rope = rope;
+            config.rope = Rope { interleaved: config.rope.interleaved, ..rope };
         }
         // Position-dependent query scaling has no effect within the original context length.
         config.extras.query_scaling =

@@ -210,9 +210,8 @@ impl EngineDevice for CudaDevice {
             )
         };
         let device = Self::new(options)?;
-        let experimental = experimental_operation(&model.config);
-        experimental.map_or(Ok(()), |what| options.allow_experimental(what))?;
-        if model.self_test.applies_to(device.kernel_code(), experimental.is_some()) {
+        experimental_operation(&model.config).map_or(Ok(()), |what| options.allow_experimental(what))?;
+        if model.self_test.applies_to(device.kernel_code(), options.experimental_kernels) {
             let subject = self_test::Subject {
                 config: &model.config,
                 weights: model.weights.as_ref(),

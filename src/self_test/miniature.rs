@@ -48,6 +48,7 @@ impl Miniature {
             param => param,
         };
         // `formats` tells which of the optional parameters the model has.
+        let has = |wanted| formats.keys().any(|param| matches!(param, Param::Layer(_, param) if *param == wanted));
         let optional = OptionalParams {
             qkv_bias: true,
             o_bias: true,
@@ -59,7 +60,10 @@ impl Miniature {
             sinks: true,
             scaled_layers: true,
             shared_gate: true,
-            grouped_delta_inputs: formats.keys().any(|param| matches!(param, Param::Layer(_, LayerParam::DeltaQkvz))),
+            grouped_delta_inputs: has(LayerParam::DeltaQkvz),
+            grouped_delta_gates: has(LayerParam::DeltaBa),
+            delta_rates: has(LayerParam::DeltaRate),
+            split_kv_up: has(LayerParam::KeyUp),
             ..OptionalParams::default()
         };
         let params: Vec<_> = optional.all(&config).collect();
@@ -174,6 +178,7 @@ fn random_tensor(
             noise(random, cols, 0.5)
         }
         Param::Layer(_, P::DeltaLogRate) => (0..cols).map(|_| random.random_range(-4.0..0.0)).collect(),
+        Param::Layer(_, P::DeltaRate) => (0..cols).map(|_| random.random_range(-1.0..-0.02)).collect(),
         Param::Layer(_, P::Scale) => vec![0.5],
         // Norm weights and other factors.
         _ => (0..cols).map(|_| random.random_range(0.75..1.25)).collect(),

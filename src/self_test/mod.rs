@@ -60,7 +60,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// `experimental` is true if the model needs kernels that have not run on a real GPU.
+    /// `experimental` is true if kernels that have not run on a real GPU are allowed.
     pub fn applies_to(self, code: KernelCode, experimental: bool) -> bool {
         self == Self::On || (self == Self::Auto && (experimental || !code.is_hopper()))
     }

@@ -43,7 +43,9 @@ fn continue_from(tier: Tier) {
     for model in models() {
         let dir = tempfile::tempdir().unwrap();
         let files = model.open(dir.path(), DType::F32);
-        let setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[if tier == Tier::Creditor { 64 } else { 1024 }]);
+        let pool = if tier == Tier::Creditor { 64 } else { 1024 };
+        // A planned move into the small pool could evict the checkpoint.
+        let setup = Setup { move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };
         let cluster = tier.add_to(setup, dir.path()).start(&files);
         assert_eq!(tokens(cluster.submit(model.prompt.clone(), FIRST, false)), model.greedy[..FIRST]);
         cluster.assert_all_returned();

@@ -139,7 +139,7 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
         for tier in Tier::ALL {
             let dir = tempfile::tempdir().map_err(text)?;
             let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 }];
-            let setup = Setup { tokens, taps: false, ..Placement::Local.setup(settings, Format::BF16) };
+            let setup = Setup { tokens, taps: false, move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
             let mut history = prompt(model.seed, PROMPT_TOKENS);
             history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);

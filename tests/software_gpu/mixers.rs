@@ -109,6 +109,13 @@ mod long {
     }
 
     #[test]
+    fn requests_continue_after_prefix_hits_and_a_lost_creditor() {
+        for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3"] {
+            check(AMPERE, &format!("prefix_hits bereft --models {model}"));
+        }
+    }
+
+    #[test]
     fn f16_and_fp8_kv_match_the_reference() {
         check(AMPERE, "f16 fp8_kv --models olmo2,qwen3.5,mistral4");
     }

@@ -114,6 +114,17 @@ fn yarn_applies_defaults_and_extends_the_context() {
 }
 
 #[test]
+fn longrope_keeps_the_order_of_its_pairs_in_short_contexts() {
+    let scaling = json!({
+        "rope_type": "longrope", "original_max_position_embeddings": 64, "short_factor": vec![1.0; 4],
+        "long_factor": vec![4.0; 4]
+    });
+    let model = read("glm4", json!({"rope_scaling": scaling})).model;
+    let short = model.with_max_len(64).rope;
+    assert!(short.inv_freq != model.rope.inv_freq && short.interleaved && model.rope.interleaved);
+}
+
+#[test]
 fn eos_tokens_of_both_configs_are_merged() {
     let config = config("llama", json!({"eos_token_id": 5, "bos_token_id": 4}));
     let eos = |generation: Value| parse(&config, Some(&generation)).map(|c| c.model.eos);
