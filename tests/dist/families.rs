@@ -1,11 +1,12 @@
 //! Each kind of layer matches transformers when a request continues from a cached prefix, or loses a creditor.
+//! Recurrent state also survives preemption.
 
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
 use distkv::node::transports::FabricChoice;
 
 use super::recovery::held;
-use crate::common::cluster::{Cluster, Setup, tokens, until};
+use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
@@ -111,4 +112,27 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
         assert!(cluster.node.stats().recoveries > 0, "{}", model.name);
         cluster.stop();
     }
+}
+
+#[test]
+fn preempted_requests_of_a_hybrid_model_continue_unchanged() {
+    let (model, dir) =
+        (models().into_iter().find(|model| model.name == "qwen3.5").unwrap(), tempfile::tempdir().unwrap());
+    let files = model.open(dir.path(), DType::F32);
+    let run = |pool: usize| {
+        let setup = Setup { batch_invariant: true, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[pool]) };
+        let cluster = setup.start(&files);
+        // The engine waits for this lock, so all requests arrive before the first has ended.
+        let paused = cluster.logits.lock().unwrap();
+        let streams: Vec<_> = (0..8).map(|seed| cluster.submit(prompt(seed, 20 + seed as usize), 200, false)).collect();
+        drop(paused);
+        let outputs: Vec<_> = streams.into_iter().map(tokens).collect();
+        cluster.assert_all_returned();
+        let preemptions = cluster.node.stats().preemptions;
+        cluster.stop();
+        (outputs, preemptions)
+    };
+    let ((expected, none), (found, some)) = (run(16384), run(768));
+    assert_eq!(found, expected);
+    assert!(none == 0 && some > 0, "{none} and {some} preemptions");
 }
