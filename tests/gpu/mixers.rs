@@ -152,7 +152,7 @@ pub fn latent(settings: &Settings) -> Result<String, String> {
     let deepseek = |heads| LatentShape { heads, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 0.15 };
     let mistral = |heads| LatentShape { rank: 256, nope_dim: 64, ..deepseek(heads) };
     let cases = match settings.is_short() {
-        true => vec![(deepseek(3), KvDtype::Bf16, 270, 6), (mistral(2), KvDtype::Fp8, 40, 35)],
+        true => vec![(deepseek(3), KvDtype::Bf16, 270, 12), (mistral(2), KvDtype::Fp8, 40, 35)],
         false => {
             let shapes = [deepseek(16), deepseek(64), deepseek(128), mistral(32), deepseek(20)];
             let each = |shape| {

@@ -129,15 +129,19 @@ impl Model {
     }
 }
 
-/// Removes the two things that amplify rounding errors in an end-to-end run, where no layer's input can be forced.
+/// Removes the things that amplify rounding errors in an end-to-end run, where no layer's input can be forced.
 ///
 /// Every token is routed to all experts, so that no near-tie of the router can flip. The softmax scale is set so that
 /// attention scores have a standard deviation of about 1; random weights give 4 or more, and each layer then
-/// multiplies the error of the one before. The layer-by-layer checks run the models unchanged.
+/// multiplies the error of the one before. Hybrid models lose their norm offset, which doubles the input of every gate.
+/// The layer-by-layer checks run the models unchanged.
 pub fn condition(files: &mut ModelFiles) {
     let config = &mut files.config;
     if let Some(mixture) = &mut config.mixture {
         (mixture.routing.chosen, mixture.routing.groups) = (mixture.experts, None);
+    }
+    if config.delta_shape().is_some() {
+        config.extras.norm_offset = 0.0;
     }
     // The variance of an element of Q or K; see `distkv::model::synth`.
     let variance = match (0..config.layers).find_map(|layer| files.weights.get(Param::Layer(layer, LayerParam::QNorm)))

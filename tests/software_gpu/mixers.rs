@@ -1,9 +1,8 @@
 //! Hybrid models, latent attention and OLMo, whose kernels need `--experimental-gpu-kernels`.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use distkv::device::tensor::DType;
-use distkv::model::synth::synth_to;
 use serde_json::{Value, json};
 
 use super::self_test::{PASSED, assert_covers, assert_each_is_blamed, blamed, generate, succeeds};
@@ -14,11 +13,12 @@ const OPTION: &str = "--experimental-gpu-kernels";
 
 /// Writes a golden model. `sizes` overrides fields of its configuration.
 fn golden(folder: &Path, name: &str, sizes: Value) -> PathBuf {
-    let GoldenModel { mut config, seed, .. } = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap();
+    let mut config = GoldenModel::all().into_iter().find(|model| model.name == name).unwrap().config;
     config.as_object_mut().unwrap().extend(sizes.as_object().unwrap().clone());
-    let model = folder.join(name);
-    std::fs::create_dir(&model).unwrap();
-    synth_to(&model, &config, seed, DType::Bf16).unwrap();
+    let (file, model) = (folder.join("config.json"), folder.join(name));
+    std::fs::write(&file, config.to_string()).unwrap();
+    let mut synth = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    succeeds(synth.args(["model", "synth", "--config"]).arg(&file).arg("--out").arg(&model));
     model
 }
 
