@@ -39,13 +39,17 @@ impl Tier {
 
     /// Waits until the cached blocks have reached this tier, and removes them from the main pool.
     pub fn demote(self, cluster: &Cluster) {
-        if matches!(self, Self::Local | Self::Creditor) {
+        if self == Self::Local {
             return;
         }
         let pool = cluster.node.pool().unwrap();
         match &cluster.node.cache().disk {
             Some(disk) => disk.flush(Instant::now() + Duration::from_secs(60)),
             None => until("write-back", || pool.cache().spare() == pool.blocks() as usize),
+        }
+        // A request that outgrows the pool cannot keep all its local hits, and pins their written-back copies instead.
+        if self == Self::Creditor {
+            return;
         }
         pool.cache().clear();
         for lender in &cluster.lenders {
