@@ -267,7 +267,6 @@ __device__ __forceinline__ void latent_softmax(const LatentAttention &p, uint32_
 template <class T, class S>
 __device__ __forceinline__ void latent_values(uint32_t keys, uint8_t *memory, float (&acc)[S::M][S::N][4]) {
     const uint32_t warp = threadIdx.x / 32, lane = threadIdx.x % 32, first_row = warp / S::COLUMN_WARPS * S::M * 16;
-    uint32_t a[S::M][2][4];
 #pragma unroll
     for (uint32_t m = 0; m < S::M; m++) {
         const float *const factors = reinterpret_cast<const float *>(memory + S::FACTORS) + first_row + m * 16 + lane / 4;
@@ -276,18 +275,28 @@ __device__ __forceinline__ void latent_values(uint32_t keys, uint8_t *memory, fl
         for (uint32_t n = 0; n < S::N; n++) {
             acc[m][n][0] *= upper, acc[m][n][1] *= upper, acc[m][n][2] *= lower, acc[m][n][3] *= lower;
         }
-        const uint32_t at = shared_address(memory) + S::WEIGHTS + (first_row + m * 16 + lane % 16) * S::WEIGHT_PITCH + lane / 16 * 16;
-        ldmatrix_x4(a[m][0], at);
-        ldmatrix_x4(a[m][1], at + 32);
     }
-#pragma unroll
-    for (uint32_t n = 0; n < S::N; n++) {
-        uint32_t b[4];
-        ldmatrix_x4_trans(b, keys + lane * S::PITCH + (warp % S::COLUMN_WARPS * S::N + n) * 16);
+    const uint32_t weights = shared_address(memory) + S::WEIGHTS + (first_row + lane % 16) * S::WEIGHT_PITCH + lane / 16 * 16;
+    const uint32_t values = keys + lane % 16 * S::PITCH + (warp % S::COLUMN_WARPS * S::N + lane / 16) * 16;
+    // Half of the keys at a time, as for the scores. If N is 1, half of each load is unused.
+#pragma unroll 1
+    for (uint32_t half = 0; half < 2; half++) {
+        uint32_t a[S::M][4];
 #pragma unroll
         for (uint32_t m = 0; m < S::M; m++) {
-            mma<T>(acc[m][n], a[m][0], b[0], b[1]);
-            mma<T>(acc[m][n], a[m][1], b[2], b[3]);
+            ldmatrix_x4(a[m], weights + m * 16 * S::WEIGHT_PITCH + half * 32);
+        }
+#pragma unroll
+        for (uint32_t n = 0; n < S::N; n += 2) {
+            uint32_t b[4];
+            ldmatrix_x4_trans(b, values + half * 16 * S::PITCH + n * 16);
+#pragma unroll
+            for (uint32_t m = 0; m < S::M; m++) {
+                mma<T>(acc[m][n], a[m], b[0], b[1]);
+                if constexpr (S::N > 1) {
+                    mma<T>(acc[m][n + 1], a[m], b[2], b[3]);
+                }
+            }
         }
     }
 }
