@@ -191,6 +191,7 @@ fn moe_grouped_gemm_matches_reference() {
     let stubs = [
         "driver/barrier.cuh",
         "driver/tma.cuh",
+        "driver/e4m3.cuh",
         "driver/mma.cuh",
         "driver/half2.cuh",
         "driver/rows.cuh",
@@ -231,6 +232,7 @@ fn moe_gemv_matches_reference() {
     let stubs = [
         "driver/barrier.cuh",
         "driver/tma.cuh",
+        "driver/e4m3.cuh",
         "driver/mma.cuh",
         "driver/half2.cuh",
         "driver/rows.cuh",

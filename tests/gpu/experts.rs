@@ -189,10 +189,10 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let case = Case { quantized: Some(types), rows, hidden: 512, ffn: 256, experts: 4, routing, ..any };
         cases.push((case, [Element::Bf16, Element::F16][i % 2]));
     }
-    // FP8 rows that end inside a strip.
+    // FP8 rows that end inside a chunk, and inside a strip: those are dequantized at load time.
     let any = Case::random(&mut random, 1);
     let routing = Routing { chosen: 2, ..any.routing };
-    let case = Case { quantized: Some(MIXES[0]), rows: 7, hidden: 200, ffn: 72, experts: 5, routing, ..any };
+    let case = Case { quantized: Some(MIXES[0]), rows: 7, hidden: 224, ffn: 80, experts: 5, routing, ..any };
     cases.push((case, Element::Bf16));
     // The routing of DeepSeek V2, whose groups straddle the lanes of a warp, and of V3.
     for (rows, experts, count, is_v3) in [(5, 160, 8, false), (4, 256, 8, true), (33, 12, 4, true), (130, 8, 4, false)]

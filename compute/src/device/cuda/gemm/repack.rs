@@ -70,10 +70,12 @@ pub fn pack_expert(parts: &[RawTensor<'_>], element: Element) -> Option<(Vec<u32
     all_finite.then_some((words, ExpertFormat::Codes(packing.form)))
 }
 
-/// True if `part` is FP8 and no strip spans two scales.
+/// True if `part` is FP8, its rows are whole strips, and no strip spans two scales.
 pub fn is_fp8_expert(part: &RawTensor<'_>) -> bool {
     let whole_strips = |block: usize| block.is_multiple_of(STRIP) || block >= part.cols;
-    part.dtype == DType::F8E4m3 && part.scales.is_some_and(|scales| whole_strips(scales.block.1))
+    part.dtype == DType::F8E4m3
+        && part.cols.is_multiple_of(STRIP)
+        && part.scales.is_some_and(|scales| whole_strips(scales.block.1))
 }
 
 fn pack_fp8_expert(parts: &[RawTensor<'_>], element: Element) -> Option<Vec<u32>> {
@@ -93,9 +95,7 @@ fn pack_fp8_expert(parts: &[RawTensor<'_>], element: Element) -> Option<Vec<u32>
             |(row, (to, from))| {
                 for (i, bytes) in from.chunks(STRIP).enumerate() {
                     let (chunk, strip) = (&mut to[i * STRIP / CHUNK * CHUNK_WORDS..], i % (CHUNK / STRIP));
-                    let mut padded = [0; STRIP];
-                    padded[..bytes.len()].copy_from_slice(bytes);
-                    for (j, four) in padded.as_chunks::<4>().0.iter().enumerate() {
+                    for (j, four) in bytes.as_chunks::<4>().0.iter().enumerate() {
                         chunk[j % 2 * PLANE + strip * 4 + j / 2] = u32::from_le_bytes(*four);
                     }
                     let scale = scales.row(row, part.cols)[i * STRIP / scales.block.1];
