@@ -227,6 +227,38 @@ struct LatentAttention {
     float scale;           // softmax scale
 };
 
+constexpr uint32_t EXPANDED_PAGE = 16; // tokens per page of the expanded form
+
+// The expanded form of latent attention, for one slab of keys. `latent_gather_<T>` copies the slab's latents from the
+// pool, a GEMM projects them, and `latent_scatter_<T>` stores keys and values for the prefill kernel.
+// `latent_accumulate_<T>` merges its partial into the earlier slabs'. `latent_pad_<T>` prepares the queries.
+struct LatentExpansion {
+    const void *kv;        // T or e4m3: the layer's pool, in pages of EXPANDED_PAGE tokens
+    const Page *pages;     // [tokens / EXPANDED_PAGE]: the slab's pages in `kv`
+    void *latents;         // T [tokens, rank]
+    const void *projected; // T [tokens, heads, nope_dim + value_dim]
+    void *expanded;        // T [tokens / EXPANDED_PAGE, 2, heads, EXPANDED_PAGE, head_dim]
+    const void *q;         // T [rows, heads, nope_dim + rope_dim]
+    void *padded;          // T [rows, heads, head_dim]
+    const void *o;         // T [rows, heads, head_dim]: the slab's partial
+    const float *lse;      // [rows, heads]
+    float *sums;           // [rows, heads, value_dim]: the earlier slabs' partial
+    float *sum_lse;        // [rows, heads, value_dim / 8]: its lse, once for each thread
+    void *values;          // T [rows, heads, value_dim]; written after the last slab, except for rows without keys
+    uint32_t tokens;       // of the slab
+    uint32_t rows;
+    uint32_t heads;
+    uint32_t rank;         // this and the next four sizes are multiples of 8
+    uint32_t nope_dim;
+    uint32_t rope_dim;
+    uint32_t value_dim;
+    uint32_t head_dim;     // keys, values and queries are padded to it with zeros
+    uint32_t fp8;          // 1: the pool's elements are e4m3
+    uint32_t is_first;     // 1: there is no earlier slab
+    uint32_t is_last;      // 1: there is no later slab
+    uint32_t reserved;     // 0
+};
+
 // --- Gated delta net ---
 
 constexpr uint32_t DELTA_MAX_KEY_DIM = 128; // most rows of a head's matrix

@@ -87,6 +87,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/attention/short.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries
     "compute/src/device/cuda/exchange/host_tier.rs",      // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/expansion.rs",     // kernel launches with raw pointers
     "compute/src/device/cuda/attention/head512.rs",       // kernel launches with raw pointers
     "compute/src/device/cuda/attention/latent.rs",        // kernel launches with raw pointers
     "compute/src/device/cuda/delta.rs",                   // kernel launches with raw pointers

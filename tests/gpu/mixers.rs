@@ -6,8 +6,8 @@ use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, Element};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{
-    self, AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentShape, PositionEncoding, QueryScaling,
-    Rope, StateLayer, StepInput,
+    self, AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding,
+    QueryScaling, Rope, StateLayer, StepInput,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
@@ -102,12 +102,18 @@ impl LatentCase {
         let (random, layer) = (&mut ChaCha8Rng::seed_from_u64(1), KvLayer::full(1));
         let (shape @ LatentShape { heads, rank, nope_dim, value_dim, .. }, absorbed) =
             (self.shape, self.shape.absorbed());
-        let mut weights = |outs: usize, ins: usize| noise(random, heads * outs * ins, 1.7 / (ins as f32).sqrt());
+        let expand = noise(random, heads * (nope_dim + value_dim) * rank, 1.7 / (rank as f32).sqrt());
+        let by_head = || expand.chunks((nope_dim + value_dim) * rank).map(|head| head.split_at(nope_dim * rank));
+        let absorb: Vec<f32> = by_head()
+            .flat_map(|(keys, _)| (0..rank).flat_map(move |i| keys[i..].iter().step_by(rank)))
+            .copied()
+            .collect();
+        let project: Vec<f32> = by_head().flat_map(|(_, values)| values).copied().collect();
         let latent = Latent {
             shape,
-            expand: device.load_matrix(&[tensor(&weights(nope_dim + value_dim, rank), rank)])?,
-            absorb: device.load_heads(heads, tensor(&weights(rank, nope_dim), nope_dim))?,
-            project: device.load_heads(heads, tensor(&weights(value_dim, rank), rank))?,
+            expand: device.load_matrix(&[tensor(&expand, rank)])?,
+            absorb: device.load_heads(heads, tensor(&absorb, nope_dim))?,
+            project: device.load_heads(heads, tensor(&project, rank))?,
             norm: vector(device, &noise(random, rank, 1.5))?,
             eps: 1e-6,
         };
@@ -142,23 +148,40 @@ impl LatentCase {
             for &(name, x, cols) in &all[..if attends { all.len() } else { 1 }] {
                 outputs.push((name, cols, device.get(x, rows, cols)));
             }
+            if attends && rows > 2 {
+                let mut either = device.buffer(rows, heads * value_dim)?;
+                device.begin_step(&positions, &StepInput { logit_rows: &[], ..step.input() }, pool, &[])?;
+                let buffers = LatentBuffers { absorbed: &mut queries, o: &mut o, lse: &mut lse, values: &mut either };
+                device.latent_attention(&latent, layer, pool, &q, rows, buffers);
+                device.end_step()?;
+                outputs.push((
+                    "values in either form",
+                    heads * value_dim,
+                    device.get(&either, rows, heads * value_dim),
+                ));
+            }
         }
         Ok(outputs)
     }
 }
 
-/// The append, both projections and absorbed attention, in mixed and decode steps whose KV is split.
+/// The append, both projections and absorbed attention, in mixed and decode steps whose KV is split. A chunk that is
+/// large for its context is also expanded, in several slabs.
 pub fn latent(settings: &Settings) -> Result<String, String> {
     let deepseek = |heads| LatentShape { heads, rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128, scale: 0.15 };
     let mistral = |heads| LatentShape { rank: 256, nope_dim: 64, ..deepseek(heads) };
     let cases = match settings.is_short() {
-        true => vec![(deepseek(3), KvDtype::Bf16, 270, 12), (mistral(2), KvDtype::Fp8, 40, 35)],
+        true => vec![
+            (deepseek(3), KvDtype::Bf16, 270, 12),
+            (mistral(2), KvDtype::Fp8, 10, 70),
+            (deepseek(2), KvDtype::F16, 20, 100),
+        ],
         false => {
             let shapes = [deepseek(16), deepseek(64), deepseek(128), mistral(32), deepseek(20)];
             let each = |shape| {
                 KV_DTYPES
                     .into_iter()
-                    .zip([(5000, 3), (700, 130), (3000, 37)])
+                    .zip([(5000, 3), (700, 400), (3000, 300)])
                     .map(move |(dtype, (context, chunk))| (shape, dtype, context, chunk))
             };
             shapes.into_iter().flat_map(each).collect()

@@ -88,8 +88,9 @@ impl Model {
         models
     }
 
+    /// For checks that run one model.
     pub fn first(settings: &Settings) -> Self {
-        Self::selected(settings).swap_remove(0)
+        if settings.models.is_empty() { Self::named("gemma3") } else { Self::selected(settings).swap_remove(0) }
     }
 
     pub fn named(name: &str) -> Self {

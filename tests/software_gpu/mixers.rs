@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::self_test::{PASSED, assert_covers, assert_each_is_blamed, blamed, generate, succeeds};
-use super::{AMPERE, HOPPER, check, check_capability, libraries};
+use super::{AMPERE, HOPPER, check, check_with, libraries};
 use crate::common::golden::GoldenModel;
 
 const OPTION: &str = "--experimental-gpu-kernels";
@@ -30,7 +30,12 @@ fn olmo(folder: &Path) -> PathBuf {
 
 #[test]
 fn latent_attention_matches_the_cpu_with_99_kib_of_shared_memory() {
-    check_capability("89", "latent --models fused");
+    let trace =
+        check_with(AMPERE, &[("FAKE_CUDA_CAPABILITY", "89"), ("FAKE_CUDA_TRACE", "1")], "latent --models fused");
+    assert!(
+        trace.contains("latent_accumulate_bf16") && trace.contains("latent_accumulate_f16"),
+        "nothing was expanded"
+    );
 }
 
 #[test]

@@ -257,6 +257,19 @@ pub trait MixerKernels: Storage {
         pool: &KvPool,
         q: &Self::Buffer,
         rows: usize,
+        buffers: LatentBuffers<'_, Self::Buffer>,
+    ) {
+        self.attend_absorbed(latent, layer, pool, q, rows, buffers);
+    }
+
+    /// [`latent_attention`](Self::latent_attention) with every sequence in the absorbed form.
+    fn attend_absorbed(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        rows: usize,
         LatentBuffers { absorbed, o, lse, values }: LatentBuffers<'_, Self::Buffer>,
     ) {
         self.absorb_queries(latent, q, rows, absorbed);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::attention::expansion::Expansion;
 use super::attention::latent;
 use super::attention::paged::AttentionIo;
 use super::attention::short::NormAddresses;
@@ -16,8 +17,8 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
-    Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
+    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -80,9 +81,14 @@ impl Storage for CudaDevice {
         self.moe.reserve(&self.stream, rows, layer)
     }
 
-    fn reserve_latent(&mut self, _: usize, layer: &LatentOf<Self>) -> Result<()> {
+    fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
         self.options.allow_experimental("latent attention")?;
-        latent::check(&layer.shape)
+        latent::check(&layer.shape)?;
+        if !self.expansion.as_ref().is_some_and(|expansion| expansion.is_for(rows, &layer.shape)) {
+            self.context.bind()?;
+            self.expansion = Expansion::new(self, rows, layer.shape)?;
+        }
+        Ok(())
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -105,13 +111,18 @@ impl Steps for CudaDevice {
         self.context.bind()?;
         self.step_lock.acquire(&self.stream)?;
         let begun = self.begin(positions, step, pool, lanes);
-        if !matches!(begun, Ok(Pass::Run { .. })) {
+        if matches!(begun, Ok(Pass::Run { .. })) {
+            self.try_enqueue(|d| {
+                d.expansion.as_mut().map_or(Ok(()), |expansion| expansion.plan(&d.stream, step, pool))
+            });
+        } else {
             self.release_gpu()?;
         }
         begun
     }
 
     fn switch_half(&mut self, half: u8, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>]) -> Result<()> {
+        self.expansion.iter_mut().for_each(Expansion::clear);
         self.try_launch(|d| d.switch(half, step, pool, lanes));
         Ok(())
     }
@@ -351,6 +362,21 @@ impl MixerKernels for CudaDevice {
     fn project_values(&mut self, latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer) {
         let (heads, weights) = (latent.shape.heads, &latent.project);
         self.try_launch(|d| d.latent.multiply_heads(&d.stream, d.counts(), rows, heads, o, weights, values));
+    }
+
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<Self>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Buffer,
+        rows: usize,
+        buffers: LatentBuffers<'_, Buffer>,
+    ) {
+        match self.expansion.as_ref().is_some_and(Expansion::is_planned) {
+            true => self.try_launch(|d| d.attend_expanded(latent, layer, pool, q, &buffers)),
+            false => self.attend_absorbed(latent, layer, pool, q, rows, buffers),
+        }
     }
 
     fn gated_delta(

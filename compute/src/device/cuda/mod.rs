@@ -37,6 +37,7 @@ pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
 pub use options::{CudaOptions, LendingOptions};
 
+use attention::expansion::Expansion;
 use attention::latent::LatentKernels;
 use attention::paged::Attention;
 use attention::short::ShortStep;
@@ -84,6 +85,7 @@ pub struct CudaDevice {
     moe: Moe,
     attention: Attention,
     latent: LatentKernels,
+    expansion: Option<Expansion>,
     delta: DeltaKernels,
     lanes: Lanes,
     step_lock: StepLock,
@@ -175,6 +177,7 @@ impl CudaDevice {
                 options.batch_invariant,
             )?,
             latent: LatentKernels::new(&kernels)?,
+            expansion: None,
             delta: DeltaKernels::new(&kernels)?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,

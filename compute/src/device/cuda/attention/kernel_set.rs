@@ -18,7 +18,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Head dimensions that the tiled tensor core kernels support.
-const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
+pub const HEAD_DIMS: [usize; 5] = [64, 80, 96, 128, 256];
 /// Largest GQA group that fits one tile of the decode kernel.
 const MAX_GROUP: usize = crate::device::cuda::DECODE_TILE;
 /// Bytes of shared memory that the decode kernel leaves free, so that a thread block of the split-KV merge can already

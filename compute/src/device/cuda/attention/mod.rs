@@ -1,6 +1,7 @@
 //! Paged MicroAttention for prefill and decode. The kernels are in `cuda/attention/`.
 
 pub mod dequantize_kv;
+pub mod expansion;
 pub mod head512;
 pub mod kernel_set;
 pub mod latent;
