@@ -136,12 +136,16 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
     for model in Model::selected(settings) {
         let checkpoint = model.write_conditioned(Format::BF16)?;
         let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
+        // A recurrent state has its first checkpoint where the KV is about an eighth of its size.
+        let (groups, shape) =
+            (checkpoint.files.config.layer_groups(), checkpoint.files.config.kv_shape(16, KvDtype::Bf16));
+        let state_tokens = groups.state_bytes() / shape.token_bytes();
         for tier in Tier::ALL {
             let dir = tempfile::tempdir().map_err(text)?;
-            let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 }];
+            let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 + 2 * state_tokens }];
             let setup = Setup { tokens, taps: false, move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
-            let mut history = prompt(model.seed, PROMPT_TOKENS);
+            let mut history = prompt(model.seed, PROMPT_TOKENS + state_tokens / 4);
             history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);
             cluster.assert_all_returned();
             tier.demote(&cluster);

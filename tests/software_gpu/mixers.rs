@@ -94,7 +94,7 @@ mod long {
     fn the_self_test_covers_and_names_the_kernels() {
         let folder = tempfile::tempdir().unwrap();
         let hybrid = ["delta_convolve", "delta_recur", "delta_norm", "sigmoid_gate"];
-        let latent = ["latent_append", "multiply_heads", "attention_latent"];
+        let latent = ["latent_append", "multiply_heads", "attention_latent", "latent_scatter"];
         for (name, kernels) in [("qwen3-next", &hybrid[..]), ("deepseek-v2-lite", &latent)] {
             let model = golden(folder.path(), name, json!({}));
             assert_covers(&model, &[OPTION]);

@@ -106,7 +106,7 @@ impl Loads {
         while s.local.groups() > 0 && plan.ticket.is_none() {
             match plan.checkpoint.next(s, &admission.tiers, &mut *admission.locator) {
                 Next::Run => return,
-                Next::Rewind(length) => return (s.rewinds, s.reuse_limit) = (true, length),
+                Next::Rewind(length) => return s.look_up_again(length),
                 Next::Load(source, names) => {
                     let mut cache = memory.pool.cache();
                     let blocks = names.into_iter().map_while(|name| Some((name, cache.allocate()?))).collect();

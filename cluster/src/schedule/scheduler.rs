@@ -315,7 +315,7 @@ impl Scheduler {
     fn count_hits(&mut self) {
         let token_bytes = self.memory.pool.shape().token_bytes() as u64;
         for s in self.admitted.iter_mut().filter(|s| !s.step.is_empty()) {
-            let Some(hits) = s.hits.take() else { continue };
+            let Some(hits) = s.take_hits() else { continue };
             let CacheStats { local, host, disk, peer, pinned } = &mut self.counters.cache;
             let tiers =
                 [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];

@@ -116,6 +116,8 @@ pub struct Sequence {
     pub(super) rewinds: bool,
     /// Most blocks that the next lookup may reuse, because no longer prefix has a cached checkpoint.
     pub(super) reuse_limit: usize,
+    /// Tokens that earlier lookups have loaded from the host tier, the disk and peers.
+    loaded: [u64; 3],
     /// Lookups that have tried a checkpoint which only a peer might have.
     pub(super) checkpoint_guesses: u8,
     /// When an oversized prompt first let others pass.
@@ -162,9 +164,29 @@ impl Sequence {
             restarted_at: 0,
             rewinds: false,
             reuse_limit: usize::MAX,
+            loaded: [0; 3],
             checkpoint_guesses: 0,
             deferred_at: None,
         }
+    }
+
+    /// Asks for a new lookup that reuses at most `blocks` blocks.
+    pub(super) fn look_up_again(&mut self, blocks: usize) {
+        if let (Some(hits), false) = (&self.hits, self.rewinds) {
+            let tiers = [hits.host, hits.disk, hits.peer];
+            self.loaded.iter_mut().zip(tiers).for_each(|(loaded, tier)| *loaded += tier.tokens);
+        }
+        (self.rewinds, self.reuse_limit) = (true, blocks);
+    }
+
+    /// Takes the hits that have not been counted yet. Blocks that an earlier lookup loaded count for their source.
+    pub(super) fn take_hits(&mut self) -> Option<CacheStats> {
+        let mut hits = *self.hits.take()?;
+        for (tier, loaded) in [&mut hits.host, &mut hits.disk, &mut hits.peer].into_iter().zip(self.loaded) {
+            let tokens = loaded.min(hits.local.tokens);
+            (tier.tokens, hits.local.tokens) = (tier.tokens + tokens, hits.local.tokens - tokens);
+        }
+        Some(hits)
     }
 
     /// Returns to the queued state. The block table must be empty.

@@ -7,8 +7,8 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
-    Result, StateLayer, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
+    PositionEncoding, Result, StateLayer, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -224,6 +224,40 @@ impl<D: Probed> MixerKernels for Probe<D> {
             probe.device.absorb_queries(latent, &q.lock(), rows, &mut absorbed.lock());
             probe.check_and_force(Stage::Queries, absorbed, absorbed.cols)
         });
+    }
+
+    /// Tests the form that the device chooses, and then the absorbed form kernel by kernel.
+    fn latent_attention(
+        &mut self,
+        latent: &LatentOf<D>,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        rows: usize,
+        buffers: LatentBuffers<'_, Self::Buffer>,
+    ) {
+        let LatentBuffers { absorbed, o, lse, values } = buffers;
+        self.attempt(|probe| {
+            // A later step may be local in only one of the two runs.
+            if probe.slots[0][0].position > 0 {
+                return Ok(());
+            }
+            probe.device.latent_attention(
+                latent,
+                layer,
+                pool,
+                &q.lock(),
+                rows,
+                LatentBuffers {
+                    absorbed: &mut *absorbed.lock(),
+                    o: &mut *o.lock(),
+                    lse: &mut *lse.lock(),
+                    values: &mut *values.lock(),
+                },
+            );
+            probe.check_and_force(Stage::Attention, values, values.cols)
+        });
+        self.attend_absorbed(latent, layer, pool, q, rows, LatentBuffers { absorbed, o, lse, values });
     }
 
     fn gated_delta(
