@@ -83,8 +83,11 @@ fn sources(
         fits: true,
         may_pin: false,
     });
-    own.chain(locations.load.into_iter().map(|(source, _)| source).filter(|source| matches!(source, Source::Peer(_))))
-        .collect()
+    let peers = locations.load.into_iter().map(|(source, _)| source).filter(|source| matches!(source, Source::Peer(_)));
+    let mut sources: VecDeque<_> = own.chain(peers).collect();
+    // The cost model weighs a load against recomputing its own blocks, but the whole prefix depends on this one.
+    sources.extend(s.supplier.filter(|peer| !sources.contains(peer)));
+    sources
 }
 
 /// Which of `names` are in this node's tiers.

@@ -222,6 +222,9 @@ impl Loads {
         }
         let tokens = if indices.is_empty() { 0 } else { s.tokens_of(found).start as u64 };
         s.hits.iter_mut().for_each(|hits| of_source(hits, load.source).tokens += tokens);
+        if tokens > 0 && matches!(load.source, Source::Peer(_)) {
+            s.supplier = Some(load.source);
+        }
         s.loading.iter_mut().for_each(|plan| plan.ticket = None);
     }
 }

@@ -13,7 +13,7 @@ use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
-use crate::kv::tiers::CacheStats;
+use crate::kv::tiers::{CacheStats, Source};
 
 /// Identifies a sequence within its engine.
 pub type SeqId = u64;
@@ -118,6 +118,8 @@ pub struct Sequence {
     pub(super) reuse_limit: usize,
     /// Tokens that earlier lookups have loaded from the host tier, the disk and peers.
     loaded: [u64; 3],
+    /// The last peer from which blocks of the prefix were loaded.
+    pub(super) supplier: Option<Source>,
     /// Lookups that have tried a checkpoint which only a peer might have.
     pub(super) checkpoint_guesses: u8,
     /// When an oversized prompt first let others pass.
@@ -165,6 +167,7 @@ impl Sequence {
             rewinds: false,
             reuse_limit: usize::MAX,
             loaded: [0; 3],
+            supplier: None,
             checkpoint_guesses: 0,
             deferred_at: None,
         }
