@@ -72,6 +72,7 @@ impl Storage for Failing {
         fn reserve_experts(rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()>;
         fn reserve_latent(rows: usize, layer: &LatentOf<Self>) -> Result<()>;
         fn download(x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+        fn upload(src: &[f32], rows: usize, x: &mut Buffer) -> Result<()>;
     }
 }
 
@@ -93,6 +94,7 @@ impl Steps for Failing {
 impl LayerKernels for Failing {
     forward! {
         fn embed(table: &Matrix, out: &mut Buffer);
+        fn embed_part(table: &Matrix, first: usize, out: &mut Buffer);
         fn gather(x: &Buffer, rows: &[u32], out: &mut Buffer);
         fn rms_norm(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
         fn add_normed(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);

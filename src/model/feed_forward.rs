@@ -5,7 +5,7 @@ use crate::device::experts::{Expert, Experts, Gating};
 
 use super::buffers::{Buffers, Slot};
 use super::config::Mixture;
-use super::layer::{Input, Projection, Stream};
+use super::layer::{Input, Projection, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param};
@@ -38,7 +38,7 @@ impl<D: Device> FeedForward<D> {
     pub fn accepts_fused_norm(&self) -> bool {
         match self {
             Self::Dense(_) => true,
-            Self::Experts(experts, None) => experts.experts.len().is_multiple_of(4),
+            Self::Experts(experts, None) => experts.total.is_multiple_of(4),
             Self::Experts(..) | Self::Parallel(_) => false,
         }
     }
@@ -56,13 +56,14 @@ impl<D: Device> FeedForward<D> {
                 let activated = dense.activate(device, stream, scratch);
                 return dense.down.add(device, activated, stream, next);
             }
-            Self::Experts(experts, shared) => {
+            Self::Experts(experts, shared) => stream.add_partial(device, |device, stream| {
                 device.experts(stream.normed, stream.normed, stream.rows, experts, stream.residual);
                 if let Some(shared) = shared {
                     let activated = shared.activate(device, stream, scratch);
-                    shared.down.add(device, activated, stream, None);
+                    let Projection { weight, bias, .. } = &shared.down;
+                    device.linear_add(activated, stream.rows, weight, bias.as_ref(), stream.residual);
                 }
-            }
+            }),
             Self::Parallel(parallel) => parallel.run(device, stream, scratch),
         }
         next.into_iter().for_each(|next| next.read(device, stream));
@@ -127,8 +128,9 @@ fn load_experts<D: Device>(
     mixture: &Mixture,
 ) -> Result<Experts<D::Matrix, D::Vector>, LoadError> {
     let at = |param| Param::Layer(layer, param);
-    let mut experts = Vec::with_capacity(mixture.experts);
-    for e in 0..mixture.experts as u32 {
+    let held = loader.share.experts();
+    let mut experts = Vec::with_capacity(held.len());
+    for e in held.start as u32..held.end as u32 {
         experts.push(Expert {
             gate_up: loader
                 .load(&[at(P::ExpertGate(e)), at(P::ExpertUp(e))], |device, parts| device.load_expert(layer, parts))?,
@@ -143,6 +145,8 @@ fn load_experts<D: Device>(
         correction: loader.optional(&[at(P::RouterCorrection)])?,
         scales: loader.optional(&[at(P::ExpertScales)])?,
         experts,
+        first: held.start,
+        total: mixture.experts,
         gating: mixture.gating,
         routing: mixture.routing,
     };
@@ -185,8 +189,9 @@ impl<D: Device> ParallelMoe<D> {
 
     fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
         let activated = self.dense.activate(device, stream, scratch);
-        let (rows, Stream { residual, normed, .. }) = (stream.rows, stream);
+        let (rows, Stream { residual, normed, ranks, .. }) = (stream.rows, stream);
         device.linear(activated, rows, &self.dense.down.weight, self.dense.down.bias.as_ref(), normed);
+        all_reduce(ranks, device, normed, rows);
         let [router_input, experts, sum] = scratch.get(self.slots);
         device.scale(sum, rows, 0.0);
         device.add_normed(normed, rows, self.dense_post_norm.view(), sum);
@@ -194,6 +199,7 @@ impl<D: Device> ParallelMoe<D> {
         device.rms_norm(residual, rows, self.experts_norm.view(), normed);
         device.scale(experts, rows, 0.0);
         device.experts(normed, router_input, rows, &self.experts, experts);
+        all_reduce(ranks, device, experts, rows);
         device.add_normed(experts, rows, self.experts_post_norm.view(), sum);
         device.add_normed(sum, rows, self.post_norm.view(), residual);
     }

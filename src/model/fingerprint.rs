@@ -12,7 +12,8 @@ use crate::device::tensor::{RawTensor, Scales};
 use crate::device::{AttentionShape, DeltaShape, LatentShape, QueryScaling, Rope};
 use crate::model::config::{AttentionKind, Extras, Family, KvScales, Mixer, Mixture, ModelConfig, TokenInputs};
 use crate::model::params::possible_params;
-use crate::model::weights::{RepackInput, WeightSource};
+use crate::model::share::Cut;
+use crate::model::weights::{Param, RepackInput, WeightSource};
 
 /// Bytes of weights that one thread reads at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -44,16 +45,33 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
 /// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
 /// was crafted to collide.
 pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
+    hash_params(weights, possible_params(config).enumerate().map(|(position, param)| (position, param, None)))
+}
+
+/// Hashes parameters or parts of them, each with its position in [`possible_params`].
+pub(super) fn hash_params(
+    weights: &dyn WeightSource,
+    params: impl Iterator<Item = (usize, Param, Option<Cut>)>,
+) -> Result<[u8; 32], String> {
     let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
     let mut ranges = Ranges::default();
-    for (position, param) in possible_params(config).enumerate() {
-        let Some(RawTensor { dtype, rows, cols, bytes, stored, scales }) = weights.get(param) else { continue };
+    for (position, param, cut) in params {
+        let Some(tensor @ RawTensor { dtype, rows, cols, scales, .. }) = weights.get(param) else { continue };
         let inputs = weights.repack_inputs(param);
         [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
         dtype.to_string().feed(&mut hasher);
         scales.feed(&mut hasher);
+        for part in cut.iter().flat_map(|cut| cut.ranges(&tensor)) {
+            part.feed(&mut hasher);
+        }
         if inputs.is_empty() {
-            ranges.push(stored.map_or(Bytes::Memory(bytes), Bytes::File), bytes.len());
+            let parts = match cut {
+                Some(Cut::Rows(rows)) => rows.into_iter().map(|rows| tensor.row_range(rows)).collect(),
+                _ => vec![tensor],
+            };
+            for RawTensor { bytes, stored, .. } in parts {
+                ranges.push(stored.map_or(Bytes::Memory(bytes), Bytes::File), bytes.len());
+            }
         }
         for RepackInput { stored, len, encoding } in inputs {
             encoding.feed(&mut hasher);
@@ -218,6 +236,7 @@ feed_structs! {
     DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads }
     ExpertGroups { count, chosen, by_top_two }
     KvScales { key, value }
+    std::ops::Range<usize> { start, end }
 }
 
 impl Feed for Mixer {
@@ -277,7 +296,7 @@ mod tests {
     use crate::device::tensor::DType;
     use crate::model::load;
     use crate::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
-    use crate::model::weights::{LayerParam, Param};
+    use crate::model::weights::LayerParam;
 
     fn config() -> ModelConfig {
         ModelConfig {

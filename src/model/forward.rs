@@ -6,20 +6,28 @@ use crate::device::{self, Device, PositionEncoding};
 use crate::kv::pool::KvPool;
 
 use super::buffers::{Buffers, Plan};
-use super::layer::{Input, Layer, Stream};
+use super::layer::{Input, Layer, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::MixerPass;
 use super::per_layer_inputs::PerLayerInputs;
+use super::share::{Collectives, StageRanks};
 use super::weights::Param;
 
-/// A model's weights on a device.
+/// The weights of a model, or of a rank's share of it, on a device.
 pub(super) struct Weights<D: Device> {
     pub positions: PositionEncoding,
-    embedding: D::Matrix,
+    /// See [`StageRanks`]; `None` without tensor parallelism.
+    tensor_rank: Option<usize>,
+    /// Only the first stage has it.
+    embedding: Option<D::Matrix>,
+    /// The token of the embedding's first row.
+    first_token: usize,
     embedding_scale: f32,
     inputs: Option<PerLayerInputs<D>>,
     pub layers: Vec<Layer<D>>,
-    final_norm: NormWeights<D>,
+    /// Only the last stage has it.
+    final_norm: Option<NormWeights<D>>,
+    /// The last stage has it, unless `embedding` serves.
     lm_head: Option<D::Matrix>,
     logit_cap: Option<f32>,
 }
@@ -27,27 +35,44 @@ pub(super) struct Weights<D: Device> {
 impl<D: Device> Weights<D> {
     pub fn load(loader: &mut Loader<'_, D>) -> Result<Self, LoadError> {
         let (config, (positions, ropes)) = (loader.config, loader.config.position_encoding());
+        let share = loader.share;
+        let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
+        let head = if config.tied_embeddings { (!is_first).then_some(Param::Embedding) } else { Some(Param::LmHead) };
         // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, in
         // the file mapping and in the device's layout.
         Ok(Self {
             positions,
-            embedding: loader.matrix(&[Param::Embedding])?,
+            tensor_rank: share.tensor_rank(),
+            embedding: is_first.then(|| loader.matrix(&[Param::Embedding])).transpose()?,
+            first_token: share.vocab.start,
             embedding_scale: config.extras.embedding_scale,
-            lm_head: (!config.tied_embeddings).then(|| loader.matrix(&[Param::LmHead])).transpose()?,
+            lm_head: head.filter(|_| is_last).map(|head| loader.matrix(&[head])).transpose()?,
             layers: (0..config.layers)
-                .map(|layer| Layer::load(loader, layer, ropes[layer]))
+                .map(|layer| Layer::load(loader, layer, ropes[layer]).inspect(|_| loader.release_others()))
                 .collect::<Result<_, _>>()?,
-            final_norm: loader.norm(Param::FinalNorm, config.extras.logit_scale)?,
+            final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
             inputs: PerLayerInputs::load(loader)?,
             logit_cap: config.extras.logit_cap,
         })
     }
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
-    /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row.
+    /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A stage
+    /// that is not the last passes on all rows.
     pub fn gathers_early(&self, rows: usize, logits: usize) -> bool {
-        logits < rows && self.inputs.is_none()
+        logits < rows && self.inputs.is_none() && self.final_norm.is_some()
     }
+
+    fn stage_ranks<'a>(&self, collectives: &'a mut Option<&mut dyn Collectives<D>>) -> Option<StageRanks<'a, D>> {
+        let tensor_rank = self.tensor_rank?;
+        Some(StageRanks { collectives: expect_collectives(collectives), tensor_rank })
+    }
+}
+
+fn expect_collectives<'a, D: Device>(
+    collectives: &'a mut Option<&mut dyn Collectives<D>>,
+) -> &'a mut dyn Collectives<D> {
+    &mut **collectives.as_mut().expect("a share of a model runs with collectives")
 }
 
 /// Activations that are not needed while a layer waits for creditors, so the halves of a split step share them.
@@ -77,6 +102,8 @@ pub(super) struct Forward<'a, D: Device> {
     pub device: &'a mut D,
     pub pool: &'a KvPool,
     pub scratch: &'a mut Scratch<D>,
+    /// `None` for a whole model.
+    pub collectives: Option<&'a mut dyn Collectives<D>>,
     /// No row has keys on a creditor.
     pub is_local: bool,
     /// See [`Weights::gathers_early`].
@@ -86,9 +113,17 @@ pub(super) struct Forward<'a, D: Device> {
 impl<D: Device> Forward<'_, D> {
     /// Everything before the first layer's mixer.
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
-        let Self { weights, device, scratch, .. } = self;
-        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed };
-        device.embed(&weights.embedding, stream.residual);
+        let Self { weights, device, scratch, collectives, .. } = self;
+        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
+        let Some(embedding) = &weights.embedding else {
+            expect_collectives(collectives).receive_hidden(device, stream.residual, rows);
+            return weights.layers[0].mixer_input().read(*device, stream);
+        };
+        match weights.tensor_rank {
+            None => device.embed(embedding, stream.residual),
+            Some(_) => device.embed_part(embedding, weights.first_token, stream.residual),
+        }
+        all_reduce(&mut weights.stage_ranks(collectives), device, stream.residual, rows);
         if weights.embedding_scale != 1.0 {
             device.scale(stream.residual, rows, weights.embedding_scale);
         }
@@ -107,39 +142,39 @@ impl<D: Device> Forward<'_, D> {
 
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, scratch, is_local, .. } = self;
+        let Self { weights, device, pool, scratch, is_local, collectives, .. } = self;
         let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
         let mixed = layer
             .mixer
             .finish(&mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local }, &mut state.layers);
-        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed };
+        let ranks = weights.stage_ranks(collectives);
+        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
         layer.output.add(*device, mixed, stream, Some(layer.feed_forward_input()));
         if next.is_some() || !self.gathers_early {
             feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], next);
         }
     }
 
-    /// Computes the logits of `logit_rows`, whose number the device may have padded to `count`.
-    pub fn logits(&mut self, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
+    /// Everything after the last layer: passes the `rows` to the next stage, or computes the logits of `logit_rows`,
+    /// whose number the device may have padded to `count`.
+    pub fn finish(&mut self, rows: usize, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
+        let Self { weights, device, scratch, collectives, .. } = self;
+        let Some(final_norm) = &weights.final_norm else {
+            return expect_collectives(collectives).send_hidden(device, &state.residual, rows);
+        };
         if count == 0 {
             return;
         }
-        let Self { weights, device, scratch, .. } = self;
-        let _head = range(c"logits");
-        let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed };
+        let (_head, ranks) = (range(c"logits"), weights.stage_ranks(collectives));
+        let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed, ranks };
         device.gather(&state.residual, logit_rows, stream.residual);
         if let Some(layer) = weights.layers.last().filter(|_| self.gathers_early) {
             layer.feed_forward_input().read(*device, stream);
             feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], None);
         }
-        device.rms_norm(stream.residual, count, weights.final_norm.view(), stream.normed);
-        device.linear(
-            stream.normed,
-            count,
-            weights.lm_head.as_ref().unwrap_or(&weights.embedding),
-            None,
-            &mut scratch.logits,
-        );
+        device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
+        let head = weights.lm_head.as_ref().or(weights.embedding.as_ref()).expect("the last stage has an LM head");
+        device.linear(stream.normed, count, head, None, &mut scratch.logits);
         if let Some(limit) = weights.logit_cap {
             device.softcap(&mut scratch.logits, count, limit);
         }

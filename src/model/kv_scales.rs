@@ -33,12 +33,12 @@ pub fn read(config: &ModelConfig, weights: &dyn WeightSource) -> Result<Vec<KvSc
     Ok(if scales.iter().all(|layer| *layer == ones) { Vec::new() } else { scales })
 }
 
-/// The factor by which `param` is multiplied when it is loaded.
-pub(super) fn factor(config: &ModelConfig, weights: &dyn WeightSource, param: Param) -> f32 {
+/// The factor by which `param` is multiplied when it is loaded. `has` says whether the model has a parameter.
+pub(super) fn factor(config: &ModelConfig, has: impl Fn(Param) -> bool, param: Param) -> f32 {
     let Param::Layer(layer, param) = param else { return 1.0 };
     let Some(KvScales { key, value }) = config.kv_scales.get(layer) else { return 1.0 };
     // QK-norm would undo a factor on the projections.
-    match (param, weights.get(Param::Layer(layer, P::QNorm)).is_some()) {
+    match (param, has(Param::Layer(layer, P::QNorm))) {
         (P::QNorm, true) | (P::Q | P::QBias, false) => *key,
         (P::KNorm, true) | (P::K | P::KBias, false) => key.recip(),
         (P::V | P::VBias, _) => value.recip(),

@@ -7,6 +7,7 @@ use super::feed_forward::FeedForward;
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::Mixer;
 use super::per_layer_inputs::PerLayerInputBlock;
+use super::share::StageRanks;
 use super::weights::{LayerParam as P, Param};
 
 pub(super) struct Layer<D: Device> {
@@ -26,6 +27,7 @@ impl<D: Device> Layer<D> {
     pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
         let output = if loader.has(at(P::DeltaOut)) { P::DeltaOut } else { P::O };
+        let scale = |loader: &mut Loader<'_, D>| loader.load(&[at(P::Scale)], |_, parts| Ok(dequantize(&parts[0])[0]));
         Ok(Self {
             mixer_norm: loader.optional_norm(at(P::AttentionNorm))?,
             mixer: Mixer::load(loader, index, rope)?,
@@ -33,7 +35,7 @@ impl<D: Device> Layer<D> {
             feed_forward_norm: loader.optional_norm(at(P::MlpNorm))?,
             feed_forward: FeedForward::load(loader, index)?,
             per_layer_input: PerLayerInputBlock::load(loader, index)?,
-            scale: loader.source.get(at(P::Scale)).and_then(|scale| dequantize(&scale).first().copied()),
+            scale: loader.has(at(P::Scale)).then(|| scale(loader)).transpose()?,
         })
     }
 
@@ -52,6 +54,32 @@ pub(super) struct Stream<'a, D: Device> {
     pub residual: &'a mut D::Buffer,
     /// The current block's input, and scratch space once that has been read.
     pub normed: &'a mut D::Buffer,
+    /// Under tensor parallelism a block computes a partial sum, which must be added to those of these ranks.
+    pub ranks: Option<StageRanks<'a, D>>,
+}
+
+impl<D: Device> Stream<'_, D> {
+    /// Calls `add`, which adds this rank's partial sum to the residual stream, and adds those of the other ranks.
+    pub fn add_partial(&mut self, device: &mut D, add: impl FnOnce(&mut D, &mut Self)) {
+        // Only one rank contributes the previous value to the all-reduce.
+        if self.ranks.as_ref().is_some_and(|ranks| ranks.tensor_rank > 0) {
+            device.scale(self.residual, self.rows, 0.0);
+        }
+        add(device, self);
+        all_reduce(&mut self.ranks, device, self.residual, self.rows);
+    }
+}
+
+/// Sums `x` over the `ranks`, if there are several.
+pub(super) fn all_reduce<D: Device>(
+    ranks: &mut Option<StageRanks<'_, D>>,
+    device: &mut D,
+    x: &mut D::Buffer,
+    rows: usize,
+) {
+    if let Some(ranks) = ranks {
+        ranks.collectives.all_reduce(device, x, rows);
+    }
 }
 
 /// How a block reads the residual stream.
@@ -89,14 +117,17 @@ impl<D: Device> Projection<D> {
 
     /// Adds the projection of `x` to the residual stream, and reads that for the `next` block.
     pub fn add(&self, device: &mut D, x: &D::Buffer, stream: &mut Stream<'_, D>, next: Option<Input<'_, D>>) {
-        let (Stream { rows, residual, normed }, bias) = (&mut *stream, self.bias.as_ref());
+        let (Stream { rows, residual, normed, ranks }, bias) = (&mut *stream, self.bias.as_ref());
         match (&self.post_norm, &next) {
-            (None, Some(Input { norm: Some(norm), may_fuse: true })) => {
+            (None, Some(Input { norm: Some(norm), may_fuse: true })) if ranks.is_none() => {
                 return device.linear_add_norm(x, *rows, &self.weight, bias, residual, norm.view(), normed);
             }
-            (None, _) => device.linear_add(x, *rows, &self.weight, bias, residual),
+            (None, _) => stream.add_partial(device, |device, stream| {
+                device.linear_add(x, stream.rows, &self.weight, bias, stream.residual);
+            }),
             (Some(post), _) => {
                 device.linear(x, *rows, &self.weight, bias, normed);
+                all_reduce(ranks, device, normed, *rows);
                 device.add_normed(normed, *rows, post.view(), residual);
             }
         }

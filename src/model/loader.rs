@@ -3,12 +3,13 @@
 use crate::device::cpu::reference::dequantize;
 use crate::device::tensor::RawTensor;
 use crate::device::{self, Device, Norm};
-use crate::kv::groups::LayerGroups;
+use crate::kv::groups::{LayerGroups, LocalGroups};
 
 use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::kv_scales;
 use super::owned::OwnedTensor;
+use super::share::{Share, Slice};
 use super::weights::{Param, WeightSource};
 
 /// A model could not be loaded onto a device.
@@ -17,6 +18,9 @@ pub enum LoadError {
     /// The files lack a parameter that the configuration requires.
     #[error("parameter {0:?} is missing from the model's weights")]
     Missing(Param),
+    /// A part of a parameter could not be read from its file.
+    #[error("cannot read parameter {param:?}: {problem}")]
+    Read { param: Param, problem: String },
     /// The device failed to load a parameter.
     #[error("cannot load parameter {param:?}: {source}")]
     Device { param: Param, source: device::DeviceError },
@@ -37,11 +41,16 @@ impl<D: Device> NormWeights<D> {
     }
 }
 
+/// Layers are numbered within the share.
 pub(super) struct Loader<'a, D: Device> {
     pub device: &'a mut D,
-    pub source: &'a dyn WeightSource,
+    source: &'a dyn WeightSource,
+    pub share: &'a Share,
+    /// The share's configuration.
     pub config: &'a ModelConfig,
     pub groups: LayerGroups,
+    /// The local groups that steps have, if they may exceed those of `groups`.
+    pub local_groups: Option<LocalGroups>,
     /// Maximum rows (tokens) per step.
     pub rows: usize,
     /// The buffers that the loaded layers need only while they compute.
@@ -56,16 +65,40 @@ impl<'a, D: Device> Loader<'a, D> {
     pub fn new(
         device: &'a mut D,
         source: &'a dyn WeightSource,
-        config: &'a ModelConfig,
+        share: &'a Share,
+        local_groups: Option<LocalGroups>,
         rows: usize,
         progress: &'a mut dyn FnMut(u64),
     ) -> Self {
+        let config = &share.config;
         let (groups, scratch, kept) = (config.layer_groups(), Plan::default(), Plan::default());
-        Self { device, source, config, groups, rows, scratch, kept, loaded: 0, progress }
+        Self { device, source, share, config, groups, local_groups, rows, scratch, kept, loaded: 0, progress }
     }
 
     pub fn has(&self, param: Param) -> bool {
-        self.source.get(param).is_some()
+        self.share.locate(param).is_some_and(|param| self.source.get(param).is_some())
+    }
+
+    /// Releases the pages of other ranks' weights that were mapped along with the share's.
+    pub fn release_others(&self) {
+        if !self.share.is_whole() {
+            self.source.release_all();
+        }
+    }
+
+    fn kv_factor(&self, param: Param) -> f32 {
+        kv_scales::factor(self.config, |param| self.has(param), param)
+    }
+
+    /// Returns the whole model's name for `param`, and the share's part of it.
+    fn read(&self, param: Param) -> Result<(Param, Slice<'a>), LoadError> {
+        let (source, param) = (self.source, self.share.locate(param).ok_or(LoadError::Missing(param))?);
+        let tensor = source.get(param).ok_or(LoadError::Missing(param))?;
+        let Some(cut) = self.share.cut(param, &tensor) else { return Ok((param, Slice::whole(source, param, tensor))) };
+        let part = Slice::part(source, param, tensor, &cut).map_err(|problem| LoadError::Read { param, problem })?;
+        // Repacking may have mapped the whole parameter.
+        source.release(param);
+        Ok((param, part))
     }
 
     /// Loads `params` as one matrix, concatenated by rows.
@@ -92,7 +125,7 @@ impl<'a, D: Device> Loader<'a, D> {
     /// Loads a norm whose weights are `(weight + norm_offset) · factor`.
     pub fn norm(&mut self, param: Param, factor: f32) -> Result<NormWeights<D>, LoadError> {
         // `load` has applied its factor to the stored weights only.
-        let offset = self.config.extras.norm_offset * kv_scales::factor(self.config, self.source, param);
+        let offset = self.config.extras.norm_offset * self.kv_factor(param);
         let weight = match (offset, factor) {
             (0.0, 1.0) => self.vector(&[param])?,
             _ => self.derived(param, |weights| weights.iter().map(|weight| (weight + offset) * factor).collect())?,
@@ -110,23 +143,16 @@ impl<'a, D: Device> Loader<'a, D> {
         params: &[Param],
         load: impl FnOnce(&mut D, &[RawTensor<'_>]) -> device::Result<T>,
     ) -> Result<T, LoadError> {
-        let mut parts =
-            params.iter().map(|&p| self.source.get(p).ok_or(LoadError::Missing(p))).collect::<Result<Vec<_>, _>>()?;
-        let size = parts.iter().map(|p| p.bytes.len() as u64).sum::<u64>();
-        let repacked: Vec<_> = params.iter().map(|&param| self.source.repacked(param)).collect();
-        for (part, repacked) in parts.iter_mut().zip(&repacked) {
-            if let Some((dtype, bytes)) = repacked {
-                *part = RawTensor { dtype: *dtype, bytes, stored: None, scales: None, ..*part };
-            }
-        }
-        let factors = params.iter().map(|&param| kv_scales::factor(self.config, self.source, param));
+        let (located, slices): (Vec<_>, Vec<_>) = params.iter().map(|&p| self.read(p)).collect::<Result<_, _>>()?;
+        let parts: Vec<_> = slices.iter().map(Slice::view).collect();
+        let factors = params.iter().map(|&param| self.kv_factor(param));
         let scaled = |(part, factor): (&RawTensor<'_>, f32)| (factor != 1.0).then(|| OwnedTensor::scaled(part, factor));
         let scaled: Vec<_> = parts.iter().zip(factors).map(scaled).collect();
         let parts: Vec<_> =
             parts.iter().zip(&scaled).map(|(part, scaled)| scaled.as_ref().map_or(*part, OwnedTensor::view)).collect();
-        let loaded = load(self.device, &parts).map_err(|source| LoadError::Device { param: params[0], source })?;
-        self.loaded += size;
-        for &param in params {
+        let loaded = load(self.device, &parts).map_err(|source| LoadError::Device { param: located[0], source })?;
+        for param in located {
+            self.loaded += self.share.param_bytes(self.source, param);
             self.source.release(param);
         }
         (self.progress)(self.loaded);

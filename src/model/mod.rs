@@ -22,6 +22,7 @@ mod per_layer_inputs;
 pub mod rope;
 pub mod safetensors;
 pub mod sampler;
+pub mod share;
 pub mod structured_output;
 pub mod synth;
 pub mod tokenizer;

@@ -3,20 +3,24 @@
 use crate::attention::{LayerHook, SplitHook};
 use crate::device::nvtx::range;
 use crate::device::{self, Device, Pass, SampleRequest, StepInput};
-use crate::kv::groups::LayerGroups;
+use crate::kv::groups::{LayerGroups, LocalGroups};
 use crate::kv::pool::KvPool;
+use crate::kv::step::CHOSEN;
 
 use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::forward::{Forward, RowState, Scratch, Weights};
 pub use super::loader::LoadError;
 use super::loader::Loader;
+use super::share::{Collectives, Share};
 use super::weights::WeightSource;
 
-/// A model loaded on a device.
+/// A model, or one rank's share of it, loaded on a device.
 pub struct Transformer<D: Device> {
     config: ModelConfig,
     groups: LayerGroups,
+    /// For a share: the local groups of the instance.
+    local_groups: Option<LocalGroups>,
     weights: Weights<D>,
     scratch: Scratch<D>,
     /// Of a whole step, or of the first half of a split one.
@@ -40,18 +44,51 @@ impl<D: Device> Transformer<D> {
         max_logits: usize,
         mut progress: impl FnMut(u64),
     ) -> Result<Self, LoadError> {
+        let share = Share::whole(config);
+        Self::new(Loader::new(device, source, &share, None, max_rows, &mut progress), max_logits)
+    }
+
+    /// Like [`load`](Self::load), for one rank's `share` of the model in `source`. `local_groups` are the
+    /// [instance's](super::share::Partition::local_groups). `progress` counts up to [`Share::weight_bytes`].
+    pub fn load_share(
+        device: &mut D,
+        share: &Share,
+        source: &dyn WeightSource,
+        local_groups: LocalGroups,
+        max_rows: usize,
+        max_logits: usize,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Self, LoadError> {
+        if let matrices @ 1.. = share.dequantized_matrices(source) {
+            tracing::warn!(matrices, "dequantizing matrices to f16: the tensor-parallel size splits their blocks");
+        }
+        Self::new(Loader::new(device, source, share, Some(local_groups), max_rows, &mut progress), max_logits)
+    }
+
+    fn new(mut loader: Loader<'_, D>, max_logits: usize) -> Result<Self, LoadError> {
         let _load = range(c"load");
-        let mut loader = Loader::new(device, source, config, max_rows, &mut progress);
         let weights = Weights::load(&mut loader)?;
-        let Loader { groups, scratch, kept, .. } = loader;
+        let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, .. } = loader;
+        let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
         let scratch = Scratch {
             normed: device.buffer(max_rows, config.hidden)?,
             layers: scratch.allocate(device, max_rows)?,
-            selected: device.buffer_f32(max_logits, config.hidden)?,
-            logits: device.buffer_f32(max_logits, config.vocab)?,
+            selected: device.buffer_f32(logit_rows, config.hidden)?,
+            logits: device.buffer_f32(logit_rows, share.vocab.len())?,
         };
         let (state, config) = (RowState::new(device, &kept, config.hidden, max_rows)?, config.clone());
-        Ok(Self { config, groups, weights, scratch, state, second_half: None, kept, max_rows, max_logits })
+        Ok(Self {
+            config,
+            groups,
+            local_groups,
+            weights,
+            scratch,
+            state,
+            second_half: None,
+            kept,
+            max_rows,
+            max_logits,
+        })
     }
 
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
@@ -87,7 +124,25 @@ impl<D: Device> Transformer<D> {
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        let result = self.enqueue(device, pool, step, hook);
+        let result = self.enqueue(device, pool, step, hook, None);
+        hook.given(result.is_ok());
+        result
+    }
+
+    /// Like [`forward`](Self::forward), for a [share](Self::load_share). All ranks of the instance must run the same
+    /// `step`. Only the last stage has logits afterwards, each rank its columns of them.
+    pub fn forward_share(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+        collectives: &mut dyn Collectives<D>,
+    ) -> device::Result<()> {
+        // No rank would embed such a token.
+        let is_known = |token: &u32| (*token as usize) < self.config.vocab || token & CHOSEN != 0;
+        assert!(step.tokens.iter().all(is_known), "a token is outside the vocabulary");
+        let result = self.enqueue(device, pool, step, hook, Some(collectives));
         hook.given(result.is_ok());
         result
     }
@@ -97,7 +152,7 @@ impl<D: Device> Transformer<D> {
     ///
     /// # Panics
     ///
-    /// Without [`reserve_halves`](Self::reserve_halves), or if the second half is the larger one.
+    /// Without [`reserve_halves`](Self::reserve_halves), if the second half is the larger one, or for a share.
     pub fn forward_in_halves(
         &mut self,
         device: &mut D,
@@ -114,11 +169,10 @@ impl<D: Device> Transformer<D> {
     fn check(&self, step: &StepInput<'_>, pool: &KvPool) {
         let fits = step.tokens.len() <= self.max_rows && step.logit_rows.len() <= self.max_logits;
         assert!(fits, "step exceeds the row limits");
-        assert_eq!(
-            step.local_groups.len(),
-            self.groups.local(pool.shape()).inputs(),
-            "a step has an input for each layer group"
-        );
+        let needed = self.groups.local(pool.shape());
+        let local = self.local_groups.unwrap_or(needed);
+        assert!(needed.count() <= local.count(), "the instance's local groups cover those of each stage");
+        assert_eq!(step.local_groups.len(), local.inputs(), "a step has an input for each layer group");
     }
 
     /// Enqueues the operations of a step on the device.
@@ -128,6 +182,7 @@ impl<D: Device> Transformer<D> {
         pool: &KvPool,
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
+        collectives: Option<&mut dyn Collectives<D>>,
     ) -> device::Result<()> {
         self.check(step, pool);
         let Self { weights, scratch, state, .. } = self;
@@ -136,15 +191,15 @@ impl<D: Device> Transformer<D> {
         let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
             return Ok(());
         };
-        let mut pass =
-            Forward { weights, device, pool, scratch, is_local, gathers_early: weights.gathers_early(rows, logits) };
+        let (gathers_early, collectives) = (weights.gathers_early(rows, logits), collectives.map(|c| c as _));
+        let mut pass = Forward { weights, device, pool, scratch, collectives, is_local, gathers_early };
         pass.embed(rows, state);
         for index in 0..weights.layers.len() {
             let _layer = range(c"layer");
             pass.start_layer(index, rows, state, hook);
             pass.finish_layer(index, rows, state, hook);
         }
-        pass.logits(step.logit_rows, logits, state);
+        pass.finish(rows, step.logit_rows, logits, state);
         device.end_step()
     }
 
@@ -165,7 +220,7 @@ impl<D: Device> Transformer<D> {
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
         let gathers_early = weights.gathers_early(step.tokens.len(), logits);
-        let mut pass = Forward { weights, device, pool, scratch, is_local: false, gathers_early };
+        let mut pass = Forward { weights, device, pool, scratch, collectives: None, is_local: false, gathers_early };
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
                 let (_layer, rows) = (range(c"layer"), half.tokens.len());
@@ -181,11 +236,12 @@ impl<D: Device> Transformer<D> {
         }
         let [first, second] = states;
         pass.device.join_halves(step, pool, &second.residual, &mut first.residual)?;
-        pass.logits(step.logit_rows, logits, first);
+        pass.finish(step.tokens.len(), step.logit_rows, logits, first);
         device.end_step()
     }
 
-    /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`.
+    /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`. A share has
+    /// only its [columns](Share::vocab).
     pub fn logits(&mut self, device: &mut D, rows: usize, logits: &mut [f32]) -> device::Result<()> {
         device.download(&self.scratch.logits, rows, logits)
     }

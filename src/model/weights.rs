@@ -1,5 +1,7 @@
 //! Format-independent access to weights: a [`WeightSource`] maps each [`Param`] to a tensor in its files.
 
+use std::ops::Range;
+
 use rayon::prelude::*;
 
 use crate::device::disk::Stored;
@@ -118,6 +120,17 @@ pub enum LayerParam {
     InputPostNorm,
 }
 
+impl LayerParam {
+    /// The routed expert that the parameter belongs to.
+    pub fn expert(self) -> Option<usize> {
+        match self {
+            Self::ExpertGate(e) | Self::ExpertUp(e) | Self::ExpertDown(e) => Some(e as usize),
+            Self::ExpertGateBias(e) | Self::ExpertUpBias(e) | Self::ExpertDownBias(e) => Some(e as usize),
+            _ => None,
+        }
+    }
+}
+
 impl Param {
     /// Returns true for the weight matrix of a linear layer. Embeddings (tied or not) and routers do not count.
     pub fn is_linear(self) -> bool {
@@ -157,6 +170,13 @@ pub trait WeightSource: Send + Sync {
         None
     }
 
+    /// These rows of [`repacked`](Self::repacked). A source that repacks large matrices should convert only these.
+    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let (dtype, bytes) = self.repacked(param)?;
+        let row = bytes.len() / self.get(param)?.rows;
+        Some((dtype, bytes[rows.start * row..rows.end * row].to_vec()))
+    }
+
     /// Everything that [`repacked`](Self::repacked) reads, such as separately stored scales and zero points. Empty if
     /// the parameter is not repacked.
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
@@ -172,6 +192,9 @@ pub trait WeightSource: Send + Sync {
 
     /// Allows the pages of a loaded parameter to be dropped, so that the weights are never resident twice.
     fn release(&self, param: Param);
+
+    /// Like [`release`](Self::release), for all pages: reading a parameter also maps pages of its neighbors in the file.
+    fn release_all(&self) {}
 
     /// Total bytes of all parameters, excluding quantization scales.
     fn total_bytes(&self) -> u64;

@@ -137,7 +137,17 @@ impl Case {
             experts.push(Expert { gate_up, gate_up_bias, down, down_bias });
         }
         let (gating, routing) = (self.gating, self.routing);
-        let layer = Experts { router, router_bias, correction, scales, experts, gating, routing };
+        let layer = Experts {
+            router,
+            router_bias,
+            correction,
+            scales,
+            experts,
+            first: 0,
+            total: self.experts,
+            gating,
+            routing,
+        };
         checked(device.reserve_experts(MAX_ROWS, &layer))?;
         let (mut attended, mut x) = (checked(device.buffer(rows, hidden))?, checked(device.buffer(rows, hidden))?);
         let (mut residual, mut out) =

@@ -51,7 +51,10 @@ pub struct Experts<M, V> {
     pub correction: Option<V>,
     /// One multiplier per expert, applied to that expert's output.
     pub scales: Option<V>,
+    /// The experts from `first` on, of the `total` that the router scores. Other ranks hold the rest.
     pub experts: Vec<Expert<M, V>>,
+    pub first: usize,
+    pub total: usize,
     pub gating: Gating,
     pub routing: Routing,
 }

@@ -23,6 +23,9 @@ pub trait LayerKernels: Storage {
     /// `out[r] = table[tokens[r]]` for the step's tokens.
     fn embed(&mut self, table: &Self::Matrix, out: &mut Self::Buffer);
 
+    /// Like [`embed`](Self::embed), for a `table` with only the tokens from `first` on. Other tokens get zeros.
+    fn embed_part(&mut self, table: &Self::Matrix, first: usize, out: &mut Self::Buffer);
+
     /// `out[i] = x[rows[i]]`, for the step's logit rows. The rest of the step operates on these rows only.
     fn gather(&mut self, x: &Self::Buffer, rows: &[u32], out: &mut Self::Buffer);
 
@@ -102,6 +105,7 @@ pub trait LayerKernels: Storage {
     fn softcap(&mut self, x: &mut Self::Buffer, rows: usize, limit: f32);
 
     /// An MoE layer: routes each row by `routed[r]` and adds the weighted expert outputs for `x[r]` to `out[r]`.
+    /// Selected experts that `layer` does not hold add nothing.
     fn experts(
         &mut self,
         x: &Self::Buffer,

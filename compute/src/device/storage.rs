@@ -49,4 +49,7 @@ pub trait Storage: Send {
 
     /// Waits for all earlier kernels and copies `rows` rows to the host.
     fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+
+    /// Copies `rows` rows from the host, in order with the kernels.
+    fn upload(&mut self, src: &[f32], rows: usize, x: &mut Self::Buffer) -> Result<()>;
 }

@@ -1,6 +1,7 @@
 //! Weights as stored in a checkpoint: element type, shape and bytes.
 
 use std::fmt;
+use std::ops::Range;
 
 use super::disk::Stored;
 
@@ -195,4 +196,13 @@ pub struct RawTensor<'a> {
     pub stored: Option<Stored<'a>>,
     /// Present for FP8 only.
     pub scales: Option<Scales<'a>>,
+}
+
+impl RawTensor<'_> {
+    /// These rows, without their FP8 scales.
+    pub fn row_range(&self, rows: Range<usize>) -> Self {
+        let row = self.bytes.len() / self.rows;
+        let stored = self.stored.map(|at| Stored { offset: at.offset + (rows.start * row) as u64, ..at });
+        Self { rows: rows.len(), bytes: &self.bytes[rows.start * row..rows.end * row], stored, scales: None, ..*self }
+    }
 }

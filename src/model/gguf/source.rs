@@ -1,6 +1,7 @@
 //! A [`WeightSource`] backed by GGUF tensors.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::device::tensor::{DType, RawTensor};
@@ -54,6 +55,11 @@ impl WeightSource for GgufWeights {
         Some(nvfp4::repack(*rows, self.get(param)?.bytes))
     }
 
+    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let matrix = nvfp4::Matrix { rows: rows.len(), ..*self.located.nvfp4.get(&param)? };
+        Some(nvfp4::repack(matrix, self.get(param)?.row_range(rows).bytes))
+    }
+
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let input = |matrix: &nvfp4::Matrix| {
             let tensor = self.get(param)?;
@@ -67,6 +73,10 @@ impl WeightSource for GgufWeights {
         if let Some((file, extent)) = self.located.tensors.get(&param) {
             self.files[*file].release(extent.start, extent.len);
         }
+    }
+
+    fn release_all(&self) {
+        self.files.iter().for_each(|file| file.release(0, usize::MAX));
     }
 
     fn total_bytes(&self) -> u64 {

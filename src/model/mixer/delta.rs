@@ -15,6 +15,8 @@ pub struct GatedDelta<D: Device> {
     /// Index among the recurrent layers, and the size of a sequence's state in all of them.
     index: usize,
     state_bytes: usize,
+    /// The blocks of a state in a step, if another stage may need more than this one.
+    state_blocks: Option<usize>,
     qkvz: D::Matrix,
     /// Apart from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
     gates: D::Matrix,
@@ -63,6 +65,7 @@ impl<D: Device> GatedDelta<D> {
         Ok(Self {
             index,
             state_bytes,
+            state_blocks: loader.local_groups.map(|groups| groups.count()),
             qkvz,
             gates,
             net,
@@ -82,8 +85,8 @@ impl<D: Device> GatedDelta<D> {
         pass.device.linear(x, pass.rows, &self.qkvz, None, qkvz);
         pass.device.linear(x, pass.rows, &self.gates, None, gates);
         let _recurrence = range(c"recurrence");
-        let layer =
-            StateLayer { index: self.index, blocks: self.state_bytes.div_ceil(pass.pool.shape().block_bytes()) };
+        let blocks = self.state_blocks.unwrap_or_else(|| self.state_bytes.div_ceil(pass.pool.shape().block_bytes()));
+        let layer = StateLayer { index: self.index, blocks };
         pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
     }
 }

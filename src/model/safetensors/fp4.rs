@@ -8,6 +8,8 @@
 //!
 //! FP4 layers are recognized by their dtype: no other weights are U8.
 
+use std::ops::Range;
+
 use safetensors::Dtype;
 
 use super::names::Location;
@@ -83,6 +85,10 @@ pub(super) fn find(
 }
 
 impl Fp4Weight {
+    pub fn row_range(&self, rows: Range<usize>) -> Self {
+        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
+    }
+
     fn dtype(&self) -> DType {
         if matches!(self.scale_kind, ScaleKind::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
     }

@@ -10,6 +10,8 @@
 //! They are repacked to Q4_1 blocks with the minimum `−zero · scale`, rounded to f16 (exact if the zero point is 8).
 //! Weights with activation reordering (`g_idx`) are dequantized to f16 instead.
 
+use std::ops::Range;
+
 use half::f16;
 use safetensors::Dtype;
 
@@ -120,6 +122,10 @@ fn nibble(word: u32, index: usize) -> u8 {
 }
 
 impl Int4Weight {
+    pub fn row_range(&self, rows: Range<usize>) -> Self {
+        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
+    }
+
     pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
         let (outs, groups, size) = (self.outs, self.groups, self.ins / self.groups);
         let (codes, scales) = (self.codes.data(files), self.scales.data(files));

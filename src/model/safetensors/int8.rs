@@ -6,6 +6,8 @@
 //!
 //! They are repacked to Q8_0 blocks, which rounds the scales to f16.
 
+use std::ops::Range;
+
 use half::f16;
 use safetensors::Dtype;
 
@@ -72,6 +74,10 @@ pub(super) fn find(
 }
 
 impl Int8Weight {
+    pub fn row_range(&self, rows: Range<usize>) -> Self {
+        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
+    }
+
     pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
         let (codes, scales) = (self.codes.data(files), self.scales.data(files));
         let group_size = self.ins / self.groups.max(1);

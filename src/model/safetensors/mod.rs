@@ -9,6 +9,7 @@ mod repack;
 mod scales;
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use safetensors::{Dtype, SafeTensors};
@@ -115,6 +116,11 @@ impl WeightSource for SafetensorsWeights {
         self.repacks.get(&param).map(|(repack, _)| repack.repack(&self.files))
     }
 
+    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let (repack, _) = self.repacks.get(&param)?;
+        Some(repack.repack_rows(&self.files, self.tensors.get(&param)?.1.rows, rows))
+    }
+
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let input = |source: &Source| {
             let stored = Stored { file: self.files[source.file].file(), offset: source.start as u64 };
@@ -131,6 +137,10 @@ impl WeightSource for SafetensorsWeights {
         if let Some((file, extent)) = self.tensors.get(&param) {
             self.files[*file].release(extent.start, extent.len);
         }
+    }
+
+    fn release_all(&self) {
+        self.files.iter().for_each(|file| file.release(0, usize::MAX));
     }
 
     fn total_bytes(&self) -> u64 {

@@ -80,6 +80,20 @@ impl Repack {
             Self::FusedExpert(part) => part.repack(files),
         }
     }
+
+    /// Repacks `rows` of the parameter's `total` rows.
+    pub fn repack_rows(&self, files: &[Mapping], total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
+        match self {
+            Self::Int4(packed) => packed.row_range(rows).repack(files),
+            Self::Int8(bytes) => bytes.row_range(rows).repack(files),
+            Self::Fp4(floats) => floats.row_range(rows).repack(files),
+            Self::FusedExpert(part) => {
+                let (dtype, bytes) = part.repack(files);
+                let row = bytes.len() / total;
+                (dtype, bytes[rows.start * row..rows.end * row].to_vec())
+            }
+        }
+    }
 }
 
 /// How to repack a parameter, the file and byte range attributed to it, and the names of its source tensors.

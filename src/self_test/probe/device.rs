@@ -46,6 +46,7 @@ impl<D: Probed> Storage for Probe<D> {
         fn load_vector(parts: &[RawTensor<'_>]) -> Result<D::Vector>;
         fn reserve_experts(rows: usize, layer: &Experts<D::Matrix, D::Vector>) -> Result<()>;
         fn reserve_latent(rows: usize, layer: &LatentOf<D>) -> Result<()>;
+        fn upload(src: &[f32], rows: usize, x: &mut Self::Buffer [write]) -> Result<()>;
     }
 
     fn describe(&self) -> String {
@@ -133,6 +134,7 @@ impl<D: Probed> LayerKernels for Probe<D> {
     }
 
     forward! {
+        fn embed_part(table: &D::Matrix, first: usize, out: &mut Self::Buffer [write]) => Embedding(out);
         fn linear(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,
             out: &mut Self::Buffer [write]) => Linear(out);
         fn linear_add(x: &Self::Buffer [read], rows: usize, weight: &D::Matrix, bias: Option<&D::Vector>,

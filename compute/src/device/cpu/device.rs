@@ -91,6 +91,12 @@ impl Storage for CpuDevice {
         dst[..len].copy_from_slice(&x.as_slice()[..len]);
         Ok(())
     }
+
+    fn upload(&mut self, src: &[f32], rows: usize, x: &mut Buffer) -> Result<()> {
+        let len = rows * x.cols();
+        x.as_mut_slice()[..len].copy_from_slice(&src[..len]);
+        Ok(())
+    }
 }
 
 impl Steps for CpuDevice {
@@ -125,6 +131,16 @@ impl LayerKernels for CpuDevice {
         for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
             assert!((token as usize) < table.outs(), "token {token} is outside a vocabulary of {}", table.outs());
             table.read_row(token as usize, &mut row[..cols]);
+        }
+    }
+
+    fn embed_part(&mut self, table: &Matrix, first: usize, out: &mut Buffer) {
+        let (stride, cols) = (out.cols(), table.cols());
+        for (row, &token) in out.as_mut_slice().chunks_exact_mut(stride).zip(&self.step.tokens) {
+            match (token as usize).checked_sub(first).filter(|index| *index < table.outs()) {
+                Some(index) => table.read_row(index, &mut row[..cols]),
+                None => row.fill(0.0),
+            }
         }
     }
 

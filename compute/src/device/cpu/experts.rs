@@ -18,10 +18,13 @@ struct Pick {
     weight: f32,
 }
 
+/// The slot of a pick whose expert another rank holds.
+const NOT_HELD: u32 = u32::MAX;
+
 /// The decode rows or the prefill rows of one expert, which are contiguous in the permuted buffers.
 #[derive(Clone, Copy)]
 struct Run {
-    /// The expert index for decode rows; the index plus the number of experts for prefill rows.
+    /// The index among the held experts for decode rows; the index plus their number for prefill rows.
     kind: usize,
     first: usize,
     rows: usize,
@@ -33,7 +36,7 @@ struct Run {
 pub(super) struct Mixture {
     /// Selected experts, `[rows, top_k]`, sorted by expert within each row.
     picks: Vec<Pick>,
-    /// For each entry of `picks`, its row in the permuted buffers, which are sorted by expert.
+    /// For each entry of `picks`, its row in the permuted buffers, which are sorted by expert; or [`NOT_HELD`].
     slots: Vec<u32>,
     /// For each permuted row, the input row that it holds.
     sources: Vec<u32>,
@@ -68,7 +71,7 @@ impl Mixture {
         }
         let (experts, picks) = (layer.experts.len(), rows * layer.routing.chosen);
         for (buffer, rows, cols) in [
-            (&mut self.scores, rows, experts),
+            (&mut self.scores, rows, layer.total),
             (&mut self.x, picks, gate_up.cols()),
             (&mut self.gate_up, picks, gate_up.outs()),
             (&mut self.activated, picks, down.cols()),
@@ -105,7 +108,7 @@ impl Mixture {
         self.route(threads, rows, layer);
         let gemv_runs = self.permute(matmul, rows, layer);
 
-        let (width, total) = (x.cols(), rows * top_k);
+        let (width, total) = (x.cols(), self.sources.len());
         let (target, sources) = (Shared::new(self.x.as_mut_slice()), &self.sources);
         threads.run(total, (1 << 14) / width + 1, &|_, range| {
             for slot in range {
@@ -139,7 +142,7 @@ impl Mixture {
     }
 
     fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>) {
-        let (top_k, experts) = (layer.routing.chosen, layer.experts.len());
+        let (top_k, experts) = (layer.routing.chosen, layer.total);
         self.picks.resize(rows * top_k, Pick::default());
         let (picks, scores) = (Shared::new(&mut self.picks), &self.scores);
         let correction = layer.correction.as_ref().map(Vector::as_slice);
@@ -161,11 +164,14 @@ impl Mixture {
         let experts = layer.experts.len();
         let Expert { gate_up, down, .. } = &layer.experts[0];
         let decoding = matmul.decoding.min(rows) * layer.routing.chosen;
-        let kind = |index: usize, pick: &Pick| pick.expert as usize + if index < decoding { 0 } else { experts };
+        let kind = |index: usize, pick: &Pick| {
+            let held = (pick.expert as usize).checked_sub(layer.first).filter(|held| *held < experts)?;
+            Some(held + if index < decoding { 0 } else { experts })
+        };
         self.counts.clear();
         self.counts.resize(2 * experts, 0);
-        for (i, pick) in self.picks.iter().enumerate() {
-            self.counts[kind(i, pick)] += 1;
+        for kind in self.picks.iter().enumerate().filter_map(|(i, pick)| kind(i, pick)) {
+            self.counts[kind] += 1;
         }
         self.runs.clear();
         let (mut first, mut gemv_runs) = (0, 0);
@@ -187,9 +193,13 @@ impl Mixture {
         }
         self.slots.clear();
         self.sources.clear();
-        self.sources.resize(self.picks.len(), 0);
+        self.sources.resize(first, 0);
         for (i, pick) in self.picks.iter().enumerate() {
-            let next = &mut self.counts[kind(i, pick)];
+            let Some(kind) = kind(i, pick) else {
+                self.slots.push(NOT_HELD);
+                continue;
+            };
+            let next = &mut self.counts[kind];
             self.slots.push(*next);
             self.sources[*next as usize] = (i / layer.routing.chosen) as u32;
             *next += 1;
@@ -206,7 +216,7 @@ impl Mixture {
             for row in range {
                 // SAFETY: only this chunk of the parallel loop accesses row `row`.
                 let out = unsafe { target.range(row * stride..row * stride + width) };
-                for i in row * top_k..(row + 1) * top_k {
+                for i in (row * top_k..(row + 1) * top_k).filter(|&i| slots[i] != NOT_HELD) {
                     let weight = picks[i].weight;
                     out.iter_mut().zip(results.row(slots[i] as usize)).for_each(|(out, x)| *out += weight * x);
                 }

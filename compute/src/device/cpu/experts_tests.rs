@@ -99,6 +99,8 @@ proptest! {
                 scales: None,
                 correction: logistic.then(|| vector(seed + 2, experts)),
                 experts: Vec::new(),
+                first: 0,
+                total: experts,
                 gating: if biases { Gating::Clamped } else { Gating::Silu },
                 routing,
             };

@@ -17,8 +17,8 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
-    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
+    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -75,6 +75,9 @@ impl Storage for CudaDevice {
 
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
+        if layer.experts.len() != layer.total {
+            return Err(DeviceError::Unsupported("CUDA: experts that are divided among ranks".into()));
+        }
         if layer.routing.groups.is_some() {
             self.options.allow_experimental("group-limited routing")?;
         }
@@ -95,6 +98,10 @@ impl Storage for CudaDevice {
         self.context.bind()?;
         self.linears.flush(&self.stream)?;
         self.rows.download(&self.stream, x, rows, dst)
+    }
+
+    fn upload(&mut self, _: &[f32], _: usize, _: &mut Buffer) -> Result<()> {
+        Err(DeviceError::Unsupported("CUDA: activations from other ranks".into()))
     }
 }
 
@@ -166,6 +173,12 @@ impl LayerKernels for CudaDevice {
                 true => Ok(()),
                 false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, table, out),
             }
+        });
+    }
+
+    fn embed_part(&mut self, _: &Matrix, _: usize, _: &mut Buffer) {
+        self.try_launch(|_| {
+            Err::<(), _>(DeviceError::Unsupported("CUDA: an embedding that is divided among ranks".into()))
         });
     }
 

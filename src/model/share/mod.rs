@@ -1,0 +1,129 @@
+//! One rank's share of a model, under tensor and pipeline parallelism.
+//!
+//! A [`Partition`] divides the layers among pipeline stages, and each stage's heads, feed-forward columns, experts and
+//! vocabulary among its tensor-parallel ranks. Norms, routers, MLA's bottlenecks and per-layer input embeddings are
+//! replicated within a stage. Every rank runs the same steps on a KV pool of its own.
+
+mod collectives;
+mod cut;
+mod layout;
+mod partition;
+mod slice;
+mod stages;
+mod tensor;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::config::ModelConfig;
+use super::fingerprint;
+use super::params::possible_params;
+use super::weights::{LayerParam as P, Param, WeightSource};
+pub use collectives::Collectives;
+pub(super) use collectives::StageRanks;
+pub(super) use cut::Cut;
+pub use layout::{Layout, LayoutError};
+pub use partition::Partition;
+pub(super) use slice::Slice;
+pub use stages::max_stages;
+use tensor::TensorSplit;
+pub use tensor::tensor_sizes;
+
+/// The part of a model that one rank loads and computes.
+#[derive(Clone, Debug)]
+pub struct Share {
+    /// The rank's layers, renumbered from 0, with its heads and feed-forward columns. The vocabulary and the number of
+    /// experts are the whole model's.
+    pub config: ModelConfig,
+    /// The rank's layers in the whole model.
+    pub layers: Range<usize>,
+    /// The rank's rows of the embedding and the LM head, and therefore its columns of the logits.
+    pub vocab: Range<usize>,
+    model: Arc<ModelConfig>,
+    split: TensorSplit,
+    tensor_rank: usize,
+}
+
+impl Share {
+    /// The share of an instance's only rank.
+    pub fn whole(config: &ModelConfig) -> Self {
+        Self::new(Arc::new(config.clone()), 0..config.layers, TensorSplit::NONE, 0)
+    }
+
+    fn new(model: Arc<ModelConfig>, layers: Range<usize>, split: TensorSplit, tensor_rank: usize) -> Self {
+        let config = split.narrow(stages::narrow(&model, layers.clone()), tensor_rank);
+        Self { config, layers, vocab: split.vocab(&model, tensor_rank), model, split, tensor_rank }
+    }
+
+    /// The rank embeds tokens.
+    pub fn is_first_stage(&self) -> bool {
+        self.layers.start == 0
+    }
+
+    /// The rank computes logits.
+    pub fn is_last_stage(&self) -> bool {
+        self.layers.end == self.model.layers
+    }
+
+    /// The rank's index in its stage, or `None` if it is alone there.
+    pub(super) fn tensor_rank(&self) -> Option<usize> {
+        (self.split.ranks > 1).then_some(self.tensor_rank)
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.is_first_stage() && self.is_last_stage() && self.split.ranks == 1
+    }
+
+    /// The rank's routed experts in each MoE layer.
+    pub(super) fn experts(&self) -> Range<usize> {
+        self.split.experts(&self.model, self.tensor_rank)
+    }
+
+    /// Bytes of the rank's weights, counted like [`WeightSource::total_bytes`].
+    pub fn weight_bytes(&self, weights: &dyn WeightSource) -> u64 {
+        possible_params(&self.model).map(|param| self.param_bytes(weights, param)).sum()
+    }
+
+    /// Hashes the rank's weights. Of a matrix that is divided by columns or repacked, all bytes are read.
+    pub fn hash_weights(&self, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
+        let params = possible_params(&self.model).enumerate().filter(|(_, param)| self.holds(*param));
+        let with_cut = |(position, param)| Some((position, param, self.cut(param, &weights.get(param)?)));
+        fingerprint::hash_params(weights, params.filter_map(with_cut))
+    }
+
+    /// The number of matrices that the rank stores as f16, because its columns begin or end inside a quantization block.
+    pub fn dequantized_matrices(&self, weights: &dyn WeightSource) -> usize {
+        let splits_blocks = |param| {
+            let tensor = weights.get(param)?;
+            self.cut(param, &tensor).filter(|cut| cut.splits_blocks(tensor.dtype))
+        };
+        possible_params(&self.model).filter(|param| self.holds(*param)).filter_map(splits_blocks).count()
+    }
+
+    /// The whole model's name for a parameter of [`config`](Self::config), or `None` if the rank has no part of it.
+    pub(super) fn locate(&self, param: Param) -> Option<Param> {
+        let param = match param {
+            Param::Layer(layer, param) => Param::Layer(self.layers.start + layer, param),
+            other => other,
+        };
+        self.holds(param).then_some(param)
+    }
+
+    /// The rank's part of [`weight_bytes`](Self::weight_bytes) for a parameter of the whole model.
+    pub(super) fn param_bytes(&self, weights: &dyn WeightSource, param: Param) -> u64 {
+        let Some(tensor) = self.holds(param).then(|| weights.get(param)).flatten() else { return 0 };
+        self.cut(param, &tensor).map_or(tensor.bytes.len() as u64, |cut| cut.bytes(&tensor))
+    }
+
+    fn holds(&self, param: Param) -> bool {
+        match param {
+            Param::Embedding => self.is_first_stage() || (self.is_last_stage() && self.model.tied_embeddings),
+            Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),
+            Param::FinalNorm | Param::LmHead => self.is_last_stage(),
+            Param::Layer(layer, _) if !self.layers.contains(&layer) => false,
+            // The all-reduce would add a bias once per rank.
+            Param::Layer(_, P::OBias | P::DownBias) => self.tensor_rank == 0,
+            Param::Layer(_, param) => param.expert().is_none_or(|expert| self.experts().contains(&expert)),
+        }
+    }
+}

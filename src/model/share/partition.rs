@@ -1,0 +1,93 @@
+//! The division of a model among all ranks of an instance.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::stages::{self, StageWeights};
+use super::tensor::TensorSplit;
+use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
+use crate::kv::groups::{LocalGroups, Windows};
+use crate::kv::rblock::KvDtype;
+use crate::model::config::ModelConfig;
+use crate::model::params::possible_params;
+use crate::model::weights::{Param, WeightSource};
+
+#[derive(Clone, Debug)]
+pub struct Partition {
+    model: Arc<ModelConfig>,
+    split: TensorSplit,
+    /// The layers of each stage.
+    stages: Vec<Range<usize>>,
+}
+
+impl Partition {
+    /// Divides the layers so that the stages' weights, with the embedding and the LM head, are in proportion to
+    /// `stage_memory`: the bytes available to each rank of a stage. The same arguments give the same partition.
+    ///
+    /// # Panics
+    ///
+    /// Unless `stage_memory` has one entry per stage.
+    pub fn new(
+        config: &ModelConfig,
+        weights: &dyn WeightSource,
+        layout: Layout,
+        stage_memory: &[u64],
+    ) -> Result<Self, LayoutError> {
+        let split = TensorSplit::new(config, weights, layout.tensor).map_err(|reason| LayoutError::Tensor {
+            size: layout.tensor,
+            reason,
+            sizes: tensor_sizes(config, weights),
+        })?;
+        stages::check(config, layout.pipeline).map_err(|reason| LayoutError::Pipeline {
+            size: layout.pipeline,
+            reason,
+            max: max_stages(config),
+        })?;
+        assert_eq!(stage_memory.len(), layout.pipeline, "each stage has a memory size");
+        let model = Arc::new(config.clone());
+        let first_rank = Share::new(model.clone(), 0..config.layers, split, 0);
+        let stages = stages::balance(config, &stage_weights(&first_rank, weights), stage_memory);
+        Ok(Self { model, split, stages })
+    }
+
+    pub fn layout(&self) -> Layout {
+        Layout { tensor: self.split.ranks, pipeline: self.stages.len() }
+    }
+
+    /// # Panics
+    ///
+    /// If the layout has no such rank.
+    pub fn share(&self, rank: usize) -> Share {
+        let layout = self.layout();
+        Share::new(self.model.clone(), self.stages[layout.stage(rank)].clone(), self.split, layout.tensor_rank(rank))
+    }
+
+    /// The local groups that the instance's scheduler works with: the most window groups or state blocks that any stage
+    /// needs. A stage that needs fewer uses the first ones.
+    pub fn local_groups(&self, block_tokens: usize, dtype: KvDtype) -> LocalGroups {
+        let of_stage = |stage| {
+            let groups = self.share(stage * self.split.ranks).config.layer_groups();
+            groups.local(&groups.shape(block_tokens, dtype))
+        };
+        (0..self.stages.len()).map(of_stage).fold(LocalGroups::default(), |most, stage| match (most, stage) {
+            (LocalGroups::Windows(a), LocalGroups::Windows(b)) => {
+                Windows { groups: a.groups.max(b.groups), tokens: a.tokens.max(b.tokens) }.into()
+            }
+            // A hybrid model has no window groups.
+            (a, b) => LocalGroups::State(a.count().max(b.count())),
+        })
+    }
+}
+
+/// `share` has all layers.
+fn stage_weights(share: &Share, weights: &dyn WeightSource) -> StageWeights {
+    let bytes = |param| share.param_bytes(weights, param);
+    let mut layers = vec![0; share.config.layers];
+    for param in possible_params(&share.config) {
+        if let Param::Layer(layer, _) = param {
+            layers[layer] += bytes(param);
+        }
+    }
+    let head = if share.config.tied_embeddings { Param::Embedding } else { Param::LmHead };
+    StageWeights { layers, embedding: bytes(Param::Embedding), head: bytes(head) }
+}
