@@ -19,6 +19,7 @@ mod lost_device;
 mod manual;
 mod model_files;
 mod server;
+mod shares;
 mod sim;
 mod software_gpu;
 mod terminal;

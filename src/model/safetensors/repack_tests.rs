@@ -163,6 +163,14 @@ fn write(path: &Path, tensors: &[Stored]) {
     fs::write(path, safetensors::serialize(views, None).unwrap()).unwrap();
 }
 
+/// Repacks `param`, and checks that a tensor-parallel rank would get the same rows.
+fn repacked(weights: &SafetensorsWeights, param: Param) -> (DType, Vec<u8>) {
+    let (dtype, bytes) = weights.repacked(param).unwrap();
+    let row = bytes.len() / weights.get(param).unwrap().rows;
+    assert_eq!(weights.repacked_rows(param, 3..13), Some((dtype, bytes[3 * row..13 * row].to_vec())), "{param:?}");
+    (dtype, bytes)
+}
+
 /// Compares every repacked weight with the reference.
 fn check(packing: Packing, quantization: Value, symmetric: bool, ordered: bool) {
     let dir = tempfile::tempdir().unwrap();
@@ -174,7 +182,7 @@ fn check(packing: Packing, quantization: Value, symmetric: bool, ordered: bool) 
         let param = Param::Layer(0, param);
         let matrix = &packed[&tensor_name(Naming::LLAMA, param)];
         assert_eq!(weights.get(param).unwrap().dtype, DType::Int4);
-        let (dtype, bytes) = weights.repacked(param).unwrap();
+        let (dtype, bytes) = repacked(&weights, param);
         assert_eq!(dtype, if ordered { DType::Q4_1 } else { DType::F16 });
         let mut row = vec![0.0; matrix.ins];
         for (out, bytes) in bytes.chunks_exact(bytes.len() / matrix.outs).enumerate() {
@@ -287,7 +295,7 @@ fn experts_in_mxfp4_are_read() {
         (P::ExpertUp(2), 2, 1, 2, 2 * ffn, HIDDEN),
         (P::ExpertDown(0), 0, 0, 1, HIDDEN, ffn),
     ] {
-        let (dtype, bytes) = weights.repacked(Param::Layer(0, param)).unwrap();
+        let (dtype, bytes) = repacked(&weights, Param::Layer(0, param));
         assert_eq!(dtype, DType::Mxfp4);
         let mut row = vec![0.0; ins];
         for (i, bytes) in bytes.chunks_exact(dtype.bytes(ins).unwrap()).enumerate() {
@@ -377,7 +385,7 @@ fn fp4_weights_are_read() {
         fp4_model(dir.path(), &tool);
         let weights = open(dir.path(), &quantization).unwrap();
         for (param, ins) in [(LayerParam::K, HIDDEN), (LayerParam::Gate, HIDDEN), (LayerParam::Down, 128)] {
-            let (dtype, bytes) = weights.repacked(Param::Layer(0, param)).unwrap();
+            let (dtype, bytes) = repacked(&weights, Param::Layer(0, param));
             assert_eq!(dtype, if tool.global.is_some() { DType::Nvfp4 } else { DType::Mxfp4 });
             let mut row = vec![0.0; ins];
             for (out, bytes) in bytes.chunks_exact(dtype.bytes(ins).unwrap()).enumerate() {
@@ -455,7 +463,7 @@ fn check_int8(format: &str) {
         write(&path, &tensors);
         let weights = open(dir.path()).unwrap();
         for (param, ins) in [(LayerParam::K, HIDDEN), (LayerParam::Down, 128)] {
-            let (dtype, bytes) = weights.repacked(Param::Layer(0, param)).unwrap();
+            let (dtype, bytes) = repacked(&weights, Param::Layer(0, param));
             assert_eq!(dtype, DType::Q8_0);
             let mut row = vec![0.0; ins];
             for (out, bytes) in bytes.chunks_exact(dtype.bytes(ins).unwrap()).enumerate() {
