@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::PROMPT_TOO_LONG;
 use super::block_table::HeldLoan;
-use super::interface::Action;
+use super::interface::{Action, Counters};
 use super::loads::LoadPlan;
 use super::locate::{Locations, Locator, Query};
 use super::memory::{MIN_LOCAL_BLOCKS, Memory};
@@ -12,7 +12,7 @@ use super::oversized;
 use super::queue::Queue;
 use super::sequence::{Pending, SeqId, Sequence, Stage};
 use crate::kv::name::Segment;
-use crate::kv::tiers::{CacheTier, Tiers};
+use crate::kv::tiers::{CacheStats, CacheTier, Tiers};
 
 /// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
 const ANNOUNCED_CHUNKS: usize = 4;
@@ -134,7 +134,7 @@ impl Admission {
             }
             let had_hits = s.table.local() > 0;
             withdraw(&mut s, memory);
-            if let Some(message) = never_fits(&s, memory).filter(|_| room.alone) {
+            if let Some(message) = never_fits(&s, memory).filter(|_| room.alone || memory.local_only) {
                 memory.actions.push(Action::Fail { seq: s.id, message });
                 continue;
             }
@@ -227,9 +227,11 @@ impl Admission {
 fn never_fits(s: &Sequence, memory: &Memory) -> Option<String> {
     let (need, unlendable, local, lent) = (s.footprint(), s.local_need(), memory.blocks(), memory.cluster.cap);
     if need > memory.reach() {
-        return Some(format!(
-            "{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
-        ));
+        let reach = match memory.local_only {
+            true => memory.describe_reach(),
+            false => format!("this node has {local}, others lend at most {lent}"),
+        };
+        return Some(format!("{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; {reach}"));
     }
     (unlendable > 0 && local < need.min(unlendable + MIN_LOCAL_BLOCKS)).then(|| {
         let subject = s.local.subject();
@@ -283,6 +285,25 @@ fn reserve(s: &mut Sequence, room: &Room, memory: &mut Memory) -> bool {
     s.evacuate = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
     memory.borrow(s, room.missing - share, true, room.alone);
     true
+}
+
+/// Counts the cache hits of the sequences whose first step has just been scheduled.
+pub(super) fn count_hits(admitted: &mut [Sequence], memory: &Memory, counters: &mut Counters) {
+    let token_bytes = memory.pool.shape().token_bytes() as u64;
+    for s in admitted.iter_mut().filter(|s| !s.step.is_empty()) {
+        let Some(hits) = s.take_hits() else { continue };
+        let CacheStats { local, host, disk, peer, pinned } = &mut counters.cache;
+        let tiers =
+            [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
+        for (total, found) in tiers {
+            total.tokens += found.tokens;
+            total.bytes += found.tokens * token_bytes;
+            s.cached_tokens += found.tokens as usize;
+        }
+        // A resumed request may find its generated tokens too.
+        s.cached_tokens = s.cached_tokens.min(s.prompt_len);
+        counters.cached_tokens += s.cached_tokens as u64;
+    }
 }
 
 /// Undoes a lookup.

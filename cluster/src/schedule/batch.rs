@@ -3,6 +3,8 @@
 //! Every decoding sequence gets one row. The rest of the step, up to the chunk size, goes to prefill. Tenants take
 //! turns at going first. Within a tenant and priority, the request with the fewest remaining tokens goes first, which
 //! minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
+//!
+//! With several stages, a step takes only its share of the decoding sequences.
 
 use std::ops::Range;
 
@@ -131,6 +133,10 @@ struct Prefill {
 pub(super) struct Batcher {
     config: SchedulerConfig,
     pub chunk: Chunk,
+    /// The number of completed steps.
+    pub serial: u64,
+    /// Scratch space.
+    decodes: Vec<usize>,
     order: Vec<Prefill>,
     /// The next step starts with this tenant, or the one that follows it cyclically.
     next_tenant: u64,
@@ -148,6 +154,8 @@ impl Batcher {
         Self {
             config,
             chunk,
+            serial: 0,
+            decodes: Vec::new(),
             order: Vec::new(),
             next_tenant: 0,
             prefill_rows: config.chunk_rows,
@@ -161,16 +169,12 @@ impl Batcher {
         if admitted.first_mut().is_some_and(|s| s.local.state().is_some()) {
             self.checkpoint_room = memory.available(admitted);
         }
-        for s in admitted.iter_mut().filter(|s| s.is_runnable() && s.is_decoding()) {
-            if batch.tokens.len() < self.config.max_rows {
-                self.add_rows(batch, s, 1, memory);
-            }
-        }
-        batch.decoding = batch.tokens.len() as u32;
+        self.add_decodes(batch, admitted, memory);
         self.order_prefills(admitted, queue);
         let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
         let chunk = match batch.decoding as usize {
-            0 => self.config.chunk_rows,
+            // A long step would also delay the decodes that follow it through the stages.
+            0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.prompt_len) => self.config.chunk_rows,
             // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
             _ if admitted.iter().any(|s| !s.table.loans().is_empty()) => self.chunk.rows(),
             decoding => self.chunk.alongside(decoding, self.order.len(), left),
@@ -201,6 +205,35 @@ impl Batcher {
             let limit = rows_with_room(&admitted[index], budget - kept, admitted, memory);
             budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
         }
+    }
+
+    fn add_decodes(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
+        let mut ready = std::mem::take(&mut self.decodes);
+        ready.clear();
+        ready.extend(
+            (0..admitted.len()).filter(|&index| admitted[index].is_runnable() && admitted[index].is_decoding()),
+        );
+        let mut limit = self.config.max_rows;
+        if self.chunk.stages > 1 {
+            limit = limit.min(self.decode_share(ready.len(), admitted));
+            // The sequences that were left out go first.
+            ready.sort_by_key(|&index| admitted[index].flight.latest);
+        }
+        for &index in &ready {
+            if batch.tokens.len() < limit {
+                self.add_rows(batch, &mut admitted[index], 1, memory);
+            }
+        }
+        (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
+    }
+
+    /// How many of the `ready` decodes a step takes: at most an equal share of all, and few enough to leave some for
+    /// each step that can follow at once.
+    fn decode_share(&self, ready: usize, admitted: &[Sequence]) -> usize {
+        let (stages, all) = (self.chunk.stages, ready + admitted.iter().filter(|s| s.awaits_stages()).count());
+        let oldest = admitted.iter().filter_map(|s| s.flight.oldest()).min();
+        let in_flight = oldest.map_or(0, |oldest| (self.serial + 1 - oldest) as usize);
+        all.div_ceil(stages).min(ready.div_ceil(stages.saturating_sub(in_flight).max(1)))
     }
 
     fn order_prefills(&mut self, admitted: &[Sequence], queue: &Queue) {
@@ -281,8 +314,8 @@ impl Batcher {
         let received = start.saturating_sub(s.scheduled) as u32;
         batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received });
 
-        // A decoding sequence's blocks stay until memory is short.
-        if !decoding && !s.table.loans().is_empty() {
+        // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.
+        if !decoding && !s.flight.staged && !s.table.loans().is_empty() {
             self.write_completed(s, start / size..end / size, fills_gap, &mut batch.writes);
         }
         end - start

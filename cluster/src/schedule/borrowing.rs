@@ -74,7 +74,7 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
     }
     let next_token = |s: &Sequence| s.missing(s.next().start / s.table.block_tokens());
     let needed: usize = admitted.iter().filter(|s| s.is_runnable()).map(next_token).sum();
-    let obtainable = memory.pool.obtainable();
+    let obtainable = memory.pool.obtainable() + admitted.iter().flat_map(Sequence::kept_blocks).count();
     if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {
         return;
     }
@@ -115,5 +115,6 @@ pub(super) fn spillable<'a>(s: &'a Sequence, memory: &'a Memory) -> impl Iterato
 /// The complete blocks that only the local pool has, last first, because other sequences share the first ones.
 pub(super) fn movable(s: &Sequence) -> impl Iterator<Item = usize> + '_ {
     let complete = s.scheduled / s.table.block_tokens();
-    (0..complete).rev().filter(|&index| s.table.attended_locally(index).is_some() && s.is_complete(index))
+    let is_final = |index: usize| s.is_complete(index) && !s.flight.writes(s.tokens_of(index));
+    (0..complete).rev().filter(move |&index| s.table.attended_locally(index).is_some() && is_final(index))
 }

@@ -27,6 +27,8 @@ pub struct Chunk {
     /// See [`SchedulerConfig::free_rows`](super::interface::SchedulerConfig::free_rows).
     free: usize,
     light: Option<usize>,
+    /// Steps in flight. They share the decodes, and each is observed only after as many more were sized.
+    pub stages: usize,
 }
 
 impl Chunk {
@@ -34,7 +36,7 @@ impl Chunk {
     pub fn new(longest: Option<Duration>, most: usize, free: usize) -> Self {
         let (longest, most) = (longest.map(|longest| longest.as_nanos() as f64), most as f64);
         let rows = if longest.is_some() { most.min(4.0 * LEAST) } else { most };
-        Self { longest, most, rows, free, light: None }
+        Self { longest, most, rows, free, light: None, stages: 1 }
     }
 
     /// With [light steps](super::interface::SchedulerConfig::light_rows) of this size.
@@ -61,7 +63,7 @@ impl Chunk {
         let usual = (9 * running + free / 2) / free;
         let counted = left.min(waiting.max(FEW) * PROMPT);
         let burst = (running + (left / free).saturating_mul(counted) / PROMPT) / free;
-        let first = if waiting > 1 && 2 * waiting >= running { (running + most) / free } else { 0 };
+        let first = if waiting > 1 && 2 * waiting >= running * self.stages { (running + most) / free } else { 0 };
         let least = self.light.filter(|light| left <= LIGHT_STEPS * light).unwrap_or(free);
         let rows = usual.max(burst).max(first).saturating_mul(free).max(least).saturating_sub(running);
         if rows <= most {
@@ -80,7 +82,8 @@ impl Chunk {
         }
         let each = (took - without).max(took / 100.0) / rows;
         let fits = (longest - without).max(0.0) / each;
-        self.rows = fits.min(self.rows.max(rows) * GROWTH).max(LEAST).min(self.most);
+        let growth = 1.0 + (GROWTH - 1.0) / self.stages as f64;
+        self.rows = fits.min(self.rows.max(rows) * growth).max(LEAST).min(self.most);
     }
 }
 
@@ -113,6 +116,20 @@ mod tests {
             assert!(longest < 1.5 * limit, "{longest} of {limit}");
             assert!((0.8 * limit..1.1 * limit).contains(&last), "{last} of {limit}");
         }
+    }
+
+    #[test]
+    fn steps_converge_although_stages_delay_the_observations() {
+        let mut chunk = Chunk { stages: 8, ..Chunk::new(Some(Duration::from_millis(10)), 4096, 0) };
+        let mut in_flight = std::collections::VecDeque::new();
+        for _ in 0..200 {
+            in_flight.push_back(chunk.rows());
+            assert!(step(chunk.rows(), 0) < 12.0 * MS, "{} rows", chunk.rows());
+            if in_flight.len() == 8 {
+                in_flight.pop_front().into_iter().for_each(|rows| chunk.observe(rows, step(rows, 0), 4.0 * MS));
+            }
+        }
+        assert!(step(chunk.rows(), 0) > 8.0 * MS, "{} rows", chunk.rows());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem, BlockWrite};
-use super::block_table::{HeldLoan, Role};
+use super::block_table::{HeldLoan, LoanKey, Role};
 use super::fairness::Flow;
 use super::interface::{Action, Lendable, SchedulerConfig, SharePrompts};
 use super::locate::OwnTiers;
@@ -21,6 +21,8 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
 use crate::kv::tiers::Tiers;
 use std::time::Duration;
+
+pub mod stages;
 
 const SIZE: usize = 16;
 pub const CHUNK: usize = 64;
@@ -57,6 +59,15 @@ struct Lent {
     /// The creditor still holds the loan.
     alive: bool,
     repaid: bool,
+}
+
+/// What a batch item attends to, as of when it was scheduled.
+struct Context {
+    names: Vec<u64>,
+    /// Each loan with its number of visible blocks.
+    loans: Vec<(LoanKey, usize)>,
+    /// A loan was lost before the stage computed the item.
+    lost: bool,
 }
 
 pub struct World {
@@ -331,16 +342,17 @@ impl World {
         self.scheduler.admitted().iter().map(|s| s.gaps.tokens()).sum()
     }
 
-    fn lose_at_random(&mut self, rate: f64) {
+    fn lose_at_random(&mut self, rate: f64) -> Option<(InstanceId, Option<LoanId>)> {
         if !self.rng.random_bool(rate) {
-            return;
+            return None;
         }
         let alive: Vec<_> = self.loans.iter().filter(|(_, l)| l.alive).map(|(k, _)| *k).collect();
         if alive.is_empty() {
-            return;
+            return None;
         }
         let (creditor, loan) = alive[self.rng.random_range(0..alive.len())];
-        match self.rng.random_range(0..3) {
+        let kind = self.rng.random_range(0..3);
+        match kind {
             0 => self.lose(creditor, Some(loan)),
             1 => {
                 let total = self.lenders[&creditor];
@@ -355,6 +367,7 @@ impl World {
                 self.scheduler.lose(creditor, None);
             }
         }
+        Some((creditor, (kind == 0).then_some(loan)))
     }
 
     /// Schedules the next step, then delivers the previous step's tokens.
@@ -368,12 +381,36 @@ impl World {
         }
     }
 
-    /// Writes and checks the KV of group 0. Returns the loans that each sequence attends to.
-    fn attend(&mut self, batch: &Batch) -> BTreeMap<SeqId, Vec<(InstanceId, LoanId)>> {
-        let mut views: BTreeMap<SeqId, Vec<(InstanceId, LoanId)>> = BTreeMap::new();
-        for item in &batch.items {
+    fn contexts(&self, batch: &Batch) -> Vec<Context> {
+        let context = |item: &BatchItem| {
             let seq = self.scheduler.get(item.seq).unwrap();
-            let names = names(&seq.tokens);
+            let loans = seq.table.loans().iter().filter(|loan| loan.attends()).map(|loan| (loan.key(), loan.placed));
+            Context { names: names(&seq.tokens), loans: loans.collect(), lost: false }
+        };
+        batch.items.iter().map(context).collect()
+    }
+
+    fn compute(&mut self, batch: &Batch, contexts: &[Context]) {
+        assert!(batch.is_empty() || batch.local_groups.len() == self.groups.inputs());
+        match self.groups {
+            LocalGroups::Windows(windows) => self.attend_in_windows(batch, contexts, windows),
+            LocalGroups::State(size) => self.advance_states(batch, contexts, size),
+        }
+        self.attend(batch, contexts);
+    }
+
+    /// Overwrites the KV of an item whose step was undone.
+    fn spoil(&mut self, batch: &Batch, item: &BatchItem) {
+        for row in item.rows.clone() {
+            for slot in batch.input().groups().map(|group| group.slots[row as usize]) {
+                self.local[slot.block as usize][slot.offset as usize] = RUBBISH;
+            }
+        }
+    }
+
+    /// Writes and checks the KV of group 0.
+    fn attend(&mut self, batch: &Batch, contexts: &[Context]) {
+        for (item, Context { names, loans, .. }) in batch.items.iter().zip(contexts).filter(|(_, c)| !c.lost) {
             for row in item.rows.clone() {
                 let slot = batch.slots[row as usize];
                 self.local[slot.block as usize][slot.offset as usize] = names[slot.position as usize];
@@ -390,24 +427,22 @@ impl World {
             for run in &batch.runs[attn.run as usize..(attn.run + attn.runs) as usize] {
                 see(run.position as usize, &self.local[run.block as usize][..run.tokens as usize]);
             }
-            for held in seq.table.loans().iter().filter(|loan| loan.attends()) {
-                let loan = &self.loans[&(held.creditor, held.loan)];
+            for (key, visible) in loans {
+                let loan = &self.loans[key];
                 assert!(loan.alive && loan.seq == item.seq);
-                for (block, position) in &loan.placed[..held.placed] {
+                for (block, position) in &loan.placed[..*visible] {
                     see(*position, &loan.bytes[block]);
                 }
-                views.entry(item.seq).or_default().push((held.creditor, held.loan));
             }
             assert!(found == names[..end], "sequence {} attends to wrong KV", item.seq);
         }
-        views
     }
 
     /// Writes and checks the KV of the sliding-window groups.
-    fn attend_in_windows(&mut self, batch: &Batch, windows: Windows) {
+    fn attend_in_windows(&mut self, batch: &Batch, contexts: &[Context], windows: Windows) {
         for (group, input) in (1..).zip(&batch.local_groups) {
-            for (item, attn) in batch.items.iter().zip(&input.seqs) {
-                let names = names(&self.scheduler.get(item.seq).unwrap().tokens);
+            let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
+            for ((item, attn), Context { names, .. }) in items {
                 for slot in &input.slots[attn.row as usize..][..attn.rows as usize] {
                     self.local[slot.block as usize][slot.offset as usize] = name(names[slot.position as usize], group);
                 }
@@ -428,10 +463,10 @@ impl World {
     }
 
     /// Checks and advances the recurrent states. Each block holds a hash of the tokens so far and of its place.
-    fn advance_states(&mut self, batch: &Batch, size: usize) {
+    fn advance_states(&mut self, batch: &Batch, contexts: &[Context], size: usize) {
         for input in &batch.local_groups {
-            for (item, attn) in batch.items.iter().zip(&input.seqs) {
-                let names = names(&self.scheduler.get(item.seq).unwrap().tokens);
+            let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
+            for ((item, attn), Context { names, .. }) in items {
                 let (blocks, checkpoint) = input.runs[attn.run as usize..][..attn.runs as usize].split_at(size);
                 let before = if checkpoint.is_empty() { blocks } else { checkpoint };
                 for ((from, to), place) in before.iter().zip(blocks).zip(1..) {
@@ -462,12 +497,8 @@ impl World {
         self.next_batch(&mut batch);
         self.answer();
 
-        assert!(batch.is_empty() || batch.local_groups.len() == self.groups.inputs());
-        match self.groups {
-            LocalGroups::Windows(windows) => self.attend_in_windows(&batch, windows),
-            LocalGroups::State(size) => self.advance_states(&batch, size),
-        }
-        let views = self.attend(&batch);
+        let contexts = self.contexts(&batch);
+        self.compute(&batch, &contexts);
         let spills = batch.writes.clone();
         spills.iter().for_each(|s| self.write(s));
 
@@ -482,13 +513,11 @@ impl World {
             })
             .filter(|key| unrepaid.contains(key))
             .collect();
-        let undone: BTreeSet<SeqId> =
-            views.iter().filter(|(_, v)| v.iter().any(|k| gone.contains(k))).map(|(s, _)| *s).collect();
-        for item in batch.items.iter().filter(|i| undone.contains(&i.seq)) {
-            for row in item.rows.clone() {
-                for slot in batch.input().groups().map(|group| group.slots[row as usize]) {
-                    self.local[slot.block as usize][slot.offset as usize] = RUBBISH;
-                }
+        let mut undone = BTreeSet::new();
+        for (item, context) in batch.items.iter().zip(&contexts) {
+            if context.loans.iter().any(|(key, _)| gone.contains(key)) {
+                undone.insert(item.seq);
+                self.spoil(&batch, item);
             }
         }
         spills.iter().filter(|s| undone.contains(&s.seq)).for_each(|s| self.write(s));

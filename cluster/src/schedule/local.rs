@@ -169,9 +169,12 @@ impl LocalTable {
         }
     }
 
-    /// The device has finished the blocks that `names` covers.
-    pub(super) fn commit(&mut self, names: &[BlockName], cache: &mut PrefixCache) {
-        either!(self.commit(names, cache));
+    /// The device has finished the first `tokens` tokens, whose full blocks `names` covers.
+    pub(super) fn commit(&mut self, tokens: usize, names: &[BlockName], cache: &mut PrefixCache) {
+        match self {
+            Self::Windows(windows) => windows.commit(names, cache),
+            Self::State(state) => state.commit(tokens, names, cache),
+        }
     }
 
     /// Call this for each index of an ending sequence, from the last, or from [`end`](Self::end), to the first.

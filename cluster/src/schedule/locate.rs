@@ -127,6 +127,19 @@ impl Locator for OwnTiers {
     }
 }
 
+/// Finds nothing and invites nobody, but passes announcements on, so that routing still learns of long prefills.
+pub(super) struct AnnounceOnly(pub Box<dyn Locator>);
+
+impl Locator for AnnounceOnly {
+    fn locate(&mut self, _: &Query<'_>) -> Locations {
+        Locations::default()
+    }
+
+    fn announce(&mut self, prefills: &[&[BlockName]]) {
+        self.0.announce(prefills);
+    }
+}
+
 /// Coalesces ascending indices.
 pub fn ranges(indices: impl IntoIterator<Item = usize>) -> Vec<Range<usize>> {
     let mut ranges: Vec<Range<usize>> = Vec::new();

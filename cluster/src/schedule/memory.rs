@@ -21,6 +21,8 @@ pub(super) struct Memory {
     /// Blocks in a prefill chunk.
     pub chunk_blocks: usize,
     pub batch_invariant: bool,
+    /// Nothing is borrowed, so the control plane's reports are ignored.
+    pub local_only: bool,
     pub actions: Vec<Action>,
     /// The control plane's last report, adjusted for repayments and refusals since then.
     pub cluster: Lendable,
@@ -42,6 +44,7 @@ impl Memory {
             chunk_blocks: (chunk_rows / pool.shape().block_tokens as usize).max(MIN_LOCAL_BLOCKS),
             pool,
             batch_invariant: false,
+            local_only: false,
             actions: Vec::new(),
             cluster: Lendable::default(),
             claimed: 0,
@@ -53,6 +56,7 @@ impl Memory {
     }
 
     pub fn report(&mut self, new: Lendable) {
+        let new = if self.local_only { Lendable::default() } else { new };
         let (old, free) = (&self.cluster, new.free + new.host_free);
         let improved = free > self.reported || new.cap != old.cap || new.spare > old.spare || new.hold < old.hold;
         if std::mem::take(&mut self.retry_on_report) || improved {
@@ -74,6 +78,14 @@ impl Memory {
     /// The most blocks that one sequence could ever have.
     pub fn reach(&self) -> usize {
         self.blocks() + self.cluster.cap
+    }
+
+    /// Explains [`reach`](Self::reach) in an error message.
+    pub fn describe_reach(&self) -> String {
+        match self.local_only {
+            true => format!("this instance has {} rBlocks and cannot borrow", self.blocks()),
+            false => format!("this node has {} rBlocks and others lend at most {}", self.blocks(), self.cluster.cap),
+        }
     }
 
     /// Local blocks that are free or evictable, and not promised to any of `admitted`.
@@ -145,8 +157,19 @@ impl Memory {
         }
     }
 
+    /// Takes the oldest step of `s` out of flight, and gives up what was kept for it.
+    pub fn finish_step(&mut self, s: &mut Sequence) {
+        let Some(step) = s.flight.pop() else { return };
+        self.blocked &= step.blocks.is_empty();
+        step.blocks.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
+        self.actions.extend(step.repayments);
+    }
+
     /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
     pub fn release(&mut self, s: &mut Sequence) {
+        while !s.flight.is_empty() {
+            self.finish_step(s);
+        }
         let (blocks, loans) = s.table.clear();
         let mut cache = self.pool.cache();
         // The end of a context is the first to be evicted.
@@ -179,7 +202,7 @@ impl Memory {
     /// Returns all but the first `keep` blocks of a loan and its replicas.
     pub fn truncate_loan(&mut self, s: &mut Sequence, key: LoanKey, keep: usize) {
         for ((creditor, loan), keep) in s.table.truncate_loan(key, keep) {
-            self.actions.push(match keep {
+            s.flight.last_reader().map_or(&mut self.actions, |step| &mut step.repayments).push(match keep {
                 0 => Action::Repay { creditor, loan },
                 _ => Action::Shrink { creditor, loan, keep },
             });
@@ -192,7 +215,10 @@ impl Memory {
         writes.retain(|write| {
             let Some(s) = admitted.iter_mut().find(|s| s.id == write.seq) else { return false };
             let Some(unused) = s.table.place((write.creditor, write.loan), write.index) else { return false };
-            unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
+            match s.flight.last_reader() {
+                Some(step) => step.blocks.extend(unused),
+                None => unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block)),
+            }
             if self.recent_creditors.first() != Some(&write.creditor) {
                 self.recent_creditors.retain(|creditor| *creditor != write.creditor);
                 self.recent_creditors.insert(0, write.creditor);

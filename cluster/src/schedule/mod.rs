@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`sequence`], [`block_table`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
 //! | [`local`], [`windows`], [`state`] | its blocks that are never lent |
+//! | `flight` | its steps that are not committed yet |
 //! | `queue`, `waiting` | sequences that are not admitted yet |
 //! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
@@ -24,6 +25,7 @@ mod borrowing;
 mod checkpoints;
 mod chunk;
 pub mod fairness;
+mod flight;
 pub mod gaps;
 pub mod halves;
 pub mod interface;
@@ -59,6 +61,8 @@ mod overlap_tests;
 mod oversized_tests;
 #[cfg(test)]
 mod recovery_tests;
+#[cfg(test)]
+mod stage_tests;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]

@@ -73,5 +73,5 @@ pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], m
 /// The rBlocks that other instances should keep free for the next oversized prompt, or 0.
 pub(super) fn wanted(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> usize {
     let next = starting(queue, admitted, memory).or(queue.deferred.front().filter(|_| memory.claimed > 0));
-    next.map_or(0, |s| s.footprint() - local_share(s, memory))
+    next.filter(|_| !memory.local_only).map_or(0, |s| s.footprint() - local_share(s, memory))
 }

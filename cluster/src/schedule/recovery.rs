@@ -14,10 +14,12 @@ use super::sequence::Sequence;
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// Drops the loans from `creditor`, or only `loan`, and repays them in case the creditor is alive. Returns true if KV
-/// was lost or the step in progress was invalidated.
+/// was lost or a step was invalidated.
 pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>, memory: &mut Memory) -> bool {
     let dropped = s.table.drop_loans(|held| held.is(creditor, loan));
-    if dropped.loans.is_empty() {
+    let gave_up = s.flight.lose(|from, id| from == creditor && loan.is_none_or(|loan| loan == id));
+    let undone_in_flight = s.flight.staged && (dropped.attended || gave_up) && s.undo_flight();
+    if dropped.loans.is_empty() && !undone_in_flight {
         return false;
     }
     memory.actions.extend(dropped.loans.iter().map(|lost| Action::Repay { creditor, loan: lost.loan }));
@@ -39,7 +41,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         None => s.lost += tokens,
     }
     // Layers after the loss were computed without these keys.
-    let undone = dropped.attended && !s.step.is_empty();
+    let undone = !s.flight.staged && dropped.attended && !s.step.is_empty();
     if undone {
         s.undo_step();
     }
@@ -48,7 +50,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.lost_pins |= dropped.loans.iter().any(|lost| lost.pinned);
         tracing::info!(seq = s.id, %creditor, lost = s.gaps.tokens(), "loans were lost");
     }
-    undone || tokens > 0
+    undone || undone_in_flight || tokens > 0
 }
 
 /// Finds memory for what a sequence lost. `available` local blocks are unpromised. Returns false if it must restart.

@@ -14,9 +14,9 @@ use super::PROMPT_TOO_LONG;
 use super::admission::{self, Admission};
 use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
 use super::block_table::HeldLoan;
-use super::interface::{Action, Counters, Lendable, Outstanding, SchedulerConfig};
+use super::interface::{Action, Counters, Lendable, Outstanding, SchedulerConfig, SharePrompts};
 use super::loads::Loads;
-use super::locate::Locator;
+use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
 use super::pipeline::helper::{HELPED, Helper};
@@ -30,7 +30,7 @@ use crate::kv::migration::{Held, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::CHOSEN;
-use crate::kv::tiers::{CacheStats, Load, Loaded, Tiers};
+use crate::kv::tiers::{Load, Loaded, Tiers};
 use crate::planted::{Bug, planted};
 
 /// Iterations for which a lone sequence waits for other instances' memory before it gives up its own.
@@ -42,6 +42,8 @@ pub struct Scheduler {
     local_groups: LocalGroups,
     /// In order of admission.
     admitted: Vec<Sequence>,
+    /// With stages: the detached sequences whose memory is about to be released.
+    detached: Vec<SeqId>,
     queue: Queue,
     memory: Memory,
     admission: Admission,
@@ -57,7 +59,7 @@ pub struct Scheduler {
 }
 
 fn can_rewind(s: &Sequence) -> bool {
-    s.rewinds && s.pending.is_none() && !s.uncommitted
+    s.rewinds && s.pending.is_none() && s.flight.is_empty()
 }
 
 impl std::fmt::Debug for Scheduler {
@@ -77,6 +79,7 @@ impl Scheduler {
             fingerprint: fingerprint.to_vec(),
             local_groups: LocalGroups::default(),
             admitted: Vec::new(),
+            detached: Vec::new(),
             queue: Queue::default(),
             memory: Memory::new(tiers.main.clone(), config.chunk_rows),
             admission: Admission::new(tiers, locator, config.max_sequences),
@@ -100,6 +103,32 @@ impl Scheduler {
         Self { local_groups: groups.into(), ..self }
     }
 
+    /// For a pipeline-parallel instance: up to `count` steps are in flight, which every stage computes in order.
+    ///
+    /// [`complete`](Self::complete) a step after the first stage. After the last, call
+    /// [`discard_invalid`](Self::discard_invalid), [`commit`](Self::commit) and [`push_token`](Self::push_token), oldest
+    /// step first, and not between `next_batch` and `complete`. With several stages, tokens are never
+    /// [expected](Self::expect_token), and prompts have no helpers.
+    pub fn stages(mut self, count: usize) -> Self {
+        assert!(count > 0, "an instance has at least one stage");
+        self.batcher.chunk.stages = count;
+        if count > 1 { self.without_helpers() } else { self }
+    }
+
+    /// The main pool is all the memory there is: nothing is borrowed, pinned, migrated or loaded, not even from this
+    /// node's other tiers.
+    pub fn local_only(mut self) -> Self {
+        (self.memory.local_only, self.memory.cluster) = (true, Lendable::default());
+        self.admission.tiers = Tiers::single(self.memory.pool.clone());
+        self.admission.locator = Box::new(AnnounceOnly(self.admission.locator));
+        self.without_helpers()
+    }
+
+    fn without_helpers(mut self) -> Self {
+        self.config.share_prompts = SharePrompts::Off;
+        Self { runner: Runner::new(self.config, &self.fingerprint), ..self }
+    }
+
     // ---- sequences ------------------------------------------------------------------
 
     pub fn add(&mut self, new: NewSequence) {
@@ -107,6 +136,7 @@ impl Scheduler {
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let mut s =
             Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.local_groups);
+        s.flight.staged = self.batcher.chunk.stages > 1;
         s.expected_hits = self.admission.expected_hits(&s);
         let id = s.id;
         self.queue.waiting.push_back(s);
@@ -128,6 +158,7 @@ impl Scheduler {
             Some(index) => self.admitted.remove(index),
             None => self.queue.remove(seq)?,
         };
+        self.detached.extend((s.flight.staged && s.stage != Stage::Queued).then_some(seq));
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         Some(s)
     }
@@ -135,6 +166,7 @@ impl Scheduler {
     pub fn release(&mut self, s: &mut Sequence) {
         self.migrations.cancel_fetches(&self.memory, |fetch| fetch.seq == s.id);
         self.runner.fail(s.id);
+        self.detached.retain(|seq| *seq != s.id);
         self.memory.release(s);
     }
 
@@ -182,12 +214,14 @@ impl Scheduler {
 
     /// Fills `batch` with the next step, or leaves it empty if nothing can be computed now.
     pub fn next_batch(&mut self, now: Duration, batch: &mut Batch) {
-        if self.admitted.iter().any(|s| s.uncommitted && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty()))
-        {
+        let may_restart =
+            |s: &Sequence| !s.flight.is_empty() && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty());
+        if self.admitted.iter().any(may_restart) {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
-        let may_help = self.local_groups.count() == 0 && !self.memory.batch_invariant && !self.runner.is_active();
+        let is_plain = self.local_groups.count() == 0 && self.batcher.chunk.stages == 1 && !self.memory.local_only;
+        let may_help = is_plain && !self.memory.batch_invariant && !self.runner.is_active();
         let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
             self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory);
@@ -213,10 +247,14 @@ impl Scheduler {
             batch.turn = self.runner.turn(&self.admitted);
             // Each of these may free memory or make progress possible.
             let waits = |s: &Sequence| {
-                s.pending.is_some() || s.loading.is_some() || s.remaining() == 0 || s.awaits_token() || s.uncommitted
+                s.pending.is_some()
+                    || s.loading.is_some()
+                    || s.remaining() == 0
+                    || s.awaits_token()
+                    || !s.flight.is_empty()
             };
-            if !batch.is_empty() || self.admitted.iter().any(waits) || self.loads().next().is_some() || !self.preempt()
-            {
+            let frees_memory = self.loads().next().is_some() || !self.detached.is_empty();
+            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt() {
                 break;
             }
         }
@@ -225,7 +263,7 @@ impl Scheduler {
         self.migrations.send(batch, &mut self.admitted, &mut self.memory);
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.time_pins(now);
-        self.count_hits();
+        admission::count_hits(&mut self.admitted, &self.memory, &mut self.counters);
     }
 
     /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves
@@ -285,10 +323,7 @@ impl Scheduler {
         } else if s.gaps.is_empty()
             && self.memory.pool.shape().blocks_for(s.scheduled + 1) + s.local_need() > self.memory.reach()
         {
-            let (tokens, local, lent) = (s.scheduled, self.memory.blocks(), self.memory.cluster.cap);
-            let message = format!(
-                "out of KV memory at {tokens} tokens: this node has {local} rBlocks and others lend at most {lent}"
-            );
+            let message = format!("out of KV memory at {} tokens: {}", s.scheduled, self.memory.describe_reach());
             self.fail(index, message);
         } else if s.gaps.is_empty() && s.stalls < MAX_STALLS {
             s.stalls += 1;
@@ -311,33 +346,19 @@ impl Scheduler {
         self.pin_started = self.pin_started.or(pinning.map(|seq| (seq, now)));
     }
 
-    /// Counts the cache hits of the sequences whose first step has just been scheduled.
-    fn count_hits(&mut self) {
-        let token_bytes = self.memory.pool.shape().token_bytes() as u64;
-        for s in self.admitted.iter_mut().filter(|s| !s.step.is_empty()) {
-            let Some(hits) = s.take_hits() else { continue };
-            let CacheStats { local, host, disk, peer, pinned } = &mut self.counters.cache;
-            let tiers =
-                [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
-            for (total, found) in tiers {
-                total.tokens += found.tokens;
-                total.bytes += found.tokens * token_bytes;
-                s.cached_tokens += found.tokens as usize;
-            }
-            // A resumed request may find its generated tokens too.
-            s.cached_tokens = s.cached_tokens.min(s.prompt_len);
-            self.counters.cached_tokens += s.cached_tokens as u64;
-        }
-    }
-
     /// The step was given to the device, and its writes have left. Removes from `batch` the items and writes that a
-    /// loss has invalidated.
+    /// loss has invalidated. With stages, such items stay, because the later stages still write to their blocks.
     pub fn complete(&mut self, batch: &mut Batch) {
+        self.batcher.serial += u64::from(!batch.is_empty());
         batch.items.retain(|item| {
             let mut sequences = self.admitted.iter_mut().chain(self.helper.sequence_mut());
             let Some(s) = sequences.find(|s| s.id == item.seq && !s.step.is_empty()) else { return false };
             let Range { start, end } = std::mem::take(&mut s.step);
-            (s.uncommitted, s.chunk) = (true, None);
+            s.flight.push(self.batcher.serial, start..end, item.fills_gap);
+            s.chunk = None;
+            if s.flight.is_invalid() {
+                return true;
+            }
             if item.fills_gap {
                 s.gaps.fill(start..end);
                 let repeated = s.lost.min(end - start);
@@ -356,6 +377,15 @@ impl Scheduler {
         sharing::drop_busy(&mut self.admitted, &mut self.memory);
     }
 
+    /// Removes from the oldest step in flight the items that a loss has invalidated. That takes several stages and a
+    /// loan.
+    pub fn discard_invalid(&mut self, items: &mut Vec<BatchItem>) {
+        items.retain(|item| {
+            let invalid = self.admitted.iter_mut().find(|s| s.id == item.seq && s.flight.is_invalid());
+            invalid.map(|s| self.memory.finish_step(s)).is_none()
+        });
+    }
+
     /// The device has finished the step of `items`, so other threads and nodes may read its full blocks: names them.
     pub fn commit(&mut self, items: &[BatchItem]) {
         for item in items {
@@ -364,19 +394,26 @@ impl Scheduler {
                 self.helper.commit(&self.memory);
             }
             let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { continue };
-            s.uncommitted = false;
-            let end = (item.position as usize + item.rows.len()) / s.table.block_tokens();
+            assert!(!s.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
+            self.memory.finish_step(s);
+            let (size, tokens) = (s.table.block_tokens(), item.position as usize + item.rows.len());
+            let end = tokens / size;
+            if s.flight.staged && s.table.unassigned() > 0 && !item.ends {
+                // The chunk's blocks go to creditors, which frees them for a later chunk.
+                s.evacuate += end - item.position as usize / size;
+            }
             let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
             let committed = std::mem::replace(&mut s.committed, complete);
             self.memory.name_blocks(s, committed..complete);
             if s.local.groups() > 0 && end > 0 {
                 s.name(end - 1);
-                s.local.commit(&s.chain.names()[..end], &mut self.memory.pool.cache());
+                s.local.commit(tokens, &s.chain.names()[..end], &mut self.memory.pool.cache());
             }
         }
     }
 
-    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them.
+    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
+    /// both are sums over all stages, without the time spent behind other steps.
     pub fn observe_prefill(&mut self, rows: usize, took_ns: f64, without_ns: f64) {
         self.batcher.chunk.observe(rows, took_ns, without_ns);
     }
@@ -523,7 +560,7 @@ impl Scheduler {
 
     pub fn holdings(&self) -> Vec<Held> {
         let mut holdings: Vec<_> = self.admitted.iter().map(migration::holdings).collect();
-        let stays = self.memory.batch_invariant || self.memory.only_busy_creditors();
+        let stays = self.memory.batch_invariant || self.memory.local_only || self.memory.only_busy_creditors();
         holdings.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
         holdings
     }
@@ -534,7 +571,7 @@ impl Scheduler {
     }
 
     pub fn set_migrations(&mut self, plan: impl IntoIterator<Item = Migration>) {
-        self.migrations.set_plan(plan);
+        self.migrations.set_plan(plan.into_iter().filter(|_| !self.memory.local_only));
     }
 
     /// Selects blocks to fetch home. `slots` gives the number of further fetches that a creditor's lane can take. Each

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::batch::BlockWrite;
 use super::block_table::{BlockTable, LoanKey};
 use super::fairness::Flow;
+use super::flight::Flight;
 use super::gaps::Gaps;
 use super::loads::LoadPlan;
 use super::local::LocalTable;
@@ -13,6 +14,7 @@ use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
+use crate::kv::table::BlockRef;
 use crate::kv::tiers::{CacheStats, Source};
 
 /// Identifies a sequence within its engine.
@@ -66,7 +68,7 @@ pub struct Sequence {
     /// Maximum length, prompt included.
     pub limit: usize,
     pub prompt_logits: bool,
-    /// Leading tokens whose KV exists or is on its way, except for `gaps`. Includes a step that the device may still be
+    /// Leading tokens whose KV exists or is on its way, except for `gaps`. Includes steps that the device may still be
     /// computing, so it runs ahead of `committed`.
     pub scheduled: usize,
     /// Tokens below `scheduled` whose KV was lost or not found in any cache. They are computed first, in order.
@@ -106,8 +108,8 @@ pub struct Sequence {
     pub(super) stalls: u32,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     pub(super) step: Range<usize>,
-    /// The device may still be writing the blocks of a completed step, so they must not be released.
-    pub(super) uncommitted: bool,
+    /// The device may still be writing the blocks of these steps, so they must not be released.
+    pub(super) flight: Flight,
     /// Tokens in `gaps` that had been computed and were lost.
     pub(super) lost: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
@@ -161,7 +163,7 @@ impl Sequence {
             lost_pins: false,
             stalls: 0,
             step: 0..0,
-            uncommitted: false,
+            flight: Flight::default(),
             lost: 0,
             restarted_at: 0,
             rewinds: false,
@@ -216,7 +218,7 @@ impl Sequence {
     }
 
     pub fn is_runnable(&self) -> bool {
-        self.stage == Stage::Running && self.loading.is_none() && !self.rewinds
+        self.stage == Stage::Running && self.loading.is_none() && !self.rewinds && !self.flight.is_invalid()
     }
 
     /// Only the newest generated token is left. A prompt's last token does not count: devices may compute prefill
@@ -246,9 +248,14 @@ impl Sequence {
         self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
     }
 
+    /// The step that yields the next token is on its way through the stages.
+    pub(super) fn awaits_stages(&self) -> bool {
+        self.flight.staged && self.remaining() == 0
+    }
+
     /// Has all its KV and one token to compute, so its blocks may migrate.
     pub(super) fn is_steady(&self) -> bool {
-        self.is_runnable() && !self.short && self.remaining() == 1 && self.gaps.is_empty()
+        self.is_runnable() && !self.short && (self.remaining() == 1 || self.awaits_stages()) && self.gaps.is_empty()
     }
 
     /// Blocks of layer group 0 needed for the current tokens and the next one.
@@ -328,6 +335,27 @@ impl Sequence {
             writes.push(BlockWrite { seq: self.id, index, position, name, local, creditor, loan, block });
         }
         destinations[0].is_some()
+    }
+
+    /// Rolls back the steps that any stage may still be computing. Returns false if none of them was valid.
+    pub(super) fn undo_flight(&mut self) -> bool {
+        if self.flight.is_invalid() || self.flight.is_empty() && self.step.is_empty() {
+            return false;
+        }
+        for step in self.flight.invalidate() {
+            match step.fills_gap {
+                true => self.gaps.add(step.tokens.clone()),
+                false => self.scheduled = step.tokens.start,
+            }
+        }
+        self.rewinds |= self.local.state().is_some();
+        self.table.undo_assignments();
+        true
+    }
+
+    /// The local blocks that the sequence has given up, but that its steps in flight still read.
+    pub fn kept_blocks(&self) -> impl Iterator<Item = BlockRef> + '_ {
+        self.flight.kept_blocks()
     }
 
     /// Invalidates the step in progress: its rows, and its writes to creditors.

@@ -161,13 +161,13 @@ impl StateTable {
         }
     }
 
-    /// The device has finished the completed steps, whose full blocks `names` covers: names the checkpoint that they have
-    /// written, and releases the one that they have read.
-    pub(super) fn commit(&mut self, names: &[BlockName], cache: &mut PrefixCache) {
-        while self.held.front().is_some_and(|held| held.tokens < self.completed) {
+    /// The device has finished the step that ends at `end`, up to which `names` covers the full blocks: names the
+    /// checkpoint that the step has written, and releases the one that it has read.
+    pub(super) fn commit(&mut self, end: usize, names: &[BlockName], cache: &mut PrefixCache) {
+        while self.held.front().is_some_and(|held| held.tokens < end) {
             self.held.pop_front().into_iter().flat_map(|held| held.blocks).for_each(|block| cache.release(block));
         }
-        let Some(held) = self.held.back().filter(|held| !held.is_named) else { return };
+        let Some(held) = self.held.front().filter(|held| held.tokens == end && !held.is_named) else { return };
         let length = held.tokens / self.block_tokens;
         let is_permanent = self.is_permanent(length);
         for (name, &block) in in_groups(&names[length - 1..length], self.size).zip(&held.blocks) {
@@ -180,7 +180,7 @@ impl StateTable {
                 cache.pin(&name.hash).into_iter().for_each(|block| cache.release_duplicate(block));
             }
         }
-        self.held.iter_mut().for_each(|held| held.is_named = true);
+        self.held[0].is_named = true;
     }
 
     /// Called for each index of an ending sequence, from last to first: releases its blocks, and marks the checkpoint at

@@ -93,13 +93,14 @@ impl Helper {
     pub fn fail(&mut self) {
         if let Some(membership) = &mut self.membership {
             membership.sequence.undo_step();
-            (membership.ended, membership.sequence.uncommitted) = (Some(false), false);
+            membership.sequence.flight.pop();
+            membership.ended = Some(false);
         }
     }
 
     /// Joins or leaves a pipeline. Returns the sequence if it has a chunk to compute now.
     pub fn advance(&mut self, now: Duration, is_idle: bool, memory: &mut Memory) -> Option<&mut Sequence> {
-        if self.sequence().is_some_and(|s| s.uncommitted) {
+        if self.sequence().is_some_and(|s| !s.flight.is_empty()) {
             return None;
         }
         let is_available = is_idle && memory.cluster.hold == 0;
@@ -156,7 +157,8 @@ impl Helper {
         let Some(Membership { sequence: s, assignment: Some(assignment), .. }) = &mut self.membership else { return };
         let (share, end) = (assignment.plan.share(assignment.position), s.scheduled / s.table.block_tokens());
         name_copies(s, share.start.max(s.committed)..share.end.min(end), memory);
-        (s.committed, s.uncommitted) = (end, false);
+        s.committed = end;
+        s.flight.pop();
     }
 
     pub fn outstanding(&self) -> Outstanding {
