@@ -64,6 +64,9 @@ pub struct Args {
     /// Number of instances.
     #[arg(long, env = "DISTKV_SIM_INSTANCES", default_value_t = 8)]
     instances: usize,
+    /// Pipeline stages per instance, each on its own device [default: the cost model's: 4 for a100-70b, else 1].
+    #[arg(long, conflicts_with = "small")]
+    stages: Option<u32>,
     /// Random seed.
     #[arg(long, env = "DISTKV_SIM_SEED", default_value_t = 1)]
     seed: u64,
@@ -116,7 +119,7 @@ pub struct Args {
     /// Fraction of its SMs that a creditor leaves to its debtors' queries [default: the cost model's, or 0].
     #[arg(long, value_name = "FRACTION")]
     reserved_sms: Option<f64>,
-    /// Cost model: a100 (7B), a100-13b, h200 (8B), or a JSON file.
+    /// Cost model: a100 (7B), a100-13b, a100-70b, h200 (8B), or a JSON file.
     #[arg(long, value_name = "NAME|FILE", default_value = "a100")]
     cost: String,
     /// Size of each instance's host tier, in tokens.
@@ -175,6 +178,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
     ensure!(args.chunk > 0 && args.sequences > 0, "--chunk and --sequences must be greater than 0");
     let mut cost = cost(&args.cost)?;
+    if let Some(stages) = args.stages {
+        cost = cost.with_stages(stages).map_err(|error| anyhow!("--stages {stages}: {error}"))?;
+    }
     cost.reserved_sms = args.reserved_sms.unwrap_or(cost.reserved_sms);
     cost.check().map_err(|error| anyhow!("--reserved-sms: {error}"))?;
     let limit = args.requests.unwrap_or(usize::MAX);
@@ -278,7 +284,7 @@ fn cost(name: &str) -> anyhow::Result<CostModel> {
         return Ok(cost);
     }
     let text = text_file::read(Path::new(name))
-        .with_context(|| format!("--cost {name} is not a100, a100-13b, h200 or a readable file"))?;
+        .with_context(|| format!("--cost {name} is not a100, a100-13b, a100-70b, h200 or a readable file"))?;
     let cost: CostModel = serde_json::from_str(&text).with_context(|| format!("--cost {name}"))?;
     cost.check().map_err(|error| anyhow!("--cost {name}: {error}"))?;
     Ok(cost)
@@ -304,13 +310,14 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
     workload::lengthen_outputs(&mut jobs, args.long_answer_share, (args.long_answer.0, args.long_answer.1), seed);
     ensure!(args.warm_up < jobs.len().max(1), "--warm-up must be less than the {} requests", jobs.len());
     let span = jobs.last().map_or(Duration::ZERO, |job| job.at).min(FAULT_SPAN);
+    let stages = cost.stages as usize;
     let faults: Vec<Timed> = match args.faults.as_str() {
         "none" => Vec::new(),
-        "default" => fault::random_faults(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfa17), args.instances, span),
+        "default" => fault::random_faults(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfa17), args.instances, stages, span),
         file => {
             let text = text_file::read(Path::new(file))
                 .with_context(|| format!("--faults {file} is not `default`, `none` or a readable file"))?;
-            fault::read(&text, args.instances).map_err(|error| anyhow!("--faults {file}: {error}"))?
+            fault::read(&text, args.instances, stages).map_err(|error| anyhow!("--faults {file}: {error}"))?
         }
     };
     let schedule = SchedulerConfig {

@@ -11,10 +11,11 @@ use crate::kv::table::{BlockRef, State};
 /// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
 /// transfers that use it.
 pub fn instance(it: &Instance) -> Result<(), String> {
+    it.check_stages()?;
     let (scheduler, mut own) = (&it.iteration.scheduler, Vec::new());
     for sequence in scheduler.admitted().iter().chain(scheduler.helped()) {
         sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
-        own.extend(sequence.table.local_blocks().chain(sequence.local.blocks()));
+        own.extend(sequence.table.local_blocks().chain(sequence.local.blocks()).chain(sequence.kept_blocks()));
     }
     own.extend(scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| *block));
     own.extend(scheduler.fetches().iter().map(|fetch| fetch.local));
@@ -127,8 +128,11 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     }
 }
 
-/// Checks that no transfer between tiers or instances is in progress.
+/// Checks that no transfer between tiers or instances is in progress, and that all stages are alive and idle.
 pub fn idle(all: &[&Instance]) -> Result<(), String> {
+    if let Some(it) = all.iter().find(|it| it.stages.has_stopped() || it.stages.in_flight() > 0) {
+        return Err(format!("{} has a stopped stage or a step in flight", it.id));
+    }
     all.iter()
         .find(|it| !it.service.is_idle())
         .map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))

@@ -121,15 +121,16 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas, sliding windows, split steps and clearing.
+    /// replicas, sliding windows, split steps, pipeline stages and clearing.
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
         let blocks = rng.random_range(16..48);
-        let cost = CostModel { fixed_ns: 2e7, row_ns: 5e5, ..CostModel::small(blocks) };
+        let stages = if seed % 7 == 5 { 2 + (seed / 7 % 3) as u32 } else { 1 };
+        let cost = CostModel { stages, fixed_ns: 2e7, row_ns: 5e5, ..CostModel::small(blocks) };
         let tokens = blocks * cost.block_tokens;
         let span = Duration::from_secs(25);
-        let mut faults = fault::random_faults(&mut rng, instances, span);
+        let mut faults = fault::random_faults(&mut rng, instances, stages as usize, span);
         if rng.random_bool(0.25) {
             let (at_ms, node) = (rng.random_range(0..span.as_millis() as u64), rng.random_range(0..instances));
             faults.push(Timed { at_ms, fault: Fault::Clear { node } });
@@ -172,7 +173,9 @@ impl Config {
 
     /// The cost model of one device, and the number of devices.
     pub fn hardware(&self) -> (&CostModel, usize) {
-        self.devices.as_ref().map_or((&self.setup.cost, self.instances), |(cost, count)| (cost, *count))
+        let (cost, count) =
+            self.devices.as_ref().map_or((&self.setup.cost, self.instances), |(cost, count)| (cost, *count));
+        (cost, count * cost.stages as usize)
     }
 
     /// The mean of the jobs' [least device time](CostModel::work_ns).

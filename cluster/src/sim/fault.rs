@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::network::Slot;
 
+/// How long a stage may be silent before its instance ends; an assumption.
+pub const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
@@ -17,6 +20,10 @@ pub enum Fault {
         /// Milliseconds until the restart.
         back_ms: u64,
     },
+    /// One pipeline stage is killed. Its instance ends when the connection closes, and restarts `back_ms` later.
+    KillStage { node: Slot, stage: usize, back_ms: u64 },
+    /// One pipeline stage stops. Its instance ends after [`STAGE_TIMEOUT`], and restarts `back_ms` later.
+    HangStage { node: Slot, stage: usize, back_ms: u64 },
     /// The process is paused; incoming traffic waits until it resumes.
     Pause { node: Slot, ms: u64 },
     /// A network partition between two instances.
@@ -41,9 +48,11 @@ impl Timed {
     pub fn end(&self) -> Duration {
         let ms = match self.fault {
             Fault::Crash { back_ms: ms, .. }
+            | Fault::KillStage { back_ms: ms, .. }
             | Fault::Pause { ms, .. }
             | Fault::Cut { ms, .. }
             | Fault::Isolate { ms, .. } => ms,
+            Fault::HangStage { back_ms, .. } => back_ms.saturating_add(STAGE_TIMEOUT.as_millis() as u64),
             Fault::Clear { .. } => 0,
         };
         Duration::from_millis(self.at_ms.saturating_add(ms))
@@ -53,6 +62,8 @@ impl Timed {
     pub fn nodes(&self) -> Vec<Slot> {
         match self.fault {
             Fault::Crash { node, .. }
+            | Fault::KillStage { node, .. }
+            | Fault::HangStage { node, .. }
             | Fault::Pause { node, .. }
             | Fault::Isolate { node, .. }
             | Fault::Clear { node } => vec![node],
@@ -62,12 +73,19 @@ impl Timed {
 }
 
 /// Parses a fault file: `[{"at_ms": 5000, "fault": {"crash": {"node": 1, "back_ms": 3000}}}, …]`.
-pub fn read(text: &str, instances: usize) -> Result<Vec<Timed>, String> {
+pub fn read(text: &str, instances: usize, stages: usize) -> Result<Vec<Timed>, String> {
     let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     for timed in &faults {
         if let Some(node) = timed.nodes().into_iter().find(|node| *node >= instances) {
             return Err(format!(
                 "fault refers to node {node}, outside the range of {instances} instances (numbered from 0)"
+            ));
+        }
+        if let Fault::KillStage { stage, .. } | Fault::HangStage { stage, .. } = timed.fault
+            && stage >= stages
+        {
+            return Err(format!(
+                "fault refers to stage {stage}, outside the range of {stages} stages (numbered from 0)"
             ));
         }
     }
@@ -76,14 +94,14 @@ pub fn read(text: &str, instances: usize) -> Result<Vec<Timed>, String> {
 
 /// Generates random faults within `span`: two, plus one per four seconds. Their durations fall on both sides of the
 /// cluster's timeouts.
-pub fn random_faults(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Vec<Timed> {
+pub fn random_faults(rng: &mut ChaCha8Rng, instances: usize, stages: usize, span: Duration) -> Vec<Timed> {
     let count = 2 + span.as_secs() / 4;
-    let mut faults: Vec<_> = (0..count).map(|_| random_fault(rng, instances, span)).collect();
+    let mut faults: Vec<_> = (0..count).map(|_| random_fault(rng, instances, stages, span)).collect();
     faults.sort_by_key(|timed| timed.at_ms);
     faults
 }
 
-fn random_fault(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Timed {
+fn random_fault(rng: &mut ChaCha8Rng, instances: usize, stages: usize, span: Duration) -> Timed {
     let at_ms = rng.random_range(0..=span.as_millis() as u64);
     let node = rng.random_range(0..instances);
     let ms = match rng.random_range(0..3) {
@@ -92,6 +110,8 @@ fn random_fault(rng: &mut ChaCha8Rng, instances: usize, span: Duration) -> Timed
         _ => rng.random_range(3000..15_000),
     };
     let fault = match rng.random_range(0..10) {
+        0 if stages > 1 => Fault::KillStage { node, stage: rng.random_range(0..stages), back_ms: ms },
+        1 | 3 if stages > 1 => Fault::HangStage { node, stage: rng.random_range(0..stages), back_ms: ms },
         0..3 => Fault::Crash { node, back_ms: ms },
         3..6 => Fault::Pause { node, ms },
         6..9 if instances > 1 => Fault::Cut { a: node, b: (node + rng.random_range(1..instances)) % instances, ms },
@@ -108,10 +128,12 @@ mod tests {
 
     #[test]
     fn fault_file_round_trips_and_reports_errors() {
-        let faults = random_faults(&mut ChaCha8Rng::seed_from_u64(3), 4, Duration::from_secs(60));
+        let faults = random_faults(&mut ChaCha8Rng::seed_from_u64(3), 4, 2, Duration::from_secs(60));
         let text = serde_json::to_string(&faults).unwrap();
-        assert_eq!(read(&text, 4).unwrap(), faults);
-        assert!(read(&text, 1).unwrap_err().contains("of 1 instances"));
-        assert!(read(r#"[{"at_ms": 1, "fault": {"flood": {}}}]"#, 4).unwrap_err().contains("flood"));
+        assert_eq!(read(&text, 4, 2).unwrap(), faults);
+        assert!(read(&text, 1, 2).unwrap_err().contains("of 1 instances"));
+        assert!(read(r#"[{"at_ms": 1, "fault": {"flood": {}}}]"#, 4, 1).unwrap_err().contains("flood"));
+        let hang = r#"[{"at_ms": 1, "fault": {"hang_stage": {"node": 0, "stage": 2, "back_ms": 1}}}]"#;
+        assert!(read(hang, 4, 3).is_ok() && read(hang, 4, 2).unwrap_err().contains("of 2 stages"));
     }
 }

@@ -1,8 +1,10 @@
 //! One simulated instance: a controller, a KV pool and the engine's real iteration logic ([`Iteration`]), on a toy device
-//! whose step times come from the cost model.
+//! whose step times come from the cost model. With several [`stages`], this is the first; its transfers stand for
+//! those of the others, which have their own links.
 
 mod compute;
 pub mod pipeline;
+pub mod stages;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -133,6 +135,8 @@ pub enum Wake {
     Cache(Timer),
     /// The step with this number times out waiting for its predecessor in a pipeline.
     Turn(u64),
+    /// A step has passed the last stage.
+    Returned,
 }
 
 /// The circumstances of a process's start.
@@ -160,6 +164,7 @@ struct Running {
 
 struct Step {
     number: u64,
+    begun: Duration,
     /// Time at which the local computation finishes.
     local: Duration,
     /// Duration of each half's non-attention work.
@@ -180,6 +185,8 @@ pub struct Instance {
     pub iteration: Iteration,
     /// Number of steps started.
     pub steps: u64,
+    pub stages: stages::Stages,
+    /// Has the cost model of one stage.
     setup: Setup,
     debtor: Debtor,
     lender: Lender,
@@ -202,6 +209,7 @@ pub struct Instance {
 impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
     pub fn new(setup: Setup, Start { slot, life, peers, seed, disk }: Start) -> Self {
+        let setup = Setup { cost: setup.cost.of_stage(), ..setup };
         let (cost, shape) = (&setup.cost, setup.cost.shape());
         let main = toy::pool(shape, cost.blocks);
         let host = (setup.host_blocks > 0).then(|| toy::pool(shape, setup.host_blocks));
@@ -221,8 +229,9 @@ impl Instance {
         let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
-        let scheduler =
-            Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).local_groups(setup.windows);
+        let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator))
+            .local_groups(setup.windows)
+            .stages(cost.stages as usize);
         Self {
             id,
             control,
@@ -231,6 +240,7 @@ impl Instance {
             router: Router::new(directory, sizes),
             iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
+            stages: stages::Stages::default(),
             debtor: Debtor::new(id, life, shape, cost),
             lender,
             host_lender,
@@ -380,13 +390,15 @@ impl Instance {
     /// Handles a timer set by [`Effect::Wake`].
     pub fn on_timer(&mut self, now: Duration, what: Wake) {
         self.debtor.now = now;
-        let current = self.step.as_ref().map(|step| step.number);
+        let (current, begun) = self.step.as_ref().map_or((None, now), |step| (Some(step.number), step.begun));
         match what {
-            Wake::StepEnd(step) if current == Some(step) => self.finish_step(now),
+            Wake::StepEnd(step) if current == Some(step) => self.finish_step(begun, now),
             Wake::StepDeadline(step) if current == Some(step) => match self.debtor.busy_until + MIN_REPLY_TIMEOUT {
                 at if at > now => self.effects.push(Effect::Wake { at, what }),
                 _ => self.debtor.give_up(),
             },
+            // A debtor needs the partials of all stages.
+            Wake::Answer(_) if self.stages.has_stopped() => {}
             Wake::Answer(conn) => {
                 self.lender.finish_query(&self.debtor.memory, conn);
                 self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
@@ -399,7 +411,7 @@ impl Instance {
             Wake::Cache(timer) => self.service.on_timer(now, timer, &mut self.debtor.memory),
             Wake::Turn(step) => self.fail_turn(step),
             Wake::Lanes => self.lanes_wake = self.lanes_wake.filter(|at| *at > now),
-            Wake::StepEnd(_) | Wake::StepDeadline(_) => {}
+            Wake::StepEnd(_) | Wake::StepDeadline(_) | Wake::Returned => {}
         }
         self.work(now);
     }
@@ -482,6 +494,7 @@ impl Instance {
     }
 
     fn iterate(&mut self, now: Duration) {
+        self.deliver_returned(now);
         loop {
             self.collect();
             if self.inbox.is_empty() {
@@ -494,6 +507,9 @@ impl Instance {
         }
         self.service.take_loaded().into_iter().for_each(|loaded| self.iteration.scheduler.loaded(now, loaded));
         self.debtor.tick();
+        if self.stages.in_flight() == self.setup.cost.stages as usize {
+            return;
+        }
         self.iteration.prepare(now, &mut self.debtor);
         self.execute_actions(now);
         let polls = self.iteration.batch.is_empty() && self.iteration.scheduler.awaits_write_back();
@@ -571,7 +587,7 @@ impl Instance {
             let at = now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
             self.effects.push(Effect::Wake { at, what: Wake::StepDeadline(number) });
         }
-        self.step = Some(Step { number, local, gemms, launches, ending: false });
+        self.step = Some(Step { number, begun: now, local, gemms, launches, ending: false });
         self.begin_turn(now);
         self.schedule_step_end(now);
     }
@@ -586,31 +602,23 @@ impl Instance {
         }
     }
 
-    fn finish_step(&mut self, now: Duration) {
+    fn finish_step(&mut self, begun: Duration, now: Duration) {
         self.step = None;
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
         let tokens: BTreeMap<SeqId, u32> =
             (0..self.iteration.batch.items.len()).map(|index| self.compute(index)).collect();
         self.iteration.end_layers(now, &mut self.debtor);
         self.iteration.complete(&mut self.debtor);
-        self.iteration.scheduler.commit(&self.iteration.batch.items);
-        let running = self.running.len();
-        for item in std::mem::take(&mut self.iteration.batch.items) {
-            if let Some(token) = tokens.get(&item.seq) {
-                self.deliver(&item, *token);
-            }
-        }
-        if self.running.len() < running {
-            self.control.feed(now, Input::Advertise);
-        }
-        self.execute_actions(now);
+        self.enter_stages(begun, now, tokens);
+        self.deliver_returned(now);
     }
 
     fn deliver(&mut self, item: &BatchItem, token: u32) {
         let Some(sequence) = self.iteration.scheduler.get(item.seq) else { return };
         let end = item.position as usize + item.rows.len();
         let Some(running) = self.running.get_mut(&item.seq) else { return };
-        let known = sequence.tokens.len() - sequence.remaining();
+        // Later chunks may still be in flight.
+        let known = if item.fills_gap { sequence.tokens.len() - sequence.remaining() } else { end };
         if known > running.furthest {
             running.furthest = known;
             self.effects.push(Effect::Progress { request: running.request, tokens: known });

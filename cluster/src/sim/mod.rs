@@ -43,4 +43,6 @@ mod pipeline_tests;
 #[cfg(test)]
 mod serving_tests;
 #[cfg(test)]
+mod stage_tests;
+#[cfg(test)]
 mod tests;

@@ -103,6 +103,10 @@ pub struct Report {
     pub recomputed: u64,
     /// Prompt tokens that helpers computed, including turns that a broken pipeline wasted.
     pub helped: u64,
+    /// Pipeline stages that were killed or hung.
+    pub stage_faults: u64,
+    /// Batch items that a lost loan invalidated on their way through the stages.
+    pub discarded: u64,
     /// Requests retried after an error or a crash.
     pub retries: u64,
     /// Prompt tokens of the completed requests.

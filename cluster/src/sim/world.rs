@@ -17,7 +17,7 @@ use super::clients::{Clients, State};
 pub use super::config::Config;
 use super::config::{Routing, Setup};
 use super::disk::Disk;
-use super::fault::{Fault, Timed};
+use super::fault::{Fault, STAGE_TIMEOUT, Timed};
 use super::instance::{Effect, Instance, Payload, Start, Wake, slot_of_instance};
 use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
@@ -50,14 +50,24 @@ enum Event {
     Tick(Slot),
     Net(Slot, Arrival<Payload>),
     Wake(Slot, u64, Wake),
-    Cache { from: InstanceId, to: InstanceId, message: Message },
+    Cache {
+        from: InstanceId,
+        to: InstanceId,
+        message: Message,
+    },
+    /// This life of an instance notices that it has lost a stage.
+    StageLost {
+        slot: Slot,
+        life: u64,
+        back_ms: u64,
+    },
 }
 
 impl Event {
     fn kind(&self) -> &'static str {
         match self {
             Self::Job(_) | Self::Retry(_) => "a request",
-            Self::Fault(_) | Self::Restart(_) | Self::Resume(_) | Self::Heal(..) => "a fault",
+            Self::Fault(_) | Self::Restart(_) | Self::Resume(_) | Self::Heal(..) | Self::StageLost { .. } => "a fault",
             Self::Tick(_) | Self::Wake(..) => "a timer",
             Self::Net(..) | Self::Cache { .. } => "a message",
         }
@@ -306,6 +316,7 @@ impl World {
             Event::Restart(slot) => format!("start {slot}"),
             Event::Resume(slot) => format!("resume {slot}"),
             Event::Heal(a, b) => format!("heal {a} {b}"),
+            Event::StageLost { slot, .. } => format!("{slot} has lost a stage"),
             Event::Tick(slot) => format!("tick {slot}"),
             Event::Net(slot, Arrival::Message { conn, message: Payload::Control(bytes) }) => {
                 format!("{slot} < {conn}: {} bytes", bytes.len())
@@ -350,6 +361,10 @@ impl World {
                 self.report.faults += 1;
                 self.fault(self.config.faults[index].fault)
             }
+            Event::StageLost { slot, life, back_ms } if self.nodes[slot].life == life => {
+                self.fault(Fault::Crash { node: slot, back_ms })
+            }
+            Event::StageLost { .. } => Ok(()),
             Event::Restart(slot) => self.restart(slot),
             Event::Resume(slot) => {
                 if self.nodes[slot].paused.is_some_and(|until| until <= self.now) {
@@ -468,6 +483,17 @@ impl World {
                 self.nodes[node].requests.clone().into_iter().for_each(|index| self.requeue(index));
                 self.push(self.now + ms(back_ms), Event::Restart(node));
             }
+            Fault::KillStage { node, stage, back_ms } => {
+                let closed = if stage == 0 { 0 } else { self.config.setup.cost.control_ns as u64 };
+                self.stop_stage(node, stage, Duration::from_nanos(closed), back_ms);
+            }
+            Fault::HangStage { node, stage, back_ms } => {
+                self.stop_stage(node, stage, STAGE_TIMEOUT, back_ms);
+                if stage == 0 {
+                    // The first stage runs the control plane too.
+                    self.fault(Fault::Pause { node, ms: STAGE_TIMEOUT.as_millis() as u64 })?;
+                }
+            }
             Fault::Pause { node, ms: length } => {
                 let until = self.now + ms(length);
                 let target = &mut self.nodes[node];
@@ -489,6 +515,15 @@ impl World {
             self.push(at, Event::Net(to, arrival));
         }
         Ok(())
+    }
+
+    /// Stops a stage, which its instance notices after `delay`.
+    fn stop_stage(&mut self, slot: Slot, stage: usize, delay: Duration, back_ms: u64) {
+        let Node { instance: Some(it), life, .. } = &mut self.nodes[slot] else { return };
+        it.stages.stop(stage, self.now);
+        self.report.stage_faults += 1;
+        let life = *life;
+        self.push(self.now + delay, Event::StageLost { slot, life, back_ms });
     }
 
     fn cut(&mut self, a: Slot, b: Slot, length: Duration) {
@@ -520,6 +555,7 @@ impl World {
         let (complete, refused, rejected) = it.exchanges();
         let report = &mut self.report;
         report.steps += it.steps;
+        report.discarded += it.stages.discarded;
         report.loans += control.granted;
         report.refused += control.refused;
         report.lapsed += control.lapsed;
@@ -545,8 +581,10 @@ impl World {
         let report = &mut self.report;
         self.clients.summarize(report);
         report.steady = self.clients.steady_state(&self.config);
-        report.cache_bytes = self.network.traffic.cache_bytes;
-        report.lane_bytes = self.network.traffic.lane_bytes;
+        // The network carries one stage's traffic.
+        let stages = u64::from(self.config.setup.cost.stages);
+        report.cache_bytes = self.network.traffic.cache_bytes * stages;
+        report.lane_bytes = self.network.traffic.lane_bytes * stages;
         report.control_messages = self.network.traffic.control_messages;
         report.control_bytes = self.network.traffic.control_bytes;
         report.events = self.done;
