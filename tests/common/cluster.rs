@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -62,6 +63,8 @@ pub struct Cluster {
     pub node: Node,
     pub lenders: Vec<Node>,
     pub logits: Logits,
+    /// Set when the engine has its first logits, before it locks `logits`.
+    pub has_logits: Arc<AtomicBool>,
 }
 
 /// Configuration of a test cluster.
@@ -133,8 +136,8 @@ impl Setup {
         files: &ModelFiles,
         engine: impl FnOnce(&NodeConfig, ModelParts) -> Result<Node, NodeError>,
     ) -> Result<Cluster, NodeError> {
-        let logits = Logits::default();
-        let seen = logits.clone();
+        let (logits, has_logits) = (Logits::default(), Arc::new(AtomicBool::new(false)));
+        let (seen, reached) = (logits.clone(), has_logits.clone());
         let config = NodeConfig {
             shares_cache: true,
             disk: None,
@@ -203,7 +206,7 @@ impl Setup {
         let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
         let join = lenders.iter().map(|l| l.control_address().to_string()).collect();
         let tap = self.taps.then(|| -> LogitTap {
-            Box::new(move |_, position, row| seen.lock().unwrap().push((position, row.to_vec())))
+            Box::new(move |_, position, row| { reached.store(true, Ordering::Release); seen.lock().unwrap().push((position, row.to_vec())); })
         });
         let local_groups = files.config.layer_groups().local(&files.config.kv_shape(16, self.kv_dtype));
         let local_tokens = local_groups.min_blocks(usize::MAX, 16) * 16;
@@ -213,7 +216,7 @@ impl Setup {
             &NodeConfig { join, disk: self.disk.clone(), ..config.clone() },
             ModelParts { host_kv_bytes: bytes(self.host_tier), ..parts },
         )?;
-        let cluster = Cluster { name, node, lenders, logits };
+        let cluster = Cluster { name, node, lenders, logits, has_logits };
         let members = cluster.lenders.len();
         until("all members to appear in the ledger", || {
             cluster.node.view().ledger().instances.iter().filter(|i| !i.me && i.row.is_some()).count() == members

@@ -1,11 +1,13 @@
 //! Each kind of layer matches transformers when a request continues from a cached prefix, or loses a creditor.
 //! Recurrent state also survives preemption.
 
+use std::sync::atomic::Ordering;
+
 use distkv::device::tensor::DType;
 use distkv::kv::rblock::KvDtype;
+use distkv::node::Node;
 use distkv::node::transports::FabricChoice;
 
-use super::recovery::held;
 use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
@@ -101,8 +103,10 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
         let history = [&model.prompt, &model.greedy[..40]].concat();
         let rest = &model.greedy[40..];
         let stream = cluster.submit(history, rest.len() + 1, false);
-        until("a creditor to hold KV", || cluster.lenders.iter().any(|lender| held(lender) > 0));
-        let victim = cluster.lenders.iter().position(|lender| held(lender) > 0).unwrap();
+        until("the prefill to end", || cluster.has_logits.load(Ordering::Acquire));
+        // Another lender may hold only a loan that is still empty.
+        let has_attended = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+        let victim = cluster.lenders.iter().position(has_attended).unwrap();
         cluster.lenders.remove(victim).vanish();
         drop(paused);
 
