@@ -12,6 +12,7 @@ pub mod ingress;
 pub mod log;
 pub mod model;
 pub mod node;
+pub mod parallel;
 pub mod self_test;
 pub mod server;
 

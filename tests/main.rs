@@ -18,6 +18,7 @@ mod loading;
 mod lost_device;
 mod manual;
 mod model_files;
+mod parallel;
 mod server;
 mod shares;
 mod sim;

@@ -13,9 +13,9 @@ use distkv::kv::groups::LocalGroups;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::config::{KvScales, Mixer, ModelConfig};
-use distkv::model::fingerprint::hash_weights;
+use distkv::model::fingerprint::{WeightHash, hash_weights};
 use distkv::model::load::{self, ModelFiles};
-use distkv::model::share::{Collectives, Layout, Partition, Share, max_stages, tensor_sizes};
+use distkv::model::share::{Collectives, Layout, Partition, Share, layouts_that_fit, max_stages, tensor_sizes};
 use distkv::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
 use distkv::model::transformer::Transformer;
 use distkv::model::weights::{LayerParam as P, Param, WeightSource};
@@ -376,33 +376,31 @@ fn a_refused_size_says_why_and_lists_those_that_work() {
 }
 
 #[test]
-fn a_share_counts_and_hashes_only_its_own_weights() {
-    let (dir, ModelFiles { config, weights, .. }) = golden("mixtral", json!({}));
+fn a_share_counts_only_its_own_weights() {
+    let (_dir, ModelFiles { config, weights, .. }) = golden("mixtral", json!({}));
     let whole = even(&config, &*weights, (1, 1)).share(0);
     assert_eq!(whole.config, config);
     assert_eq!(whole.weight_bytes(&*weights), weights.total_bytes());
-    assert_eq!(whole.hash_weights(&*weights), hash_weights(&config, &*weights));
 
     let partition = even(&config, &*weights, (2, 2));
     let shares = [0, 1, 2, 3].map(|rank| partition.share(rank));
     let bytes = shares.iter().map(|share| share.weight_bytes(&*weights)).sum::<u64>();
     assert!((1.0..1.01).contains(&(bytes as f64 / weights.total_bytes() as f64)), "only norms and routers repeat");
 
-    let hashes = |weights: &dyn WeightSource| shares.each_ref().map(|share| share.hash_weights(weights).unwrap());
-    let (before, file) = (hashes(&*weights), std::fs::read(dir.path().join("model.safetensors")).unwrap());
-    for (param, readers) in [
-        (Param::Embedding, &[0][..]),
-        (Param::Layer(0, P::ExpertUp(5)), &[1]),
-        (Param::Layer(2, P::Q), &[2]),
-        (Param::FinalNorm, &[2, 3]),
-    ] {
-        let mut changed = file.clone();
-        changed[weights.get(param).unwrap().stored.unwrap().offset as usize] ^= 1;
-        let (_dir, files) = written(|to| {
-            std::fs::copy(dir.path().join("config.json"), to.join("config.json")).unwrap();
-            std::fs::write(to.join("model.safetensors"), changed).unwrap();
-        });
-        let after = hashes(&*files.weights);
-        assert_eq!((0..4).filter(|&rank| before[rank] != after[rank]).collect::<Vec<_>>(), readers, "{param:?}");
-    }
+    let fit = |fraction: f64, max_tensor| {
+        let bytes = (weights.total_bytes() as f64 * fraction) as u64;
+        layouts_that_fit(&config, &*weights, bytes, max_tensor).iter().map(Layout::to_string).collect::<Vec<_>>()
+    };
+    assert_eq!(fit(1.0, 2), ["1 × 1", "2 × 1"]);
+    assert_eq!(fit(0.45, 4), ["1 × 3", "4 × 1", "2 × 2"]);
+    assert!(fit(0.01, 4).is_empty());
+}
+
+#[test]
+fn ranks_that_each_read_a_part_get_the_hash_of_one_device() {
+    let (_dir, ModelFiles { config, weights, .. }) = golden("mixtral", json!({}));
+    let hash = WeightHash::new(&config, &*weights);
+    let parts = [0, 1, 2].map(|part| hash.checksums(part, 3).unwrap());
+    assert_eq!(hash.finish(&parts.concat()), hash_weights(&config, &*weights));
+    assert!(hash.finish(&parts[..2].concat()).is_err());
 }

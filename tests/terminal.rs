@@ -222,7 +222,7 @@ fn usage_errors_exit_with_code_2() {
         (&["serve", "a", "--model", "b"], "two models were given, a and --model b"),
         (&["serve", "a", "--no-model"], "cannot be used with"),
         (&["serve", "a", "--port", "1", "--listen", "2"], "--listen cannot be combined with --host or --port"),
-        (&["serve", "a", "--tensor-parallel-size", "2"], "one node per GPU"),
+        (&["serve", "a", "-tp", "0"], "0 is not in 1..=256"),
     ] {
         let output = run_with_input(&mut distkv(args), b"");
         let stderr = String::from_utf8_lossy(&output.stderr);

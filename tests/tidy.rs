@@ -128,7 +128,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("attention", &["codec", "kv", "control", "schedule", "lane", "device"]),
     ("model", &["e4m3", "kv", "device", "attention"]),
     ("self_test", &["e4m3", "kv", "device", "attention", "model"]),
-    ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model"]),
+    ("parallel", &["codec", "kv", "device", "attention", "model"]),
+    ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel"]),
     (
         "node",
         &[
@@ -142,6 +143,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "attention",
             "model",
             "self_test",
+            "parallel",
             "engine",
         ],
     ),
@@ -155,6 +157,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "parallel",
             "log",
             "e4m3",
             "kv",
@@ -178,7 +181,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Modules that may import the fabric.
-const FABRIC_USERS: &[&str] = &["attention", "cache", "engine", "node", "server", "args", "bench", "cli"];
+const FABRIC_USERS: &[&str] = &["attention", "cache", "parallel", "engine", "node", "server", "args", "bench", "cli"];
 /// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, and the
 /// callback that wakes a thread.
 const MEMORY_ONLY: &[&str] = &[

@@ -83,6 +83,11 @@ impl Args {
 
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
+    ensure!(
+        !args.node.parallel.has_several_ranks(),
+        "unsupported: a batch job with tensor or pipeline parallelism, because each of its ranks loads the whole model; \
+         start `distkv serve` with these sizes, and use --url"
+    );
     let rank = serve::rank()?;
     match (&args.url, &rank) {
         // The server needs only one client.

@@ -238,6 +238,17 @@ impl Bootstrap {
         Self { listen: SocketAddr::new(ip, 0), join, job, file: None, pmi: None }
     }
 
+    /// For the leader of an instance in a launched job. Rank 0 listens where it did while the instances formed, at
+    /// `seed`, or at a later port of the job's range if that has been taken since.
+    pub fn of_leader(rank: &Rank, ip: IpAddr, seed: SocketAddr, job: Option<Job>) -> Self {
+        let ports = (0..job.map_or(1, |job| job.ports)).filter_map(|n| seed.port().checked_add(n));
+        let (listen, join) = match rank.rank {
+            0 => (seed, Vec::new()),
+            _ => (SocketAddr::new(ip, 0), ports.map(|port| SocketAddr::new(seed.ip(), port)).collect()),
+        };
+        Self { listen, join, job, file: None, pmi: None }
+    }
+
     /// Passes the seed addresses to `join` and waits until `wanted` other members are up. Meanwhile publishes or
     /// discovers rank 0's address through the file or PMI, and warns if no peer responds.
     pub async fn wait_for_members(

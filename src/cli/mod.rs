@@ -10,6 +10,7 @@ pub mod join;
 pub mod launch;
 pub mod model;
 pub mod pmi;
+mod rendezvous;
 pub mod run;
 pub mod serve;
 mod signals;
@@ -87,9 +88,9 @@ pub fn main() -> ExitCode {
     let result = match cli.command {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
+        Command::Serve(args) => return serve::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Batch(args) => return batch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args).unwrap_or_else(|error| fail(&error)),
-        Command::Serve(args) => serve::run(*args),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),
         Command::Generate(args) => generate::run(*args),
@@ -113,12 +114,23 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Rewrites mpirun's `-np` to `--np` in the arguments of `launch`, since clap cannot parse it.
+/// Rewrites the options with one dash and two letters, which clap cannot parse: mpirun's `-np` in the arguments of
+/// `launch`, and vLLM's `-tp` and `-pp` in those of `serve`.
 fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<_> = given.collect();
-    if all.get(1).is_some_and(|word| word == "launch") {
-        let own = all.iter_mut().take_while(|word| *word != "--");
-        own.filter(|word| *word == "-np").for_each(|word| *word = "--np".into());
+    let long_forms: &[(&str, &str)] = match all.get(1).and_then(|word| word.to_str()) {
+        Some("launch") => &[("-np", "--np")],
+        _ if all.iter().take_while(|word| *word != "--").any(|word| word == "serve" || word == "batch") => {
+            &[("-tp", "--tensor-parallel-size"), ("-pp", "--pipeline-parallel-size")]
+        }
+        _ => &[],
+    };
+    for word in all.iter_mut().take_while(|word| *word != "--") {
+        let Some(text) = word.to_str() else { continue };
+        let (name, value) = text.split_at(text.find('=').unwrap_or(text.len()));
+        if let Some((_, long)) = long_forms.iter().find(|(short, _)| *short == name) {
+            *word = format!("{long}{value}").into();
+        }
     }
     all
 }
@@ -158,9 +170,13 @@ mod tests {
     }
 
     #[test]
-    fn launch_takes_the_option_of_mpirun() {
+    fn the_short_options_of_mpirun_and_vllm_are_rewritten() {
         let read = |line: &str| arguments(line.split(' ').map(Into::into)).join(" ".as_ref());
         assert_eq!(read("distkv launch -np 2 -- serve -np"), "distkv launch --np 2 -- serve -np");
+        assert_eq!(
+            read("distkv serve -tp 2 -pp=4"),
+            "distkv serve --tensor-parallel-size 2 --pipeline-parallel-size=4"
+        );
         assert_eq!(read("distkv run -np"), "distkv run -np");
     }
 }

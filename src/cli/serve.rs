@@ -1,15 +1,19 @@
 //! `distkv serve`: runs one node of a cluster.
 
 mod assemble;
+mod follower;
+mod instance;
 mod lifecycle;
 mod state;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::{Context, anyhow};
 use clap::ArgGroup;
 
+use self::instance::{Instance, ParallelOptions};
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::join::JoinOptions;
@@ -28,6 +32,7 @@ pub(super) use lifecycle::{Interrupt, Purpose, Serving};
   distkv serve smollm2.gguf --port 8000 --fabric-listen 127.0.0.1:7946
   distkv serve --no-model --kv-memory 64GiB --port 8001 --join 127.0.0.1:7946
   mpirun -np 3 distkv serve DIR      # rank 0 on the fabric port, the others join it
+  distkv serve DIR -tp 2 -pp 2       # one instance of four ranks on this host
 
 Traffic between nodes is encrypted with the cluster key. Without --cluster-key-file, anyone who
 knows the cluster name can join.")]
@@ -83,6 +88,8 @@ pub struct Args {
     #[arg(long, env = "DISTKV_DRAIN_SECONDS", default_value_t = 25, help_heading = "Requests")]
     drain_seconds: u32,
     #[command(flatten)]
+    pub(super) parallel: ParallelOptions,
+    #[command(flatten)]
     pub(super) engine: EngineOptions,
     #[command(flatten)]
     fabric: FabricOptions,
@@ -104,13 +111,21 @@ fn fraction(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|v| (0.0..=1.0).contains(v)).ok_or_else(|| format!("`{text}` is not a number from 0 to 1"))
 }
 
-/// Serves until SIGTERM or SIGINT. Returns an error if the device is lost.
-pub fn run(args: Args) -> anyhow::Result<()> {
+/// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost.
+pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     let runtime = runtime(2).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args, &runtime, rank()?.as_ref(), Purpose::Server)?;
+    let (mut rank, mut instance, mut _children) = (rank()?, None, None);
+    if args.parallel.has_several_ranks() {
+        let (formed, children) = Instance::form(&args, rank)?;
+        if !formed.group.is_leader() {
+            return follower::run(args, &runtime, formed);
+        }
+        (rank, instance, _children) = (Some(formed.rank.clone()), Some(formed), Some(children));
+    }
+    let mut serving = Serving::start(&args, &runtime, (rank.as_ref(), instance), Purpose::Server)?;
     let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
     status_line(format_args!("draining"));
-    serving.stop(&runtime, async {})
+    serving.stop(&runtime, async {}).map(|()| ExitCode::SUCCESS)
 }
 
 pub(super) fn runtime(threads: usize) -> tokio::runtime::Builder {

@@ -96,6 +96,8 @@ fn render(cluster: &Value) -> String {
         ],
         instances.iter().map(|instance| instance_row(cluster, instance)),
     );
+    out += &layouts(instances);
+    out += &ranks(list("ranks"));
     out += &host_tiers(instances);
     out += &cache(&cluster["cache"]);
     let loans = list("loans");
@@ -173,6 +175,33 @@ fn render(cluster: &Value) -> String {
         out += "\n";
     }
     out
+}
+
+/// Table of the instances that have several ranks; empty if there are none.
+fn layouts(instances: &[Value]) -> String {
+    let columns = ["id", "tensor_parallel_size", "pipeline_parallel_size"];
+    let is_parallel = |instance: &&Value| columns[1..].iter().any(|size| instance[size].as_u64() > Some(1));
+    let row = |instance: &Value| columns.map(|name| text(&instance[name])).to_vec();
+    let rows: Vec<_> = instances.iter().filter(is_parallel).map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    format!("\n{}", table(&["INSTANCE", "TENSOR SIZE", "PIPELINE SIZE"], rows.into_iter()))
+}
+
+/// Table of the queried instance's ranks; empty unless it has several.
+fn ranks(ranks: &[Value]) -> String {
+    if ranks.is_empty() {
+        return String::new();
+    }
+    let row = |rank: &Value| {
+        let layers = format!("{}-{}", text(&rank["first_layer"]), text(&rank["last_layer"]));
+        let weights = rank["weight_bytes"].as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string());
+        let cells = ["rank", "host", "pid", "stage", "tensor_rank"].map(|name| text(&rank[name]));
+        cells.into_iter().chain([layers, weights]).collect()
+    };
+    let header = ["RANK OF THIS INSTANCE", "HOST", "PID", "STAGE", "TENSOR RANK", "LAYERS", "WEIGHTS"];
+    format!("\n{}", table(&header, ranks.iter().map(row)))
 }
 
 /// Table of the host memory behind GPUs, in rBlocks; empty if no instance has any.

@@ -33,26 +33,11 @@ pub struct VllmOptions {
     /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
     #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
     dtype: Dtype,
-    /// Must be 1: there is no tensor parallelism. Run one node per GPU; the nodes share their KV cache memory.
-    #[arg(long, env = "DISTKV_TENSOR_PARALLEL_SIZE", value_parser = one_gpu, default_value_t = 1)]
-    #[arg(help_heading = "Computing")]
-    tensor_parallel_size: u32,
 }
 
 fn fraction(text: &str) -> Result<f64, String> {
     let fraction = text.parse().ok().filter(|fraction| *fraction > 0.0 && *fraction <= 1.0);
     fraction.ok_or_else(|| format!("`{text}` is not a fraction above 0 and up to 1, such as 0.9"))
-}
-
-fn one_gpu(text: &str) -> Result<u32, String> {
-    match text.parse() {
-        Ok(1) => Ok(1),
-        Ok(gpus @ 2u32..) => Err(format!(
-            "tensor parallelism is not supported; start one node per GPU to pool their KV cache memory: \
-             mpirun -np {gpus} distkv serve MODEL --device cuda"
-        )),
-        _ => Err("must be 1".into()),
-    }
 }
 
 impl VllmOptions {
@@ -125,14 +110,6 @@ mod tests {
 
     fn parse(args: &[&str]) -> Result<Cli, String> {
         Cli::try_parse_from([&["distkv"], args].concat()).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn tensor_parallelism_is_rejected_with_advice() {
-        assert!(parse(&["--tensor-parallel-size", "1"]).is_ok());
-        let error = parse(&["--tensor-parallel-size", "4"]).err().unwrap();
-        assert!(error.contains("mpirun -np 4 distkv serve MODEL --device cuda"), "{error}");
-        assert!(parse(&["--tensor-parallel-size", "0"]).is_err());
     }
 
     #[test]

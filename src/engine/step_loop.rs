@@ -1,12 +1,15 @@
 //! The step loop: one thread that owns the device, the batch and the lanes to creditors. Each iteration handles
 //! commands, computes one step, and delivers tokens.
 
+mod ranks;
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use self::ranks::Ranks;
 use super::command::{Command, ControlPlane};
 use super::handle::{EngineHandle, Request};
 use super::host_loads::HostLoads;
@@ -26,6 +29,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::tiers::{Load, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
 use crate::model::transformer::Transformer;
+use crate::parallel::Leader;
 use crate::schedule::batch::BatchItem;
 use crate::schedule::interface::{Action, SchedulerConfig};
 use crate::schedule::locate::Locator;
@@ -84,6 +88,8 @@ pub struct Engine<D: Device> {
     /// Finished sequences whose rBlocks a step in flight may still write to.
     detached: Vec<Sequence>,
     tap: Option<LogitTap>,
+    /// The instance's other ranks, if it has any.
+    ranks: Option<Ranks>,
     stopped: bool,
 }
 
@@ -120,6 +126,8 @@ pub struct Parts<D: Device> {
     pub exchange: Arc<ExchangeStats>,
     pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
+    /// Set if `model` is the first share of an instance with several ranks.
+    pub leader: Option<Leader>,
 }
 
 impl<D: Device + 'static> Engine<D>
@@ -135,7 +143,7 @@ where
         (commands, inbox): (SyncSender<Command>, Receiver<Command>),
     ) -> Result<Running, DeviceError> {
         let (pool, draining, lost) = (parts.tiers.main.clone(), Arc::new(AtomicBool::new(false)), Lost::default());
-        let local_groups = parts.model.groups().local(pool.shape());
+        let local_groups = parts.leader.as_ref().map_or(parts.model.groups().local(pool.shape()), |it| it.local_groups);
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
             stats: Mutex::default(),
@@ -149,7 +157,10 @@ where
             lost: lost.clone(),
         });
         let host_loads = parts.tiers.host.clone().map(|host| HostLoads::new(pool.clone(), host)).transpose();
-        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
+        let mut scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
+        if let Some(leader) = &parts.leader {
+            scheduler = scheduler.stages(leader.stages()).local_only();
+        }
         let engine = Self {
             logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
             layer_map: LayerMap::new(parts.model.groups().pooled(), pool.shape()),
@@ -179,6 +190,7 @@ where
             device_ns: (0, 0),
             detached: Vec::new(),
             tap: parts.tap,
+            ranks: parts.leader.map(Ranks::new),
             stopped: false,
         };
         let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run());
@@ -198,7 +210,7 @@ where
             if let Some((requests, queue)) = self.iteration.report(self.start.elapsed()) {
                 self.control.report(requests, queue);
             }
-            let advanced = self.advance();
+            let advanced = if self.ranks.is_some() { self.advance_ranks() } else { self.advance() };
             self.publish();
             if !advanced && !self.stopped {
                 self.idle();
@@ -246,6 +258,7 @@ where
                 self.iteration.creditor_lost(&mut self.debtor, creditor);
             }
             Command::LoansLost { loans } => self.iteration.loans_lost(loans),
+            Command::Slack(_) if self.ranks.is_some() => {}
             Command::Slack(slack) => {
                 self.shared.reach.store(self.pool.blocks() as usize + slack.cap, Ordering::Relaxed);
                 self.iteration.scheduler.set_lendable(slack);

@@ -12,8 +12,7 @@ use crate::device::tensor::{RawTensor, Scales};
 use crate::device::{AttentionShape, DeltaShape, LatentShape, QueryScaling, Rope};
 use crate::model::config::{AttentionKind, Extras, Family, KvScales, Mixer, Mixture, ModelConfig, TokenInputs};
 use crate::model::params::possible_params;
-use crate::model::share::Cut;
-use crate::model::weights::{Param, RepackInput, WeightSource};
+use crate::model::weights::{RepackInput, WeightSource};
 
 /// Bytes of weights that one thread reads at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -45,46 +44,56 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
 /// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
 /// was crafted to collide.
 pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
-    hash_params(weights, possible_params(config).enumerate().map(|(position, param)| (position, param, None)))
+    let hash = WeightHash::new(config, weights);
+    hash.finish(&hash.checksums(0, 1)?)
 }
 
-/// Hashes parameters or parts of them, each with its position in [`possible_params`].
-pub(super) fn hash_params(
-    weights: &dyn WeightSource,
-    params: impl Iterator<Item = (usize, Param, Option<Cut>)>,
-) -> Result<[u8; 32], String> {
-    let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
-    let mut ranges = Ranges::default();
-    for (position, param, cut) in params {
-        let Some(tensor @ RawTensor { dtype, rows, cols, scales, .. }) = weights.get(param) else { continue };
-        let inputs = weights.repack_inputs(param);
-        [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
-        dtype.to_string().feed(&mut hasher);
-        scales.feed(&mut hasher);
-        for part in cut.iter().flat_map(|cut| cut.ranges(&tensor)) {
-            part.feed(&mut hasher);
-        }
-        if inputs.is_empty() {
-            let parts = match cut {
-                Some(Cut::Rows(rows)) => rows.into_iter().map(|rows| tensor.row_range(rows)).collect(),
-                _ => vec![tensor],
-            };
-            for RawTensor { bytes, stored, .. } in parts {
+/// [`hash_weights`] in two phases, so that the ranks of an instance can each read a part of the bytes.
+pub struct WeightHash<'a> {
+    hasher: blake3::Hasher,
+    ranges: Ranges<'a>,
+}
+
+impl<'a> WeightHash<'a> {
+    pub fn new(config: &ModelConfig, weights: &'a dyn WeightSource) -> Self {
+        let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
+        let mut ranges = Ranges::default();
+        for (position, param) in possible_params(config).enumerate() {
+            let Some(RawTensor { dtype, rows, cols, scales, bytes, stored }) = weights.get(param) else { continue };
+            let inputs = weights.repack_inputs(param);
+            [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
+            dtype.to_string().feed(&mut hasher);
+            scales.feed(&mut hasher);
+            if inputs.is_empty() {
                 ranges.push(stored.map_or(Bytes::Memory(bytes), Bytes::File), bytes.len());
             }
+            for RepackInput { stored, len, encoding } in inputs {
+                encoding.feed(&mut hasher);
+                ranges.push(Bytes::File(stored), len);
+            }
         }
-        for RepackInput { stored, len, encoding } in inputs {
-            encoding.feed(&mut hasher);
-            ranges.push(Bytes::File(stored), len);
+        Self { hasher, ranges }
+    }
+
+    /// Reads one of `parts` consecutive parts, and returns the checksums of each of its pieces.
+    pub fn checksums(&self, part: usize, parts: usize) -> Result<Vec<Vec<u8>>, String> {
+        let (pieces, start) = (&self.ranges.pieces, |part| self.ranges.pieces.len() * part / parts);
+        pieces[start(part)..start(part + 1)].par_iter().map_init(Vec::new, checksums).collect()
+    }
+
+    /// `checksums` are those of all parts, in order.
+    pub fn finish(&self, checksums: &[Vec<u8>]) -> Result<[u8; 32], String> {
+        if checksums.len() != self.ranges.pieces.len() {
+            return Err("the ranks have weights of different sizes".into());
         }
+        let digest = |pieces: &std::ops::Range<usize>| blake3::hash(&checksums[pieces.clone()].concat());
+        let (digests, mut hasher): (Vec<_>, _) =
+            (self.ranges.distinct.iter().map(digest).collect(), self.hasher.clone());
+        for range in &self.ranges.order {
+            hasher.update(digests[*range].as_bytes());
+        }
+        Ok(*hasher.finalize().as_bytes())
     }
-    let checksums = ranges.pieces.par_iter().map_init(Vec::new, checksums).collect::<Result<Vec<_>, _>>()?;
-    let digest = |pieces: &std::ops::Range<usize>| blake3::hash(&checksums[pieces.clone()].concat());
-    let digests: Vec<_> = ranges.distinct.iter().map(digest).collect();
-    for range in ranges.order {
-        hasher.update(digests[range].as_bytes());
-    }
-    Ok(*hasher.finalize().as_bytes())
 }
 
 #[derive(Clone, Copy)]
@@ -297,6 +306,7 @@ mod tests {
     use crate::model::load;
     use crate::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
     use crate::model::weights::LayerParam;
+    use crate::model::weights::Param;
 
     fn config() -> ModelConfig {
         ModelConfig {

@@ -229,6 +229,7 @@ impl Assembly {
             threads: threads.handles,
             describe,
             pages: None,
+            ranks: Vec::new(),
             model,
             peer_key: *peer_key.finalize().as_bytes(),
         })

@@ -165,8 +165,6 @@ impl EngineDevice for CpuDevice {
             max_rows: model.schedule.max_rows,
             isa: None,
         };
-        // Check the pool size now, to fail before the weights are loaded.
-        blocks(&model.kv_shape(), model.kv_bytes.unwrap_or(0))?;
         Ok(Self::new(options)?)
     }
 

@@ -14,6 +14,10 @@ pub fn raise_file_limit() {
     }
 }
 
+pub fn name() -> String {
+    fs::read_to_string("/proc/sys/kernel/hostname").map_or("unknown".into(), |name| name.trim().into())
+}
+
 /// The local address that the kernel would use to reach `target`. Sends no packets.
 pub fn address_towards(target: SocketAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

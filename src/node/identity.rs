@@ -4,10 +4,12 @@ use std::time::Instant;
 
 use super::device::DeviceName;
 use super::start::ModelParts;
+use crate::control::row::Profile;
 use crate::device::DeviceError;
 use crate::device::cpu::Math;
 use crate::kv::rblock::KvDtype;
 use crate::model::fingerprint::{hash_config, hash_weights};
+use crate::model::share::Layout;
 
 /// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
 pub(super) fn host_id() -> u64 {
@@ -24,6 +26,20 @@ pub(super) fn machine_tag() -> Option<String> {
     Some(format!("machine://{:016x}", u64::from_le_bytes(derive("distkv machine id v1", boot.trim()))))
 }
 
+/// A pseudo-address that an instance with several ranks advertises among those of its lanes. Unlike a field of the
+/// ledger row, it does not keep earlier releases out of the cluster.
+pub(super) fn layout_tag(layout: Layout) -> String {
+    format!("layout://{}x{}", layout.tensor, layout.pipeline)
+}
+
+pub(super) fn layout_of(profile: &Profile) -> Layout {
+    let parse = |address: &String| {
+        let (tensor, pipeline) = address.strip_prefix("layout://")?.split_once('x')?;
+        Some(Layout { tensor: tensor.parse::<u16>().ok()?.into(), pipeline: pipeline.parse::<u16>().ok()?.into() })
+    };
+    profile.creditor.iter().find_map(parse).unwrap_or(Layout::SINGLE)
+}
+
 /// Derives `N` bytes from the cluster name, with `purpose` as the key derivation context.
 pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     let mut bytes = [0; N];
@@ -37,9 +53,14 @@ pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
     let started = Instant::now();
     let weights = hash_weights(&model.config, model.weights.as_ref()).map_err(DeviceError::System)?;
     tracing::debug!(bytes = model.weights.total_bytes(), elapsed = ?started.elapsed(), "hashed the weights");
+    Ok(fingerprint_with(model, weights))
+}
+
+/// The [`fingerprint`] of a model whose weights have this hash.
+pub(super) fn fingerprint_with(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
     // Releases may round differently, so another release's KV would break the promise of bitwise equal output.
     let invariant_release = model.batch_invariant.then_some(env!("CARGO_PKG_VERSION"));
-    Ok(combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release))
+    combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)
 }
 
 fn combine(

@@ -9,6 +9,7 @@ use distkv_fabric::{Pages, Waker};
 
 use super::cache::Cache;
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
+use super::parallel::RankInfo;
 use crate::attention::creditor::CreditorStats;
 use crate::attention::exchange::ExchangeStats;
 use crate::control::directory::Directory;
@@ -40,6 +41,7 @@ pub struct Node {
     pub(super) pages: Option<Pages>,
     pub(super) model: Option<[u8; 32]>,
     pub(super) peer_key: [u8; KEY_BYTES],
+    pub(super) ranks: Vec<RankInfo>,
 }
 
 impl Node {
@@ -140,6 +142,11 @@ impl Node {
     /// Human-readable description of the device.
     pub fn describe(&self) -> &str {
         &self.describe
+    }
+
+    /// The instance's ranks, stage by stage; empty unless it has several.
+    pub fn ranks(&self) -> &[RankInfo] {
+        &self.ranks
     }
 
     /// Returns a function, callable from any thread, that joins a further seed address.

@@ -14,7 +14,7 @@ use super::Node;
 use super::assembly::{Assembly, HostTierParts};
 use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
-use super::identity::{derive, fingerprint};
+use super::identity::{derive, fingerprint, layout_tag};
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::attention::debtor::{Debtor, DebtorConfig};
@@ -31,12 +31,15 @@ use crate::device::cuda::{CudaDevice, LendingOptions};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
 use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
+use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{Load, Tiers};
 use crate::model::config::ModelConfig;
+use crate::model::share::LayoutError;
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
+use crate::parallel::{Ending, Leader};
 use crate::prefix::cost::{ClusterLocator, Sizes};
 use crate::schedule::interface::{SchedulerConfig, SplitSteps};
 use crate::self_test;
@@ -212,6 +215,13 @@ pub enum NodeError {
     SelfTest(DeviceError),
     #[error("cannot load the model: {0}")]
     Model(#[from] LoadError),
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    #[error("{cause}; {advice}")]
+    TooLarge { cause: String, advice: String },
+    /// Another rank of the instance has failed.
+    #[error(transparent)]
+    Ranks(#[from] Ending),
     /// The control plane could not bind a port.
     #[error(
         "cannot listen on {address}{}: {cause}; the port must be free for both TCP and UDP (--fabric-listen)",
@@ -251,14 +261,26 @@ impl ModelParts {
         self.config.kv_shape(self.block_tokens, self.kv_dtype)
     }
 
+    /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
+    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
+        let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
+        if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
+            let (bytes, row) = (shape.layer_bytes(), delta.value_dim * size_of::<f32>());
+            let problem = format!(
+                "a layer of an rBlock has {bytes} bytes, not a multiple of the recurrent state's rows of {row}; change --block-tokens"
+            );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
+        match self.device {
+            DeviceName::Cpu => blocks(&shape, bytes.unwrap_or(0)).map(drop),
+            DeviceName::Cuda(_) => Ok(()),
+        }
+    }
+
     /// `kv_bytes`, raised if necessary to hold one sliding window or recurrent state, which cannot be borrowed.
-    fn pool_bytes(&self) -> Option<usize> {
-        let (given, shape) = (self.kv_bytes?, self.kv_shape());
-        let local = self
-            .config
-            .layer_groups()
-            .local(&shape)
-            .min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
+    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
+        let given = self.kv_bytes?;
+        let local = groups.min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
         let minimum = (local + MIN_BLOCKS) * shape.block_bytes();
         if local == 0 || given >= minimum {
             return Some(given);
@@ -266,6 +288,15 @@ impl ModelParts {
         tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window or recurrent state");
         Some(minimum)
     }
+}
+
+/// A model or the first share of one, ready for steps.
+pub(super) struct Loaded<D: EngineDevice> {
+    pub device: D,
+    pub transformer: Transformer<D>,
+    pub pool: Arc<KvPool>,
+    pub fingerprint: [u8; 32],
+    pub leader: Option<Leader>,
 }
 
 impl Node {
@@ -282,15 +313,8 @@ impl Node {
     /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
-        if let Some(delta) = model.config.delta_shape().filter(|delta| !delta.fits(&shape)) {
-            let (bytes, row) = (shape.layer_bytes(), delta.value_dim * size_of::<f32>());
-            let problem = format!(
-                "a layer of an rBlock has {bytes} bytes, not a multiple of the recurrent state's rows of {row}; change --block-tokens"
-            );
-            return Err(DeviceError::Unsupported(problem).into());
-        }
-        let mut sockets = Sockets::open(config, model.host_kv_bytes > 0)?;
-        let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
+        model.check_pool(&model.config, model.kv_bytes)?;
+        let sockets = Sockets::open(config, model.host_kv_bytes > 0)?;
         nvtx::open();
         let mut device = D::create(config.pin, &model)?;
         let fingerprint = fingerprint(&model)?;
@@ -301,15 +325,28 @@ impl Node {
             model.schedule.max_rows,
             model.schedule.max_logits,
             &mut model.progress,
-        )?;
+        )
+        .map_err(|error| super::parallel::with_advice(error, &model))?;
         if model.schedule.split_steps != SplitSteps::Never {
             transformer.reserve_halves(&mut device)?;
         }
-        let pool = Arc::new(device.pool(shape, model.pool_bytes(), model.spare_bytes)?);
+        let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape));
+        let pool = Arc::new(device.pool(shape, bytes, model.spare_bytes)?);
         if D::NEEDS_WARMUP {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;
             device.autotune()?;
         }
+        Self::start_engine(config, model, sockets, Loaded { device, transformer, pool, fingerprint, leader: None })
+    }
+
+    pub(super) fn start_engine<D: EngineDevice>(
+        config: &NodeConfig,
+        model: ModelParts,
+        mut sockets: Sockets,
+        Loaded { device, transformer, pool, fingerprint, leader }: Loaded<D>,
+    ) -> Result<Self, NodeError> {
+        let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
+        let shape = *pool.shape();
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
             super::gpudirect::verify(&mut sockets.creditors, &pool, &*buffers)?;
         }
@@ -319,6 +356,7 @@ impl Node {
         let spin = if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin };
         assembly.creditor_spin = spin;
         assembly.config.profile.model = Some(fingerprint);
+        assembly.config.profile.creditor.extend(leader.as_ref().map(|leader| layout_tag(leader.layout())));
         assembly.config.shape = Some(shape);
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
@@ -357,7 +395,7 @@ impl Node {
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
-        let sizes = Sizes::of(&shape, &model.config.layer_attention(0).heads);
+        let sizes = Sizes::of(&shape, &transformer.config().layer_attention(0).heads);
         let parts = Parts {
             device,
             model: transformer,
@@ -369,6 +407,7 @@ impl Node {
             exchange: exchange.clone(),
             control: Box::new(assembly.link.clone()),
             tap: model.tap,
+            leader,
         };
         let running = Engine::start(engine_config, parts, inbox)?;
         Ok(Self { pages, host_pool, ..assembly.finish(config, Some(running), cache, holders, exchange, describe)? })

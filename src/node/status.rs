@@ -1,13 +1,17 @@
 //! A node's view of the cluster, as the JSON of `/cluster` and as control plane metrics for `/metrics`.
 
+use std::collections::HashMap;
 use std::fmt;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::{Value, json};
 
+use super::identity::layout_of;
+use super::parallel::RankInfo;
 use super::{ClusterView, Node};
 use crate::attention::exchange::Stage;
 use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
@@ -19,10 +23,11 @@ impl Node {
     /// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
     pub fn cluster_json(&self, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
         let (view, stats, me) = (self.view().clone(), self.stats_source(), self.instance().to_string());
-        let exchange = self.exchange().clone();
+        let (exchange, ranks) = (self.exchange().clone(), json!(self.ranks()));
         move || {
             let (stats, control) = (stats(), view.control());
             let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
+            cluster["ranks"] = ranks.clone();
             cluster["paths"] = paths_json(&exchange.paths, &me);
             let stages = exchange.histograms();
             let stages = stages.iter().filter(|(_, h)| !h.is_empty());
@@ -78,12 +83,16 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
 /// This node's copy of the ledger, as JSON.
 fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
     let ledger = view.ledger();
+    let layouts: HashMap<_, _> =
+        view.read(|_, ledger| ledger.rows().map(|row| (row.instance.to_string(), layout_of(&row.profile))).collect());
     let instances = ledger.instances.iter().map(|i| {
-        let row = i.row.as_ref();
+        let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));
         let mut entry = json!({
             "id": i.id,
             "rank": row.map(|r| r.rank),
             "role": row.map(|r| r.role),
+            "tensor_parallel_size": layout.map(|layout| layout.tensor),
+            "pipeline_parallel_size": layout.map(|layout| layout.pipeline),
             "model": match row.map(|r| r.role) {
                 Some(Role::Engine) if i.me => json!(model),
                 Some(Role::Engine) => {
@@ -159,6 +168,25 @@ impl Collector for ControlMetrics {
         ] {
             let counter = ConstCounter::new(value);
             counter.encode(encoder.encode_descriptor(name, help, None, counter.metric_type())?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Prometheus collector with one series for each rank of the instance.
+#[derive(Debug)]
+pub struct RankMetrics(pub Vec<RankInfo>);
+
+impl Collector for RankMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let (name, help) = ("rank_weight_bytes", "Weights of each rank of a tensor- or pipeline-parallel instance");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for RankInfo { rank, host, stage, tensor_rank, weight_bytes, .. } in &self.0 {
+            // The encoder does not escape label values.
+            let host = host.replace(|c: char| !c.is_ascii_alphanumeric() && !".-_".contains(c), "_");
+            let [rank, stage, tensor_rank] = [*rank as usize, *stage, *tensor_rank].map(|number| number.to_string());
+            let labels = [("rank", rank), ("host", host), ("stage", stage), ("tensor_rank", tensor_rank)];
+            ConstGauge::new(*weight_bytes).encode(family.encode_family(&labels)?)?;
         }
         Ok(())
     }

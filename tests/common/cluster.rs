@@ -206,7 +206,10 @@ impl Setup {
         let lenders = self.tokens[1..].iter().map(lender).collect::<Result<Vec<Node>, _>>()?;
         let join = lenders.iter().map(|l| l.control_address().to_string()).collect();
         let tap = self.taps.then(|| -> LogitTap {
-            Box::new(move |_, position, row| { reached.store(true, Ordering::Release); seen.lock().unwrap().push((position, row.to_vec())); })
+            Box::new(move |_, position, row| {
+                reached.store(true, Ordering::Release);
+                seen.lock().unwrap().push((position, row.to_vec()));
+            })
         });
         let local_groups = files.config.layer_groups().local(&files.config.kv_shape(16, self.kv_dtype));
         let local_tokens = local_groups.min_blocks(usize::MAX, 16) * 16;

@@ -1,7 +1,7 @@
 //! Request forwarding and failover, tested against scripted peers and against real processes that are killed, stopped
 //! and drained.
 
-mod cluster;
+pub mod cluster;
 mod crashes;
 mod failover;
 mod peers;

@@ -55,7 +55,7 @@ fn run(
     // Without a limit, each request in flight could tokenize on a thread of its own.
     let runtime = serve::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, rank, Purpose::Batch)?;
+    let mut serving = Serving::start(&args.node, &runtime, (rank, None), Purpose::Batch)?;
     let (state, ready, view) = (serving.state.clone(), serving.ready.clone(), serving.node.view().clone());
 
     let mut started = None;

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so rank 0 determines the job's exit code.
 pub fn follow(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
     let runtime = serve::runtime(2).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, Some(rank), Purpose::Batch)?;
+    let mut serving = Serving::start(&args.node, &runtime, (Some(rank), None), Purpose::Batch)?;
     // Rank 0 may see all ranks before this one does, and would then skip it for a while.
     serving.ready.store(true, Ordering::Release);
     let view = serving.node.view().clone();

@@ -10,7 +10,6 @@ mod coordinator;
 mod findings;
 mod plan;
 mod protocol;
-mod rendezvous;
 mod report;
 mod transfer;
 
@@ -26,6 +25,7 @@ use self::coordinator::Coordinator;
 use self::report::Report;
 use crate::args::options::FabricOptions;
 use crate::cli::join::JoinOptions;
+use crate::cli::rendezvous;
 use crate::log::status_line;
 use crate::node::device::DeviceName;
 use crate::node::transports::{self, FabricChoice, Ports};
@@ -108,8 +108,7 @@ pub(super) fn run(args: &super::Args) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    // The first port of a range is left to the node that the other ranks look for.
-    let ports = config.ports.map(|Ports(first, last)| Ports(first.saturating_add(1).min(last), last));
+    let ports = rendezvous::other_ports(&config);
     let listener = transports::bind(Kind::Tcp, config.fabric_listen.ip(), ports, &config.security().into())?;
     let address = listener.address();
     let mut coordinator = Coordinator::new(listener, rank.size, timeout);

@@ -11,7 +11,9 @@ use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
 use crate::node::host::{self, Launcher};
+use crate::node::parallel::RankParts;
 use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
+use crate::parallel::Group;
 use crate::schedule::interface::SharePrompts;
 use crate::{log::status_line, model::load::ModelFiles, server::LoadProgress};
 
@@ -27,18 +29,15 @@ pub struct Assembled {
     pub node: Node,
     pub files: Option<ModelFiles>,
     pub launcher: Option<Launcher>,
-    /// Number of other members that must be up before the node is ready.
-    pub min_members: usize,
 }
 
 /// Loads the model and starts the node's threads, without joining the cluster. `http` is the server's bound address and
 /// `url` its printed form.
 pub fn start(
     args: &Args,
-    rank: Option<&Rank>,
+    (rank, group): (Option<&Rank>, Option<Group>),
     bootstrap: &Bootstrap,
     (http, url): (Option<SocketAddr>, &str),
-    spare_bytes: usize,
     loading: Arc<LoadProgress>,
 ) -> Result<Assembled> {
     let mut config = node_config(args, rank, bootstrap, http)?;
@@ -46,31 +45,34 @@ pub fn start(
     let launcher = rank.and_then(|_| Launcher::find());
 
     let files = args.model.path().map(|_| args.model.open()).transpose()?;
-    let kv_bytes = kv_bytes(args, files.as_ref(), rank)?;
-    let local = rank.map_or(1, |rank| rank.local_size as usize);
-    let threads = args.engine.threads.unwrap_or_else(|| host::cores(launcher.as_ref(), local));
     let node = match &files {
         Some(files) => {
-            args.vllm.check(files, &args.engine)?;
-            let parts = args.engine.model_parts(files, kv_bytes, threads)?;
+            let parts = model_parts(args, rank, files)?;
             loading.set_total(files.weights.total_bytes());
             let mut show = parts.progress;
             let progress = Box::new(move |bytes| {
                 loading.set_loaded(bytes);
                 show(bytes);
             });
-            config.host_tier = host_tier_config(args, threads);
-            let host_kv_bytes = host_kv_bytes(args, rank);
-            Node::engine(&config, ModelParts { spare_bytes, host_kv_bytes, progress, ..parts })?
+            config.host_tier = host_tier_config(args, parts.threads);
+            let parts = ModelParts { progress, ..parts };
+            match group {
+                Some(group) => Node::leader(&config, parts, RankParts { group, kv_tokens: args.kv_tokens })?,
+                None => Node::engine(&config, parts)?,
+            }
         }
-        None => Node::lender(&config, kv_bytes.unwrap_or(0))?,
+        None => Node::lender(&config, kv_bytes(args, None, rank)?.unwrap_or(0))?,
     };
-    let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
-    let min_members = match rank {
-        Some(rank) if rank.size > 1 => args.min_members.unwrap_or(0).max(rank.size as usize - 1),
-        _ => args.min_members.unwrap_or(joins.into()),
-    };
-    Ok(Assembled { node, files, launcher, min_members })
+    Ok(Assembled { node, files, launcher })
+}
+
+pub fn model_parts(args: &Args, rank: Option<&Rank>, files: &ModelFiles) -> Result<ModelParts> {
+    let (kv_bytes, local) = (kv_bytes(args, Some(files), rank)?, rank.map_or(1, |rank| rank.local_size as usize));
+    let threads =
+        args.engine.threads.unwrap_or_else(|| host::cores(rank.and_then(|_| Launcher::find()).as_ref(), local));
+    args.vllm.check(files, &args.engine)?;
+    let (spare_bytes, host_kv_bytes) = (args.vllm.spare(args.engine.device)?, host_kv_bytes(args, rank));
+    Ok(ModelParts { spare_bytes, host_kv_bytes, ..args.engine.model_parts(files, kv_bytes, threads)? })
 }
 
 fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {
@@ -99,7 +101,7 @@ fn share_of_free_memory(rank: Option<&Rank>) -> Option<usize> {
     Some(host::free_memory()? / FREE_MEMORY_DIVISOR / rank.map_or(1, |rank| rank.local_size.max(1) as usize))
 }
 
-fn node_config(
+pub fn node_config(
     args: &Args,
     rank: Option<&Rank>,
     bootstrap: &Bootstrap,

@@ -10,14 +10,20 @@ use tokio::signal::unix::SignalKind;
 
 use super::Args;
 use super::assemble::{self, Assembled};
+use super::instance::Instance;
 use super::state::state;
 use crate::args::options::Bytes;
 use crate::cli::http::{self, HttpAddress};
 use crate::cli::join::{Bootstrap, Endpoint};
 use crate::cli::signals::Signals;
 use crate::log::status_line;
+use crate::node::parallel::RankInfo;
 use crate::node::{Node, device::DeviceName, host, rank::Rank};
+use crate::parallel::Watch;
 use crate::server::{LoadProgress, Server, ServerState};
+
+/// How long a leader that is loading has to notice by itself that its instance has ended.
+const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
 
 /// What a node is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,20 +48,33 @@ pub struct Serving {
     pub ready: Arc<AtomicBool>,
     server: Server,
     signals: Signals,
+    /// The instance's other ranks, if it has any.
+    ranks: Option<Watch>,
     bootstrap: Option<Bootstrap>,
     min_members: usize,
     drain_limit: Duration,
 }
 
 impl Serving {
-    pub fn start(args: &Args, runtime: &Runtime, rank: Option<&Rank>, purpose: Purpose) -> anyhow::Result<Self> {
+    /// With an `instance`, this process must be its leader.
+    pub fn start(
+        args: &Args,
+        runtime: &Runtime,
+        (rank, instance): (Option<&Rank>, Option<Instance>),
+        purpose: Purpose,
+    ) -> anyhow::Result<Self> {
         let on_host = args.no_model || args.engine.device == DeviceName::Cpu;
         if on_host && args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) {
             bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
         }
-        let spare_bytes = args.vllm.spare(args.engine.device)?;
+        // Fails before a model is downloaded.
+        args.vllm.spare(args.engine.device)?;
         host::raise_file_limit();
-        let bootstrap = args.join.bootstrap(rank, &args.fabric.cluster)?;
+        let (bootstrap, nodes, group) = match instance {
+            Some(Instance { bootstrap, count, group, .. }) => (bootstrap, count, Some(group)),
+            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, rank.map_or(1, |rank| rank.size as usize), None),
+        };
+        let ranks = group.as_ref().map(|group| group.watch().clone());
         let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
             .then(|| HttpAddress::Tcp(Endpoint { host: Some(bootstrap.listen.ip().to_string()), port: 0 }));
         // Bind before loading the model: a port in use fails at once, and probes see the progress.
@@ -67,8 +86,12 @@ impl Serving {
             runtime.block_on(async { Server::loading(listener, progress.clone(), args.clients.allow_origin.clone()) });
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
-        let Assembled { node, files, launcher, min_members } =
-            assemble::start(args, rank, &bootstrap, (address, &url), spare_bytes, progress)?;
+        let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_ended(ranks)));
+        let assembled = assemble::start(args, (rank, group), &bootstrap, (address, &url), progress);
+        guard.inspect(|guard| guard.abort());
+        let Assembled { node, files, launcher } = assembled?;
+        let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
+        let min_members = args.min_members.unwrap_or(joins.into()).max(nodes - 1);
         // Scripts may send a signal or a request as soon as they have read the node's description.
         let signals = runtime.block_on(async { Signals::watch(launcher) })?;
         let ready = Arc::new(AtomicBool::new(false));
@@ -79,12 +102,12 @@ impl Serving {
         }
         describe(&node, &url);
         let drain_limit = Duration::from_secs(args.drain_seconds.into());
-        Ok(Self { node, state, ready, server, signals, bootstrap: Some(bootstrap), min_members, drain_limit })
+        Ok(Self { node, state, ready, server, signals, ranks, bootstrap: Some(bootstrap), min_members, drain_limit })
     }
 
     /// Joins the cluster and serves while `work` runs. Fails if the cluster cannot be joined.
     pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> anyhow::Result<Result<T, Interrupt>> {
-        let Self { node, ready, signals, bootstrap, min_members, .. } = self;
+        let Self { node, ready, signals, ranks, bootstrap, min_members, .. } = self;
         let announce = async {
             if let Some(bootstrap) = bootstrap.take() {
                 bootstrap.wait_for_members(node.view(), node.control_address(), *min_members, node.joiner()).await?;
@@ -94,11 +117,18 @@ impl Serving {
             status_line(format_args!("ready"));
             std::future::pending().await
         };
+        let signal_at_follower = async {
+            match ranks {
+                Some(ranks) => ranks.drain_requested().await,
+                None => std::future::pending().await,
+            }
+        };
         let lost = node.lost();
         tokio::select! {
             biased;
             failed = announce => failed,
             signal = signals.first() => Ok(Err(Interrupt::Signal(signal))),
+            () = signal_at_follower => Ok(Err(Interrupt::Signal(SignalKind::terminate()))),
             // The engine has already logged the cause and failed its requests.
             _ = lost.wait() => Ok(Err(Interrupt::DeviceLost)),
             done = work => Ok(Ok(done)),
@@ -118,9 +148,23 @@ impl Serving {
     }
 }
 
+/// Ends the process if a rank fails while this one downloads or loads its share, which cannot be interrupted.
+async fn exit_if_ended(ranks: Watch) {
+    let ending = ranks.ended().await;
+    tokio::time::sleep(LOAD_ABORT_DELAY).await;
+    status_line(format_args!("exiting because {ending}"));
+    std::process::exit(1);
+}
+
 fn describe(node: &Node, url: &str) {
     let (id, fabric) = (node.instance(), node.control_address());
     status_line(format_args!("instance {id} on {}; {url} fabric {fabric}", node.describe()));
+    for RankInfo { rank, host, stage, first_layer: first, last_layer: last, weight_bytes, .. } in node.ranks() {
+        let weights = Bytes(*weight_bytes as usize);
+        status_line(format_args!(
+            "rank {rank} on {host}: stage {stage}, layers {first} to {last}, {weights} of weights"
+        ));
+    }
     if let Some(pages) = node.pages() {
         status_line(format_args!("KV memory of {id} on {pages}"));
     }

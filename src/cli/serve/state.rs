@@ -10,7 +10,7 @@ use crate::args::model::default_sampling;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
-use crate::node::{ControlMetrics, Node};
+use crate::node::{ControlMetrics, Node, RankMetrics};
 use crate::prefix::{cost::Sizes, routing::Router};
 use crate::server::{Model, ModelText, ServerState};
 
@@ -37,6 +37,9 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
         ingress.register(registry);
         registry.register_collector(Box::new(ControlMetrics(node.view().clone())));
         registry.register_collector(Box::new(cache));
+        if !node.ranks().is_empty() {
+            registry.register_collector(Box::new(RankMetrics(node.ranks().to_vec())));
+        }
     });
     Ok(Arc::new(state))
 }

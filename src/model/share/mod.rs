@@ -16,14 +16,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::config::ModelConfig;
-use super::fingerprint;
 use super::params::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
 pub use collectives::Collectives;
 pub(super) use collectives::StageRanks;
 pub(super) use cut::Cut;
 pub use layout::{Layout, LayoutError};
-pub use partition::Partition;
+pub use partition::{Partition, layouts_that_fit};
 pub(super) use slice::Slice;
 pub use stages::max_stages;
 use tensor::TensorSplit;
@@ -82,13 +81,6 @@ impl Share {
     /// Bytes of the rank's weights, counted like [`WeightSource::total_bytes`].
     pub fn weight_bytes(&self, weights: &dyn WeightSource) -> u64 {
         possible_params(&self.model).map(|param| self.param_bytes(weights, param)).sum()
-    }
-
-    /// Hashes the rank's weights. Of a matrix that is divided by columns or repacked, all bytes are read.
-    pub fn hash_weights(&self, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
-        let params = possible_params(&self.model).enumerate().filter(|(_, param)| self.holds(*param));
-        let with_cut = |(position, param)| Some((position, param, self.cut(param, &weights.get(param)?)));
-        fingerprint::hash_params(weights, params.filter_map(with_cut))
     }
 
     /// The number of matrices that the rank stores as f16, because its columns begin or end inside a quantization block.

@@ -79,6 +79,29 @@ impl Partition {
     }
 }
 
+/// For each tensor-parallel size up to `max_tensor`, the layout with the fewest stages in which no rank has more than
+/// `bytes` of weights. Ordered by the number of ranks.
+pub fn layouts_that_fit(
+    config: &ModelConfig,
+    weights: &dyn WeightSource,
+    bytes: u64,
+    max_tensor: usize,
+) -> Vec<Layout> {
+    let fits = |&layout: &Layout| {
+        let partition = Partition::new(config, weights, layout, &vec![1; layout.pipeline]);
+        let mut first_ranks = (0..layout.ranks()).step_by(layout.tensor);
+        partition.is_ok_and(|partition| first_ranks.all(|rank| partition.share(rank).weight_bytes(weights) <= bytes))
+    };
+    let fewest_stages = |tensor: usize| {
+        let least = weights.total_bytes().div_ceil(bytes.max(1)).div_ceil(tensor as u64).max(1) as usize;
+        (least..=max_stages(config)).map(|pipeline| Layout { tensor, pipeline }).find(fits)
+    };
+    let tensor_sizes = tensor_sizes(config, weights).into_iter().filter(|tensor| *tensor <= max_tensor);
+    let mut layouts: Vec<_> = tensor_sizes.filter_map(fewest_stages).collect();
+    layouts.sort_by_key(|layout| (layout.ranks(), layout.pipeline));
+    layouts
+}
+
 /// `share` has all layers.
 fn stage_weights(share: &Share, weights: &dyn WeightSource) -> StageWeights {
     let bytes = |param| share.param_bytes(weights, param);

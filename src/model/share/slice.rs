@@ -15,6 +15,9 @@ use crate::model::weights::{Param, WeightSource};
 /// Bytes of a parameter that one thread reads at a time.
 const READ_BYTES: usize = 1 << 20;
 
+/// The rows and columns that share a scale.
+type ScaleBlock = (usize, usize);
+
 /// A parameter or a part of it, in a format that devices accept.
 pub struct Slice<'a> {
     dtype: DType,
@@ -22,7 +25,7 @@ pub struct Slice<'a> {
     cols: usize,
     bytes: Cow<'a, [u8]>,
     stored: Option<Stored<'a>>,
-    scales: Option<((usize, usize), Cow<'a, [f32]>)>,
+    scales: Option<(ScaleBlock, Cow<'a, [f32]>)>,
 }
 
 impl<'a> Slice<'a> {

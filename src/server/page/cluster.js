@@ -7,7 +7,7 @@ const LISTED = 8;
 let chosen = null;
 let pointed = null;
 let sorted = { by: null, down: false };
-let cluster = { instances: [], debts: [], links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
+let cluster = { instances: [], ranks: [], debts: [], links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
 
 /** Normalizes the `/cluster` JSON, tolerating missing or malformed fields. */
 function read(json) {
@@ -41,6 +41,7 @@ function read(json) {
   return {
     self,
     instances,
+    ranks: list(json?.ranks),
     latency,
     cache: { prompts: num(json?.cache?.prompt_tokens) ?? 0, tiers: list(json?.cache?.tiers) },
     links: [...links.values()].sort((a, b) => b.rtt - a.rtt),
@@ -217,7 +218,7 @@ function drawCache({ cache }) {
 
 const hostText = (host) => (num(host?.total) ? `${count(host.cached)} of ${plural(host.total, "rBlock")} cached, ${count(host.lent)} lent` : "");
 
-function drawChosen({ instances }) {
+function drawChosen({ instances, ranks }) {
   const instance = instances.find((i) => i.id === chosen);
   $("chosen").hidden = !instance;
   if (!instance) return;
@@ -227,6 +228,8 @@ function drawChosen({ instances }) {
     ["Model", text(instance.model)],
     ["Address", text(instance.http)],
     ["State", text(instance.state)],
+    ["Ranks", layoutText(instance)],
+    ...(instance.own ? ranks.map((rank) => [`Rank ${count(rank.rank)}`, rankText(rank)]) : []),
     ["Memory", memoryText(instance)],
     ...(tiers.length > 1 ? tiers.map((t) => [`On ${text(t.tier)}`, `${count(t.free)} of ${count(t.total)} free`]) : []),
     ["Cached", num(instance.blocks_cached) ? plural(instance.blocks_cached, "rBlock") : ""],
@@ -243,6 +246,14 @@ function drawChosen({ instances }) {
       fact.lastChild.replaceChildren(h("a", { href: address, textContent: value }));
     }
   });
+}
+
+function layoutText({ tensor_parallel_size: tensor, pipeline_parallel_size: stages }) {
+  return num(tensor) * num(stages) > 1 ? `${plural(stages, "stage")} of ${plural(tensor, "rank")}` : "";
+}
+
+function rankText(rank) {
+  return `${text(rank.host)}, layers ${count(rank.first_layer)} to ${count(rank.last_layer)}`;
 }
 
 /** URL of another node's dashboard, or null if `http` is not a valid host:port. */

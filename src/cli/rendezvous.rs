@@ -1,31 +1,41 @@
-//! Tells every rank the coordinator's address. Each starts a node without memory that joins rank 0 exactly as a server
-//! would, and reads the address from rank 0's ledger row.
+//! Tells every rank of a job the address of a coordinator on rank 0. Each starts a node without memory that joins rank 0
+//! exactly as a server would, and reads the address from rank 0's ledger row.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use distkv_fabric::Address;
 
 use crate::cli::join::Bootstrap;
-use crate::node::transports::FabricChoice;
+use crate::node::transports::{FabricChoice, Ports};
 use crate::node::{Node, NodeConfig};
 
-/// On rank 0: publishes `address` until `all_joined` returns true or the time is up.
+/// The port range without its first port, which is left to the node that the other ranks look for.
+pub fn other_ports(config: &NodeConfig) -> Option<Ports> {
+    config.ports.map(|Ports(first, last)| Ports(first.saturating_add(1).min(last), last))
+}
+
+/// On rank 0: publishes `address` until `all_joined` returns true or the time is up. Returns the fabric address at which
+/// the ranks found rank 0, unless the time was up.
 pub fn announce(
     config: &NodeConfig,
     bootstrap: Bootstrap,
     address: &Address,
     timeout: Duration,
     mut all_joined: impl FnMut() -> Result<bool>,
-) -> Result<()> {
+) -> Result<Option<SocketAddr>> {
     let file = bootstrap.file.clone();
     let config = NodeConfig { http: address.0.clone(), ..config.clone() };
-    let joined = join_until(config, bootstrap, timeout, |_| all_joined().map(|all| all.then_some(())));
+    let joined = join_until(config, bootstrap, timeout, |node| {
+        let own = || node.control_address().trim_start_matches("tcp://").parse();
+        Ok(all_joined()?.then(own).transpose()?)
+    });
     if let Some((path, _)) = file {
         // It is missing if it could not be written.
         let _ = std::fs::remove_file(path);
     }
-    joined.map(drop)
+    joined
 }
 
 /// On the other ranks: waits for the address.

@@ -1,0 +1,53 @@
+//! Runs a rank other than the leader of its instance.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::runtime::Runtime;
+
+use super::instance::Instance;
+use super::{Args, assemble};
+use crate::cli::signals::Signals;
+use crate::node::host::Launcher;
+use crate::node::parallel::{self, RankParts};
+use crate::parallel::Ending;
+
+/// How long the process waits for a computation that is in progress when the instance ends.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns when the instance has ended. A signal asks the leader to drain the instance.
+pub fn run(args: Args, runtime: &Runtime, instance: Instance) -> anyhow::Result<ExitCode> {
+    let Instance { rank, group, bootstrap, is_self_launched, .. } = instance;
+    let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
+    let mut signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
+    let compute = move || {
+        let _dropped_last = sender;
+        let parts = || {
+            let config = assemble::node_config(&args, Some(&rank), &bootstrap, None)?;
+            anyhow::Ok((config, assemble::model_parts(&args, Some(&rank), &args.model.open()?)?))
+        };
+        match parts() {
+            Ok((config, mut model)) => {
+                model.progress = Box::new(drop);
+                drop(parallel::follower(&config, model, RankParts { group, kv_tokens: args.kv_tokens }));
+            }
+            Err(error) => drop((group.watch().fail(crate::cli::error_line(&error)), group)),
+        }
+    };
+    std::thread::Builder::new().name("engine".into()).spawn(compute).context("cannot start a thread")?;
+    let ending = runtime.block_on(async {
+        tokio::select! {
+            _ = signals.first() => watch.request_drain(),
+            _ = watch.ended() => {}
+        }
+        watch.ended().await
+    });
+    let _ = finished.recv_timeout(EXIT_TIMEOUT);
+    match ending {
+        Ending::Stopped => Ok(ExitCode::SUCCESS),
+        // The leader prints the reason.
+        Ending::Failed(_) if is_self_launched => Ok(ExitCode::FAILURE),
+        Ending::Failed(reason) => anyhow::bail!("exiting because {reason}"),
+    }
+}

@@ -1,0 +1,86 @@
+//! The iteration of an engine that leads several ranks. It keeps as many steps in flight as there are stages.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use super::Engine;
+use crate::device::Device;
+use crate::engine::timing::Work;
+use crate::parallel::{Ending, Leader};
+use crate::schedule::batch::BatchItem;
+use crate::schedule::sequence::Sequence;
+
+pub(super) struct Ranks {
+    leader: Leader,
+    /// Oldest first.
+    in_flight: VecDeque<Step>,
+}
+
+struct Step {
+    items: Vec<BatchItem>,
+    logit_rows: usize,
+    wants_hidden: bool,
+    work: Work,
+    /// Ended sequences whose rBlocks no later step uses.
+    detached: Vec<Sequence>,
+}
+
+impl Ranks {
+    pub fn new(leader: Leader) -> Self {
+        Self { leader, in_flight: VecDeque::new() }
+    }
+}
+
+impl<D: Device + 'static> Engine<D> {
+    /// Starts a step, or else finishes the oldest. Returns false if the engine should wait.
+    pub(super) fn advance_ranks(&mut self) -> bool {
+        let Some(mut ranks) = self.ranks.take() else { return false };
+        for seq in self.clients.take_cancelled() {
+            self.detach(seq);
+        }
+        match ranks.in_flight.back_mut() {
+            Some(newest) => newest.detached.append(&mut self.detached),
+            None => self.release_detached(),
+        }
+        let advanced = self.start_step(&mut ranks).and_then(|started| Ok(started || self.finish_step(&mut ranks)?));
+        self.ranks = Some(ranks);
+        advanced.unwrap_or_else(|ending| {
+            self.lose_device(&ending.to_string());
+            false
+        })
+    }
+
+    fn start_step(&mut self, Ranks { leader, in_flight }: &mut Ranks) -> Result<bool, Ending> {
+        leader.watch().check()?;
+        if in_flight.len() == leader.stages() || self.stopped {
+            return Ok(false);
+        }
+        self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
+        self.execute_actions();
+        let batch = &self.iteration.batch;
+        if batch.is_empty() {
+            return Ok(false);
+        }
+        let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
+        let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));
+        leader.start((&mut self.device, &mut self.model, &self.pool), &batch.input(), wants_hidden)?;
+        self.iteration.complete(&mut self.debtor);
+        let items = std::mem::take(&mut self.iteration.batch.items);
+        in_flight.push_back(Step { items, logit_rows, wants_hidden, work, detached: Vec::new() });
+        Ok(true)
+    }
+
+    fn finish_step(&mut self, Ranks { leader, in_flight }: &mut Ranks) -> Result<bool, Ending> {
+        let Some(Step { mut items, logit_rows, wants_hidden, work, detached }) = in_flight.pop_front() else {
+            return Ok(false);
+        };
+        let hidden = wants_hidden.then_some(&mut self.hidden);
+        leader.finish((&mut self.device, &mut self.model), logit_rows, &mut self.logits, hidden)?;
+        self.iteration.scheduler.discard_invalid(&mut items);
+        self.deliver(&items, None);
+        self.timing.observe(&work, &mut self.iteration.scheduler);
+        detached.into_iter().for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));
+        self.execute_actions();
+        Ok(true)
+    }
+}

@@ -1,0 +1,320 @@
+//! Divides the ranks of a job into instances. Each rank introduces itself to the job's rank 0, the [`Coordinator`], which
+//! tells it the members of its instance.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use distkv_fabric::{Address, Event, PeerId, Transport};
+use serde::{Deserialize, Serialize};
+
+use crate::model::share::Layout;
+
+/// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
+const PROTOCOL: &[u8] = concat!("distkv ranks 1 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the coordinator waits for the ranks to take their assignments.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A rank, as it introduces itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// In the job.
+    pub rank: u32,
+    pub tensor_size: usize,
+    pub pipeline_size: usize,
+    /// Equal for ranks that can share memory.
+    pub host_id: u64,
+    pub host: String,
+    pub pid: u32,
+    /// Bytes of memory that it may use.
+    pub memory: u64,
+    /// The addresses of its [`Listeners`].
+    pub links: Vec<String>,
+    pub all_reduce: Option<String>,
+}
+
+impl Member {
+    pub fn layout(&self) -> Layout {
+        Layout { tensor: self.tensor_size, pipeline: self.pipeline_size }
+    }
+
+    pub fn name(&self) -> String {
+        format!("rank {} on {}", self.rank, self.host.escape_debug())
+    }
+
+    pub(super) fn link_address(&self, transport: &str) -> Option<&str> {
+        self.links.iter().map(String::as_str).find(|address| address.split("://").next() == Some(transport))
+    }
+
+    pub(super) fn peer(&self, index: usize, address: Option<&str>) -> Peer {
+        Peer { index, name: self.name(), address: Address(address.unwrap_or_default().into()) }
+    }
+}
+
+/// Another rank of the instance.
+pub(super) struct Peer {
+    pub index: usize,
+    pub name: String,
+    address: Address,
+}
+
+/// Identifies a rank when it connects to another of its instance.
+#[derive(Clone, Copy)]
+pub(super) struct Greeting {
+    pub instance: u64,
+    pub index: usize,
+}
+
+impl Greeting {
+    /// The later rank connects to the earlier one; `None` if that is the peer's part.
+    pub fn connect(self, transport: &mut dyn Transport, peer: &Peer) -> Result<Option<PeerId>, String> {
+        let hello = [self.instance, self.index as u64].map(u64::to_le_bytes);
+        let connecting = (peer.index < self.index).then(|| transport.connect(&peer.address, hello.as_flattened()));
+        connecting.transpose().map_err(|error| format!("cannot connect to {}: {error}", peer.name))
+    }
+
+    /// The index of the rank that sent `hello`.
+    pub fn accept(self, hello: &[u8]) -> Option<usize> {
+        let index = hello.strip_prefix(&self.instance.to_le_bytes())?.try_into().ok()?;
+        usize::try_from(u64::from_le_bytes(index)).ok().filter(|index| *index > self.index)
+    }
+}
+
+/// The transports at which a rank can be reached.
+pub struct Listeners {
+    /// For steps, hidden states and logits; the preferred one first.
+    pub links: Vec<Box<dyn Transport>>,
+    /// Shared memory, with tensor parallelism.
+    pub all_reduce: Option<Box<dyn Transport>>,
+}
+
+type Chosen = (Box<dyn Transport>, Option<Box<dyn Transport>>);
+
+impl Listeners {
+    pub fn link_addresses(&self) -> Vec<String> {
+        self.links.iter().filter(|transport| transport.is_up()).map(|transport| transport.address().0).collect()
+    }
+
+    /// Keeps the first of the leader's transports that connects all `members`.
+    pub(super) fn choose(self, members: &[Member]) -> Result<Chosen, String> {
+        let reaches = |name: &str, member: &Member| {
+            member.link_address(name).is_some() && (name != "shm" || member.host_id == members[0].host_id)
+        };
+        let mut names = members[0].links.iter().filter_map(|address| address.split("://").next());
+        let name = names.find(|name| members.iter().all(|member| reaches(name, member)));
+        let links = self.links.into_iter().find(|transport| Some(transport.name()) == name);
+        Ok((links.ok_or("the ranks of the instance have no transport in common (--fabric)")?, self.all_reduce))
+    }
+}
+
+/// A rank's place in the job.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Assignment {
+    /// A random number that the ranks of one instance share.
+    pub instance: u64,
+    /// The number of instances in the job.
+    pub instances: usize,
+    /// The instance's ranks, stage by stage, and this rank's index among them.
+    pub members: Vec<Member>,
+    pub index: usize,
+    /// The fabric address of rank 0's node, which the other instances join.
+    pub seed: Option<SocketAddr>,
+}
+
+/// The divisors of `number`, as a list for a message.
+pub fn divisors(number: usize) -> String {
+    let divisors = (1..=number).filter(|divisor| number.is_multiple_of(*divisor));
+    divisors.map(|divisor| divisor.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the members of each instance. A stage takes consecutive ranks of one host, and an instance consecutive
+/// stages, so that it spans few hosts however the launcher has numbered the ranks.
+fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, String> {
+    members.sort_by_key(|member| member.rank);
+    let layout = members[0].layout();
+    if let Some(other) = members.iter().find(|member| member.layout() != layout) {
+        let (name, theirs) = (other.name(), other.layout());
+        return Err(format!("{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}"));
+    }
+    let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
+    members.sort_by_key(|member| hosts.iter().position(|host| *host == member.host_id));
+    let by_host = || members.chunk_by(|a, b| a.host_id == b.host_id);
+    if let Some(host) = by_host().find(|host| !host.len().is_multiple_of(layout.tensor)) {
+        let divides_all = |size: &usize| by_host().all(|host| host.len().is_multiple_of(*size));
+        return Err(format!(
+            "--tensor-parallel-size {} does not divide the {} ranks that share memory with {}; sizes that divide the \
+             ranks of every host: {}",
+            layout.tensor,
+            host.len(),
+            host[0].name(),
+            divisors((1..=host.len()).rfind(divides_all).unwrap_or(1)),
+        ));
+    }
+    Ok(members.chunks(layout.ranks()).map(<[_]>::to_vec).collect())
+}
+
+type Reply = Result<Assignment, String>;
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    [PROTOCOL, &serde_json::to_vec(value).expect("the value has only string keys")].concat()
+}
+
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    let json = bytes.strip_prefix(PROTOCOL).ok_or("the ranks of a job must run the same release")?;
+    serde_json::from_slice(json).map_err(|error| format!("a rank sent a malformed message: {error}"))
+}
+
+/// Rank 0's part.
+pub struct Coordinator {
+    transport: Box<dyn Transport>,
+    size: usize,
+    /// The ranks so far, with their connections.
+    members: Vec<(Member, Option<PeerId>)>,
+    failure: Option<String>,
+}
+
+impl Coordinator {
+    /// `size`, the number of ranks, must be a multiple of the ranks of an instance.
+    pub fn new(transport: Box<dyn Transport>, own: Member, size: usize) -> Self {
+        Self { transport, size, members: vec![(own, None)], failure: None }
+    }
+
+    pub fn address(&self) -> Address {
+        self.transport.address()
+    }
+
+    /// Takes in the ranks that have connected. Returns true if there is no point in waiting for more.
+    pub fn admit(&mut self) -> bool {
+        let Self { transport, size, members, failure } = self;
+        let polled = transport.poll(&mut |event| match event {
+            Event::Accepted { peer, hello } => match decode::<Member>(hello) {
+                Ok(new) if new.rank as usize >= *size || members.iter().any(|(known, _)| known.rank == new.rank) => {
+                    *failure = Some(format!("{} is not a new rank of this job of {size}", new.name()));
+                }
+                Ok(new) => members.push((new, Some(peer))),
+                Err(error) => *failure = Some(error),
+            },
+            Event::Closed { peer, reason } => {
+                for (member, id) in members.iter_mut().filter(|(_, id)| *id == Some(peer)) {
+                    *id = None;
+                    failure.get_or_insert_with(|| format!("{} is lost: {reason}", member.name()));
+                }
+            }
+            _ => {}
+        });
+        *failure = failure.take().or(polled.err().map(|error| error.to_string()));
+        failure.is_some() || members.len() == *size
+    }
+
+    /// Tells every rank its assignment, or why there is none, and returns rank 0's.
+    pub fn assign(mut self, seed: Option<SocketAddr>) -> Reply {
+        let instances = self.instances();
+        let first_id: u64 = rand::random();
+        let reply = |rank: u32| -> Reply {
+            let instances = instances.as_ref().map_err(String::clone)?;
+            let place = |(members, number): (&Vec<Member>, u64)| {
+                let (index, instance) = (members.iter().position(|m| m.rank == rank)?, first_id.wrapping_add(number));
+                Some(Assignment { instance, instances: instances.len(), members: members.clone(), index, seed })
+            };
+            Ok(instances.iter().zip(0..).find_map(place).expect("every rank is in an instance"))
+        };
+        for (member, id) in &self.members {
+            // A rank that gets no reply fails, and its instance notices.
+            let _ = id.map(|id| self.transport.send(id, &encode(&reply(member.rank))));
+        }
+        let deadline = Instant::now() + DELIVERY_TIMEOUT;
+        while self.members.iter().any(|(_, id)| id.is_some()) && Instant::now() < deadline {
+            self.transport.wait(POLL_INTERVAL).map_err(|error| error.to_string())?;
+            self.admit();
+        }
+        reply(0)
+    }
+
+    fn instances(&mut self) -> Result<Vec<Vec<Member>>, String> {
+        self.failure.take().map_or(Ok(()), Err)?;
+        let is_missing = |rank: &usize| self.members.iter().all(|(member, _)| member.rank as usize != *rank);
+        if let Some(first) = (0..self.size).find(is_missing) {
+            return Err(format!(
+                "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size, \
+                 --pipeline-parallel-size and cluster key",
+                self.members.len(),
+                self.size
+            ));
+        }
+        divide(self.members.iter().map(|(member, _)| member.clone()).collect())
+    }
+}
+
+/// The part of the other ranks: waits for the assignment from the coordinator at `address`.
+pub fn introduce(mut transport: Box<dyn Transport>, address: &Address, own: &Member, timeout: Duration) -> Reply {
+    let unreachable = |error| format!("cannot reach rank 0 at {address}: {error}");
+    let coordinator = transport.connect(address, &encode(own)).map_err(unreachable)?;
+    let (deadline, mut reply) = (Instant::now() + timeout, None);
+    while reply.is_none() && Instant::now() < deadline {
+        transport.wait(POLL_INTERVAL).map_err(unreachable)?;
+        let polled = transport.poll(&mut |event| match event {
+            Event::Message { peer, payload } if peer == coordinator => reply = Some(decode::<Reply>(payload).flatten()),
+            Event::Closed { peer, reason } if peer == coordinator && reply.is_none() => {
+                reply = Some(Err(unreachable(reason)))
+            }
+            _ => {}
+        });
+        polled.map_err(unreachable)?;
+    }
+    let assignment = reply.ok_or("rank 0 has not assigned this rank to an instance")??;
+    let Assignment { members, index, .. } = &assignment;
+    match members.get(*index) == Some(own) && members.len() == own.layout().ranks() {
+        true => Ok(assignment),
+        false => Err("rank 0 sent a malformed assignment".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One rank per entry of `hosts`.
+    fn job(hosts: &[u64], tensor_size: usize, pipeline_size: usize) -> Vec<Member> {
+        let member = |(&host_id, rank): (&u64, u32)| Member {
+            rank,
+            tensor_size,
+            pipeline_size,
+            host_id,
+            host: format!("n{host_id}"),
+            pid: 1,
+            memory: 1,
+            links: Vec::new(),
+            all_reduce: None,
+        };
+        hosts.iter().zip(0..hosts.len() as u32).map(member).rev().collect()
+    }
+
+    fn ranks(members: Vec<Member>) -> Vec<Vec<u32>> {
+        divide(members).unwrap().iter().map(|members| members.iter().map(|member| member.rank).collect()).collect()
+    }
+
+    #[test]
+    fn a_stage_stays_on_one_host_however_ranks_are_numbered() {
+        assert_eq!(ranks(job(&[9, 9, 9, 9, 4, 4, 4, 4], 2, 2)), [[0, 1, 2, 3], [4, 5, 6, 7]]);
+        assert_eq!(ranks(job(&[9, 4, 9, 4, 9, 4, 9, 4], 2, 2)), [[0, 2, 4, 6], [1, 3, 5, 7]]);
+        assert_eq!(ranks(job(&[9, 4, 9, 4], 2, 2)), [[0, 2, 1, 3]]);
+        assert_eq!(ranks(job(&[1, 2, 3], 1, 3)), [[0, 1, 2]]);
+    }
+
+    #[test]
+    fn a_size_that_does_not_divide_a_host_lists_those_that_do() {
+        let error = divide(job(&[1, 1, 1, 1, 1, 1, 2, 2], 4, 1)).unwrap_err();
+        assert!(
+            error.contains("the 6 ranks that share memory with rank 0 on n1") && error.ends_with(": 1, 2"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn ranks_with_other_sizes_or_releases_are_named() {
+        let mut members = job(&[1, 1], 2, 1);
+        members.iter_mut().filter(|member| member.rank == 1).for_each(|member| member.pipeline_size = 2);
+        assert!(divide(members).unwrap_err().starts_with("rank 1 on n1 has the tensor and pipeline sizes 2 × 2"));
+        assert!(decode::<Member>(b"distkv ranks 0\n{}").unwrap_err().contains("same release"));
+    }
+}

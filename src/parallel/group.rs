@@ -1,0 +1,146 @@
+//! A rank's connections to the rest of its instance.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::all_reduce::AllReduce;
+use super::formation::{Assignment, Greeting, Listeners, Member};
+use super::links::{Ending, Links, Watch};
+use crate::device::Device;
+use crate::model::share::{Collectives, Layout};
+
+/// The leader's index in its instance.
+pub(super) const LEADER: usize = 0;
+
+pub struct Group {
+    pub layout: Layout,
+    /// This rank's index in `members`.
+    pub index: usize,
+    /// The instance's ranks, stage by stage.
+    pub members: Vec<Member>,
+    /// The transport between stages.
+    pub transport: &'static str,
+    /// Size of the residual stream; see [`set_hidden`](Self::set_hidden).
+    hidden: usize,
+    // Dropped before `all_reduce`, so that peers learn why this rank leaves before they miss it.
+    pub(super) links: Links,
+    all_reduce: Option<AllReduce>,
+    values: Vec<f32>,
+}
+
+impl Group {
+    /// A rank that sends nothing for `silence` has failed.
+    pub fn connect(listeners: Listeners, assignment: Assignment, silence: Duration) -> Result<Self, Ending> {
+        let Assignment { instance, index, members, .. } = assignment;
+        let (layout, greeting) = (members[index].layout(), Greeting { instance, index });
+        let (for_links, for_all_reduce) = listeners.choose(&members).map_err(Ending::Failed)?;
+        let transport = for_links.name();
+        let others = || members.iter().enumerate().filter(|(other, _)| *other != index);
+        let linked =
+            others().filter(|(other, _)| index.min(*other) == LEADER || index.abs_diff(*other) == layout.tensor);
+        let peers = linked.map(|(other, member)| member.peer(other, member.link_address(transport))).collect();
+        let links =
+            Links::start(for_links, (&members[index].name(), greeting), peers, silence).map_err(Ending::Failed)?;
+        let stage = others().filter(|(other, _)| layout.stage(*other) == layout.stage(index));
+        let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
+        let all_reduce = for_all_reduce.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch.clone()));
+        let all_reduce = all_reduce.transpose()?;
+        Ok(Self { layout, index, members, transport, hidden: 0, links, all_reduce, values: Vec::new() })
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.index == LEADER
+    }
+
+    pub fn watch(&self) -> &Watch {
+        &self.links.watch
+    }
+
+    /// Must be called before the first step.
+    pub fn set_hidden(&mut self, hidden: usize) {
+        self.hidden = hidden;
+    }
+
+    /// Collects one value from every rank at the leader, and returns what it decides on all ranks.
+    pub fn agree<T, U>(&self, own: T, decide: impl FnOnce(Vec<T>) -> Result<U, String>) -> Result<U, Ending>
+    where
+        T: Serialize + DeserializeOwned,
+        U: Serialize + DeserializeOwned,
+    {
+        if !self.is_leader() {
+            self.send_json(LEADER, &own)?;
+            return self.receive_json(LEADER);
+        }
+        let others = (1..self.members.len()).map(|from| self.receive_json(from));
+        let all = std::iter::once(Ok(own)).chain(others).collect::<Result<_, _>>()?;
+        let decision = decide(all).map_err(|reason| self.watch().end(Ending::Failed(reason)))?;
+        (1..self.members.len()).try_for_each(|to| self.send_json(to, &decision)).map(|()| decision)
+    }
+
+    fn send_json(&self, to: usize, value: &impl Serialize) -> Result<(), Ending> {
+        self.links.send(to, serde_json::to_vec(value).map_err(|error| self.watch().fail(error))?);
+        Ok(())
+    }
+
+    fn receive_json<T: DeserializeOwned>(&self, from: usize) -> Result<T, Ending> {
+        serde_json::from_slice(&self.links.receive(from)?).map_err(|error| self.malformed(from, error))
+    }
+
+    pub(super) fn send_values(&self, to: usize, values: &[f32]) {
+        self.links.send(to, values.iter().flat_map(|value| value.to_le_bytes()).collect());
+    }
+
+    /// Receives exactly `count` values.
+    pub(super) fn receive_values(&self, from: usize, count: usize, to: &mut Vec<f32>) -> Result<(), Ending> {
+        let bytes = self.links.receive(from)?;
+        if bytes.len() != count * size_of::<f32>() {
+            return Err(self.malformed(from, format_args!("{} bytes instead of {count} values", bytes.len())));
+        }
+        to.clear();
+        to.extend(bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes));
+        Ok(())
+    }
+
+    pub(super) fn malformed(&self, from: usize, problem: impl std::fmt::Display) -> Ending {
+        self.watch().end(Ending::Failed(format!("{} sent a malformed message: {problem}", self.members[from].name())))
+    }
+
+    /// Runs `operation` on a buffer for `rows` rows, unless the instance has ended. Its failure ends the instance.
+    fn with_rows(&mut self, rows: usize, operation: impl FnOnce(&mut Self, &mut Vec<f32>) -> anyhow::Result<()>) {
+        if self.watch().ending().is_none() {
+            let mut values = std::mem::take(&mut self.values);
+            values.resize(rows * self.hidden, 0.0);
+            let _ = operation(self, &mut values).map_err(|error| self.watch().fail(error));
+            self.values = values;
+        }
+    }
+}
+
+/// Through host memory. After a step, [`Watch::ending`] tells whether its results are valid.
+impl<D: Device> Collectives<D> for Group {
+    fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
+        self.with_rows(rows, |group, values| {
+            let Some(all_reduce) = &mut group.all_reduce else { return Ok(()) };
+            device.download(x, rows, values)?;
+            all_reduce.sum(values)?;
+            Ok(device.upload(values, rows, x)?)
+        });
+    }
+
+    fn receive_hidden(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
+        self.with_rows(rows, |group, values| {
+            group.receive_values(group.index - group.layout.tensor, values.len(), values)?;
+            Ok(device.upload(values, rows, x)?)
+        });
+    }
+
+    fn send_hidden(&mut self, device: &mut D, x: &D::Buffer, rows: usize) {
+        self.with_rows(rows, |group, values| {
+            device.download(x, rows, values)?;
+            group.send_values(group.index + group.layout.tensor, values);
+            Ok(())
+        });
+    }
+}

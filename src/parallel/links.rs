@@ -1,0 +1,312 @@
+//! Ordered messages of any size between the ranks of an instance, and the detection of a rank's failure.
+//!
+//! A thread owns the transport, so that transfers and heartbeats go on while the rank computes. The first failure ends
+//! all links: the rank tells its peers why, and the leader, which has a link to every rank, tells the rest.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use distkv_fabric::{Error, Event, PeerId, Transport, Waker};
+
+use super::formation::{Greeting, Peer};
+
+/// Payload bytes per frame.
+const FRAME_BYTES: usize = 128 << 10;
+/// Limit on the size of a received message.
+const MAX_MESSAGE_BYTES: usize = 4 << 30;
+const MAX_REASON_BYTES: usize = 2048;
+const HEARTBEAT: Duration = Duration::from_millis(200);
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a rank may take to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the last frame may take to leave.
+const FAREWELL_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The first byte of a frame.
+mod kind {
+    pub const HEARTBEAT: u8 = 0;
+    /// A part of a message other than the last.
+    pub const PART: u8 = 1;
+    pub const LAST_PART: u8 = 2;
+    pub const FAILED: u8 = 3;
+    pub const STOPPED: u8 = 4;
+    pub const DRAIN: u8 = 5;
+}
+
+/// Why an instance's links have ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Ending {
+    #[error("the instance was stopped")]
+    Stopped,
+    #[error("{0}")]
+    Failed(String),
+}
+
+#[derive(Default)]
+struct State {
+    ending: OnceLock<Ending>,
+    drain: AtomicBool,
+}
+
+/// The state of a rank's links, for any thread.
+#[derive(Clone)]
+pub struct Watch {
+    state: Arc<State>,
+    waker: Waker,
+    /// This rank, as messages name it.
+    name: Arc<str>,
+}
+
+impl Watch {
+    pub fn ending(&self) -> Option<&Ending> {
+        self.state.ending.get()
+    }
+
+    pub fn check(&self) -> Result<(), Ending> {
+        self.ending().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Ends the instance because this rank cannot continue. Returns the first reason.
+    pub fn fail(&self, reason: impl std::fmt::Display) -> Ending {
+        self.end(Ending::Failed(format!("{} failed: {reason}", self.name)))
+    }
+
+    pub(super) fn end(&self, ending: Ending) -> Ending {
+        let first = self.state.ending.get_or_init(|| ending).clone();
+        self.waker.wake();
+        first
+    }
+
+    /// Asks the leader to finish its requests and stop the instance.
+    pub fn request_drain(&self) {
+        self.state.drain.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    pub async fn ended(&self) -> Ending {
+        loop {
+            match self.check() {
+                Ok(()) => tokio::time::sleep(WATCH_INTERVAL).await,
+                Err(ending) => return ending,
+            }
+        }
+    }
+
+    pub async fn drain_requested(&self) {
+        while !self.is_drain_requested() {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    fn is_drain_requested(&self) -> bool {
+        self.state.drain.load(Ordering::Acquire)
+    }
+}
+
+pub(super) struct Links {
+    pub watch: Watch,
+    outgoing: Sender<(usize, Vec<u8>)>,
+    /// By the peer's index in the instance.
+    incoming: Vec<(usize, Receiver<Vec<u8>>)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Links {
+    /// `name` is this rank's. A peer that sends nothing for `silence` has failed.
+    pub fn start(
+        mut transport: Box<dyn Transport>,
+        (name, greeting): (&str, Greeting),
+        peers: Vec<Peer>,
+        silence: Duration,
+    ) -> Result<Self, String> {
+        let watch = Watch { state: Arc::default(), waker: transport.waker(), name: name.into() };
+        let (mut links, mut incoming) = (Vec::new(), Vec::new());
+        for peer in peers {
+            let (messages, receiver) = channel();
+            incoming.push((peer.index, receiver));
+            let id = greeting.connect(&mut *transport, &peer)?;
+            links.push(Link { peer, id, messages, partial: Vec::new(), frames: VecDeque::new(), heard: None });
+        }
+        let (outgoing, queue) = channel();
+        let worker = Worker { transport, greeting, links, queue, watch: watch.clone(), silence };
+        let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
+        let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(Self { watch, outgoing, incoming, thread: Some(thread) })
+    }
+
+    /// Does not wait. The number of steps in flight bounds the queue.
+    pub fn send(&self, to: usize, message: Vec<u8>) {
+        // If the thread has ended, the next `receive` reports why.
+        let _ = self.outgoing.send((to, message));
+        self.watch.waker.wake();
+    }
+
+    pub fn receive(&self, from: usize) -> Result<Vec<u8>, Ending> {
+        self.watch.check()?;
+        let (_, messages) = self.incoming.iter().find(|(index, _)| *index == from).expect("the ranks have a link");
+        messages.recv().map_err(|_| self.watch.fail("the thread of its links has ended"))
+    }
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        match std::thread::panicking() {
+            true => self.watch.fail("it panicked"),
+            false => self.watch.end(Ending::Stopped),
+        };
+        // A panic of the thread has been printed already.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+struct Link {
+    peer: Peer,
+    /// `None` until the peer has connected, and after the connection has closed.
+    id: Option<PeerId>,
+    messages: Sender<Vec<u8>>,
+    partial: Vec<u8>,
+    frames: VecDeque<Vec<u8>>,
+    heard: Option<Instant>,
+}
+
+impl Link {
+    fn failed(&self, problem: impl std::fmt::Display) -> Ending {
+        Ending::Failed(format!("{} {problem}", self.peer.name))
+    }
+
+    fn on_frame(&mut self, frame: &[u8], state: &State) -> Result<(), Ending> {
+        self.heard = Some(Instant::now());
+        match frame.split_first() {
+            Some((&kind::HEARTBEAT, _)) => {}
+            Some((&kind::DRAIN, _)) => state.drain.store(true, Ordering::Release),
+            Some((&kind @ (kind::PART | kind::LAST_PART), part)) if self.partial.len() < MAX_MESSAGE_BYTES => {
+                self.partial.extend_from_slice(part);
+                if kind == kind::LAST_PART {
+                    // The receiver is gone only if this rank is ending.
+                    let _ = self.messages.send(std::mem::take(&mut self.partial));
+                }
+            }
+            Some((&kind::STOPPED, _)) => return Err(Ending::Stopped),
+            Some((&kind::FAILED, reason)) => {
+                let reason = String::from_utf8_lossy(&reason[..reason.len().min(MAX_REASON_BYTES)]);
+                return Err(Ending::Failed(reason.replace(char::is_control, " ")));
+            }
+            _ => return Err(self.failed("sent a malformed frame")),
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, transport: &mut dyn Transport) -> Result<(), Ending> {
+        while let Some((id, frame)) = self.id.zip(self.frames.front()) {
+            match transport.send(id, frame) {
+                Ok(()) => self.frames.pop_front(),
+                Err(Error::Full { .. }) => break,
+                Err(error) => return Err(self.failed(format_args!("is lost: {error}"))),
+            };
+        }
+        Ok(())
+    }
+}
+
+struct Worker {
+    transport: Box<dyn Transport>,
+    greeting: Greeting,
+    links: Vec<Link>,
+    queue: Receiver<(usize, Vec<u8>)>,
+    watch: Watch,
+    silence: Duration,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let Err(ending) = self.serve();
+        let farewell = match self.watch.end(ending) {
+            Ending::Stopped => vec![kind::STOPPED],
+            Ending::Failed(reason) => [&[kind::FAILED], reason.as_bytes()].concat(),
+        };
+        for link in &mut self.links {
+            // Dropping the sender wakes the rank's own thread.
+            (link.messages, link.frames) = (channel().0, [farewell.clone()].into());
+        }
+        // The instance has ended already, so further errors change nothing.
+        let deadline = Instant::now() + FAREWELL_TIMEOUT;
+        while Instant::now() < deadline && self.links.iter().any(|link| link.id.is_some()) {
+            self.links.iter_mut().for_each(|link| drop(link.flush(&mut *self.transport)));
+            let _ = (self.poll(), self.transport.wait(Duration::from_millis(10)));
+        }
+    }
+
+    fn serve(&mut self) -> Result<std::convert::Infallible, Ending> {
+        let (started, mut last_beat) = (Instant::now(), Instant::now());
+        loop {
+            self.watch.check()?;
+            let events = self.poll()?;
+            for (to, message) in self.queue.try_iter() {
+                let link = self.links.iter_mut().find(|link| link.peer.index == to).expect("the ranks have a link");
+                let (parts, last) = message.split_at(message.len().saturating_sub(1) / FRAME_BYTES * FRAME_BYTES);
+                link.frames.extend(parts.chunks(FRAME_BYTES).map(|part| [&[kind::PART], part].concat()));
+                link.frames.push_back([&[kind::LAST_PART], last].concat());
+            }
+            if last_beat.elapsed() >= HEARTBEAT {
+                self.beat(started, std::mem::replace(&mut last_beat, Instant::now()))?;
+            }
+            self.links.iter_mut().try_for_each(|link| link.flush(&mut *self.transport))?;
+            if events == 0 {
+                let is_blocked = self.links.iter().any(|link| !link.frames.is_empty());
+                let timeout = if is_blocked { Duration::from_micros(200) } else { HEARTBEAT };
+                self.transport.wait(timeout).map_err(|error| self.watch.fail(error))?;
+            }
+        }
+    }
+
+    /// Sends heartbeats, and checks those of the peers.
+    fn beat(&mut self, started: Instant, last_beat: Instant) -> Result<(), Ending> {
+        // If this process was suspended, the whole job probably was.
+        let was_suspended = last_beat.elapsed() > self.silence / 2 + HEARTBEAT;
+        let beat = if self.watch.is_drain_requested() { kind::DRAIN } else { kind::HEARTBEAT };
+        for link in &mut self.links {
+            match link.heard {
+                Some(_) if was_suspended => link.heard = Some(Instant::now()),
+                Some(heard) if heard.elapsed() > self.silence => {
+                    return Err(link.failed(format_args!("has been silent for {:.1?}", self.silence)));
+                }
+                None if started.elapsed() > CONNECT_TIMEOUT => return Err(link.failed("has not connected")),
+                _ => {}
+            }
+            if link.frames.is_empty() {
+                link.frames.push_back(vec![beat]);
+            }
+        }
+        Ok(())
+    }
+
+    fn poll(&mut self) -> Result<usize, Ending> {
+        let (Self { transport, links, greeting, watch, .. }, mut ending, mut strangers) = (self, None, Vec::new());
+        let events = transport.poll(&mut |event| match event {
+            Event::Accepted { peer, hello } => {
+                let index = greeting.accept(hello);
+                match links.iter_mut().find(|link| link.id.is_none() && Some(link.peer.index) == index) {
+                    Some(link) => link.id = Some(peer),
+                    None => strangers.push(peer),
+                }
+            }
+            Event::Message { peer, payload } => {
+                let link = links.iter_mut().find(|link| link.id == Some(peer));
+                ending = ending.take().or(link.and_then(|link| link.on_frame(payload, &watch.state).err()));
+            }
+            Event::Closed { peer, reason } => {
+                if let Some(link) = links.iter_mut().find(|link| link.id == Some(peer)) {
+                    link.id = None;
+                    ending.get_or_insert_with(|| link.failed(format_args!("is lost: {reason}")));
+                }
+            }
+            Event::Connected { .. } | Event::Notified { .. } => {}
+        });
+        strangers.into_iter().for_each(|peer| transport.disconnect(peer));
+        ending.map_or_else(|| events.map_err(|error| watch.fail(error)), Err)
+    }
+}

@@ -1,0 +1,20 @@
+//! The ranks of an instance that runs one model with tensor or pipeline parallelism.
+//!
+//! The first rank is the *leader*: it is the cluster's node, with the HTTP server and the only scheduler. It sends each
+//! step to its *followers*, and all ranks compute their [share](crate::model::share) of it. Every rank has a pool with
+//! the same number of rBlocks, so a block index means the same tokens on all of them. The ranks of the last stage send
+//! their logits to the leader, which samples.
+
+mod all_reduce;
+mod follower;
+pub mod formation;
+mod group;
+mod leader;
+mod links;
+mod step;
+
+pub use follower::follow;
+pub use group::Group;
+pub use leader::Leader;
+pub use links::{Ending, Watch};
+pub use step::Limits;

@@ -1,0 +1,255 @@
+//! Instances with tensor and pipeline parallelism, as real processes that `distkv serve` starts itself.
+//! `tests/scenarios/parallel` runs them under mpirun.
+
+use std::path::Path;
+use std::process::Command;
+
+use distkv::device::tensor::DType;
+use distkv::model::synth::write_tokenizer;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::golden::GoldenModel;
+use crate::ingress::cluster::{Client, Node, model, name, until};
+
+const LAYOUTS: [[&str; 4]; 3] = [["-tp", "2", "-pp", "1"], ["-tp", "1", "-pp", "2"], ["-tp", "2", "-pp", "2"]];
+const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
+/// The largest difference of a logprob if only the order of summation differs.
+const ROUNDING: f64 = 2e-3;
+
+fn golden(name: &str) -> (GoldenModel, TempDir) {
+    let (model, dir) =
+        (GoldenModel::all().into_iter().find(|it| it.name == name).unwrap(), tempfile::tempdir().unwrap());
+    write_tokenizer(dir.path(), model.open(dir.path(), DType::F32).config.vocab).unwrap();
+    (model, dir)
+}
+
+fn llama() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    model(dir.path());
+    dir
+}
+
+/// The text, logprobs and number of cached tokens of a greedy completion.
+fn complete(node: &Node, prompt: &[u32], tokens: usize) -> (Value, Vec<f64>, u64) {
+    let body = json!({"prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": true, "logprobs": 0});
+    let (status, response) = node.post(&body);
+    assert_eq!(status, 200, "{response}");
+    let (choice, cached) = (&response["choices"][0], &response["usage"]["prompt_tokens_details"]["cached_tokens"]);
+    let logprobs: Vec<f64> = serde_json::from_value(choice["logprobs"]["token_logprobs"].clone()).unwrap();
+    assert_eq!(logprobs.len(), tokens);
+    (choice["text"].clone(), logprobs, cached.as_u64().unwrap_or(0))
+}
+
+fn assert_close(found: &[f64], expected: &[f64], what: &str) {
+    let worst = found.iter().zip(expected).map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
+    assert!(found.len() == expected.len() && worst <= ROUNDING, "{what}: a difference of {worst}");
+}
+
+fn pids(node: &Node) -> Vec<Pid> {
+    let pid = |rank: &Value| Pid::from_raw(rank["pid"].as_i64().unwrap() as i32).unwrap();
+    node.cluster()["ranks"].as_array().unwrap().iter().map(pid).collect()
+}
+
+fn wait_for_exit(pids: &[Pid]) {
+    let stat = |pid: &Pid| std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid()));
+    until("all ranks to exit", || pids.iter().all(|pid| stat(pid).map_or(true, |stat| stat.contains(") Z "))));
+}
+
+/// Several requests at once, in small chunks and then again from the prefix cache, give the logprobs of one device.
+fn matches_one_device(model_name: &str) {
+    let (model, dir) = golden(model_name);
+    let history = [&model.prompt[..], &model.greedy].concat();
+    let prompts = [&model.prompt[..], &history[7..], &history[3..20], &history[11..history.len() - 9]];
+    let run = |layout: &[&str]| {
+        let node = &Node::start(dir.path(), &name(), 8192, None, &[layout, &["--chunk-tokens", "32"]].concat());
+        let first = std::thread::scope(|scope| {
+            prompts.map(|prompt| scope.spawn(move || complete(node, prompt, 16))).map(|client| client.join().unwrap())
+        });
+        let again = complete(node, prompts[0], 16);
+        assert!(again.2 > 0, "{model_name} {layout:?}: no prefix hit");
+        first.into_iter().chain([again]).collect::<Vec<_>>()
+    };
+    let expected = run(&[]);
+    for layout in LAYOUTS {
+        for (found, expected) in run(&layout).iter().zip(&expected) {
+            assert_eq!(found.0, expected.0, "{model_name} {layout:?}");
+            assert_close(&found.1, &expected.1, &format!("{model_name} {layout:?}"));
+        }
+    }
+}
+
+#[test]
+fn dense_models_match_one_device() {
+    matches_one_device("qwen3");
+    matches_one_device("gemma3");
+}
+
+#[test]
+fn a_model_with_experts_matches_one_device() {
+    matches_one_device("mixtral");
+}
+
+#[test]
+fn a_hybrid_model_matches_one_device() {
+    matches_one_device("qwen3-next");
+}
+
+#[test]
+fn a_model_with_latent_attention_matches_one_device() {
+    matches_one_device("deepseek-v3");
+}
+
+#[test]
+fn embeddings_and_prompt_logprobs_match_one_device() {
+    let (dir, prompt) = (llama(), (0..150).map(|i| i * 37 % 2048).collect::<Vec<u32>>());
+    let run = |layout: &[&str]| {
+        let node = Node::start(dir.path(), &name(), 1024, None, &[layout, &["--chunk-tokens", "32"]].concat());
+        let (_, echoed) = node.post(&json!({"prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0}));
+        let (_, embedded) = node.post_to("/v1/embeddings", &json!({"input": prompt}));
+        [&echoed["choices"][0]["logprobs"]["token_logprobs"], &embedded["data"][0]["embedding"]].map(|values| {
+            let values = values.as_array().unwrap_or_else(|| panic!("{echoed} {embedded}"));
+            values.iter().filter_map(Value::as_f64).collect::<Vec<_>>()
+        })
+    };
+    let expected = run(&[]);
+    assert_eq!(expected.each_ref().map(Vec::len), [149, 256]);
+    for layout in LAYOUTS {
+        run(&layout)
+            .iter()
+            .zip(&expected)
+            .for_each(|(found, expected)| assert_close(found, expected, &layout.concat()));
+    }
+}
+
+fn long_request(number: usize, tokens: usize) -> Value {
+    let prompt: Vec<_> = (0..220).map(|i| (i * 31 + number * 97) % 2048).collect();
+    json!({"prompt": prompt, "max_tokens": tokens, "ignore_eos": true, "temperature": 0})
+}
+
+#[test]
+fn preempted_requests_continue_and_an_oversized_one_is_refused() {
+    let dir = llama();
+    let run = |tokens, layout| {
+        let node = Node::start(dir.path(), &name(), tokens, None, layout);
+        let streams: Vec<_> = (0..4).map(|number| node.stream(long_request(number, 200))).collect();
+        (streams.iter().map(|stream| stream.finish().text).collect::<Vec<_>>(), node)
+    };
+    let ((expected, _), (found, node)) = (run(4096, &[]), run(1024, TWO_BY_TWO));
+    assert_eq!(found, expected);
+    assert_eq!(node.post(&json!({"prompt": vec![1; 2000], "max_tokens": 1})).0, 400);
+}
+
+/// Sends `signal` to a rank of an instance that runs requests for another node. Returns the leader's exit code and log.
+fn disturbed(rank: usize, signal: Signal) -> (Option<i32>, String) {
+    let (dir, cluster) = (llama(), name());
+    // The ingress has too little memory to run the requests itself.
+    let ingress = Node::start(dir.path(), &cluster, 192, None, &[]);
+    let mut instance = Node::start(dir.path(), &cluster, 4096, Some(&ingress), TWO_BY_TWO);
+    ingress.wait_for_peers(2);
+    let (ranks, streams) = (pids(&instance), [0, 1].map(|number| ingress.stream(long_request(number, 600))));
+    streams.iter().for_each(|stream| stream.wait_for_events(10));
+    assert_eq!(ingress.requests("placed_elsewhere"), 2);
+    // The instance must not finish the requests while their next runner starts.
+    ranks.iter().for_each(|pid| kill_process(*pid, Signal::STOP).unwrap());
+    let spare = Node::start(dir.path(), &cluster, 4096, Some(&ingress), &[]);
+    let is_resumed = |index: &usize| *index != rank || signal != Signal::STOP;
+    kill_process(ranks[rank], signal).unwrap();
+    for index in (0..4).filter(is_resumed) {
+        // It may have exited.
+        let _ = kill_process(ranks[index], Signal::CONT);
+    }
+
+    let found = streams.each_ref().map(Client::finish).map(|seen| seen.text);
+    assert_eq!(found, [0, 1].map(|number| spare.stream(long_request(number, 600))).map(|it| it.finish().text));
+    assert_eq!((ingress.requests("continued"), ingress.requests("lost")), (2, 0));
+    if (rank, signal) == (0, Signal::STOP) {
+        wait_for_exit(&ranks[1..]);
+        instance.signal(Signal::CONT);
+    }
+    let code = instance.wait_for_exit().code();
+    wait_for_exit(&ranks);
+    (code, instance.log())
+}
+
+#[test]
+fn a_killed_follower_ends_its_instance_and_requests_continue_elsewhere() {
+    let (code, log) = disturbed(3, Signal::KILL);
+    assert!(code == Some(1) && log.contains("distkv: exiting because rank 3 on "), "{code:?}: {log}");
+}
+
+#[test]
+fn a_follower_that_hangs_ends_its_instance_and_requests_continue_elsewhere() {
+    let (code, log) = disturbed(1, Signal::STOP);
+    assert!(code == Some(1) && log.contains("because rank 1 on ") && log.contains("silent"), "{code:?}: {log}");
+}
+
+#[test]
+fn followers_exit_when_their_leader_is_killed_or_hangs() {
+    assert_eq!(disturbed(0, Signal::KILL).0, None);
+    assert_eq!(disturbed(0, Signal::STOP).0, Some(1));
+}
+
+#[test]
+fn a_signal_to_any_rank_drains_the_instance() {
+    let dir = llama();
+    for rank in [0, 2] {
+        let mut node = Node::start(dir.path(), &name(), 1024, None, TWO_BY_TWO);
+        let (ranks, stream) = (pids(&node), node.stream(long_request(0, 100)));
+        stream.wait_for_events(1);
+        kill_process(ranks[rank], Signal::TERM).unwrap();
+        stream.finish();
+        assert!(node.wait_for_exit().success());
+        wait_for_exit(&ranks);
+    }
+}
+
+#[test]
+fn status_and_metrics_show_the_ranks() {
+    let (dir, cluster) = (llama(), name());
+    let other = Node::start(dir.path(), &cluster, 256, None, &[]);
+    let node = Node::start(dir.path(), &cluster, 256, Some(&other), &["-tp", "2", "-pp", "3"]);
+    other.wait_for_peers(2);
+    let status = |node: &Node| {
+        let output = Command::new(env!("CARGO_BIN_EXE_distkv")).args(["status", "--url", &node.http]).output().unwrap();
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        String::from_utf8(output.stdout).unwrap().lines().map(words).collect::<Vec<_>>()
+    };
+    let (own, seen) = (status(&node), status(&other));
+    assert!(seen.contains(&format!("{} 2 3", node.instance)), "{seen:#?}");
+    let last = format!(" {} 2 1 ", pids(&node)[5].as_raw_pid());
+    assert!(own.iter().any(|line| line.starts_with("5 ") && line.contains(&last) && line.contains("-5 ")), "{own:#?}");
+    let metrics = node.get("/metrics");
+    let series: Vec<_> = metrics.lines().filter(|line| line.starts_with("rank_weight_bytes{")).collect();
+    assert!(series.len() == 6 && series[5].contains(r#"stage="2",tensor_rank="1""#), "{series:#?}");
+}
+
+/// The last line that `distkv serve` prints before it fails.
+fn refusal(model: &Path, args: &[&str], variables: &[(&str, &str)]) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    command.arg("serve").arg(model).args(["--port", "0", "--kv-tokens", "256"]).args(args);
+    let output = command.envs(variables.iter().copied()).output().unwrap();
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(1) && log.lines().count() == 1, "{args:?}: {log}");
+    log
+}
+
+#[test]
+fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
+    let (dir, job) = (llama(), [("DISTKV_RANK", "0"), ("DISTKV_SIZE", "6")]);
+    for (args, variables, expected) in [
+        (&["-tp", "3"][..], &[][..], "8 attention heads; sizes that work: 1, 2, 4, 8"),
+        (&["-pp", "7"], &[], "sizes that work: 1 to 6"),
+        (
+            TWO_BY_TWO,
+            &job,
+            "6 ranks; the product of --tensor-parallel-size and --pipeline-parallel-size may be 1, 2, 3, 6",
+        ),
+        (&["-pp", "2", "--lend", "0.5"], &[], "unsupported: --lend with tensor or pipeline parallelism"),
+    ] {
+        let message = refusal(dir.path(), args, variables);
+        assert!(message.contains(expected), "{message}");
+    }
+    assert!(refusal(&dir.path().join("missing"), TWO_BY_TWO, &[]).contains("No such file"));
+}
