@@ -307,6 +307,7 @@ struct GatedDelta {
 constexpr uint32_t SAMPLED_TOKEN = 0x80000000; // marks a token as an index into the previous step's sampled tokens
 
 // Kernel `embed_<T>`: out[r] = table[tokens[r]]. An out-of-range token gives a row of NaN.
+// `embed_part_<T>` takes a table that begins with token `first`, and gives zeros for the tokens outside it.
 struct Embed {
     const void *table;      // T [vocab, cols]
     const uint32_t *tokens; // [rows]: a token, or SAMPLED_TOKEN plus an index into `chosen`
@@ -315,6 +316,8 @@ struct Embed {
     const uint32_t *rows;   // active rows
     uint32_t cols;
     uint32_t vocab;
+    uint32_t first;         // `embed_part` only
+    uint32_t reserved;      // 0
 };
 
 // Quantized weights; gemm/quantized.cuh has the layout of `codes` (the quantized values) and `scales`. One launch
@@ -368,7 +371,8 @@ struct DequantizeWeights {
     uint32_t reserved;      // 0
 };
 
-// Kernel `embed_packed`: `embed` with a quantized table of `out_features` tokens.
+// Kernels `embed_packed` and `embed_part_packed`: `embed` and `embed_part` with a quantized table of `out_features`
+// tokens.
 struct EmbedQuantized {
     const uint32_t *codes;
     const uint32_t *scales;
@@ -380,7 +384,7 @@ struct EmbedQuantized {
     uint32_t in_features;
     uint32_t out_features;
     QuantFormat coding;
-    uint32_t reserved;      // 0
+    uint32_t first;         // as in Embed
 };
 
 // Kernel `gather`: out[i] = x[index[i]].
@@ -621,7 +625,8 @@ constexpr uint32_t MOE_FUSED_MAX_PICKS = 64;    // most (row, expert) pairs in `
 
 // MoE GEMV. Kernel `experts_gate_<T>`: gate/up projection and activation for each sorted row. Kernel
 // `experts_down_<T>`: down projection, out[r] += the weighted sum over the row's experts. `experts_both_<T>` takes one
-// of these structs for each and also does the routing.
+// of these structs for each and also does the routing. `experts_down_part_<T>` is for a range of a layer's experts,
+// which `weights`, `first` and `experts` describe: picks of other experts add nothing.
 struct MoeGemv {
     const void *x;           // T [rows, in_features]; down: [sorted rows, in_features]
     const float *squares;    // [rows, in_features / 32] sums of squares, to divide x by its rms; or null
@@ -653,15 +658,19 @@ struct MoeGemv {
     QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
-// Kernel `combine_<T>`: out[r] += the weighted sum of the outputs of the row's experts.
+// Kernel `combine_<T>`: out[r] += the weighted sum of the outputs of the row's experts. `combine_part_<T>` adds only
+// those of the `experts` that `first` describes.
 struct Combine {
     const void *expert_out; // T [sorted rows, cols]
     const float *weights;   // [rows, chosen]
     const uint32_t *place;  // [rows, chosen]
     float *out;             // [rows, cols]
     const uint32_t *rows;   // active rows
+    const uint32_t *first;  // [experts + 1], see MoePermute; `combine_part` only
     uint32_t cols;
     uint32_t chosen;
+    uint32_t experts;       // `combine_part` only
+    uint32_t reserved;      // 0
 };
 
 // Kernel `rope_table`: the RoPE cos and sin of a step's positions, computed once for all layers.

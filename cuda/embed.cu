@@ -3,36 +3,39 @@
 
 namespace distkv {
 
-template <uint32_t W, class T>
+template <uint32_t W, class T, bool PART>
 __device__ __forceinline__ void embed_vec(const Embed &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         uint32_t token = p.tokens[row];
         if (token & SAMPLED_TOKEN) {
             token = p.chosen[token & ~SAMPLED_TOKEN];
         }
+        token -= PART ? p.first : 0;
         float x[W];
         if (token < p.vocab) {
             load(static_cast<const T *>(p.table) + uint64_t(token) * p.cols + c, x);
         } else {
             // Out-of-range token. NaN propagates to the sampler, which flags the row; an out-of-bounds read would kill
-            // the process.
+            // the process. With PART, another rank has the token.
 #pragma unroll
             for (uint32_t i = 0; i < W; i++) {
-                    x[i] = NAN;
+                x[i] = PART ? 0.0f : NAN;
             }
         }
         store(p.out + uint64_t(row) * p.cols + c, x);
     });
 }
 
-template <class T>
+template <class T, bool PART = false>
 __device__ __forceinline__ void embed(const Embed &p) {
     if (p.cols % VEC == 0 && is_aligned(p.table) && is_aligned(p.out)) {
-        embed_vec<VEC, T>(p);
+        embed_vec<VEC, T, PART>(p);
     } else {
-        embed_vec<1, T>(p);
+        embed_vec<1, T, PART>(p);
     }
 }
+
+template <class T> __device__ __forceinline__ void embed_part(const Embed &p) { embed<T, true>(p); }
 
 template <uint32_t W>
 __device__ __forceinline__ void gather_vec(const Gather &p) {
@@ -45,8 +48,9 @@ __device__ __forceinline__ void gather_vec(const Gather &p) {
 
 } // namespace distkv
 
-// Works with any grid size.
+// These kernels work with any grid size.
 DISTKV_KERNELS(embed, Embed, 256)
+DISTKV_KERNELS(embed_part, Embed, 256)
 
 extern "C" __global__ void __launch_bounds__(256) gather(const __grid_constant__ distkv::Gather p) {
     if (p.cols % 4 == 0 && distkv::is_aligned(p.x) && distkv::is_aligned(p.out)) {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 const UNSAFE: &[&str] = &[
     "fabric/src/gpu.rs",                                  // unsafe trait: a GPU memory range stays valid
     "fabric/src/memory.rs",                               // mapping shared memory
+    "fabric/src/nccl/instance.rs",                        // communicators that another thread may abort
     "fabric/src/nccl/library.rs",                         // NCCL, loaded at run time
     "fabric/src/nccl/pair.rs",                            // raw NCCL copies, without a transport
     "fabric/src/nccl/transfers.rs",                       // copies between GPU memory ranges that it keeps alive
@@ -103,6 +104,7 @@ const UNSAFE: &[&str] = &[
     "src/cli/pmi.rs",                                     // adopts the launcher's socket by file descriptor
     "src/main.rs",                                        // sets a CUDA environment variable before threads start
     "src/model/mapping.rs",                               // memory-maps weight files
+    "src/model/share/nccl.rs",                            // passes activation buffers to NCCL
     "tests/gpu/check.rs",                                 // sets a CUDA environment variable before threads start
     "tests/gpu/copies.rs",                                // borrows pinned memory for a bare copy
     "tests/gpu/exchange.rs",                              // blocks a stream until a word is written
@@ -182,8 +184,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Modules that may import the fabric.
 const FABRIC_USERS: &[&str] = &["attention", "cache", "parallel", "engine", "node", "server", "args", "bench", "cli"];
-/// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, and the
-/// callback that wakes a thread.
+/// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, the
+/// callback that wakes a thread, and NCCL between the GPUs of one instance.
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
     "distkv_fabric::GpuRange",
@@ -192,6 +194,7 @@ const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Waker",
     "distkv_fabric::Result",
     "distkv_fabric::Error",
+    "distkv_fabric::nccl::instance",
 ];
 
 /// The only fabric items that `lane` and `sim` may use: plain values that appear in messages.

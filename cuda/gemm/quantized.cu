@@ -243,6 +243,24 @@ template <class T> __device__ __forceinline__ void widen_packed(const Dequantize
     });
 }
 
+template <bool PART> __device__ __forceinline__ void embed_quantized(const EmbedQuantized &p) {
+    for_each_vec<VEC>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
+        uint32_t token = p.tokens[row];
+        if (token & SAMPLED_TOKEN) {
+            token = p.chosen[token & ~SAMPLED_TOKEN];
+        }
+        token -= PART ? p.first : 0;
+        const float absent = PART ? 0.0f : NAN;
+        float x[VEC] = {absent, absent, absent, absent, absent, absent, absent, absent};
+        if (token < p.out_features) {
+            QuantVec vec;
+            vec.read(p, token, c);
+            vec.dequantize(p, c, x);
+        }
+        store(p.out + uint64_t(row) * p.in_features + c, x);
+    });
+}
+
 } // namespace distkv
 
 // Grid: one thread block per 32 output features.
@@ -252,18 +270,8 @@ DISTKV_KERNELS(widen_packed, DequantizeWeights, 256)
 
 // The embedding lookup for a quantized table. Works with any grid size.
 extern "C" __global__ void __launch_bounds__(256) embed_packed(const __grid_constant__ distkv::EmbedQuantized p) {
-    using namespace distkv;
-    for_each_vec<VEC>(begin_kernel(p.rows), p.in_features, [&](uint32_t row, uint32_t c) {
-        uint32_t token = p.tokens[row];
-        if (token & SAMPLED_TOKEN) {
-            token = p.chosen[token & ~SAMPLED_TOKEN];
-        }
-        float x[VEC] = {NAN, NAN, NAN, NAN, NAN, NAN, NAN, NAN};
-        if (token < p.out_features) {
-            QuantVec vec;
-            vec.read(p, token, c);
-            vec.dequantize(p, c, x);
-        }
-        store(p.out + uint64_t(row) * p.in_features + c, x);
-    });
+    distkv::embed_quantized<false>(p);
+}
+extern "C" __global__ void __launch_bounds__(256) embed_part_packed(const __grid_constant__ distkv::EmbedQuantized p) {
+    distkv::embed_quantized<true>(p);
 }

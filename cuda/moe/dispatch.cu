@@ -106,13 +106,16 @@ __device__ __forceinline__ void place(const MoePermute &p) {
     });
 }
 
-template <uint32_t W, class T>
+template <uint32_t W, class T, bool PART>
 __device__ __forceinline__ void combine_vec(const Combine &p) {
     for_each_vec<W>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
         float sum[W], x[W];
         load(p.out + uint64_t(row) * p.cols + c, sum);
         for (uint32_t n = 0; n < p.chosen; n++) {
             const uint64_t pick = uint64_t(row) * p.chosen + n;
+            if (PART && (p.place[pick] < p.first[0] || p.place[pick] >= p.first[p.experts])) {
+                continue;
+            }
             const float weight = p.weights[pick];
             load(static_cast<const T *>(p.expert_out) + uint64_t(p.place[pick]) * p.cols + c, x);
 #pragma unroll
@@ -124,14 +127,16 @@ __device__ __forceinline__ void combine_vec(const Combine &p) {
     });
 }
 
-template <class T>
+template <class T, bool PART = false>
 __device__ __forceinline__ void combine(const Combine &p) {
     if (p.cols % VEC == 0 && is_aligned(p.expert_out) && is_aligned(p.out)) {
-        combine_vec<VEC, T>(p);
+        combine_vec<VEC, T, PART>(p);
     } else {
-        combine_vec<1, T>(p);
+        combine_vec<1, T, PART>(p);
     }
 }
+
+template <class T> __device__ __forceinline__ void combine_part(const Combine &p) { combine<T, true>(p); }
 
 } // namespace distkv
 
@@ -155,5 +160,6 @@ extern "C" __global__ void __launch_bounds__(32 * distkv::FEW_ROWS, 1) route_few
 extern "C" __global__ void __launch_bounds__(32 * distkv::PLACE_WARPS) place(const __grid_constant__ distkv::MoePermute p) {
     distkv::place(p);
 }
-// Works with any grid size.
+// These kernels work with any grid size.
 DISTKV_KERNELS(combine, Combine, 256)
+DISTKV_KERNELS(combine_part, Combine, 256)

@@ -30,7 +30,7 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     gate_up_pass<T, GROUP<QUANTIZED>>(p, list, items, slots, consumer);
 }
 
-template <class T, bool QUANTIZED = false> __device__ __forceinline__ void experts_down(const MoeGemv &p) {
+template <class T, bool QUANTIZED = false, bool PART = false> __device__ __forceinline__ void experts_down(const MoeGemv &p) {
     using namespace moe_gemv;
     extern __shared__ __align__(128) uint8_t memory[];
     __shared__ WorkList list;
@@ -43,6 +43,10 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
     } else {
         for (uint32_t pick = threadIdx.x; pick < sums.picks; pick += WARPS * 32) {
             sums.places[pick] = __ldcg(p.places + pick), sums.shares[pick] = __ldcg(p.shares + pick);
+        }
+        // Nothing else writes the outputs of other ranks' experts.
+        for (uint32_t i = threadIdx.x; PART && i < sums.picks * p.tile; i += WARPS * 32) {
+            sums.outputs[i] = 0.0f;
         }
     }
     __syncthreads();
@@ -58,6 +62,8 @@ template <class T, bool QUANTIZED = false> __device__ __forceinline__ void exper
 
 template <class T> __device__ __forceinline__ void experts_gate_packed(const MoeGemv &p) { experts_gate<T, true>(p); }
 template <class T> __device__ __forceinline__ void experts_down_packed(const MoeGemv &p) { experts_down<T, true>(p); }
+template <class T> __device__ __forceinline__ void experts_down_part(const MoeGemv &p) { experts_down<T, false, true>(p); }
+template <class T> __device__ __forceinline__ void experts_down_part_packed(const MoeGemv &p) { experts_down<T, true, true>(p); }
 
 } // namespace distkv
 
@@ -68,3 +74,5 @@ DISTKV_KERNELS(experts_gate_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)
 // Grid: one thread block per `tile` output features.
 DISTKV_KERNELS(experts_down, MoeGemv, distkv::moe_gemv::THREADS, 1)
 DISTKV_KERNELS(experts_down_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_down_part, MoeGemv, distkv::moe_gemv::THREADS, 1)
+DISTKV_KERNELS(experts_down_part_packed, MoeGemv, distkv::moe_gemv::THREADS, 1)

@@ -6,6 +6,7 @@
 //! encrypted nor authenticated, but joining a communicator requires its random unique id.
 
 mod aborts;
+pub mod instance;
 pub mod library;
 pub mod pair;
 mod transfers;

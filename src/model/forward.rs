@@ -60,7 +60,15 @@ impl<D: Device> Weights<D> {
     /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A stage
     /// that is not the last passes on all rows.
     pub fn gathers_early(&self, rows: usize, logits: usize) -> bool {
-        logits < rows && self.inputs.is_none() && self.final_norm.is_some()
+        logits < rows && self.inputs.is_none() && self.is_last_stage()
+    }
+
+    pub fn is_first_stage(&self) -> bool {
+        self.embedding.is_some()
+    }
+
+    pub fn is_last_stage(&self) -> bool {
+        self.final_norm.is_some()
     }
 
     fn stage_ranks<'a>(&self, collectives: &'a mut Option<&mut dyn Collectives<D>>) -> Option<StageRanks<'a, D>> {
@@ -69,7 +77,7 @@ impl<D: Device> Weights<D> {
     }
 }
 
-fn expect_collectives<'a, D: Device>(
+pub(super) fn expect_collectives<'a, D: Device>(
     collectives: &'a mut Option<&mut dyn Collectives<D>>,
 ) -> &'a mut dyn Collectives<D> {
     &mut **collectives.as_mut().expect("a share of a model runs with collectives")
@@ -111,12 +119,11 @@ pub(super) struct Forward<'a, D: Device> {
 }
 
 impl<D: Device> Forward<'_, D> {
-    /// Everything before the first layer's mixer.
+    /// Everything before the first layer's mixer. A later stage has already received its residual stream.
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
         let Self { weights, device, scratch, collectives, .. } = self;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
         let Some(embedding) = &weights.embedding else {
-            expect_collectives(collectives).receive_hidden(device, stream.residual, rows);
             return weights.layers[0].mixer_input().read(*device, stream);
         };
         match weights.tensor_rank {
@@ -155,16 +162,11 @@ impl<D: Device> Forward<'_, D> {
         }
     }
 
-    /// Everything after the last layer: passes the `rows` to the next stage, or computes the logits of `logit_rows`,
-    /// whose number the device may have padded to `count`.
-    pub fn finish(&mut self, rows: usize, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
+    /// Everything after the last layer: the last stage computes the logits of `logit_rows`, whose number the device
+    /// may have padded to `count`.
+    pub fn finish(&mut self, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
         let Self { weights, device, scratch, collectives, .. } = self;
-        let Some(final_norm) = &weights.final_norm else {
-            return expect_collectives(collectives).send_hidden(device, &state.residual, rows);
-        };
-        if count == 0 {
-            return;
-        }
+        let Some(final_norm) = weights.final_norm.as_ref().filter(|_| count > 0) else { return };
         let (_head, ranks) = (range(c"logits"), weights.stage_ranks(collectives));
         let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed, ranks };
         device.gather(&state.residual, logit_rows, stream.residual);

@@ -61,13 +61,17 @@ pub(super) struct Stream<'a, D: Device> {
 impl<D: Device> Stream<'_, D> {
     /// Calls `add`, which adds this rank's partial sum to the residual stream, and adds those of the other ranks.
     pub fn add_partial(&mut self, device: &mut D, add: impl FnOnce(&mut D, &mut Self)) {
-        // Only one rank contributes the previous value to the all-reduce.
-        if self.ranks.as_ref().is_some_and(|ranks| ranks.tensor_rank > 0) {
+        if discards_residual(&self.ranks) {
             device.scale(self.residual, self.rows, 0.0);
         }
         add(device, self);
         all_reduce(&mut self.ranks, device, self.residual, self.rows);
     }
+}
+
+/// Only the first rank of a stage contributes the previous residual stream to an all-reduce.
+fn discards_residual<D: Device>(ranks: &Option<StageRanks<'_, D>>) -> bool {
+    ranks.as_ref().is_some_and(|ranks| ranks.tensor_rank > 0)
 }
 
 /// Sums `x` over the `ranks`, if there are several.
@@ -122,9 +126,13 @@ impl<D: Device> Projection<D> {
             (None, Some(Input { norm: Some(norm), may_fuse: true })) if ranks.is_none() => {
                 return device.linear_add_norm(x, *rows, &self.weight, bias, residual, norm.view(), normed);
             }
-            (None, _) => stream.add_partial(device, |device, stream| {
-                device.linear_add(x, stream.rows, &self.weight, bias, stream.residual);
-            }),
+            (None, _) => {
+                match discards_residual(ranks) {
+                    true => device.linear(x, *rows, &self.weight, bias, residual),
+                    false => device.linear_add(x, *rows, &self.weight, bias, residual),
+                }
+                all_reduce(ranks, device, residual, *rows);
+            }
             (Some(post), _) => {
                 device.linear(x, *rows, &self.weight, bias, normed);
                 all_reduce(ranks, device, normed, *rows);

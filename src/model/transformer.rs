@@ -1,5 +1,7 @@
 //! A model on a device, and the order in which a step runs through its layers.
 
+use std::ops::Range;
+
 use crate::attention::{LayerHook, SplitHook};
 use crate::device::nvtx::range;
 use crate::device::{self, Device, Pass, SampleRequest, StepInput};
@@ -9,10 +11,10 @@ use crate::kv::step::CHOSEN;
 
 use super::buffers::Plan;
 use super::config::ModelConfig;
-use super::forward::{Forward, RowState, Scratch, Weights};
+use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
 pub use super::loader::LoadError;
 use super::loader::Loader;
-use super::share::{Collectives, Share};
+use super::share::{Alone, Collectives, Share};
 use super::weights::WeightSource;
 
 /// A model, or one rank's share of it, loaded on a device.
@@ -21,6 +23,10 @@ pub struct Transformer<D: Device> {
     groups: LayerGroups,
     /// For a share: the local groups of the instance.
     local_groups: Option<LocalGroups>,
+    /// See [`Share::vocab`].
+    vocab: Range<usize>,
+    /// See [`alone`](Self::alone).
+    is_alone: bool,
     weights: Weights<D>,
     scratch: Scratch<D>,
     /// Of a whole step, or of the first half of a split one.
@@ -81,6 +87,8 @@ impl<D: Device> Transformer<D> {
             config,
             groups,
             local_groups,
+            vocab: share.vocab.clone(),
+            is_alone: false,
             weights,
             scratch,
             state,
@@ -124,9 +132,24 @@ impl<D: Device> Transformer<D> {
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        let result = self.enqueue(device, pool, step, hook, None);
+        let result = match self.is_alone {
+            true => self.enqueue_alone(device, pool, step, hook),
+            false => self.enqueue(device, pool, step, hook, None),
+        };
         hook.given(result.is_ok());
         result
+    }
+
+    /// Calls `run`, during which [`forward`](Self::forward) runs a share without the other ranks, on steps with the
+    /// share's own local groups. This is for warm-up and benchmarks: the results are meaningless. CUDA graphs are
+    /// discarded before and after, so either all ranks of a stage call this between the same two steps, or none.
+    pub fn alone<T>(&mut self, device: &mut D, run: impl FnOnce(&mut D, &mut Self) -> T) -> device::Result<T> {
+        device.forget_graphs()?;
+        let local_groups = self.local_groups.take();
+        self.is_alone = true;
+        let result = run(device, self);
+        (self.local_groups, self.is_alone) = (local_groups, false);
+        device.forget_graphs().map(|()| result)
     }
 
     /// Like [`forward`](Self::forward), for a [share](Self::load_share). All ranks of the instance must run the same
@@ -175,8 +198,41 @@ impl<D: Device> Transformer<D> {
         assert_eq!(step.local_groups.len(), local.inputs(), "a step has an input for each layer group");
     }
 
-    /// Enqueues the operations of a step on the device.
+    fn enqueue_alone(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+    ) -> device::Result<()> {
+        // Other ranks' tokens would be embedded as zeros.
+        let own = |&token: &u32| (self.vocab.start + token as usize % self.vocab.len()) as u32;
+        let (tokens, mut alone) = (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.config.hidden));
+        self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
+        alone.failure.map_or(Ok(()), Err)
+    }
+
+    /// Enqueues the operations of a step on the device. Hidden states arrive and leave outside its CUDA graph.
     fn enqueue(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+        mut collectives: Option<&mut dyn Collectives<D>>,
+    ) -> device::Result<()> {
+        self.check(step, pool);
+        if !self.weights.is_first_stage() {
+            expect_collectives(&mut collectives).receive_hidden(device, &mut self.state.residual, step.tokens.len());
+        }
+        self.enqueue_layers(device, pool, step, hook, collectives.as_mut().map(|c| &mut **c as _))?;
+        if !self.weights.is_last_stage() {
+            expect_collectives(&mut collectives).send_hidden(device, &self.state.residual, step.tokens.len());
+        }
+        Ok(())
+    }
+
+    fn enqueue_layers(
         &mut self,
         device: &mut D,
         pool: &KvPool,
@@ -184,7 +240,6 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl LayerHook<D>,
         collectives: Option<&mut dyn Collectives<D>>,
     ) -> device::Result<()> {
-        self.check(step, pool);
         let Self { weights, scratch, state, .. } = self;
         let lanes = hook.begin(device)?;
         let is_local = lanes.is_empty();
@@ -199,7 +254,7 @@ impl<D: Device> Transformer<D> {
             pass.start_layer(index, rows, state, hook);
             pass.finish_layer(index, rows, state, hook);
         }
-        pass.finish(rows, step.logit_rows, logits, state);
+        pass.finish(step.logit_rows, logits, state);
         device.end_step()
     }
 
@@ -212,6 +267,7 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl SplitHook<D>,
     ) -> device::Result<()> {
         self.check(step, pool);
+        assert!(self.weights.is_first_stage() && self.weights.is_last_stage(), "a stage's steps are not split");
         assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
         let Self { weights, scratch, state, second_half, .. } = self;
         let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
@@ -236,7 +292,7 @@ impl<D: Device> Transformer<D> {
         }
         let [first, second] = states;
         pass.device.join_halves(step, pool, &second.residual, &mut first.residual)?;
-        pass.finish(step.tokens.len(), step.logit_rows, logits, first);
+        pass.finish(step.logit_rows, logits, first);
         device.end_step()
     }
 

@@ -72,6 +72,11 @@ pub trait Steps: Storage {
         false
     }
 
+    /// Waits for the device and discards its CUDA graphs, because later steps will make other calls.
+    fn forget_graphs(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// False after an error that keeps the enqueued work from completing.
     fn is_healthy(&mut self) -> bool {
         true

@@ -21,9 +21,14 @@ pub struct Aborts(Vec<JoinHandle<()>>);
 impl Aborts {
     /// `memory` is kept alive until the communicator can no longer access it.
     pub fn start(&mut self, communicator: Communicator, memory: Vec<Arc<dyn GpuRange>>) {
+        self.drop_in_background((communicator, memory));
+    }
+
+    /// Dropping `owner` must abort a communicator.
+    pub fn drop_in_background(&mut self, owner: impl Send + 'static) {
         self.0.retain(|thread| !thread.is_finished());
         // Without a thread, the closure is dropped, which aborts on this one.
-        match std::thread::Builder::new().name("nccl-abort".into()).spawn(move || drop((communicator, memory))) {
+        match std::thread::Builder::new().name("nccl-abort".into()).spawn(move || drop(owner)) {
             Ok(thread) => self.0.push(thread),
             Err(error) => tracing::warn!(%error, "cannot start a thread to abort an NCCL communicator"),
         }

@@ -1,4 +1,4 @@
-//! Bindings to `libnccl.so.2`, loaded when the first transport is created, and two-rank communicators.
+//! Bindings to `libnccl.so.2`, loaded at first use, and communicators.
 //!
 //! The bindings are not cudarc's, because its loader keeps one library per process, cannot load from a given path (as
 //! tests do), and panics on a missing library or symbol.
@@ -6,6 +6,7 @@
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::GpuQueue;
 
@@ -15,8 +16,10 @@ const SUCCESS: c_int = 0;
 const IN_PROGRESS: c_int = 7;
 /// `ncclInt8`: bytes.
 const BYTES: c_int = 0;
+/// `ncclSum`.
+const SUM: c_int = 0;
 
-/// `ncclUniqueId`: identifies a communicator to both of its ranks.
+/// `ncclUniqueId`: identifies a communicator to its ranks.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Id(pub [u8; 128]);
@@ -59,6 +62,8 @@ pub struct Lib {
     abort: unsafe extern "C" fn(*mut c_void) -> c_int,
     send: unsafe extern "C" fn(*const c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     receive: unsafe extern "C" fn(*mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
+    all_reduce:
+        unsafe extern "C" fn(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void) -> c_int,
     group_start: unsafe extern "C" fn() -> c_int,
     group_end: unsafe extern "C" fn() -> c_int,
     text: unsafe extern "C" fn(c_int) -> *const c_char,
@@ -97,6 +102,7 @@ impl Lib {
             abort: function!("ncclCommAbort"),
             send: function!("ncclSend"),
             receive: function!("ncclRecv"),
+            all_reduce: function!("ncclAllReduce"),
             group_start: function!("ncclGroupStart"),
             group_end: function!("ncclGroupEnd"),
             text: function!("ncclGetErrorString"),
@@ -134,38 +140,70 @@ impl Lib {
 /// A range of GPU memory: (address, length in bytes).
 pub type Part = (u64, u64);
 
-/// A communicator between the local GPU and one peer's. In non-blocking mode, an operation is in progress until
+/// The values are those of `ncclDataType_t`.
+#[derive(Clone, Copy, Debug)]
+pub enum DataType {
+    F16 = 6,
+    F32 = 7,
+    Bf16 = 9,
+}
+
+/// An array in GPU memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Elements {
+    pub address: u64,
+    pub count: usize,
+    pub data_type: DataType,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Operation {
+    /// An all-reduce in place.
+    Sum,
+    /// To this rank of the communicator.
+    Send(usize),
+    /// From this rank of the communicator.
+    Receive(usize),
+}
+
+/// A communicator between the local GPU and its peers. In non-blocking mode, an operation is in progress until
 /// [`is_ready`](Self::is_ready) returns true.
 pub struct Communicator {
     lib: &'static Lib,
     comm: *mut c_void,
     rank: c_int,
+    is_aborted: AtomicBool,
 }
 
 // SAFETY: the handle has a single owner, so only one thread uses it at a time.
 unsafe impl Send for Communicator {}
 
 impl Communicator {
-    /// Starts opening a non-blocking communicator as rank 0, or as rank 1 if `second`. The GPU's context must be
+    /// Starts opening a non-blocking communicator of two ranks as rank 0, or as rank 1 if `second`. The GPU's context must be
     /// current.
     pub fn open(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
         // Limit NCCL to one thread block, to leave the other SMs to the model.
-        Self::configured(lib, id, second, Config { blocking: 0, min_ctas: 1, max_ctas: 1, ..CONFIG })
+        Self::configured(lib, id, (second.into(), 2), Config { blocking: 0, min_ctas: 1, max_ctas: 1, ..CONFIG })
     }
 
     /// Opens a communicator with NCCL's defaults, so that each call blocks until its operation is enqueued.
     pub fn open_blocking(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
-        Self::configured(lib, id, second, CONFIG)
+        Self::configured(lib, id, (second.into(), 2), CONFIG)
     }
 
-    fn configured(lib: &'static Lib, id: Id, second: bool, mut config: Config) -> Result<Self, String> {
-        let (mut comm, rank) = (std::ptr::null_mut(), c_int::from(second));
+    /// Starts opening a non-blocking communicator of `size` ranks. The GPU's context must be current.
+    pub fn join(lib: &'static Lib, id: Id, rank: usize, size: usize) -> Result<Self, String> {
+        Self::configured(lib, id, (rank as c_int, size as c_int), Config { blocking: 0, ..CONFIG })
+    }
+
+    fn configured(lib: &'static Lib, id: Id, (rank, size): (c_int, c_int), mut config: Config) -> Result<Self, String> {
+        let mut comm = std::ptr::null_mut();
         // SAFETY: `config` is initialized and `comm` is valid for writing.
-        lib.check("opening a communicator", unsafe { (lib.init)(&mut comm, 2, id, rank, &mut config) })?;
+        lib.check("opening a communicator", unsafe { (lib.init)(&mut comm, size, id, rank, &mut config) })?;
         if comm.is_null() {
             return Err("NCCL: ncclCommInitRankConfig returned a null communicator".into());
         }
-        Ok(Self { lib, comm, rank })
+        Ok(Self { lib, comm, rank, is_aborted: AtomicBool::new(false) })
     }
 
     /// Returns true if initialization has finished and all requested operations are enqueued on the GPU.
@@ -177,7 +215,41 @@ impl Communicator {
         Ok(state == SUCCESS)
     }
 
-    /// Enqueues one group of sends (if `sends`) or receives on `queue`.
+    /// Enqueues `operation` on the CUDA stream `stream`.
+    ///
+    /// # Safety
+    ///
+    /// The elements must stay valid memory of the stream's GPU until the stream is done, and nothing else may access
+    /// them meanwhile.
+    pub unsafe fn enqueue(&self, operation: Operation, elements: Elements, stream: *mut c_void) -> Result<(), String> {
+        let (Self { lib, comm, .. }, Elements { address, count, data_type }) = (self, elements);
+        let (at, data_type) = (address as *mut c_void, data_type as c_int);
+        // SAFETY: the caller guarantees the memory and the stream; the communicator is live.
+        let (what, result) = unsafe {
+            match operation {
+                Operation::Sum => ("an all-reduce", (lib.all_reduce)(at, at, count, data_type, SUM, *comm, stream)),
+                Operation::Send(to) => ("a send", (lib.send)(at, count, data_type, to as c_int, *comm, stream)),
+                Operation::Receive(from) => {
+                    ("a receive", (lib.receive)(at, count, data_type, from as c_int, *comm, stream))
+                }
+            }
+        };
+        lib.check(what, result)
+    }
+
+    /// Ends all operations, also those that wait for a peer, and frees the communicator.
+    ///
+    /// # Safety
+    ///
+    /// No other method may be called afterwards.
+    pub unsafe fn abort(&self) {
+        if !self.is_aborted.swap(true, Ordering::SeqCst) {
+            // SAFETY: the handle is live, and is not used afterwards.
+            let _ = unsafe { (self.lib.abort)(self.comm) };
+        }
+    }
+
+    /// Enqueues one group of sends to the other of two ranks (if `sends`), or of receives from it, on `queue`.
     ///
     /// # Safety
     ///
@@ -212,8 +284,8 @@ impl Communicator {
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        // SAFETY: the handle is not used afterwards. Aborting also ends operations that wait for the peer.
-        let _ = unsafe { (self.lib.abort)(self.comm) };
+        // SAFETY: nothing uses the communicator afterwards.
+        unsafe { self.abort() };
     }
 }
 
@@ -239,6 +311,7 @@ impl Lib {
             abort: fails!(*mut c_void),
             send: fails!(*const c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             receive: fails!(*mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
+            all_reduce: fails!(*const c_void, *mut c_void, usize, c_int, c_int, *mut c_void, *mut c_void),
             group_start: fails!(),
             group_end: fails!(),
             text,

@@ -4,9 +4,11 @@
 //! vocabulary among its tensor-parallel ranks. Norms, routers, MLA's bottlenecks and per-layer input embeddings are
 //! replicated within a stage. Every rank runs the same steps on a KV pool of its own.
 
+mod alone;
 mod collectives;
 mod cut;
 mod layout;
+mod nccl;
 mod partition;
 mod slice;
 mod stages;
@@ -18,10 +20,12 @@ use std::sync::Arc;
 use super::config::ModelConfig;
 use super::params::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
+pub(super) use alone::Alone;
 pub use collectives::Collectives;
 pub(super) use collectives::StageRanks;
 pub(super) use cut::Cut;
 pub use layout::{Layout, LayoutError};
+pub use nccl::{Nccl, NcclHandle};
 pub use partition::{Partition, layouts_that_fit};
 pub(super) use slice::Slice;
 pub use stages::max_stages;
@@ -74,7 +78,7 @@ impl Share {
     }
 
     /// The rank's routed experts in each MoE layer.
-    pub(super) fn experts(&self) -> Range<usize> {
+    pub fn experts(&self) -> Range<usize> {
         self.split.experts(&self.model, self.tensor_rank)
     }
 

@@ -17,8 +17,8 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, DeviceError, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm,
-    Pass, PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
+    PositionEncoding, Result, SampleRequest, SampledToken, StateLayer, StepInput, StepTime,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -76,7 +76,7 @@ impl Storage for CudaDevice {
     fn reserve_experts(&mut self, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         self.context.bind()?;
         if layer.experts.len() != layer.total {
-            return Err(DeviceError::Unsupported("CUDA: experts that are divided among ranks".into()));
+            self.options.allow_experimental("tensor parallelism")?;
         }
         if layer.routing.groups.is_some() {
             self.options.allow_experimental("group-limited routing")?;
@@ -97,11 +97,13 @@ impl Storage for CudaDevice {
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
         self.context.bind()?;
         self.linears.flush(&self.stream)?;
-        self.rows.download(&self.stream, x, rows, dst)
+        self.rows.download(&self.stream, x, rows, dst)?;
+        self.check_rank_links()
     }
 
-    fn upload(&mut self, _: &[f32], _: usize, _: &mut Buffer) -> Result<()> {
-        Err(DeviceError::Unsupported("CUDA: activations from other ranks".into()))
+    fn upload(&mut self, src: &[f32], rows: usize, x: &mut Buffer) -> Result<()> {
+        let values = &src[..rows * x.cols()];
+        CudaDevice::upload(self, x, values)
     }
 }
 
@@ -116,6 +118,7 @@ impl Steps for CudaDevice {
         lanes: &[LaneRows<'_>],
     ) -> Result<Pass> {
         self.context.bind()?;
+        self.check_rank_links()?;
         self.step_lock.acquire(&self.stream)?;
         let begun = self.begin(positions, step, pool, lanes);
         if matches!(begun, Ok(Pass::Run { .. })) {
@@ -140,7 +143,7 @@ impl Steps for CudaDevice {
     }
 
     fn end_step(&mut self) -> Result<()> {
-        self.try_launch(|d| d.kv_loads.finish());
+        self.try_launch(|d| d.kv_loads.finish().and_then(|()| d.check_rank_links()));
         let ended = self.graphs.end(&self.stream, self.failed.take());
         self.release_gpu().and(ended)?;
         self.clock.end_forward(&self.stream)
@@ -148,6 +151,13 @@ impl Steps for CudaDevice {
 
     fn is_capturing(&self) -> bool {
         self.graphs.capturing_rows().is_some()
+    }
+
+    fn forget_graphs(&mut self) -> Result<()> {
+        self.context.bind()?;
+        self.stream.synchronize()?;
+        self.graphs.clear();
+        Ok(())
     }
 
     fn is_healthy(&mut self) -> bool {
@@ -165,21 +175,11 @@ impl Steps for CudaDevice {
 
 impl LayerKernels for CudaDevice {
     fn embed(&mut self, table: &Matrix, out: &mut Buffer) {
-        out.deferred_norm = None;
-        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
-        self.try_launch(|d| {
-            let chosen = d.sampled.address();
-            match d.linears.quantized().embed(&d.stream, &d.metadata, chosen, rows, table, out)? {
-                true => Ok(()),
-                false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, table, out),
-            }
-        });
+        self.embed_from(table, None, out);
     }
 
-    fn embed_part(&mut self, _: &Matrix, _: usize, _: &mut Buffer) {
-        self.try_launch(|_| {
-            Err::<(), _>(DeviceError::Unsupported("CUDA: an embedding that is divided among ranks".into()))
-        });
+    fn embed_part(&mut self, table: &Matrix, first: usize, out: &mut Buffer) {
+        self.embed_from(table, Some(first as u32), out);
     }
 
     fn gather(&mut self, x: &Buffer, rows: &[u32], out: &mut Buffer) {
@@ -478,6 +478,7 @@ impl Sampling for CudaDevice {
     }
 
     fn read_sampled(&mut self, chosen: &mut Vec<SampledToken>) -> Result<()> {
-        self.sampler.as_mut().map_or(Ok(()), |sampler| sampler.read(chosen))
+        self.sampler.as_mut().map_or(Ok(()), |sampler| sampler.read(chosen))?;
+        self.check_rank_links()
     }
 }

@@ -20,6 +20,7 @@ mod gemm;
 mod moe;
 mod options;
 mod pass;
+mod ranks;
 mod rope;
 mod rows;
 mod sampling;
@@ -36,6 +37,7 @@ pub use exchange::host_tier::TierHolder;
 pub use gemm::cublaslt::check_available as matrix_library;
 pub use gemm::fp8_trial;
 pub use options::{CudaOptions, LendingOptions};
+pub use ranks::RankLinks;
 
 use attention::expansion::Expansion;
 use attention::latent::LatentKernels;
@@ -77,6 +79,8 @@ pub struct CudaDevice {
     // Must be the first field: fields drop in order, and this one waits for the GPU before memory is freed.
     _drain: Drain,
     graphs: GraphCache,
+    // After `graphs`: NCCL cannot finish closing while a CUDA graph uses it.
+    rank_links: Option<Arc<dyn RankLinks>>,
     options: CudaOptions,
     kernels: Arc<Kernels>,
     rows: RowKernels,
@@ -124,8 +128,9 @@ impl Drop for Drain {
 
 impl Drop for CudaDevice {
     fn drop(&mut self) {
-        // Unblock streams that wait for a creditor, because dropping `_drain` waits for the GPU.
+        // Unblock streams that wait for a creditor or another rank, because dropping `_drain` waits for the GPU.
         self.lanes.open_all_gates();
+        self.rank_links.iter().for_each(|links| links.close());
     }
 }
 
@@ -165,6 +170,7 @@ impl CudaDevice {
         Ok(Self {
             _drain: Drain(context.clone()),
             graphs: GraphCache::default(),
+            rank_links: None,
             rows: RowKernels::new(&context, &kernels, options.element, options.batch_invariant)?,
             ropes: RopeTables::new(&context, &kernels, padded)?,
             linears: Linears::new(&context, &kernels, &stream, &options)?,
@@ -230,7 +236,7 @@ impl CudaDevice {
         &self.stream
     }
 
-    /// Copies rows from the host to the start of `x`, for tests and benchmarks.
+    /// Copies rows from the host to the start of `x`, and waits for the copy.
     pub fn upload(&mut self, x: &mut Buffer, values: &[f32]) -> Result<()> {
         self.context.bind()?;
         self.flush_loads()?;
@@ -253,6 +259,20 @@ impl CudaDevice {
     pub fn merge_again(&mut self, shape: &AttentionShape, creditor: InstanceId, o: &mut Buffer, lse: &mut Buffer) {
         let rows = self.info.rows;
         self.try_launch(|d| d.lanes.merge(&d.stream, shape, creditor, 0, rows, o, lse));
+    }
+
+    /// `first` is the first token of a table that holds only a part of the vocabulary.
+    fn embed_from(&mut self, table: &Matrix, first: Option<u32>, out: &mut Buffer) {
+        out.deferred_norm = None;
+        let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
+        self.try_launch(|d| {
+            first.map_or(Ok(()), |_| d.options.allow_experimental("tensor parallelism"))?;
+            let chosen = d.sampled.address();
+            match d.linears.quantized().embed(&d.stream, &d.metadata, chosen, rows, (table, first), out)? {
+                true => Ok(()),
+                false => d.rows.embed(&d.stream, &d.metadata, chosen, rows, (table, first), out),
+            }
+        });
     }
 
     /// Device address of the number of rows in use.

@@ -21,6 +21,7 @@ pub struct RowKernels {
     context: Arc<Context>,
     element: Element,
     embed: Kernel,
+    embed_part: Kernel,
     gather: Kernel,
     rms_norm: Kernel,
     add_normed: Kernel,
@@ -46,6 +47,7 @@ impl RowKernels {
             context: context.clone(),
             element,
             embed: kernels.typed("embed", 0)?,
+            embed_part: kernels.typed("embed_part", 0)?,
             gather: kernels.plain("gather", 0)?,
             rms_norm: kernels.typed("rms_norm", 0)?,
             add_normed: kernels.typed("add_normed", 0)?,
@@ -65,13 +67,14 @@ impl RowKernels {
     }
 
     /// `out[r] = table[tokens[r]]`. Placeholder tokens are looked up at `sampled`, the output of the last sampling.
+    /// With `first`, the table begins at that token, and tokens outside it get zeros.
     pub fn embed(
         &self,
         stream: &Stream,
         at: &Addresses,
         sampled: u64,
         rows: usize,
-        table: &Matrix,
+        (table, first): (&Matrix, Option<u32>),
         out: &Buffer,
     ) -> Result<()> {
         assert!(out.is_f32() && out.cols() == table.ins() && rows <= out.rows(), "embedding: shape or dtype mismatch");
@@ -86,9 +89,12 @@ impl RowKernels {
             rows: at.step,
             cols: out.cols() as u32,
             vocab: table.outs() as u32,
+            first: first.unwrap_or(0),
+            reserved: 0,
         };
-        // SAFETY: sizes were checked; a token outside the table yields NaN.
-        unsafe { self.embed.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
+        let kernel = if first.is_some() { &self.embed_part } else { &self.embed };
+        // SAFETY: sizes were checked; a token outside the table is not looked up.
+        unsafe { kernel.launch_pdl(stream, elementwise_grid(rows, out.cols()), &arguments) }
     }
 
     /// `out[i] = x[logit_rows[i]]`.

@@ -68,6 +68,7 @@ pub struct QuantizedLinear {
     gemv: Kernel,
     dequantize: Kernel,
     embed: Kernel,
+    embed_part: Kernel,
     scratch: Option<GpuMemory>,
     /// The GEMV chain supports every quantized matrix loaded so far.
     chained: bool,
@@ -83,6 +84,7 @@ impl QuantizedLinear {
             gemv: kernels.typed("packed_few", 0)?,
             dequantize: kernels.typed("widen_packed", 0)?,
             embed: kernels.plain("embed_packed", 0)?,
+            embed_part: kernels.plain("embed_part_packed", 0)?,
             scratch: None,
             chained: true,
             staging: None,
@@ -216,7 +218,7 @@ impl QuantizedLinear {
         at: &Addresses,
         sampled: u64,
         rows: usize,
-        table: &Matrix,
+        (table, first): (&Matrix, Option<u32>),
         out: &Buffer,
     ) -> Result<bool> {
         let Some(codes) = table.quantized() else { return Ok(false) };
@@ -232,11 +234,12 @@ impl QuantizedLinear {
             in_features: table.ins() as u32,
             out_features: table.outs() as u32,
             coding: coding(self.element, codes.form),
-            reserved: 0,
+            first: first.unwrap_or(0),
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(8 * 256), 256);
-        // SAFETY: sizes were checked; a token outside the table yields NaN.
-        unsafe { self.embed.launch_pdl(stream, grid, &arguments)? };
+        let kernel = if first.is_some() { &self.embed_part } else { &self.embed };
+        // SAFETY: sizes were checked; a token outside the table is not looked up.
+        unsafe { kernel.launch_pdl(stream, grid, &arguments)? };
         Ok(true)
     }
 }

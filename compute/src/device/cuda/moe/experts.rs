@@ -1,5 +1,7 @@
 //! MoE layers. Routing runs on the GPU, and only the selected experts' weights are read. An *assignment* is one (row,
 //! expert) pair. See `cuda/moe/dispatch.cu`.
+//!
+//! A tensor-parallel rank routes and sorts for all experts, and computes only the assignments of those that it holds.
 
 #![allow(unsafe_code)]
 
@@ -78,7 +80,35 @@ struct Scratch {
     expert_out: Buffer,
 }
 
-/// A step's (row, expert) assignments in one layer, sorted by expert.
+impl Scratch {
+    /// The arguments of the routing kernels. `counts` is the address of the number of rows in use.
+    fn route(&self, layer: &Experts<Matrix, Vector>, counts: u64) -> api::Route {
+        let at = |part: usize| self.assignments.address() + (part * self.rows * self.top_k * 4) as u64;
+        let (picked, source, place, first) = (at(0), at(1), at(2), at(3));
+        api::Route {
+            scores: self.scores.address(),
+            bias: layer.router_bias.as_ref().map_or(0, Vector::address),
+            correction: layer.correction.as_ref().map_or(0, Vector::address),
+            scales: layer.scales.as_ref().map_or(0, Vector::address),
+            picked,
+            first,
+            source,
+            place,
+            weights: self.weights.address(),
+            rows: counts,
+            experts: self.experts as u32,
+            chosen: self.top_k as u32,
+            logistic: layer.routing.logistic.into(),
+            normalised: layer.routing.normalised.into(),
+            scale: layer.routing.scale,
+            groups: layer.routing.groups.map_or(0, |groups| groups.count as u32),
+            chosen_groups: layer.routing.groups.map_or(0, |groups| groups.chosen as u32),
+            by_top_two: layer.routing.groups.is_some_and(|groups| groups.by_top_two).into(),
+        }
+    }
+}
+
+/// A step's (row, expert) assignments to the experts that the device holds of one layer, sorted by expert.
 pub struct Assignments {
     /// Address of an array with each expert's first index among the sorted (row, expert) assignments.
     pub first: u64,
@@ -103,6 +133,7 @@ pub struct Moe {
     /// Replaces `linear` on Hopper.
     sm90: Option<Sm90GroupedGemm>,
     combine: Kernel,
+    combine_part: Kernel,
     /// Keyed by the address of the layer's router.
     layers: BTreeMap<u64, LayerWeights>,
     scratch: Option<Scratch>,
@@ -123,6 +154,7 @@ impl Moe {
             linear: KernelPair::new(kernels, "experts_linear", 64 << 10)?,
             sm90: Sm90GroupedGemm::new(context, kernels, stream, element)?,
             combine: kernels.typed("combine", 0)?,
+            combine_part: kernels.typed("combine_part", 0)?,
             layers: BTreeMap::new(),
             scratch: None,
         })
@@ -130,10 +162,11 @@ impl Moe {
 
     /// Validates `layer`, uploads its weight addresses, and allocates scratch for up to `rows` rows.
     pub fn reserve(&mut self, stream: &Stream, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
-        let (experts, top_k) = (layer.experts.len(), layer.routing.chosen);
+        let (experts, top_k) = (layer.total, layer.routing.chosen);
         let Some(Expert { gate_up, down, .. }) = layer.experts.first() else {
             return Err(DeviceError::Unsupported("an MoE layer has no experts".into()));
         };
+        assert!(layer.first + layer.experts.len() <= experts, "the router scores the experts that are held");
         if experts > MAX_EXPERTS.0 || top_k > MAX_EXPERTS.1 {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: the model has {experts} experts with {top_k} per token; the limits are {} and {}",
@@ -241,7 +274,7 @@ impl Moe {
         let (Some(scratch), Some(addresses)) = (&self.scratch, self.layers.get(&layer.router.address())) else {
             return Err(DeviceError::System("MoE layer was not prepared with reserve_experts".into()));
         };
-        let (experts, top_k) = (layer.experts.len(), layer.routing.chosen);
+        let (experts, top_k) = (layer.total, layer.routing.chosen);
         assert!(
             rows <= scratch.rows && (experts, top_k) == (scratch.experts, scratch.top_k),
             "MoE scratch has the wrong shape"
@@ -259,31 +292,13 @@ impl Moe {
         linears.plain(stream, router)?;
         linears.flush(stream)?;
 
-        let at = |part: usize| scratch.assignments.address() + (part * scratch.rows * top_k * 4) as u64;
-        let (picked, source, place, first) = (at(0), at(1), at(2), at(3));
-        let route = api::Route {
-            scores: scratch.scores.address(),
-            bias: layer.router_bias.as_ref().map_or(0, Vector::address),
-            correction: layer.correction.as_ref().map_or(0, Vector::address),
-            scales: layer.scales.as_ref().map_or(0, Vector::address),
-            picked,
-            first,
-            source,
-            place,
-            weights: scratch.weights.address(),
-            rows: counts,
-            experts: experts as u32,
-            chosen: top_k as u32,
-            logistic: layer.routing.logistic.into(),
-            normalised: layer.routing.normalised.into(),
-            scale: layer.routing.scale,
-            groups: layer.routing.groups.map_or(0, |groups| groups.count as u32),
-            chosen_groups: layer.routing.groups.map_or(0, |groups| groups.chosen as u32),
-            by_top_two: layer.routing.groups.is_some_and(|groups| groups.by_top_two).into(),
-        };
+        let route = scratch.route(layer, counts);
+        let api::Route { source, place, first, .. } = route;
         let LayerWeights { gate_up, down } = addresses;
-        let work =
-            MoeOp { x, activated: &scratch.activated, out, route: &route, rows, gating: layer.gating, gate_up, down };
+        let assignments =
+            Assignments { first: first + 4 * layer.first as u64, experts: layer.experts.len(), top_k, rows };
+        let (activated, gating) = (&scratch.activated, layer.gating);
+        let work = MoeOp { x, activated, out, route: &route, held: &assignments, gating, gate_up, down };
         if !self.batch_invariant && self.gemv.route_and_run(stream, &work)? {
             return Ok(());
         }
@@ -292,7 +307,6 @@ impl Moe {
             return Ok(());
         }
         assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
-        let assignments = Assignments { first, experts, top_k, rows };
         let sm90 = |x, source, weights, gating, out| match &self.sm90 {
             Some(sm90) => sm90.run(stream, x, source, &assignments, weights, gating, out),
             None => Ok(false),
@@ -318,12 +332,16 @@ impl Moe {
             place,
             out: out.address(),
             rows: counts,
+            first: assignments.first,
             cols: out.cols() as u32,
             chosen: top_k as u32,
+            experts: assignments.experts as u32,
+            reserved: 0,
         };
+        let kernel = if work.is_part() { &self.combine_part } else { &self.combine };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048), 256);
         // SAFETY: the scratch holds `rows` rows, as checked; `out` holds `rows` rows as wide as `expert_out`.
-        unsafe { self.combine.launch_pdl(stream, grid, &combine) }
+        unsafe { kernel.launch_pdl(stream, grid, &combine) }
     }
 
     /// Selects each row's experts and sorts the (row, expert) assignments by expert.

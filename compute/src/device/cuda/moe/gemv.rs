@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::experts::{ExpertWeights, KernelPair};
+use super::experts::{Assignments, ExpertWeights, KernelPair};
 use crate::device::Result;
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::Buffer;
@@ -32,20 +32,25 @@ pub struct MoeOp<'a> {
     pub activated: &'a Buffer,
     pub out: &'a Buffer,
     pub route: &'a api::Route,
-    pub rows: usize,
+    pub held: &'a Assignments,
     pub gating: Gating,
     pub gate_up: &'a ExpertWeights,
     pub down: &'a ExpertWeights,
 }
 
 impl MoeOp<'_> {
+    /// Other ranks hold some of the layer's experts.
+    pub fn is_part(&self) -> bool {
+        self.held.experts < self.route.experts as usize
+    }
+
     fn assignments(&self) -> usize {
-        self.rows * self.route.chosen as usize
+        self.held.rows * self.route.chosen as usize
     }
 
     /// Upper bound on the experts that have rows.
     fn experts(&self) -> usize {
-        self.assignments().min(self.route.experts as usize)
+        self.assignments().min(self.held.experts)
     }
 
     /// Bytes of shared memory, after the down projection's weight pipeline, for the output of each (row, expert) pair.
@@ -112,6 +117,7 @@ pub struct MoeGemv {
     context: Arc<Context>,
     gate: KernelPair,
     down: KernelPair,
+    down_part: KernelPair,
     /// Hopper only.
     fused: Option<Fused>,
 }
@@ -132,6 +138,7 @@ impl MoeGemv {
             context: context.clone(),
             gate: KernelPair::new(kernels, "experts_gate", shared - FIXED_SHARED)?,
             down: KernelPair::new(kernels, "experts_down", shared - FIXED_SHARED)?,
+            down_part: KernelPair::new(kernels, "experts_down_part", shared - FIXED_SHARED)?,
             fused,
         })
     }
@@ -139,7 +146,7 @@ impl MoeGemv {
     /// Adds the expert outputs of rows that are already routed. Returns false if there are too many rows for the
     /// kernels or for the GPU's shared memory.
     pub fn run(&self, stream: &Stream, op: &MoeOp<'_>) -> Result<bool> {
-        if op.rows > api::MOE_GEMV_MAX_ROWS as usize || op.assignments() > api::MOE_GEMV_MAX_PICKS as usize {
+        if op.held.rows > api::MOE_GEMV_MAX_ROWS as usize || op.assignments() > api::MOE_GEMV_MAX_PICKS as usize {
             return Ok(false);
         }
         let properties = self.context.properties();
@@ -152,7 +159,8 @@ impl MoeGemv {
         let (blocks, tiles) = (items.min(max_blocks), op.out.cols().div_ceil(downs.tile));
         let [gate, down] = self.arguments(op, [(gates, blocks), (downs, tiles.min(max_blocks))]);
         let first = self.gate.for_weights(op.gate_up).with_shared(gates.bytes as u32);
-        let second = self.down.for_weights(op.down).with_shared(down_bytes as u32);
+        let second = if op.is_part() { &self.down_part } else { &self.down };
+        let second = second.for_weights(op.down).with_shared(down_bytes as u32);
         // SAFETY: `reserve` checked the matrices' widths and sized the scratch for these assignments. `x` holds the
         // step's rows, and `out` as many rows of the output width.
         unsafe {
@@ -164,10 +172,11 @@ impl MoeGemv {
 
     /// Like [`run`](Self::run), but also routes, in a single launch whose thread blocks wait for each other.
     pub fn route_and_run(&self, stream: &Stream, op: &MoeOp<'_>) -> Result<bool> {
-        let supported = op.rows <= api::MOE_FUSED_MAX_ROWS as usize
+        let supported = op.held.rows <= api::MOE_FUSED_MAX_ROWS as usize
             && op.assignments() <= api::MOE_FUSED_MAX_PICKS as usize
             && op.route.experts <= api::MOE_FUSED_MAX_EXPERTS
             && op.route.groups == 0
+            && !op.is_part()
             && op.activated.cols() <= op.x.cols() // many small `down` tiles would each stall a thread block
             && op.gate_up.form.is_some() == op.down.form.is_some();
         let Some(fused) = self.fused.as_ref().filter(|_| supported) else { return Ok(false) };
@@ -194,7 +203,7 @@ impl MoeGemv {
         op: &MoeOp<'_>,
         [(gates, gate_blocks), (downs, down_blocks)]: [(Tiling, usize); 2],
     ) -> [api::MoeGemv; 2] {
-        let MoeOp { x, activated, out, route, gating, gate_up, down, .. } = *op;
+        let MoeOp { x, activated, out, route, held, gating, gate_up, down } = *op;
         let pace = |blocks: usize| {
             let rate = PACE * self.context.properties().memory_bandwidth as f64 / blocks as f64;
             if rate > 0.0 { (1024.0 / rate * 1e12) as u32 } else { 0 }
@@ -206,7 +215,7 @@ impl MoeGemv {
             weights: gate_up.addresses.address(),
             out: activated.address(),
             shares: 0,
-            first: route.first,
+            first: held.first,
             rows: route.rows,
             grid_barrier: self.fused.as_ref().map_or(0, |fused| fused.barrier.address()),
             scores: route.scores,
@@ -216,7 +225,7 @@ impl MoeGemv {
             in_features: x.cols() as u32,
             out_features: 2 * activated.cols() as u32,
             chosen: route.chosen,
-            experts: route.experts,
+            experts: held.experts as u32,
             gating: gating.kernel_code(),
             tile: gates.tile as u32,
             slots: gates.slots as u32,
