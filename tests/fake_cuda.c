@@ -352,9 +352,17 @@ int cuStreamEndCapture(void *stream, void **graph) {
     ((struct stream *)stream)->capture = NULL;
     return status();
 }
-int cuGraphInstantiateWithFlags(void **exec, void *graph, unsigned long long flags) { *exec = graph; return 0; }
+int software_is_capturing(void *stream) { return ((struct stream *)stream)->capture != NULL; }
+static int graphs;
+// The number of instantiated graphs.
+int software_graphs(void) { return __atomic_load_n(&graphs, __ATOMIC_RELAXED); }
+int cuGraphInstantiateWithFlags(void **exec, void *graph, unsigned long long flags) {
+    __atomic_add_fetch(&graphs, 1, __ATOMIC_RELAXED);
+    *exec = graph;
+    return 0;
+}
 int cuGraphDestroy(void *graph) { return 0; }
-int cuGraphExecDestroy(void *exec) { return 0; }
+int cuGraphExecDestroy(void *exec) { return __atomic_sub_fetch(&graphs, 1, __ATOMIC_RELAXED), 0; }
 int cuGraphLaunch(void *exec, void *stream) {
     for (const struct op *op = ((struct list *)exec)->first; op && !broken; op = op->next) enqueue(stream, op);
     return broken ? ILLEGAL_ADDRESS : launch();

@@ -4,6 +4,7 @@
 mod fallbacks;
 mod lending;
 mod mixers;
+mod shares;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};

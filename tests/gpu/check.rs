@@ -49,6 +49,7 @@ mod quantized;
 mod reference;
 mod self_test;
 mod shared_prefill;
+mod shares;
 mod soak;
 mod together;
 
@@ -114,6 +115,9 @@ const CHECKS: &[(&str, Check)] = &[
     ("shared", shared_prefill::shared),
     ("rdma", home::rdma),
     ("nccl", home::nccl),
+    ("shares", shares::shares),
+    ("share_formats", shares::formats),
+    ("share_failures", shares::failures),
     ("together", together::together),
     ("bereft", together::lost_creditor),
     ("preempted", together::preempted),
@@ -147,6 +151,7 @@ fn main() {
                     std::process::exit(2);
                 }
             }
+            shares::rank::OPTION => return shares::rank::main(),
             name if CHECKS.iter().any(|(n, _)| *n == name) => wanted.push(name.to_owned()),
             other => {
                 let names: Vec<&str> = CHECKS.iter().map(|(name, _)| *name).collect();

@@ -1,5 +1,7 @@
 //! Mixture-of-experts layers on the GPU against the CPU device.
 
+use std::ops::Range;
+
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing};
@@ -38,6 +40,8 @@ struct Case {
     routing: Routing,
     /// Types of the gate, up and down projections.
     quantized: Option<[DType; 3]>,
+    /// The experts of a tensor-parallel rank; `None` means all.
+    held: Option<Range<usize>>,
     seed: u64,
 }
 
@@ -90,6 +94,7 @@ impl Case {
             },
             quantized: (hidden.is_multiple_of(32) && ffn.is_multiple_of(32) && random.random())
                 .then_some([DType::Mxfp4; 3]),
+            held: None,
             seed,
         }
     }
@@ -136,14 +141,14 @@ impl Case {
             let (gate_up_bias, down_bias) = (vector(device, 2 * ffn)?, vector(device, hidden)?);
             experts.push(Expert { gate_up, gate_up_bias, down, down_bias });
         }
-        let (gating, routing) = (self.gating, self.routing);
+        let (gating, routing, held) = (self.gating, self.routing, self.held.clone().unwrap_or(0..self.experts));
         let layer = Experts {
             router,
             router_bias,
             correction,
             scales,
-            experts,
-            first: 0,
+            first: held.start,
+            experts: experts.drain(held).collect(),
             total: self.experts,
             gating,
             routing,
@@ -185,6 +190,17 @@ impl Case {
     }
 }
 
+/// The first, middle and last experts of a layer, for the GEMV and the grouped GEMM kernels. With one row, some of them
+/// have nothing to do.
+fn parts(random: &mut ChaCha8Rng) -> impl Iterator<Item = Case> {
+    let sizes = [(1, None), (33, Some([DType::Mxfp4; 3])), (130, None), (130, Some([DType::Mxfp4; 3]))];
+    sizes.into_iter().flat_map(|size| [0..3, 3..5, 5..8].map(|held| (size, held))).map(|((rows, quantized), held)| {
+        let any = Case::random(random, rows as u64);
+        let routing = Routing { chosen: 2, ..any.routing };
+        Case { quantized, rows, hidden: 64, ffn: 32, experts: 8, routing, held: Some(held), ..any }
+    })
+}
+
 /// Random layers, with few and with many rows per expert.
 pub fn experts(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(3);
@@ -213,6 +229,7 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let case = Case { quantized: None, rows, hidden: 64, ffn: 32, experts, biased: is_v3, routing, ..any };
         cases.push((case, Element::Bf16));
     }
+    cases.extend(parts(&mut random).map(|case| (case, Element::Bf16)));
     if settings.is_short() {
         cases.retain(|(case, _)| case.rows * case.experts * case.hidden <= 70_000);
     }
@@ -229,9 +246,9 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
         let error = relative_error(&case.run(&mut device, &gpu_pool)?, &want);
         let close = error < 1.5e-2;
         if !close {
-            let Case { rows, hidden, ffn, experts, biased, gating, routing, quantized, .. } = case;
+            let Case { rows, hidden, ffn, experts, biased, gating, routing, quantized, held, .. } = case;
             return Err(format!(
-                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn}, biased {biased}, \
+                "differs by {error}: {rows} rows of {hidden}, {experts} experts of {ffn} ({held:?} held), biased {biased}, \
                  quantized {quantized:?}, {element:?}, {gating:?}, {routing:?}"
             ));
         }

@@ -107,10 +107,17 @@ impl GemmCheck {
         self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
         let mut out = self.buffer(5, raw.cols, true, None)?;
         self.device.embed(&table, &mut out);
+        // As a tensor-parallel rank's table, it begins after one of the tokens.
+        let (mut part, first) = (self.buffer(5, raw.cols, true, None)?, tokens[0] + 1);
+        self.device.embed_part(&table, first as usize, &mut part);
         self.device.end_step().map_err(|e| e.to_string())?;
         let row = |token: &u32| &w[*token as usize * raw.cols..][..raw.cols];
         let want: Vec<f32> = tokens.iter().flat_map(row).map(|w| *w as f32).collect();
-        self.compare(&format!("embedding of {}", raw.dtype), &out, 5, &want, self.small_batch.1).map(drop)
+        self.compare(&format!("embedding of {}", raw.dtype), &out, 5, &want, self.small_batch.1)?;
+        let zeros = vec![0.0; raw.cols];
+        let rows = tokens.iter().flat_map(|token| token.checked_sub(first).map_or(&zeros[..], |index| row(&index)));
+        let want: Vec<f32> = rows.map(|w| *w as f32).collect();
+        self.compare(&format!("part of an embedding of {}", raw.dtype), &part, 5, &want, self.small_batch.1).map(drop)
     }
 
     /// Checks every epilogue of a GEMM of `rows` rows with a matrix whose dequantized weights are `w`.
