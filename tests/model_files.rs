@@ -6,6 +6,7 @@ use distkv::model::hf;
 use distkv::model::load;
 use distkv::model::safetensors::locate;
 use distkv::model::synth;
+use distkv::model::weights::Param;
 use safetensors::SafeTensors;
 
 #[test]
@@ -120,5 +121,40 @@ fn multimodal_checkpoint_loads_its_language_model() {
     for (param, _) in files.params.all(&files.config) {
         let [actual, expected] = [&text, &files].map(|files| files.weights.get(param).unwrap().bytes.to_vec());
         assert!(actual == expected, "{param:?}");
+    }
+}
+
+#[test]
+fn weights_generated_in_memory_repeat_the_first_layer_of_the_files() {
+    let model = GoldenModel::all().into_iter().find(|model| model.name == "phi4").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let files = model.open(dir.path(), DType::Bf16);
+    let generated = synth::synth_in_memory(&model.name, &model.config, model.seed).unwrap();
+    assert_eq!(generated.weights.total_bytes(), files.weights.total_bytes());
+    for (param, _) in files.params.all(&files.config) {
+        let first = if let Param::Layer(_, kind) = param { Param::Layer(0, kind) } else { param };
+        assert!(generated.weights.get(param).unwrap().bytes == files.weights.get(first).unwrap().bytes, "{param:?}");
+    }
+}
+
+#[test]
+fn the_benchmark_of_a_share_counts_only_its_bytes() {
+    let bytes_per_step = |ranks: &str| {
+        let mut bench = std::process::Command::new(env!("CARGO_BIN_EXE_distkv"));
+        bench.args(["bench", "model", "--shape", "bench-125m", "--prefill", "0", "--depth", "0", "--steps", "1"]);
+        let output = bench.args(["--no-pin", "--json", "-", "--tensor-parallel-size", ranks]).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        let figure = |name: &str| {
+            let mut figures = report["figures"].as_array().unwrap().iter();
+            figures.find(|figure| figure["name"] == format!("decode batch 1 depth 0 {name}")).unwrap()["value"].as_f64()
+        };
+        figure("bytes read").unwrap() * 1e9 / figure("median").unwrap()
+    };
+    // Twelve layers and the LM head, in bf16. Every rank also has the norms.
+    let matrices = 2.0 * 768.0 * (12.0 * (2.0 * 768.0 + 2.0 * 256.0 + 3.0 * 2048.0) + 32000.0);
+    for (ranks, want) in [("1", matrices), ("4", matrices / 4.0)] {
+        let bytes = bytes_per_step(ranks);
+        assert!((1.0..1.01).contains(&(bytes / want)), "{ranks} ranks: {bytes} bytes instead of {want}");
     }
 }

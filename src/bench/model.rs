@@ -16,18 +16,27 @@ use crate::device::{self, Device, nvtx};
 use crate::engine::by_hand::ByHand;
 use crate::model::config::{Mixer, Mixture, ModelConfig};
 use crate::model::load::ModelFiles;
+use crate::model::share::{Layout, Partition, Share};
+use crate::model::synth;
 use crate::model::transformer::Transformer;
-use crate::model::weights::{LayerParam, Param};
+use crate::model::weights::{LayerParam, Param, WeightSource};
 use crate::node::device::{DeviceName, EngineDevice};
 
 /// Arguments of `distkv bench model`.
 #[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("what").args(["MODEL", "model"]).required(true).multiple(true))]
-#[command(after_help = "Example:
-  distkv model synth --shape bench-125m --dtype bf16 --seed 1 --out m && distkv bench model --model m --depth 0,8192")]
+#[command(group = clap::ArgGroup::new("what").args(["MODEL", "model", "shape"]).required(true).multiple(true))]
+#[command(after_help = "Examples:
+  distkv model synth --shape bench-125m --dtype bf16 --seed 1 --out m && distkv bench model --model m --depth 0,8192
+  distkv bench model --shape llama-3-70b --tensor-parallel-size 4 --device cuda --experimental-gpu-kernels")]
 pub struct Args {
     #[command(flatten)]
     model: ModelArg,
+    /// Instead of a model, use a built-in shape with random bf16 weights, which are generated in memory.
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(synth::SHAPES))]
+    shape: Option<String>,
+    /// Measure one rank's share of the model at this tensor-parallel size, alone and without communication.
+    #[arg(long, default_value_t = 1)]
+    tensor_parallel_size: usize,
     /// Prompt lengths to measure prefill at, in tokens; 0 skips prefill.
     #[arg(long, value_delimiter = ',', default_value = "512")]
     prefill: Vec<usize>,
@@ -44,6 +53,14 @@ pub struct Args {
     engine: EngineOptions,
     #[command(flatten)]
     output: Output,
+}
+
+impl Args {
+    fn open(&self) -> anyhow::Result<ModelFiles> {
+        let Some(name) = &self.shape else { return self.model.open() };
+        ensure!(self.model.explicit_path().is_none(), "both a model and --shape were given; leave one out");
+        Ok(synth::synth_in_memory(name, &synth::shape(name).expect("clap has checked the name"), 0)?)
+    }
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
@@ -63,61 +80,90 @@ where
     D::Vector: 'static,
     D::Buffer: 'static,
 {
-    let files = args.model.open()?;
-    let config = args.engine.with_kv_layout(&files.config);
+    let files = args.open()?;
+    let (weights, ranks) = (files.weights.as_ref(), args.tensor_parallel_size);
     let deepest = args.depth.iter().copied().max().unwrap_or(0);
     let batch = args.batch.iter().copied().max().unwrap_or(1);
     ensure!(batch > 0 && args.steps > 0, "--batch and --steps must be at least 1");
-    ensure!(files.weights.total_bytes() > 0, "the model has no weights");
+    ensure!(weights.total_bytes() > 0, "the model has no weights");
+    let layout = Layout { tensor: ranks, pipeline: 1 };
+    // No rank has a larger share than the first.
+    let partition = Partition::new(&args.engine.with_kv_layout(&files.config), weights, layout, &[1])?;
+    let share = partition.share(0);
     let longest = args.prefill.iter().copied().max().unwrap_or(0);
     let threads = args.engine.threads();
     let mut parts = args.engine.model_parts(&files, None, threads)?;
-    let (shape, groups) = (parts.kv_shape(), config.layer_groups());
+    let shape = share.config.kv_shape(parts.block_tokens, parts.kv_dtype);
+    let groups = partition.local_groups(parts.block_tokens, parts.kv_dtype);
     // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
     let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
-    let blocks = (blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4);
-    parts.kv_bytes = Some(groups.local(&shape).pool_blocks(blocks, batch) * shape.block_bytes());
+    let blocks = groups.pool_blocks((blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4), batch);
+    parts.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
-    let rows = parts.schedule.max_rows;
+    let (rows, bytes) = (parts.schedule.max_rows, share.weight_bytes(weights) as f64);
     nvtx::open();
     let mut device = D::create(!args.engine.no_pin, &parts)?;
     let started = Instant::now();
-    let mut model = Transformer::load(&mut device, &config, files.weights.as_ref(), rows, batch, &mut parts.progress)?;
-    let pool = device.pool(shape, parts.kv_bytes, 0)?;
+    // The progress bar counts up to the whole model's bytes.
+    let progress = |loaded| (parts.progress)((loaded as f64 / bytes * weights.total_bytes() as f64) as u64);
+    let mut model = Transformer::load_share(&mut device, &share, weights, groups, rows, batch, progress)?;
+    let pool = device.pool(shape, Some(blocks * shape.block_bytes()), 0)?;
     let loading = started.elapsed();
     fill(&pool)?;
     let mut report = Report::new(format!(
-        "{} on {}: {} layers, hidden {}, {:.1} MB of weights, KV {:?}",
+        "{}{} on {}: {} layers, hidden {}, {:.1} MB of weights, KV {:?}",
         files.name,
+        if ranks > 1 { format!(", one of {ranks} ranks without communication,") } else { String::new() },
         device.describe(),
-        config.layers,
-        config.hidden,
-        files.weights.total_bytes() as f64 / 1e6,
+        share.config.layers,
+        share.config.hidden,
+        bytes / 1e6,
         parts.kv_dtype,
     ));
-    report.figure("weights loaded", files.weights.total_bytes() as f64 / loading.as_secs_f64() / 1e9, "GB/s");
-    // An untied embedding table is excluded: a step reads only one row of it per sequence.
-    let embedding = files.weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
-    let bytes_per_step = files.weights.total_bytes() - embedding.map_or(0, |table| table.bytes.len() as u64);
-    // Exclude the experts that no token in the batch is routed to, assuming uniform routing.
-    let expert = |param| files.weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
-    let expert_bytes = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
-    let idle = |batch: usize| {
-        let idle = |mixture: &Mixture| {
-            let experts = mixture.experts as f64;
-            experts * (1.0 - mixture.routing.chosen as f64 / experts).powi(batch as i32)
+    report.figure("weights loaded", bytes / loading.as_secs_f64() / 1e9, "GB/s");
+    let mut run = |device: &mut D, model: &mut Transformer<D>| {
+        let mut bench = ByHand::new(device, model, &pool, batch, blocks_per_sequence);
+        measure_prefill(args, &files, &mut bench, &mut report)?;
+        let step_bytes = |batch, tokens| {
+            let kv = batch * kv_elements(&share.config, tokens) * shape.dtype.size();
+            weight_bytes_per_step(&share, weights, batch) + kv as f64
         };
-        (0..config.layers).filter_map(|layer| config.experts(layer)).map(idle).sum::<f64>()
+        measure_decode(args, &mut bench, step_bytes, &mut sweep, &mut report)
     };
-    let unread_bytes = |batch| idle(batch) * expert_bytes.iter().sum::<usize>() as f64;
-    let mut bench = ByHand::new(&mut device, &mut model, &pool, batch, blocks_per_sequence);
+    if ranks > 1 { model.alone(&mut device, run)? } else { run(&mut device, &mut model) }?;
+    report.figure("threads", threads as f64, "");
+    report.figure("exact f32 activations", f64::from(u8::from(matches!(parts.math, Math::Exact))), "");
+    report.emit(&args.output)
+}
 
+/// The bytes of a share's weights that a decode step reads.
+fn weight_bytes_per_step(share: &Share, weights: &dyn WeightSource, batch: usize) -> f64 {
+    let config = &share.config;
+    // An untied embedding table is excluded: a step reads only one row of it per sequence.
+    let embedding = weights.get(Param::Embedding).filter(|_| !config.tied_embeddings);
+    let embedding = embedding.map_or(0, |table| table.bytes.len() / table.rows * share.vocab.len());
+    // Exclude the experts that no token in the batch is routed to, assuming uniform routing.
+    let expert = |param| weights.get(Param::Layer(config.layers - 1, param)).map_or(0, |t| t.bytes.len());
+    let expert_bytes = [LayerParam::ExpertGate(0), LayerParam::ExpertUp(0), LayerParam::ExpertDown(0)].map(expert);
+    let idle = |mixture: &Mixture| {
+        share.experts().len() as f64 * (1.0 - mixture.routing.chosen as f64 / mixture.experts as f64).powi(batch as i32)
+    };
+    let idle: f64 = (0..config.layers).filter_map(|layer| config.experts(layer)).map(idle).sum();
+    (share.weight_bytes(weights) - embedding as u64) as f64 - idle * expert_bytes.iter().sum::<usize>() as f64
+}
+
+fn measure_prefill<D: Device>(
+    args: &Args,
+    files: &ModelFiles,
+    bench: &mut ByHand<'_, D>,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     for &prefill in args.prefill.iter().filter(|&&tokens| tokens > 0) {
         let repeats = args.steps.clamp(1, 8);
         let (mut times, mut best) = (histogram(), Duration::MAX);
-        checked_step(&mut bench, |b| b.prompt(prefill))?;
+        checked_step(bench, |b| b.prompt(prefill))?;
         for _ in 0..repeats {
-            let took = checked_step(&mut bench, |b| b.prompt(prefill))?;
+            let took = checked_step(bench, |b| b.prompt(prefill))?;
             times.saturating_record(took.as_nanos() as u64);
             best = best.min(took);
         }
@@ -125,24 +171,35 @@ where
         report.latency(format!("prefill {prefill}"), times);
         report.figure(format!("prefill {prefill} median"), prefill as f64 / median, "tokens/s");
         report.figure(format!("prefill {prefill} best"), prefill as f64 / best.as_secs_f64(), "tokens/s");
-        report.figure(format!("prefill {prefill}"), flops(&files, prefill) / median / 1e12, "TFLOP/s");
+        let flops = flops(files, prefill) / args.tensor_parallel_size as f64;
+        report.figure(format!("prefill {prefill}"), flops / median / 1e12, "TFLOP/s");
     }
+    Ok(())
+}
+
+/// `step_bytes(batch, tokens)` is what a step reads with contexts of `tokens` tokens.
+fn measure_decode<D: Device>(
+    args: &Args,
+    bench: &mut ByHand<'_, D>,
+    step_bytes: impl Fn(usize, usize) -> f64,
+    mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>,
+    report: &mut Report,
+) -> anyhow::Result<()> {
     let mut best = sweep(bench.device)?;
     for &depth in &args.depth {
         for &batch in &args.batch {
             // Measure bandwidth before and after, because it drifts.
             let mut bandwidth = sweep(bench.device)?;
             let mut times = histogram();
-            checked_step(&mut bench, |b| b.decode(batch, depth))?;
+            checked_step(bench, |b| b.decode(batch, depth))?;
             for step in 0..args.steps {
-                let took = checked_step(&mut bench, |b| b.decode(batch, depth + step))?;
+                let took = checked_step(bench, |b| b.decode(batch, depth + step))?;
                 times.saturating_record(took.as_nanos() as u64);
             }
             bandwidth = bandwidth.max(sweep(bench.device)?);
             best = best.max(bandwidth);
             let median = times.value_at_quantile(0.5) as f64 / 1e9;
-            let kv = (batch * kv_elements(&config, depth + args.steps / 2) * shape.dtype.size()) as f64;
-            let bytes = bytes_per_step as f64 - unread_bytes(batch) + kv;
+            let bytes = step_bytes(batch, depth + args.steps / 2);
             let name = format!("decode batch {batch} depth {depth}");
             report.latency(name.clone(), times);
             report.figure(format!("{name} median"), batch as f64 / median, "tokens/s");
@@ -151,9 +208,7 @@ where
         }
     }
     report.figure("read bandwidth", best / 1e9, "GB/s");
-    report.figure("threads", threads as f64, "");
-    report.figure("exact f32 activations", f64::from(u8::from(matches!(parts.math, Math::Exact))), "");
-    report.emit(&args.output)
+    Ok(())
 }
 
 /// Runs a step, checks that its logits are finite and returns its duration.

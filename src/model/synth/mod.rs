@@ -20,6 +20,7 @@
 
 mod fp8;
 mod int4;
+mod memory;
 mod shapes;
 mod text;
 
@@ -40,6 +41,7 @@ use crate::model::safetensors::{Location, locate, tensor_of_experts};
 use crate::model::weights::{LayerParam, Param};
 
 pub use fp8::Scaling;
+pub use memory::synth_in_memory;
 pub use shapes::{SHAPES, shape};
 pub use text::{TOY_SPECIALS, write_tokenizer};
 

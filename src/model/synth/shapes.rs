@@ -3,12 +3,13 @@
 use serde_json::{Value, json};
 
 /// The names that [`shape`] accepts.
-pub const SHAPES: [&str; 8] = [
+pub const SHAPES: [&str; 9] = [
     "bench-125m",
     "bench-500m",
     "qwen2.5-0.5b",
     "llama-3.2-1b",
     "llama-3-8b",
+    "llama-3-70b",
     "qwen3-30b-a3b",
     "qwen3.5-9b",
     "deepseek-v2-lite",
@@ -39,6 +40,11 @@ pub fn shape(name: &str) -> Option<Value> {
         "llama-3-8b" => llama(json!({
             "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
             "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 128256,
+            "max_position_embeddings": 8192, "rope_theta": 500000.0, "tie_word_embeddings": false
+        })),
+        "llama-3-70b" => llama(json!({
+            "hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80,
+            "num_attention_heads": 64, "num_key_value_heads": 8, "vocab_size": 128256,
             "max_position_embeddings": 8192, "rope_theta": 500000.0, "tie_word_embeddings": false
         })),
         "qwen2.5-0.5b" => json!({
