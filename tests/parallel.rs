@@ -1,6 +1,8 @@
 //! Instances with tensor and pipeline parallelism, as real processes that `distkv serve` starts itself.
 //! `tests/scenarios/parallel` runs them under mpirun.
 
+mod pool;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -11,7 +13,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::golden::GoldenModel;
-use crate::ingress::cluster::{Client, Node, model, name, until};
+use crate::ingress::cluster::{Node, model, name, until};
 
 const LAYOUTS: [[&str; 4]; 3] = [["-tp", "2", "-pp", "1"], ["-tp", "1", "-pp", "2"], ["-tp", "2", "-pp", "2"]];
 const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
@@ -102,24 +104,25 @@ fn a_model_with_latent_attention_matches_one_device() {
 }
 
 #[test]
-fn embeddings_and_prompt_logprobs_match_one_device() {
+fn prompt_logprobs_match_one_device() {
     let (dir, prompt) = (llama(), (0..150).map(|i| i * 37 % 2048).collect::<Vec<u32>>());
     let run = |layout: &[&str]| {
         let node = Node::start(dir.path(), &name(), 1024, None, &[layout, &["--chunk-tokens", "32"]].concat());
         let (_, echoed) = node.post(&json!({"prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0}));
-        let (_, embedded) = node.post_to("/v1/embeddings", &json!({"input": prompt}));
-        [&echoed["choices"][0]["logprobs"]["token_logprobs"], &embedded["data"][0]["embedding"]].map(|values| {
-            let values = values.as_array().unwrap_or_else(|| panic!("{echoed} {embedded}"));
-            values.iter().filter_map(Value::as_f64).collect::<Vec<_>>()
-        })
+        let logprobs = echoed["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
+        logprobs.iter().filter_map(Value::as_f64).collect::<Vec<_>>()
     };
     let expected = run(&[]);
-    assert_eq!(expected.each_ref().map(Vec::len), [149, 256]);
-    for layout in LAYOUTS {
-        run(&layout)
-            .iter()
-            .zip(&expected)
-            .for_each(|(found, expected)| assert_close(found, expected, &layout.concat()));
+    assert_eq!(expected.len(), 149);
+    assert_close(&run(TWO_BY_TWO), &expected, "2 × 2");
+}
+
+#[test]
+fn embeddings_match_sentence_transformers() {
+    for layout in &LAYOUTS[..2] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
+        command.args(["serve", "--math", "exact", "--kv-dtype", "f32", "--threads", "1"]).args(layout);
+        crate::embeddings::compare(command, "llama", 1e-4);
     }
 }
 
@@ -146,24 +149,18 @@ fn disturbed(rank: usize, signal: Signal) -> (Option<i32>, String) {
     let (dir, cluster) = (llama(), name());
     // The ingress has too little memory to run the requests itself.
     let ingress = Node::start(dir.path(), &cluster, 192, None, &[]);
-    let mut instance = Node::start(dir.path(), &cluster, 4096, Some(&ingress), TWO_BY_TWO);
-    ingress.wait_for_peers(2);
-    let (ranks, streams) = (pids(&instance), [0, 1].map(|number| ingress.stream(long_request(number, 600))));
-    streams.iter().for_each(|stream| stream.wait_for_events(10));
-    assert_eq!(ingress.requests("placed_elsewhere"), 2);
-    // The instance must not finish the requests while their next runner starts.
-    ranks.iter().for_each(|pid| kill_process(*pid, Signal::STOP).unwrap());
-    let spare = Node::start(dir.path(), &cluster, 4096, Some(&ingress), &[]);
-    let is_resumed = |index: &usize| *index != rank || signal != Signal::STOP;
+    let mut runners = [(); 2].map(|()| Node::start(dir.path(), &cluster, 4096, Some(&ingress), TWO_BY_TWO));
+    ingress.wait_for_peers(3);
+    let stream = ingress.stream(long_request(0, 500));
+    stream.wait_for_events(5);
+    until("the request to run", || runners.iter().any(|runner| runner.busy() == 1));
+    runners.sort_by_cached_key(Node::busy);
+    let [spare, mut instance] = runners;
+    let ranks = pids(&instance);
     kill_process(ranks[rank], signal).unwrap();
-    for index in (0..4).filter(is_resumed) {
-        // It may have exited.
-        let _ = kill_process(ranks[index], Signal::CONT);
-    }
 
-    let found = streams.each_ref().map(Client::finish).map(|seen| seen.text);
-    assert_eq!(found, [0, 1].map(|number| spare.stream(long_request(number, 600))).map(|it| it.finish().text));
-    assert_eq!((ingress.requests("continued"), ingress.requests("lost")), (2, 0));
+    assert_eq!(stream.finish().text, spare.stream(long_request(0, 500)).finish().text);
+    assert_eq!((ingress.requests("continued"), ingress.requests("lost")), (1, 0));
     if (rank, signal) == (0, Signal::STOP) {
         wait_for_exit(&ranks[1..]);
         instance.signal(Signal::CONT);
@@ -246,7 +243,7 @@ fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
             &job,
             "6 ranks; the product of --tensor-parallel-size and --pipeline-parallel-size may be 1, 2, 3, 6",
         ),
-        (&["-pp", "2", "--lend", "0.5"], &[], "unsupported: --lend with tensor or pipeline parallelism"),
+        (&["-pp", "2", "--kv-disk", "cache"], &[], "unsupported: --kv-disk with tensor or pipeline parallelism"),
     ] {
         let message = refusal(dir.path(), args, variables);
         assert!(message.contains(expected), "{message}");

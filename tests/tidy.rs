@@ -130,7 +130,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("attention", &["codec", "kv", "control", "schedule", "lane", "device"]),
     ("model", &["e4m3", "kv", "device", "attention"]),
     ("self_test", &["e4m3", "kv", "device", "attention", "model"]),
-    ("parallel", &["codec", "kv", "device", "attention", "model"]),
+    ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model"]),
     ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel"]),
     (
         "node",

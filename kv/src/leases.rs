@@ -28,6 +28,10 @@ impl Leases {
         self.all().iter().for_each(|(creditor, until)| hear(*creditor, *until));
     }
 
+    pub fn replace(&self, all: BTreeMap<InstanceId, Instant>) {
+        *self.all() = all;
+    }
+
     /// A creditor is gone.
     pub fn forget(&self, creditor: InstanceId) {
         self.all().remove(&creditor);

@@ -8,11 +8,14 @@ use crate::device::{LayerAttention, LayerCopier};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::leases::Leases;
 use crate::kv::rblock::InstanceId;
+use crate::lane::wire::BlockPart;
 
 /// See the module's page.
 pub struct DebtorConfig {
     /// This instance.
     pub instance: InstanceId,
+    /// Set if this is one of the instance's ranks.
+    pub part: Option<BlockPart>,
     /// The layers whose KV may be at creditors.
     pub layers: Vec<LayerAttention>,
     /// Most rows of a step.

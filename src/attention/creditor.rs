@@ -31,7 +31,7 @@ use crate::device::mailbox::{Geometry, HEADER, LaneWords, Mailbox};
 use crate::device::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
 use crate::kv::exchange::{Joins, SLOTS};
 use crate::kv::pool::KvPool;
-use crate::lane::creditor::{self, LoanGuard, Query, Verdict};
+use crate::lane::creditor::{self, Greeted, LoanGuard, NoLane, Query, Verdict};
 use crate::lane::wire::{Fetch, LaneHello, LaneMessage, MAX_RING, SlotHeader, SlotNotify};
 use stores::Stores;
 
@@ -258,20 +258,20 @@ impl Creditor {
             Some(Err(error)) => return self.expel(peer, &error.to_string()),
             None => {}
         }
-        let reply = self.open(peer, hello).unwrap_or_else(|reason| {
+        let opened = self.lanes.greet(hello).and_then(|greeted| self.open(peer, greeted).map_err(NoLane::Refused));
+        if let Err(NoLane::Refused(reason)) = &opened {
             self.stats.refused.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(%reason, "refused a lane");
-            LaneMessage::Refuse { reason }
-        });
-        self.reply(peer, &reply);
+        }
+        self.reply(peer, &opened.unwrap_or_else(LaneMessage::from));
     }
 
-    fn open(&mut self, peer: PeerId, hello: &[u8]) -> Result<LaneMessage, String> {
-        let (hello, pool) = self.lanes.greet(hello)?;
+    fn open(&mut self, peer: PeerId, greeted: Greeted) -> Result<LaneMessage, String> {
+        let (hello, pool, first_layer) = (&greeted.hello, greeted.pool.clone(), greeted.first_layer);
         if !self.kernel.supports_pool(&pool) {
             return Err("its KV lies in a GPU's memory, which nobody here attends to for others".into());
         }
-        let link = self.link(&hello, &pool)?;
+        let link = self.link(hello, &pool)?;
         let query_key = self.transport.remote_key(link.regions[0]).map_err(|e| e.to_string())?;
         let (pool_key, ring) = match link.size.ring {
             0 => (self.export_pool(&pool), 0),
@@ -283,11 +283,11 @@ impl Creditor {
         let device_region = words.or(link.rooms.as_ref().map(|rooms| &rooms.ours.region));
         let device_key = device_region.map(|region| self.transport.remote_key(*region)).transpose();
         let device_key = device_key.map_err(|e| e.to_string())?;
-        for (peer, link) in self.lanes.open(peer, (hello, pool), link) {
+        for (peer, link) in self.lanes.open(peer, greeted, link) {
             self.transport.disconnect(peer);
             self.release(peer, &link);
         }
-        Ok(LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key })
+        Ok(LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key, first_layer })
     }
 
     fn link(&mut self, hello: &LaneHello, pool: &KvPool) -> Result<Link, String> {

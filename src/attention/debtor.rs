@@ -270,6 +270,7 @@ impl Debtor {
             partial_key: transport.remote_key(inbox_region)?,
             landing_key: transport.remote_key(landing_region)?,
             device_key: device_key.clone(),
+            part: self.config.part,
         }
         .encode(&mut hello);
         let regions: Vec<_> = [inbox_region, outbox_region, landing_region].into_iter().chain(device_region).collect();

@@ -89,7 +89,7 @@ pub struct Engine<D: Device> {
     detached: Vec<Sequence>,
     tap: Option<LogitTap>,
     /// The instance's other ranks, if it has any.
-    ranks: Option<Ranks>,
+    ranks: Option<Ranks<D>>,
     stopped: bool,
 }
 
@@ -127,7 +127,7 @@ pub struct Parts<D: Device> {
     pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
     /// Set if `model` is the first share of an instance with several ranks.
-    pub leader: Option<Leader>,
+    pub leader: Option<Leader<D>>,
 }
 
 impl<D: Device + 'static> Engine<D>
@@ -159,7 +159,8 @@ where
         let host_loads = parts.tiers.host.clone().map(|host| HostLoads::new(pool.clone(), host)).transpose();
         let mut scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
         if let Some(leader) = &parts.leader {
-            scheduler = scheduler.stages(leader.stages()).local_only();
+            let staged = scheduler.stages(leader.stages());
+            scheduler = if leader.is_pooled { staged.without_loads() } else { staged.local_only() };
         }
         let engine = Self {
             logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
@@ -247,7 +248,13 @@ where
                 for granted in &loans {
                     let creditor = granted.loan.creditor;
                     let borrowed = self.iteration.borrows_from(creditor);
-                    self.debtor.open(creditor, &granted.addresses, granted.same_host, borrowed);
+                    let (addresses, same_host) = (&granted.addresses, granted.same_host);
+                    match &mut self.ranks {
+                        Some(ranks) => {
+                            ranks.leader.lanes(&mut self.debtor).open(creditor, addresses, same_host, borrowed)
+                        }
+                        None => self.debtor.open(creditor, addresses, same_host, borrowed),
+                    }
                 }
                 self.iteration.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
             }
@@ -258,7 +265,7 @@ where
                 self.iteration.creditor_lost(&mut self.debtor, creditor);
             }
             Command::LoansLost { loans } => self.iteration.loans_lost(loans),
-            Command::Slack(_) if self.ranks.is_some() => {}
+            Command::Slack(_) if self.ranks.as_ref().is_some_and(|ranks| !ranks.leader.is_pooled) => {}
             Command::Slack(slack) => {
                 self.shared.reach.store(self.pool.blocks() as usize + slack.cap, Ordering::Relaxed);
                 self.iteration.scheduler.set_lendable(slack);

@@ -1,7 +1,7 @@
 //! The parts that engine and lender nodes have in common, and the start of their threads.
 
 use std::net::UdpSocket;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use crate::attention::exchange::ExchangeStats;
 use crate::control::controller::{Config, Controller, LocalStats};
 use crate::control::message::Role;
 use crate::control::perf::PerfModel;
-use crate::control::rmanager::{PoolSource, RManager};
+use crate::control::rmanager::{LentPool, PoolSource, RManager};
 use crate::control::row::Profile;
 use crate::device::HolderKernel;
 use crate::engine::{EngineHandle, Running};
@@ -63,7 +63,7 @@ pub(super) struct HostTierParts {
     pub(super) spin: Duration,
 }
 
-/// A node's threads other than the engine's. To stop them, the node sets `stop`, calls `wakers` and joins `handles`.
+/// A node's threads other than the engine's.
 #[derive(Default)]
 pub(super) struct Threads {
     pub(super) stop: Arc<AtomicBool>,
@@ -72,11 +72,21 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Starts one thread per listener, which serves attention queries over the loans of `rmanager`.
-    fn start_creditors(
+    pub(super) fn stop(self) {
+        self.stop.store(true, Ordering::Release);
+        self.wakers.iter().for_each(Waker::wake);
+        for thread in self.handles {
+            if thread.join().is_err() {
+                tracing::error!("a fabric thread panicked");
+            }
+        }
+    }
+
+    /// Starts one thread per listener, which serves attention queries over `loans`.
+    pub(super) fn start_creditors(
         &mut self,
         prefix: &str,
-        rmanager: &RManager,
+        loans: &Arc<LentPool>,
         listeners: Transports,
         holders: Vec<Box<dyn HolderKernel>>,
         spin: Duration,
@@ -85,7 +95,7 @@ impl Threads {
         for (transport, kernel) in listeners.into_iter().zip(holders) {
             self.wakers.push(transport.waker());
             let name = format!("{prefix}-{}", transport.name());
-            let creditor = Creditor::new(transport, rmanager.lent_pool().clone(), kernel, stats.clone());
+            let creditor = Creditor::new(transport, loans.clone(), kernel, stats.clone());
             let stop = self.stop.clone();
             self.handles.push(std::thread::Builder::new().name(name).spawn(move || creditor.run(&stop, spin))?);
         }
@@ -104,7 +114,7 @@ impl Assembly {
         config: &NodeConfig,
         sockets: Sockets,
         source: PoolSource,
-        role: Role,
+        (instance, role): (InstanceId, Role),
     ) -> Result<Self, NodeError> {
         let Sockets { cluster, key, security, control, gossip, creditors, .. } = sockets;
         let (commands, inbox) = mpsc::channel();
@@ -130,7 +140,7 @@ impl Assembly {
             // A peer that may be silent for this long may also be that slow to reply.
             ask_timeout: config.tuning.suspicion,
             hello_timeout: 2 * config.tuning.suspicion,
-            ..Config::new(InstanceId::from_bits(rand::random()), cluster, profile, gossip.local_addr()?)
+            ..Config::new(instance, cluster, profile, gossip.local_addr()?)
         };
         Ok(Self {
             creditor_spin: config.tuning.spin,
@@ -167,7 +177,7 @@ impl Assembly {
         let pool = self.rmanager.pool().filter(|_| engine.is_some());
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let creditor_stats =
-            threads.start_creditors("creditor", &self.rmanager, self.creditors, holders, self.creditor_spin)?;
+            threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, self.creditor_spin)?;
         let (instance, model) = (self.config.instance, self.config.profile.model);
         let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
         peer_key.update(&self.config.key).update(&self.config.cluster);
@@ -177,7 +187,7 @@ impl Assembly {
         let mut host_creditor_stats = Arc::default();
         if let Some(HostTierParts { rmanager, listeners, holders, spin, .. }) = self.host_tier {
             let addresses = addresses(&listeners);
-            host_creditor_stats = threads.start_creditors("host", &rmanager, listeners, holders, spin)?;
+            host_creditor_stats = threads.start_creditors("host", rmanager.lent_pool(), listeners, holders, spin)?;
             controller = controller.with_host_tier(rmanager, addresses)?;
         }
         let (datagrams, thread) = Datagrams::start(self.gossip, self.control.waker(), threads.stop.clone())?;
@@ -224,9 +234,7 @@ impl Assembly {
             directory,
             view,
             link: self.link,
-            stop: threads.stop,
-            wakers: threads.wakers,
-            threads: threads.handles,
+            threads,
             describe,
             pages: None,
             ranks: Vec::new(),

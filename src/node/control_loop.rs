@@ -430,6 +430,11 @@ fn log(note: &Note) {
     match note {
         Note::Up(instance) => tracing::info!(%instance, "a member joined"),
         Note::Down(instance) => tracing::warn!(%instance, "a member is down"),
+        Note::OtherShape(instance) => tracing::warn!(
+            %instance,
+            "no KV is exchanged with this member, because its rBlocks have another shape; compare --tensor-parallel-size \
+             and --block-tokens"
+        ),
         Note::Left(instance) => tracing::info!(%instance, "a member has left"),
         Note::Renewed(life) => tracing::warn!(life, "this node was declared dead and has rejoined"),
         Note::Unheard { from, reason } => tracing::warn!(%from, reason, "ignoring datagrams from another node"),

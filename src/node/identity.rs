@@ -7,9 +7,13 @@ use super::start::ModelParts;
 use crate::control::row::Profile;
 use crate::device::DeviceError;
 use crate::device::cpu::Math;
-use crate::kv::rblock::KvDtype;
+use crate::kv::rblock::{InstanceId, KvDtype};
 use crate::model::fingerprint::{hash_config, hash_weights};
 use crate::model::share::Layout;
+
+pub(super) fn new_instance() -> InstanceId {
+    InstanceId::from_bits(rand::random())
+}
 
 /// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
 pub(super) fn host_id() -> u64 {

@@ -1,37 +1,35 @@
-//! Starts a rank of an instance with tensor or pipeline parallelism: the ranks compare their settings, divide the model,
-//! load their shares, and agree on the size of their pools.
+//! Starts the leader or a follower of an instance with tensor or pipeline parallelism.
+
+mod collectives;
+mod fit;
+mod load;
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_fabric::select::Kind;
 use serde::Serialize;
 
-use super::Node;
-use super::device::{DeviceName, EngineDevice, blocks};
-use super::identity::{fingerprint_with, host_id};
+use self::collectives::RankDevice;
+pub(super) use self::fit::with_advice;
+use self::load::{LoadedShare, load};
+use super::assembly::Threads;
+use super::device::DeviceName;
+use super::identity::{host_id, new_instance};
 use super::sockets::Sockets;
-use super::start::{Loaded, ModelParts, NodeConfig, NodeError};
+use super::start::{Loaded, ModelParts, NodeConfig, NodeError, block_part, debtor_config};
 use super::transports::{self, FabricChoice};
-use super::{host, rank::Rank};
+use super::{Node, host, rank};
+use crate::attention::debtor::{Debtor, DebtorConfig};
+use crate::control::rmanager::{LentPool, RankPools};
 use crate::device::cpu::CpuDevice;
-use crate::device::cuda::driver;
-use crate::device::{DeviceError, nvtx};
-use crate::kv::groups::LocalGroups;
-use crate::kv::pool::KvPool;
-use crate::model::fingerprint::{WeightHash, hash_config};
-use crate::model::share::{Layout, Partition, Share, layouts_that_fit};
-use crate::model::transformer::{LoadError, Transformer};
+use crate::device::cuda::CudaDevice;
+use crate::kv::rblock::InstanceId;
+use crate::model::share::{Layout, Partition};
 use crate::parallel::formation::{Listeners, Member};
-use crate::parallel::{Ending, Group, Leader, Limits, follow};
+use crate::parallel::{Ending, Follower, Group, Leader, Limits, Rank};
 use crate::schedule::interface::{SharePrompts, SplitSteps};
-
-/// The most tensor-parallel ranks that an error suggests: the GPUs of a typical host.
-const MAX_SUGGESTED_TENSOR_SIZE: usize = 8;
-/// The fraction of a rank's memory that a suggested layout may fill with weights.
-const SUGGESTED_WEIGHT_FRACTION: f64 = 0.8;
-/// Free memory fluctuates, so stages count as equal if they are within this factor.
-const EQUAL_MEMORY: f64 = 1.1;
 
 /// A rank of the instance, for its status.
 #[derive(Clone, Debug, Serialize)]
@@ -57,7 +55,7 @@ pub struct RankParts {
 /// Opens the transports to the instance's other ranks, and describes this one to the coordinator.
 pub fn listen(
     config: &NodeConfig,
-    rank: &Rank,
+    rank: &rank::Rank,
     layout: Layout,
     device: DeviceName,
 ) -> Result<(Listeners, Member), NodeError> {
@@ -77,174 +75,122 @@ pub fn listen(
         host_id: host_id(),
         host: host::name(),
         pid: std::process::id(),
-        memory: memory_of(device, rank.local_size)?,
+        memory: fit::memory_of(device, rank.local_size)?,
         links: listeners.link_addresses(),
         all_reduce: listeners.all_reduce.as_ref().map(|shm| shm.address().0),
     };
     Ok((listeners, member))
 }
 
-/// The memory of one of a host's `ranks`.
-fn memory_of(device: DeviceName, ranks: u32) -> Result<u64, DeviceError> {
-    match device {
-        DeviceName::Cpu => {
-            let free = host::free_memory().ok_or(DeviceError::System("cannot determine the free memory".into()))?;
-            Ok(free as u64 / u64::from(ranks.max(1)))
-        }
-        DeviceName::Cuda(ordinal) => Ok(driver::Context::open(ordinal)?.properties().memory as u64),
-    }
-}
-
-/// If the weights did not fit, adds the layouts in which they would.
-pub(super) fn with_advice(error: LoadError, model: &ModelParts) -> NodeError {
-    let is_full = matches!(error, LoadError::Device { source: DeviceError::OutOfMemory(_), .. });
-    match is_full.then(|| memory_of(model.device, 1)) {
-        Some(Ok(memory)) => too_large(format!("cannot load the model: {error}"), model, memory),
-        _ => error.into(),
-    }
-}
-
-fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeError {
-    let limit = (memory as f64 * SUGGESTED_WEIGHT_FRACTION) as u64;
-    let layouts = layouts_that_fit(&model.config, &*model.weights, limit, MAX_SUGGESTED_TENSOR_SIZE);
-    let flags = |layout: &Layout| format!("`-tp {} -pp {}`", layout.tensor, layout.pipeline);
-    let sizes: Vec<_> = layouts.iter().map(flags).collect();
-    let advice = match layouts.first() {
-        // Other processes have taken the memory.
-        Some(&Layout::SINGLE) => "it would fit if the device were otherwise empty".into(),
-        Some(_) => format!("on ranks of {} each, it fits with {}", gib(memory), sizes.join(" or ")),
-        None => format!("on ranks of {} each, it fits with no tensor- or pipeline-parallel size", gib(memory)),
-    };
-    NodeError::TooLarge { cause, advice }
-}
-
-fn gib(bytes: u64) -> String {
-    format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
-}
-
 impl Node {
     /// Like [`engine`](Self::engine), for the leader of an instance.
-    pub fn leader(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Self, NodeError> {
-        let RankParts { mut group, kv_tokens } = rank;
-        // The other ranks' KV would have to travel with this one's.
-        let config = &NodeConfig { lend: 0.0, shares_cache: false, disk: None, ..config.clone() };
-        (model.host_kv_bytes, model.schedule.move_blocks) = (0, 0);
-        (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
-        let mut sockets = Sockets::open(config, false).map_err(|error| group.watch().fail(error))?;
-        sockets.creditors.clear();
-        let LoadedShare { device, transformer, pool, fingerprint, partition, local_groups, .. } =
-            load::<CpuDevice>(config, &mut model, &mut group, kv_tokens).map_err(|error| group.watch().fail(error))?;
-        let ranks = describe(&group, &partition, &model);
-        let leader = Some(Leader::new(group, &partition, local_groups));
-        let loaded = Loaded { device, transformer, pool: Arc::new(pool), fingerprint, leader };
-        Ok(Self { ranks, ..Self::start_engine(config, model, sockets, loaded)? })
+    pub fn leader(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Result<Self, NodeError> {
+        let mut config = config.clone();
+        model.device.locate(&mut config.rdma);
+        match model.device {
+            DeviceName::Cpu => lead::<CpuDevice>(config, model, rank),
+            DeviceName::Cuda(_) => lead::<CudaDevice>(config, model, rank),
+        }
     }
+}
+
+fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
+    let RankParts { mut group, kv_tokens } = rank;
+    // These move whole rBlocks, of which the leader has only its part.
+    (config.shares_cache, config.disk, model.host_kv_bytes, model.schedule.move_blocks) = (false, None, 0, 0);
+    (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
+    let mut prepare = || {
+        let sockets = Sockets::open(&config, false)?;
+        let loaded = load::<D>(&config, &mut model, &mut group, kv_tokens)?;
+        let (instance, others) = exchange_addresses(&group, Vec::new())?;
+        Ok((sockets, loaded, instance, others))
+    };
+    let (mut sockets, loaded, instance, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
+    let LoadedShare { device, transformer, pool, fingerprint, partition, local_groups, collectives, layers, .. } =
+        loaded;
+    let pools = layers.map(|layers| RankPools {
+        others: layers.iter().cloned().zip(addresses).skip(1).collect(),
+        propagate: Some(group.loan_propagation()),
+        ..own_pool(&layers, group.index)
+    });
+    if pools.is_none() {
+        config.lend = 0.0;
+        sockets.creditors.clear();
+    }
+    let info = describe(&group, &partition, &model);
+    let ranks = Some((Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some()), pools));
+    let loaded = Loaded { device, transformer, pool, fingerprint, instance, ranks };
+    Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
+}
+
+fn own_pool(layers: &[Range<u32>], index: usize) -> RankPools {
+    let total_layers = layers.iter().map(|layers| layers.end).max().unwrap_or(0);
+    RankPools { total_layers, own: layers[index].clone(), others: Vec::new(), propagate: None }
+}
+
+/// Tells the leader where this rank accepts lanes, once it is ready for steps. Returns the instance's id and, on the
+/// leader, the addresses of all ranks as a debtor that has reached the leader may use them.
+fn exchange_addresses(group: &Group, own: Vec<String>) -> Result<(InstanceId, Vec<Vec<String>>), Ending> {
+    let mut addresses = Vec::new();
+    let instance = group.agree(own, |all| {
+        addresses = all;
+        Ok(new_instance().0)
+    })?;
+    for (addresses, member) in addresses.iter_mut().zip(&group.members) {
+        addresses.retain(|address| !address.starts_with("shm://") || member.host_id == group.members[0].host_id);
+    }
+    Ok((InstanceId(instance), addresses))
 }
 
 /// Runs a rank other than the leader until its instance ends.
-pub fn follower(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
-    let RankParts { mut group, kv_tokens } = rank;
-    let loaded = load::<CpuDevice>(config, &mut model, &mut group, kv_tokens);
-    let LoadedShare { mut device, mut transformer, pool, share, local_groups, .. } =
-        loaded.map_err(|error| group.watch().fail(error))?;
-    let limits = Limits {
-        rows: model.schedule.max_rows,
-        logits: model.schedule.max_logits,
-        vocab: model.config.vocab,
-        positions: model.max_model_len,
-        blocks: pool.blocks(),
-        block_tokens: pool.shape().block_tokens,
-        local_groups,
-    };
-    follow(&mut group, (&mut device, &mut transformer, &pool), &share, &limits)
-}
-
-struct LoadedShare<D: EngineDevice> {
-    device: D,
-    transformer: Transformer<D>,
-    pool: KvPool,
-    /// Of the whole model, so it does not depend on the layout.
-    fingerprint: [u8; 32],
-    partition: Partition,
-    share: Share,
-    local_groups: LocalGroups,
-}
-
-fn load<D: EngineDevice>(
-    config: &NodeConfig,
-    model: &mut ModelParts,
-    group: &mut Group,
-    kv_tokens: Option<usize>,
-) -> Result<LoadedShare<D>, NodeError> {
-    (model.schedule.max_rows, model.schedule.max_logits) = compare_settings(model, group)?;
-    let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
-    let (share, local_groups) =
-        (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
-    let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
-    if weight_bytes > memory && model.host_experts == 0 {
-        return Err(too_large(format!("its share of the weights has {}", gib(weight_bytes)), model, memory));
+pub fn follower(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
+    let mut config = config.clone();
+    model.device.locate(&mut config.rdma);
+    match model.device {
+        DeviceName::Cpu => follow::<CpuDevice>(&config, model, rank),
+        DeviceName::Cuda(_) => follow::<CudaDevice>(&config, model, rank),
     }
-    let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
-    if let Some(tokens) = kv_tokens {
-        model.kv_bytes = Some(local_groups.pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes());
-    }
-    model.check_pool(&share.config, model.kv_bytes)?;
-    nvtx::open();
-    let mut device = D::create(config.pin, model)?;
-    let fingerprint = fingerprint_with(model, hash_weights(model, group)?);
-    let ModelParts { weights, schedule, progress, .. } = model;
-    // The leader's share stands for the whole model.
-    let scale = weights.total_bytes() as f64 / weight_bytes as f64;
-    let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
-    let (rows, logits) = (schedule.max_rows, schedule.max_logits);
-    let transformer = Transformer::load_share(&mut device, &share, &**weights, local_groups, rows, logits, progress)
-        .map_err(|error| with_advice(error, model))?;
-    let own_blocks = match model.pool_bytes(&shape, local_groups) {
-        Some(bytes) => blocks(&shape, bytes)?,
-        None => device.pool(shape, None, model.spare_bytes)?.blocks(),
-    };
-    let fewest: u32 = group.agree(own_blocks, |all| Ok(all.into_iter().fold(own_blocks, u32::min)))?;
-    let pool = device.pool(shape, Some(fewest.min(own_blocks) as usize * shape.block_bytes()), 0)?;
-    group.set_hidden(model.config.hidden);
-    group.agree((), |_| Ok(()))?;
-    Ok(LoadedShare { device, transformer, pool, fingerprint, partition, share, local_groups })
 }
 
-/// Fails if a rank differs in a setting that steps depend on. Returns the leader's limits on rows and logit rows,
-/// whose defaults depend on its CPU.
-fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize), Ending> {
-    let settings = [
-        ("--max-model-len", model.max_model_len.to_string()),
-        ("--device", matches!(model.device, DeviceName::Cpu).to_string()),
-        ("--kv-dtype", format!("{:?}", model.kv_dtype)),
-        ("--block-tokens", model.block_tokens.to_string()),
-        ("--math", format!("{:?}", model.math)),
-        ("--batch-invariant", model.batch_invariant.to_string()),
-        ("model", format!("{:?} {}", hash_config(&model.config), model.weights.total_bytes())),
-    ];
-    let (names, own): (Vec<_>, Vec<_>) = settings.into_iter().unzip();
-    group.agree(own, |all| {
-        for (theirs, member) in all.iter().zip(&group.members) {
-            if let Some(index) = (0..names.len()).find(|&index| theirs.get(index) != all[0].get(index)) {
-                return Err(format!("{} has another {} than {}", member.name(), names[index], group.members[0].name()));
-            }
+fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
+    let (RankParts { mut group, kv_tokens }, mut threads) = (rank, Threads::default());
+    let mut prepare = || {
+        let loaded = load::<D>(config, &mut model, &mut group, kv_tokens)?;
+        let LoadedShare { device, transformer, pool, layers, .. } = &loaded;
+        let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
+        let open = |ports| config.fabric.open_at(ip, ports, &options, config.require_rdma).map(|(opened, _)| opened);
+        let (mut addresses, mut transports, mut part) = (Vec::new(), Vec::new(), None);
+        if let Some(pools) = layers.as_ref().map(|layers| own_pool(layers, group.index)) {
+            let listeners = open(config.ports)?;
+            addresses = listeners.iter().map(|listener| listener.address().0).collect();
+            (transports, part) = (open(None)?, Some(block_part(&pools)));
+            let loans = Arc::new(LentPool::mirror(pool.clone(), pools));
+            let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
+            threads.start_creditors("creditor", &loans, listeners, holders, config.tuning.spin)?;
+            group.mirror_loans(loans, pool.clone());
         }
-        Ok((model.schedule.max_rows, model.schedule.max_logits))
-    })
-}
-
-/// The memory of each stage's smallest rank.
-fn stage_memory(group: &Group) -> Vec<u64> {
-    let smallest = |stage: &[Member]| stage.iter().map(|member| member.memory).min().unwrap_or(0);
-    let memory: Vec<_> = group.members.chunks(group.layout.tensor).map(smallest).collect();
-    let is_equal = memory.iter().all(|a| memory.iter().all(|b| *a as f64 <= *b as f64 * EQUAL_MEMORY));
-    if is_equal { vec![1; memory.len()] } else { memory }
-}
-
-fn hash_weights(model: &ModelParts, group: &Group) -> Result<[u8; 32], NodeError> {
-    let hash = WeightHash::new(&model.config, &*model.weights);
-    let own = hash.checksums(group.index, group.members.len()).map_err(DeviceError::System)?;
-    Ok(group.agree(own, |all| hash.finish(&all.concat()))?)
+        let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses)?);
+        let debtor = debtor_config(config, (device, transformer), instance, leases.leases.clone())?;
+        let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
+        Ok((loaded, debtor, leases))
+    };
+    let prepared = prepare().map_err(|error: NodeError| group.watch().fail(error));
+    let ending = prepared.and_then(|(loaded, debtor, leases)| {
+        let LoadedShare { device, transformer, pool, share, local_groups, collectives, .. } = loaded;
+        let limits = Limits {
+            rows: model.schedule.max_rows,
+            logits: model.schedule.max_logits,
+            vocab: model.config.vocab,
+            positions: model.max_model_len,
+            blocks: pool.blocks(),
+            block_tokens: pool.shape().block_tokens,
+            local_groups,
+        };
+        let rank = Rank { group, collectives };
+        Follower { rank, device, model: transformer, share, pool: &pool, debtor, leases, limits }.run()
+    });
+    threads.stop();
+    ending
 }
 
 fn describe(group: &Group, partition: &Partition, model: &ModelParts) -> Vec<RankInfo> {

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
+use std::sync::atomic::Ordering;
 
-use distkv_fabric::{Pages, Waker};
+use distkv_fabric::Pages;
 
+use super::assembly::Threads;
 use super::cache::Cache;
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use super::parallel::RankInfo;
@@ -34,9 +34,7 @@ pub struct Node {
     pub(super) directory: Directory,
     pub(super) view: ClusterView,
     pub(super) link: NodeLink,
-    pub(super) stop: Arc<AtomicBool>,
-    pub(super) wakers: Vec<Waker>,
-    pub(super) threads: Vec<JoinHandle<()>>,
+    pub(super) threads: Threads,
     pub(super) describe: String,
     pub(super) pages: Option<Pages>,
     pub(super) model: Option<[u8; 32]>,
@@ -188,12 +186,6 @@ impl Node {
         }
         self.cache.stop();
         self.link.send(last);
-        self.stop.store(true, Ordering::Release);
-        self.wakers.iter().for_each(Waker::wake);
-        for thread in self.threads.drain(..) {
-            if thread.join().is_err() {
-                tracing::error!("a fabric thread panicked");
-            }
-        }
+        self.threads.stop();
     }
 }

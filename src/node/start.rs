@@ -14,7 +14,7 @@ use super::Node;
 use super::assembly::{Assembly, HostTierParts};
 use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
-use super::identity::{derive, fingerprint, layout_tag};
+use super::identity::{derive, fingerprint, layout_tag, new_instance};
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::attention::debtor::{Debtor, DebtorConfig};
@@ -23,7 +23,7 @@ use crate::cache::disk::{DiskConfig, DiskError};
 use crate::cache::pipeline;
 use crate::control::controller::ConfigError;
 use crate::control::message::Role;
-use crate::control::rmanager::{PoolSource, RManager};
+use crate::control::rmanager::{PoolSource, RManager, RankPools};
 use crate::control::row::Tier;
 use crate::control::seal::KEY_BYTES;
 use crate::device::cpu::{CpuDevice, Math};
@@ -32,9 +32,11 @@ use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
 use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
 use crate::kv::groups::LocalGroups;
+use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{Load, Tiers};
+use crate::lane::wire::BlockPart;
 use crate::model::config::ModelConfig;
 use crate::model::share::LayoutError;
 use crate::model::transformer::{LoadError, Transformer};
@@ -296,7 +298,9 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub transformer: Transformer<D>,
     pub pool: Arc<KvPool>,
     pub fingerprint: [u8; 32],
-    pub leader: Option<Leader>,
+    pub instance: InstanceId,
+    /// With several ranks: the leader, and the pools of all if they lend and borrow.
+    pub ranks: Option<(Leader<D>, Option<RankPools>)>,
 }
 
 impl Node {
@@ -336,25 +340,29 @@ impl Node {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;
             device.autotune()?;
         }
-        Self::start_engine(config, model, sockets, Loaded { device, transformer, pool, fingerprint, leader: None })
+        let loaded = Loaded { device, transformer, pool, fingerprint, instance: new_instance(), ranks: None };
+        Self::start_engine(config, model, sockets, loaded)
     }
 
     pub(super) fn start_engine<D: EngineDevice>(
         config: &NodeConfig,
         model: ModelParts,
         mut sockets: Sockets,
-        Loaded { device, transformer, pool, fingerprint, leader }: Loaded<D>,
+        Loaded { device, transformer, pool, fingerprint, instance, ranks }: Loaded<D>,
     ) -> Result<Self, NodeError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
-        let shape = *pool.shape();
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
             super::gpudirect::verify(&mut sockets.creditors, &pool, &*buffers)?;
         }
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
-        let mut assembly = Assembly::new(config, sockets, source, Role::Engine)?;
-        let spin = if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin };
-        assembly.creditor_spin = spin;
+        let mut assembly = Assembly::new(config, sockets, source, (instance, Role::Engine))?;
+        let (leader, pools) = ranks.map_or((None, None), |(leader, pools)| (Some(leader), pools));
+        let part = pools.as_ref().map(block_part);
+        pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
+        leader.iter().for_each(|leader| leader.rank.group.share_leases(assembly.link.leases.clone()));
+        let shape = assembly.rmanager.lent_pool().instance_shape(&pool);
+        assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
         assembly.config.profile.creditor.extend(leader.as_ref().map(|leader| layout_tag(leader.layout())));
         assembly.config.shape = Some(shape);
@@ -367,24 +375,9 @@ impl Node {
         let cache = Cache::start(config, &mut assembly, cache_listeners)?;
 
         let exchange = Arc::new(ExchangeStats::default());
-        let debtor = Debtor::new(
-            DebtorConfig {
-                instance: assembly.config.instance,
-                layers: transformer.groups().pooled().collect(),
-                max_rows: model.schedule.max_rows,
-                queries: device.query_dtype(),
-                ahead: D::IS_ASYNC,
-                inboxes: device.inbox_allocator(),
-                layer_copier: device.layer_copier()?,
-                deadline: config.tuning.deadline,
-                spin,
-                leases: assembly.link.leases.clone(),
-                strict: config.require_rdma || config.fabric != FabricChoice::Auto,
-            },
-            pool.clone(),
-            assembly.transports(config)?,
-            exchange.clone(),
-        )?;
+        let debtor = debtor_config(config, (&device, &transformer), instance, assembly.link.leases.clone())?;
+        let transports = assembly.transports(config)?;
+        let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, exchange.clone())?;
         let inbox = Engine::<D>::inbox();
         let engine_config = EngineConfig {
             schedule: model.schedule,
@@ -421,12 +414,43 @@ impl Node {
         // blocks on allocation.
         let memory = Memory::new(bytes)?;
         let pages = memory.pages().clone();
-        let mut assembly = Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), Role::Lender)?;
+        let mut assembly =
+            Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), (new_instance(), Role::Lender))?;
         let cache = Cache::start(config, &mut assembly, cache_listeners)?;
         let describe = format!("memory lender, {} threads", config.creditor_threads);
         let holders = assembly.creditors.iter().map(|_| cpu_holder(config)).collect::<Result<_, _>>()?;
         Ok(Self { pages: Some(pages), ..assembly.finish(config, None, cache, holders, Arc::default(), describe)? })
     }
+}
+
+fn spin<D: EngineDevice>(config: &NodeConfig) -> Duration {
+    if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin }
+}
+
+pub(super) fn block_part(pools: &RankPools) -> BlockPart {
+    BlockPart { first_layer: pools.own.start, total_layers: pools.total_layers }
+}
+
+pub(super) fn debtor_config<D: EngineDevice>(
+    config: &NodeConfig,
+    (device, model): (&D, &Transformer<D>),
+    instance: InstanceId,
+    leases: Leases,
+) -> Result<DebtorConfig, DeviceError> {
+    Ok(DebtorConfig {
+        instance,
+        part: None,
+        layers: model.groups().pooled().collect(),
+        max_rows: model.max_rows(),
+        queries: device.query_dtype(),
+        ahead: D::IS_ASYNC,
+        inboxes: device.inbox_allocator(),
+        layer_copier: device.layer_copier()?,
+        deadline: config.tuning.deadline,
+        spin: spin::<D>(config),
+        leases,
+        strict: config.require_rdma || config.fabric != FabricChoice::Auto,
+    })
 }
 
 /// Returns the function with which an engine starts loads; their results go to its command queue.
@@ -458,7 +482,7 @@ fn host_tier<D: EngineDevice>(
     let shape = model.kv_shape();
     let pool = Arc::new(KvPool::new(shape, blocks(&shape, model.host_kv_bytes)?)?);
     let rmanager = RManager::new(PoolSource::Pool(pool.clone()), config.host_tier.lend, config.tuning.lease);
-    let spin = if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin };
+    let spin = spin::<D>(config);
     let tuning = Tuning { spin, ..config.tuning };
     let config = NodeConfig { creditor_threads: config.host_tier.threads, tuning, ..config.clone() };
     let holders = listeners.iter().map(|_| D::host_holder(&config, model, instance)).collect::<Result<_, _>>()?;

@@ -1,5 +1,6 @@
 //! A rank's connections to the rest of its instance.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -7,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::all_reduce::AllReduce;
 use super::formation::{Assignment, Greeting, Listeners, Member};
-use super::links::{Ending, Links, Watch};
+use super::links::{Ending, Links, Queue, Watch};
 use crate::device::Device;
 use crate::model::share::{Collectives, Layout};
 
@@ -45,7 +46,7 @@ impl Group {
             Links::start(for_links, (&members[index].name(), greeting), peers, silence).map_err(Ending::Failed)?;
         let stage = others().filter(|(other, _)| layout.stage(*other) == layout.stage(index));
         let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
-        let all_reduce = for_all_reduce.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch.clone()));
+        let all_reduce = for_all_reduce.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch().clone()));
         let all_reduce = all_reduce.transpose()?;
         Ok(Self { layout, index, members, transport, hidden: 0, links, all_reduce, values: Vec::new() })
     }
@@ -54,8 +55,12 @@ impl Group {
         self.index == LEADER
     }
 
+    pub(super) fn followers(&self) -> Range<usize> {
+        LEADER + 1..self.members.len()
+    }
+
     pub fn watch(&self) -> &Watch {
-        &self.links.watch
+        self.links.watch()
     }
 
     /// Must be called before the first step.
@@ -73,28 +78,28 @@ impl Group {
             self.send_json(LEADER, &own)?;
             return self.receive_json(LEADER);
         }
-        let others = (1..self.members.len()).map(|from| self.receive_json(from));
+        let others = self.followers().map(|from| self.receive_json(from));
         let all = std::iter::once(Ok(own)).chain(others).collect::<Result<_, _>>()?;
         let decision = decide(all).map_err(|reason| self.watch().end(Ending::Failed(reason)))?;
-        (1..self.members.len()).try_for_each(|to| self.send_json(to, &decision)).map(|()| decision)
+        self.followers().try_for_each(|to| self.send_json(to, &decision)).map(|()| decision)
     }
 
     fn send_json(&self, to: usize, value: &impl Serialize) -> Result<(), Ending> {
-        self.links.send(to, serde_json::to_vec(value).map_err(|error| self.watch().fail(error))?);
+        self.links.send(to, Queue::Data, serde_json::to_vec(value).map_err(|error| self.watch().fail(error))?);
         Ok(())
     }
 
     fn receive_json<T: DeserializeOwned>(&self, from: usize) -> Result<T, Ending> {
-        serde_json::from_slice(&self.links.receive(from)?).map_err(|error| self.malformed(from, error))
+        serde_json::from_slice(&self.links.receive(from, Queue::Data)?).map_err(|error| self.malformed(from, error))
     }
 
     pub(super) fn send_values(&self, to: usize, values: &[f32]) {
-        self.links.send(to, values.iter().flat_map(|value| value.to_le_bytes()).collect());
+        self.links.send(to, Queue::Data, values.iter().flat_map(|value| value.to_le_bytes()).collect());
     }
 
     /// Receives exactly `count` values.
     pub(super) fn receive_values(&self, from: usize, count: usize, to: &mut Vec<f32>) -> Result<(), Ending> {
-        let bytes = self.links.receive(from)?;
+        let bytes = self.links.receive(from, Queue::Data)?;
         if bytes.len() != count * size_of::<f32>() {
             return Err(self.malformed(from, format_args!("{} bytes instead of {count} values", bytes.len())));
         }

@@ -1,70 +1,112 @@
 //! The leader's side of a step: it starts the step on all ranks, and later collects the results.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-use super::group::{Group, LEADER};
-use super::links::{Ending, Watch};
-use super::step;
-use crate::attention::LocalOnly;
+use super::group::LEADER;
+use super::lanes::RankLanes;
+use super::links::{Ending, Queue, Watch};
+use super::order;
+use super::rank::Rank;
+use crate::attention::debtor::Debtor;
 use crate::device::{Device, StepInput};
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
 use crate::model::share::{Layout, Partition};
 use crate::model::transformer::Transformer;
 
-pub struct Leader {
-    group: Group,
+pub struct Leader<D: Device> {
+    pub rank: Rank<D>,
     /// The local groups of the steps, which suit all stages.
     pub local_groups: LocalGroups,
+    /// The instance lends and borrows KV memory.
+    pub is_pooled: bool,
     /// The ranks of the last stage, each with its columns of the logits.
     columns: Vec<(usize, Range<usize>)>,
+    /// The creditors to which the followers have opened lanes.
+    pub(super) open_lanes: BTreeSet<InstanceId>,
+    /// The numbers of the orders whose reports have not been read.
+    pub(super) reports: Range<usize>,
+    /// For each step in flight, the number of orders up to it.
+    steps: VecDeque<usize>,
+    /// The order of the step that has begun, so far.
+    pub(super) next_step: Vec<u8>,
     values: Vec<f32>,
 }
 
-impl Leader {
-    pub fn new(group: Group, partition: &Partition, local_groups: LocalGroups) -> Self {
-        let last_stage = group.layout.ranks() - group.layout.tensor..group.layout.ranks();
-        let columns = last_stage.map(|index| (index, partition.share(index).vocab)).collect();
-        Self { group, local_groups, columns, values: Vec::new() }
+impl<D: Device> Leader<D> {
+    pub fn new(rank: Rank<D>, partition: &Partition, local_groups: LocalGroups, is_pooled: bool) -> Self {
+        let layout = rank.group.layout;
+        let last_stage = layout.ranks() - layout.tensor..layout.ranks();
+        Self {
+            rank,
+            local_groups,
+            is_pooled,
+            columns: last_stage.map(|index| (index, partition.share(index).vocab)).collect(),
+            open_lanes: BTreeSet::new(),
+            reports: 0..0,
+            steps: VecDeque::new(),
+            next_step: Vec::new(),
+            values: Vec::new(),
+        }
     }
 
     pub fn layout(&self) -> Layout {
-        self.group.layout
+        self.rank.group.layout
     }
 
     /// The most steps that may be in flight.
     pub fn stages(&self) -> usize {
-        self.group.layout.pipeline
+        self.layout().pipeline
     }
 
     pub fn watch(&self) -> &Watch {
-        self.group.watch()
+        self.rank.group.watch()
     }
 
-    /// Returns when the first stage has computed `step`.
-    pub fn start<D: Device>(
+    /// `own` has the leader's own lanes.
+    pub fn lanes<'a>(&'a mut self, own: &'a mut Debtor) -> RankLanes<'a, D> {
+        RankLanes { leader: self, own }
+    }
+
+    pub(super) fn broadcast(&self, order: &[u8]) {
+        let group = &self.rank.group;
+        group.followers().for_each(|to| group.links.send(to, Queue::Data, order.to_vec()));
+    }
+
+    /// The followers will report on the order that was sent last.
+    pub(super) fn await_report(&mut self) {
+        self.reports.end += 1;
+    }
+
+    /// Returns when the first stage has computed `step`, which must have begun on the [`lanes`](Self::lanes).
+    pub fn start(
         &mut self,
         (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
+        debtor: &mut Debtor,
         step: &StepInput<'_>,
         wants_hidden: bool,
     ) -> Result<(), Ending> {
-        let message = step::encode(step, wants_hidden);
-        (1..self.group.members.len()).for_each(|to| self.group.links.send(to, message.clone()));
-        let computed = model.forward_share(device, pool, step, &mut LocalOnly, &mut self.group);
-        computed.map_err(|error| self.watch().fail(error))?;
-        self.watch().check()
+        let order = order::finish_step(std::mem::take(&mut self.next_step), step, wants_hidden);
+        self.broadcast(&order);
+        self.await_report();
+        self.steps.push_back(self.reports.end);
+        self.rank.forward((device, model, pool), step, debtor)
     }
 
-    /// Waits for the oldest step in flight, which has `rows` rows of logits. `hidden` must be given if the step
-    /// wanted it.
-    pub fn finish<D: Device>(
+    /// Waits for the oldest step in flight, which has `rows` rows of logits. `hidden` must be given if the step wanted
+    /// it. Afterwards `debtor` has lost the creditors that any rank lost in the step.
+    pub fn finish(
         &mut self,
-        (device, model): (&mut D, &mut Transformer<D>),
+        (device, model, debtor): (&mut D, &mut Transformer<D>, &mut Debtor),
         rows: usize,
         logits: &mut [f32],
         hidden: Option<&mut Vec<f32>>,
     ) -> Result<(), Ending> {
-        let (Self { group, columns, values, .. }, config) = (self, model.config());
+        let orders = self.steps.pop_front().expect("a step is in flight");
+        self.lanes(debtor).collect_reports(orders)?;
+        let (Self { rank: Rank { group, .. }, columns, values, .. }, config) = (self, model.config());
         let (vocab, width) = (config.vocab, config.hidden);
         for (index, columns) in &*columns {
             if *index == LEADER {

@@ -3,10 +3,11 @@
 //! A thread owns the transport, so that transfers and heartbeats go on while the rank computes. The first failure ends
 //! all links: the rank tells its peers why, and the leader, which has a link to every rank, tells the rest.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -31,11 +32,27 @@ mod kind {
     pub const HEARTBEAT: u8 = 0;
     /// A part of a message other than the last.
     pub const PART: u8 = 1;
-    pub const LAST_PART: u8 = 2;
-    pub const FAILED: u8 = 3;
-    pub const STOPPED: u8 = 4;
-    pub const DRAIN: u8 = 5;
+    pub const FAILED: u8 = 2;
+    pub const STOPPED: u8 = 3;
+    pub const DRAIN: u8 = 4;
+    // The last part of a message says what the message is.
+    pub const DATA: u8 = 5;
+    pub const REPORT: u8 = 6;
+    pub const REPLY: u8 = 7;
+    pub const CALL: u8 = 8;
 }
+
+/// A queue of messages. A rank reads each in order, but independently of the other.
+#[derive(Clone, Copy)]
+pub(super) enum Queue {
+    Data,
+    Reports,
+}
+
+/// The recipient's index in the instance, the kind of the last frame, and the bytes.
+type Outgoing = (usize, u8, Vec<u8>);
+/// Answers [calls](Caller) on the links' thread. An error says how the call was malformed.
+pub(super) type Service = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, String> + Send + Sync>;
 
 /// Why an instance's links have ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +67,7 @@ pub enum Ending {
 struct State {
     ending: OnceLock<Ending>,
     drain: AtomicBool,
+    service: OnceLock<Service>,
 }
 
 /// The state of a rank's links, for any thread.
@@ -107,11 +125,37 @@ impl Watch {
     }
 }
 
-pub(super) struct Links {
+/// Makes requests that other ranks answer even while they compute.
+#[derive(Clone)]
+pub(super) struct Caller {
     pub watch: Watch,
-    outgoing: Sender<(usize, Vec<u8>)>,
-    /// By the peer's index in the instance.
-    incoming: Vec<(usize, Receiver<Vec<u8>>)>,
+    outgoing: Sender<Outgoing>,
+    replies: Arc<Mutex<BTreeMap<usize, Receiver<Vec<u8>>>>>,
+}
+
+impl Caller {
+    /// Returns the replies of the ranks `to`. That of a rank without a [`Service`] is empty.
+    pub fn call(&self, to: Range<usize>, request: &[u8]) -> Result<Vec<Vec<u8>>, Ending> {
+        let replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        to.clone().for_each(|to| self.send((to, kind::CALL, request.to_vec())));
+        to.map(|from| replies[&from].recv().map_err(|_| self.disconnected())).collect()
+    }
+
+    fn send(&self, message: Outgoing) {
+        // If the thread has ended, the next wait for a message reports why.
+        let _ = self.outgoing.send(message);
+        self.watch.waker.wake();
+    }
+
+    fn disconnected(&self) -> Ending {
+        self.watch.fail("the thread of its links has ended")
+    }
+}
+
+pub(super) struct Links {
+    pub caller: Caller,
+    /// By the peer's index in the instance, and by [`Queue`].
+    incoming: BTreeMap<usize, [Receiver<Vec<u8>>; 2]>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -124,39 +168,54 @@ impl Links {
         silence: Duration,
     ) -> Result<Self, String> {
         let watch = Watch { state: Arc::default(), waker: transport.waker(), name: name.into() };
-        let (mut links, mut incoming) = (Vec::new(), Vec::new());
+        let (mut links, mut incoming, mut replies) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         for peer in peers {
-            let (messages, receiver) = channel();
-            incoming.push((peer.index, receiver));
-            let id = greeting.connect(&mut *transport, &peer)?;
-            links.push(Link { peer, id, messages, partial: Vec::new(), frames: VecDeque::new(), heard: None });
+            let [data, reports, reply] = [(); 3].map(|()| channel());
+            incoming.insert(peer.index, [data.1, reports.1]);
+            replies.insert(peer.index, reply.1);
+            let (id, queues) = (greeting.connect(&mut *transport, &peer)?, vec![data.0, reports.0, reply.0]);
+            links.push(Link { peer, id, queues, partial: Vec::new(), frames: VecDeque::new(), heard: None });
         }
         let (outgoing, queue) = channel();
         let worker = Worker { transport, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        Ok(Self { watch, outgoing, incoming, thread: Some(thread) })
+        let caller = Caller { watch, outgoing, replies: Arc::new(Mutex::new(replies)) };
+        Ok(Self { caller, incoming, thread: Some(thread) })
+    }
+
+    pub fn watch(&self) -> &Watch {
+        &self.caller.watch
+    }
+
+    pub fn serve(&self, service: Service) {
+        assert!(self.watch().state.service.set(service).is_ok(), "a rank has one service");
     }
 
     /// Does not wait. The number of steps in flight bounds the queue.
-    pub fn send(&self, to: usize, message: Vec<u8>) {
-        // If the thread has ended, the next `receive` reports why.
-        let _ = self.outgoing.send((to, message));
-        self.watch.waker.wake();
+    pub fn send(&self, to: usize, queue: Queue, message: Vec<u8>) {
+        self.caller.send((to, [kind::DATA, kind::REPORT][queue as usize], message));
     }
 
-    pub fn receive(&self, from: usize) -> Result<Vec<u8>, Ending> {
-        self.watch.check()?;
-        let (_, messages) = self.incoming.iter().find(|(index, _)| *index == from).expect("the ranks have a link");
-        messages.recv().map_err(|_| self.watch.fail("the thread of its links has ended"))
+    pub fn receive(&self, from: usize, queue: Queue) -> Result<Vec<u8>, Ending> {
+        self.watch().check()?;
+        self.incoming[&from][queue as usize].recv().map_err(|_| self.caller.disconnected())
+    }
+
+    pub fn receive_within(&self, from: usize, timeout: Duration) -> Result<Option<Vec<u8>>, Ending> {
+        self.watch().check()?;
+        match self.incoming[&from][Queue::Data as usize].recv_timeout(timeout) {
+            Err(RecvTimeoutError::Disconnected) => Err(self.caller.disconnected()),
+            message => Ok(message.ok()),
+        }
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
         match std::thread::panicking() {
-            true => self.watch.fail("it panicked"),
-            false => self.watch.end(Ending::Stopped),
+            true => self.watch().fail("it panicked"),
+            false => self.watch().end(Ending::Stopped),
         };
         // A panic of the thread has been printed already.
         let _ = self.thread.take().map(JoinHandle::join);
@@ -167,7 +226,8 @@ struct Link {
     peer: Peer,
     /// `None` until the peer has connected, and after the connection has closed.
     id: Option<PeerId>,
-    messages: Sender<Vec<u8>>,
+    /// For data, reports and replies; empty once the instance has ended.
+    queues: Vec<Sender<Vec<u8>>>,
     partial: Vec<u8>,
     frames: VecDeque<Vec<u8>>,
     heard: Option<Instant>,
@@ -183,11 +243,18 @@ impl Link {
         match frame.split_first() {
             Some((&kind::HEARTBEAT, _)) => {}
             Some((&kind::DRAIN, _)) => state.drain.store(true, Ordering::Release),
-            Some((&kind @ (kind::PART | kind::LAST_PART), part)) if self.partial.len() < MAX_MESSAGE_BYTES => {
+            Some((&kind::PART, part)) if self.partial.len() < MAX_MESSAGE_BYTES => self.partial.extend_from_slice(part),
+            Some((&kind @ kind::DATA..=kind::CALL, part)) => {
                 self.partial.extend_from_slice(part);
-                if kind == kind::LAST_PART {
+                let message = std::mem::take(&mut self.partial);
+                if kind == kind::CALL {
+                    let reply = state.service.get().map_or(Ok(Vec::new()), |service| service(&message));
+                    let reply =
+                        reply.map_err(|error| self.failed(format_args!("sent a malformed message: {error}")))?;
+                    self.enqueue(kind::REPLY, &reply);
+                } else if let Some(queue) = self.queues.get(usize::from(kind - kind::DATA)) {
                     // The receiver is gone only if this rank is ending.
-                    let _ = self.messages.send(std::mem::take(&mut self.partial));
+                    let _ = queue.send(message);
                 }
             }
             Some((&kind::STOPPED, _)) => return Err(Ending::Stopped),
@@ -198,6 +265,12 @@ impl Link {
             _ => return Err(self.failed("sent a malformed frame")),
         }
         Ok(())
+    }
+
+    fn enqueue(&mut self, kind: u8, message: &[u8]) {
+        let (parts, last) = message.split_at(message.len().saturating_sub(1) / FRAME_BYTES * FRAME_BYTES);
+        self.frames.extend(parts.chunks(FRAME_BYTES).map(|part| [&[kind::PART], part].concat()));
+        self.frames.push_back([&[kind], last].concat());
     }
 
     fn flush(&mut self, transport: &mut dyn Transport) -> Result<(), Ending> {
@@ -216,7 +289,7 @@ struct Worker {
     transport: Box<dyn Transport>,
     greeting: Greeting,
     links: Vec<Link>,
-    queue: Receiver<(usize, Vec<u8>)>,
+    queue: Receiver<Outgoing>,
     watch: Watch,
     silence: Duration,
 }
@@ -229,8 +302,8 @@ impl Worker {
             Ending::Failed(reason) => [&[kind::FAILED], reason.as_bytes()].concat(),
         };
         for link in &mut self.links {
-            // Dropping the sender wakes the rank's own thread.
-            (link.messages, link.frames) = (channel().0, [farewell.clone()].into());
+            // Dropping the senders wakes the threads that wait for messages.
+            (link.queues, link.frames) = (Vec::new(), [farewell.clone()].into());
         }
         // The instance has ended already, so further errors change nothing.
         let deadline = Instant::now() + FAREWELL_TIMEOUT;
@@ -245,11 +318,9 @@ impl Worker {
         loop {
             self.watch.check()?;
             let events = self.poll()?;
-            for (to, message) in self.queue.try_iter() {
+            for (to, kind, message) in self.queue.try_iter() {
                 let link = self.links.iter_mut().find(|link| link.peer.index == to).expect("the ranks have a link");
-                let (parts, last) = message.split_at(message.len().saturating_sub(1) / FRAME_BYTES * FRAME_BYTES);
-                link.frames.extend(parts.chunks(FRAME_BYTES).map(|part| [&[kind::PART], part].concat()));
-                link.frames.push_back([&[kind::LAST_PART], last].concat());
+                link.enqueue(kind, &message);
             }
             if last_beat.elapsed() >= HEARTBEAT {
                 self.beat(started, std::mem::replace(&mut last_beat, Instant::now()))?;

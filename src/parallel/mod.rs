@@ -4,17 +4,27 @@
 //! step to its *followers*, and all ranks compute their [share](crate::model::share) of it. Every rank has a pool with
 //! the same number of rBlocks, so a block index means the same tokens on all of them. The ranks of the last stage send
 //! their logits to the leader, which samples.
+//!
+//! To other instances, an rBlock has the pool layers of all ranks. The leader borrows and lends such blocks, and each rank
+//! has lanes of its own for its [part](crate::lane::wire::BlockPart) of them.
 
 mod all_reduce;
 mod follower;
 pub mod formation;
 mod group;
+mod lanes;
 mod leader;
 mod links;
+mod loans;
+mod order;
+mod rank;
 mod step;
 
-pub use follower::follow;
+pub use follower::Follower;
 pub use group::Group;
+pub use lanes::RankLanes;
 pub use leader::Leader;
 pub use links::{Ending, Watch};
+pub use loans::LeaseCopy;
+pub use rank::Rank;
 pub use step::Limits;

@@ -29,8 +29,8 @@ pub(super) struct Step {
     groups: Vec<GroupInput>,
 }
 
-pub(super) fn encode(step: &StepInput<'_>, wants_hidden: bool) -> Vec<u8> {
-    let mut out = vec![u8::from(wants_hidden)];
+pub(super) fn encode(out: &mut Vec<u8>, step: &StepInput<'_>, wants_hidden: bool) {
+    out.put_u8(wants_hidden.into());
     let put = |out: &mut Vec<u8>, values: &[u32]| values.iter().for_each(|value| out.put_u32(*value));
     out.put_list(step.tokens, |out, token| out.put_u32(*token));
     out.put_u32(step.decoding);
@@ -40,10 +40,9 @@ pub(super) fn encode(step: &StepInput<'_>, wants_hidden: bool) -> Vec<u8> {
         out.put_list(seqs, |out, seq| put(out, &[seq.row, seq.rows, seq.position, seq.run, seq.runs]));
         out.put_list(runs, |out, run| put(out, &[run.block, run.position, run.tokens]));
     }
-    out
 }
 
-fn ensure(holds: bool, problem: &'static str) -> Result<()> {
+pub(super) fn ensure(holds: bool, problem: &'static str) -> Result<()> {
     if holds { Ok(()) } else { Err(DecodeError::Invalid(problem)) }
 }
 
@@ -129,9 +128,15 @@ mod tests {
         Step { wants_hidden: true, tokens: vec![7, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state] }
     }
 
+    fn encoded() -> Vec<u8> {
+        let mut bytes = Vec::new();
+        encode(&mut bytes, &step().input(), true);
+        bytes
+    }
+
     #[test]
     fn a_step_round_trips_within_its_limits() {
-        let bytes = encode(&step().input(), true);
+        let bytes = encoded();
         assert_eq!(Step::decode(&bytes, &LIMITS), Ok(step()));
         for limits in [
             Limits { rows: 1, ..LIMITS },
@@ -150,7 +155,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_damaged_step_is_rejected_or_stays_in_bounds(changes in prop::collection::vec((0usize..999, any::<u8>()), 1..4)) {
-            let mut bytes = encode(&step().input(), true);
+            let mut bytes = encoded();
             let len = bytes.len();
             changes.into_iter().for_each(|(at, byte)| bytes[at % len] = byte);
             let Ok(step) = Step::decode(&bytes, &LIMITS) else { return Ok(()) };

@@ -63,7 +63,8 @@ impl Lender {
             self.lanes += 1;
             let (query_key, pool_key) = (self.key.clone(), self.key.clone());
             let mut accept = Vec::new();
-            LaneMessage::Accept { query_key, pool_key, blocks: 4, ring: 0, device_key: None }.encode(&mut accept);
+            LaneMessage::Accept { query_key, pool_key, blocks: 4, ring: 0, device_key: None, first_layer: 0 }
+                .encode(&mut accept);
             self.transport.send(peer, &accept).unwrap();
         }
     }
@@ -80,6 +81,7 @@ fn debtor_with_leases(kinds: &[Kind], deadline: Duration, leases: Leases) -> Deb
 fn debtor_with(kinds: &[Kind], deadline: Duration, leases: Leases, stats: Arc<ExchangeStats>) -> Debtor {
     let config = DebtorConfig {
         strict: true,
+        part: None,
         instance: InstanceId(1),
         layers: vec![LayerAttention {
             heads: AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25, latent: None },

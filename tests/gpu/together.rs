@@ -63,25 +63,30 @@ pub fn together(settings: &Settings) -> Result<String, String> {
 
 /// A request continues correctly after a creditor that held part of its KV has died.
 pub fn lost_creditor(settings: &Settings) -> Result<String, String> {
+    /// The request may finish before its creditor has vanished.
+    const ROUNDS: usize = 5;
     let checkpoint = Model::first(settings).write_conditioned(Format::BF16)?;
     let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
-    let mut cluster = Setup { chunk: 48, move_blocks: 0, ..setup(settings, &[160, 240, 240]) }.start(&checkpoint.files);
-    let lends = |node: &Node| node.lent_pool().is_some_and(|pool| pool.lent() > 0);
-    let completion = Pending::submit(&cluster.node, request(1, 230))?.finish_with(|count| {
-        if count == 3
-            && let Some(index) = cluster.lenders.iter().position(lends)
-        {
-            cluster.lenders.remove(index).vanish();
+    for _ in 0..ROUNDS {
+        let setup = Setup { chunk: 48, move_blocks: 0, ..setup(settings, &[160, 240, 240]) };
+        let mut cluster = setup.start(&checkpoint.files);
+        let lends = |node: &Node| node.lent_pool().is_some_and(|pool| pool.lent() > 0);
+        let completion = Pending::submit(&cluster.node, request(1, 230))?.finish_with(|count| {
+            if count == 3
+                && let Some(index) = cluster.lenders.iter().position(lends)
+            {
+                cluster.lenders.remove(index).vanish();
+            }
+        })?;
+        let stats = cluster.node.stats();
+        cluster.assert_all_returned();
+        cluster.stop();
+        reference.compare(&completion)?;
+        if stats.recoveries > 0 {
+            return Ok(format!("{}; {} tokens were recomputed", reference.verdict()?, stats.recomputed_tokens));
         }
-    })?;
-    let stats = cluster.node.stats();
-    cluster.assert_all_returned();
-    cluster.stop();
-    if stats.recoveries == 0 {
-        return Err("the request finished without losing a creditor".into());
     }
-    reference.compare(&completion)?;
-    Ok(format!("{}; {} tokens were recomputed", reference.verdict()?, stats.recomputed_tokens))
+    Err(format!("in {ROUNDS} rounds, the request finished without losing a creditor"))
 }
 
 /// Requests that outgrow the memory of two engines preempt each other and still complete correctly.

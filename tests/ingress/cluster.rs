@@ -49,15 +49,18 @@ pub struct Node {
 
 impl Node {
     pub fn start(model: &Path, cluster: &str, tokens: usize, join: Option<&Node>, more: &[&str]) -> Self {
+        let model = ["--model", model.to_str().unwrap(), "--kv-tokens", &tokens.to_string()];
+        // KV that is recomputed after a failover must match the original.
+        Self::serve(cluster, join, &[&model[..], &["--math", "exact", "--kv-dtype", "f32"], more].concat())
+    }
+
+    pub fn serve(cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
         let any = "127.0.0.1:0";
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
         command
-            .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster, "--model"])
-            .arg(model)
-            .args(["--kv-tokens", &tokens.to_string(), "--threads", "1", "--no-pin", "--log", "info"])
-            // KV that is recomputed after a failover must match the original.
-            .args(["--math", "exact", "--kv-dtype", "f32"])
-            .args(more)
+            .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster])
+            .args(["--threads", "1", "--no-pin", "--log", "info"])
+            .args(args)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         if let Some(node) = join {
@@ -123,12 +126,8 @@ impl Node {
 
     /// Posts a completion request and returns the status and body.
     pub fn post(&self, body: &Value) -> (u16, Value) {
-        self.post_to("/v1/completions", body)
-    }
-
-    pub fn post_to(&self, path: &str, body: &Value) -> (u16, Value) {
         let mut text = String::new();
-        self.open("POST", path, &body.to_string()).read_to_string(&mut text).unwrap();
+        self.open("POST", "/v1/completions", &body.to_string()).read_to_string(&mut text).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
     }

@@ -327,10 +327,16 @@ impl Controller {
     fn learn(&mut self, now: Duration, row: Row) {
         let (instance, cleared_at) = (row.instance, row.cleared_at);
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
+        let is_same_model = row.profile.model.is_some() && row.profile.model == self.config.profile.model;
+        let differs =
+            is_same_model && engine_shape != self.config.shape && self.gossip.ledger().get(instance).is_none();
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
         let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
         if instance.is_host_tier() || !self.gossip.learn(row) {
             return;
+        }
+        if differs {
+            self.outputs.push_back(Output::Note(Note::OtherShape(instance)));
         }
         self.row_updated.insert(instance, now);
         self.share_row(instance);
@@ -568,7 +574,7 @@ impl Controller {
             stamp: self.stamp,
             profile: self.config.profile.clone(),
             service: if self.draining { Service::Draining } else { Service::Serving },
-            shape: self.rmanager.pool().map(|pool| *pool.shape()),
+            shape: self.rmanager.shape(),
             shapeable_bytes: self.rmanager.shapeable_bytes(),
             tiers: vec![self.rmanager.usage(self.config.tier)],
             debts: largest_debts(&self.rmanager, MAX_DEBTORS),

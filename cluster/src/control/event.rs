@@ -185,6 +185,8 @@ pub enum Note {
     Up(InstanceId),
     /// A member went down unannounced.
     Down(InstanceId),
+    /// A member runs the same model with rBlocks of another shape.
+    OtherShape(InstanceId),
     /// A member left after draining.
     Left(InstanceId),
     /// This instance was wrongly declared dead and rejoined with the given incarnation.

@@ -22,6 +22,7 @@ pub mod gossip;
 pub mod hints;
 pub mod ledger;
 mod lending;
+mod lent_pool;
 mod links;
 mod members;
 pub mod message;

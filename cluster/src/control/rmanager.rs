@@ -2,12 +2,12 @@
 //! first served, before any data moves. A refusal changes nothing, and a creditor never borrows to fill a loan.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_fabric::Memory;
 
+pub use super::lent_pool::{LentPool, LoanRecord, Propagate, RankPools};
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::{Debt, Tier, TierRow};
 use crate::kv::name::BlockHash;
@@ -28,81 +28,6 @@ pub enum PoolSource {
     Bytes(usize),
     /// No memory is lent.
     Nothing,
-}
-
-/// Immutable description of a loan, shared with the creditor's attention threads.
-pub struct LoanRecord {
-    pub loan: LoanId,
-    /// Epoch (generation number) of `pool`.
-    pub epoch: u32,
-    pub debtor: InstanceId,
-    /// The debtor's inference request.
-    pub request: u64,
-    /// The loan holds one reference to each block. Reserved blocks are ascending, and are filled in this order.
-    pub blocks: Vec<BlockRef>,
-    /// For a loan of pinned cached blocks, each block's index in the debtor's sequence. Empty for reserved blocks.
-    pub pinned_at: Vec<u32>,
-    pub pool: Arc<KvPool>,
-}
-
-impl LoanRecord {
-    pub fn indices(&self) -> Vec<BlockIndex> {
-        self.blocks.iter().map(|block| block.index).collect()
-    }
-}
-
-/// Thread-safe view of the active loans, for the threads that serve attention queries.
-///
-/// A loan may end or shrink while a query is being served. Its record changes before its blocks are released, and loan
-/// ids are never reused, so blocks that the record still lists after they were read belonged to the loan throughout.
-#[derive(Default)]
-pub struct LentPool {
-    current: RwLock<Option<Arc<KvPool>>>,
-    version: AtomicU64,
-    ended: AtomicU64,
-    loans: RwLock<BTreeMap<LoanId, Arc<LoanRecord>>>,
-}
-
-impl LentPool {
-    /// The KV pool to lend from; `None` on a memory-only lender until a debtor's request has set the KV shape.
-    pub fn current(&self) -> Option<Arc<KvPool>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Incremented whenever [`current`](Self::current) changes; the caller must then register the new memory.
-    pub fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
-    }
-
-    /// Looks up an active loan.
-    pub fn loan(&self, loan: LoanId) -> Option<Arc<LoanRecord>> {
-        self.loans.read().unwrap_or_else(PoisonError::into_inner).get(&loan).cloned()
-    }
-
-    /// Incremented whenever a loan ends or shrinks.
-    pub fn ended(&self) -> u64 {
-        self.ended.load(Ordering::Acquire)
-    }
-
-    fn set_current(&self, pool: Option<Arc<KvPool>>) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = pool;
-        self.version.fetch_add(1, Ordering::Release);
-    }
-
-    fn insert(&self, record: Arc<LoanRecord>) {
-        self.loans.write().unwrap_or_else(PoisonError::into_inner).insert(record.loan, record);
-    }
-
-    /// Replaces the record of a loan that has shrunk.
-    fn replace(&self, record: Arc<LoanRecord>) {
-        self.insert(record);
-        self.ended.fetch_add(1, Ordering::Release);
-    }
-
-    fn remove(&self, loan: LoanId) {
-        self.loans.write().unwrap_or_else(PoisonError::into_inner).remove(&loan);
-        self.ended.fetch_add(1, Ordering::Release);
-    }
 }
 
 struct Lent {
@@ -174,6 +99,11 @@ impl RManager {
         self.shared.current()
     }
 
+    /// The shape of the rBlocks that are lent.
+    pub fn shape(&self) -> Option<KvShape> {
+        self.pool().map(|pool| self.shared.instance_shape(&pool))
+    }
+
     pub fn lease(&self) -> Duration {
         self.lease
     }
@@ -200,7 +130,7 @@ impl RManager {
 
     /// Number of rBlocks of `shape` that could be lent now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
-        if self.pool().is_some_and(|pool| pool.shape() == shape) {
+        if self.shape() == Some(*shape) {
             return self.free().min(self.lend_cap().saturating_sub(self.lent));
         }
         let blocks = self.shapeable_bytes().checked_div(shape.block_bytes() as u64);
@@ -284,7 +214,8 @@ impl RManager {
         wanted: &[(u32, BlockHash)],
         shape: &KvShape,
     ) -> Option<Pinned> {
-        let pool = self.pool().filter(|pool| pool.shape() == shape && !self.draining)?;
+        let pool =
+            self.pool().filter(|pool| pool.shape() == shape && !self.draining && self.shared.ranks().is_none())?;
         let loan = self.next_loan_id().ok()?;
         let mut allowed = self.share(pool.blocks()).saturating_sub(self.lent);
         let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());
@@ -404,7 +335,7 @@ impl RManager {
     /// Returns a KV pool of `shape`, first re-dividing the memory into rBlocks if that is necessary and allowed.
     fn pool_of(&mut self, shape: &KvShape) -> Result<Arc<KvPool>, Refusal> {
         let current = self.pool();
-        if let Some(pool) = current.as_ref().filter(|pool| pool.shape() == shape) {
+        if let Some(pool) = current.as_ref().filter(|pool| self.shared.instance_shape(pool) == *shape) {
             return Ok(pool.clone());
         }
         let (memory, bytes) = match &self.source {
@@ -449,13 +380,13 @@ impl RManager {
     }
 }
 
-/// Releases blocks from the last to the first, so that the end of a context is evicted before its start.
 /// The free and cached blocks that the pool's own engine has not set aside for the prompts that it is computing.
 fn unpromised(pool: &KvPool) -> u32 {
     let promised = pool.cache().demand();
     pool.obtainable().saturating_sub(promised) as u32
 }
 
+/// Releases blocks from the last to the first, so that the end of a context is evicted before its start.
 fn release(pool: &KvPool, blocks: &[BlockRef]) {
     let mut cache = pool.cache();
     blocks.iter().rev().for_each(|block| cache.release(*block));

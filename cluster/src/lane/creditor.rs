@@ -49,11 +49,33 @@ impl LoanGuard {
         {
             return false;
         }
-        (first..=last).all(|block| {
-            let loan = self.pool.table().writer(block as u32);
-            loan.and_then(|loan| self.book.loan(loan)).is_some_and(|terms| terms.debtor == hello.debtor)
-                || planted(Bug::Lease)
-        })
+        (first..=last)
+            .all(|block| self.book.writer(&self.pool, block as u32) == Some(hello.debtor) || planted(Bug::Lease))
+    }
+}
+
+/// A debtor whose lane may be opened.
+pub struct Greeted {
+    pub hello: LaneHello,
+    pub pool: Arc<KvPool>,
+    /// The layer of `pool` that holds the debtor's first.
+    pub first_layer: u32,
+}
+
+/// Why a debtor gets no lane here.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NoLane {
+    /// Another rank holds its layers, and listens at these addresses.
+    Elsewhere(Vec<String>),
+    Refused(String),
+}
+
+impl From<NoLane> for LaneMessage {
+    fn from(no_lane: NoLane) -> Self {
+        match no_lane {
+            NoLane::Elsewhere(addresses) => Self::Redirect(addresses),
+            NoLane::Refused(reason) => Self::Refuse { reason },
+        }
     }
 }
 
@@ -141,13 +163,29 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
 
     /// A debtor's first words; untrusted. What it said and the pool that its lane
     /// would be over, or why there is none for it.
-    pub fn greet(&self, hello: &[u8]) -> Result<(LaneHello, Arc<KvPool>), String> {
-        let hello = LaneHello::decode(hello).map_err(|error| error.to_string())?;
-        let pool = self.book.current().ok_or("this lender has not granted a loan yet")?;
-        if *pool.shape() != hello.shape {
-            return Err(format!("KV shapes differ: the debtor's {:?}, the creditor's {:?}", hello.shape, pool.shape()));
+    pub fn greet(&self, hello: &[u8]) -> Result<Greeted, NoLane> {
+        let hello = LaneHello::decode(hello).map_err(|error| NoLane::Refused(error.to_string()))?;
+        let refused = |reason: String| Err(NoLane::Refused(reason));
+        let (Some(pool), wanted) = (self.book.current(), hello.instance_shape()) else {
+            return refused("this lender has not granted a loan yet".into());
+        };
+        let shape = self.book.instance_shape(&pool);
+        if shape != wanted {
+            return refused(format!("KV shapes differ: the debtor's {wanted:?}, the creditor's {shape:?}"));
         }
-        Ok((hello, pool))
+        let (asked, ranks) = (hello.pool_layers(), self.book.ranks());
+        let holds = |layers: &Range<u32>| layers.start <= asked.start && asked.end <= layers.end;
+        let own = ranks.map_or(0..shape.layers, |ranks| ranks.own.clone());
+        if holds(&own) {
+            return Ok(Greeted { first_layer: asked.start - own.start, hello, pool });
+        }
+        match ranks.into_iter().flat_map(|ranks| &ranks.others).find(|(layers, _)| holds(layers)) {
+            Some((_, addresses)) => Err(NoLane::Elsewhere(addresses.clone())),
+            None => refused(format!(
+                "the debtor's layers {asked:?} span several of the creditor's pipeline stages; use the same \
+                 --pipeline-parallel-size, or --lend 0 at the creditor"
+            )),
+        }
     }
 
     /// The guard of `pool`'s memory.
@@ -155,16 +193,20 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         LoanGuard { book: self.book.clone(), pool: pool.clone() }
     }
 
-    /// Makes the lane of a debtor that was greeted. A debtor has one: what an earlier
+    /// Makes the lane of a debtor that was greeted. Each rank of a debtor has one: what an earlier
     /// one of its has under way must not land in blocks that were repaid and lent to
     /// it again, so those returned are to be closed before the debtor hears of the
     /// new one.
-    pub fn open(&mut self, peer: P, (hello, pool): (LaneHello, Arc<KvPool>), link: L) -> Vec<(P, L)> {
-        let its = |lane: &Lane<L>| lane.hello.debtor == hello.debtor;
+    pub fn open(&mut self, peer: P, Greeted { hello, pool, first_layer }: Greeted, link: L) -> Vec<(P, L)> {
+        let its = |lane: &Lane<L>| (lane.hello.debtor, lane.hello.part) == (hello.debtor, hello.part);
         let earlier: Vec<P> = self.lanes.iter().filter(|(_, lane)| its(lane)).map(|(&peer, _)| peer).collect();
         let earlier = earlier.into_iter().filter_map(|peer| Some((peer, self.close(peer)?))).collect();
         let book = self.book.clone();
-        let (layers, plan) = (hello.layers().into(), ReadyPlan::default());
+        let in_pool = |layer: LayerAttention| {
+            let packed = hello.shape.with_heads(layer.heads.kv_heads, layer.heads.stored_head_dim());
+            LayerAttention { kv: layer.kv + first_layer as usize * packed.map_or(1, |(_, n)| n as usize), ..layer }
+        };
+        let (layers, plan) = (hello.layers().into_iter().map(in_pool).collect(), ReadyPlan::default());
         let (placed, reached) = (BTreeMap::new(), false);
         self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, placed_revision: 0, plan, reached });
         earlier
@@ -206,6 +248,7 @@ impl<L> Lane<L> {
             Ok(LaneMessage::Fetch(fetch)) if fetch.slot as usize >= LANDING_SLOTS => {
                 Verdict::Expel("a landing slot that does not exist".into())
             }
+            Ok(LaneMessage::Fetch(_)) if self.hello.part.is_some() => Verdict::Expel("a fetch of a part".into()),
             Ok(LaneMessage::Fetch(fetch)) => Verdict::Give(fetch),
             Ok(_) => Verdict::Expel("a message that only a creditor sends".into()),
             Err(error) => Verdict::Expel(error.to_string()),
@@ -230,12 +273,16 @@ impl<L> Lane<L> {
                 return Err(format!("rBlock {block} at position {position} is not the next of loan {}", loan.0));
             }
             runs.push(KvRun { block, position, tokens });
+            count += 1;
+            // The debtor's other ranks may still be writing, so the block stays incomplete and is not cached.
+            if self.hello.part.is_some() {
+                continue;
+            }
             match self.pool.table().publish(block, loan) {
                 Ok(block) => drop(self.pool.cache().insert(name, block)),
                 Err(_) if skips_loan_checks() || self.check_loan(loan, None).is_err() => {}
                 Err(error) => return Err(format!("cannot place rBlock {block} under loan {}: {error}", loan.0)),
             }
-            count += 1;
         }
         Ok(count)
     }
@@ -356,11 +403,8 @@ impl<L> Lane<L> {
 
     /// Are these rBlocks lent to this debtor, and none of them complete?
     fn may_store(&self, store: &Store) -> bool {
-        let its = |block: &BlockIndex| {
-            let loan = self.pool.table().writer(*block);
-            loan.and_then(|loan| self.book.loan(loan)).is_some_and(|terms| terms.debtor == self.hello.debtor)
-        };
-        store.layer < self.hello.shape.layers && store.blocks.iter().all(its)
+        let its = |block: &BlockIndex| self.book.writer(&self.pool, *block) == Some(self.hello.debtor);
+        store.layer < self.pool.shape().layers && store.blocks.iter().all(its)
     }
 
     /// The layers of the debtor's model.

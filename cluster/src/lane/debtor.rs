@@ -200,7 +200,12 @@ impl<L> Debtor<L> {
     /// nothing where there is one. `same_host` says that its clock is ours.
     pub fn open(&mut self, now: Duration, creditor: InstanceId, addresses: &[Address], same_host: bool) {
         if self.state(creditor) == LaneState::Absent {
-            self.dial(now, creditor, Way { transport: 0, addresses: addresses.to_vec(), same_host }, None);
+            self.dial(
+                now,
+                creditor,
+                Way { transport: 0, addresses: addresses.to_vec(), same_host, is_redirected: false },
+                None,
+            );
         }
     }
 
@@ -353,11 +358,19 @@ impl<L> Debtor<L> {
         let Some(lane) = self.lanes.get_mut(&creditor) else { return };
         let expected = lane.opening.is_some() || planted(Bug::Epoch);
         match LaneMessage::decode(payload) {
-            Ok(LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key }) if expected => {
-                lane.exports = Exports { queries: query_key, pool: pool_key, blocks, device: device_key };
+            Ok(LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key, first_layer }) if expected => {
+                lane.exports = Exports { queries: query_key, pool: pool_key, blocks, device: device_key, first_layer };
                 lane.ring = Ring::new(ring);
                 lane.opening = None;
                 self.out_of_reach.remove(&creditor);
+            }
+            Ok(LaneMessage::Redirect(addresses)) if lane.opening.is_some() && !lane.way.is_redirected => {
+                // Shared memory reaches only ranks on the host of the one that has replied.
+                let is_usable =
+                    |it: &String| !it.starts_with("shm://") || self.config.transports[lane.way.transport] == "shm";
+                let addresses = addresses.into_iter().filter(is_usable).map(Address).collect();
+                self.close(creditor);
+                self.dial(now, creditor, Way { transport: 0, addresses, same_host: false, is_redirected: true }, None);
             }
             Ok(LaneMessage::Reached) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Always),
             Ok(LaneMessage::ReachedForPrompts) if lane.exports.device.is_some() => lane.agreed = Some(Joins::Prompts),
@@ -552,6 +565,7 @@ impl<L> Debtor<L> {
         }
         let layer_bytes = self.config.shape.layer_bytes() as u64;
         let Lane { link, exports, ring, .. } = self.lanes.get_mut(&of.creditor)?;
+        let layer = layer + exports.first_layer as usize;
         let place = match ring.is_none() {
             true => layer as u64 * u64::from(blocks) + u64::from(block),
             false => u64::from(ring.fill(layer as u32, block)),

@@ -36,6 +36,8 @@ pub(super) struct Way {
     pub transport: usize,
     pub addresses: Vec<Address>,
     pub same_host: bool,
+    /// The addresses are those of another rank of the creditor.
+    pub is_redirected: bool,
 }
 
 /// What a creditor has exported; nothing before it has accepted.
@@ -44,10 +46,12 @@ pub(super) struct Exports {
     pub pool: RemoteKey,
     pub blocks: u32,
     pub device: Option<RemoteKey>,
+    pub first_layer: u32,
 }
 
 impl Exports {
-    const NONE: Self = Self { queries: RemoteKey(Vec::new()), pool: RemoteKey(Vec::new()), blocks: 0, device: None };
+    const NONE: Self =
+        Self { queries: RemoteKey(Vec::new()), pool: RemoteKey(Vec::new()), blocks: 0, device: None, first_layer: 0 };
 }
 
 /// A query whose partial has not arrived.

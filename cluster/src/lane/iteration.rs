@@ -243,7 +243,8 @@ impl Iteration {
         lanes.place(&self.moves);
     }
 
-    fn apply_losses(&mut self, now: Duration, lanes: &mut impl Lanes) {
+    /// Tells the scheduler which lanes have failed.
+    pub fn apply_losses(&mut self, now: Duration, lanes: &mut impl Lanes) {
         for (creditor, reason) in lanes.debtor().take_lost() {
             let out_of_reach = lanes.debtor().is_out_of_reach(creditor);
             self.suspects.lane_failed(now, creditor, out_of_reach.then(|| reason.clone()));

@@ -47,6 +47,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
         max_rows,
         partial_key,
         landing_key,
+        part: None,
         device_key,
     }
     .encode(&mut bytes);
@@ -61,7 +62,8 @@ fn accepted() -> Vec<u8> {
 fn accepted_with(device_key: Option<RemoteKey>) -> Vec<u8> {
     let key = RemoteKey(vec![1]);
     let mut accept = Vec::new();
-    LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks: 16, ring: 0, device_key }.encode(&mut accept);
+    LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks: 16, ring: 0, device_key, first_layer: 0 }
+        .encode(&mut accept);
     accept
 }
 

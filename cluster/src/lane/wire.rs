@@ -3,12 +3,14 @@
 //! and partials. Everything decoded here is untrusted.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use distkv_fabric::Notify;
 use distkv_fabric::RemoteKey;
 use distkv_kv::heads::{AttentionShape, LayerAttention};
 
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
+use crate::control::row::{MAX_ADDRESS, MAX_ADDRESSES};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
@@ -68,6 +70,17 @@ pub struct LaneHello {
     /// Of the debtor's device what the creditor may write: where they share memory, the words at
     /// which it waits for partials; else its room.
     pub device_key: Option<RemoteKey>,
+    /// Set if the debtor is one rank of its instance. Earlier releases refuse such a hello.
+    pub part: Option<BlockPart>,
+}
+
+/// The part of an rBlock that one rank of an instance holds. The instance's rBlock has the pool layers of all ranks, one
+/// rank after the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockPart {
+    pub first_layer: u32,
+    /// Of the instance's rBlock.
+    pub total_layers: u32,
 }
 
 /// Which keys a layer of the debtor's model attends to.
@@ -98,7 +111,12 @@ pub enum LaneMessage {
         /// The same of the creditor's device, if the debtor offered that of its own. With a room,
         /// its first bytes are the ring.
         device_key: Option<RemoteKey>,
+        /// The layer of the creditor's pool that holds the first of the debtor's [part](BlockPart).
+        first_layer: u32,
     },
+    /// Creditor → debtor: another rank of this instance holds the debtor's [part](BlockPart), and listens at these
+    /// addresses.
+    Redirect(Vec<String>),
     /// Creditor → debtor: the lane cannot be opened.
     Refuse {
         /// Why, for people.
@@ -244,6 +262,21 @@ impl LaneHello {
             out.put_count(self.keys.len());
             self.keys.iter().for_each(|of| [of.kv_heads, of.head_dim, of.kv].into_iter().for_each(|n| out.put_u32(n)));
         }
+        if let Some(part) = self.part {
+            out.put_u32(part.first_layer);
+            out.put_u32(part.total_layers);
+        }
+    }
+
+    /// The shape of the rBlocks that the debtor's instance borrows.
+    pub fn instance_shape(&self) -> KvShape {
+        KvShape { layers: self.part.map_or(self.shape.layers, |part| part.total_layers), ..self.shape }
+    }
+
+    /// The debtor's layers of those rBlocks.
+    pub fn pool_layers(&self) -> Range<u32> {
+        let first = self.part.map_or(0, |part| part.first_layer);
+        first..first.saturating_add(self.shape.layers)
     }
 
     /// For a model of these layers, whose KV has this shape: heads, scale, windows and keys.
@@ -311,6 +344,7 @@ impl LaneHello {
             landing_key: get_key(&mut r)?,
             device_key: r.option(get_key)?,
             keys: Vec::new(),
+            part: None,
             latent: (version == LATENT).then(|| r.u32()).transpose()?,
         };
         if version == MIXED {
@@ -321,14 +355,24 @@ impl LaneHello {
                 return Err(DecodeError::Invalid("a model without layers"));
             }
         }
+        if !r.is_empty() {
+            hello.part = Some(BlockPart { first_layer: r.u32()?, total_layers: r.u32()? });
+        }
         r.finish()?;
-        let (heads, shape) = (hello.heads, hello.shape);
+        hello.check().map(|()| hello)
+    }
+
+    fn check(&self) -> Result<()> {
+        let (heads, shape) = (self.heads, self.shape);
+        if self.pool_layers().end > self.instance_shape().layers {
+            return Err(DecodeError::Invalid("a part that is outside its rBlock"));
+        }
         let divides = |kv_heads: u32| kv_heads > 0 && heads.is_multiple_of(kv_heads);
-        if heads == 0 || heads > 4096 || !divides(shape.kv_heads) && hello.keys.is_empty() {
+        if heads == 0 || heads > 4096 || !divides(shape.kv_heads) && self.keys.is_empty() {
             return Err(DecodeError::Invalid("query heads that KV heads do not divide"));
         }
         let is_latent = |rank: u32| shape.kv_heads == 1 && shape.head_dim <= MAX_HEAD / 2 && rank <= 2 * shape.head_dim;
-        if hello.latent.is_some_and(|rank| rank == 0 || !is_latent(rank)) {
+        if self.latent.is_some_and(|rank| rank == 0 || !is_latent(rank)) {
             return Err(DecodeError::Invalid("a latent that does not fit the KV shape"));
         }
         let fits = |of: &LayerKeys| {
@@ -336,24 +380,24 @@ impl LaneHello {
             let held = packed.is_some_and(|(_, packed)| of.kv / packed < shape.layers);
             held && of.head_dim <= MAX_HEAD && divides(of.kv_heads)
         };
-        if !hello.keys.iter().all(fits) {
+        if !self.keys.iter().all(fits) {
             return Err(DecodeError::Invalid("a layer whose keys are not of this KV"));
         }
-        let kinds: BTreeSet<_> = hello.keys.iter().map(|of| (of.kv_heads, of.head_dim)).collect();
+        let kinds: BTreeSet<_> = self.keys.iter().map(|of| (of.kv_heads, of.head_dim)).collect();
         if kinds.len() > MAX_KINDS {
             return Err(DecodeError::Invalid("layers with too many kinds of heads"));
         }
-        if !(hello.scale.is_finite() && hello.scale > 0.0) {
+        if !(self.scale.is_finite() && self.scale > 0.0) {
             return Err(DecodeError::Invalid("a score factor that is not a positive number"));
         }
-        let layers = if hello.keys.is_empty() { hello.shape.layers as usize } else { hello.keys.len() };
-        if !hello.windows.is_empty() && hello.windows.len() != layers {
+        let layers = if self.keys.is_empty() { self.shape.layers as usize } else { self.keys.len() };
+        if !self.windows.is_empty() && self.windows.len() != layers {
             return Err(DecodeError::Invalid("a list of windows that does not fit the layers"));
         }
-        if hello.max_rows == 0 || hello.max_rows > 1 << 16 {
+        if self.max_rows == 0 || self.max_rows > 1 << 16 {
             return Err(DecodeError::Invalid("a row limit of 0 or over 65,536"));
         }
-        Ok(hello)
+        Ok(())
     }
 }
 
@@ -361,13 +405,20 @@ impl LaneMessage {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Accept { query_key, pool_key, blocks, ring, device_key } => {
+            Self::Accept { query_key, pool_key, blocks, ring, device_key, first_layer } => {
                 out.put_u8(1);
                 out.put_bytes(&query_key.0);
                 out.put_bytes(&pool_key.0);
                 out.put_u32(*blocks);
                 out.put_u32(*ring);
                 out.put_option(device_key, |out, key| out.put_bytes(&key.0));
+                if *first_layer > 0 {
+                    out.put_u32(*first_layer);
+                }
+            }
+            Self::Redirect(addresses) => {
+                out.put_u8(13);
+                out.put_list(addresses, |out, address| out.put_bytes(address.as_bytes()));
             }
             Self::Refuse { reason } => {
                 out.put_u8(2);
@@ -376,10 +427,7 @@ impl LaneMessage {
             Self::Plan(plan) => put_plan(out, plan.step, plan.direct, &plan.entries),
             Self::Place(placements) => {
                 out.put_u8(11);
-                out.put_list(placements, |out, placement| {
-                    [placement.loan.0, placement.block, placement.position].into_iter().for_each(|n| out.put_u32(n));
-                    out.put(&placement.name.to_bytes());
-                });
+                out.put_list(placements, |out, placement| placement.encode(out));
             }
             Self::Placed => out.put_u8(12),
             Self::StepRefused { step, reason } => {
@@ -431,6 +479,12 @@ impl LaneMessage {
                     slots => slots,
                 },
                 device_key: r.option(get_key)?,
+                first_layer: match (!r.is_empty()).then(|| r.u32()).transpose()? {
+                    Some(first) if first == 0 || first as usize > MAX_LAYERS => {
+                        return Err(DecodeError::Invalid("a first layer that is out of range"));
+                    }
+                    first => first.unwrap_or(0),
+                },
             },
             2 => Self::Refuse { reason: r.text("reason", MAX_REASON)? },
             3 => Self::Plan(StepPlan::decode_body(&mut r)?),
@@ -451,11 +505,9 @@ impl LaneMessage {
             8 => Self::Stored(r.u32()?),
             9 => Self::Reached,
             10 => Self::ReachedForPrompts,
-            11 => Self::Place(r.list("placements", MAX_PLACEMENTS, 12 + BlockName::BYTES, |r| {
-                let (loan, block, position) = (LoanId(r.u32()?), r.u32()?, r.u32()?);
-                Ok(Placement { loan, block, position, name: BlockName::from_bytes(r.array()?) })
-            })?),
+            11 => Self::Place(r.list("placements", MAX_PLACEMENTS, Placement::BYTES, Placement::decode)?),
             12 => Self::Placed,
+            13 => Self::Redirect(r.list("addresses", MAX_ADDRESSES, 4, |r| r.text("address", MAX_ADDRESS))?),
             _ => return Err(DecodeError::Invalid("an unknown lane message")),
         };
         r.finish()?;
@@ -468,34 +520,43 @@ pub fn put_plan(out: &mut Vec<u8>, step: u64, direct: bool, entries: &[PlanEntry
     out.put_u8(3);
     out.put_u64(step);
     out.put_u8(direct.into());
-    out.put_count(entries.len());
-    for e in entries {
-        out.put_u32(e.rows);
-        out.put_u32(e.position);
-        out.put_count(e.loans.len());
-        for l in &e.loans {
-            out.put_u32(l.loan.0);
-            out.put_u32(l.epoch);
-            out.put_u32(l.visible);
-        }
+    out.put_list(entries, |out, entry| entry.encode(out));
+}
+
+impl Placement {
+    pub const BYTES: usize = 12 + BlockName::BYTES;
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        [self.loan.0, self.block, self.position].into_iter().for_each(|n| out.put_u32(n));
+        out.put(&self.name.to_bytes());
+    }
+
+    pub fn decode(r: &mut Reader<'_>) -> Result<Self> {
+        Ok(Self {
+            loan: LoanId(r.u32()?),
+            block: r.u32()?,
+            position: r.u32()?,
+            name: BlockName::from_bytes(r.array()?),
+        })
+    }
+}
+
+impl PlanEntry {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.rows);
+        out.put_u32(self.position);
+        out.put_list(&self.loans, |out, l| [l.loan.0, l.epoch, l.visible].into_iter().for_each(|n| out.put_u32(n)));
+    }
+
+    pub fn decode(r: &mut Reader<'_>) -> Result<Self> {
+        let view = |r: &mut Reader<'_>| Ok(LoanView { loan: LoanId(r.u32()?), epoch: r.u32()?, visible: r.u32()? });
+        Ok(Self { rows: r.u32()?, position: r.u32()?, loans: r.list("loans", MAX_ENTRY_LOANS, 12, view)? })
     }
 }
 
 impl StepPlan {
     fn decode_body(r: &mut Reader<'_>) -> Result<Self> {
-        Ok(Self {
-            step: r.u64()?,
-            direct: r.bool()?,
-            entries: r.list("entries", MAX_ENTRIES, 12, |r| {
-                Ok(PlanEntry {
-                    rows: r.u32()?,
-                    position: r.u32()?,
-                    loans: r.list("loans", MAX_ENTRY_LOANS, 12, |r| {
-                        Ok(LoanView { loan: LoanId(r.u32()?), epoch: r.u32()?, visible: r.u32()? })
-                    })?,
-                })
-            })?,
-        })
+        Ok(Self { step: r.u64()?, direct: r.bool()?, entries: r.list("entries", MAX_ENTRIES, 12, PlanEntry::decode)? })
     }
 
     /// Query rows of all entries.

@@ -88,6 +88,7 @@ impl Debtor {
             queries: QueryDtype::F32,
             partial_key: RemoteKey(Vec::new()),
             landing_key: RemoteKey(Vec::new()),
+            part: None,
             device_key: None,
         }
         .encode(&mut hello);

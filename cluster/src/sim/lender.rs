@@ -16,7 +16,7 @@ use super::toy::Memory;
 use crate::control::rmanager::LentPool;
 use crate::kv::exchange::MANY_QUERIES;
 use crate::kv::rblock::KvRun;
-use crate::lane::creditor::{Creditor, LoanGuard, ReadyPlan, Verdict};
+use crate::lane::creditor::{Creditor, LoanGuard, NoLane, ReadyPlan, Verdict};
 use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
 
 /// The simulator's state for one debtor's lane.
@@ -130,20 +130,32 @@ impl Lender {
     }
 
     fn open(&mut self, conn: u64, hello: Vec<u8>) -> Result<LaneMessage, String> {
-        let (request, pool) = self.lanes.greet(&hello)?;
+        let greeted = match self.lanes.greet(&hello) {
+            Ok(greeted) => greeted,
+            Err(NoLane::Refused(reason)) => return Err(reason),
+            Err(elsewhere) => return Ok(elsewhere.into()),
+        };
+        let pool = &greeted.pool;
         let link = Link {
-            debtor: slot_of_instance(request.debtor),
+            debtor: slot_of_instance(greeted.hello.debtor),
             hello,
-            guard: self.lanes.guard(&pool),
+            guard: self.lanes.guard(pool),
             query: None,
             deferred: VecDeque::new(),
         };
         let (key, blocks) = (RemoteKey(Vec::new()), pool.blocks());
-        for (earlier, _) in self.lanes.open(conn, (request, pool), link) {
+        for (earlier, _) in self.lanes.open(conn, greeted, link) {
             self.conns.remove(&earlier);
             self.calls.push(LaneCall::Close { conn: earlier });
         }
-        Ok(LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks, ring: 0, device_key: None })
+        Ok(LaneMessage::Accept {
+            query_key: key.clone(),
+            pool_key: key,
+            blocks,
+            ring: 0,
+            device_key: None,
+            first_layer: 0,
+        })
     }
 
     fn query(&mut self, conn: u64, notify: Option<SlotNotify>, header: &[u8; SlotHeader::BYTES]) -> Option<Work> {

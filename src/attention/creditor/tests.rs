@@ -55,6 +55,7 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
         queries: QueryDtype::F32,
         partial_key: RemoteKey(vec![1]),
         landing_key: RemoteKey(vec![2]),
+        part: None,
         device_key: None,
     };
     let mut bytes = Vec::new();
@@ -65,7 +66,9 @@ fn hello(debtor: InstanceId) -> Vec<u8> {
 #[test]
 fn memory_out_of_the_hosts_reach_is_no_lane() {
     let kernel = CpuHolder::new(CpuOptions { threads: 1, pin: false, ..CpuOptions::default() }).unwrap();
-    let refusal = creditor(Box::new(kernel)).0.open(PeerId(1), &hello(InstanceId(7))).err().unwrap();
+    let mut creditor = creditor(Box::new(kernel)).0;
+    let greeted = creditor.lanes.greet(&hello(InstanceId(7))).unwrap();
+    let refusal = creditor.open(PeerId(1), greeted).err().unwrap();
     assert!(refusal.contains("GPU"), "{refusal}");
 }
 

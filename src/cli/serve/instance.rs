@@ -103,20 +103,22 @@ impl Instance {
 
 fn refuse_unsupported(args: &Args) -> Result<()> {
     ensure!(!args.no_model, "--no-model takes no tensor- or pipeline-parallel size");
-    ensure!(args.engine.device == DeviceName::Cpu, "unsupported: tensor or pipeline parallelism on GPUs");
+    let lends = args.lend.is_some_and(|fraction| fraction > 0.0);
+    ensure!(
+        args.engine.device == DeviceName::Cpu || !lends && args.engine.kv_replicas <= 1,
+        "unsupported: --lend and --kv-replicas with tensor or pipeline parallelism on GPUs, because such an instance \
+         neither lends nor borrows"
+    );
     let moves_kv = [
         ("--kv-disk", args.kv_disk.is_some()),
         ("--host-kv-memory", args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0)),
-        ("--lend", args.lend.is_some_and(|fraction| fraction > 0.0)),
-        ("--kv-replicas", args.engine.kv_replicas > 1),
         ("--share-prompts", args.engine.share_prompts.is_some_and(|mode| mode != SharePrompts::Off)),
         ("--split-steps", args.engine.split_steps.is_some_and(|mode| mode != SplitSteps::Never)),
     ];
     match moves_kv.iter().find(|(_, is_set)| *is_set) {
-        Some((option, _)) => bail!(
-            "unsupported: {option} with tensor or pipeline parallelism, because such an instance keeps its KV in the \
-             memory of its own ranks"
-        ),
+        Some((option, _)) => {
+            bail!("unsupported: {option} with tensor or pipeline parallelism, because no rank has whole rBlocks")
+        }
         None => Ok(()),
     }
 }

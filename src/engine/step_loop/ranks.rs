@@ -10,8 +10,8 @@ use crate::parallel::{Ending, Leader};
 use crate::schedule::batch::BatchItem;
 use crate::schedule::sequence::Sequence;
 
-pub(super) struct Ranks {
-    leader: Leader,
+pub(super) struct Ranks<D: Device> {
+    pub leader: Leader<D>,
     /// Oldest first.
     in_flight: VecDeque<Step>,
 }
@@ -25,8 +25,8 @@ struct Step {
     detached: Vec<Sequence>,
 }
 
-impl Ranks {
-    pub fn new(leader: Leader) -> Self {
+impl<D: Device> Ranks<D> {
+    pub fn new(leader: Leader<D>) -> Self {
         Self { leader, in_flight: VecDeque::new() }
     }
 }
@@ -50,12 +50,14 @@ impl<D: Device + 'static> Engine<D> {
         })
     }
 
-    fn start_step(&mut self, Ranks { leader, in_flight }: &mut Ranks) -> Result<bool, Ending> {
+    fn start_step(&mut self, Ranks { leader, in_flight }: &mut Ranks<D>) -> Result<bool, Ending> {
         leader.watch().check()?;
         if in_flight.len() == leader.stages() || self.stopped {
             return Ok(false);
         }
-        self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
+        self.debtor.poll();
+        leader.lanes(&mut self.debtor).close_lost();
+        self.iteration.prepare(self.start.elapsed(), &mut leader.lanes(&mut self.debtor));
         self.execute_actions();
         let batch = &self.iteration.batch;
         if batch.is_empty() {
@@ -63,19 +65,23 @@ impl<D: Device + 'static> Engine<D> {
         }
         let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
         let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));
-        leader.start((&mut self.device, &mut self.model, &self.pool), &batch.input(), wants_hidden)?;
-        self.iteration.complete(&mut self.debtor);
+        let Self { device, model, pool, debtor, iteration, .. } = self;
+        iteration.begin_step(&mut leader.lanes(debtor));
+        leader.start((device, model, pool), debtor, &iteration.batch.input(), wants_hidden)?;
+        iteration.end_layers(self.start.elapsed(), &mut leader.lanes(debtor));
+        iteration.complete(&mut leader.lanes(debtor));
         let items = std::mem::take(&mut self.iteration.batch.items);
         in_flight.push_back(Step { items, logit_rows, wants_hidden, work, detached: Vec::new() });
         Ok(true)
     }
 
-    fn finish_step(&mut self, Ranks { leader, in_flight }: &mut Ranks) -> Result<bool, Ending> {
+    fn finish_step(&mut self, Ranks { leader, in_flight }: &mut Ranks<D>) -> Result<bool, Ending> {
         let Some(Step { mut items, logit_rows, wants_hidden, work, detached }) = in_flight.pop_front() else {
             return Ok(false);
         };
         let hidden = wants_hidden.then_some(&mut self.hidden);
-        leader.finish((&mut self.device, &mut self.model), logit_rows, &mut self.logits, hidden)?;
+        leader.finish((&mut self.device, &mut self.model, &mut self.debtor), logit_rows, &mut self.logits, hidden)?;
+        self.iteration.apply_losses(self.start.elapsed(), &mut self.debtor);
         self.iteration.scheduler.discard_invalid(&mut items);
         self.deliver(&items, None);
         self.timing.observe(&work, &mut self.iteration.scheduler);

@@ -19,14 +19,15 @@ fn message() -> impl Strategy<Value = LaneMessage> {
     let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
         .prop_map(|((step, direct), entries)| LaneMessage::Plan(StepPlan { step, direct, entries }));
     prop_oneof![
-        (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING as u32, prop::option::of(key)).prop_map(
-            |(query_key, pool_key, blocks, ring, device_key)| {
-                LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key }
+        (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING as u32, prop::option::of(key), 0..3u32).prop_map(
+            |(query_key, pool_key, blocks, ring, device_key, first_layer)| {
+                LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key, first_layer }
             }
         ),
         prop_oneof![Just(LaneMessage::Reached), Just(LaneMessage::ReachedForPrompts), Just(LaneMessage::Placed)],
         prop::collection::vec(placement, 0..6).prop_map(LaneMessage::Place),
         any::<u32>().prop_map(LaneMessage::Stored),
+        prop::collection::vec("[a-z:/]{0,20}", 0..4).prop_map(LaneMessage::Redirect),
         (any::<(u32, u32)>(), prop::collection::vec(any::<u32>(), 0..6))
             .prop_map(|((layer, first), blocks)| LaneMessage::Store(Store { layer, first, blocks })),
         "[a-zä ]{0,40}".prop_map(|reason| LaneMessage::Refuse { reason }),
@@ -52,6 +53,7 @@ fn hello() -> LaneHello {
         queries: QueryDtype::Bf16,
         partial_key: RemoteKey(vec![1, 2, 3]),
         landing_key: RemoteKey(vec![4, 5]),
+        part: None,
         device_key: Some(RemoteKey(vec![6])),
     }
 }
@@ -87,6 +89,7 @@ fn a_hello_that_cannot_be_served_is_refused() {
     let wrong = [
         LaneHello { heads: 5, ..hello() },
         LaneHello { heads: 0, ..hello() },
+        LaneHello { part: Some(BlockPart { first_layer: 3, total_layers: 4 }), ..hello() },
         LaneHello { scale: f32::NAN, ..hello() },
         LaneHello { windows: vec![1], ..hello() },
         LaneHello { max_rows: 0, ..hello() },

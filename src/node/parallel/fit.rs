@@ -1,0 +1,51 @@
+//! Tells the user with which parallel sizes a model that is too large would fit.
+
+use crate::device::DeviceError;
+use crate::device::cuda::driver;
+use crate::model::share::{Layout, layouts_that_fit};
+use crate::model::transformer::LoadError;
+use crate::node::device::DeviceName;
+use crate::node::{ModelParts, NodeError, host};
+
+/// The most tensor-parallel ranks that an error suggests: the GPUs of a typical host.
+const MAX_SUGGESTED_TENSOR_SIZE: usize = 8;
+/// The fraction of a rank's memory that a suggested layout may fill with weights.
+const SUGGESTED_WEIGHT_FRACTION: f64 = 0.8;
+
+/// The memory of one of a host's `ranks`.
+pub(super) fn memory_of(device: DeviceName, ranks: u32) -> Result<u64, DeviceError> {
+    match device {
+        DeviceName::Cpu => {
+            let free = host::free_memory().ok_or(DeviceError::System("cannot determine the free memory".into()))?;
+            Ok(free as u64 / u64::from(ranks.max(1)))
+        }
+        DeviceName::Cuda(ordinal) => Ok(driver::Context::open(ordinal)?.properties().memory as u64),
+    }
+}
+
+/// If the weights did not fit, adds the layouts in which they would.
+pub fn with_advice(error: LoadError, model: &ModelParts) -> NodeError {
+    let is_full = matches!(error, LoadError::Device { source: DeviceError::OutOfMemory(_), .. });
+    match is_full.then(|| memory_of(model.device, 1)) {
+        Some(Ok(memory)) => too_large(format!("cannot load the model: {error}"), model, memory),
+        _ => error.into(),
+    }
+}
+
+pub(super) fn too_large(cause: String, model: &ModelParts, memory: u64) -> NodeError {
+    let limit = (memory as f64 * SUGGESTED_WEIGHT_FRACTION) as u64;
+    let layouts = layouts_that_fit(&model.config, &*model.weights, limit, MAX_SUGGESTED_TENSOR_SIZE);
+    let flags = |layout: &Layout| format!("`-tp {} -pp {}`", layout.tensor, layout.pipeline);
+    let sizes: Vec<_> = layouts.iter().map(flags).collect();
+    let advice = match layouts.first() {
+        // Other processes have taken the memory.
+        Some(&Layout::SINGLE) => "it would fit if the device were otherwise empty".into(),
+        Some(_) => format!("on ranks of {} each, it fits with {}", gib(memory), sizes.join(" or ")),
+        None => format!("on ranks of {} each, it fits with no tensor- or pipeline-parallel size", gib(memory)),
+    };
+    NodeError::TooLarge { cause, advice }
+}
+
+pub(super) fn gib(bytes: u64) -> String {
+    format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
+}

@@ -1,0 +1,141 @@
+//! The ranks compare their settings, divide the model, load their shares, and agree on the size of their pools.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::collectives::RankDevice;
+use super::fit::{gib, too_large, with_advice};
+use crate::device::{DeviceError, nvtx};
+use crate::engine::by_hand::first_steps;
+use crate::kv::groups::LocalGroups;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvShape;
+use crate::model::fingerprint::{WeightHash, hash_config};
+use crate::model::share::{Collectives, Partition, Share};
+use crate::model::transformer::Transformer;
+use crate::node::device::{DeviceName, blocks};
+use crate::node::identity::fingerprint_with;
+use crate::node::{ModelParts, NodeConfig, NodeError};
+use crate::parallel::formation::Member;
+use crate::parallel::{Ending, Group};
+
+/// Free memory fluctuates, so stages count as equal if they are within this factor.
+const EQUAL_MEMORY: f64 = 1.1;
+
+pub(super) struct LoadedShare<D: RankDevice> {
+    pub device: D,
+    pub collectives: Option<Box<dyn Collectives<D> + Send>>,
+    pub transformer: Transformer<D>,
+    pub pool: Arc<KvPool>,
+    /// Of the whole model, so it does not depend on the layout.
+    pub fingerprint: [u8; 32],
+    pub partition: Partition,
+    pub share: Share,
+    pub local_groups: LocalGroups,
+    /// Each rank's layers of the instance's rBlocks, if it lends and borrows them.
+    pub layers: Option<Vec<Range<u32>>>,
+}
+
+pub(super) fn load<D: RankDevice>(
+    config: &NodeConfig,
+    model: &mut ModelParts,
+    group: &mut Group,
+    kv_tokens: Option<usize>,
+) -> Result<LoadedShare<D>, NodeError> {
+    (model.schedule.max_rows, model.schedule.max_logits) = compare_settings(model, group)?;
+    let partition = Partition::new(&model.config, &*model.weights, group.layout, &stage_memory(group))?;
+    let (share, local_groups) =
+        (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
+    let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
+    if weight_bytes > memory && model.host_experts == 0 {
+        return Err(too_large(format!("its share of the weights has {}", gib(weight_bytes)), model, memory));
+    }
+    let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
+    if let Some(tokens) = kv_tokens {
+        model.kv_bytes = Some(local_groups.pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes());
+    }
+    model.check_pool(&share.config, model.kv_bytes)?;
+    nvtx::open();
+    let mut device = D::create(config.pin, model)?;
+    let collectives = device.collectives(group, model.config.hidden)?;
+    let fingerprint = fingerprint_with(model, hash_weights(model, group)?);
+    let ModelParts { weights, schedule, progress, .. } = model;
+    // The leader's share stands for the whole model.
+    let scale = weights.total_bytes() as f64 / weight_bytes as f64;
+    let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
+    let (rows, logits) = (schedule.max_rows, schedule.max_logits);
+    let mut transformer =
+        Transformer::load_share(&mut device, &share, &**weights, local_groups, rows, logits, progress)
+            .map_err(|error| with_advice(error, model))?;
+    let own_blocks = match model.pool_bytes(&shape, local_groups) {
+        Some(bytes) => blocks(&shape, bytes)?,
+        None => device.pool(shape, None, model.spare_bytes)?.blocks(),
+    };
+    let fewest: u32 = group.agree(own_blocks, |all| Ok(all.into_iter().fold(own_blocks, u32::min)))?;
+    let pool = device.pool(shape, Some(fewest.min(own_blocks) as usize * shape.block_bytes()), 0)?;
+    if D::NEEDS_WARMUP {
+        let longest = model.schedule.chunk_rows.min(rows).min(model.max_model_len);
+        transformer.alone(&mut device, |device, share| first_steps(device, share, &pool, longest))??;
+        device.autotune()?;
+    }
+    group.set_hidden(model.config.hidden);
+    let layers = D::LENDS.then(|| pool_layers(&partition, model)).flatten();
+    if layers.is_none() && group.is_leader() {
+        let reason = if D::LENDS { "its stages have KV heads of different sizes" } else { "it runs on GPUs" };
+        tracing::warn!("this instance neither lends nor borrows KV memory, because {reason}");
+    }
+    let pool = Arc::new(pool);
+    Ok(LoadedShare { device, collectives, transformer, pool, fingerprint, partition, share, local_groups, layers })
+}
+
+/// The stages of one tensor rank follow each other, so the number of stages does not change the shape of an rBlock.
+/// `None` if the ranks' pools differ in more than their number of layers.
+fn pool_layers(partition: &Partition, model: &ModelParts) -> Option<Vec<Range<u32>>> {
+    let layout = partition.layout();
+    let shape = |stage| partition.share(stage * layout.tensor).config.kv_shape(model.block_tokens, model.kv_dtype);
+    let shapes: Vec<_> = (0..layout.pipeline).map(shape).collect();
+    let before = |stage: usize| shapes[..stage].iter().map(|shape| shape.layers).sum::<u32>();
+    let layers = |index| {
+        let (first, stage) = (layout.tensor_rank(index) as u32 * before(layout.pipeline), layout.stage(index));
+        first + before(stage)..first + before(stage + 1)
+    };
+    let is_uniform = shapes.iter().all(|shape| KvShape { layers: shapes[0].layers, ..*shape } == shapes[0]);
+    is_uniform.then(|| (0..layout.ranks()).map(layers).collect())
+}
+
+/// Fails if a rank differs in a setting that steps depend on. Returns the leader's limits on rows and logit rows,
+/// whose defaults depend on its CPU.
+fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize), Ending> {
+    let settings = [
+        ("--max-model-len", model.max_model_len.to_string()),
+        ("--device", matches!(model.device, DeviceName::Cpu).to_string()),
+        ("--kv-dtype", format!("{:?}", model.kv_dtype)),
+        ("--block-tokens", model.block_tokens.to_string()),
+        ("--math", format!("{:?}", model.math)),
+        ("--batch-invariant", model.batch_invariant.to_string()),
+        ("model", format!("{:?} {}", hash_config(&model.config), model.weights.total_bytes())),
+    ];
+    let (names, own): (Vec<_>, Vec<_>) = settings.into_iter().unzip();
+    group.agree(own, |all| {
+        for (theirs, member) in all.iter().zip(&group.members) {
+            if let Some(index) = (0..names.len()).find(|&index| theirs.get(index) != all[0].get(index)) {
+                return Err(format!("{} has another {} than {}", member.name(), names[index], group.members[0].name()));
+            }
+        }
+        Ok((model.schedule.max_rows, model.schedule.max_logits))
+    })
+}
+
+/// The memory of each stage's smallest rank.
+fn stage_memory(group: &Group) -> Vec<u64> {
+    let smallest = |stage: &[Member]| stage.iter().map(|member| member.memory).min().unwrap_or(0);
+    let memory: Vec<_> = group.members.chunks(group.layout.tensor).map(smallest).collect();
+    let is_equal = memory.iter().all(|a| memory.iter().all(|b| *a as f64 <= *b as f64 * EQUAL_MEMORY));
+    if is_equal { vec![1; memory.len()] } else { memory }
+}
+
+fn hash_weights(model: &ModelParts, group: &Group) -> Result<[u8; 32], NodeError> {
+    let hash = WeightHash::new(&model.config, &*model.weights);
+    let own = hash.checksums(group.index, group.members.len()).map_err(DeviceError::System)?;
+    Ok(group.agree(own, |all| hash.finish(&all.concat()))?)
+}

@@ -1,0 +1,33 @@
+//! What the leader and the followers have in common: they compute their share of a step.
+
+use super::group::Group;
+use super::links::Ending;
+use crate::attention::debtor::Debtor;
+use crate::device::{Device, StepInput};
+use crate::kv::pool::KvPool;
+use crate::model::share::Collectives;
+use crate::model::transformer::Transformer;
+
+pub struct Rank<D: Device> {
+    pub group: Group,
+    /// Those of the device, if it has its own. Otherwise the group moves activations through host memory.
+    pub collectives: Option<Box<dyn Collectives<D> + Send>>,
+}
+
+impl<D: Device> Rank<D> {
+    pub(super) fn forward(
+        &mut self,
+        (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
+        step: &StepInput<'_>,
+        debtor: &mut Debtor,
+    ) -> Result<(), Ending> {
+        let collectives: &mut dyn Collectives<D> = match &mut self.collectives {
+            Some(own) => &mut **own,
+            None => &mut self.group,
+        };
+        let computed = model.forward_share(device, pool, step, debtor, collectives);
+        debtor.finish(device);
+        computed.map_err(|error| self.group.watch().fail(error))?;
+        self.group.watch().check()
+    }
+}

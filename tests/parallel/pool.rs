@@ -1,0 +1,127 @@
+//! Instances with several ranks lend and borrow KV memory.
+
+use std::path::Path;
+
+use rustix::process::{Signal, kill_process};
+use serde_json::json;
+
+use super::{LAYOUTS, TWO_BY_TWO, assert_close, complete, golden, llama, long_request, pids};
+use crate::ingress::cluster::{Node, name, until};
+
+/// The debtor's memory, which no request of these tests fits.
+const OWN_TOKENS: usize = 64;
+
+fn engine(model: &Path, cluster: &str, tokens: usize, join: Option<&Node>, args: &[&str]) -> Node {
+    Node::start(model, cluster, tokens, join, &[args, &["--place", "local", "--chunk-tokens", "48"]].concat())
+}
+
+fn lent(node: &Node) -> u64 {
+    let cluster = node.cluster();
+    let own = cluster["instances"].as_array().unwrap().iter().find(|it| it["id"] == cluster["self"]).unwrap();
+    own["blocks_lent"].as_u64().unwrap()
+}
+
+fn recoveries(node: &Node) -> u64 {
+    node.cluster()["recovery"]["recoveries"].as_u64().unwrap()
+}
+
+/// Each debtor, with the layout of its creditor or none for a memory-only node, gives the logprobs of one device.
+fn matches_one_device(model_name: &str, pairs: &[(&[&str], Option<&[&str]>)]) {
+    let (model, dir) = golden(model_name);
+    let prompts = [3, 5].map(|step| model.prompt.iter().cycle().step_by(step).take(210).copied().collect::<Vec<_>>());
+    let run = |node: &Node| {
+        std::thread::scope(|scope| {
+            prompts.each_ref().map(|prompt| scope.spawn(|| complete(node, prompt, 40))).map(|it| it.join().unwrap())
+        })
+    };
+    let expected = run(&engine(dir.path(), &name(), 8192, None, &[]));
+    for (layout, creditor_layout) in pairs {
+        let (cluster, what) = (name(), format!("{model_name} {layout:?} from {creditor_layout:?}"));
+        let creditor = match creditor_layout {
+            Some(layout) => engine(dir.path(), &cluster, 4096, None, layout),
+            None => Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]),
+        };
+        let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&creditor), layout);
+        for (found, expected) in run(&debtor).iter().zip(&expected) {
+            assert_eq!(found.0, expected.0, "{what}");
+            assert_close(&found.1, &expected.1, &what);
+        }
+        assert!(debtor.cluster()["exchange_us"].as_object().is_some_and(|stages| !stages.is_empty()), "{what}");
+        assert_eq!(recoveries(&debtor), 0, "{what}");
+        until("the loans to be repaid", || lent(&creditor) == 0);
+    }
+}
+
+fn matches_with_kv_at_an_equal_instance(model_name: &str) {
+    matches_one_device(model_name, &LAYOUTS.each_ref().map(|layout| (&layout[..], Some(&layout[..]))));
+}
+
+#[test]
+fn a_dense_model_matches_with_kv_at_another_instance() {
+    matches_with_kv_at_an_equal_instance("qwen3");
+}
+
+#[test]
+fn a_model_with_experts_matches_with_kv_at_another_instance() {
+    matches_with_kv_at_an_equal_instance("mixtral");
+}
+
+#[test]
+fn a_hybrid_model_matches_with_kv_at_another_instance() {
+    matches_with_kv_at_an_equal_instance("qwen3-next");
+}
+
+#[test]
+fn a_model_with_latent_attention_matches_with_kv_at_another_instance() {
+    matches_with_kv_at_an_equal_instance("deepseek-v3");
+}
+
+#[test]
+fn memory_only_nodes_and_instances_with_fewer_stages_lend_too() {
+    let [tensor, stages, both] = LAYOUTS.each_ref().map(|layout| &layout[..]);
+    let tcp = &[both, &["--fabric", "tcp"]].concat()[..];
+    matches_one_device("qwen3", &[(both, None), (stages, Some(&[])), (both, Some(tensor)), (tcp, Some(tcp))]);
+    // Layers of two widths share the pool.
+    matches_one_device("gemma4-moe", &[(tensor, None)]);
+}
+
+#[test]
+fn instances_whose_kv_does_not_match_say_so() {
+    let dir = llama();
+    for (layout, message) in [(&LAYOUTS[0], "its rBlocks have another shape"), (&LAYOUTS[1], "span several of the")] {
+        let cluster = name();
+        let creditor = engine(dir.path(), &cluster, 4096, None, layout);
+        let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&creditor), &[]);
+        assert_ne!(debtor.post(&long_request(0, 1)).0, 200);
+        until(message, || debtor.log().contains(message) && creditor.log().contains(message));
+        assert_eq!(debtor.post(&json!({"prompt": [1, 2, 3], "max_tokens": 1})).0, 200);
+    }
+}
+
+/// `disturb` strikes the one of two creditors that holds most of a running request's KV.
+fn survives(layout: &[&str], disturb: impl Fn(&Node)) {
+    let (dir, cluster, request) = (llama(), name(), long_request(0, 300));
+    let single = engine(dir.path(), &name(), 4096, None, &[]);
+    let expected = single.stream(request.clone()).finish().text;
+    let first = engine(dir.path(), &cluster, 4096, None, layout);
+    let second = engine(dir.path(), &cluster, 4096, Some(&first), layout);
+    let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&first), &[layout, &["--min-members", "2"]].concat());
+    let stream = debtor.stream(request);
+    stream.wait_for_events(1);
+    until("a loan to show", || lent(&first) + lent(&second) > 0);
+    disturb([&first, &second].into_iter().max_by_key(|creditor| lent(creditor)).unwrap());
+    assert_eq!(stream.finish().text, expected, "{layout:?}");
+    until("the recovery to be counted", || recoveries(&debtor) > 0);
+}
+
+#[test]
+fn requests_survive_the_death_of_a_rank_of_their_creditor() {
+    for layout in [&LAYOUTS[0], TWO_BY_TWO] {
+        survives(layout, |creditor| kill_process(*pids(creditor).last().unwrap(), Signal::KILL).unwrap());
+    }
+}
+
+#[test]
+fn requests_survive_a_rank_of_their_creditor_that_hangs() {
+    survives(TWO_BY_TWO, |creditor| kill_process(pids(creditor)[2], Signal::STOP).unwrap());
+}
