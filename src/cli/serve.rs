@@ -22,6 +22,7 @@ use crate::args::model::ModelArg;
 use crate::args::options::{Bytes, EngineOptions, FabricOptions};
 use crate::log::status_line;
 use crate::node::rank::{self, Rank};
+use crate::parallel::Ending;
 
 pub(super) use lifecycle::{Interrupt, Purpose, Serving};
 
@@ -116,7 +117,11 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     let runtime = runtime(2).build().context("cannot start the server's threads")?;
     let (mut rank, mut instance, mut _children) = (rank()?, None, None);
     if args.parallel.has_several_ranks() {
-        let (formed, children) = Instance::form(&args, rank)?;
+        let (formed, children) = match Instance::form(&args, rank) {
+            // The leader prints the reason.
+            Err(error) if error.is::<Ending>() && instance::coordinator().is_some() => return Ok(ExitCode::FAILURE),
+            formed => formed?,
+        };
         if !formed.group.is_leader() {
             return follower::run(args, &runtime, formed);
         }

@@ -48,7 +48,9 @@ impl Group {
         let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
         let all_reduce = for_all_reduce.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch().clone()));
         let all_reduce = all_reduce.transpose()?;
-        Ok(Self { layout, index, members, transport, hidden: 0, links, all_reduce, values: Vec::new() })
+        let group = Self { layout, index, members, transport, hidden: 0, links, all_reduce, values: Vec::new() };
+        // A rank that fails from now on can tell the leader why.
+        group.agree((), |_| Ok(())).map(|()| group)
     }
 
     pub fn is_leader(&self) -> bool {

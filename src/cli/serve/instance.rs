@@ -64,12 +64,12 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Returns when all ranks of the job have started, and this one is connecting to those of its instance.
+    /// Returns when all ranks of the job have started, and this one is connected to those of its instance.
     pub fn form(args: &Args, rank: Option<Rank>) -> Result<(Self, Children)> {
         refuse_unsupported(args)?;
         host::raise_file_limit();
         let (layout, launched) = (args.parallel.layout(), rank.filter(|rank| rank.size > 1));
-        let inherited = std::env::var(COORDINATOR_VARIABLE).ok().filter(|_| launched.is_some()).map(Address);
+        let inherited = coordinator().filter(|_| launched.is_some());
         let (is_self_launched, size) = (launched.is_none() || inherited.is_some(), layout.ranks() as u32);
         let rank = launched.unwrap_or(Rank { rank: 0, size, local_rank: 0, local_size: size, master: None, job: None });
         ensure!(
@@ -99,6 +99,11 @@ impl Instance {
         let group = Group::connect(listeners, assignment, silence)?;
         Ok((Self { rank, group, bootstrap, count, is_self_launched }, children))
     }
+}
+
+/// Set in the ranks that `serve` has started itself.
+pub fn coordinator() -> Option<Address> {
+    std::env::var(COORDINATOR_VARIABLE).ok().map(Address)
 }
 
 fn refuse_unsupported(args: &Args) -> Result<()> {
