@@ -406,7 +406,8 @@ impl LaneMessage {
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Accept { query_key, pool_key, blocks, ring, device_key, first_layer } => {
-                out.put_u8(1);
+                // Only a debtor with a part, which no earlier release is, gets the longer form.
+                out.put_u8(if *first_layer > 0 { 14 } else { 1 });
                 out.put_bytes(&query_key.0);
                 out.put_bytes(&pool_key.0);
                 out.put_u32(*blocks);
@@ -468,7 +469,7 @@ impl LaneMessage {
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = Reader::new(bytes);
         let message = match r.u8()? {
-            1 => Self::Accept {
+            kind @ (1 | 14) => Self::Accept {
                 query_key: get_key(&mut r)?,
                 pool_key: get_key(&mut r)?,
                 blocks: r.u32()?,
@@ -479,7 +480,7 @@ impl LaneMessage {
                     slots => slots,
                 },
                 device_key: r.option(get_key)?,
-                first_layer: match (!r.is_empty()).then(|| r.u32()).transpose()? {
+                first_layer: match (kind == 14).then(|| r.u32()).transpose()? {
                     Some(first) if first == 0 || first as usize > MAX_LAYERS => {
                         return Err(DecodeError::Invalid("a first layer that is out of range"));
                     }

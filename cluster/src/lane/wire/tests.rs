@@ -60,11 +60,11 @@ fn hello() -> LaneHello {
 
 proptest! {
     #[test]
-    fn every_message_comes_back_and_no_part_of_it_does(message in message(), cut in any::<prop::sample::Index>()) {
+    fn every_message_comes_back_and_no_part_of_it_does(message in message()) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         prop_assert_eq!(LaneMessage::decode(&bytes), Ok(message));
-        prop_assert!(LaneMessage::decode(&bytes[..cut.index(bytes.len())]).is_err());
+        prop_assert!((0..bytes.len()).all(|cut| LaneMessage::decode(&bytes[..cut]).is_err()));
     }
 
     #[test]
