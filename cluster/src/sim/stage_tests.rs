@@ -46,10 +46,12 @@ fn stages_shorten_a_long_prefill_but_not_a_lone_decode() {
 
 #[test]
 fn a_stage_that_dies_or_hangs_ends_its_instance_and_the_requests_continue_elsewhere() {
-    let healthy = run(llama_70b(2, 4, 16, 100, 40));
+    // The prompts are shorter than a block, so that no request waits for a load from the dead instance.
+    let config = || llama_70b(2, 4, 16, 50, 40);
+    let healthy = run(config());
     // The fault comes shortly before the requests would have finished.
     let at_ms = (healthy.seconds * 900.0) as u64;
-    let after = |fault| run(Config { faults: vec![Timed { at_ms, fault }], ..llama_70b(2, 4, 16, 100, 40) });
+    let after = |fault| run(Config { faults: vec![Timed { at_ms, fault }], ..config() });
     for stage in [0, 2] {
         let killed = after(Fault::KillStage { node: 1, stage, back_ms: 60_000 });
         let hung = after(Fault::HangStage { node: 1, stage, back_ms: 60_000 });
