@@ -319,6 +319,9 @@ fn layers_are_divided_by_memory() {
     // The embedding and the LM head are each as large as three layers.
     let (_dir, files) = golden("llama2-mha", json!({"num_hidden_layers": 12, "vocab_size": 1632}));
     assert_eq!(stage_layers(&divide(&files, &[8, 8, 8])), [0..3, 3..9, 9..12]);
+    // With room to spare, the stage with the most layers would limit the context.
+    assert_eq!(stage_layers(&divide(&files, &[1 << 30; 3])), [0..4, 4..8, 8..12]);
+    assert_eq!(stage_layers(&divide(&files, &[1 << 31, 1 << 30])), [0..8, 8..12]);
 }
 
 #[test]

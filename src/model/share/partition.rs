@@ -21,8 +21,8 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// Divides the layers so that the stages' weights, with the embedding and the LM head, are in proportion to
-    /// `stage_memory`: the bytes available to each rank of a stage. The same arguments give the same partition.
+    /// Divides the layers so that the longest context fits `stage_memory`: the bytes that each rank of a stage has
+    /// for weights and KV. The same arguments give the same partition.
     ///
     /// # Panics
     ///

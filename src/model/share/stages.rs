@@ -48,23 +48,40 @@ pub(super) struct StageWeights {
     pub head: u64,
 }
 
-/// Divides the layers so that the fullest stage uses the smallest fraction of its `memory`, and the other stages are as
-/// even as possible. The number of stages must have passed [`check`].
+/// Divides the layers so that the KV of the most tokens fits into the stages' `memory` beside their weights. If the
+/// weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
 pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u64]) -> Vec<Range<usize>> {
     let count = config.layers;
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
     let attending = prefix_sums(config.mixers.iter().map(|mixer| u64::from(!matches!(mixer, Mixer::GatedDelta(_)))));
     let memory: Vec<f64> = memory.iter().map(|&bytes| bytes.max(1) as f64).collect();
-    let load = |stage: usize, Range { start, end }: Range<usize>| {
+    // A stage's weight bytes and attention layers.
+    let contents = |Range { start, end }: Range<usize>| {
         let ends = u64::from(start == 0) * weights.embedding + u64::from(end == count) * weights.head;
-        (attending[end] > attending[start]).then(|| (bytes[end] - bytes[start] + ends) as f64 / memory[stage])
+        let attention = attending[end] - attending[start];
+        (attention > 0).then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
     };
-    let (highest, _) = cheapest(count, memory.len(), load, f64::max);
+    let kv_load = |stage: usize, layers| {
+        contents(layers)
+            .and_then(|(bytes, attention)| (bytes < memory[stage]).then(|| attention / (memory[stage] - bytes)))
+    };
+    let weight_load = |stage: usize, layers| contents(layers).map(|(bytes, _)| bytes / memory[stage]);
+    let ranges = level(count, &memory, kv_load).or_else(|| level(count, &memory, weight_load));
+    ranges.expect("each stage can have an attention layer")
+}
+
+/// Minimizes the highest `load` of a stage, and makes the others as even as possible.
+fn level(
+    layers: usize,
+    memory: &[f64],
+    load: impl Fn(usize, Range<usize>) -> Option<f64>,
+) -> Option<Vec<Range<usize>>> {
+    let (highest, _) = cheapest(layers, memory.len(), &load, f64::max)?;
     // For a given total, this sum is smallest when all loads are equal.
     let spread =
         |stage, layers| load(stage, layers).filter(|load| *load <= highest).map(|load| load * load * memory[stage]);
-    cheapest(count, memory.len(), spread, |a, b| a + b).1
+    cheapest(layers, memory.len(), spread, |a, b| a + b).map(|(_, ranges)| ranges)
 }
 
 fn prefix_sums(values: impl Iterator<Item = u64>) -> Vec<u64> {
@@ -79,7 +96,7 @@ fn cheapest(
     stages: usize,
     cost: impl Fn(usize, Range<usize>) -> Option<f64>,
     combine: impl Fn(f64, f64) -> f64,
-) -> (f64, Vec<Range<usize>>) {
+) -> Option<(f64, Vec<Range<usize>>)> {
     // `best[s][n]`: the cost of the first `n` layers in `s` stages, and the first layer of the last of these.
     let mut best = vec![vec![None::<(f64, usize)>; layers + 1]; stages + 1];
     best[0][0] = Some((0.0, 0));
@@ -89,11 +106,10 @@ fn cheapest(
             best[stage + 1][end] = (0..end).filter_map(from).min_by(|a, b| a.0.total_cmp(&b.0));
         }
     }
-    let entry = |stages: usize, end: usize| best[stages][end].expect("each stage can have an attention layer");
     let (mut ranges, mut end) = (vec![0..0; stages], layers);
     for stage in (0..stages).rev() {
-        ranges[stage] = entry(stage + 1, end).1..end;
+        ranges[stage] = best[stage + 1][end]?.1..end;
         end = ranges[stage].start;
     }
-    (entry(stages, layers).0, ranges)
+    Some((best[stages][layers]?.0, ranges))
 }

@@ -131,7 +131,10 @@ fn stage_memory(group: &Group) -> Vec<u64> {
     let smallest = |stage: &[Member]| stage.iter().map(|member| member.memory).min().unwrap_or(0);
     let memory: Vec<_> = group.members.chunks(group.layout.tensor).map(smallest).collect();
     let is_equal = memory.iter().all(|a| memory.iter().all(|b| *a as f64 <= *b as f64 * EQUAL_MEMORY));
-    if is_equal { vec![1; memory.len()] } else { memory }
+    match memory.iter().min() {
+        Some(least) if is_equal => vec![*least; memory.len()],
+        _ => memory,
+    }
 }
 
 fn hash_weights(model: &ModelParts, group: &Group) -> Result<[u8; 32], NodeError> {
