@@ -1,6 +1,7 @@
 //! Instances with tensor and pipeline parallelism, as real processes that `distkv serve` starts itself.
 //! `tests/scenarios/parallel` runs them under mpirun.
 
+mod cache;
 mod pool;
 
 use std::path::Path;
@@ -222,6 +223,35 @@ fn status_and_metrics_show_the_ranks() {
     assert!(series.len() == 6 && series[5].contains(r#"stage="2",tensor_rank="1""#), "{series:#?}");
 }
 
+#[test]
+fn a_batch_job_starts_its_ranks() {
+    let dir = llama();
+    let line = |id: usize| json!({"custom_id": id.to_string(), "method": "POST", "url": "/v1/completions", "body": long_request(id, 8)});
+    let input = dir.path().join("in.jsonl");
+    std::fs::write(&input, format!("{}\n{}\n", line(0), line(1))).unwrap();
+    let texts = |layout: &[&str]| {
+        let (mut command, output) =
+            (Command::new(env!("CARGO_BIN_EXE_distkv")), dir.path().join(layout.join("_") + ".out"));
+        command.arg("batch").arg(dir.path()).arg("-i").arg(&input).arg("-o").arg(&output).args(layout);
+        command.args(["--math", "exact", "--kv-dtype", "f32", "--kv-tokens", "1024", "--fabric-listen", "127.0.0.1:0"]);
+        // The second run has nothing to do.
+        for _ in 0..2 {
+            let ended = command.output().unwrap();
+            assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+        }
+        let text = |line: &str| {
+            let record: Value = serde_json::from_str(line).unwrap();
+            (
+                record["custom_id"].to_string(),
+                record["response"]["body"]["choices"][0]["text"].as_str().unwrap().to_owned(),
+            )
+        };
+        std::fs::read_to_string(output).unwrap().lines().map(text).collect::<std::collections::BTreeMap<_, _>>()
+    };
+    let expected = texts(&[]);
+    assert_eq!((expected.len(), texts(TWO_BY_TWO)), (2, expected));
+}
+
 /// The last line that `distkv serve` prints before it fails.
 fn refusal(model: &Path, args: &[&str], variables: &[(&str, &str)]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
@@ -243,7 +273,11 @@ fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
             &job,
             "6 ranks; the product of --tensor-parallel-size and --pipeline-parallel-size may be 1, 2, 3, 6",
         ),
-        (&["-pp", "2", "--kv-disk", "cache"], &[], "unsupported: --kv-disk with tensor or pipeline parallelism"),
+        (
+            &["-pp", "2", "--share-prompts", "auto"],
+            &[],
+            "unsupported: --share-prompts with tensor or pipeline parallelism",
+        ),
     ] {
         let message = refusal(dir.path(), args, variables);
         assert!(message.contains(expected), "{message}");

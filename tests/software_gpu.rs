@@ -241,10 +241,14 @@ fn the_fabric_benchmark_compares_with_bare_nccl() {
 
 /// Writes a model with one small layer.
 fn model(folder: &Path) -> PathBuf {
+    model_with(folder, 1, 64)
+}
+
+fn model_with(folder: &Path, layers: usize, ffn: usize) -> PathBuf {
     let (config, model) = (folder.join("config.json"), folder.join("model"));
     let fields = json!({
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_act": "silu", "rms_norm_eps": 1e-5,
-        "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2,
+        "hidden_size": 64, "intermediate_size": ffn, "num_hidden_layers": layers, "num_attention_heads": 2,
         "num_key_value_heads": 1, "head_dim": 32, "vocab_size": 320, "max_position_embeddings": 512,
         "rope_theta": 10000.0, "tie_word_embeddings": false, "attention_bias": false, "mlp_bias": false
     });

@@ -71,6 +71,7 @@ fn allocates_nothing(math: Math) {
         seqs: &seqs,
         runs: &runs,
         decoding: 1,
+        eager: false,
         logit_rows: &[],
         local_groups: &[],
     };

@@ -74,8 +74,8 @@ pub struct KvPool {
     blocks: u32,
     store: Store,
     table: Arc<RBlockTable>,
-    cache: Mutex<PrefixCache>,
-    lent: AtomicU32,
+    cache: Arc<Mutex<PrefixCache>>,
+    lent: Arc<AtomicU32>,
 }
 
 impl KvPool {
@@ -102,8 +102,22 @@ impl KvPool {
 
     fn with_store(shape: KvShape, blocks: u32, store: Store) -> Self {
         let table = Arc::new(RBlockTable::new(blocks));
-        let cache = Mutex::new(PrefixCache::new(table.clone()));
-        Self { shape, blocks, store, table, cache, lent: AtomicU32::new(0) }
+        let cache = Arc::new(Mutex::new(PrefixCache::new(table.clone())));
+        Self { shape, blocks, store, table, cache, lent: Arc::default() }
+    }
+
+    /// A view of the same blocks, with the same table and prefix cache, whose contents are `layers` layers in `memory`.
+    /// It stands for the pools of all ranks of an instance.
+    pub fn widened(&self, layers: u32, memory: Arc<dyn DeviceMemory>) -> Self {
+        let (table, cache, lent) = (self.table.clone(), self.cache.clone(), self.lent.clone());
+        Self {
+            shape: KvShape { layers, ..self.shape },
+            blocks: self.blocks,
+            store: Store::Device(memory),
+            table,
+            cache,
+            lent,
+        }
     }
 
     /// Locks the pool's prefix cache, through which blocks are allocated and released. Never hold the locks of two

@@ -86,6 +86,8 @@ pub struct StepInput<'a> {
     /// Leading rows that are each the newest token of a sequence; those behind are of
     /// prompts.
     pub decoding: u32,
+    /// The device must neither capture nor replay a CUDA graph, nor pad the rows for one.
+    pub eager: bool,
     /// Rows whose logits are wanted, ascending.
     pub logit_rows: &'a [u32],
     /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state.

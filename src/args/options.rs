@@ -452,6 +452,7 @@ impl FabricOptions {
             lend,
             creditor_threads,
             shares_cache: true,
+            is_transient: false,
             disk: None,
             host_tier: Default::default(),
             pin,

@@ -215,7 +215,7 @@ impl Creditor {
             return self.expel(peer, "a device that reaches what was not offered");
         };
         let (geometry, inboxes) = (*inbox.geometry(), self.kernel.inbox_allocator());
-        let size = InboxSize { ring: Landing::near_bytes(lane.pool().shape()), ..lane.link.size };
+        let size = InboxSize { ring: Landing::near_bytes(lane.part_shape()), ..lane.link.size };
         let keys = [partial_key, theirs];
         let peer_inbox = match meeting::map_peer(&mut *self.transport, peer, keys, inboxes.as_ref(), size, |f| f.log())
         {
@@ -301,13 +301,13 @@ impl Creditor {
         };
         let mailbox = || Mailbox::new(geometry).map_err(text);
         let (inbox, outbox) = (mailbox()?, mailbox()?);
-        let staging = Landing::new(pool.shape()).map_err(text)?;
+        let staging = Landing::new(&hello.shape).map_err(text)?;
         let layer_bytes = pool.shape().layer_bytes();
         let ring_bytes = match pool.on_host() {
             Some(_) => 0,
             None => (RING / layer_bytes).clamp(LEAST_RING, MAX_RING) * layer_bytes,
         };
-        let home = Landing::near_bytes(pool.shape());
+        let home = Landing::near_bytes(&hello.shape);
         let room = match ring_bytes {
             0 => None,
             kv => {
@@ -429,18 +429,20 @@ impl Creditor {
     /// hear of that from the control plane, or knows it.
     fn give_back(&mut self, peer: PeerId, fetch: &Fetch) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let block_bytes = lane.pool().shape().block_bytes();
+        let (block_bytes, layers) = (lane.part_shape().block_bytes(), lane.pool_layers());
         let near = match &lane.link.rooms {
             Some(rooms) => Some(rooms.leaving(fetch.slot, block_bytes)),
             None => lane.link.near_landing.map(|near| near + (fetch.slot as usize * block_bytes) as u64),
         };
         let copied = lane.may_give(fetch).and_then(|pool| match near {
             Some(to) => {
-                self.kernel.export_block_to_device(&pool, fetch.block, to).map_err(|error| error.to_string())?;
+                self.kernel
+                    .export_block_to_device(&pool, fetch.block, layers, to)
+                    .map_err(|error| error.to_string())?;
                 lane.link.staging.fill_near(fetch.slot, fetch.ticket)
             }
             None => {
-                let copy = |to: &Memory, at| self.kernel.export_block(&pool, fetch.block, to, at);
+                let copy = |to: &Memory, at| self.kernel.export_block(&pool, fetch.block, layers, to, at);
                 lane.link.staging.fill(fetch.slot, fetch.ticket, copy).map(|()| lane.link.staging.bytes())
             }
         });

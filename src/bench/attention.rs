@@ -204,8 +204,16 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     device.upload(&mut qkv, &work.queries(rows, shape.qkv_width()))?;
     let tokens = vec![0; rows];
     let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
-    let step =
-        StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], local_groups: &[] };
+    let step = StepInput {
+        tokens: &tokens,
+        slots: &slots,
+        seqs,
+        runs,
+        decoding: 0,
+        eager: false,
+        logit_rows: &[],
+        local_groups: &[],
+    };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope.clone().into(), &step, &pool, &[])?;
     // Run once so that lazy initialization happens outside graph capture.

@@ -81,31 +81,33 @@ impl Args {
     }
 }
 
-pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
-    ensure!(
-        !args.node.parallel.has_several_ranks(),
-        "unsupported: a batch job with tensor or pipeline parallelism, because each of its ranks loads the whole model; \
-         start `distkv serve` with these sizes, and use --url"
-    );
-    let rank = serve::rank()?;
-    match (&args.url, &rank) {
-        // The server needs only one client.
-        (Some(_), Some(rank)) if rank.rank > 0 => Ok(ExitCode::SUCCESS),
-        (None, Some(rank)) if rank.size > 1 => {
-            let joins = !args.node.join.join.is_empty();
-            ensure!(!joins, "the ranks of a batch job form their own cluster; omit --join, or use --url");
-            if rank.rank == 0 { local::lead(args, rank) } else { ranks::follow(args, rank) }
-        }
-        (url, rank) => {
-            let plan = Plan::new(&args.plan_options())?;
-            match url {
-                _ if plan.progress.remaining() == 0 => plan.finish(Ok(Ending::Finished)),
-                Some(url) => remote::run(args, url, rank.is_some(), plan),
-                None => local::run_alone(args, rank.as_ref(), plan),
-            }
-        }
+    if let Some(url) = &args.url {
+        let has_sizes = args.node.parallel.has_several_ranks();
+        ensure!(!has_sizes, "--url takes no tensor- or pipeline-parallel size; give them to the server");
+        return match serve::rank()? {
+            // The server needs only one client.
+            Some(rank) if rank.rank > 0 => Ok(ExitCode::SUCCESS),
+            rank => with_plan(&args, |plan| remote::run(&args, url, rank.is_some(), plan)),
+        };
     }
+    let mut role = serve::Role::form(&args.node)?;
+    if role.is_follower() {
+        return role.follow(args.node);
+    }
+    let Some(rank) = role.rank.as_ref().filter(|_| role.nodes > 1).map(|rank| rank.rank) else {
+        return with_plan(&args, |plan| local::run_alone(&args, &mut role, plan));
+    };
+    let joins = !args.node.join.join.is_empty();
+    ensure!(!joins, "the ranks of a batch job form their own cluster; omit --join, or use --url");
+    if rank == 0 { local::lead(&args, &mut role) } else { ranks::follow(&args, &mut role, rank) }
+}
+
+/// Calls `run` unless every line has a result already.
+fn with_plan(args: &Args, run: impl FnOnce(Plan) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+    let plan = Plan::new(&args.plan_options())?;
+    if plan.progress.remaining() == 0 { plan.finish(Ok(Ending::Finished)) } else { run(plan) }
 }
 
 /// How a run ended, if not with an error.

@@ -89,7 +89,7 @@ pub fn main() -> ExitCode {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
         Command::Serve(args) => return serve::run(*args).unwrap_or_else(|error| fail(&error)),
-        Command::Batch(args) => return batch::run(&args).unwrap_or_else(|error| fail(&error)),
+        Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Bench(args) => bench::run(*args),
         Command::Model(args) => model::run(args),

@@ -61,7 +61,13 @@ fn join_until<T>(
     timeout: Duration,
     mut condition: impl FnMut(&Node) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
-    let config = NodeConfig { job: bootstrap.job, fabric: FabricChoice::Loopback, require_rdma: false, ..config };
+    let config = NodeConfig {
+        job: bootstrap.job,
+        fabric: FabricChoice::Loopback,
+        require_rdma: false,
+        is_transient: true,
+        ..config
+    };
     let node = Node::lender(&config, 1)?;
     let polling = async {
         loop {

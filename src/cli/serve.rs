@@ -4,6 +4,7 @@ mod assemble;
 mod follower;
 mod instance;
 mod lifecycle;
+mod role;
 mod state;
 
 use std::convert::Infallible;
@@ -13,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow};
 use clap::ArgGroup;
 
-use self::instance::{Instance, ParallelOptions};
+use self::instance::ParallelOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::join::JoinOptions;
@@ -22,9 +23,9 @@ use crate::args::model::ModelArg;
 use crate::args::options::{Bytes, EngineOptions, FabricOptions};
 use crate::log::status_line;
 use crate::node::rank::{self, Rank};
-use crate::parallel::Ending;
 
 pub(super) use lifecycle::{Interrupt, Purpose, Serving};
+pub(super) use role::Role;
 
 /// Arguments of `distkv serve`.
 #[derive(clap::Args)]
@@ -114,20 +115,12 @@ fn fraction(text: &str) -> Result<f64, String> {
 
 /// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost.
 pub fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let runtime = runtime(2).build().context("cannot start the server's threads")?;
-    let (mut rank, mut instance, mut _children) = (rank()?, None, None);
-    if args.parallel.has_several_ranks() {
-        let (formed, children) = match Instance::form(&args, rank) {
-            // The leader prints the reason.
-            Err(error) if error.is::<Ending>() && instance::coordinator().is_some() => return Ok(ExitCode::FAILURE),
-            formed => formed?,
-        };
-        if !formed.group.is_leader() {
-            return follower::run(args, &runtime, formed);
-        }
-        (rank, instance, _children) = (Some(formed.rank.clone()), Some(formed), Some(children));
+    let mut role = Role::form(&args)?;
+    if role.is_follower() {
+        return role.follow(args);
     }
-    let mut serving = Serving::start(&args, &runtime, (rank.as_ref(), instance), Purpose::Server)?;
+    let runtime = runtime(2).build().context("cannot start the server's threads")?;
+    let mut serving = Serving::start(&args, &runtime, &mut role, Purpose::Server)?;
     let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
     status_line(format_args!("draining"));
     serving.stop(&runtime, async {}).map(|()| ExitCode::SUCCESS)

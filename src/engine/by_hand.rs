@@ -72,6 +72,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             seqs: &seqs,
             runs: &runs,
             decoding: 0,
+            eager: false,
             logit_rows: &[last],
             local_groups: &[],
         })
@@ -97,6 +98,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             seqs: &seqs,
             runs: &runs,
             decoding,
+            eager: false,
             logit_rows: &wanted,
             local_groups: &[],
         })

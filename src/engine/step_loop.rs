@@ -90,6 +90,8 @@ pub struct Engine<D: Device> {
     tap: Option<LogitTap>,
     /// The instance's other ranks, if it has any.
     ranks: Option<Ranks<D>>,
+    /// Holds also while an iteration has taken `ranks`.
+    has_ranks: bool,
     stopped: bool,
 }
 
@@ -115,6 +117,8 @@ pub struct Running {
 pub struct Parts<D: Device> {
     pub device: D,
     pub model: Transformer<D>,
+    /// The pool that `model` computes on. With several ranks, the main tier also has the layers of the others.
+    pub pool: Arc<KvPool>,
     pub tiers: Tiers,
     /// The cost model that decides where cached blocks come from.
     pub locator: Box<dyn Locator>,
@@ -142,7 +146,7 @@ where
         parts: Parts<D>,
         (commands, inbox): (SyncSender<Command>, Receiver<Command>),
     ) -> Result<Running, DeviceError> {
-        let (pool, draining, lost) = (parts.tiers.main.clone(), Arc::new(AtomicBool::new(false)), Lost::default());
+        let (pool, draining, lost) = (parts.pool, Arc::new(AtomicBool::new(false)), Lost::default());
         let local_groups = parts.leader.as_ref().map_or(parts.model.groups().local(pool.shape()), |it| it.local_groups);
         let shared = Arc::new(Shared {
             inbox: commands.clone(),
@@ -156,11 +160,12 @@ where
             exchange: parts.exchange,
             lost: lost.clone(),
         });
-        let host_loads = parts.tiers.host.clone().map(|host| HostLoads::new(pool.clone(), host)).transpose();
+        let host_loads =
+            parts.tiers.host.clone().map(|host| HostLoads::new(parts.tiers.main.clone(), host)).transpose();
         let mut scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
         if let Some(leader) = &parts.leader {
             let staged = scheduler.stages(leader.stages());
-            scheduler = if leader.is_pooled { staged.without_loads() } else { staged.local_only() };
+            scheduler = if leader.is_pooled { staged } else { staged.local_only() };
         }
         let engine = Self {
             logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
@@ -191,6 +196,7 @@ where
             device_ns: (0, 0),
             detached: Vec::new(),
             tap: parts.tap,
+            has_ranks: parts.leader.is_some(),
             ranks: parts.leader.map(Ranks::new),
             stopped: false,
         };
@@ -548,8 +554,13 @@ where
 
     /// Returns true if a load has been reported as done, so that the scheduler may have a step now.
     fn execute_actions(&mut self) -> bool {
+        let actions = self.iteration.actions(self.start.elapsed(), &mut self.debtor);
+        self.execute(actions)
+    }
+
+    fn execute(&mut self, actions: Vec<Action>) -> bool {
         let mut loaded = false;
-        for action in self.iteration.actions(self.start.elapsed(), &mut self.debtor) {
+        for action in actions {
             tracing::trace!(?action, "scheduler action");
             match action {
                 Action::Load(load) if load.source == Source::Host => loaded |= self.start_host_load(load),
@@ -571,7 +582,8 @@ where
         // Rows of other sequences would have to wait for the load too. With local groups, the blocks may be given
         // up again before the first step.
         let scheduler = &self.iteration.scheduler;
-        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && self.shared.local_groups.count() == 0;
+        let is_plain = self.shared.local_groups.count() == 0 && !self.has_ranks;
+        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && is_plain;
         let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap)) else { return false };
         self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
         true

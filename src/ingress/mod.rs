@@ -55,6 +55,8 @@ pub struct Identity {
     pub instance: InstanceId,
     /// Model fingerprint.
     pub model: [u8; 32],
+    /// The fingerprint in this instance's block names.
+    pub blocks: [u8; 32],
     /// Vocabulary size.
     pub vocab: usize,
     /// Tokens per rBlock.
@@ -244,7 +246,7 @@ impl Shared {
         }
         let Request { prompt, resume, max_tokens, salt, .. } = request;
         let tokens = if resume.is_empty() { Cow::from(prompt) } else { Cow::from([&prompt[..], resume].concat()) };
-        let mut chain = Chain::new(BlockHash::root(&self.identity.model, *salt), self.identity.block_tokens);
+        let mut chain = Chain::new(BlockHash::root(&self.identity.blocks, *salt), self.identity.block_tokens);
         // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
         if !request.prompt_logprobs {
             chain.extend(&tokens[..tokens.len().saturating_sub(1)]);

@@ -206,6 +206,7 @@ impl Assembly {
             shape,
             host,
             view: view.clone(),
+            is_transient: config.is_transient,
         };
         threads.handles.push(std::thread::Builder::new().name("fabric".into()).spawn(move || control.run())?);
         if engine.is_some() {
@@ -239,6 +240,7 @@ impl Assembly {
             pages: None,
             ranks: Vec::new(),
             model,
+            block_fingerprint: None,
             peer_key: *peer_key.finalize().as_bytes(),
         })
     }

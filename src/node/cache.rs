@@ -8,6 +8,7 @@ use super::start::{NodeConfig, NodeError};
 use super::transports::Transports;
 use crate::cache::disk::{DiskTier, Pools};
 use crate::cache::{CacheParts, CacheService};
+use crate::kv::pool::KvPool;
 use crate::kv::tiers::DiskIndex;
 
 #[derive(Clone)]
@@ -17,15 +18,18 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Starts the threads, and enters their addresses and hooks in `assembly`, whose pools must be complete.
+    /// Starts the threads, and enters their addresses and hooks in `assembly`, whose pools must be complete. Without
+    /// an `engine`'s pool, the main pool is the one that is lent.
     pub(super) fn start(
         config: &NodeConfig,
         assembly: &mut Assembly,
+        engine: Option<Arc<KvPool>>,
         transports: Transports,
     ) -> Result<Self, NodeError> {
-        let main = assembly.rmanager.lent_pool().clone();
+        let lent = assembly.rmanager.lent_pool().clone();
+        let main = move || engine.clone().or_else(|| lent.current());
         let host = assembly.host_tier.as_ref().map(|host| host.pool.clone());
-        let pools: Pools = Arc::new(move || main.current().into_iter().chain(host.clone()).collect());
+        let pools: Pools = Arc::new(move || main().into_iter().chain(host.clone()).collect());
         let disk = config.disk.clone().map(|disk| DiskTier::start(disk, pools.clone())).transpose()?;
         let service = CacheService::start(CacheParts {
             instance: assembly.config.instance,

@@ -170,6 +170,8 @@ pub(super) struct ControlLoop {
     pub(super) shape: Option<KvShape>,
     pub(super) host: u64,
     pub(super) view: ClusterView,
+    /// See [`NodeConfig::is_transient`](super::NodeConfig::is_transient).
+    pub(super) is_transient: bool,
 }
 
 impl ControlLoop {
@@ -350,6 +352,7 @@ impl ControlLoop {
                     Some(_) => tracing::error!("cannot clear the disk tier: the thread for that has panicked"),
                 }
             }
+            Output::Note(Note::Down(_)) if self.is_transient => {}
             Output::Note(note) => log(&note),
             Output::Drained => state.drained = true,
         }

@@ -106,8 +106,10 @@ fn cgroup_headroom(root: &Path, groups: &str) -> Option<usize> {
 }
 
 /// Process names of job launchers. `/proc/PID/comm` truncates names to 15 characters.
-const LAUNCHERS: [&str; 14] = [
+const LAUNCHERS: [&str; 16] = [
     "mpirun",
+    "mpirun.openmpi",
+    "mpiexec.openmpi",
     "mpiexec",
     "orterun",
     "orted",

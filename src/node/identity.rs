@@ -67,6 +67,16 @@ pub(super) fn fingerprint_with(model: &ModelParts, weights: [u8; 32]) -> [u8; 32
     combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)
 }
 
+/// What block names are derived from: the model's fingerprint, and the [format](crate::model::share::Partition::block_format)
+/// of the instance's blocks.
+pub(super) fn block_fingerprint(model: [u8; 32], format: &[u64]) -> [u8; 32] {
+    if format.is_empty() {
+        return model;
+    }
+    let bytes = model.into_iter().chain(format.iter().flat_map(|value| value.to_le_bytes()));
+    blake3::derive_key("distkv block fingerprint v1", &bytes.collect::<Vec<_>>())
+}
+
 fn combine(
     config: [u8; 32],
     weights: [u8; 32],

@@ -7,6 +7,7 @@ mod load;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use distkv_fabric::select::Kind;
 use serde::Serialize;
@@ -16,13 +17,13 @@ pub(super) use self::fit::with_advice;
 use self::load::{LoadedShare, load};
 use super::assembly::Threads;
 use super::device::DeviceName;
-use super::identity::{host_id, new_instance};
+use super::identity::{block_fingerprint, host_id, new_instance};
 use super::sockets::Sockets;
 use super::start::{Loaded, ModelParts, NodeConfig, NodeError, block_part, debtor_config};
 use super::transports::{self, FabricChoice};
 use super::{Node, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
-use crate::control::rmanager::{LentPool, RankPools};
+use crate::control::rmanager::RankPools;
 use crate::device::cpu::CpuDevice;
 use crate::device::cuda::CudaDevice;
 use crate::kv::rblock::InstanceId;
@@ -50,6 +51,8 @@ pub struct RankParts {
     pub group: Group,
     /// Replaces [`ModelParts::kv_bytes`], because the size of a token differs among the ranks.
     pub kv_tokens: Option<usize>,
+    /// A step that takes longer ends the instance.
+    pub step_timeout: Option<Duration>,
 }
 
 /// Opens the transports to the instance's other ranks, and describes this one to the coordinator.
@@ -95,12 +98,10 @@ impl Node {
 }
 
 fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
-    let RankParts { mut group, kv_tokens } = rank;
-    // These move whole rBlocks, of which the leader has only its part.
-    (config.shares_cache, config.disk, model.host_kv_bytes, model.schedule.move_blocks) = (false, None, 0, 0);
+    let RankParts { mut group, kv_tokens, step_timeout } = rank;
     (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
     let mut prepare = || {
-        let sockets = Sockets::open(&config, false)?;
+        let sockets = Sockets::open(&config, model.host_kv_bytes > 0)?;
         let loaded = load::<D>(&config, &mut model, &mut group, kv_tokens)?;
         let (instance, others) = exchange_addresses(&group, Vec::new())?;
         Ok((sockets, loaded, instance, others))
@@ -108,6 +109,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let (mut sockets, loaded, instance, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
     let LoadedShare { device, transformer, pool, fingerprint, partition, local_groups, collectives, layers, .. } =
         loaded;
+    let whole = layers.clone().map_or(pool.clone(), |layers| Arc::new(group.instance_pool(&pool, layers)));
     let pools = layers.map(|layers| RankPools {
         others: layers.iter().cloned().zip(addresses).skip(1).collect(),
         propagate: Some(group.loan_propagation()),
@@ -116,10 +118,13 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     if pools.is_none() {
         config.lend = 0.0;
         sockets.creditors.clear();
+        sockets.cache.clear();
     }
     let info = describe(&group, &partition, &model);
-    let ranks = Some((Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some()), pools));
-    let loaded = Loaded { device, transformer, pool, fingerprint, instance, ranks };
+    let mut leader = Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some());
+    leader.step_timeout = step_timeout;
+    let (block_fingerprint, ranks) = (block_fingerprint(fingerprint, &partition.block_format()), Some((leader, pools)));
+    let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks };
     Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
 }
 
@@ -153,7 +158,7 @@ pub fn follower(config: &NodeConfig, model: ModelParts, rank: RankParts) -> Resu
 }
 
 fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Infallible, Ending> {
-    let (RankParts { mut group, kv_tokens }, mut threads) = (rank, Threads::default());
+    let (RankParts { mut group, kv_tokens, .. }, mut threads) = (rank, Threads::default());
     let mut prepare = || {
         let loaded = load::<D>(config, &mut model, &mut group, kv_tokens)?;
         let LoadedShare { device, transformer, pool, layers, .. } = &loaded;
@@ -164,10 +169,10 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             let listeners = open(config.ports)?;
             addresses = listeners.iter().map(|listener| listener.address().0).collect();
             (transports, part) = (open(None)?, Some(block_part(&pools)));
-            let loans = Arc::new(LentPool::mirror(pool.clone(), pools));
+            let loans = group.mirror_loans(pool.clone(), pools)?;
             let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
             threads.start_creditors("creditor", &loans, listeners, holders, config.tuning.spin)?;
-            group.mirror_loans(loans, pool.clone());
+            group.serve_blocks(pool.clone())?;
         }
         let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses)?);
         let debtor = debtor_config(config, (device, transformer), instance, leases.leases.clone())?;

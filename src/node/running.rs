@@ -38,6 +38,7 @@ pub struct Node {
     pub(super) describe: String,
     pub(super) pages: Option<Pages>,
     pub(super) model: Option<[u8; 32]>,
+    pub(super) block_fingerprint: Option<[u8; 32]>,
     pub(super) peer_key: [u8; KEY_BYTES],
     pub(super) ranks: Vec<RankInfo>,
 }
@@ -125,6 +126,11 @@ impl Node {
     /// Fingerprint of the model; `None` on a lender.
     pub fn model(&self) -> Option<[u8; 32]> {
         self.model
+    }
+
+    /// What the names of this node's blocks are derived from; `None` on a lender.
+    pub fn block_fingerprint(&self) -> Option<[u8; 32]> {
+        self.block_fingerprint
     }
 
     /// Key that protects requests forwarded between the nodes of this cluster.

@@ -141,6 +141,8 @@ pub struct NodeConfig {
     pub host_tier: HostTierConfig,
     /// Whether cached blocks are copied to and from other nodes.
     pub shares_cache: bool,
+    /// The cluster's nodes only meet, so their departures are not logged.
+    pub is_transient: bool,
     pub disk: Option<DiskConfig>,
     /// Pin threads to cores.
     pub pin: bool,
@@ -299,6 +301,10 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub pool: Arc<KvPool>,
     pub fingerprint: [u8; 32],
     pub instance: InstanceId,
+    /// See [`block_fingerprint`](super::identity::block_fingerprint).
+    pub block_fingerprint: [u8; 32],
+    /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
+    pub whole: Arc<KvPool>,
     /// With several ranks: the leader, and the pools of all if they lend and borrow.
     pub ranks: Option<(Leader<D>, Option<RankPools>)>,
 }
@@ -340,7 +346,8 @@ impl Node {
             first_steps(&mut device, &mut transformer, &pool, model.schedule.chunk_rows.min(model.max_model_len))?;
             device.autotune()?;
         }
-        let loaded = Loaded { device, transformer, pool, fingerprint, instance: new_instance(), ranks: None };
+        let (instance, block_fingerprint, whole) = (new_instance(), fingerprint, pool.clone());
+        let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks: None };
         Self::start_engine(config, model, sockets, loaded)
     }
 
@@ -348,7 +355,7 @@ impl Node {
         config: &NodeConfig,
         model: ModelParts,
         mut sockets: Sockets,
-        Loaded { device, transformer, pool, fingerprint, instance, ranks }: Loaded<D>,
+        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks }: Loaded<D>,
     ) -> Result<Self, NodeError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
@@ -360,8 +367,10 @@ impl Node {
         let (leader, pools) = ranks.map_or((None, None), |(leader, pools)| (Some(leader), pools));
         let part = pools.as_ref().map(block_part);
         pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
-        leader.iter().for_each(|leader| leader.rank.group.share_leases(assembly.link.leases.clone()));
-        let shape = assembly.rmanager.lent_pool().instance_shape(&pool);
+        if let Some(leader) = &leader {
+            leader.rank.group.answer_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
+        }
+        let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
         assembly.config.profile.creditor.extend(leader.as_ref().map(|leader| layout_tag(leader.layout())));
@@ -369,10 +378,11 @@ impl Node {
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
-        let host_tier = |listeners| host_tier::<D>(config, &model, assembly.config.instance, listeners);
+        let host_tier =
+            |listeners| host_tier::<D>(config, &model, shape, leader.is_none().then_some(instance), listeners);
         assembly.host_tier = host_listeners.map(host_tier).transpose()?;
         let host_pool = assembly.host_tier.as_ref().map(|host| host.pool.clone());
-        let cache = Cache::start(config, &mut assembly, cache_listeners)?;
+        let cache = Cache::start(config, &mut assembly, Some(whole.clone()), cache_listeners)?;
 
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, (&device, &transformer), instance, assembly.link.leases.clone())?;
@@ -384,7 +394,7 @@ impl Node {
             max_model_len: model.max_model_len,
             max_waiting: model.max_waiting,
             batch_invariant: model.batch_invariant,
-            fingerprint,
+            fingerprint: block_fingerprint,
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
@@ -393,7 +403,8 @@ impl Node {
             device,
             model: transformer,
             pipeline: cache.service.pipeline_link(pool.clone(), pipeline_listener(inbox.0.clone())),
-            tiers: Tiers { main: pool, host: host_pool.clone(), disk: cache.disk_index() },
+            pool,
+            tiers: Tiers { main: whole, host: host_pool.clone(), disk: cache.disk_index() },
             locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
             load: loader(cache.clone(), inbox.0.clone()),
             debtor,
@@ -403,7 +414,8 @@ impl Node {
             leader,
         };
         let running = Engine::start(engine_config, parts, inbox)?;
-        Ok(Self { pages, host_pool, ..assembly.finish(config, Some(running), cache, holders, exchange, describe)? })
+        let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
+        Ok(Self { pages, host_pool, block_fingerprint: Some(block_fingerprint), ..node })
     }
 
     /// Starts a node that only lends `bytes` of memory.
@@ -416,7 +428,7 @@ impl Node {
         let pages = memory.pages().clone();
         let mut assembly =
             Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), (new_instance(), Role::Lender))?;
-        let cache = Cache::start(config, &mut assembly, cache_listeners)?;
+        let cache = Cache::start(config, &mut assembly, None, cache_listeners)?;
         let describe = format!("memory lender, {} threads", config.creditor_threads);
         let holders = assembly.creditors.iter().map(|_| cpu_holder(config)).collect::<Result<_, _>>()?;
         Ok(Self { pages: Some(pages), ..assembly.finish(config, None, cache, holders, Arc::default(), describe)? })
@@ -472,19 +484,21 @@ fn pipeline_listener(commands: SyncSender<Command>) -> pipeline::Listener {
     Box::new(move |message| drop(commands.try_send(Command::Pipeline(message))))
 }
 
-/// Allocates the host tier of the engine `instance`, and an attention kernel for each of its `listeners`.
+/// Allocates the host tier, and an attention kernel for each of its `listeners`. The device of the `engine` may attend
+/// to it too, unless that has several ranks.
 fn host_tier<D: EngineDevice>(
     config: &NodeConfig,
     model: &ModelParts,
-    instance: InstanceId,
+    shape: KvShape,
+    engine: Option<InstanceId>,
     listeners: Transports,
 ) -> Result<HostTierParts, NodeError> {
-    let shape = model.kv_shape();
     let pool = Arc::new(KvPool::new(shape, blocks(&shape, model.host_kv_bytes)?)?);
     let rmanager = RManager::new(PoolSource::Pool(pool.clone()), config.host_tier.lend, config.tuning.lease);
     let spin = spin::<D>(config);
     let tuning = Tuning { spin, ..config.tuning };
     let config = NodeConfig { creditor_threads: config.host_tier.threads, tuning, ..config.clone() };
-    let holders = listeners.iter().map(|_| D::host_holder(&config, model, instance)).collect::<Result<_, _>>()?;
+    let holder = |_| engine.map_or_else(|| cpu_holder(&config), |engine| D::host_holder(&config, model, engine));
+    let holders = listeners.iter().map(holder).collect::<Result<_, _>>()?;
     Ok(HostTierParts { pool, rmanager, listeners, holders, spin })
 }

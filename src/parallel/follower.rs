@@ -1,5 +1,6 @@
 //! The loop of a rank other than the leader.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -7,18 +8,21 @@ use super::group::LEADER;
 use super::links::{Ending, Queue};
 use super::loans::LeaseCopy;
 use super::order::{self, Order};
+use super::placements::Placements;
 use super::rank::Rank;
 use super::step::{Limits, Step};
 use crate::attention::debtor::Debtor;
 use crate::device::Device;
 use crate::kv::pool::KvPool;
+use crate::kv::rblock::{BlockIndex, InstanceId};
 use crate::lane::debtor::LaneState;
+use crate::lane::fetches::Landed;
 use crate::lane::iteration::Lanes;
 use crate::model::share::Share;
 use crate::model::transformer::Transformer;
 
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const OPENING_POLL_INTERVAL: Duration = Duration::from_micros(200);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 pub struct Follower<'a, D: Device> {
     pub rank: Rank<D>,
@@ -31,33 +35,70 @@ pub struct Follower<'a, D: Device> {
     pub limits: Limits,
 }
 
+/// What is under way on a follower's lanes.
+#[derive(Default)]
+struct Transfers {
+    placements: Placements,
+    /// By ticket: the creditor, and whether it has replied.
+    fetches: BTreeMap<u64, (InstanceId, bool)>,
+}
+
+impl Transfers {
+    /// Waits for a fetch, and copies it `to` a block. The leader counts on that block unless the creditor is lost.
+    fn land(&mut self, debtor: &mut Debtor, ticket: u64, to: Option<BlockIndex>) {
+        loop {
+            for Landed::Here(ticket) | Landed::Refused(ticket) in debtor.debtor().take_landed() {
+                self.fetches.entry(ticket).and_modify(|(_, has_replied)| *has_replied = true);
+            }
+            match self.fetches.get(&ticket) {
+                // The lane fails if the reply is late.
+                Some((creditor, false)) if debtor.debtor().state(*creditor) == LaneState::Open => {}
+                _ => break,
+            }
+            std::thread::sleep(BUSY_POLL_INTERVAL);
+            debtor.poll();
+        }
+        let has_landed = debtor.land(ticket, to);
+        if let Some((creditor, _)) = self.fetches.remove(&ticket).filter(|_| to.is_some() && !has_landed) {
+            debtor.debtor().lose(creditor, "it did not return a part of an rBlock");
+            debtor.execute_orders();
+        }
+    }
+}
+
 impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
-        let mut values = Vec::new();
+        let (mut values, mut transfers, mut reported) = (Vec::new(), Transfers::default(), 0);
         loop {
-            let message = self.rank.group.links.receive_within(LEADER, IDLE_POLL_INTERVAL)?;
+            let interval = if transfers.placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+            let message = self.rank.group.links.receive_within(LEADER, interval)?;
             self.debtor.poll();
+            let acknowledged = transfers.placements.acknowledged(&mut self.debtor);
+            for _ in std::mem::replace(&mut reported, acknowledged)..acknowledged {
+                self.rank.group.links.send(LEADER, Queue::Acknowledgments, Vec::new());
+            }
             if let Some(message) = message {
                 let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
-                self.execute(order, &mut values)?;
+                self.execute(order, &mut transfers, &mut values)?;
             }
         }
     }
 
-    fn execute(&mut self, order: Order, values: &mut Vec<f32>) -> Result<(), Ending> {
+    fn execute(&mut self, order: Order, transfers: &mut Transfers, values: &mut Vec<f32>) -> Result<(), Ending> {
         let Self { rank, device, model, pool, debtor, leases, .. } = self;
         match order {
             Order::Open(creditor, addresses) => {
                 leases.refresh()?;
                 debtor.open(creditor, &addresses, false, true);
                 while debtor.debtor().state(creditor) == LaneState::Opening {
-                    std::thread::sleep(OPENING_POLL_INTERVAL);
+                    std::thread::sleep(BUSY_POLL_INTERVAL);
                     debtor.poll();
                 }
                 self.report();
             }
             Order::Close(creditor) => {
+                transfers.fetches.retain(|_, (from, _)| *from != creditor);
                 debtor.debtor().close(creditor);
                 debtor.execute_orders();
             }
@@ -65,10 +106,19 @@ impl<D: Device> Follower<'_, D> {
                 debtor.write(&moves);
                 self.report();
             }
-            Order::Place(moves) => debtor.place(&moves),
+            Order::Place(moves) => transfers.placements.place(debtor, &moves),
+            Order::Fetch(fetch) => {
+                let is_asked = debtor.fetch(&fetch);
+                transfers.fetches.insert(fetch.ticket, (fetch.creditor, !is_asked));
+            }
+            Order::Land(ticket, to) => {
+                transfers.land(debtor, ticket, to);
+                self.report();
+            }
             Order::Step { step, parts, streaming } => {
+                let is_remote = !parts.is_empty();
                 debtor.begin_step(parts.into_iter(), &streaming);
-                rank.forward((device, model, pool), &step.input(), debtor)?;
+                rank.forward((device, model, pool), &step.input(), (debtor, is_remote))?;
                 debtor.end_step(&streaming);
                 self.report();
                 if self.share.is_last_stage() {

@@ -7,6 +7,7 @@ use super::group::LEADER;
 use super::leader::Leader;
 use super::links::{Ending, Queue};
 use super::order;
+use super::rank::Rank;
 use crate::attention::debtor::{Debtor, Link};
 use crate::device::Device;
 use crate::kv::rblock::{BlockIndex, InstanceId};
@@ -53,12 +54,24 @@ impl<D: Device> RankLanes<'_, D> {
         Ok(())
     }
 
-    /// Has the followers close the lanes that the leader no longer has.
-    pub fn close_lost(&mut self) {
+    /// Like [`Debtor::poll`].
+    pub fn poll(&mut self) {
+        self.own.poll();
+        self.close_lost();
+        let Leader { rank: Rank { group, .. }, placements, acknowledged, .. } = &mut *self.leader;
+        placements.acknowledged(self.own);
+        for (from, count) in group.followers().zip(acknowledged) {
+            *count += std::iter::from_fn(|| group.links.try_receive(from, Queue::Acknowledgments)).count() as u64;
+        }
+    }
+
+    /// Has the followers close the lanes that the leader has closed.
+    fn close_lost(&mut self) {
         let is_closed = |creditor: &InstanceId| self.own.debtor().state(*creditor) == LaneState::Absent;
         let closed: Vec<_> = self.leader.open_lanes.iter().copied().filter(is_closed).collect();
         for creditor in closed {
             self.leader.open_lanes.remove(&creditor);
+            self.leader.fetches.retain(|_, from| *from != creditor);
             self.leader.broadcast(&order::close(creditor));
         }
     }
@@ -77,7 +90,7 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]) {
         let parts: Vec<_> = parts.collect();
-        self.leader.next_step = order::begin_step(&parts, streaming);
+        self.leader.next_step = (order::begin_step(&parts, streaming), !parts.is_empty());
         self.own.begin_step(parts.into_iter(), streaming);
     }
 
@@ -100,16 +113,34 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
     fn place(&mut self, moves: &[BlockMove]) {
         if !moves.is_empty() {
             self.leader.broadcast(&order::place(moves));
-            self.own.place(moves);
+            self.leader.placements.place(self.own, moves);
         }
     }
 
-    /// The blocks of such an instance do not migrate.
-    fn fetch(&mut self, _: &Fetch) -> bool {
-        false
+    fn placements(&mut self) -> u64 {
+        self.leader.placements.made()
     }
 
-    fn land(&mut self, _: u64, _: Option<BlockIndex>) -> bool {
-        false
+    fn is_acknowledged(&mut self, placements: u64) -> bool {
+        self.leader.placements.acknowledged(self.own) >= placements
+            && self.leader.acknowledged.iter().all(|count| *count >= placements)
+    }
+
+    fn fetch(&mut self, fetch: &Fetch) -> bool {
+        let is_asked = self.own.fetch(fetch);
+        if is_asked {
+            self.leader.fetches.insert(fetch.ticket, fetch.creditor);
+            self.leader.broadcast(&order::fetch(fetch));
+        }
+        is_asked
+    }
+
+    /// Waits for all ranks, because the loan shrinks next. One that cannot land its part loses the creditor.
+    fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool {
+        let has_landed = self.own.land(ticket, to);
+        let Some(creditor) = self.leader.fetches.remove(&ticket) else { return false };
+        self.leader.broadcast(&order::land(ticket, to));
+        self.leader.await_report();
+        self.collect_reports(usize::MAX).is_ok() && has_landed && self.own.debtor().state(creditor) == LaneState::Open
     }
 }

@@ -1,12 +1,14 @@
 //! The leader's side of a step: it starts the step on all ranks, and later collects the results.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::time::Duration;
 
 use super::group::LEADER;
 use super::lanes::RankLanes;
 use super::links::{Ending, Queue, Watch};
 use super::order;
+use super::placements::Placements;
 use super::rank::Rank;
 use crate::attention::debtor::Debtor;
 use crate::device::{Device, StepInput};
@@ -22,6 +24,8 @@ pub struct Leader<D: Device> {
     pub local_groups: LocalGroups,
     /// The instance lends and borrows KV memory.
     pub is_pooled: bool,
+    /// A step that takes longer ends the instance.
+    pub step_timeout: Option<Duration>,
     /// The ranks of the last stage, each with its columns of the logits.
     columns: Vec<(usize, Range<usize>)>,
     /// The creditors to which the followers have opened lanes.
@@ -30,8 +34,13 @@ pub struct Leader<D: Device> {
     pub(super) reports: Range<usize>,
     /// For each step in flight, the number of orders up to it.
     steps: VecDeque<usize>,
-    /// The order of the step that has begun, so far.
-    pub(super) next_step: Vec<u8>,
+    /// The order of the step that has begun, so far, and whether it has remote parts.
+    pub(super) next_step: (Vec<u8>, bool),
+    pub(super) placements: Placements,
+    /// The batches of placements that each follower's creditors have acknowledged.
+    pub(super) acknowledged: Vec<u64>,
+    /// The creditor of each fetch in progress, by ticket.
+    pub(super) fetches: BTreeMap<u64, InstanceId>,
     values: Vec<f32>,
 }
 
@@ -43,11 +52,15 @@ impl<D: Device> Leader<D> {
             rank,
             local_groups,
             is_pooled,
+            step_timeout: None,
             columns: last_stage.map(|index| (index, partition.share(index).vocab)).collect(),
             open_lanes: BTreeSet::new(),
             reports: 0..0,
             steps: VecDeque::new(),
-            next_step: Vec::new(),
+            next_step: Default::default(),
+            placements: Placements::default(),
+            acknowledged: vec![0; layout.ranks() - 1],
+            fetches: BTreeMap::new(),
             values: Vec::new(),
         }
     }
@@ -88,11 +101,11 @@ impl<D: Device> Leader<D> {
         step: &StepInput<'_>,
         wants_hidden: bool,
     ) -> Result<(), Ending> {
-        let order = order::finish_step(std::mem::take(&mut self.next_step), step, wants_hidden);
-        self.broadcast(&order);
+        let (begun, is_remote) = std::mem::take(&mut self.next_step);
+        self.broadcast(&order::finish_step(begun, step, wants_hidden));
         self.await_report();
         self.steps.push_back(self.reports.end);
-        self.rank.forward((device, model, pool), step, debtor)
+        self.rank.forward((device, model, pool), step, (debtor, is_remote))
     }
 
     /// Waits for the oldest step in flight, which has `rows` rows of logits. `hidden` must be given if the step wanted

@@ -4,10 +4,9 @@
 //! all links: the rank tells its peers why, and the leader, which has a link to every rank, tells the rest.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -35,24 +34,37 @@ mod kind {
     pub const FAILED: u8 = 2;
     pub const STOPPED: u8 = 3;
     pub const DRAIN: u8 = 4;
-    // The last part of a message says what the message is.
-    pub const DATA: u8 = 5;
-    pub const REPORT: u8 = 6;
-    pub const REPLY: u8 = 7;
-    pub const CALL: u8 = 8;
+    /// The last part of a message has this kind plus its [`Queue`](super::Queue).
+    pub const QUEUE: u8 = 5;
+    /// The same plus the [`Topic`](super::Topic).
+    pub const REPLY: u8 = QUEUE + super::QUEUES as u8;
+    pub const CALL: u8 = REPLY + super::TOPICS as u8;
+    pub const END: u8 = CALL + super::TOPICS as u8;
 }
 
-/// A queue of messages. A rank reads each in order, but independently of the other.
+/// A queue of messages. A rank reads each in order, but independently of the others.
 #[derive(Clone, Copy)]
 pub(super) enum Queue {
     Data,
     Reports,
+    Acknowledgments,
 }
+const QUEUES: usize = 3;
+
+/// The subject of [calls](Caller). Each has its own thread, so that a copy of blocks does not delay a loan.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Topic {
+    Loans,
+    Blocks,
+}
+const TOPICS: usize = 2;
 
 /// The recipient's index in the instance, the kind of the last frame, and the bytes.
 type Outgoing = (usize, u8, Vec<u8>);
-/// Answers [calls](Caller) on the links' thread. An error says how the call was malformed.
-pub(super) type Service = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, String> + Send + Sync>;
+/// The caller's index and its request.
+type Call = (usize, Vec<u8>);
+/// By the peer's index.
+type Replies = BTreeMap<usize, Receiver<Vec<u8>>>;
 
 /// Why an instance's links have ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +79,8 @@ pub enum Ending {
 struct State {
     ending: OnceLock<Ending>,
     drain: AtomicBool,
-    service: OnceLock<Service>,
+    /// When the step in progress began, and how long it may take.
+    step: Mutex<Option<(Instant, Duration)>>,
 }
 
 /// The state of a rank's links, for any thread.
@@ -99,6 +112,14 @@ impl Watch {
         first
     }
 
+    /// Calls `work`, and ends the instance if that takes longer than `limit`.
+    pub fn within<T>(&self, limit: Option<Duration>, work: impl FnOnce() -> T) -> T {
+        *lock(&self.state.step) = limit.map(|limit| (Instant::now(), limit));
+        let result = work();
+        *lock(&self.state.step) = None;
+        result
+    }
+
     /// Asks the leader to finish its requests and stop the instance.
     pub fn request_drain(&self) {
         self.state.drain.store(true, Ordering::Release);
@@ -125,20 +146,28 @@ impl Watch {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Makes requests that other ranks answer even while they compute.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub watch: Watch,
     outgoing: Sender<Outgoing>,
-    replies: Arc<Mutex<BTreeMap<usize, Receiver<Vec<u8>>>>>,
+    replies: Arc<[Mutex<Replies>; TOPICS]>,
 }
 
 impl Caller {
-    /// Returns the replies of the ranks `to`. That of a rank without a [`Service`] is empty.
-    pub fn call(&self, to: Range<usize>, request: &[u8]) -> Result<Vec<Vec<u8>>, Ending> {
-        let replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
-        to.clone().for_each(|to| self.send((to, kind::CALL, request.to_vec())));
-        to.map(|from| replies[&from].recv().map_err(|_| self.disconnected())).collect()
+    /// Sends each request to its rank, and returns the replies. A rank replies once it [serves](Links::serve) `topic`.
+    pub fn call(&self, topic: Topic, requests: impl IntoIterator<Item = Call>) -> Result<Vec<Vec<u8>>, Ending> {
+        let replies = lock(&self.replies[topic as usize]);
+        let mut ranks = Vec::new();
+        for (to, request) in requests {
+            self.send((to, kind::CALL + topic as u8, request));
+            ranks.push(to);
+        }
+        ranks.iter().map(|from| replies[from].recv().map_err(|_| self.disconnected())).collect()
     }
 
     fn send(&self, message: Outgoing) {
@@ -155,7 +184,9 @@ impl Caller {
 pub(super) struct Links {
     pub caller: Caller,
     /// By the peer's index in the instance, and by [`Queue`].
-    incoming: BTreeMap<usize, [Receiver<Vec<u8>>; 2]>,
+    incoming: BTreeMap<usize, Vec<Receiver<Vec<u8>>>>,
+    /// By topic, until it is served.
+    calls: Mutex<Vec<Option<Receiver<Call>>>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -168,38 +199,61 @@ impl Links {
         silence: Duration,
     ) -> Result<Self, String> {
         let watch = Watch { state: Arc::default(), waker: transport.waker(), name: name.into() };
-        let (mut links, mut incoming, mut replies) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let (mut links, mut incoming, mut replies) =
+            (Vec::new(), BTreeMap::new(), [(); TOPICS].map(|()| BTreeMap::new()));
+        let (services, calls): (Vec<_>, Vec<_>) = (0..TOPICS).map(|_| channel()).unzip();
         for peer in peers {
-            let [data, reports, reply] = [(); 3].map(|()| channel());
-            incoming.insert(peer.index, [data.1, reports.1]);
-            replies.insert(peer.index, reply.1);
-            let (id, queues) = (greeting.connect(&mut *transport, &peer)?, vec![data.0, reports.0, reply.0]);
-            links.push(Link { peer, id, queues, partial: Vec::new(), frames: VecDeque::new(), heard: None });
+            let (queues, mut receivers): (Vec<_>, Vec<_>) = (0..QUEUES + TOPICS).map(|_| channel()).unzip();
+            for (replies, receiver) in replies.iter_mut().zip(receivers.split_off(QUEUES)) {
+                replies.insert(peer.index, receiver);
+            }
+            incoming.insert(peer.index, receivers);
+            let (id, services) = (greeting.connect(&mut *transport, &peer)?, services.clone());
+            links.push(Link { peer, id, queues, services, partial: Vec::new(), frames: VecDeque::new(), heard: None });
         }
         let (outgoing, queue) = channel();
         let worker = Worker { transport, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        let caller = Caller { watch, outgoing, replies: Arc::new(Mutex::new(replies)) };
-        Ok(Self { caller, incoming, thread: Some(thread) })
+        let caller = Caller { watch, outgoing, replies: Arc::new(replies.map(Mutex::new)) };
+        Ok(Self { caller, incoming, calls: Mutex::new(calls.into_iter().map(Some).collect()), thread: Some(thread) })
     }
 
     pub fn watch(&self) -> &Watch {
         &self.caller.watch
     }
 
-    pub fn serve(&self, service: Service) {
-        assert!(self.watch().state.service.set(service).is_ok(), "a rank has one service");
+    /// Answers the calls of `topic` on a new thread. An error of `service` ends the instance.
+    pub fn serve(
+        &self,
+        topic: Topic,
+        mut service: impl FnMut(&[u8]) -> anyhow::Result<Vec<u8>> + Send + 'static,
+    ) -> std::io::Result<()> {
+        let (calls, caller) =
+            (lock(&self.calls)[topic as usize].take().expect("a topic has one service"), self.caller.clone());
+        let answer = move || {
+            for (from, request) in calls {
+                match service(&request) {
+                    Ok(reply) => caller.send((from, kind::REPLY + topic as u8, reply)),
+                    Err(error) => return drop(caller.watch.fail(format_args!("cannot answer a call: {error}"))),
+                }
+            }
+        };
+        std::thread::Builder::new().name(format!("rank-{topic:?}").to_lowercase()).spawn(answer).map(drop)
     }
 
     /// Does not wait. The number of steps in flight bounds the queue.
     pub fn send(&self, to: usize, queue: Queue, message: Vec<u8>) {
-        self.caller.send((to, [kind::DATA, kind::REPORT][queue as usize], message));
+        self.caller.send((to, kind::QUEUE + queue as u8, message));
     }
 
     pub fn receive(&self, from: usize, queue: Queue) -> Result<Vec<u8>, Ending> {
         self.watch().check()?;
         self.incoming[&from][queue as usize].recv().map_err(|_| self.caller.disconnected())
+    }
+
+    pub fn try_receive(&self, from: usize, queue: Queue) -> Option<Vec<u8>> {
+        self.incoming[&from][queue as usize].try_recv().ok()
     }
 
     pub fn receive_within(&self, from: usize, timeout: Duration) -> Result<Option<Vec<u8>>, Ending> {
@@ -226,8 +280,10 @@ struct Link {
     peer: Peer,
     /// `None` until the peer has connected, and after the connection has closed.
     id: Option<PeerId>,
-    /// For data, reports and replies; empty once the instance has ended.
+    /// For each queue, then for each topic's replies; empty once the instance has ended.
     queues: Vec<Sender<Vec<u8>>>,
+    /// For each topic's calls.
+    services: Vec<Sender<Call>>,
     partial: Vec<u8>,
     frames: VecDeque<Vec<u8>>,
     heard: Option<Instant>,
@@ -244,16 +300,13 @@ impl Link {
             Some((&kind::HEARTBEAT, _)) => {}
             Some((&kind::DRAIN, _)) => state.drain.store(true, Ordering::Release),
             Some((&kind::PART, part)) if self.partial.len() < MAX_MESSAGE_BYTES => self.partial.extend_from_slice(part),
-            Some((&kind @ kind::DATA..=kind::CALL, part)) => {
+            Some((&kind @ kind::QUEUE..kind::END, part)) => {
                 self.partial.extend_from_slice(part);
                 let message = std::mem::take(&mut self.partial);
-                if kind == kind::CALL {
-                    let reply = state.service.get().map_or(Ok(Vec::new()), |service| service(&message));
-                    let reply =
-                        reply.map_err(|error| self.failed(format_args!("sent a malformed message: {error}")))?;
-                    self.enqueue(kind::REPLY, &reply);
-                } else if let Some(queue) = self.queues.get(usize::from(kind - kind::DATA)) {
-                    // The receiver is gone only if this rank is ending.
+                // A receiver is gone only if this rank is ending.
+                if let Some(topic) = kind.checked_sub(kind::CALL) {
+                    let _ = self.services[usize::from(topic)].send((self.peer.index, message));
+                } else if let Some(queue) = self.queues.get(usize::from(kind - kind::QUEUE)) {
                     let _ = queue.send(message);
                 }
             }
@@ -338,6 +391,15 @@ impl Worker {
     fn beat(&mut self, started: Instant, last_beat: Instant) -> Result<(), Ending> {
         // If this process was suspended, the whole job probably was.
         let was_suspended = last_beat.elapsed() > self.silence / 2 + HEARTBEAT;
+        match &mut *lock(&self.watch.state.step) {
+            Some((begun, _)) if was_suspended => *begun = Instant::now(),
+            Some((begun, limit)) if begun.elapsed() > *limit => {
+                return Err(Ending::Failed(format!(
+                    "a step has taken more than {limit:.1?} (--step-timeout-ms), so a rank hangs"
+                )));
+            }
+            _ => {}
+        }
         let beat = if self.watch.is_drain_requested() { kind::DRAIN } else { kind::HEARTBEAT };
         for link in &mut self.links {
             match link.heard {

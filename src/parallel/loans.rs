@@ -1,18 +1,20 @@
 //! Keeps the followers informed of what the leader's control plane knows: the loans that it has granted, and the leases
-//! of those that it holds.
+//! of those that it holds. The followers report the blocks that debtors have written to them.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::group::{Group, LEADER};
-use super::links::{Caller, Ending};
+use super::links::{Caller, Ending, Topic};
 use super::step::ensure;
 use crate::codec::{Reader, Result as Decoded, WriteExt};
-use crate::control::rmanager::{LentPool, LoanRecord, Propagate};
+use crate::control::rmanager::{LentPool, LoanRecord, Placed, Propagate, RankPools};
 use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::BlockRef;
+use crate::lane::wire::Placement;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -28,30 +30,50 @@ impl Group {
                 out.put_u32(record.epoch);
                 out.put_u64(record.debtor.0);
                 out.put_list(&record.blocks, |out, block| out.put_u32(block.index));
+                out.put_list(&record.pinned_at, |out, index| out.put_u32(*index));
             });
-            drop(caller.call(followers.clone(), &out));
+            drop(caller.call(Topic::Loans, followers.clone().map(|to| (to, out.clone()))));
         })
     }
 
-    /// On a follower: applies the leader's loans to `mirror`, the view of `pool`.
-    pub fn mirror_loans(&self, mirror: Arc<LentPool>, pool: Arc<KvPool>) {
-        self.links.serve(Box::new(move |request| {
-            let (loan, record) = decode_loan(request, &pool).map_err(|error| error.to_string())?;
+    /// On a follower: returns the view of `pool` to which the leader's loans are applied.
+    pub fn mirror_loans(&self, pool: Arc<KvPool>, pools: RankPools) -> std::io::Result<Arc<LentPool>> {
+        let caller = self.links.caller.clone();
+        let report = move |layers: Range<u32>, placements: &[Placed]| {
+            let mut out = Vec::new();
+            [layers.start, layers.end].into_iter().for_each(|layer| out.put_u32(layer));
+            out.put_list(placements, |out, &(loan, block, name)| {
+                Placement { loan, block, position: 0, name }.encode(out)
+            });
+            drop(caller.call(Topic::Loans, [(LEADER, out)]));
+        };
+        let mirror = Arc::new(LentPool::mirror(pool.clone(), pools, Box::new(report)));
+        let view = mirror.clone();
+        self.links.serve(Topic::Loans, move |request| {
+            let (loan, record) = decode_loan(request, &pool)?;
             mirror.apply(loan, record);
             Ok(Vec::new())
-        }));
+        })?;
+        Ok(view)
     }
 
-    /// On the leader: tells the followers that ask how long the `leases` have left.
-    pub fn share_leases(&self, leases: Leases) {
-        self.links.serve(Box::new(move |_| {
-            let mut out = Vec::new();
-            leases.each(|creditor, until| {
-                out.put_u64(creditor.0);
-                out.put_u64(until.saturating_duration_since(Instant::now()).as_micros() as u64);
-            });
-            Ok(out)
-        }));
+    /// On the leader: answers an empty call with the time that the `leases` have left, and applies the followers'
+    /// placements to `loans`.
+    pub fn answer_followers(&self, leases: Leases, loans: Arc<LentPool>) -> std::io::Result<()> {
+        self.links.serve(Topic::Loans, move |request| {
+            let (mut r, mut out) = (Reader::new(request), Vec::new());
+            if request.is_empty() {
+                leases.each(|creditor, until| {
+                    out.put_u64(creditor.0);
+                    out.put_u64(until.saturating_duration_since(Instant::now()).as_micros() as u64);
+                });
+            } else {
+                let layers = r.u32()?..r.u32()?;
+                let placed = |r: &mut Reader<'_>| Placement::decode(r).map(|it| (it.loan, it.block, it.name));
+                loans.place_part(layers, &r.list("placements", usize::MAX, Placement::BYTES, placed)?);
+            }
+            Ok(r.finish().map(|()| out)?)
+        })
     }
 
     /// On a follower: keeps a copy of the leader's leases until the instance ends.
@@ -75,7 +97,9 @@ fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>) -> Decoded<(LoanId, Option<Loan
         let blocks =
             r.list("blocks", pool.blocks() as usize, 4, |r| Ok(BlockRef { index: r.u32()?, generation: 0 }))?;
         ensure(blocks.iter().all(|block| block.index < pool.blocks()), "a lent block is outside the pool")?;
-        Ok(LoanRecord { loan, epoch, debtor, request: 0, blocks, pinned_at: Vec::new(), pool: pool.clone() })
+        let (pinned_at, end) = (r.list("pins", blocks.len(), 4, Reader::u32)?, u32::MAX / pool.shape().block_tokens);
+        ensure(pinned_at.iter().all(|index| *index < end), "a pinned block's position is out of range")?;
+        Ok(LoanRecord { loan, epoch, debtor, request: 0, blocks, pinned_at, pool: pool.clone() })
     })?;
     r.finish().map(|()| (loan, record))
 }
@@ -92,7 +116,7 @@ impl LeaseCopy {
     /// The remaining times count from the question, so no lease ends later here than at the leader, whatever the clocks.
     pub(super) fn refresh(&self) -> Result<(), Ending> {
         let (_updating, asked) = (self.updating.lock(), Instant::now());
-        let reply = self.caller.call(LEADER..LEADER + 1, &[])?.concat();
+        let reply = self.caller.call(Topic::Loans, [(LEADER, Vec::new())])?.concat();
         let words: Vec<_> = reply.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         let lease = |&[creditor, left]: &[u64; 2]| {
             Some((InstanceId(creditor), asked.checked_add(Duration::from_micros(left))?))

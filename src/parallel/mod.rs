@@ -6,9 +6,10 @@
 //! their logits to the leader, which samples.
 //!
 //! To other instances, an rBlock has the pool layers of all ranks. The leader borrows and lends such blocks, and each rank
-//! has lanes of its own for its [part](crate::lane::wire::BlockPart) of them.
+//! has lanes of its own for its [part](crate::lane::wire::BlockPart) of them. The cache tiers store whole blocks.
 
 mod all_reduce;
+mod blocks;
 mod follower;
 pub mod formation;
 mod group;
@@ -17,6 +18,7 @@ mod leader;
 mod links;
 mod loans;
 mod order;
+mod placements;
 mod rank;
 mod step;
 

@@ -5,14 +5,16 @@ use distkv_fabric::Address;
 use super::step::{self, Limits, Step, ensure};
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::control::row::{MAX_ADDRESS, MAX_ADDRESSES};
-use crate::kv::rblock::InstanceId;
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::StepInput;
+use crate::kv::table::BlockRef;
 use crate::lane::debtor::{BlockMove, RemotePart};
 use crate::lane::wire::{Placement, PlanEntry};
+use crate::schedule::migration::Fetch;
 
 const MAX_REASON_BYTES: usize = 1 << 16;
 
-/// A follower does on its lanes what the leader does on its own. It answers `Open`, `Write` and `Step` with the
+/// A follower does on its lanes what the leader does on its own. It answers `Open`, `Write`, `Land` and `Step` with the
 /// [`Losses`] since its last report.
 #[derive(Debug)]
 pub(super) enum Order {
@@ -21,6 +23,9 @@ pub(super) enum Order {
     Close(InstanceId),
     Write(Vec<BlockMove>),
     Place(Vec<BlockMove>),
+    Fetch(Fetch),
+    /// Ends the fetch with this ticket, by copying it to a block or discarding it.
+    Land(u64, Option<BlockIndex>),
     Step {
         step: Step,
         parts: Vec<RemotePart>,
@@ -50,6 +55,20 @@ pub(super) fn write(moves: &[BlockMove]) -> Vec<u8> {
 
 pub(super) fn place(moves: &[BlockMove]) -> Vec<u8> {
     with_moves(3, moves)
+}
+
+pub(super) fn fetch(fetch: &Fetch) -> Vec<u8> {
+    let mut out = vec![5];
+    [fetch.ticket, fetch.creditor.0].into_iter().for_each(|value| out.put_u64(value));
+    [fetch.loan.0, fetch.epoch, fetch.block].into_iter().for_each(|value| out.put_u32(value));
+    out
+}
+
+pub(super) fn land(ticket: u64, to: Option<BlockIndex>) -> Vec<u8> {
+    let mut out = vec![6];
+    out.put_u64(ticket);
+    out.put_option(&to, |out, block| out.put_u32(*block));
+    out
 }
 
 /// The beginning of a step's order, which [`finish_step`] completes.
@@ -93,6 +112,17 @@ impl Order {
                 let step = Step::decode(r.rest(), limits)?;
                 check_parts(&parts, step.input().tokens.len())?;
                 return Ok(Self::Step { step, parts, streaming });
+            }
+            5 => {
+                let (ticket, creditor, loan) = (r.u64()?, InstanceId(r.u64()?), LoanId(r.u32()?));
+                // Only the leader's scheduler uses the sequence and the destination.
+                let (seq, local) = (0, BlockRef { index: 0, generation: 0 });
+                Self::Fetch(Fetch { ticket, seq, creditor, loan, epoch: r.u32()?, block: r.u32()?, local })
+            }
+            6 => {
+                let (ticket, to) = (r.u64()?, r.option(Reader::u32)?);
+                ensure(to.is_none_or(|block| block < limits.blocks), "a fetched block is outside the pool")?;
+                Self::Land(ticket, to)
             }
             _ => return Err(DecodeError::Invalid("an unknown order")),
         };

@@ -15,12 +15,15 @@ pub struct Rank<D: Device> {
 }
 
 impl<D: Device> Rank<D> {
+    /// `is_remote` says that the step's order has remote parts, even if this rank has lost their lanes.
     pub(super) fn forward(
         &mut self,
         (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
         step: &StepInput<'_>,
-        debtor: &mut Debtor,
+        (debtor, is_remote): (&mut Debtor, bool),
     ) -> Result<(), Ending> {
+        // A stage's ranks must capture their graphs together, but each may lose a lane at any time.
+        let step = &StepInput { eager: is_remote && self.group.layout.tensor > 1, ..*step };
         let collectives: &mut dyn Collectives<D> = match &mut self.collectives {
             Some(own) => &mut **own,
             None => &mut self.group,

@@ -69,7 +69,16 @@ impl Step {
     pub fn input(&self) -> StepInput<'_> {
         let Self { tokens, decoding, logit_rows, groups, .. } = self;
         let GroupInput { slots, seqs, runs } = &groups[0];
-        StepInput { tokens, slots, seqs, runs, decoding: *decoding, logit_rows, local_groups: &groups[1..] }
+        StepInput {
+            tokens,
+            slots,
+            seqs,
+            runs,
+            decoding: *decoding,
+            eager: false,
+            logit_rows,
+            local_groups: &groups[1..],
+        }
     }
 }
 

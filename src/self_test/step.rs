@@ -70,6 +70,6 @@ impl Step {
     pub fn input(&self) -> StepInput<'_> {
         let Self { tokens, slots, seqs, runs, logit_rows, local_groups, .. } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, logit_rows, local_groups }
+        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups }
     }
 }

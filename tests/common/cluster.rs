@@ -140,6 +140,7 @@ impl Setup {
         let (seen, reached) = (logits.clone(), has_logits.clone());
         let config = NodeConfig {
             shares_cache: true,
+            is_transient: false,
             disk: None,
             cluster: format!("test-{}", unique_name()),
             key: None,

@@ -180,6 +180,7 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
         seqs: &seqs,
         runs: &[],
         decoding: 0,
+        eager: false,
         logit_rows: &[],
         local_groups: &[],
     };

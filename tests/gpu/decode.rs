@@ -127,6 +127,7 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
         seqs: &seqs,
         runs: &[],
         decoding: 0,
+        eager: false,
         logit_rows: &[],
         local_groups: &[],
     };
@@ -327,6 +328,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             seqs: &case.seqs,
             runs: &case.runs,
             decoding: 0,
+            eager: false,
             logit_rows: &logit_rows,
             local_groups: &[],
         };

@@ -91,6 +91,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         seqs: &seqs,
         runs: &[],
         decoding: rows as u32,
+        eager: false,
         logit_rows: &logit_rows,
         local_groups: &[],
     };

@@ -172,6 +172,7 @@ impl Case {
             seqs: &seqs,
             runs: &[],
             decoding: 0,
+            eager: false,
             logit_rows: &[],
             local_groups: &[],
         };

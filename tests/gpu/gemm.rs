@@ -101,6 +101,7 @@ impl GemmCheck {
             seqs: &seqs,
             runs: &[],
             decoding: 0,
+            eager: false,
             logit_rows: &[],
             local_groups: &[],
         };
@@ -150,6 +151,7 @@ impl GemmCheck {
             seqs: &seqs,
             runs: &[],
             decoding: 0,
+            eager: false,
             logit_rows: &[],
             local_groups: &[],
         };

@@ -37,6 +37,7 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
         seqs: &seqs,
         runs: &[],
         decoding: 0,
+        eager: false,
         logit_rows: &[0],
         local_groups: &[],
     };

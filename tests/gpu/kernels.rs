@@ -202,6 +202,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 seqs: &case.seqs,
                 runs: &case.runs,
                 decoding: 0,
+                eager: false,
                 logit_rows: &[],
                 local_groups: &[],
             };
@@ -322,6 +323,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         seqs: &seqs,
         runs: &[],
         decoding: 0,
+        eager: false,
         logit_rows: &logit_rows,
         local_groups: &[],
     };

@@ -109,6 +109,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 seqs: &seqs,
                 runs: &[],
                 decoding: 0,
+                eager: false,
                 logit_rows: &[],
                 local_groups: &[],
             };
@@ -226,7 +227,7 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
                 holder.import_layer(&pool, layer, &blocks, &ring, 0).map_err(failed)?;
             }
             let last = case.blocks - 1;
-            holder.export_block(&pool, last, &ring, 0).map_err(failed)?;
+            holder.export_block(&pool, last, 0..pool.shape().layers as usize, &ring, 0).map_err(failed)?;
             let (mut returned, mut original) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
             for layer in 0..case.kv.layers as usize {
                 ring.read(layer * returned.len(), &mut returned).map_err(text)?;

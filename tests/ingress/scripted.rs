@@ -49,7 +49,14 @@ pub fn request(prompt: &[u32]) -> Request {
 }
 
 pub fn identity(instance: u64) -> Identity {
-    Identity { instance: InstanceId(instance), model: [3; 32], vocab: VOCAB, block_tokens: 16, max_model_len: 4096 }
+    Identity {
+        instance: InstanceId(instance),
+        model: [3; 32],
+        blocks: [3; 32],
+        vocab: VOCAB,
+        block_tokens: 16,
+        max_model_len: 4096,
+    }
 }
 
 pub fn keys() -> Keys {

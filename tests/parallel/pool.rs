@@ -9,19 +9,19 @@ use super::{LAYOUTS, TWO_BY_TWO, assert_close, complete, golden, llama, long_req
 use crate::ingress::cluster::{Node, name, until};
 
 /// The debtor's memory, which no request of these tests fits.
-const OWN_TOKENS: usize = 64;
+pub const OWN_TOKENS: usize = 64;
 
-fn engine(model: &Path, cluster: &str, tokens: usize, join: Option<&Node>, args: &[&str]) -> Node {
+pub fn engine(model: &Path, cluster: &str, tokens: usize, join: Option<&Node>, args: &[&str]) -> Node {
     Node::start(model, cluster, tokens, join, &[args, &["--place", "local", "--chunk-tokens", "48"]].concat())
 }
 
-fn lent(node: &Node) -> u64 {
+pub fn lent(node: &Node) -> u64 {
     let cluster = node.cluster();
     let own = cluster["instances"].as_array().unwrap().iter().find(|it| it["id"] == cluster["self"]).unwrap();
     own["blocks_lent"].as_u64().unwrap()
 }
 
-fn recoveries(node: &Node) -> u64 {
+pub fn recoveries(node: &Node) -> u64 {
     node.cluster()["recovery"]["recoveries"].as_u64().unwrap()
 }
 
@@ -95,6 +95,30 @@ fn instances_whose_kv_does_not_match_say_so() {
         assert_ne!(debtor.post(&long_request(0, 1)).0, 200);
         until(message, || debtor.log().contains(message) && creditor.log().contains(message));
         assert_eq!(debtor.post(&json!({"prompt": [1, 2, 3], "max_tokens": 1})).0, 200);
+    }
+}
+
+#[test]
+fn blocks_migrate_away_from_a_draining_creditor() {
+    let (dir, request) = (llama(), long_request(0, 700));
+    let single = engine(dir.path(), &name(), 4096, None, &[]);
+    let expected = single.stream(request.clone()).finish().text;
+    for is_instance in [true, false] {
+        let cluster = name();
+        let creditor = |join| match is_instance {
+            true => engine(dir.path(), &cluster, 4096, join, TWO_BY_TWO),
+            false => Node::serve(&cluster, join, &["--no-model", "--kv-memory", "64MiB"]),
+        };
+        let first = creditor(None);
+        let second = creditor(Some(&first));
+        let debtor = engine(dir.path(), &cluster, 256, Some(&first), &[TWO_BY_TWO, &["--min-members", "2"]].concat());
+        let stream = debtor.stream(request.clone());
+        stream.wait_for_events(100);
+        until("a loan to show", || lent(&first) + lent(&second) > 0);
+        [&first, &second].into_iter().max_by_key(|creditor| lent(creditor)).unwrap().signal(Signal::TERM);
+        assert_eq!(stream.finish().text, expected);
+        assert!(debtor.cluster()["moves"]["fetched_blocks"].as_u64() > Some(0), "{}", debtor.log());
+        assert_eq!(recoveries(&debtor), 0, "{}", debtor.log());
     }
 }
 

@@ -1,18 +1,24 @@
 //! Tensor and pipeline parallelism, with one process per rank and the fake NCCL.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{AMPERE, HOPPER, check, check_hopper_kernels, complete, distkv, libraries, model};
+use super::{AMPERE, HOPPER, check, check_hopper_kernels, complete, distkv, libraries, model, model_with};
 use crate::common::server::Server;
+use crate::ingress::cluster::{name, until};
 
 /// `distkv serve` with ranks that share the software GPU.
 fn serve(layout: &str) -> Command {
     let mut command = distkv();
     command.args(["serve", "--device", "cuda", "--experimental-gpu-kernels"]).args(layout.split(' '));
-    command.env("LD_LIBRARY_PATH", libraries(AMPERE)).env("CUDA_VISIBLE_DEVICES", "0");
+    // Steps are slow here.
+    command
+        .env("LD_LIBRARY_PATH", libraries(AMPERE))
+        .env("CUDA_VISIBLE_DEVICES", "0")
+        .env("DISTKV_STEP_TIMEOUT_MS", "0");
     command
 }
 
@@ -28,7 +34,7 @@ fn a_rank_that_hangs_in_a_step_leaves_no_gpu_waiting() {
     command.args(["--listen", "127.0.0.1:0", "--chunk-tokens", "16", "--max-sequences", "2", "--kv-tokens", "512"]);
     command.arg(model(folder.path()));
     let mut server = Server::start(command);
-    let cluster: Value = ureq::get(format!("{}/cluster", server.url)).call().unwrap().body_mut().read_json().unwrap();
+    let cluster = cluster(&server);
     let request = json!({"prompt": "a", "max_tokens": 4, "ignore_eos": true});
     let response: Value = serde_json::from_reader(complete(&server, &request)).unwrap();
     assert_eq!(response["usage"]["completion_tokens"], 4);
@@ -36,6 +42,117 @@ fn a_rank_that_hangs_in_a_step_leaves_no_gpu_waiting() {
     kill_process(Pid::from_raw(cluster["ranks"][1]["pid"].as_i64().unwrap() as i32).unwrap(), Signal::STOP).unwrap();
     assert!(ureq::post(format!("{}/v1/completions", server.url)).send_json(request).is_err());
     assert_eq!(server.end(), Some(1));
+}
+
+/// A node of a test cluster with a small model, and blocks of 16 tokens.
+fn node(model: &Path, cluster: &str, join: Option<&Server>, arguments: &str) -> Server {
+    let mut command = serve(arguments);
+    command.args([
+        "--listen",
+        "127.0.0.1:0",
+        "--fabric-listen",
+        "127.0.0.1:0",
+        "--cluster",
+        cluster,
+        "--place",
+        "local",
+    ]);
+    command.args([
+        "--chunk-tokens",
+        "32",
+        "--max-sequences",
+        "2",
+        "--block-tokens",
+        "16",
+        "--exchange-deadline-ms",
+        "60000",
+    ]);
+    let address =
+        |server: &Server| server.said.split_once("fabric tcp://").unwrap().1.lines().next().unwrap().to_owned();
+    command.args(join.map(|server| format!("--join={}", address(server)))).arg(model);
+    Server::start(command)
+}
+
+fn cluster(server: &Server) -> Value {
+    ureq::get(format!("{}/cluster", server.url)).call().unwrap().body_mut().read_json().unwrap()
+}
+
+fn hits(server: &Server, tier: &str) -> u64 {
+    let tiers = cluster(server)["cache"]["tiers"].take();
+    tiers.as_array().unwrap().iter().find(|it| it["tier"] == tier).unwrap()["hit_tokens"].as_u64().unwrap()
+}
+
+/// The logprob of token 5 after `prompt`, and after each of a few more of it.
+fn logprobs(server: &Server, prompt: &[u32]) -> Vec<f64> {
+    let request = json!({"prompt": prompt, "max_tokens": 6, "temperature": 0, "logprobs": 0, "logit_bias": {"5": 100}});
+    let response: Value = serde_json::from_reader(complete(server, &request)).unwrap();
+    serde_json::from_value(response["choices"][0]["logprobs"]["token_logprobs"].clone()).unwrap()
+}
+
+/// A model with two layers, a prompt, and a check of a server's completion against one GPU's.
+fn case(folder: &Path) -> (PathBuf, impl Fn(&Server)) {
+    let (model, prompt) = (model_with(folder, 2, 64), (0..100).map(|i| i * 37 % 311).collect::<Vec<_>>());
+    let expected = logprobs(&node(&model, &name(), None, "--kv-tokens 512"), &prompt);
+    assert!(expected.iter().all(|logprob| *logprob < -1.0), "the bias must not show: {expected:?}");
+    let check = move |server: &Server| {
+        let found = logprobs(server, &prompt);
+        assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.02), "{found:?} {expected:?}");
+    };
+    (model, check)
+}
+
+#[test]
+fn instances_of_gpus_lend_borrow_and_pin() {
+    let folder = tempfile::tempdir().unwrap();
+    let (model, check) = case(folder.path());
+    for (layout, creditor_layout) in [("-tp 2", "-tp 2"), ("-pp 2", "-pp 1")] {
+        let name = name();
+        let creditor = node(&model, &name, None, &format!("{creditor_layout} --kv-tokens 512"));
+        let debtor = node(&model, &name, Some(&creditor), &format!("{layout} --kv-tokens 64"));
+        until("a hit at the creditor", || {
+            check(&debtor);
+            hits(&debtor, "pinned") > 0
+        });
+        check(&creditor);
+        assert!(hits(&creditor, "local") > 0 && cluster(&debtor)["recovery"]["recoveries"] == 0, "{layout}");
+    }
+}
+
+#[test]
+fn an_instance_of_gpus_has_a_host_tier_and_a_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let (model, check) = case(folder.path());
+    let start = |tier: &str| node(&model, &name(), None, &format!("-tp 2 -pp 2 {tier}"));
+    let server = start("--kv-tokens 64 --host-kv-memory 1MiB");
+    until("a hit in the host tier", || {
+        check(&server);
+        hits(&server, "host") + hits(&server, "pinned") > 0
+    });
+    let disk = format!("--kv-tokens 512 --kv-disk {}", folder.path().join("disk").display());
+    for expected in [0, 96] {
+        let mut server = start(&disk);
+        check(&server);
+        assert_eq!(hits(&server, "disk"), expected);
+        kill_process(
+            Pid::from_raw(cluster(&server)["ranks"][0]["pid"].as_i64().unwrap() as i32).unwrap(),
+            Signal::TERM,
+        )
+        .unwrap();
+        assert_eq!(server.end(), Some(0));
+    }
+}
+
+#[test]
+fn a_model_that_does_not_fit_says_which_sizes_would() {
+    let folder = tempfile::tempdir().unwrap();
+    let model = model_with(folder.path(), 8, 32768);
+    for layout in ["-tp 1", "-tp 2"] {
+        let mut command = serve(layout);
+        command.args(["--port", "0", "--chunk-tokens", "16", "--max-sequences", "1"]).arg(&model);
+        let output = command.env("FAKE_CUDA_MIB", "48").output().unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(1) && message.contains("it fits with `-tp "), "{message}");
+    }
 }
 
 #[test]

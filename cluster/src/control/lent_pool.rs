@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
+use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 use crate::kv::table::BlockRef;
@@ -42,6 +43,29 @@ pub struct RankPools {
 }
 
 pub type Propagate = Box<dyn Fn(LoanId, Option<&LoanRecord>) + Send + Sync>;
+/// A block that a debtor has written under a loan.
+pub type Placed = (LoanId, BlockIndex, BlockName);
+/// Calls [`LentPool::place_part`] on the leader, and waits for it.
+pub type ReportPart = Box<dyn Fn(Range<u32>, &[Placed]) + Send + Sync>;
+
+/// What a rank other than the leader keeps instead of its pool's table.
+struct Mirror {
+    /// The loan that may write to each block.
+    writers: RwLock<Vec<Option<LoanId>>>,
+    report: ReportPart,
+}
+
+impl Mirror {
+    fn end_writes(&self, loan: LoanId, blocks: impl Iterator<Item = BlockIndex>) {
+        let mut writers = self.writers.write().unwrap_or_else(PoisonError::into_inner);
+        for block in blocks {
+            writers[block as usize].take_if(|writer| *writer == loan);
+        }
+    }
+}
+
+/// The layers that the ranks of a debtor have placed of each incomplete block.
+type Parts = BTreeMap<BlockIndex, Vec<Range<u32>>>;
 
 /// Thread-safe view of the active loans, for the threads that serve attention queries.
 ///
@@ -54,15 +78,15 @@ pub struct LentPool {
     ended: AtomicU64,
     loans: RwLock<BTreeMap<LoanId, Arc<LoanRecord>>>,
     ranks: OnceLock<RankPools>,
-    /// In a mirror, whose pool's table is unused: the debtor of each lent block.
-    debtors: Option<RwLock<Vec<Option<InstanceId>>>>,
+    mirror: Option<Mirror>,
+    parts: Mutex<BTreeMap<LoanId, Parts>>,
 }
 
 impl LentPool {
     /// For a rank other than the leader, whose rManager grants the loans of all ranks' pools.
-    pub fn mirror(pool: Arc<KvPool>, ranks: RankPools) -> Self {
-        let debtors = Some(RwLock::new(vec![None; pool.blocks() as usize]));
-        Self { current: RwLock::new(Some(pool)), ranks: ranks.into(), debtors, ..Self::default() }
+    pub fn mirror(pool: Arc<KvPool>, ranks: RankPools, report: ReportPart) -> Self {
+        let mirror = Some(Mirror { writers: RwLock::new(vec![None; pool.blocks() as usize]), report });
+        Self { current: RwLock::new(Some(pool)), ranks: ranks.into(), mirror, ..Self::default() }
     }
 
     /// Sets or ends a loan of a [mirror](Self::mirror).
@@ -71,12 +95,50 @@ impl LentPool {
     ///
     /// If this is no mirror, or a block is outside the pool.
     pub fn apply(&self, loan: LoanId, record: Option<LoanRecord>) {
-        let mut debtors = self.debtors.as_ref().expect("a mirror").write().unwrap_or_else(PoisonError::into_inner);
-        let before = self.loan(loan);
-        before.iter().flat_map(|it| &it.blocks).for_each(|block| debtors[block.index as usize] = None);
-        let Some(record) = record else { return self.remove(loan) };
-        record.blocks.iter().for_each(|block| debtors[block.index as usize] = Some(record.debtor));
-        if before.is_some() { self.replace(Arc::new(record)) } else { self.insert(Arc::new(record)) }
+        let mirror = self.mirror.as_ref().expect("a mirror");
+        let Some(before) = self.loan(loan) else {
+            let Some(record) = record else { return };
+            if record.pinned_at.is_empty() {
+                let mut writers = mirror.writers.write().unwrap_or_else(PoisonError::into_inner);
+                record.blocks.iter().for_each(|block| writers[block.index as usize] = Some(loan));
+            }
+            return self.insert(Arc::new(record));
+        };
+        // A loan shrinks from its end.
+        let kept = record.as_ref().map_or(0, |record| record.blocks.len());
+        mirror.end_writes(loan, before.blocks.iter().skip(kept).map(|block| block.index));
+        match record {
+            Some(record) => self.replace(Arc::new(record)),
+            None => self.remove(loan),
+        }
+    }
+
+    /// Records that one rank of a debtor has written its `layers` of these blocks. A block is complete, and enters the
+    /// prefix cache, when it has all layers. On a mirror, the blocks must be in the pool.
+    pub fn place_part(&self, layers: Range<u32>, placements: &[Placed]) {
+        if let Some(mirror) = &self.mirror {
+            placements.iter().for_each(|&(loan, block, _)| mirror.end_writes(loan, std::iter::once(block)));
+            return (mirror.report)(layers, placements);
+        }
+        for &(loan, block, name) in placements {
+            let mut loans = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+            // The loan may have ended or shrunk without the debtor's knowledge.
+            let Some(record) = self.loan(loan).filter(|it| it.pool.table().writer(block) == Some(loan)) else {
+                continue;
+            };
+            let blocks = loans.entry(loan).or_default();
+            let parts = blocks.entry(block).or_default();
+            if parts.iter().all(|other| other.end <= layers.start || layers.end <= other.start) {
+                parts.push(layers.clone());
+            }
+            if parts.iter().map(Range::len).sum::<usize>() == self.instance_shape(&record.pool).layers as usize {
+                blocks.remove(&block);
+                drop(loans);
+                if let Ok(block) = record.pool.table().publish(block, loan) {
+                    record.pool.cache().insert(name, block);
+                }
+            }
+        }
     }
 
     /// Makes this the leader's view. Must precede the first loan.
@@ -95,10 +157,11 @@ impl LentPool {
 
     /// The debtor that may write to a block of `pool`.
     pub fn writer(&self, pool: &KvPool, block: BlockIndex) -> Option<InstanceId> {
-        match &self.debtors {
-            Some(debtors) => *debtors.read().unwrap_or_else(PoisonError::into_inner).get(block as usize)?,
-            None => Some(self.loan(pool.table().writer(block)?)?.debtor),
-        }
+        let loan = match &self.mirror {
+            Some(mirror) => *mirror.writers.read().unwrap_or_else(PoisonError::into_inner).get(block as usize)?,
+            None => pool.table().writer(block),
+        };
+        Some(self.loan(loan?)?.debtor)
     }
 
     fn propagate(&self, loan: LoanId, record: Option<&LoanRecord>) {
@@ -146,6 +209,7 @@ impl LentPool {
     pub(super) fn remove(&self, loan: LoanId) {
         self.propagate(loan, None);
         self.loans.write().unwrap_or_else(PoisonError::into_inner).remove(&loan);
+        self.parts.lock().unwrap_or_else(PoisonError::into_inner).remove(&loan);
         self.ended.fetch_add(1, Ordering::Release);
     }
 }

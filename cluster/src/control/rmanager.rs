@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use distkv_fabric::Memory;
 
-pub use super::lent_pool::{LentPool, LoanRecord, Propagate, RankPools};
+pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart};
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::{Debt, Tier, TierRow};
 use crate::kv::name::BlockHash;
@@ -214,8 +214,7 @@ impl RManager {
         wanted: &[(u32, BlockHash)],
         shape: &KvShape,
     ) -> Option<Pinned> {
-        let pool =
-            self.pool().filter(|pool| pool.shape() == shape && !self.draining && self.shared.ranks().is_none())?;
+        let pool = self.pool().filter(|_| self.shape() == Some(*shape) && !self.draining)?;
         let loan = self.next_loan_id().ok()?;
         let mut allowed = self.share(pool.blocks()).saturating_sub(self.lent);
         let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());

@@ -22,7 +22,7 @@ use distkv_kv::heads::LayerAttention;
 use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, Placement, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{BlockIndex, KvRun, LoanId};
+use crate::kv::rblock::{BlockIndex, KvRun, KvShape, LoanId};
 use crate::kv::step::AttnSeq;
 use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
@@ -140,6 +140,8 @@ pub struct Lane<L> {
     hello: LaneHello,
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
+    /// The layer of `pool` that holds the debtor's first.
+    first_layer: u32,
     book: Arc<LentPool>,
     placed: BTreeMap<LoanId, Vec<KvRun>>,
     /// The value of [`LentPool::ended`] that `placed` reflects.
@@ -208,7 +210,10 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         };
         let (layers, plan) = (hello.layers().into_iter().map(in_pool).collect(), ReadyPlan::default());
         let (placed, reached) = (BTreeMap::new(), false);
-        self.lanes.insert(peer, Lane { link, hello, layers, pool, book, placed, placed_revision: 0, plan, reached });
+        self.lanes.insert(
+            peer,
+            Lane { link, hello, layers, pool, first_layer, book, placed, placed_revision: 0, plan, reached },
+        );
         earlier
     }
 
@@ -248,7 +253,6 @@ impl<L> Lane<L> {
             Ok(LaneMessage::Fetch(fetch)) if fetch.slot as usize >= LANDING_SLOTS => {
                 Verdict::Expel("a landing slot that does not exist".into())
             }
-            Ok(LaneMessage::Fetch(_)) if self.hello.part.is_some() => Verdict::Expel("a fetch of a part".into()),
             Ok(LaneMessage::Fetch(fetch)) => Verdict::Give(fetch),
             Ok(_) => Verdict::Expel("a message that only a creditor sends".into()),
             Err(error) => Verdict::Expel(error.to_string()),
@@ -257,7 +261,7 @@ impl<L> Lane<L> {
 
     /// Publishes written blocks and enters them in the prefix cache. Returns how many.
     fn place(&mut self, placements: &[Placement]) -> Result<u64, String> {
-        let (tokens, mut count) = (self.hello.shape.block_tokens, 0);
+        let (tokens, mut count, mut parts) = (self.hello.shape.block_tokens, 0, Vec::new());
         self.forget_ended_loans();
         for &Placement { loan, block, position, name } in placements {
             // The loan may have ended without the debtor's knowledge. Nobody will attend to the block.
@@ -274,8 +278,8 @@ impl<L> Lane<L> {
             }
             runs.push(KvRun { block, position, tokens });
             count += 1;
-            // The debtor's other ranks may still be writing, so the block stays incomplete and is not cached.
             if self.hello.part.is_some() {
+                parts.push((loan, block, name));
                 continue;
             }
             match self.pool.table().publish(block, loan) {
@@ -283,6 +287,9 @@ impl<L> Lane<L> {
                 Err(_) if skips_loan_checks() || self.check_loan(loan, None).is_err() => {}
                 Err(error) => return Err(format!("cannot place rBlock {block} under loan {}: {error}", loan.0)),
             }
+        }
+        if !parts.is_empty() {
+            self.book.place_part(self.hello.pool_layers(), &parts);
         }
         Ok(count)
     }
@@ -420,6 +427,16 @@ impl<L> Lane<L> {
     /// The pool that its keys are in.
     pub fn pool(&self) -> &Arc<KvPool> {
         &self.pool
+    }
+
+    /// The shape of the debtor's rBlocks, or of its part of them.
+    pub fn part_shape(&self) -> &KvShape {
+        &self.hello.shape
+    }
+
+    /// The layers of the pool that hold them.
+    pub fn pool_layers(&self) -> Range<usize> {
+        self.first_layer as usize..(self.first_layer + self.hello.shape.layers) as usize
     }
 
     /// May this rBlock go home? Out of which pool.

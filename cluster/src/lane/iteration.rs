@@ -48,9 +48,17 @@ pub trait Lanes {
     fn write(&mut self, moves: &[BlockMove]);
     /// Calls [`Debtor::place`].
     fn place(&mut self, moves: &[BlockMove]);
+    /// A count that [`is_acknowledged`](Self::is_acknowledged) accepts once creditors have all placements so far.
+    fn placements(&mut self) -> u64 {
+        self.debtor().placements()
+    }
+    fn is_acknowledged(&mut self, placements: u64) -> bool {
+        self.debtor().is_acknowledged(placements)
+    }
     /// Requests an rBlock from its creditor. Returns false if that is not possible now.
     fn fetch(&mut self, fetch: &Fetch) -> bool;
     /// Copies a fetched rBlock from its receive buffer to a local block, or discards it. Returns false on failure.
+    /// Every fetch ends with this call, even a refused one, unless its creditor is lost.
     fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool;
 }
 
@@ -67,7 +75,7 @@ pub struct Failure {
 /// first would leave its last blocks unnamed, and a pin would not find them.
 struct Ordered {
     action: Action,
-    /// The [`Debtor::placements`] count to wait for.
+    /// The [`Lanes::placements`] count to wait for.
     after: u64,
     deadline: Duration,
 }
@@ -154,7 +162,7 @@ impl Iteration {
 
     /// The actions that are ready to be executed, in order.
     pub fn actions(&mut self, now: Duration, lanes: &mut impl Lanes) -> Vec<Action> {
-        let (debtor, mut ready) = (lanes.debtor(), Vec::new());
+        let mut ready = Vec::new();
         for action in self.actions.drain(..).chain(self.scheduler.drain_actions()) {
             let (action, after) = match action {
                 Action::Load(_) | Action::Pipeline(_) => {
@@ -167,13 +175,13 @@ impl Iteration {
                 }
                 Action::Borrow { .. } => (self.suspects.avoid(now, action), 0),
                 Action::Pin { .. } | Action::Shrink { .. } | Action::Repay { .. } => {
-                    (self.suspects.avoid(now, action), debtor.placements())
+                    (self.suspects.avoid(now, action), lanes.placements())
                 }
             };
             self.ordered.push_back(Ordered { action, after, deadline: now + PLACEMENT_TIMEOUT });
         }
         let due =
-            self.ordered.iter().take_while(|next| debtor.is_acknowledged(next.after) || next.deadline <= now).count();
+            self.ordered.iter().take_while(|next| lanes.is_acknowledged(next.after) || next.deadline <= now).count();
         ready.extend(self.ordered.drain(..due).map(|ordered| ordered.action));
         ready
     }
@@ -294,7 +302,10 @@ impl Iteration {
                     let to = self.scheduler.fetch_destination(ticket);
                     (ticket, lanes.land(ticket, to) && to.is_some())
                 }
-                Landed::Refused(ticket) => (ticket, false),
+                Landed::Refused(ticket) => {
+                    lanes.land(ticket, None);
+                    (ticket, false)
+                }
             };
             count += usize::from(arrived);
             self.scheduler.finish_fetch(ticket, arrived);

@@ -113,6 +113,7 @@ impl Batch {
             seqs: &self.seqs,
             runs: &self.runs,
             decoding: self.decoding,
+            eager: false,
             logit_rows: &self.logit_rows,
             local_groups: &self.local_groups,
         }

@@ -57,6 +57,7 @@ impl Half {
             seqs,
             runs,
             decoding: batch.decoding.clamp(self.rows.start, self.rows.end) - self.rows.start,
+            eager: false,
             logit_rows: &[],
             local_groups: &self.groups[1..],
         }

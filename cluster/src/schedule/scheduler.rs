@@ -119,11 +119,6 @@ impl Scheduler {
     /// node's other tiers.
     pub fn local_only(mut self) -> Self {
         (self.memory.local_only, self.memory.cluster) = (true, Lendable::default());
-        self.without_loads()
-    }
-
-    /// Prefix hits come from the main pool alone: cached blocks elsewhere are neither loaded nor pinned.
-    pub fn without_loads(mut self) -> Self {
         self.admission.tiers = Tiers::single(self.memory.pool.clone());
         self.admission.locator = Box::new(AnnounceOnly(self.admission.locator));
         self.without_helpers()

@@ -1,5 +1,6 @@
 //! The creditor's side of DistAttention on a device.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_fabric::Memory;
@@ -170,15 +171,28 @@ pub trait HolderKernel: Send {
     }
 
     /// Like [`export_block`](Self::export_block), to a device address.
-    fn export_block_to_device(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
-        let _ = (pool, to);
+    fn export_block_to_device(
+        &mut self,
+        pool: &Arc<KvPool>,
+        block: BlockIndex,
+        layers: Range<usize>,
+        to: u64,
+    ) -> Result<()> {
+        let _ = (pool, layers, to);
         Err(DeviceError::System(format!("cannot copy rBlock {block} to device memory: the pool is not on a GPU")))
     }
 
-    /// Copies all layers of an rBlock, contiguously, to offset `at` of `to`.
-    fn export_block(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
+    /// Copies `layers` of an rBlock, contiguously, to offset `at` of `to`.
+    fn export_block(
+        &mut self,
+        pool: &Arc<KvPool>,
+        block: BlockIndex,
+        layers: Range<usize>,
+        to: &Memory,
+        at: usize,
+    ) -> Result<()> {
         let bytes = pool.shape().layer_bytes();
-        let copy = |layer| pool.copy_layer_to(layer, block, to, at + layer * bytes);
-        (0..pool.shape().layers as usize).try_for_each(copy).map_err(|e| DeviceError::System(e.to_string()))
+        let copy = |(layer, at)| pool.copy_layer_to(layer, block, to, at);
+        layers.zip((at..).step_by(bytes)).try_for_each(copy).map_err(|e| DeviceError::System(e.to_string()))
     }
 }

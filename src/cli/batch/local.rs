@@ -18,9 +18,9 @@ use super::driver::{self, Backend, Failure, Reply, Settings};
 use super::plan::Plan;
 use super::{Args, Ending, interrupted, ranks};
 use crate::cli::error_line;
-use crate::cli::serve::{self, Interrupt, Purpose, Serving};
+use crate::cli::serve::{self, Interrupt, Purpose, Role, Serving};
 use crate::log::status_line;
-use crate::node::{ClusterView, host, rank::Rank};
+use crate::node::{ClusterView, host};
 use crate::server::local_router;
 
 /// Requests in flight for each sequence of a step, so that no engine waits for the next request.
@@ -28,12 +28,12 @@ const REQUESTS_PER_SEQUENCE: usize = 2;
 /// Ranks whose output one of the server's threads detokenizes.
 const RANKS_PER_THREAD: usize = 2;
 
-pub fn run_alone(args: &Args, rank: Option<&Rank>, plan: Plan) -> anyhow::Result<ExitCode> {
-    run(args, rank, async { Ok(plan) })
+pub fn run_alone(args: &Args, role: &mut Role, plan: Plan) -> anyhow::Result<ExitCode> {
+    run(args, role, async { Ok(plan) })
 }
 
 /// Runs rank 0 of a job with several ranks.
-pub fn lead(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
+pub fn lead(args: &Args, role: &mut Role) -> anyhow::Result<ExitCode> {
     // The files are read while the model loads. Rank 0 joins the cluster even if that fails or leaves nothing to do,
     // because `srun` would not stop the other ranks.
     let (options, (sender, planned)) = (args.plan_options(), oneshot::channel());
@@ -42,20 +42,16 @@ pub fn lead(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
             |error: &_| status_line(format_args!("{}; stopping once all ranks have joined", error_line(error)));
         drop(sender.send(Plan::new(&options).inspect_err(report)));
     })?;
-    run(args, Some(rank), async { planned.await.context("reading the input failed")? })
+    run(args, role, async { planned.await.context("reading the input failed")? })
 }
 
-fn run(
-    args: &Args,
-    rank: Option<&Rank>,
-    planned: impl Future<Output = anyhow::Result<Plan>>,
-) -> anyhow::Result<ExitCode> {
+fn run(args: &Args, role: &mut Role, planned: impl Future<Output = anyhow::Result<Plan>>) -> anyhow::Result<ExitCode> {
     ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
-    let (ranks, cores) = (rank.map_or(1, |rank| rank.size as usize), host::cores(None, 1).max(2));
+    let (ranks, cores) = (role.nodes, host::cores(None, 1).max(2));
     // Without a limit, each request in flight could tokenize on a thread of its own.
     let runtime = serve::runtime((ranks / RANKS_PER_THREAD).clamp(2, cores)).max_blocking_threads(cores).build();
     let runtime = runtime.context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, (rank, None), Purpose::Batch)?;
+    let mut serving = Serving::start(&args.node, &runtime, role, Purpose::Batch)?;
     let (state, ready, view) = (serving.state.clone(), serving.ready.clone(), serving.node.view().clone());
 
     let mut started = None;

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::Args;
-use crate::cli::serve::{self, Purpose, Serving};
+use crate::cli::serve::{self, Purpose, Role, Serving};
 use crate::control::message::Service;
 use crate::log::status_line;
-use crate::node::{ClusterView, rank::Rank};
+use crate::node::ClusterView;
 
 /// How long rank 0 may be missing from the ledger, or wait for the others. A node that was wrongly declared dead rejoins
 /// well within this time.
@@ -19,14 +19,14 @@ const RANK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a rank other than 0. It fails only if it loses rank 0 or its device, so rank 0 determines the job's exit code.
-pub fn follow(args: &Args, rank: &Rank) -> anyhow::Result<ExitCode> {
+pub fn follow(args: &Args, role: &mut Role, rank: u32) -> anyhow::Result<ExitCode> {
     let runtime = serve::runtime(2).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args.node, &runtime, (Some(rank), None), Purpose::Batch)?;
+    let mut serving = Serving::start(&args.node, &runtime, role, Purpose::Batch)?;
     // Rank 0 may see all ranks before this one does, and would then skip it for a while.
     serving.ready.store(true, Ordering::Release);
     let view = serving.node.view().clone();
     let outcome = runtime.block_on(serving.run(wait_for_end(&view, args.wait_limit())))?;
-    status_line(format_args!("rank {} generated {} tokens", rank.rank, serving.node.stats().generated_tokens));
+    status_line(format_args!("rank {rank} generated {} tokens", serving.node.stats().generated_tokens));
     serving.stop(&runtime, async {})?;
     outcome.unwrap_or(Ok(())).map(|()| ExitCode::SUCCESS)
 }

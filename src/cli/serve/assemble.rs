@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 
+use super::instance::rank_parts;
 use super::{Args, Placement};
 use crate::args::options::Bytes;
 use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
 use crate::node::host::{self, Launcher};
-use crate::node::parallel::RankParts;
 use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
 use crate::parallel::Group;
 use crate::schedule::interface::SharePrompts;
@@ -57,7 +57,7 @@ pub fn start(
             config.host_tier = host_tier_config(args, parts.threads);
             let parts = ModelParts { progress, ..parts };
             match group {
-                Some(group) => Node::leader(&config, parts, RankParts { group, kv_tokens: args.kv_tokens })?,
+                Some(group) => Node::leader(&config, parts, rank_parts(args, group))?,
                 None => Node::engine(&config, parts)?,
             }
         }

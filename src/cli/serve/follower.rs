@@ -4,20 +4,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::runtime::Runtime;
 
-use super::instance::Instance;
+use super::instance::{Instance, rank_parts};
 use super::{Args, assemble};
 use crate::cli::signals::Signals;
 use crate::node::host::Launcher;
-use crate::node::parallel::{self, RankParts};
+use crate::node::parallel;
 use crate::parallel::Ending;
 
 /// How long the process waits for a computation that is in progress when the instance ends.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns when the instance has ended. A signal asks the leader to drain the instance.
-pub fn run(args: Args, runtime: &Runtime, instance: Instance) -> anyhow::Result<ExitCode> {
+pub fn run(args: Args, instance: Instance) -> anyhow::Result<ExitCode> {
+    let runtime = super::runtime(1).build().context("cannot start a thread")?;
     let Instance { rank, group, bootstrap, is_self_launched, .. } = instance;
     let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
     let mut signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
@@ -30,7 +30,7 @@ pub fn run(args: Args, runtime: &Runtime, instance: Instance) -> anyhow::Result<
         match parts() {
             Ok((config, mut model)) => {
                 model.progress = Box::new(drop);
-                drop(parallel::follower(&config, model, RankParts { group, kv_tokens: args.kv_tokens }));
+                drop(parallel::follower(&config, model, rank_parts(&args, group)));
             }
             Err(error) => drop((group.watch().fail(crate::cli::error_line(&error)), group)),
         }

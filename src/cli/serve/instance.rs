@@ -14,6 +14,7 @@ use crate::cli::join::{Bootstrap, JoinOptions};
 use crate::cli::rendezvous;
 use crate::model::share::Layout;
 use crate::node::device::DeviceName;
+use crate::node::parallel::RankParts;
 use crate::node::rank::Rank;
 use crate::node::{NodeConfig, host, parallel, transports};
 use crate::parallel::Group;
@@ -26,6 +27,8 @@ const COORDINATOR_VARIABLE: &str = "DISTKV_COORDINATOR";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long those ranks may take to exit before they are killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough for a step that waits for two creditors to miss their deadlines.
+const GPU_STEP_TIMEOUT_MS: u32 = 15_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -39,6 +42,10 @@ pub struct ParallelOptions {
     #[arg(long, env = "DISTKV_PIPELINE_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     pipeline_parallel_size: u16,
+    /// Time in milliseconds after which a step of several ranks counts as hung, which ends their instance; 0 for no
+    /// limit [default: 15000 on GPUs, 0 on CPUs].
+    #[arg(long, env = "DISTKV_STEP_TIMEOUT_MS", value_name = "MS")]
+    step_timeout_ms: Option<u32>,
 }
 
 impl ParallelOptions {
@@ -49,6 +56,12 @@ impl ParallelOptions {
     pub fn has_several_ranks(&self) -> bool {
         self.layout() != Layout::SINGLE
     }
+}
+
+pub fn rank_parts(args: &Args, group: Group) -> RankParts {
+    let default = if args.engine.device == DeviceName::Cpu { 0 } else { GPU_STEP_TIMEOUT_MS };
+    let ms = args.parallel.step_timeout_ms.unwrap_or(default);
+    RankParts { group, kv_tokens: args.kv_tokens, step_timeout: (ms > 0).then(|| Duration::from_millis(ms.into())) }
 }
 
 /// This process as a rank of its instance.
@@ -108,21 +121,15 @@ pub fn coordinator() -> Option<Address> {
 
 fn refuse_unsupported(args: &Args) -> Result<()> {
     ensure!(!args.no_model, "--no-model takes no tensor- or pipeline-parallel size");
-    let lends = args.lend.is_some_and(|fraction| fraction > 0.0);
-    ensure!(
-        args.engine.device == DeviceName::Cpu || !lends && args.engine.kv_replicas <= 1,
-        "unsupported: --lend and --kv-replicas with tensor or pipeline parallelism on GPUs, because such an instance \
-         neither lends nor borrows"
-    );
-    let moves_kv = [
-        ("--kv-disk", args.kv_disk.is_some()),
-        ("--host-kv-memory", args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0)),
+    let options = [
         ("--share-prompts", args.engine.share_prompts.is_some_and(|mode| mode != SharePrompts::Off)),
         ("--split-steps", args.engine.split_steps.is_some_and(|mode| mode != SplitSteps::Never)),
     ];
-    match moves_kv.iter().find(|(_, is_set)| *is_set) {
+    match options.iter().find(|(_, is_set)| *is_set) {
         Some((option, _)) => {
-            bail!("unsupported: {option} with tensor or pipeline parallelism, because no rank has whole rBlocks")
+            bail!(
+                "unsupported: {option} with tensor or pipeline parallelism, because ranks run each step whole and together"
+            )
         }
         None => Ok(()),
     }

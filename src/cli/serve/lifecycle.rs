@@ -8,22 +8,24 @@ use anyhow::{Context, bail};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;
 
-use super::Args;
 use super::assemble::{self, Assembled};
 use super::instance::Instance;
 use super::state::state;
+use super::{Args, Role};
 use crate::args::options::Bytes;
 use crate::cli::http::{self, HttpAddress};
 use crate::cli::join::{Bootstrap, Endpoint};
 use crate::cli::signals::Signals;
 use crate::log::status_line;
 use crate::node::parallel::RankInfo;
-use crate::node::{Node, device::DeviceName, host, rank::Rank};
-use crate::parallel::Watch;
+use crate::node::{Node, device::DeviceName, host};
+use crate::parallel::{Ending, Watch};
 use crate::server::{LoadProgress, Server, ServerState};
 
 /// How long a leader that is loading has to notice by itself that its instance has ended.
 const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
+/// How long a leader has to exit after its instance has failed. Its engine never ends if its own device hangs.
+const EXIT_DELAY: Duration = Duration::from_secs(5);
 
 /// What a node is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,13 +58,8 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// With an `instance`, this process must be its leader.
-    pub fn start(
-        args: &Args,
-        runtime: &Runtime,
-        (rank, instance): (Option<&Rank>, Option<Instance>),
-        purpose: Purpose,
-    ) -> anyhow::Result<Self> {
+    /// `role` must not be a follower's.
+    pub fn start(args: &Args, runtime: &Runtime, role: &mut Role, purpose: Purpose) -> anyhow::Result<Self> {
         let on_host = args.no_model || args.engine.device == DeviceName::Cpu;
         if on_host && args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) {
             bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
@@ -70,9 +67,10 @@ impl Serving {
         // Fails before a model is downloaded.
         args.vllm.spare(args.engine.device)?;
         host::raise_file_limit();
-        let (bootstrap, nodes, group) = match instance {
-            Some(Instance { bootstrap, count, group, .. }) => (bootstrap, count, Some(group)),
-            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, rank.map_or(1, |rank| rank.size as usize), None),
+        let (rank, nodes) = (role.rank.as_ref(), role.nodes);
+        let (bootstrap, group) = match role.instance.take() {
+            Some(Instance { bootstrap, group, .. }) => (bootstrap, Some(group)),
+            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None),
         };
         let ranks = group.as_ref().map(|group| group.watch().clone());
         let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
@@ -86,10 +84,13 @@ impl Serving {
             runtime.block_on(async { Server::loading(listener, progress.clone(), args.clients.allow_origin.clone()) });
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
-        let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_ended(ranks)));
+        let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_failed(ranks, LOAD_ABORT_DELAY)));
         let assembled = assemble::start(args, (rank, group), &bootstrap, (address, &url), progress);
         guard.inspect(|guard| guard.abort());
         let Assembled { node, files, launcher } = assembled?;
+        if let Some(ranks) = &ranks {
+            runtime.spawn(exit_if_failed(ranks.clone(), EXIT_DELAY));
+        }
         let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
         let min_members = args.min_members.unwrap_or(joins.into()).max(nodes - 1);
         // Scripts may send a signal or a request as soon as they have read the node's description.
@@ -148,12 +149,13 @@ impl Serving {
     }
 }
 
-/// Ends the process if a rank fails while this one downloads or loads its share, which cannot be interrupted.
-async fn exit_if_ended(ranks: Watch) {
-    let ending = ranks.ended().await;
-    tokio::time::sleep(LOAD_ABORT_DELAY).await;
-    status_line(format_args!("exiting because {ending}"));
-    std::process::exit(1);
+/// Ends the process if it outlives a failure of its instance by `delay`. Neither loading nor a step can be interrupted.
+async fn exit_if_failed(ranks: Watch, delay: Duration) {
+    if let Ending::Failed(reason) = ranks.ended().await {
+        tokio::time::sleep(delay).await;
+        status_line(format_args!("exiting because {reason}"));
+        std::process::exit(1);
+    }
 }
 
 fn describe(node: &Node, url: &str) {

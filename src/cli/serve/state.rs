@@ -55,10 +55,11 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let max_len = args.engine.max_model_len(&files.config);
     let guides = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
     let mut runner = None;
-    if let (Placement::Ledger, Some(model)) = (args.place, node.model()) {
+    if let (Placement::Ledger, Some(model), Some(blocks)) = (args.place, node.model(), node.block_fingerprint()) {
         let identity = Identity {
             instance: node.instance(),
             model,
+            blocks,
             vocab: files.config.vocab,
             block_tokens: args.engine.block_tokens,
             max_model_len: max_len,

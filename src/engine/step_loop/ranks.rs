@@ -42,7 +42,9 @@ impl<D: Device + 'static> Engine<D> {
             Some(newest) => newest.detached.append(&mut self.detached),
             None => self.release_detached(),
         }
-        let advanced = self.start_step(&mut ranks).and_then(|started| Ok(started || self.finish_step(&mut ranks)?));
+        let (watch, limit) = (ranks.leader.watch().clone(), ranks.leader.step_timeout);
+        let advanced =
+            watch.within(limit, || Ok::<_, Ending>(self.start_step(&mut ranks)? || self.finish_step(&mut ranks)?));
         self.ranks = Some(ranks);
         advanced.unwrap_or_else(|ending| {
             self.lose_device(&ending.to_string());
@@ -55,13 +57,13 @@ impl<D: Device + 'static> Engine<D> {
         if in_flight.len() == leader.stages() || self.stopped {
             return Ok(false);
         }
-        self.debtor.poll();
-        leader.lanes(&mut self.debtor).close_lost();
+        leader.lanes(&mut self.debtor).poll();
+        self.poll_host_loads();
         self.iteration.prepare(self.start.elapsed(), &mut leader.lanes(&mut self.debtor));
-        self.execute_actions();
+        let loaded = self.execute_for_ranks(leader);
         let batch = &self.iteration.batch;
-        if batch.is_empty() {
-            return Ok(false);
+        if batch.is_empty() || self.stopped {
+            return Ok(loaded);
         }
         let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
         let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));
@@ -86,7 +88,13 @@ impl<D: Device + 'static> Engine<D> {
         self.deliver(&items, None);
         self.timing.observe(&work, &mut self.iteration.scheduler);
         detached.into_iter().for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));
-        self.execute_actions();
+        self.execute_for_ranks(leader);
         Ok(true)
+    }
+
+    /// Like [`execute_actions`](Self::execute_actions), after the placements of all ranks.
+    fn execute_for_ranks(&mut self, leader: &mut Leader<D>) -> bool {
+        let actions = self.iteration.actions(self.start.elapsed(), &mut leader.lanes(&mut self.debtor));
+        self.execute(actions)
     }
 }

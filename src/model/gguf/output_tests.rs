@@ -43,6 +43,7 @@ fn logits(files: &ModelFiles) -> Vec<f32> {
         seqs: &[AttnSeq { row: 0, rows: TOKENS, position: 0, run: 0, runs: blocks }],
         runs: &(0..blocks).map(run).collect::<Vec<_>>(),
         decoding: 0,
+        eager: false,
         logit_rows: &(0..TOKENS).collect::<Vec<_>>(),
         local_groups: &[],
     };

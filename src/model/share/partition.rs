@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::stages::{self, StageWeights};
 use super::tensor::TensorSplit;
 use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
+use crate::device::LayerAttention;
 use crate::kv::groups::{LocalGroups, Windows};
 use crate::kv::rblock::KvDtype;
 use crate::model::config::ModelConfig;
@@ -60,6 +61,18 @@ impl Partition {
     pub fn share(&self, rank: usize) -> Share {
         let layout = self.layout();
         Share::new(self.model.clone(), self.stages[layout.stage(rank)].clone(), self.split, layout.tensor_rank(rank))
+    }
+
+    /// Distinguishes partitions whose rBlocks have their contents in different places. It is empty if they are where one
+    /// device has them.
+    pub fn block_format(&self) -> Vec<u64> {
+        let kind = |layer: LayerAttention| (layer.heads.kv_heads, layer.heads.head_dim, layer.window);
+        let kinds: Vec<_> = self.model.attention_layers().map(kind).collect();
+        // Otherwise each stage has its own layer groups.
+        let is_uniform = kinds.len() == self.model.layers && kinds.iter().all(|kind| *kind == kinds[0]);
+        let cuts = self.stages.iter().skip(1).filter(|_| !is_uniform).map(|layers| layers.start as u64);
+        let format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
+        if format == [1] { Vec::new() } else { format }
     }
 
     /// The local groups that the instance's scheduler works with: the most window groups or state blocks that any stage

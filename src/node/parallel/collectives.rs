@@ -14,25 +14,17 @@ const NCCL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 type Own<D> = Option<Box<dyn Collectives<D> + Send>>;
 
 pub(super) trait RankDevice: EngineDevice {
-    /// Instances of such ranks lend and borrow KV memory.
-    const LENDS: bool;
-
     /// The device's own collectives, for a residual stream of size `hidden`. All ranks call this together.
     fn collectives(&mut self, group: &Group, hidden: usize) -> Result<Own<Self>, NodeError>;
 }
 
 impl RankDevice for CpuDevice {
-    const LENDS: bool = true;
-
     fn collectives(&mut self, _: &Group, _: usize) -> Result<Own<Self>, NodeError> {
         Ok(None)
     }
 }
 
 impl RankDevice for CudaDevice {
-    // A stage's ranks must capture their CUDA graphs together, but a rank that loses a lane discards its graphs.
-    const LENDS: bool = false;
-
     fn collectives(&mut self, group: &Group, hidden: usize) -> Result<Own<Self>, NodeError> {
         let (layout, watch) = (group.layout, group.watch().clone());
         let id: Vec<u8> = group.agree((), |_| Nccl::unique_id(self, layout).map_err(|error| error.to_string()))?;

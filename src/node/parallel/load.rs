@@ -54,6 +54,10 @@ pub(super) fn load<D: RankDevice>(
     if let Some(tokens) = kv_tokens {
         model.kv_bytes = Some(local_groups.pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes());
     }
+    let layers = pool_layers(&partition, model);
+    if layers.is_none() && group.is_leader() {
+        keep_kv_local(config, model)?;
+    }
     model.check_pool(&share.config, model.kv_bytes)?;
     nvtx::open();
     let mut device = D::create(config.pin, model)?;
@@ -79,11 +83,6 @@ pub(super) fn load<D: RankDevice>(
         device.autotune()?;
     }
     group.set_hidden(model.config.hidden);
-    let layers = D::LENDS.then(|| pool_layers(&partition, model)).flatten();
-    if layers.is_none() && group.is_leader() {
-        let reason = if D::LENDS { "its stages have KV heads of different sizes" } else { "it runs on GPUs" };
-        tracing::warn!("this instance neither lends nor borrows KV memory, because {reason}");
-    }
     let pool = Arc::new(pool);
     Ok(LoadedShare { device, collectives, transformer, pool, fingerprint, partition, share, local_groups, layers })
 }
@@ -101,6 +100,17 @@ fn pool_layers(partition: &Partition, model: &ModelParts) -> Option<Vec<Range<u3
     };
     let is_uniform = shapes.iter().all(|shape| KvShape { layers: shapes[0].layers, ..*shape } == shapes[0]);
     is_uniform.then(|| (0..layout.ranks()).map(layers).collect())
+}
+
+/// For an instance without whole rBlocks.
+fn keep_kv_local(config: &NodeConfig, model: &ModelParts) -> Result<(), DeviceError> {
+    let reason = "its stages have KV heads of different sizes";
+    if config.disk.is_some() || model.host_kv_bytes > 0 || model.schedule.replicas > 1 {
+        let options = "--kv-disk, --host-kv-memory and --kv-replicas";
+        return Err(DeviceError::Unsupported(format!("{options} in this instance, because {reason}")));
+    }
+    tracing::warn!("this instance exchanges no KV with others, because {reason}");
+    Ok(())
 }
 
 /// Fails if a rank differs in a setting that steps depend on. Returns the leader's limits on rows and logit rows,

@@ -309,6 +309,7 @@ fn embedding_lookup_returns_table_rows() {
             seqs: &seqs,
             runs: &[],
             decoding: 0,
+            eager: false,
             logit_rows: &[],
             local_groups: &[],
         };

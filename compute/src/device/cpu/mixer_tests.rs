@@ -67,8 +67,16 @@ fn begin(
     let runs: Vec<_> = (0..end.div_ceil(size)).map(run).collect();
     let seq = AttnSeq { row: 0, rows, position, run: 0, runs: runs.len() as u32 };
     let (tokens, local_groups) = (&vec![0; rows as usize], &local_groups(seq));
-    let step =
-        StepInput { tokens, slots: &slots, seqs: &[seq], runs: &runs, decoding: 0, logit_rows: &[], local_groups };
+    let step = StepInput {
+        tokens,
+        slots: &slots,
+        seqs: &[seq],
+        runs: &runs,
+        decoding: 0,
+        eager: false,
+        logit_rows: &[],
+        local_groups,
+    };
     let encoding = PositionEncoding::from(Rope { inv_freq: Vec::new(), magnitude: 1.0, interleaved: true });
     device.begin_step(&encoding, &step, pool, &[]).unwrap();
 }

@@ -44,6 +44,7 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
         seqs: &seqs,
         runs: &[],
         decoding: 0,
+        eager: false,
         logit_rows: &[],
         local_groups: &[],
     };
@@ -142,7 +143,7 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, logit_rows: &[], local_groups: &[] };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[] };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
@@ -275,7 +276,16 @@ fn an_inconsistent_step_is_rejected() {
         device
             .begin_step(
                 &rope.clone().into(),
-                &StepInput { tokens, slots, seqs, runs: &[], decoding: 0, logit_rows: &[], local_groups: &[] },
+                &StepInput {
+                    tokens,
+                    slots,
+                    seqs,
+                    runs: &[],
+                    decoding: 0,
+                    eager: false,
+                    logit_rows: &[],
+                    local_groups: &[],
+                },
                 &pool,
                 &[],
             )

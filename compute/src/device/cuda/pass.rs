@@ -26,8 +26,10 @@ impl CudaDevice {
         let rope_changed = self.ropes.set(&self.stream, positions)?;
         let closed = self.lanes.retire(&self.stream)?;
         self.lanes.begin(&self.stream, None, lanes)?;
-        if moved | rope_changed | closed {
+        if moved | rope_changed {
             self.graphs.clear();
+        } else if closed {
+            self.graphs.clear_remote();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
         self.sm_reserve.iter().for_each(|reserve| reserve.begin_step(&self.stream, pool, self.info.rows));
@@ -43,7 +45,7 @@ impl CudaDevice {
         let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
-        let use_graph = self.options.graphs && fits && self.info.plain_decode && small_batch;
+        let use_graph = self.options.graphs && !step.eager && fits && self.info.plain_decode && small_batch;
         if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
             // A CUDA graph launches all layers at once.
             self.kv_loads.finish()?;

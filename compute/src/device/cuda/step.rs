@@ -227,8 +227,16 @@ impl StepMemory {
         self.dummy_tokens.resize(rows, 0);
         self.dummy_slots.resize(rows, RowSlot { position: 0, block: 0, offset: 0 });
         let (tokens, slots) = (std::mem::take(&mut self.dummy_tokens), std::mem::take(&mut self.dummy_slots));
-        let step =
-            StepInput { tokens: &tokens, slots: &slots, seqs, runs, decoding: 0, logit_rows: &[], local_groups: &[] };
+        let step = StepInput {
+            tokens: &tokens,
+            slots: &slots,
+            seqs,
+            runs,
+            decoding: 0,
+            eager: false,
+            logit_rows: &[],
+            local_groups: &[],
+        };
         let info = self.upload(stream, &step, blocks, block_tokens);
         (self.dummy_tokens, self.dummy_slots) = (tokens, slots);
         info
@@ -370,7 +378,7 @@ mod tests {
         fn checked(&self) -> Result<StepInfo> {
             let Self { tokens, slots, seqs, runs, logit_rows } = self;
             check(
-                &StepInput { tokens, slots, seqs, runs, decoding: 0, logit_rows, local_groups: &[] },
+                &StepInput { tokens, slots, seqs, runs, decoding: 0, eager: false, logit_rows, local_groups: &[] },
                 &CAPACITY,
                 3,
                 16,

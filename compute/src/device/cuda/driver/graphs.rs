@@ -53,6 +53,11 @@ impl GraphCache {
         self.entries.clear();
     }
 
+    /// Discards the graphs that use a lane.
+    pub fn clear_remote(&mut self) {
+        self.entries.retain(|key, _| key.creditors.is_empty());
+    }
+
     /// Begins a step. Returns true if a CUDA graph was replayed. Otherwise the caller launches the kernels: eagerly the
     /// first time that `key` is seen, and into a capture the second time.
     pub fn begin(&mut self, stream: &Stream, key: GraphKey) -> Result<bool> {

@@ -12,6 +12,7 @@
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -339,20 +340,33 @@ impl HolderKernel for CudaHolder {
         self.imports.as_mut().map_or(Ok(()), TransferQueue::wait)
     }
 
-    fn export_block_to_device(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: u64) -> Result<()> {
+    fn export_block_to_device(
+        &mut self,
+        pool: &Arc<KvPool>,
+        block: BlockIndex,
+        layers: Range<usize>,
+        to: u64,
+    ) -> Result<()> {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
-        let addresses = (0..pool.shape().layers as usize).map(|layer| block_address(pool, layer, block));
+        let addresses = layers.map(|layer| block_address(pool, layer, block));
         let addresses = addresses.collect::<Result<Vec<_>>>()?;
         self.copies.run(&self.responder.stream, (to..).step_by(bytes).zip(addresses), bytes)?;
         self.responder.stream.synchronize()
     }
 
-    fn export_block(&mut self, pool: &Arc<KvPool>, block: BlockIndex, to: &Memory, at: usize) -> Result<()> {
+    fn export_block(
+        &mut self,
+        pool: &Arc<KvPool>,
+        block: BlockIndex,
+        layers: Range<usize>,
+        to: &Memory,
+        at: usize,
+    ) -> Result<()> {
         self.context.bind()?;
         let bytes = pool.shape().layer_bytes();
-        for layer in 0..pool.shape().layers as usize {
-            copy_out(&self.responder.stream, block_address(pool, layer, block)?, to, at + layer * bytes, bytes)?;
+        for (layer, at) in layers.zip((at..).step_by(bytes)) {
+            copy_out(&self.responder.stream, block_address(pool, layer, block)?, to, at, bytes)?;
         }
         self.responder.stream.synchronize()
     }
