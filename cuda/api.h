@@ -18,6 +18,8 @@ struct Step {
     uint32_t reserved; // 0
 };
 
+constexpr uint32_t NOT_STORED = 0xffffffff; // `Slot::block` of a latent that another rank stores
+
 // A row's position in its sequence, and where its K and V are stored.
 struct Slot {
     uint32_t position; // in the sequence
@@ -245,6 +247,7 @@ struct LatentExpansion {
     float *sums;           // [rows, heads, value_dim]: the earlier slabs' partial
     float *sum_lse;        // [rows, heads, value_dim / 8]: its lse, once for each thread
     void *values;          // T [rows, heads, value_dim]; written after the last slab, except for rows without keys
+    float *merged_lse;     // [rows, heads]; likewise, but rows without keys get -inf from `absorbed_rows` on
     uint32_t tokens;       // of the slab
     uint32_t rows;
     uint32_t heads;
@@ -256,7 +259,7 @@ struct LatentExpansion {
     uint32_t fp8;          // 1: the pool's elements are e4m3
     uint32_t is_first;     // 1: there is no earlier slab
     uint32_t is_last;      // 1: there is no later slab
-    uint32_t reserved;     // 0
+    uint32_t absorbed_rows;
 };
 
 // --- Gated delta net ---
@@ -450,6 +453,28 @@ struct SigmoidGate {
     const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t gates;       // divides cols
+};
+
+// Kernel `copy_slice`: copies a slice of each row of a wider `x`, or fills a slice of a wider `out` and zeroes the rest.
+struct CopySlice {
+    const uint32_t *x;    // [rows, x_words]
+    uint32_t *out;        // [rows, out_words]
+    const uint32_t *rows; // active rows
+    uint32_t x_words;
+    uint32_t out_words;
+    uint32_t first;       // word of the slice
+    uint32_t reserved;    // 0
+};
+
+// Kernel `weigh_partial_<T>`: multiplies each head of a partial by its share of the softmax over all parts.
+struct WeighPartial {
+    void *o;              // T [rows, cols]; a head has a multiple of 8 elements
+    const float *lse;     // [rows, parts, heads]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t heads;
+    uint32_t part;        // of `o`
+    uint32_t parts;
 };
 
 // Kernel `qk_norm_<T>`: in-place RMS norm of all query heads of a row as one vector, and likewise of all key heads.

@@ -19,6 +19,7 @@ use distkv::device::{
 use distkv::engine::{Rejected, Request};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape};
+use distkv::kv::step::TokenPart;
 use distkv::model::sampler::SamplingParams;
 use distkv::node::device::EngineDevice;
 use distkv::node::transports::FabricChoice;
@@ -102,6 +103,7 @@ impl LayerKernels for Failing {
         fn linear_add(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
         fn glu(gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer);
         fn gelu_mul(gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer);
+        fn copy_slice(x: &Buffer, rows: usize, index: usize, out: &mut Buffer);
         fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);
@@ -119,6 +121,7 @@ impl MixerKernels for Failing {
         fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
         fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
             kv: &mut Buffer);
+        fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer);
         fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
         fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
         fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);

@@ -21,7 +21,7 @@ const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
 /// The largest difference of a logprob if only the order of summation differs.
 const ROUNDING: f64 = 2e-3;
 
-fn golden(name: &str) -> (GoldenModel, TempDir) {
+pub fn golden(name: &str) -> (GoldenModel, TempDir) {
     let (model, dir) =
         (GoldenModel::all().into_iter().find(|it| it.name == name).unwrap(), tempfile::tempdir().unwrap());
     write_tokenizer(dir.path(), model.open(dir.path(), DType::F32).config.vocab).unwrap();
@@ -102,6 +102,17 @@ fn a_hybrid_model_matches_one_device() {
 #[test]
 fn a_model_with_latent_attention_matches_one_device() {
     matches_one_device("deepseek-v3");
+}
+
+#[test]
+fn tensor_ranks_multiply_the_room_for_latents() {
+    let (_, dir) = golden("deepseek-v3");
+    let tokens = |ranks: &str| {
+        let model = ["--model", dir.path().to_str().unwrap(), "--kv-memory", "1MiB", "-tp", ranks];
+        let own = Node::serve(&name(), None, &model).cluster()["instances"][0].take();
+        own["blocks_total"].as_u64().unwrap() * own["block_tokens"].as_u64().unwrap()
+    };
+    assert_eq!(tokens("4"), 4 * tokens("1"));
 }
 
 #[test]

@@ -61,7 +61,8 @@ impl Channels {
 }
 
 impl Collectives<CpuDevice> for Channels {
-    fn all_reduce(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize) {
+    fn all_reduce(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize, cols: Option<usize>) {
+        assert!(cols.is_none_or(|cols| cols == x.cols()));
         let first = self.layout.stage(self.rank) * self.layout.tensor;
         let (stage, mut sum) = (first..first + self.layout.tensor, vec![0.0; rows * x.cols()]);
         stage.clone().for_each(|to| self.send(to, device, x, rows));
@@ -95,10 +96,11 @@ fn steps(vocab: usize) -> Vec<Step> {
 }
 
 /// Calls `forward` for each of the [`steps`], with a new pool.
-fn run_steps(config: &ModelConfig, groups: LocalGroups, mut forward: impl FnMut(&KvPool, &StepInput<'_>)) {
+fn run_steps(share: &Share, groups: LocalGroups, mut forward: impl FnMut(&KvPool, &StepInput<'_>)) {
     let blocks = groups.pool_blocks(2 * LENGTH / BLOCK_TOKENS, 2) as u32;
-    let pool = KvPool::new(config.kv_shape(BLOCK_TOKENS, KvDtype::F32), blocks).unwrap();
-    for step in steps(config.vocab) {
+    let shape = share.config.kv_shape(BLOCK_TOKENS / share.token_part().count as usize, KvDtype::F32);
+    let pool = KvPool::new(shape, blocks).unwrap();
+    for step in steps(share.config.vocab) {
         let local_groups = &groups.unscheduled(&step.input(), blocks, 0..2);
         forward(&pool, &StepInput { local_groups, ..step.input() });
     }
@@ -117,10 +119,14 @@ fn last_logits(model: &mut Transformer<CpuDevice>, device: &mut CpuDevice, len: 
 fn logits_of_one_device(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<Vec<f32>> {
     let (mut device, mut rows) = (cpu(), Vec::new());
     let mut model = Transformer::load(&mut device, config, weights, MAX_ROWS, MAX_ROWS, |_| {}).unwrap();
-    run_steps(config, config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, KvDtype::F32)), |pool, step| {
-        model.forward(&mut device, pool, step, &mut LocalOnly).unwrap();
-        rows.extend(last_logits(&mut model, &mut device, config.vocab, step.logit_rows.len()));
-    });
+    run_steps(
+        &Share::whole(config),
+        config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, KvDtype::F32)),
+        |pool, step| {
+            model.forward(&mut device, pool, step, &mut LocalOnly).unwrap();
+            rows.extend(last_logits(&mut model, &mut device, config.vocab, step.logit_rows.len()));
+        },
+    );
     rows
 }
 
@@ -132,7 +138,7 @@ fn logits_of_rank(partition: &Partition, weights: &dyn WeightSource, mut channel
         Transformer::load_share(&mut device, &share, weights, groups, MAX_ROWS, MAX_ROWS, |bytes| loaded = bytes)
             .unwrap();
     assert_eq!(loaded, share.weight_bytes(weights));
-    run_steps(&share.config, groups, |pool, step| {
+    run_steps(&share, groups, |pool, step| {
         model.forward_share(&mut device, pool, step, &mut LocalOnly, &mut channels).unwrap();
         if share.is_last_stage() {
             rows.extend(last_logits(&mut model, &mut device, share.vocab.len(), step.logit_rows.len()));

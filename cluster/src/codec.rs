@@ -146,7 +146,7 @@ impl<'a> Reader<'a> {
         if within(shape.layers, 4096)
             && within(shape.kv_heads, 1024)
             && within(shape.head_dim, 1024)
-            && within(shape.block_tokens, 4096)
+            && within(shape.block_tokens, KvShape::MAX_BLOCK_TOKENS)
         {
             Ok(shape)
         } else {

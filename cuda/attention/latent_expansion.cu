@@ -63,12 +63,19 @@ template <class T> __device__ __forceinline__ void latent_accumulate(const Laten
         return;
     }
     const float lse = p.lse[pair], earlier = p.is_first != 0 ? -INFINITY : p.sum_lse[i], top = lse > earlier ? lse : earlier;
+    const bool stores_lse = p.is_last != 0 && i % units == 0;
     if (lse == -INFINITY && earlier == -INFINITY) {
         p.sum_lse[i] = -INFINITY;
+        if (stores_lse && pair >= p.absorbed_rows * p.heads) {
+            p.merged_lse[pair] = -INFINITY;
+        }
         return;
     }
     const float weight = expf(lse - top), earlier_weight = expf(earlier - top), total = weight + earlier_weight;
     p.sum_lse[i] = top + logf(total);
+    if (stores_lse) {
+        p.merged_lse[pair] = p.sum_lse[i];
+    }
 #pragma unroll
     for (uint32_t half = 0; half < VEC; half += 4) {
         const uint64_t at = uint64_t(i) * VEC + half;

@@ -254,6 +254,9 @@ __device__ __forceinline__ void rotate_latent_pair(const LatentAppend &p, uint32
 template <class T, class K>
 __device__ __forceinline__ void store_latent(const LatentAppend &p, uint32_t row) {
     const Slot slot = p.slots[row];
+    if (slot.block == NOT_STORED) {
+        return;
+    }
     const uint32_t d = p.rank + p.rope_dim;
     const T *const from = static_cast<const T *>(p.kv) + uint64_t(row) * d;
     K *const to = static_cast<K *>(p.pool) + (uint64_t(slot.block) * p.block_stride * p.block_tokens + slot.offset) * d;

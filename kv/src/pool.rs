@@ -63,6 +63,7 @@ pub trait DeviceMemory: Send + Sync {
     fn write(&self, offset: usize, from: &[u8]) -> Result<(), String>;
 }
 
+#[derive(Clone)]
 enum Store {
     Host(Arc<Memory>),
     Device(Arc<dyn DeviceMemory>),
@@ -106,18 +107,25 @@ impl KvPool {
         Self { shape, blocks, store, table, cache, lent: Arc::default() }
     }
 
-    /// A view of the same blocks, with the same table and prefix cache, whose contents are `layers` layers in `memory`.
+    /// A view of the same blocks, with the same table and prefix cache, whose contents have `shape` and are in `memory`.
     /// It stands for the pools of all ranks of an instance.
-    pub fn widened(&self, layers: u32, memory: Arc<dyn DeviceMemory>) -> Self {
+    pub fn widened(&self, shape: KvShape, memory: Arc<dyn DeviceMemory>) -> Self {
+        self.view(shape, Store::Device(memory))
+    }
+
+    /// A view of the same bytes, for kernels that read them as `shape`.
+    ///
+    /// # Panics
+    ///
+    /// If `shape` differs in the number or size of its layers.
+    pub fn reshaped(&self, shape: KvShape) -> Self {
+        assert!(shape.layers == self.shape.layers && shape.layer_bytes() == self.shape.layer_bytes());
+        self.view(shape, self.store.clone())
+    }
+
+    fn view(&self, shape: KvShape, store: Store) -> Self {
         let (table, cache, lent) = (self.table.clone(), self.cache.clone(), self.lent.clone());
-        Self {
-            shape: KvShape { layers, ..self.shape },
-            blocks: self.blocks,
-            store: Store::Device(memory),
-            table,
-            cache,
-            lent,
-        }
+        Self { shape, blocks: self.blocks, store, table, cache, lent }
     }
 
     /// Locks the pool's prefix cache, through which blocks are allocated and released. Never hold the locks of two

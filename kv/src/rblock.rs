@@ -105,6 +105,16 @@ pub struct KvShape {
 }
 
 impl KvShape {
+    /// The most that a peer accepts.
+    pub const MAX_BLOCK_TOKENS: u32 = 4096;
+
+    /// The shape of an instance's rBlocks, which have `layers` layers of this shape in the pools of its ranks. If
+    /// `token_parts` ranks divide a block's tokens, it counts all tokens, and correspondingly fewer elements per head.
+    /// The size of a layer stays the same.
+    pub const fn joined(&self, layers: u32, token_parts: u32) -> Self {
+        Self { layers, block_tokens: self.block_tokens * token_parts, head_dim: self.head_dim / token_parts, ..*self }
+    }
+
     /// Bytes of K (or of V) of one head in one layer of a block.
     pub const fn head_bytes(&self) -> usize {
         self.block_tokens as usize * self.head_dim as usize * self.dtype.size()

@@ -7,6 +7,41 @@ use super::rblock::{BlockIndex, KvRun};
 /// logits from which it was chosen last (`Device::choose`).
 pub const CHOSEN: u32 = 1 << 31;
 
+/// The [block](RowSlot::block) of a row whose latent another rank stores. Only latent attention accepts it.
+pub const NOT_STORED: BlockIndex = BlockIndex::MAX;
+
+/// One of the ranks that divide the tokens of every rBlock into equal, consecutive parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TokenPart {
+    pub index: u32,
+    pub count: u32,
+}
+
+impl TokenPart {
+    pub const ALL: Self = Self { index: 0, count: 1 };
+
+    /// Sets `own` to the part of `step` in a pool that has `tokens` tokens of each block. It has as many runs as `step`,
+    /// though not all belong to a sequence, so that the ranks' metadata grows at the same steps.
+    pub fn select(self, step: &StepInput<'_>, tokens: u32, own: &mut GroupInput) {
+        let first = self.index * tokens;
+        own.clear();
+        own.slots.extend(step.slots.iter().map(|slot| match slot.offset.checked_sub(first) {
+            Some(offset) if offset < tokens => RowSlot { offset, ..*slot },
+            _ => RowSlot { block: NOT_STORED, offset: 0, ..*slot },
+        }));
+        for seq in step.seqs {
+            let (run, all) = (own.runs.len(), &step.runs[seq.run as usize..][..seq.runs as usize]);
+            own.runs.extend(all.iter().filter(|run| run.tokens > first).map(|run| KvRun {
+                block: run.block,
+                position: run.position + first,
+                tokens: (run.tokens - first).min(tokens),
+            }));
+            own.seqs.push(AttnSeq { run: run as u32, runs: (own.runs.len() - run) as u32, ..*seq });
+        }
+        own.runs.resize(own.runs.len().max(step.runs.len()), KvRun { block: 0, position: 0, tokens: 0 });
+    }
+}
+
 /// Where a row of the step stands in its sequence, and where its K and V go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowSlot {

@@ -413,7 +413,7 @@ impl Creditor {
     /// Has our device answer a debtor's, all layers of the step.
     fn answer_ahead(&mut self, peer: PeerId) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let (id, pool, layers) = (lane.link.plan, lane.pool().clone(), lane.layers().len() as u64);
+        let (id, pool, layers) = (lane.link.plan, lane.view().clone(), lane.layers().len() as u64);
         let plan = lane.plan();
         let rows = plan.rows as u64;
         let step = HeldStep { id, seqs: &plan.seqs, runs: &plan.runs };

@@ -155,7 +155,7 @@ where
             max_model_len: config.max_model_len,
             reach: AtomicUsize::new(pool.blocks() as usize),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
-            pool: pool.clone(),
+            pool: parts.tiers.main.clone(),
             local_groups,
             exchange: parts.exchange,
             lost: lost.clone(),

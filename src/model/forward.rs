@@ -151,10 +151,9 @@ impl<D: Device> Forward<'_, D> {
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
         let Self { weights, device, pool, scratch, is_local, collectives, .. } = self;
         let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
-        let mixed = layer
-            .mixer
-            .finish(&mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local }, &mut state.layers);
-        let ranks = weights.stage_ranks(collectives);
+        let mut ranks = weights.stage_ranks(collectives);
+        let pass = &mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local };
+        let mixed = layer.mixer.finish(pass, ranks.as_mut(), &mut state.layers);
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
         layer.output.add(*device, mixed, stream, Some(layer.feed_forward_input()));
         if next.is_some() || !self.gathers_early {

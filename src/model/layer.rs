@@ -82,7 +82,7 @@ pub(super) fn all_reduce<D: Device>(
     rows: usize,
 ) {
     if let Some(ranks) = ranks {
-        ranks.collectives.all_reduce(device, x, rows);
+        ranks.collectives.all_reduce(device, x, rows, None);
     }
 }
 

@@ -8,6 +8,7 @@ use crate::device::{self, Device, Pass, SampleRequest, StepInput};
 use crate::kv::groups::{LayerGroups, LocalGroups};
 use crate::kv::pool::KvPool;
 use crate::kv::step::CHOSEN;
+use crate::kv::step::{GroupInput, TokenPart};
 
 use super::buffers::Plan;
 use super::config::ModelConfig;
@@ -27,6 +28,9 @@ pub struct Transformer<D: Device> {
     vocab: Range<usize>,
     /// See [`alone`](Self::alone).
     is_alone: bool,
+    token_part: TokenPart,
+    /// Scratch space for that part of a step.
+    own_tokens: GroupInput,
     weights: Weights<D>,
     scratch: Scratch<D>,
     /// Of a whole step, or of the first half of a split one.
@@ -89,6 +93,8 @@ impl<D: Device> Transformer<D> {
             local_groups,
             vocab: share.vocab.clone(),
             is_alone: false,
+            token_part: share.token_part(),
+            own_tokens: GroupInput::default(),
             weights,
             scratch,
             state,
@@ -153,7 +159,8 @@ impl<D: Device> Transformer<D> {
     }
 
     /// Like [`forward`](Self::forward), for a [share](Self::load_share). All ranks of the instance must run the same
-    /// `step`. Only the last stage has logits afterwards, each rank its columns of them.
+    /// `step`. Only the last stage has logits afterwards, each rank its columns of them. The step's blocks have the
+    /// tokens of all ranks; see [`Share::token_part`].
     pub fn forward_share(
         &mut self,
         device: &mut D,
@@ -165,7 +172,13 @@ impl<D: Device> Transformer<D> {
         // No rank would embed such a token.
         let is_known = |token: &u32| (*token as usize) < self.config.vocab || token & CHOSEN != 0;
         assert!(step.tokens.iter().all(is_known), "a token is outside the vocabulary");
-        let result = self.enqueue(device, pool, step, hook, Some(collectives));
+        let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
+        if self.token_part != TokenPart::ALL {
+            self.token_part.select(&step, pool.shape().block_tokens, &mut own);
+            step = StepInput { slots: &own.slots, seqs: &own.seqs, runs: &own.runs, ..step };
+        }
+        let result = self.enqueue(device, pool, &step, hook, Some(collectives));
+        self.own_tokens = own;
         hook.given(result.is_ok());
         result
     }

@@ -19,15 +19,17 @@ use super::assembly::Threads;
 use super::device::DeviceName;
 use super::identity::{block_fingerprint, host_id, new_instance};
 use super::sockets::Sockets;
-use super::start::{Loaded, ModelParts, NodeConfig, NodeError, block_part, debtor_config};
+use super::start::{Loaded, ModelParts, NodeConfig, NodeError, debtor_config};
 use super::transports::{self, FabricChoice};
 use super::{Node, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
 use crate::control::rmanager::RankPools;
 use crate::device::cpu::CpuDevice;
 use crate::device::cuda::CudaDevice;
+use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
-use crate::model::share::{Layout, Partition};
+use crate::lane::wire::BlockPart;
+use crate::model::share::{Layout, Partition, Share};
 use crate::parallel::formation::{Listeners, Member};
 use crate::parallel::{Ending, Follower, Group, Leader, Limits, Rank};
 use crate::schedule::interface::{SharePrompts, SplitSteps};
@@ -107,13 +109,14 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         Ok((sockets, loaded, instance, others))
     };
     let (mut sockets, loaded, instance, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
-    let LoadedShare { device, transformer, pool, fingerprint, partition, local_groups, collectives, layers, .. } =
+    let LoadedShare { device, transformer, pool, fingerprint, partition, share, local_groups, collectives, layers } =
         loaded;
-    let whole = layers.clone().map_or(pool.clone(), |layers| Arc::new(group.instance_pool(&pool, layers)));
-    let pools = layers.map(|layers| RankPools {
-        others: layers.iter().cloned().zip(addresses).skip(1).collect(),
-        propagate: Some(group.loan_propagation()),
-        ..own_pool(&layers, group.index)
+    let mut whole = pool.clone();
+    let pools = layers.map(|layers| {
+        let (own, part) = own_pool(&pool, &share, &layers, group.index);
+        whole = Arc::new(group.instance_pool(&pool, own.whole, &layers));
+        let others = layers.into_iter().zip(addresses).skip(1).collect();
+        (RankPools { others, propagate: Some(group.loan_propagation()), ..own }, part)
     });
     if pools.is_none() {
         config.lend = 0.0;
@@ -123,14 +126,17 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let info = describe(&group, &partition, &model);
     let mut leader = Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some());
     leader.step_timeout = step_timeout;
-    let (block_fingerprint, ranks) = (block_fingerprint(fingerprint, &partition.block_format()), Some((leader, pools)));
-    let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks };
+    let (block_fingerprint, leader) = (block_fingerprint(fingerprint, &partition.block_format()), Some(leader));
+    let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, leader, pools };
     Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
 }
 
-fn own_pool(layers: &[Range<u32>], index: usize) -> RankPools {
-    let total_layers = layers.iter().map(|layers| layers.end).max().unwrap_or(0);
-    RankPools { total_layers, own: layers[index].clone(), others: Vec::new(), propagate: None }
+/// `layers` are those of each rank, and `index` is this one.
+fn own_pool(pool: &KvPool, share: &Share, layers: &[Range<u32>], index: usize) -> (RankPools, BlockPart) {
+    let (total_layers, own) = (layers.iter().map(|layers| layers.end).max().unwrap_or(0), layers[index].clone());
+    let part = BlockPart { first_layer: own.start, total_layers, tokens: share.token_part() };
+    let whole = pool.shape().joined(total_layers, part.tokens.count);
+    (RankPools { whole, own, others: Vec::new(), propagate: None }, part)
 }
 
 /// Tells the leader where this rank accepts lanes, once it is ready for steps. Returns the instance's id and, on the
@@ -161,14 +167,14 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
     let (RankParts { mut group, kv_tokens, .. }, mut threads) = (rank, Threads::default());
     let mut prepare = || {
         let loaded = load::<D>(config, &mut model, &mut group, kv_tokens)?;
-        let LoadedShare { device, transformer, pool, layers, .. } = &loaded;
+        let LoadedShare { device, transformer, pool, share, layers, .. } = &loaded;
         let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
         let open = |ports| config.fabric.open_at(ip, ports, &options, config.require_rdma).map(|(opened, _)| opened);
         let (mut addresses, mut transports, mut part) = (Vec::new(), Vec::new(), None);
-        if let Some(pools) = layers.as_ref().map(|layers| own_pool(layers, group.index)) {
+        if let Some((pools, own)) = layers.as_ref().map(|layers| own_pool(pool, share, layers, group.index)) {
             let listeners = open(config.ports)?;
             addresses = listeners.iter().map(|listener| listener.address().0).collect();
-            (transports, part) = (open(None)?, Some(block_part(&pools)));
+            (transports, part) = (open(None)?, Some(own));
             let loans = group.mirror_loans(pool.clone(), pools)?;
             let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
             threads.start_creditors("creditor", &loans, listeners, holders, config.tuning.spin)?;
@@ -188,7 +194,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             vocab: model.config.vocab,
             positions: model.max_model_len,
             blocks: pool.blocks(),
-            block_tokens: pool.shape().block_tokens,
+            block_tokens: pool.shape().block_tokens * share.token_part().count,
             local_groups,
         };
         let rank = Rank { group, collectives };

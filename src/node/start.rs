@@ -305,8 +305,9 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub block_fingerprint: [u8; 32],
     /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
     pub whole: Arc<KvPool>,
-    /// With several ranks: the leader, and the pools of all if they lend and borrow.
-    pub ranks: Option<(Leader<D>, Option<RankPools>)>,
+    pub leader: Option<Leader<D>>,
+    /// If several ranks lend and borrow: the pools of all, and the leader's part of a block.
+    pub pools: Option<(RankPools, BlockPart)>,
 }
 
 impl Node {
@@ -347,7 +348,17 @@ impl Node {
             device.autotune()?;
         }
         let (instance, block_fingerprint, whole) = (new_instance(), fingerprint, pool.clone());
-        let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks: None };
+        let loaded = Loaded {
+            device,
+            transformer,
+            pool,
+            fingerprint,
+            instance,
+            block_fingerprint,
+            whole,
+            leader: None,
+            pools: None,
+        };
         Self::start_engine(config, model, sockets, loaded)
     }
 
@@ -355,7 +366,7 @@ impl Node {
         config: &NodeConfig,
         model: ModelParts,
         mut sockets: Sockets,
-        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, ranks }: Loaded<D>,
+        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, leader, pools }: Loaded<D>,
     ) -> Result<Self, NodeError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
@@ -364,8 +375,7 @@ impl Node {
         let pages = pool.on_host().map(|memory| memory.pages().clone());
         let source = PoolSource::Pool(pool.clone());
         let mut assembly = Assembly::new(config, sockets, source, (instance, Role::Engine))?;
-        let (leader, pools) = ranks.map_or((None, None), |(leader, pools)| (Some(leader), pools));
-        let part = pools.as_ref().map(block_part);
+        let (pools, part) = pools.unzip();
         pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
         if let Some(leader) = &leader {
             leader.rank.group.answer_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
@@ -404,7 +414,7 @@ impl Node {
             model: transformer,
             pipeline: cache.service.pipeline_link(pool.clone(), pipeline_listener(inbox.0.clone())),
             pool,
-            tiers: Tiers { main: whole, host: host_pool.clone(), disk: cache.disk_index() },
+            tiers: Tiers { main: whole.clone(), host: host_pool.clone(), disk: cache.disk_index() },
             locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
             load: loader(cache.clone(), inbox.0.clone()),
             debtor,
@@ -415,7 +425,7 @@ impl Node {
         };
         let running = Engine::start(engine_config, parts, inbox)?;
         let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
-        Ok(Self { pages, host_pool, block_fingerprint: Some(block_fingerprint), ..node })
+        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint: Some(block_fingerprint), ..node })
     }
 
     /// Starts a node that only lends `bytes` of memory.
@@ -437,10 +447,6 @@ impl Node {
 
 fn spin<D: EngineDevice>(config: &NodeConfig) -> Duration {
     if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin }
-}
-
-pub(super) fn block_part(pools: &RankPools) -> BlockPart {
-    BlockPart { first_layer: pools.own.start, total_layers: pools.total_layers }
 }
 
 pub(super) fn debtor_config<D: EngineDevice>(

@@ -22,11 +22,10 @@ const ONLY_COPIES: &str = "the pools of several ranks are accessed through a cop
 type Pairs = [(BlockIndex, BlockIndex)];
 
 impl Group {
-    /// On the leader: the pool with the blocks of `own`, and with the `layers` of each rank.
-    pub fn instance_pool(&self, own: &Arc<KvPool>, layers: Vec<Range<u32>>) -> KvPool {
-        let total = layers.iter().map(|layers| layers.end).max().unwrap_or(0);
-        let layers = layers.into_iter().map(|layers| layers.start as usize..layers.end as usize).collect();
-        own.widened(total, Arc::new(Pools { own: own.clone(), layers, caller: self.links.caller.clone() }))
+    /// On the leader: the pool of `whole` blocks, with the table of `own` and the `layers` of each rank.
+    pub fn instance_pool(&self, own: &Arc<KvPool>, whole: KvShape, layers: &[Range<u32>]) -> KvPool {
+        let layers = layers.iter().map(|layers| layers.start as usize..layers.end as usize).collect();
+        own.widened(whole, Arc::new(Pools { own: own.clone(), layers, caller: self.links.caller.clone() }))
     }
 
     /// On a follower: copies its part of blocks for the leader.

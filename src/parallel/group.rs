@@ -114,11 +114,11 @@ impl Group {
         self.watch().end(Ending::Failed(format!("{} sent a malformed message: {problem}", self.members[from].name())))
     }
 
-    /// Runs `operation` on a buffer for `rows` rows, unless the instance has ended. Its failure ends the instance.
-    fn with_rows(&mut self, rows: usize, operation: impl FnOnce(&mut Self, &mut Vec<f32>) -> anyhow::Result<()>) {
+    /// Runs `operation` on a buffer of `len` values, unless the instance has ended. Its failure ends the instance.
+    fn with_values(&mut self, len: usize, operation: impl FnOnce(&mut Self, &mut Vec<f32>) -> anyhow::Result<()>) {
         if self.watch().ending().is_none() {
             let mut values = std::mem::take(&mut self.values);
-            values.resize(rows * self.hidden, 0.0);
+            values.resize(len, 0.0);
             let _ = operation(self, &mut values).map_err(|error| self.watch().fail(error));
             self.values = values;
         }
@@ -127,8 +127,8 @@ impl Group {
 
 /// Through host memory. After a step, [`Watch::ending`] tells whether its results are valid.
 impl<D: Device> Collectives<D> for Group {
-    fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
-        self.with_rows(rows, |group, values| {
+    fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize, cols: Option<usize>) {
+        self.with_values(rows * cols.unwrap_or(self.hidden), |group, values| {
             let Some(all_reduce) = &mut group.all_reduce else { return Ok(()) };
             device.download(x, rows, values)?;
             all_reduce.sum(values)?;
@@ -137,14 +137,14 @@ impl<D: Device> Collectives<D> for Group {
     }
 
     fn receive_hidden(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {
-        self.with_rows(rows, |group, values| {
+        self.with_values(rows * self.hidden, |group, values| {
             group.receive_values(group.index - group.layout.tensor, values.len(), values)?;
             Ok(device.upload(values, rows, x)?)
         });
     }
 
     fn send_hidden(&mut self, device: &mut D, x: &D::Buffer, rows: usize) {
-        self.with_rows(rows, |group, values| {
+        self.with_values(rows * self.hidden, |group, values| {
             device.download(x, rows, values)?;
             group.send_values(group.index + group.layout.tensor, values);
             Ok(())

@@ -48,9 +48,9 @@ impl Group {
             drop(caller.call(Topic::Loans, [(LEADER, out)]));
         };
         let mirror = Arc::new(LentPool::mirror(pool.clone(), pools, Box::new(report)));
-        let view = mirror.clone();
+        let (view, end) = (mirror.clone(), u32::MAX / mirror.instance_shape(&pool).block_tokens);
         self.links.serve(Topic::Loans, move |request| {
-            let (loan, record) = decode_loan(request, &pool)?;
+            let (loan, record) = decode_loan(request, &pool, end)?;
             mirror.apply(loan, record);
             Ok(Vec::new())
         })?;
@@ -89,7 +89,8 @@ impl Group {
     }
 }
 
-fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>) -> Decoded<(LoanId, Option<LoanRecord>)> {
+/// A sequence has fewer than `end` blocks.
+fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>, end: u32) -> Decoded<(LoanId, Option<LoanRecord>)> {
     let mut r = Reader::new(bytes);
     let loan = LoanId(r.u32()?);
     let record = r.option(|r| {
@@ -97,7 +98,7 @@ fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>) -> Decoded<(LoanId, Option<Loan
         let blocks =
             r.list("blocks", pool.blocks() as usize, 4, |r| Ok(BlockRef { index: r.u32()?, generation: 0 }))?;
         ensure(blocks.iter().all(|block| block.index < pool.blocks()), "a lent block is outside the pool")?;
-        let (pinned_at, end) = (r.list("pins", blocks.len(), 4, Reader::u32)?, u32::MAX / pool.shape().block_tokens);
+        let pinned_at = r.list("pins", blocks.len(), 4, Reader::u32)?;
         ensure(pinned_at.iter().all(|index| *index < end), "a pinned block's position is out of range")?;
         Ok(LoanRecord { loan, epoch, debtor, request: 0, blocks, pinned_at, pool: pool.clone() })
     })?;

@@ -78,7 +78,7 @@ fn layouts_share_cached_blocks_only_if_these_are_laid_out_alike() {
 
 #[test]
 fn a_draining_instance_hands_its_cache_on() {
-    for case in ["qwen3", "qwen3-next"].map(Case::new) {
+    for case in ["qwen3", "qwen3-next", "deepseek-v3"].map(Case::new) {
         let cluster = name();
         let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
         let mut first = engine(case.dir.path(), &cluster, 8192, Some(&lender), TWO_BY_TWO);
@@ -94,8 +94,9 @@ fn a_draining_instance_hands_its_cache_on() {
 
 #[test]
 fn borrowed_blocks_stay_cached_at_their_creditor_and_are_pinned_again() {
-    let case = Case::new("qwen3");
-    for creditor_layout in [None, Some(&LAYOUTS[0][..]), Some(TWO_BY_TWO)] {
+    let cases = ["qwen3", "deepseek-v3"].map(Case::new);
+    let layouts = [None, Some(&LAYOUTS[0][..]), Some(TWO_BY_TWO)];
+    for (case, creditor_layout) in cases.iter().flat_map(|case| layouts.map(|layout| (case, layout))) {
         let cluster = name();
         let creditor = match creditor_layout {
             Some(layout) => engine(case.dir.path(), &cluster, 4096, None, layout),

@@ -1,6 +1,6 @@
 //! Tensor and pipeline parallelism, with one process per rank and the fake NCCL.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -67,6 +67,7 @@ fn node(model: &Path, cluster: &str, join: Option<&Server>, arguments: &str) -> 
         "--exchange-deadline-ms",
         "60000",
     ]);
+    command.args(["--kv-dtype", "f16"]);
     let address =
         |server: &Server| server.said.split_once("fabric tcp://").unwrap().1.lines().next().unwrap().to_owned();
     command.args(join.map(|server| format!("--join={}", address(server)))).arg(model);
@@ -89,22 +90,22 @@ fn logprobs(server: &Server, prompt: &[u32]) -> Vec<f64> {
     serde_json::from_value(response["choices"][0]["logprobs"]["token_logprobs"].clone()).unwrap()
 }
 
-/// A model with two layers, a prompt, and a check of a server's completion against one GPU's.
-fn case(folder: &Path) -> (PathBuf, impl Fn(&Server)) {
-    let (model, prompt) = (model_with(folder, 2, 64), (0..100).map(|i| i * 37 % 311).collect::<Vec<_>>());
-    let expected = logprobs(&node(&model, &name(), None, "--kv-tokens 512"), &prompt);
+/// Returns a check of a server's completion against one GPU's.
+fn checker(model: &Path) -> impl Fn(&Server) + use<> {
+    let prompt: Vec<_> = (0..150).map(|i| i * 37 % 251).collect();
+    let expected = logprobs(&node(model, &name(), None, "--kv-tokens 512"), &prompt);
     assert!(expected.iter().all(|logprob| *logprob < -1.0), "the bias must not show: {expected:?}");
-    let check = move |server: &Server| {
+    move |server: &Server| {
         let found = logprobs(server, &prompt);
         assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.02), "{found:?} {expected:?}");
-    };
-    (model, check)
+    }
 }
 
 #[test]
 fn instances_of_gpus_lend_borrow_and_pin() {
     let folder = tempfile::tempdir().unwrap();
-    let (model, check) = case(folder.path());
+    let model = model_with(folder.path(), 2, 64);
+    let check = checker(&model);
     for (layout, creditor_layout) in [("-tp 2", "-tp 2"), ("-pp 2", "-pp 1")] {
         let name = name();
         let creditor = node(&model, &name, None, &format!("{creditor_layout} --kv-tokens 512"));
@@ -119,9 +120,20 @@ fn instances_of_gpus_lend_borrow_and_pin() {
 }
 
 #[test]
+fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
+    let ((_, model), name) = (crate::parallel::golden("deepseek-v3"), name());
+    let check = checker(model.path());
+    let creditor = node(model.path(), &name, None, "-tp 2 --kv-tokens 512");
+    check(&node(model.path(), &name, Some(&creditor), "-tp 2 --kv-tokens 64"));
+    assert_eq!(cluster(&creditor)["instances"][0]["block_tokens"], 32);
+    check(&creditor);
+}
+
+#[test]
 fn an_instance_of_gpus_has_a_host_tier_and_a_disk() {
     let folder = tempfile::tempdir().unwrap();
-    let (model, check) = case(folder.path());
+    let model = model_with(folder.path(), 2, 64);
+    let check = checker(&model);
     let start = |tier: &str| node(&model, &name(), None, &format!("-tp 2 -pp 2 {tier}"));
     let server = start("--kv-tokens 64 --host-kv-memory 1MiB");
     until("a hit in the host tier", || {
@@ -129,7 +141,7 @@ fn an_instance_of_gpus_has_a_host_tier_and_a_disk() {
         hits(&server, "host") + hits(&server, "pinned") > 0
     });
     let disk = format!("--kv-tokens 512 --kv-disk {}", folder.path().join("disk").display());
-    for expected in [0, 96] {
+    for expected in [0, 144] {
         let mut server = start(&disk);
         check(&server);
         assert_eq!(hits(&server, "disk"), expected);

@@ -33,7 +33,8 @@ impl LoanRecord {
 
 /// How an instance with several ranks divides the layers of its rBlocks among their pools.
 pub struct RankPools {
-    pub total_layers: u32,
+    /// See [`KvShape::joined`].
+    pub whole: KvShape,
     pub own: Range<u32>,
     /// The layers and lane addresses of the other ranks. Only the leader lists them.
     pub others: Vec<(Range<u32>, Vec<String>)>,
@@ -152,7 +153,7 @@ impl LentPool {
 
     /// The shape of the instance's rBlocks, of which `pool` holds this rank's layers.
     pub fn instance_shape(&self, pool: &KvPool) -> KvShape {
-        KvShape { layers: self.ranks().map_or(pool.shape().layers, |ranks| ranks.total_layers), ..*pool.shape() }
+        self.ranks().map_or(*pool.shape(), |ranks| ranks.whole)
     }
 
     /// The debtor that may write to a block of `pool`.

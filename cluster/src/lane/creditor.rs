@@ -140,6 +140,8 @@ pub struct Lane<L> {
     hello: LaneHello,
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
+    /// `pool` with the debtor's number of tokens per block, for the kernels.
+    view: Arc<KvPool>,
     /// The layer of `pool` that holds the debtor's first.
     first_layer: u32,
     book: Arc<LentPool>,
@@ -209,10 +211,12 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
             LayerAttention { kv: layer.kv + first_layer as usize * packed.map_or(1, |(_, n)| n as usize), ..layer }
         };
         let (layers, plan) = (hello.layers().into_iter().map(in_pool).collect(), ReadyPlan::default());
+        let shape = KvShape { layers: pool.shape().layers, ..hello.shape };
+        let view = if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) };
         let (placed, reached) = (BTreeMap::new(), false);
         self.lanes.insert(
             peer,
-            Lane { link, hello, layers, pool, first_layer, book, placed, placed_revision: 0, plan, reached },
+            Lane { link, hello, layers, pool, view, first_layer, book, placed, placed_revision: 0, plan, reached },
         );
         earlier
     }
@@ -268,6 +272,7 @@ impl<L> Lane<L> {
             if self.check_loan(loan, None).is_err() {
                 continue;
             }
+            let position = self.hello.first_position(position);
             let runs = self.placed.entry(loan).or_default();
             let is_next =
                 |record: Arc<LoanRecord>| record.blocks.get(runs.len()).is_some_and(|next| next.index == block);
@@ -331,8 +336,12 @@ impl<L> Lane<L> {
             return;
         }
         let Some(record) = self.book.loan(loan).filter(|record| !record.pinned_at.is_empty()) else { return };
-        let tokens = self.hello.shape.block_tokens;
-        let run = |(block, index): (&BlockRef, &u32)| KvRun { block: block.index, position: index * tokens, tokens };
+        let (tokens, all) = (self.hello.shape.block_tokens, self.hello.instance_shape().block_tokens);
+        let run = |(block, index): (&BlockRef, &u32)| KvRun {
+            block: block.index,
+            position: self.hello.first_position(index * all),
+            tokens,
+        };
         self.placed.insert(loan, record.blocks.iter().zip(&record.pinned_at).map(run).collect());
     }
 
@@ -377,7 +386,7 @@ impl<L> Lane<L> {
     /// nothing of its step is answered.
     pub fn admit(&mut self, header: &SlotHeader) -> Result<Query<'_, L>, String> {
         let layer = self.check_query(header)?;
-        Ok(Query { link: &mut self.link, pool: &self.pool, plan: &self.plan, layer })
+        Ok(Query { link: &mut self.link, pool: &self.view, plan: &self.plan, layer })
     }
 
     /// The layer that a query is of.
@@ -424,9 +433,9 @@ impl<L> Lane<L> {
         &self.plan
     }
 
-    /// The pool that its keys are in.
-    pub fn pool(&self) -> &Arc<KvPool> {
-        &self.pool
+    /// The pool that its keys are in, as kernels read it.
+    pub fn view(&self) -> &Arc<KvPool> {
+        &self.view
     }
 
     /// The shape of the debtor's rBlocks, or of its part of them.

@@ -14,6 +14,7 @@ use crate::control::row::{MAX_ADDRESS, MAX_ADDRESSES};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
+use crate::kv::step::TokenPart;
 
 /// Version of everything in this file; lanes of another version are refused.
 pub const VERSION: u32 = 9;
@@ -81,6 +82,7 @@ pub struct BlockPart {
     pub first_layer: u32,
     /// Of the instance's rBlock.
     pub total_layers: u32,
+    pub tokens: TokenPart,
 }
 
 /// Which keys a layer of the debtor's model attends to.
@@ -263,14 +265,20 @@ impl LaneHello {
             self.keys.iter().for_each(|of| [of.kv_heads, of.head_dim, of.kv].into_iter().for_each(|n| out.put_u32(n)));
         }
         if let Some(part) = self.part {
-            out.put_u32(part.first_layer);
-            out.put_u32(part.total_layers);
+            [part.first_layer, part.total_layers, part.tokens.index, part.tokens.count]
+                .into_iter()
+                .for_each(|n| out.put_u32(n));
         }
     }
 
     /// The shape of the rBlocks that the debtor's instance borrows.
     pub fn instance_shape(&self) -> KvShape {
-        KvShape { layers: self.part.map_or(self.shape.layers, |part| part.total_layers), ..self.shape }
+        self.part.map_or(self.shape, |part| self.shape.joined(part.total_layers, part.tokens.count))
+    }
+
+    /// The position of the debtor's first token of the block that begins at `position`.
+    pub fn first_position(&self, position: u32) -> u32 {
+        position.saturating_add(self.part.map_or(0, |part| part.tokens.index * self.shape.block_tokens))
     }
 
     /// The debtor's layers of those rBlocks.
@@ -356,7 +364,12 @@ impl LaneHello {
             }
         }
         if !r.is_empty() {
-            hello.part = Some(BlockPart { first_layer: r.u32()?, total_layers: r.u32()? });
+            let (first_layer, total_layers, tokens) =
+                (r.u32()?, r.u32()?, TokenPart { index: r.u32()?, count: r.u32()? });
+            if tokens.index >= tokens.count || !hello.shape.head_dim.is_multiple_of(tokens.count) {
+                return Err(DecodeError::Invalid("a part of the tokens that does not exist"));
+            }
+            hello.part = Some(BlockPart { first_layer, total_layers, tokens });
         }
         r.finish()?;
         hello.check().map(|()| hello)

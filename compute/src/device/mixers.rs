@@ -3,6 +3,7 @@
 use super::{AttentionShape, KvLayer, Storage};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
+use crate::kv::step::TokenPart;
 
 /// RMSNorm weights for each head of Q and K (QK-norm) and optionally V, `[head_dim]` each. If `q` is as long as all query
 /// heads together, `q` and `k` each normalize all their heads as one vector.
@@ -228,9 +229,14 @@ pub trait MixerKernels: Storage {
     /// `lse` must cover all keys, so remote partials are merged first.
     fn apply_sinks(&mut self, rows: usize, sinks: &Self::Vector, lse: &Self::Buffer, o: &mut Self::Buffer);
 
+    /// Scales each head of `o`, the partial over the tokens of `part`, so that the partials of all parts add up to the
+    /// attention over all tokens. `lse` is `[parts, heads]`. A head without keys becomes zero, whatever it held.
+    fn weigh_partial(&mut self, lse: &Self::Buffer, rows: usize, part: TokenPart, o: &mut Self::Buffer);
+
     /// The counterpart of [`rope_append`](Self::rope_append) for latent attention. Rotates and scales the queries `q`,
     /// `[heads, nope_dim + rope_dim]`, in place. Normalizes the latent and rotates the key of `kv`, `[rank + rope_dim]`,
-    /// and appends both to `layer` of `pool`; `kv` is undefined afterwards.
+    /// and appends both to `layer` of `pool` unless the row is [not stored](crate::kv::step::NOT_STORED); `kv` is undefined
+    /// afterwards.
     fn latent_append(
         &mut self,
         latent: &LatentOf<Self>,
@@ -250,6 +256,7 @@ pub trait MixerKernels: Storage {
 
     /// Latent attention of a step whose keys are all local, from queries to values. The device may
     /// [expand](LatentShape::prefers_expanded) a sequence's latents to keys and values instead of absorbing its queries.
+    /// Also sets `lse`; where that is −∞, the values are undefined.
     fn latent_attention(
         &mut self,
         latent: &LatentOf<Self>,

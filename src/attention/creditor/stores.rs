@@ -46,8 +46,8 @@ impl Creditor {
     pub(super) fn store(&mut self, peer: PeerId, store: &Store) {
         let Some(lane) = self.lanes.lane(peer) else { return };
         let Store { layer, first, blocks } = store;
-        let layer_bytes = lane.pool().shape().layer_bytes();
-        let (pool, at) = (lane.pool().clone(), *first as usize * layer_bytes);
+        let layer_bytes = lane.view().shape().layer_bytes();
+        let (pool, at) = (lane.view().clone(), *first as usize * layer_bytes);
         let fits = at + blocks.len() * layer_bytes <= lane.link.size.ring;
         let Link { ring, near_ring, room, .. } = &lane.link;
         let started = match (near_ring, ring) {

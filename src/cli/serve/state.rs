@@ -56,19 +56,19 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let guides = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
     let mut runner = None;
     if let (Placement::Ledger, Some(model), Some(blocks)) = (args.place, node.model(), node.block_fingerprint()) {
+        let pool = node.pool().ok_or_else(|| anyhow!("the node has no KV pool"))?;
         let identity = Identity {
             instance: node.instance(),
             model,
             blocks,
             vocab: files.config.vocab,
-            block_tokens: args.engine.block_tokens,
+            block_tokens: pool.shape().block_tokens as usize,
             max_model_len: max_len,
         };
         let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
         let directory = Arc::new(node.view().clone());
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
         runner = Some(Arc::new(remote.with_guides(guides.clone())));
-        let pool = node.pool().ok_or_else(|| anyhow!("the node has no KV pool"))?;
         let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), &files.config.attention));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));

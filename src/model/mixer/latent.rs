@@ -2,6 +2,9 @@
 //!
 //! Creditors have no weights, so a step with remote keys uses the absorbed form: its queries are projected into the
 //! latent space before they leave, and the merged partials are projected back. In a local step the device chooses.
+//!
+//! Tensor-parallel ranks divide the latents by tokens. Each attends with all heads to its own, and they merge their
+//! partials after the projection to values, which has a quarter of the elements of the latent space.
 
 use super::MixerPass;
 use crate::attention::LayerHook;
@@ -9,9 +12,11 @@ use crate::device::cpu::reference::dequantize;
 use crate::device::nvtx::range;
 use crate::device::tensor::RawTensor;
 use crate::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
+use crate::kv::step::TokenPart;
 use crate::model::buffers::{Buffers, Slot};
 use crate::model::loader::{LoadError, Loader, NormWeights};
 use crate::model::owned::OwnedTensor;
+use crate::model::share::StageRanks;
 use crate::model::weights::{LayerParam as P, Param};
 
 /// The norms of both bottlenecks have this epsilon, whatever the model's other norms have.
@@ -30,6 +35,8 @@ pub struct LatentAttention<D: Device> {
     inputs: [Slot; 3],
     /// The output in the latent space, its log-sum-exp, and the values.
     outputs: [Slot; 3],
+    /// With several ranks: their number, the log-sum-exps of all, and the values of this rank's heads.
+    divided: Option<(usize, [Slot; 2])>,
 }
 
 impl<D: Device> LatentAttention<D> {
@@ -57,8 +64,18 @@ impl<D: Device> LatentAttention<D> {
             Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
         loader.device.reserve_latent(loader.rows, &latent)?;
+        let ranks = loader.share.token_part().count as usize;
         let Loader { scratch, kept, .. } = loader;
         Ok(Self {
+            divided: (ranks > 1).then(|| {
+                (
+                    ranks,
+                    [
+                        kept.buffer_f32("lse of ranks", ranks * heads),
+                        kept.buffer("own values", heads / ranks * shape.value_dim),
+                    ],
+                )
+            }),
             inputs: [
                 scratch.buffer("queries", heads * shape.qk_dim()),
                 scratch.buffer("latent", absorbed.head_dim),
@@ -119,13 +136,27 @@ impl<D: Device> LatentAttention<D> {
         }
     }
 
-    pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
+    pub(super) fn finish(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        kept: &mut Buffers<D>,
+    ) -> Slot {
         let [o, lse, values] = kept.get(self.outputs);
         pass.merge(self.pooled, o, lse);
         if !pass.is_local {
             pass.device.project_values(&self.latent, o, pass.rows, values);
         }
-        self.outputs[2]
+        let Some(((count, [all_lse, own_values]), ranks)) = self.divided.zip(ranks) else { return self.outputs[2] };
+        let [lse, values, all_lse, own] = kept.get([self.outputs[1], self.outputs[2], all_lse, own_values]);
+        let (device, rows, rank) = (&mut *pass.device, pass.rows, ranks.tensor_rank);
+        let LatentShape { heads, value_dim, .. } = self.latent.shape;
+        device.copy_slice(lse, rows, rank, all_lse);
+        ranks.collectives.all_reduce(device, all_lse, rows, Some(count * heads));
+        device.weigh_partial(all_lse, rows, TokenPart { index: rank as u32, count: count as u32 }, values);
+        ranks.collectives.all_reduce(device, values, rows, Some(heads * value_dim));
+        device.copy_slice(values, rows, rank, own);
+        own_values
     }
 }
 

@@ -12,6 +12,7 @@ use crate::kv::pool::KvPool;
 use super::buffers::Buffers;
 use super::config;
 use super::loader::{LoadError, Loader};
+use super::share::StageRanks;
 use attention::Attention;
 use delta::GatedDelta;
 use latent::LatentAttention;
@@ -84,11 +85,12 @@ impl<D: Device> Mixer<D> {
     pub fn finish<'a>(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
         kept: &'a mut Buffers<D>,
     ) -> &'a D::Buffer {
         let output = match self {
             Self::Attention(attention) => attention.finish(pass, kept),
-            Self::Latent(latent) => latent.finish(pass, kept),
+            Self::Latent(latent) => latent.finish(pass, ranks, kept),
             Self::GatedDelta(delta) => delta.out,
         };
         let [output] = kept.get([output]);

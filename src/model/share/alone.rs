@@ -15,7 +15,7 @@ impl Alone {
 }
 
 impl<D: Device> Collectives<D> for Alone {
-    fn all_reduce(&mut self, _: &mut D, _: &mut D::Buffer, _: usize) {}
+    fn all_reduce(&mut self, _: &mut D, _: &mut D::Buffer, _: usize, _: Option<usize>) {}
 
     /// The values vary, because a GPU validates its FP8 kernels on their first input.
     fn receive_hidden(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize) {

@@ -66,7 +66,8 @@ impl Share {
         Some(match (param, model.mixers[layer]) {
             (P::Gate | P::Up, _) => Cut::Rows(ffn()),
             (P::Down | P::GateBias | P::UpBias, _) => Cut::Columns(ffn()),
-            (P::Q | P::KvUp | P::KeyUp | P::ValueUp | P::DeltaQkvz | P::DeltaBa, _) => Cut::Rows(heads(&[rows])),
+            (P::Q, Mixer::Latent { .. }) => return None,
+            (P::Q | P::DeltaQkvz | P::DeltaBa, _) => Cut::Rows(heads(&[rows])),
             (P::O | P::QBias | P::Sinks, _) => Cut::Columns(heads(&[cols])),
             (P::K | P::V, _) => Cut::Rows(kv_heads(rows)),
             (P::KBias | P::VBias, _) => Cut::Columns(kv_heads(cols)),

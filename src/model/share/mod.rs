@@ -1,8 +1,9 @@
 //! One rank's share of a model, under tensor and pipeline parallelism.
 //!
 //! A [`Partition`] divides the layers among pipeline stages, and each stage's heads, feed-forward columns, experts and
-//! vocabulary among its tensor-parallel ranks. Norms, routers, MLA's bottlenecks and per-layer input embeddings are
-//! replicated within a stage. Every rank runs the same steps on a KV pool of its own.
+//! vocabulary among its tensor-parallel ranks. Norms, routers and per-layer input embeddings are replicated within a
+//! stage, and so is MLA up to its output projection, because its latents are divided by tokens. Every rank runs the same
+//! steps on a KV pool of its own.
 
 mod alone;
 mod collectives;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use super::config::ModelConfig;
 use super::params::possible_params;
 use super::weights::{LayerParam as P, Param, WeightSource};
+use crate::kv::step::TokenPart;
 pub(super) use alone::Alone;
 pub use collectives::Collectives;
 pub(super) use collectives::StageRanks;
@@ -71,6 +73,14 @@ impl Share {
     /// The rank's index in its stage, or `None` if it is alone there.
     pub(super) fn tensor_rank(&self) -> Option<usize> {
         (self.split.ranks > 1).then_some(self.tensor_rank)
+    }
+
+    /// The tokens of each rBlock that the rank stores. Its pool's blocks have only these, so the steps' are larger.
+    pub fn token_part(&self) -> TokenPart {
+        match self.model.attention.latent {
+            Some(_) => TokenPart { index: self.tensor_rank as u32, count: self.split.ranks as u32 },
+            None => TokenPart::ALL,
+        }
     }
 
     pub(super) fn is_whole(&self) -> bool {

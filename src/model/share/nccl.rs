@@ -213,7 +213,7 @@ impl Nccl {
 }
 
 impl Collectives<CudaDevice> for Nccl {
-    fn all_reduce(&mut self, device: &mut CudaDevice, x: &mut Buffer, rows: usize) {
+    fn all_reduce(&mut self, device: &mut CudaDevice, x: &mut Buffer, rows: usize, _: Option<usize>) {
         self.enqueue(device, Operation::Sum, x, rows, &|| false);
     }
 

@@ -61,8 +61,7 @@ impl TensorSplit {
         config.extras.full_heads = config.extras.full_heads.map(|heads| narrow_heads(heads, ranks));
         for mixer in &mut config.mixers {
             match mixer {
-                Mixer::Attention(_) => {}
-                Mixer::Latent { shape, .. } => shape.heads /= ranks,
+                Mixer::Attention(_) | Mixer::Latent { .. } => {}
                 Mixer::GatedDelta(shape) => {
                     shape.key_heads /= ranks;
                     shape.value_heads /= ranks;
@@ -106,8 +105,11 @@ fn unit(len: usize, block: usize, ranks: usize) -> usize {
     [block.max(TILE), TILE, 8].into_iter().find(|unit| len / unit >= ranks).unwrap_or(1)
 }
 
-/// KV heads are replicated if there are fewer than ranks.
+/// KV heads are replicated if there are fewer than ranks. Latents are divided by tokens, so each rank has all heads.
 fn narrow_heads(heads: AttentionShape, ranks: usize) -> AttentionShape {
+    if heads.latent.is_some() {
+        return heads;
+    }
     AttentionShape { heads: heads.heads / ranks, kv_heads: heads.kv_heads.div_ceil(ranks), ..heads }
 }
 
@@ -122,8 +124,10 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), S
         }
         Mixer::GatedDelta(shape) => divides(shape.key_heads, "delta net key heads")?,
         Mixer::Attention(_) | Mixer::Latent { .. } => {
-            let AttentionShape { heads, kv_heads, .. } = config.layer_attention(layer).heads;
+            let shape @ AttentionShape { heads, kv_heads, latent, .. } = config.layer_attention(layer).heads;
             divides(heads, "attention heads")?;
+            // See `KvShape::joined`.
+            latent.map_or(Ok(()), |_| divides(shape.stored_head_dim(), "pairs of elements per latent"))?;
             if !kv_heads.is_multiple_of(ranks) && !ranks.is_multiple_of(kv_heads) {
                 return Err(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"));
             }

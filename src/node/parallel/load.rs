@@ -13,7 +13,7 @@ use crate::kv::rblock::KvShape;
 use crate::model::fingerprint::{WeightHash, hash_config};
 use crate::model::share::{Collectives, Partition, Share};
 use crate::model::transformer::Transformer;
-use crate::node::device::{DeviceName, blocks};
+use crate::node::device::{DeviceName, MIN_BLOCKS, blocks};
 use crate::node::identity::fingerprint_with;
 use crate::node::{ModelParts, NodeConfig, NodeError};
 use crate::parallel::formation::Member;
@@ -51,8 +51,18 @@ pub(super) fn load<D: RankDevice>(
         return Err(too_large(format!("its share of the weights has {}", gib(weight_bytes)), model, memory));
     }
     let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
+    let (token_parts, most) = (share.token_part().count as usize, KvShape::MAX_BLOCK_TOKENS as usize);
+    if model.block_tokens * token_parts > most {
+        let problem = format!(
+            "--block-tokens above {} with {token_parts} ranks that divide a block's tokens",
+            most / token_parts
+        );
+        return Err(DeviceError::Unsupported(problem).into());
+    }
     if let Some(tokens) = kv_tokens {
-        model.kv_bytes = Some(local_groups.pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes());
+        // A size that suffices for one device stays valid with larger blocks.
+        let blocks = shape.blocks_for(tokens.div_ceil(token_parts)).max(shape.blocks_for(tokens).min(MIN_BLOCKS));
+        model.kv_bytes = Some(local_groups.pool_blocks(blocks, 2) * shape.block_bytes());
     }
     let layers = pool_layers(&partition, model);
     if layers.is_none() && group.is_leader() {

@@ -13,6 +13,7 @@ use crate::device::{
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype};
+use crate::kv::step::TokenPart;
 
 /// Implements `Device` methods by calling the wrapped device. An argument's `[...]` says how to unwrap it, and
 /// `=> Stage(buffers)` names the outputs to [check](Probe::check_output).
@@ -149,6 +150,8 @@ impl<D: Probed> LayerKernels for Probe<D> {
         fn copy(x: &Self::Buffer [read], rows: usize, out: &mut Self::Buffer [write]) => Elementwise(out);
         fn gelu_mul(gate: &Self::Buffer [read], rows: usize, up: &Self::Buffer [read], part: usize,
             out: &mut Self::Buffer [write]) => Elementwise(out);
+        fn copy_slice(x: &Self::Buffer [read], rows: usize, index: usize, out: &mut Self::Buffer [write])
+            => Elementwise(out);
         fn scale(x: &mut Self::Buffer [write], rows: usize, factor: f32) => Elementwise(x);
         fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);
         fn add_normed(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, out: &mut Self::Buffer [write])
@@ -292,6 +295,8 @@ impl<D: Probed> MixerKernels for Probe<D> {
     // `project_values` ends no stage: it precedes the attention stage's end in a local step, and follows it in others.
     forward! {
         fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
+            => Elementwise(o);
+        fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, o: &mut Self::Buffer [write])
             => Elementwise(o);
         fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
             values: &mut Self::Buffer [write]);

@@ -74,10 +74,11 @@ impl Job {
         Ok((files, CudaDevice::new(options)?))
     }
 
-    fn pool(&self, device: &mut CudaDevice, model: &Transformer<CudaDevice>, groups: LocalGroups) -> Result<KvPool> {
+    fn pool(&self, device: &mut CudaDevice, share: &Share, groups: LocalGroups) -> Result<KvPool> {
         device.finish_loading()?;
         let blocks = groups.pool_blocks(SEQUENCES * LENGTH / BLOCK_TOKENS, SEQUENCES);
-        Ok(device.pool(model.config().kv_shape(BLOCK_TOKENS, self.kv_dtype()), blocks)?)
+        Ok(device
+            .pool(share.config.kv_shape(BLOCK_TOKENS / share.token_part().count as usize, self.kv_dtype()), blocks)?)
     }
 }
 
@@ -123,7 +124,7 @@ pub fn logits_of_one_device(job: &Job) -> Result<Vec<Vec<f32>>> {
     let ((ModelFiles { config, weights, .. }, mut device), mut rows) = (job.open()?, Vec::new());
     let mut model = Transformer::load(&mut device, &config, &*weights, MAX_ROWS, 8, |_| {})?;
     let groups = config.layer_groups().local(&config.kv_shape(BLOCK_TOKENS, job.kv_dtype()));
-    let pool = job.pool(&mut device, &model, groups)?;
+    let pool = job.pool(&mut device, &Share::whole(model.config()), groups)?;
     for step in steps(config.vocab) {
         let step = step.with_local_groups(&config, &pool);
         model.forward(&mut device, &pool, &step.input(), &mut LocalOnly)?;
@@ -154,7 +155,7 @@ impl Rank {
         let partition = Partition::new(&config, &*weights, layout, &vec![1; layout.pipeline])?;
         let (share, groups) = (partition.share(job.index), partition.local_groups(BLOCK_TOKENS, job.kv_dtype()));
         let model = Transformer::load_share(&mut device, &share, &*weights, groups, MAX_ROWS, 8, |_| {})?;
-        let pool = job.pool(&mut device, &model, groups)?;
+        let pool = job.pool(&mut device, &share, groups)?;
         Ok(Self { nccl, device, model, pool, share, groups })
     }
 

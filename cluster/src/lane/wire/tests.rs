@@ -86,10 +86,19 @@ fn a_hello_that_cannot_be_served_is_refused() {
     };
     assert_eq!(decode(&hello()), Ok(hello()));
     let shape = hello().shape;
+    let part = |first_layer, index, count| LaneHello {
+        part: Some(BlockPart { first_layer, total_layers: 4, tokens: TokenPart { index, count } }),
+        ..hello()
+    };
+    let whole = decode(&part(2, 1, 2)).unwrap().instance_shape();
+    assert_eq!((whole.block_tokens, whole.block_bytes()), (32, 2 * shape.block_bytes()));
     let wrong = [
         LaneHello { heads: 5, ..hello() },
         LaneHello { heads: 0, ..hello() },
-        LaneHello { part: Some(BlockPart { first_layer: 3, total_layers: 4 }), ..hello() },
+        part(3, 0, 1),
+        part(2, 0, 0),
+        part(2, 2, 2),
+        part(2, 0, 3),
         LaneHello { scale: f32::NAN, ..hello() },
         LaneHello { windows: vec![1], ..hello() },
         LaneHello { max_rows: 0, ..hello() },

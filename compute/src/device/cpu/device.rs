@@ -15,6 +15,7 @@ use crate::device::{
 };
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
+use crate::kv::step::TokenPart;
 
 impl CpuDevice {
     fn set_rows(&mut self, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
@@ -187,6 +188,19 @@ impl LayerKernels for CpuDevice {
         out.as_mut_slice()[..len].copy_from_slice(&x.as_slice()[..len]);
     }
 
+    fn copy_slice(&mut self, x: &Buffer, rows: usize, index: usize, out: &mut Buffer) {
+        let (cols, width) = (out.cols(), x.cols().min(out.cols()));
+        let slice = index * width..(index + 1) * width;
+        for (row, to) in out.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
+            if cols == width {
+                to.copy_from_slice(&x.row(row)[slice.clone()]);
+            } else {
+                to.fill(0.0);
+                to[slice.clone()].copy_from_slice(x.row(row));
+            }
+        }
+    }
+
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
         let len = rows * x.cols();
         match factor {
@@ -254,6 +268,21 @@ impl MixerKernels for CpuDevice {
             for ((o, lse), sink) in o.chunks_exact_mut(head_dim).zip(lse.row(r)).zip(sinks) {
                 let share = 1.0 / (1.0 + (sink - lse).exp());
                 o.iter_mut().for_each(|o| *o *= share);
+            }
+        }
+    }
+
+    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer) {
+        let (heads, cols) = (lse.cols() / part.count as usize, o.cols());
+        for (row, o) in o.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
+            for (head, o) in o.chunks_exact_mut(cols / heads).enumerate() {
+                let own = lse.row(row)[part.index as usize * heads + head];
+                if own == f32::NEG_INFINITY {
+                    o.fill(0.0);
+                    continue;
+                }
+                let weight = 1.0 / lse.row(row)[head..].iter().step_by(heads).map(|lse| (lse - own).exp()).sum::<f32>();
+                o.iter_mut().for_each(|o| *o *= weight);
             }
         }
     }

@@ -16,6 +16,7 @@ use super::{CpuDevice, Matrix, rows};
 use crate::device::{AttnSeq, DeviceError, KvLayer, LatentBuffers, LatentOf, LatentShape, Norm, Result};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun, KvShape};
+use crate::kv::step::NOT_STORED;
 
 /// Latents are expanded in up to this many pieces at a time, each of up to [`PIECE_TOKENS`] consecutive tokens.
 const PIECES: usize = 16;
@@ -86,13 +87,15 @@ pub(super) fn append(
     threads.run(step.rows(), rows::grain(q_width), &|_, range| {
         for r in range {
             let run = KvRun { block: slots[r].block, position: 0, tokens: slots[r].offset + 1 };
-            assert!(view.contains(&run), "KV slot is outside the pool");
+            let is_stored = run.block != NOT_STORED;
+            assert!(!is_stored || view.contains(&run), "KV slot is outside the pool");
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let (q, kv) =
                 unsafe { (q.range(r * q_width..(r + 1) * q_width), kv.range(r * kv_width..(r + 1) * kv_width)) };
             rows::norm_in_place(isa, &mut kv[..shape.rank], Norm { weight: &latent.norm, eps: latent.eps });
             step.scale_queries(r, q);
-            let to = view.block(&run).cast_mut().wrapping_add(slots[r].offset as usize * view.row_bytes());
+            let to = is_stored
+                .then(|| view.block(&run).cast_mut().wrapping_add(slots[r].offset as usize * view.row_bytes()));
             // SAFETY: the slot was checked above, and belongs to this step.
             unsafe {
                 dispatch(isa, RotateAndStore { shape, rotation: step.rotation(rope, r), q, kv, to, dtype: view.dtype })
@@ -107,7 +110,7 @@ struct RotateAndStore<'a> {
     q: &'a mut [f32],
     kv: &'a mut [f32],
     /// Holds as many elements as `kv`.
-    to: *mut u8,
+    to: Option<*mut u8>,
     dtype: KvDtype,
 }
 
@@ -123,7 +126,9 @@ impl Kernel for RotateAndStore<'_> {
                 self.rotation.apply::<S>(head[nope_dim..].as_mut_ptr(), rope_dim);
             }
             self.rotation.apply::<S>(self.kv[rank..rank + rope_dim].as_mut_ptr(), rope_dim);
-            store_kv::<S>(self.kv.as_ptr(), self.kv.len(), self.to, self.dtype);
+            if let Some(to) = self.to {
+                store_kv::<S>(self.kv.as_ptr(), self.kv.len(), to, self.dtype);
+            }
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::device::{
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
+use crate::kv::step::TokenPart;
 
 /// The layer group of a hybrid model's recurrent state.
 const STATE_GROUP: usize = 1;
@@ -262,6 +263,11 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
     }
 
+    fn copy_slice(&mut self, x: &Buffer, rows: usize, index: usize, out: &mut Buffer) {
+        out.deferred_norm = None;
+        self.try_launch(|d| d.rows.copy_slice(&d.stream, d.counts(), rows, x, index, out));
+    }
+
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {
         self.try_launch(|d| d.rows.scale(&d.stream, d.counts(), rows, x, factor));
     }
@@ -291,7 +297,8 @@ impl MixerKernels for CudaDevice {
     ) {
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
-            let (kv, (at, _)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            let (kv, (at, info)) = (d.layer(pool, shape, layer)?, d.step.group(layer.group)?);
+            assert!(!info.has_rows_elsewhere, "only latent attention is divided by tokens");
             if shape.kv_heads > 0 && d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
                 d.short = None; // the KV split was computed for another head shape or pool
@@ -347,6 +354,10 @@ impl MixerKernels for CudaDevice {
 
     fn apply_sinks(&mut self, rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer) {
         self.try_launch(|d| d.rows.sink(&d.stream, d.counts(), rows, sinks, lse, o));
+    }
+
+    fn weigh_partial(&mut self, lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer) {
+        self.try_launch(|d| d.rows.weigh_partial(&d.stream, d.counts(), rows, lse, part, o));
     }
 
     fn latent_append(

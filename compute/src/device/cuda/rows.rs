@@ -15,6 +15,7 @@ use super::rope::RopeTable;
 use super::step::Addresses;
 use crate::device::{AttentionShape, DeviceError, HeadNorms, Norm, QueryScaling, Result};
 use crate::kv::rblock::{KvDtype, KvShape};
+use crate::kv::step::TokenPart;
 
 /// The row-wise kernels and their buffers.
 pub struct RowKernels {
@@ -29,6 +30,8 @@ pub struct RowKernels {
     downcast: Kernel,
     gelu_mul: Kernel,
     sigmoid_gate: Kernel,
+    copy_slice: Kernel,
+    weigh_partial: Kernel,
     scale: Kernel,
     scale_queries: Kernel,
     softcap: Kernel,
@@ -55,6 +58,8 @@ impl RowKernels {
             downcast: kernels.typed("narrow", 0)?,
             gelu_mul: kernels.typed("gate_by", 0)?,
             sigmoid_gate: kernels.typed("sigmoid_gate", 0)?,
+            copy_slice: kernels.plain("copy_slice", 0)?,
+            weigh_partial: kernels.typed("weigh_partial", 0)?,
             scale: kernels.plain("scale", 0)?,
             scale_queries: kernels.typed("grow", 0)?,
             softcap: kernels.plain("cap", 0)?,
@@ -237,6 +242,56 @@ impl RowKernels {
         let arguments = api::SigmoidGate { x, gate, rows: counts, cols: cols as u32, gates: gates as u32 };
         // SAFETY: sizes were checked.
         unsafe { self.sigmoid_gate.launch_pdl(stream, elementwise_grid(rows, cols), &arguments) }
+    }
+
+    /// See [`LayerKernels::copy_slice`](crate::device::LayerKernels::copy_slice).
+    pub fn copy_slice(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        x: &Buffer,
+        index: usize,
+        out: &Buffer,
+    ) -> Result<()> {
+        let (per_word, width) = (if x.is_f32() { 1 } else { 2 }, x.cols().min(out.cols()));
+        let is_sliced =
+            (x.cols() | out.cols()).is_multiple_of(per_word) && (index + 1) * width <= x.cols().max(out.cols());
+        assert!(is_sliced && x.is_f32() == out.is_f32(), "copy of a slice: shape or dtype mismatch");
+        assert!(rows <= x.rows() && rows <= out.rows(), "copy of a slice: too many rows");
+        let [x_words, out_words, first] = [x.cols(), out.cols(), index * width].map(|cols| (cols / per_word) as u32);
+        let arguments =
+            api::CopySlice { x: x.address(), out: out.address(), rows: counts, x_words, out_words, first, reserved: 0 };
+        // SAFETY: sizes were checked.
+        unsafe { self.copy_slice.launch_pdl(stream, elementwise_grid(rows, 4 * out.cols()), &arguments) }
+    }
+
+    /// See [`MixerKernels::weigh_partial`](crate::device::MixerKernels::weigh_partial).
+    pub fn weigh_partial(
+        &self,
+        stream: &Stream,
+        counts: u64,
+        rows: usize,
+        lse: &Buffer,
+        part: TokenPart,
+        o: &Buffer,
+    ) -> Result<()> {
+        let (TokenPart { index, count }, cols) = (part, o.cols() as u32);
+        let heads = lse.cols() as u32 / count;
+        let is_shaped = index < count && lse.cols() as u32 == count * heads && cols.is_multiple_of(8 * heads);
+        assert!(is_shaped && lse.is_f32() && !o.is_f32(), "weighing a partial: shape or dtype mismatch");
+        assert!(rows <= lse.rows() && rows <= o.rows(), "weighing a partial: too many rows");
+        let arguments = api::WeighPartial {
+            o: o.address(),
+            lse: lse.address(),
+            rows: counts,
+            cols,
+            heads,
+            part: index,
+            parts: count,
+        };
+        // SAFETY: sizes were checked.
+        unsafe { self.weigh_partial.launch_pdl(stream, elementwise_grid(rows, o.cols()), &arguments) }
     }
 
     /// `x[r] *= factor`.

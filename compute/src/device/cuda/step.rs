@@ -9,6 +9,7 @@ use crate::device::nvtx::range;
 use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepInput};
 use crate::kv::rblock::KvRun;
 use crate::kv::step::CHOSEN;
+use crate::kv::step::NOT_STORED;
 
 const _: () = assert!(CHOSEN == api::SAMPLED_TOKEN);
 
@@ -98,6 +99,8 @@ pub struct StepInfo {
     pub multi_row: [(usize, usize); 8],
     /// Every sequence has one row and one logit row.
     pub plain_decode: bool,
+    /// A row is [not stored](NOT_STORED).
+    pub has_rows_elsewhere: bool,
 }
 
 impl StepInfo {
@@ -291,7 +294,7 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
     if step.slots.len() != rows {
         return bad(format!("{rows} rows have {} KV slots", step.slots.len()));
     }
-    let is_slot = |s: &RowSlot| s.block < blocks && s.offset < block_tokens;
+    let is_slot = |s: &RowSlot| (s.block < blocks || s.block == NOT_STORED) && s.offset < block_tokens;
     let is_run = |r: &KvRun| r.block < blocks && r.tokens <= block_tokens;
     if !step.slots.iter().all(is_slot) || !step.runs.iter().all(is_run) {
         return bad(format!("a token is outside the pool of {blocks} blocks of {block_tokens}"));
@@ -304,6 +307,7 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
     }
     let mut row = 0;
     let mut info = StepInfo { rows, seqs, logits, plain_decode: seqs == rows && logits == rows, ..StepInfo::default() };
+    info.has_rows_elsewhere = step.slots.iter().any(|slot| slot.block == NOT_STORED);
     for seq in step.seqs {
         if seq.row as usize != row || seq.rows == 0 {
             return bad(format!("sequence has {} rows at row {}, expected 1 or more at row {row}", seq.rows, seq.row));
@@ -401,6 +405,7 @@ mod tests {
             max_position: 16,
             multi_row_pages: (0, 2),
             plain_decode: false,
+            has_rows_elsewhere: false,
         };
         assert_eq!(info, expected);
     }

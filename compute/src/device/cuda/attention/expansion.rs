@@ -41,6 +41,7 @@ pub struct Expansion {
     projected: Buffer,
     sums: GpuMemory,
     sum_lse: GpuMemory,
+    slab_lse: GpuMemory,
     /// Metadata for the absorbed sequences; for a slab's pages in the KV pool; and for its pages in the scratch pool.
     absorbed_step: StepMemory,
     source_step: StepMemory,
@@ -50,7 +51,8 @@ pub struct Expansion {
     /// The keys to expand, with the KV pool viewed as `source_pages` blocks of [`PAGE`] tokens.
     pages: Vec<KvRun>,
     source_pages: u32,
-    has_absorbed: bool,
+    /// The rows up to the end of the last absorbed sequence.
+    absorbed_rows: u32,
     /// The slab whose metadata is on the GPU.
     uploaded: Option<usize>,
 }
@@ -92,13 +94,14 @@ impl Expansion {
             projected,
             sums: GpuMemory::new(context, sums, "activations")?,
             sum_lse: GpuMemory::new(context, sums / 8, "activations")?,
+            slab_lse: GpuMemory::new(context, rows * heads * size_of::<f32>(), "activations")?,
             absorbed_step: step()?,
             source_step: step()?,
             slab_step: step()?,
             seqs: Vec::new(),
             pages: Vec::new(),
             source_pages: 0,
-            has_absorbed: false,
+            absorbed_rows: 0,
             uploaded: None,
         }))
     }
@@ -120,7 +123,8 @@ impl Expansion {
     pub fn plan(&mut self, stream: &Stream, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
         self.clear();
         let (shape, block_tokens) = (self.shape, pool.shape().block_tokens);
-        let expands = |seq: &AttnSeq| seq.rows >= MIN_ROWS && shape.prefers_expanded(seq.position, seq.rows);
+        let expands =
+            |seq: &AttnSeq| seq.rows >= MIN_ROWS && seq.runs > 0 && shape.prefers_expanded(seq.position, seq.rows);
         let is_supported = block_tokens.is_multiple_of(PAGE) && step.tokens.len() <= self.max_rows;
         let Some((_, spread)) = pool.shape().with_heads(1, shape.absorbed().stored_head_dim()) else { return Ok(()) };
         if !is_supported || !step.seqs.iter().any(expands) {
@@ -144,8 +148,9 @@ impl Expansion {
             self.seqs.push(AttnSeq { run, runs: self.pages.len() as u32 - run, ..*seq });
         }
         let end = step.seqs.iter().rposition(|seq| !expands(seq)).map_or(0, |last| last + 1);
-        (self.source_pages, self.has_absorbed, self.uploaded) = (pool.blocks() * stride, end > 0, None);
-        if self.has_absorbed {
+        self.absorbed_rows = step.seqs[..end].iter().map(|seq| seq.rows).sum();
+        (self.source_pages, self.uploaded) = (pool.blocks() * stride, None);
+        if end > 0 {
             let without_expanded = |seq: &AttnSeq| AttnSeq { runs: if expands(seq) { 0 } else { seq.runs }, ..*seq };
             let seqs: Vec<_> = step.seqs[..end].iter().map(without_expanded).collect();
             self.absorbed_step.reserve(step.runs.len(), 1, stream)?;
@@ -175,7 +180,7 @@ impl Expansion {
         Ok(())
     }
 
-    /// Writes the values of the expanded sequences. `kv` is the address and the type of the layer's latents.
+    /// Writes the values and log-sum-exps of the expanded sequences. `kv` is the address and the type of the layer's latents.
     fn run(
         &mut self,
         stream: &Stream,
@@ -199,7 +204,9 @@ impl Expansion {
             q: q.address(),
             padded: absorbed.address(),
             o: o.address(),
-            lse: lse.address(),
+            lse: self.slab_lse.address(),
+            merged_lse: lse.address(),
+            absorbed_rows: self.absorbed_rows,
             sums: self.sums.address(),
             sum_lse: self.sum_lse.address(),
             values: values.address(),
@@ -237,7 +244,7 @@ impl Expansion {
             launch(scatter, 2 * tokens * width, &arguments)?;
             // Planning again also keeps the attention kernels from reading the slab before it is complete.
             self.attention.begin();
-            let io = AttentionIo { q: absorbed.address(), q_stride: width, o: o.address(), lse: lse.address() };
+            let io = AttentionIo { q: absorbed.address(), q_stride: width, o: o.address(), lse: arguments.lse };
             self.attention.run(stream, &at, &info, rows, None, 0, io)?;
             launch(accumulate, rows * heads * value_dim, &arguments)?;
         }
@@ -261,7 +268,7 @@ impl CudaDevice {
             unreachable!("the step has a plan")
         };
         // First, because the expanded form reuses these buffers.
-        if expansion.has_absorbed {
+        if expansion.absorbed_rows > 0 {
             let (at, info) = expansion.absorbed_step.group(0)?;
             if attention.prepare(&self.kernels, stream, &shape, pool)? {
                 self.graphs.clear();

@@ -1,0 +1,41 @@
+// The kernels around the all-reduces that merge the partials of ranks which divide the tokens.
+#include "driver/rows.cuh"
+
+namespace distkv {
+
+__device__ __forceinline__ void copy_slice(const CopySlice &p) {
+    for_each_vec<1>(begin_kernel(p.rows), p.out_words, [&](uint32_t row, uint32_t c) {
+        // Left of the slice, the difference wraps around.
+        const uint32_t from = p.x_words > p.out_words ? c + p.first : c - p.first;
+        p.out[uint64_t(row) * p.out_words + c] = from < p.x_words ? p.x[uint64_t(row) * p.x_words + from] : 0;
+    });
+}
+
+template <class T> __device__ __forceinline__ void weigh_partial(const WeighPartial &p) {
+    for_each_vec<VEC>(begin_kernel(p.rows), p.cols, [&](uint32_t row, uint32_t c) {
+        T *const at = static_cast<T *>(p.o) + uint64_t(row) * p.cols + c;
+        const float *const lse = p.lse + uint64_t(row) * p.parts * p.heads + c / (p.cols / p.heads);
+        const float own = lse[p.part * p.heads];
+        float o[VEC] = {};
+        if (own != -INFINITY) {
+            float total = 0.0f;
+            for (uint32_t part = 0; part < p.parts; part++) {
+                total += expf(lse[part * p.heads] - own);
+            }
+            load(at, o);
+#pragma unroll
+            for (uint32_t i = 0; i < VEC; i++) {
+                o[i] /= total;
+            }
+        }
+        store(at, o);
+    });
+}
+
+} // namespace distkv
+
+// These kernels work with any grid size.
+extern "C" __global__ void __launch_bounds__(256) copy_slice(const __grid_constant__ distkv::CopySlice p) {
+    distkv::copy_slice(p);
+}
+DISTKV_KERNELS(weigh_partial, WeighPartial, 256)
