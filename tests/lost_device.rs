@@ -103,7 +103,7 @@ impl LayerKernels for Failing {
         fn linear_add(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
         fn glu(gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer);
         fn gelu_mul(gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer);
-        fn copy_slice(x: &Buffer, rows: usize, index: usize, out: &mut Buffer);
+        fn copy_slice(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
         fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
         fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
         fn scale(x: &mut Buffer, rows: usize, factor: f32);

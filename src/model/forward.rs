@@ -90,6 +90,8 @@ pub(super) struct Scratch<D: Device> {
     /// The residual stream of the rows that produce logits.
     pub selected: D::Buffer,
     pub logits: D::Buffer,
+    /// The logits of all ranks of a stage, and their number per row, if the device samples from them.
+    pub all_logits: Option<(D::Buffer, usize)>,
 }
 
 /// The activations that a step's rows keep while a layer waits for creditors.
@@ -178,6 +180,10 @@ impl<D: Device> Forward<'_, D> {
         device.linear(stream.normed, count, head, None, &mut scratch.logits);
         if let Some(limit) = weights.logit_cap {
             device.softcap(&mut scratch.logits, count, limit);
+        }
+        if let Some((all, vocab)) = &mut scratch.all_logits {
+            device.copy_slice(&scratch.logits, count, weights.first_token, all);
+            expect_collectives(collectives).all_reduce(device, all, count, Some(*vocab));
         }
     }
 }

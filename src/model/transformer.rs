@@ -85,6 +85,10 @@ impl<D: Device> Transformer<D> {
             layers: scratch.allocate(device, max_rows)?,
             selected: device.buffer_f32(logit_rows, config.hidden)?,
             logits: device.buffer_f32(logit_rows, share.vocab.len())?,
+            all_logits: match D::SAMPLES_ON_DEVICE && share.is_last_stage() && share.tensor_rank().is_some() {
+                true => Some((device.buffer_f32(logit_rows, config.vocab)?, config.vocab)),
+                false => None,
+            },
         };
         let (state, config) = (RowState::new(device, &kept, config.hidden, max_rows)?, config.clone());
         Ok(Self {
@@ -321,8 +325,9 @@ impl<D: Device> Transformer<D> {
     }
 
     /// Samples tokens from the last step's logits on the device; [`Sampling::read_sampled`] returns them. Returns false
-    /// if the device leaves sampling to the host.
+    /// if the device leaves sampling to the host. Any rank of the last stage can sample.
     pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
-        device.sample(&mut self.scratch.logits, params)
+        let Scratch { logits, all_logits, .. } = &mut self.scratch;
+        device.sample(all_logits.as_mut().map_or(logits, |(all, _)| all), params)
     }
 }

@@ -10,7 +10,8 @@ use super::loans::LeaseCopy;
 use super::order::{self, Order};
 use super::placements::Placements;
 use super::rank::Rank;
-use super::step::{Limits, Step};
+use super::sampling::{Request, encode_tokens};
+use super::step::Limits;
 use crate::attention::debtor::Debtor;
 use crate::device::Device;
 use crate::kv::pool::KvPool;
@@ -69,7 +70,7 @@ impl Transfers {
 impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
-        let (mut values, mut transfers, mut reported) = (Vec::new(), Transfers::default(), 0);
+        let (mut logit_rows, mut transfers, mut reported) = (0, Transfers::default(), 0);
         loop {
             let interval = if transfers.placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
             let message = self.rank.group.links.receive_within(LEADER, interval)?;
@@ -80,12 +81,13 @@ impl<D: Device> Follower<'_, D> {
             }
             if let Some(message) = message {
                 let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
-                self.execute(order, &mut transfers, &mut values)?;
+                self.execute(order, &mut transfers, &mut logit_rows)?;
             }
         }
     }
 
-    fn execute(&mut self, order: Order, transfers: &mut Transfers, values: &mut Vec<f32>) -> Result<(), Ending> {
+    /// `logit_rows` is their number in the latest step.
+    fn execute(&mut self, order: Order, transfers: &mut Transfers, logit_rows: &mut usize) -> Result<(), Ending> {
         let Self { rank, device, model, pool, debtor, leases, .. } = self;
         match order {
             Order::Open(creditor, addresses) => {
@@ -121,9 +123,23 @@ impl<D: Device> Follower<'_, D> {
                 rank.forward((device, model, pool), &step.input(), (debtor, is_remote))?;
                 debtor.end_step(&streaming);
                 self.report();
-                if self.share.is_last_stage() {
-                    self.send_results(&step, values).map_err(|error| self.rank.group.watch().fail(error))?;
+                *logit_rows = step.input().logit_rows.len();
+            }
+            Order::Logits(_) | Order::Sample(_) if !self.share.is_last_stage() => {
+                return Err(rank.group.malformed(LEADER, "only the last stage has logits"));
+            }
+            Order::Logits(with_hidden) => {
+                self.send_logits(*logit_rows, with_hidden).map_err(|error| self.rank.group.watch().fail(error))?;
+            }
+            Order::Sample(requests) => {
+                let requests: Vec<_> = requests.iter().map(Request::view).collect();
+                if requests.iter().any(|request| request.row as usize >= *logit_rows) {
+                    return Err(rank.group.malformed(LEADER, "a sampled row has no logits"));
                 }
+                let mut tokens = Vec::new();
+                let sampled = model.sample(device, &requests).and_then(|_| device.read_sampled(&mut tokens));
+                sampled.map_err(|error| rank.group.watch().fail(error))?;
+                rank.group.links.send(LEADER, Queue::Data, encode_tokens(&tokens));
             }
         }
         Ok(())
@@ -133,12 +149,12 @@ impl<D: Device> Follower<'_, D> {
         self.rank.group.links.send(LEADER, Queue::Reports, order::encode_losses(&self.debtor.debtor().take_lost()));
     }
 
-    fn send_results(&mut self, step: &Step, values: &mut Vec<f32>) -> crate::device::Result<()> {
-        let (Self { rank: Rank { group, .. }, device, model, share, .. }, rows) = (self, step.input().logit_rows.len());
+    fn send_logits(&mut self, rows: usize, with_hidden: bool) -> crate::device::Result<()> {
+        let (Self { rank: Rank { group, .. }, device, model, share, .. }, values) = (self, &mut Vec::new());
         values.resize(rows * share.vocab.len(), 0.0);
         model.logits(device, rows, values)?;
         group.send_values(LEADER, values);
-        if step.wants_hidden && group.layout.tensor_rank(group.index) == 0 {
+        if with_hidden && group.layout.tensor_rank(group.index) == 0 {
             values.resize(rows * share.config.hidden, 0.0);
             model.hidden(device, rows, values)?;
             group.send_values(LEADER, values);

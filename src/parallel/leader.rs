@@ -10,13 +10,22 @@ use super::links::{Ending, Queue, Watch};
 use super::order;
 use super::placements::Placements;
 use super::rank::Rank;
+use super::sampling::decode_tokens;
 use crate::attention::debtor::Debtor;
-use crate::device::{Device, StepInput};
+use crate::device::{Device, SampleRequest, SampledToken, StepInput};
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 use crate::model::share::{Layout, Partition};
 use crate::model::transformer::Transformer;
+
+/// What the leader wants of a step.
+pub enum Wanted<'a> {
+    /// The logits, and with `true` the final hidden states. Read them with [`Leader::read_logits`].
+    Logits(bool),
+    /// At least one, and only if the device samples. Read them with [`Leader::read_tokens`].
+    Tokens(&'a [SampleRequest<'a>]),
+}
 
 pub struct Leader<D: Device> {
     pub rank: Rank<D>,
@@ -99,26 +108,54 @@ impl<D: Device> Leader<D> {
         (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
         debtor: &mut Debtor,
         step: &StepInput<'_>,
-        wants_hidden: bool,
     ) -> Result<(), Ending> {
         let (begun, is_remote) = std::mem::take(&mut self.next_step);
-        self.broadcast(&order::finish_step(begun, step, wants_hidden));
+        self.broadcast(&order::finish_step(begun, step));
         self.await_report();
         self.steps.push_back(self.reports.end);
         self.rank.forward((device, model, pool), step, (debtor, is_remote))
     }
 
-    /// Waits for the oldest step in flight, which has `rows` rows of logits. `hidden` must be given if the step wanted
-    /// it. Afterwards `debtor` has lost the creditors that any rank lost in the step.
-    pub fn finish(
+    /// Call this after each [`start`](Self::start).
+    pub fn ask(&mut self, device: &mut D, model: &mut Transformer<D>, wanted: Wanted<'_>) -> Result<(), Ending> {
+        let (group, sampler) = (&self.rank.group, self.columns[0].0);
+        match wanted {
+            Wanted::Tokens(requests) if sampler == LEADER => {
+                model.sample(device, requests).map_err(|error| group.watch().fail(error))?;
+            }
+            Wanted::Tokens(requests) => group.links.send(sampler, Queue::Data, order::sample(requests)),
+            Wanted::Logits(with_hidden) => {
+                let followers = self.columns.iter().filter(|(index, _)| *index != LEADER);
+                followers.for_each(|(to, _)| group.links.send(*to, Queue::Data, order::logits(with_hidden)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for all ranks' exchanges in the oldest step in flight, whose results must be read next. Afterwards `debtor`
+    /// has lost the creditors that any rank lost in the step.
+    pub fn finish(&mut self, debtor: &mut Debtor) -> Result<(), Ending> {
+        let orders = self.steps.pop_front().expect("a step is in flight");
+        self.lanes(debtor).collect_reports(orders)
+    }
+
+    pub fn read_tokens(&mut self, device: &mut D, count: usize, vocab: usize) -> Result<Vec<SampledToken>, Ending> {
+        let (group, sampler, mut tokens) = (&self.rank.group, self.columns[0].0, Vec::new());
+        if sampler == LEADER {
+            return device.read_sampled(&mut tokens).map(|()| tokens).map_err(|error| group.watch().fail(error));
+        }
+        decode_tokens(&group.links.receive(sampler, Queue::Data)?, count, vocab)
+            .map_err(|e| group.malformed(sampler, e))
+    }
+
+    /// `hidden` must be given if it was wanted.
+    pub fn read_logits(
         &mut self,
-        (device, model, debtor): (&mut D, &mut Transformer<D>, &mut Debtor),
+        (device, model): (&mut D, &mut Transformer<D>),
         rows: usize,
         logits: &mut [f32],
         hidden: Option<&mut Vec<f32>>,
     ) -> Result<(), Ending> {
-        let orders = self.steps.pop_front().expect("a step is in flight");
-        self.lanes(debtor).collect_reports(orders)?;
         let (Self { rank: Rank { group, .. }, columns, values, .. }, config) = (self, model.config());
         let (vocab, width) = (config.vocab, config.hidden);
         for (index, columns) in &*columns {

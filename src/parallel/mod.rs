@@ -2,8 +2,8 @@
 //!
 //! The first rank is the *leader*: it is the cluster's node, with the HTTP server and the only scheduler. It sends each
 //! step to its *followers*, and all ranks compute their [share](crate::model::share) of it. Every rank has a pool with
-//! the same number of rBlocks, so a block index means the same tokens on all of them. The ranks of the last stage send
-//! their logits to the leader, which samples.
+//! the same number of rBlocks, so a block index means the same tokens on all of them. A GPU of the last stage samples;
+//! CPUs send their logits to the leader.
 //!
 //! To other instances, an rBlock has the pool layers of all ranks. The leader borrows and lends such blocks, and each rank
 //! has lanes of its own for its [part](crate::lane::wire::BlockPart) of them. The cache tiers store whole blocks.
@@ -20,12 +20,13 @@ mod loans;
 mod order;
 mod placements;
 mod rank;
+mod sampling;
 mod step;
 
 pub use follower::Follower;
 pub use group::Group;
 pub use lanes::RankLanes;
-pub use leader::Leader;
+pub use leader::{Leader, Wanted};
 pub use links::{Ending, Watch};
 pub use loans::LeaseCopy;
 pub use rank::Rank;

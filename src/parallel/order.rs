@@ -2,9 +2,11 @@
 
 use distkv_fabric::Address;
 
+use super::sampling::Request;
 use super::step::{self, Limits, Step, ensure};
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::control::row::{MAX_ADDRESS, MAX_ADDRESSES};
+use crate::device::SampleRequest;
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::StepInput;
 use crate::kv::table::BlockRef;
@@ -31,6 +33,10 @@ pub(super) enum Order {
         parts: Vec<RemotePart>,
         streaming: Vec<BlockMove>,
     },
+    /// The last stage sends its logits of the latest step, and with `true` the final hidden states.
+    Logits(bool),
+    /// The last stage's first rank samples from the latest step, and sends the tokens.
+    Sample(Vec<Request>),
 }
 
 /// Lost creditors, and why.
@@ -82,8 +88,18 @@ pub(super) fn begin_step(parts: &[RemotePart], streaming: &[BlockMove]) -> Vec<u
     out
 }
 
-pub(super) fn finish_step(mut out: Vec<u8>, step: &StepInput<'_>, wants_hidden: bool) -> Vec<u8> {
-    step::encode(&mut out, step, wants_hidden);
+pub(super) fn finish_step(mut out: Vec<u8>, step: &StepInput<'_>) -> Vec<u8> {
+    step::encode(&mut out, step);
+    out
+}
+
+pub(super) fn logits(with_hidden: bool) -> Vec<u8> {
+    vec![7, with_hidden.into()]
+}
+
+pub(super) fn sample(requests: &[SampleRequest<'_>]) -> Vec<u8> {
+    let mut out = vec![8];
+    out.put_list(requests, Request::encode);
     out
 }
 
@@ -124,6 +140,8 @@ impl Order {
                 ensure(to.is_none_or(|block| block < limits.blocks), "a fetched block is outside the pool")?;
                 Self::Land(ticket, to)
             }
+            7 => Self::Logits(r.bool()?),
+            8 => Self::Sample(r.list("sampling requests", limits.logits, 40, Request::decode)?),
             _ => return Err(DecodeError::Invalid("an unknown order")),
         };
         r.finish().map(|()| order)

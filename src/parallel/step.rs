@@ -20,8 +20,6 @@ pub struct Limits {
 /// An owned [`StepInput`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    /// The leader needs the final hidden states besides the logits.
-    pub wants_hidden: bool,
     tokens: Vec<u32>,
     decoding: u32,
     logit_rows: Vec<u32>,
@@ -29,8 +27,7 @@ pub(super) struct Step {
     groups: Vec<GroupInput>,
 }
 
-pub(super) fn encode(out: &mut Vec<u8>, step: &StepInput<'_>, wants_hidden: bool) {
-    out.put_u8(wants_hidden.into());
+pub(super) fn encode(out: &mut Vec<u8>, step: &StepInput<'_>) {
     let put = |out: &mut Vec<u8>, values: &[u32]| values.iter().for_each(|value| out.put_u32(*value));
     out.put_list(step.tokens, |out, token| out.put_u32(*token));
     out.put_u32(step.decoding);
@@ -50,7 +47,7 @@ impl Step {
     /// Accepts only a step that stays within `limits`.
     pub fn decode(bytes: &[u8], limits: &Limits) -> Result<Self> {
         let mut r = Reader::new(bytes);
-        let (wants_hidden, tokens) = (r.bool()?, r.list("tokens", limits.rows, 4, Reader::u32)?);
+        let tokens = r.list("tokens", limits.rows, 4, Reader::u32)?;
         let (decoding, logit_rows) = (r.u32()?, r.list("logit rows", limits.logits, 4, Reader::u32)?);
         let rows = tokens.len();
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;
@@ -63,7 +60,7 @@ impl Step {
             let is_whole = |seq: &AttnSeq| [blocks, 2 * blocks].contains(&(seq.runs as usize));
             ensure(groups[1].seqs.iter().all(is_whole), "a recurrent state has the wrong size")?;
         }
-        r.finish().map(|()| Self { wants_hidden, tokens, decoding, logit_rows, groups })
+        r.finish().map(|()| Self { tokens, decoding, logit_rows, groups })
     }
 
     pub fn input(&self) -> StepInput<'_> {
@@ -134,12 +131,12 @@ mod tests {
         };
         let mut state = GroupInput::default();
         state.add_state(seq, 4..6, std::iter::empty());
-        Step { wants_hidden: true, tokens: vec![7, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state] }
+        Step { tokens: vec![7, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state] }
     }
 
     fn encoded() -> Vec<u8> {
         let mut bytes = Vec::new();
-        encode(&mut bytes, &step().input(), true);
+        encode(&mut bytes, &step().input());
         bytes
     }
 

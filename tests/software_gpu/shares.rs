@@ -120,6 +120,23 @@ fn instances_of_gpus_lend_borrow_and_pin() {
 }
 
 #[test]
+fn the_last_stage_samples_like_one_gpu() {
+    let folder = tempfile::tempdir().unwrap();
+    let model = model_with(folder.path(), 2, 64);
+    // Both ranks of a stage have some of the favored tokens.
+    let request = json!({"prompt": [1, 2, 3], "max_tokens": 12, "seed": 7, "top_k": 4, "presence_penalty": 2,
+        "logit_bias": {"70": 20, "80": 20, "300": 20, "310": 20}, "logprobs": 2, "return_tokens_as_token_ids": true});
+    let tokens = |layout: &str| {
+        let server = node(&model, &name(), None, &format!("{layout} --kv-tokens 64"));
+        serde_json::from_reader::<_, Value>(complete(&server, &request)).unwrap()["choices"][0]["logprobs"]["tokens"]
+            .take()
+    };
+    let expected = tokens("-tp 1");
+    assert!(["token_id:70", "token_id:310"].iter().all(|token| expected.to_string().contains(token)), "{expected}");
+    assert_eq!([tokens("-tp 2"), tokens("-tp 2 -pp 2")], [expected.clone(), expected]);
+}
+
+#[test]
 fn latents_are_divided_by_tokens_locally_and_at_a_creditor() {
     let ((_, model), name) = (crate::parallel::golden("deepseek-v3"), name());
     let check = checker(model.path());

@@ -98,9 +98,9 @@ pub trait LayerKernels: Storage {
     /// `out[r] = x[r]`, cast to the device's compute dtype.
     fn copy(&mut self, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 
-    /// The wider of `x` and `out`, which have one dtype, consists of slices as wide as the other. Copies slice `index`
-    /// out of `x`, or into `out` with zeros in the other slices.
-    fn copy_slice(&mut self, x: &Self::Buffer, rows: usize, index: usize, out: &mut Self::Buffer);
+    /// Copies the columns from `first` on out of a wider `x`, or into a wider `out` with zeros around them. Both have one
+    /// dtype.
+    fn copy_slice(&mut self, x: &Self::Buffer, rows: usize, first: usize, out: &mut Self::Buffer);
 
     /// `x[r] *= factor`. A factor of 0 zeroes `x`, even if it held NaN.
     fn scale(&mut self, x: &mut Self::Buffer, rows: usize, factor: f32);

@@ -1,14 +1,14 @@
 //! The iteration of an engine that leads several ranks. It keeps as many steps in flight as there are stages.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use super::Engine;
 use crate::device::Device;
 use crate::engine::timing::Work;
-use crate::parallel::{Ending, Leader};
+use crate::parallel::{Ending, Leader, Wanted};
 use crate::schedule::batch::BatchItem;
-use crate::schedule::sequence::Sequence;
+use crate::schedule::sequence::{SeqId, Sequence};
 
 pub(super) struct Ranks<D: Device> {
     pub leader: Leader<D>,
@@ -20,6 +20,8 @@ struct Step {
     items: Vec<BatchItem>,
     logit_rows: usize,
     wants_hidden: bool,
+    /// The sequences whose tokens a device samples. If there are none, the host reads the logits.
+    sampled: Vec<SeqId>,
     work: Work,
     /// Ended sequences whose rBlocks no later step uses.
     detached: Vec<Sequence>,
@@ -67,25 +69,43 @@ impl<D: Device + 'static> Engine<D> {
         }
         let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
         let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));
-        let Self { device, model, pool, debtor, iteration, .. } = self;
+        let Self { device, model, pool, debtor, iteration, clients, tap, .. } = self;
         iteration.begin_step(&mut leader.lanes(debtor));
-        leader.start((device, model, pool), debtor, &iteration.batch.input(), wants_hidden)?;
+        leader.start((device, model, pool), debtor, &iteration.batch.input())?;
+        let items = &iteration.batch.items;
+        let may_sample = D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item));
+        let (sampled, requests) =
+            if may_sample { clients.choices(items, model.config().vocab) } else { Default::default() };
+        let sampled: Vec<_> = sampled.into_iter().map(|index| items[index].seq).collect();
+        leader.ask(
+            device,
+            model,
+            if sampled.is_empty() { Wanted::Logits(wants_hidden) } else { Wanted::Tokens(&requests) },
+        )?;
         iteration.end_layers(self.start.elapsed(), &mut leader.lanes(debtor));
         iteration.complete(&mut leader.lanes(debtor));
         let items = std::mem::take(&mut self.iteration.batch.items);
-        in_flight.push_back(Step { items, logit_rows, wants_hidden, work, detached: Vec::new() });
+        in_flight.push_back(Step { items, logit_rows, wants_hidden, sampled, work, detached: Vec::new() });
         Ok(true)
     }
 
     fn finish_step(&mut self, Ranks { leader, in_flight }: &mut Ranks<D>) -> Result<bool, Ending> {
-        let Some(Step { mut items, logit_rows, wants_hidden, work, detached }) = in_flight.pop_front() else {
+        let Some(Step { mut items, logit_rows, wants_hidden, sampled, work, detached }) = in_flight.pop_front() else {
             return Ok(false);
         };
-        let hidden = wants_hidden.then_some(&mut self.hidden);
-        leader.finish((&mut self.device, &mut self.model, &mut self.debtor), logit_rows, &mut self.logits, hidden)?;
+        leader.finish(&mut self.debtor)?;
+        let mut tokens = BTreeMap::new();
+        if sampled.is_empty() {
+            let hidden = wants_hidden.then_some(&mut self.hidden);
+            leader.read_logits((&mut self.device, &mut self.model), logit_rows, &mut self.logits, hidden)?;
+        } else {
+            let vocab = self.model.config().vocab;
+            tokens.extend(sampled.iter().zip(leader.read_tokens(&mut self.device, sampled.len(), vocab)?));
+        }
         self.iteration.apply_losses(self.start.elapsed(), &mut self.debtor);
         self.iteration.scheduler.discard_invalid(&mut items);
-        self.deliver(&items, None);
+        let tokens = (!sampled.is_empty()).then(|| items.iter().map(|item| tokens.remove(&item.seq)).collect());
+        self.deliver(&items, tokens);
         self.timing.observe(&work, &mut self.iteration.scheduler);
         detached.into_iter().for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));
         self.execute_for_ranks(leader);

@@ -151,11 +151,11 @@ impl<D: Device> LatentAttention<D> {
         let [lse, values, all_lse, own] = kept.get([self.outputs[1], self.outputs[2], all_lse, own_values]);
         let (device, rows, rank) = (&mut *pass.device, pass.rows, ranks.tensor_rank);
         let LatentShape { heads, value_dim, .. } = self.latent.shape;
-        device.copy_slice(lse, rows, rank, all_lse);
+        device.copy_slice(lse, rows, rank * heads, all_lse);
         ranks.collectives.all_reduce(device, all_lse, rows, Some(count * heads));
         device.weigh_partial(all_lse, rows, TokenPart { index: rank as u32, count: count as u32 }, values);
         ranks.collectives.all_reduce(device, values, rows, Some(heads * value_dim));
-        device.copy_slice(values, rows, rank, own);
+        device.copy_slice(values, rows, rank * heads / count * value_dim, own);
         own_values
     }
 }

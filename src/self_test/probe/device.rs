@@ -150,7 +150,7 @@ impl<D: Probed> LayerKernels for Probe<D> {
         fn copy(x: &Self::Buffer [read], rows: usize, out: &mut Self::Buffer [write]) => Elementwise(out);
         fn gelu_mul(gate: &Self::Buffer [read], rows: usize, up: &Self::Buffer [read], part: usize,
             out: &mut Self::Buffer [write]) => Elementwise(out);
-        fn copy_slice(x: &Self::Buffer [read], rows: usize, index: usize, out: &mut Self::Buffer [write])
+        fn copy_slice(x: &Self::Buffer [read], rows: usize, first: usize, out: &mut Self::Buffer [write])
             => Elementwise(out);
         fn scale(x: &mut Self::Buffer [write], rows: usize, factor: f32) => Elementwise(x);
         fn softcap(x: &mut Self::Buffer [write], rows: usize, limit: f32) => Elementwise(x);

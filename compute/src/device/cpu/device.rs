@@ -188,9 +188,9 @@ impl LayerKernels for CpuDevice {
         out.as_mut_slice()[..len].copy_from_slice(&x.as_slice()[..len]);
     }
 
-    fn copy_slice(&mut self, x: &Buffer, rows: usize, index: usize, out: &mut Buffer) {
+    fn copy_slice(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
         let (cols, width) = (out.cols(), x.cols().min(out.cols()));
-        let slice = index * width..(index + 1) * width;
+        let slice = first..first + width;
         for (row, to) in out.as_mut_slice().chunks_exact_mut(cols).take(rows).enumerate() {
             if cols == width {
                 to.copy_from_slice(&x.row(row)[slice.clone()]);

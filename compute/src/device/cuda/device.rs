@@ -263,9 +263,9 @@ impl LayerKernels for CudaDevice {
         self.try_launch(|d| d.rows.downcast(&d.stream, d.counts(), rows, x, out));
     }
 
-    fn copy_slice(&mut self, x: &Buffer, rows: usize, index: usize, out: &mut Buffer) {
+    fn copy_slice(&mut self, x: &Buffer, rows: usize, first: usize, out: &mut Buffer) {
         out.deferred_norm = None;
-        self.try_launch(|d| d.rows.copy_slice(&d.stream, d.counts(), rows, x, index, out));
+        self.try_launch(|d| d.rows.copy_slice(&d.stream, d.counts(), rows, x, first, out));
     }
 
     fn scale(&mut self, x: &mut Buffer, rows: usize, factor: f32) {

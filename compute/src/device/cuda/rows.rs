@@ -251,15 +251,15 @@ impl RowKernels {
         counts: u64,
         rows: usize,
         x: &Buffer,
-        index: usize,
+        first: usize,
         out: &Buffer,
     ) -> Result<()> {
         let (per_word, width) = (if x.is_f32() { 1 } else { 2 }, x.cols().min(out.cols()));
         let is_sliced =
-            (x.cols() | out.cols()).is_multiple_of(per_word) && (index + 1) * width <= x.cols().max(out.cols());
+            (x.cols() | out.cols() | first).is_multiple_of(per_word) && first + width <= x.cols().max(out.cols());
         assert!(is_sliced && x.is_f32() == out.is_f32(), "copy of a slice: shape or dtype mismatch");
         assert!(rows <= x.rows() && rows <= out.rows(), "copy of a slice: too many rows");
-        let [x_words, out_words, first] = [x.cols(), out.cols(), index * width].map(|cols| (cols / per_word) as u32);
+        let [x_words, out_words, first] = [x.cols(), out.cols(), first].map(|cols| (cols / per_word) as u32);
         let arguments =
             api::CopySlice { x: x.address(), out: out.address(), rows: counts, x_words, out_words, first, reserved: 0 };
         // SAFETY: sizes were checked.
