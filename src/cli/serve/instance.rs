@@ -197,8 +197,8 @@ impl Drop for Children {
             while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
                 std::thread::sleep(POLL_INTERVAL);
             }
-            // These fail only if the process is gone.
-            let _ = (child.kill(), child.wait());
+            // This fails only if the process is gone. One that is stuck in a driver may never end, so it is not awaited.
+            let _ = child.kill();
         }
     }
 }
