@@ -23,6 +23,7 @@ mod server;
 mod shares;
 mod sim;
 mod software_gpu;
+mod speculation;
 mod terminal;
 mod tidy;
 mod without_gpu;

@@ -5,6 +5,7 @@ mod fallbacks;
 mod lending;
 mod mixers;
 mod shares;
+mod speculation;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};

@@ -4,6 +4,7 @@ pub mod hub;
 pub mod model;
 pub mod options;
 pub mod requests;
+mod speculation;
 pub mod text_file;
 pub mod web;
 

@@ -11,9 +11,11 @@ use distkv_fabric::ofi;
 use distkv_fabric::verbs::device::{GpuDirectLevel, Near, Pkey, VerbsConfig};
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::speculation::SpeculationOptions;
 use crate::device::cpu::Math;
 use crate::device::cuda::LendingOptions;
 use crate::device::tensor::DType;
+use crate::engine::speculation::SpeculationConfig;
 use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use crate::model::config::ModelConfig;
 use crate::model::kv_scales;
@@ -202,6 +204,8 @@ pub struct EngineOptions {
     /// share of the queue.
     #[arg(long, env = "DISTKV_MAX_WAITING", default_value_t = 1024, help_heading = "Requests")]
     pub max_waiting: usize,
+    #[command(flatten)]
+    pub speculation: SpeculationOptions,
 }
 
 fn block_tokens(text: &str) -> Result<usize, String> {
@@ -242,6 +246,11 @@ impl EngineOptions {
         self.max_sequences.unwrap_or(if self.device == DeviceName::Cpu { 64 } else { 256 }) as usize
     }
 
+    /// Speculation is opt-in on GPUs until it has been verified on real hardware.
+    fn speculation(&self) -> SpeculationConfig {
+        self.speculation.config(self.device == DeviceName::Cpu || self.experimental_gpu_kernels)
+    }
+
     /// Scheduler limits for this device. `weights` is the type of the dense layers; `experts` is true for MoE models.
     fn schedule(&self, weights: Option<DType>, experts: bool) -> SchedulerConfig {
         let (chunk, free_rows, longest) = match self.device {
@@ -258,13 +267,14 @@ impl EngineOptions {
         let light_rows = (plain && self.device != DeviceName::Cpu).then_some(128);
         let chunk_rows = self.chunk_tokens.unwrap_or(chunk) as usize;
         let max_sequences = self.max_sequences();
+        let max_logits = max_sequences.max(1 + self.speculation().tokens);
         SchedulerConfig {
-            max_rows: chunk_rows + max_sequences,
+            max_rows: chunk_rows + max_logits,
             chunk_rows,
             free_rows,
             light_rows,
             longest_step: self.max_inter_token_ms.or(longest).map(|ms| Duration::from_millis(ms.into())),
-            max_logits: max_sequences,
+            max_logits,
             max_sequences,
             replicas: self.kv_replicas as usize,
             move_blocks: (self.move_tokens as usize).div_ceil(self.block_tokens),
@@ -322,6 +332,16 @@ impl EngineOptions {
                 Vec::new()
             });
         }
+        let of_draft = Self {
+            max_model_len: None,
+            host_experts: 0,
+            cpu_moe: false,
+            reserve_sms: 0,
+            speculation: SpeculationOptions::default(),
+            ..self.clone()
+        };
+        let draft =
+            self.speculation.open_draft(files)?.map(|draft| of_draft.model_parts(&draft, None, threads)).transpose()?;
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
@@ -348,6 +368,8 @@ impl EngineOptions {
             },
             schedule,
             max_model_len,
+            speculation: self.speculation(),
+            draft: draft.map(Box::new),
             max_waiting: self.max_waiting,
             tap: None,
             progress: Box::new(move |done| {

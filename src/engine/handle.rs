@@ -192,6 +192,7 @@ pub struct EngineStats {
     pub helped_tokens: u64,
     /// Steps computed in two halves since start.
     pub split_steps: u64,
+    pub speculation: super::speculation::SpeculationStats,
     /// rBlocks migrated to creditors since start.
     pub blocks_sent: u64,
     /// rBlocks migrated home since start.

@@ -9,6 +9,7 @@ mod masks;
 mod queue_limit;
 mod requests;
 mod shared;
+pub mod speculation;
 mod step_loop;
 mod timing;
 mod turn;

@@ -1,6 +1,7 @@
 //! Per-request state of an engine: the client's parameters, and what it has been sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,6 +23,8 @@ pub(super) struct Client {
     sampler: Sampler,
     /// The allowed next tokens, if the output is constrained by a grammar.
     mask: Option<Mask>,
+    /// While a device samples from the rows of a proposal: the state after each of its tokens.
+    ahead: VecDeque<Ahead>,
     stop_tokens: Vec<u32>,
     max_tokens: usize,
     generated: usize,
@@ -29,6 +32,13 @@ pub(super) struct Client {
     has_borrowed: bool,
     /// The prompt's logprobs, until they are reported.
     prompt_logprobs: Option<Vec<TokenLogprobs>>,
+}
+
+/// What a client's sampling will be if a proposed `token` is accepted.
+struct Ahead {
+    token: u32,
+    sampler: Sampler,
+    grammar: Option<Step>,
 }
 
 /// The allowed next tokens.
@@ -51,14 +61,14 @@ impl Mask {
 pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
     Logits(&'a mut [f32]),
-    /// The token that the device sampled, if the rows reach the sequence's end.
-    Chosen(Option<SampledToken>),
+    /// The tokens that the device sampled for its [requests](Clients::choices).
+    Chosen(std::vec::IntoIter<SampledToken>),
 }
 
 /// A sequence's state after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It continues, with this token if one was sampled.
-    Continues(Option<u32>),
+    Continues,
     /// It finished or failed, and the client has been notified.
     Over,
 }
@@ -84,6 +94,7 @@ impl Clients {
             cancelled,
             sampler: Sampler::resumed(sampling, prompt, resume, rand::random()).suppress_eos(stop_tokens, resume.len()),
             mask: constraint.map(|constraint| Mask::Pending(self.masks.begin(constraint, resume.clone()))),
+            ahead: VecDeque::new(),
             stop_tokens: request.stop_tokens.clone(),
             max_tokens: request.max_tokens,
             generated: request.resume.len(),
@@ -146,8 +157,8 @@ impl Clients {
         self.by_seq.get(&item.seq).is_some_and(wants)
     }
 
-    /// The sampling request of each item that reaches the end of its sequence, with the item's index. A request that
-    /// allows no token fails here.
+    /// The sampling requests of the items that reach the end of their sequence, each with the item's index: one, and one
+    /// more for each proposed token. A request that allows no token fails here.
     pub(super) fn choices(&mut self, items: &[BatchItem], vocab: usize) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
         let mut index = BTreeMap::new();
         for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
@@ -157,8 +168,13 @@ impl Clients {
                 None => {}
             }
         }
-        let clients = self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*index.get(seq)?, client)));
-        clients.filter_map(|(i, client)| Some((i, client.choice(items[i].logits.end - 1, vocab)?))).unzip()
+        let mut requests = (Vec::new(), Vec::new());
+        for (i, client) in self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*index.get(seq)?, client))) {
+            let BatchItem { logits, proposal, .. } = &items[i];
+            client.look_ahead(proposal, &mut self.masks);
+            requests.extend(client.choices(logits.end - 1 - proposal.len() as u32, vocab).map(|request| (i, request)));
+        }
+        requests
     }
 
     /// True if a sequence of this length and `limit` continues after the token being sampled, unless that is a stop
@@ -168,14 +184,15 @@ impl Clients {
         client.is_some_and(|client| client.generated + 1 < client.max_tokens && tokens + 1 < limit)
     }
 
-    /// Processes a sequence's logits (`[item.logits, vocab]`) or its sampled token: reports prompt logprobs, samples
-    /// if the rows reach the sequence's end, and notifies the client.
+    /// Processes a step's result for a sequence: reports prompt logprobs, samples if the rows reach the sequence's end and
+    /// for as long as that confirms the proposal, and notifies the client. Appends to `tokens` those that the sequence
+    /// continues with.
     pub(super) fn advance(
         &mut self,
         item: &BatchItem,
         sequence: &Sequence,
-        computed: Computed<'_>,
-        vocab: usize,
+        (mut computed, vocab): (Computed<'_>, usize),
+        tokens: &mut Vec<u32>,
     ) -> Verdict {
         let Some(client) = self.by_seq.get_mut(&item.seq) else { return Verdict::Over };
         if !client.started {
@@ -183,9 +200,9 @@ impl Clients {
             client.send(Output::Started { cached_tokens: sequence.cached_tokens });
         }
         if item.logits.is_empty() {
-            return Verdict::Continues(None);
+            return Verdict::Continues;
         }
-        let end = item.position as usize + item.rows.len();
+        let end = item.end();
         if let (Some(collected), Computed::Logits(logits)) = (&mut client.prompt_logprobs, &computed) {
             let first = end - item.logits.len();
             if first == 0 {
@@ -207,42 +224,72 @@ impl Clients {
                 client.send(Output::PromptLogprobs(collected));
             }
         }
-        if !item.ends {
-            return Verdict::Continues(None);
+        for row in (0..=item.proposal.len()).filter(|_| item.ends) {
+            let first = item.logits.len() - 1 - item.proposal.len();
+            let is_last = end + row + 1 >= sequence.limit;
+            match self.emit(item.seq, (&mut computed, (first + row) * vocab..(first + row + 1) * vocab), is_last) {
+                ControlFlow::Break(verdict) => return verdict,
+                ControlFlow::Continue(token) => tokens.push(token),
+            }
+            if tokens.last() != item.proposal.get(row) {
+                break;
+            }
         }
+        Verdict::Continues
+    }
+
+    /// Takes the next token from `computed`, whose `row` has its logits, and sends it. Breaks unless the sequence
+    /// continues with that token.
+    fn emit(
+        &mut self,
+        seq: SeqId,
+        (computed, row): (&mut Computed<'_>, Range<usize>),
+        is_last: bool,
+    ) -> ControlFlow<Verdict, u32> {
+        let Some(client) = self.by_seq.get_mut(&seq) else { return ControlFlow::Break(Verdict::Over) };
         let step = match client.mask.take().map(Mask::wait).transpose() {
-            Ok(Some(step)) if step.over => return self.finish(item.seq, FinishReason::Stop),
+            Ok(Some(step)) if step.over => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
             Ok(step) => step,
             Err(message) => {
-                self.fail(item.seq, message);
-                return Verdict::Over;
+                self.fail(seq, message);
+                return ControlFlow::Break(Verdict::Over);
             }
         };
         let chosen = match computed {
             Computed::Logits(logits) => {
-                let last = logits.len() - vocab;
-                client.sampler.sample_allowed(&mut logits[last..], step.as_ref().map(|step| step.allowed.bits()))
+                client.sampler.sample_allowed(&mut logits[row], step.as_ref().map(|step| step.allowed.bits()))
             }
-            Computed::Chosen(Some(chosen)) => client.sampler.accept(chosen),
-            Computed::Chosen(None) => return Verdict::Continues(None),
+            Computed::Chosen(tokens) => match tokens.next() {
+                Some(chosen) => client.sampler.accept(chosen),
+                None => {
+                    client.mask = step.map(|step| Mask::Known(Box::new(Ok(step))));
+                    return ControlFlow::Break(Verdict::Continues);
+                }
+            },
         };
         let (id, logprobs) = match chosen {
             Ok(chosen) => chosen,
             Err(error) => {
-                self.fail(item.seq, error.to_string());
-                return Verdict::Over;
+                self.fail(seq, error.to_string());
+                return ControlFlow::Break(Verdict::Over);
             }
         };
         if client.stop_tokens.contains(&id) {
-            return self.finish(item.seq, FinishReason::Stop);
+            return ControlFlow::Break(self.finish(seq, FinishReason::Stop));
         }
-        client.mask = step.map(|step| Mask::Pending(self.masks.go_on(step.guide, id)));
+        client.mask = match client.ahead.pop_front().filter(|ahead| ahead.token == id) {
+            Some(Ahead { grammar, .. }) => grammar.map(|step| Mask::Known(Box::new(Ok(step)))),
+            None => {
+                client.ahead.clear();
+                step.map(|step| Mask::Pending(self.masks.go_on(step.guide, id)))
+            }
+        };
         client.send(Output::Token { id, logprobs });
         client.generated += 1;
-        if client.generated >= client.max_tokens || end + 1 >= sequence.limit {
-            return self.finish(item.seq, FinishReason::Length);
+        if client.generated >= client.max_tokens || is_last {
+            return ControlFlow::Break(self.finish(seq, FinishReason::Length));
         }
-        Verdict::Continues(Some(id))
+        ControlFlow::Continue(id)
     }
 
     /// True for an embedding request.
@@ -267,17 +314,43 @@ impl Clients {
 }
 
 impl Client {
-    /// The sampling request for the next token; `None` if the grammar allows no token or has failed.
-    fn choice(&mut self, row: u32, vocab: usize) -> Option<SampleRequest<'_>> {
+    /// The grammar's state for the next token, if there is a grammar; an error if it allows no token or has failed.
+    fn grammar(&self) -> Result<Option<&Step>, ()> {
+        match &self.mask {
+            Some(Mask::Known(step)) => step.as_ref().as_ref().ok().filter(|step| !step.over).map(Some).ok_or(()),
+            _ => Ok(None),
+        }
+    }
+
+    /// Waits for the next token's mask, and prepares the sampling after each token of `proposal` that the grammar allows.
+    fn look_ahead(&mut self, proposal: &[u32], masks: &mut Masks) {
         self.mask = self.mask.take().map(|mask| Mask::Known(Box::new(mask.wait())));
-        let allowed = match &self.mask {
-            Some(Mask::Known(step)) => match &**step {
-                Ok(step) if !step.over => Some(step.allowed.bits()),
-                _ => return None,
-            },
-            _ => None,
-        };
-        Some(SampleRequest { allowed, ..self.sampler.device_params(row, vocab) })
+        self.ahead.clear();
+        for &token in proposal {
+            let (sampler, grammar) = match (self.ahead.back(), self.grammar()) {
+                (Some(last), _) => (&last.sampler, last.grammar.as_ref()),
+                (None, Ok(grammar)) => (&self.sampler, grammar),
+                (None, Err(())) => return,
+            };
+            let mut sampler = sampler.clone();
+            let is_sampled = sampler.accept(SampledToken { token: Some(token), logprobs: None }).is_ok();
+            match grammar.map(|step| masks.go_on(step.guide.clone(), token).wait()).transpose() {
+                Ok(grammar) if is_sampled && grammar.as_ref().is_none_or(|step| !step.over) => {
+                    self.ahead.push_back(Ahead { token, sampler, grammar });
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// The sampling requests for the rows of logits from `first` on.
+    fn choices(&self, first: u32, vocab: usize) -> impl Iterator<Item = SampleRequest<'_>> {
+        let next = self.grammar().ok().map(|grammar| (&self.sampler, grammar));
+        let states = next.into_iter().chain(self.ahead.iter().map(|ahead| (&ahead.sampler, ahead.grammar.as_ref())));
+        states.zip(first..).map(move |((sampler, grammar), row)| SampleRequest {
+            allowed: grammar.map(|step| step.allowed.bits()),
+            ..sampler.device_params(row, vocab)
+        })
     }
 
     fn send(&self, output: Output) {

@@ -2,6 +2,7 @@
 //! commands, computes one step, and delivers tokens.
 
 mod ranks;
+mod tokens;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -15,8 +16,9 @@ use super::handle::{EngineHandle, Request};
 use super::host_loads::HostLoads;
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
-use super::requests::{Clients, Computed, LogitTap, Verdict};
+use super::requests::{Clients, LogitTap};
 use super::shared::Shared;
+use super::speculation::{Drafter, Speculation, SpeculationConfig};
 use super::timing::{Timing, Work};
 use super::turn::{LayerMap, TurnHook};
 use crate::attention::debtor::Debtor;
@@ -24,7 +26,7 @@ use crate::attention::exchange::ExchangeStats;
 use crate::control::perf::PerfModel;
 use crate::control::row::Backlog;
 use crate::device::nvtx::range;
-use crate::device::{Device, DeviceError, SampledToken};
+use crate::device::{Device, DeviceError, LayerAttention};
 use crate::kv::pool::KvPool;
 use crate::kv::tiers::{Load, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
@@ -51,6 +53,7 @@ pub struct EngineConfig {
     pub max_waiting: usize,
     /// Output must not depend on other requests, which holds only while all of a request's KV is local.
     pub batch_invariant: bool,
+    pub speculation: SpeculationConfig,
     /// Identifies the model in block names.
     pub fingerprint: [u8; 32],
 }
@@ -72,6 +75,7 @@ pub struct Engine<D: Device> {
     shared: Arc<Shared>,
     clients: Clients,
     timing: Timing,
+    speculation: Speculation,
     next_seq: SeqId,
     /// Requests received since the statistics were last published.
     received: usize,
@@ -97,8 +101,8 @@ pub struct Engine<D: Device> {
 
 struct Sampling {
     items: Vec<BatchItem>,
-    /// For each sampled token, the index of its item.
-    sampled_items: Vec<usize>,
+    /// For each sampled token, the sequence.
+    sampled: Vec<SeqId>,
     work: Work,
 }
 
@@ -130,6 +134,7 @@ pub struct Parts<D: Device> {
     pub exchange: Arc<ExchangeStats>,
     pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
+    pub drafter: Option<Box<dyn Drafter>>,
     /// Set if `model` is the first share of an instance with several ranks.
     pub leader: Option<Leader<D>>,
 }
@@ -167,7 +172,16 @@ where
             let staged = scheduler.stages(leader.stages());
             scheduler = if leader.is_pooled { staged } else { staged.local_only() };
         }
+        let decode_rows = |layer: LayerAttention| parts.device.max_decode_rows(&layer.heads);
+        let most = parts.model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
+        let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
         let engine = Self {
+            speculation: Speculation::new(
+                speculation,
+                parts.drafter,
+                parts.model.config().vocab,
+                config.schedule.max_logits,
+            ),
             logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
             layer_map: LayerMap::new(parts.model.groups().pooled(), pool.shape()),
             pipeline: parts.pipeline,
@@ -321,7 +335,11 @@ where
         }
         self.debtor.poll();
         self.poll_host_loads();
-        if self.device.needs_drain() {
+        // Nothing can follow a proposal before it is known how much of it was accepted.
+        let verifies = |sampling: &Sampling| sampling.items.iter().any(|item| !item.proposal.is_empty());
+        let needs_tokens =
+            self.sampling.as_ref().is_some_and(verifies) || self.speculation.needs_tokens(&self.iteration.scheduler);
+        if self.device.needs_drain() || needs_tokens {
             self.deliver_sampled();
         }
         if self.sampling.is_none() {
@@ -330,6 +348,7 @@ where
         if self.stopped {
             return false;
         }
+        self.propose();
         let begun = Instant::now();
         let mut arrived = self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
         if self.iteration.batch.is_empty() && self.sampling.is_some() {
@@ -339,6 +358,7 @@ where
                 return false;
             }
             self.release_detached();
+            self.propose();
             arrived += self.iteration.prepare(self.start.elapsed(), &mut self.debtor);
         }
         let loaded = self.execute_actions();
@@ -388,7 +408,7 @@ where
         let work = Work::of(batch, follows, if migrated { begun } else { computing } + waited, migrated);
         let items = std::mem::take(&mut batch.items);
         match self.sample(&items) {
-            Ok(Some(sampled_items)) => self.sampling = Some(Sampling { items, sampled_items, work }),
+            Ok(Some(sampled)) => self.sampling = Some(Sampling { items, sampled, work }),
             Ok(None) => {
                 self.deliver(&items, None);
                 self.timing.observe(&work, &mut self.iteration.scheduler);
@@ -458,98 +478,6 @@ where
 
     fn release_detached(&mut self) {
         self.detached.drain(..).for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));
-    }
-
-    /// Starts sampling on the device, and returns the indices of the `items` that get a token. Returns `None` after
-    /// downloading the logits instead, if the device does not sample or the host needs them.
-    fn sample(&mut self, items: &[BatchItem]) -> Result<Option<Vec<usize>>, DeviceError> {
-        let _sample = range(c"choose");
-        let Self { model, device, iteration, clients, logits, tap, hidden, .. } = self;
-        let (vocab, rows) = (model.config().vocab, iteration.batch.logit_rows.len());
-        if items.iter().any(|item| clients.embeds(item.seq)) {
-            hidden.resize(rows * model.config().hidden, 0.0);
-            model.hidden(device, rows, hidden)?;
-        }
-        if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
-            let (sampled_items, requests) = clients.choices(items, vocab);
-            if model.sample(device, &requests)? {
-                for item in sampled_items.iter().map(|i| &items[*i]) {
-                    let tokens = item.position as usize + item.rows.len();
-                    let limit = iteration.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
-                    if clients.goes_on(item.seq, tokens, limit) {
-                        iteration.scheduler.expect_token(item.seq, item.logits.end - 1);
-                    }
-                }
-                return Ok(Some(sampled_items));
-            }
-        }
-        model.logits(device, rows, &mut logits[..rows * vocab])?;
-        Ok(None)
-    }
-
-    /// Waits for the tokens that the device is sampling, and delivers them.
-    fn deliver_sampled(&mut self) {
-        let Some(Sampling { items, sampled_items, work }) = self.sampling.take() else { return };
-        let mut tokens = Vec::with_capacity(sampled_items.len());
-        if let Err(error) = self.device.read_sampled(&mut tokens) {
-            return self.fail_step(&items, &error);
-        }
-        match self.device.step_time() {
-            Ok(Some(time)) => {
-                self.device_ns.0 += time.computed.as_nanos() as u64;
-                self.device_ns.1 += if work.follows { time.idle.as_nanos() as u64 } else { 0 };
-            }
-            Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "cannot read the time of a step"),
-        }
-        // A sequence that was detached before now has no row in any later step.
-        self.release_detached();
-        let mut sampled = vec![None; items.len()];
-        sampled_items.into_iter().zip(tokens).for_each(|(item, token)| sampled[item] = Some(token));
-        self.deliver(&items, Some(sampled));
-        self.timing.observe(&work, &mut self.iteration.scheduler);
-    }
-
-    /// Delivers a finished step: the `sampled` tokens per item, or else tokens sampled from the downloaded logits.
-    fn deliver(&mut self, items: &[BatchItem], sampled: Option<Vec<Option<SampledToken>>>) {
-        self.iteration.scheduler.commit(items);
-        let vocab = self.model.config().vocab;
-        let (mut prompt, mut generated) = (0, 0);
-        let mut sampled = sampled.map(Vec::into_iter);
-        for item in items {
-            let sampled = sampled.as_mut().map(|sampled| sampled.next().flatten());
-            let Some(sequence) = self.iteration.scheduler.get(item.seq) else { continue };
-            let end = item.position as usize + item.rows.len();
-            if !item.repeats {
-                prompt += end.min(sequence.prompt_len).saturating_sub((item.position - item.received) as usize);
-            }
-            let computed = match sampled {
-                Some(sampled) => Computed::Chosen(sampled),
-                None => {
-                    let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
-                    if let Some(tap) = &mut self.tap {
-                        let rows = logits.chunks_exact(vocab).zip(end - item.logits.len()..);
-                        rows.for_each(|(row, position)| tap(item.seq, position, row));
-                    }
-                    Computed::Logits(logits)
-                }
-            };
-            let verdict = if item.ends && self.clients.embeds(item.seq) {
-                let (width, last) = (self.model.config().hidden, item.logits.end as usize - 1);
-                self.clients.embedded(item.seq, &self.hidden[last * width..(last + 1) * width])
-            } else {
-                self.clients.advance(item, sequence, computed, vocab)
-            };
-            match verdict {
-                Verdict::Continues(None) => continue,
-                Verdict::Continues(Some(token)) => self.iteration.scheduler.push_token(item.seq, token),
-                Verdict::Over => self.detach(item.seq),
-            }
-            generated += 1;
-        }
-        let mut stats = self.shared.lock_stats();
-        stats.prompt_tokens += prompt as u64;
-        stats.generated_tokens += generated;
     }
 
     /// Returns true if a load has been reported as done, so that the scheduler may have a step now.
@@ -625,6 +553,7 @@ where
         stats.cache = counters.cache;
         stats.helped_tokens = counters.helped_tokens;
         stats.split_steps = counters.split_steps;
+        stats.speculation = self.speculation.stats;
         stats.recoveries = counters.recoveries;
         stats.recomputed_tokens = counters.recomputed_tokens;
         (stats.blocks_sent, stats.blocks_fetched) = scheduler.planned_moves();

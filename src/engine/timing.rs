@@ -27,7 +27,7 @@ impl Work {
         for item in &batch.items {
             let (rows, position) = (item.rows.len() as u64, u64::from(item.position));
             if item.rows.start < batch.decoding {
-                (decode_rows, keys) = (decode_rows + 1, keys + position + 1);
+                (decode_rows, keys) = (decode_rows + rows as u32, keys + position + 1);
             } else {
                 pairs += rows * (position + rows.div_ceil(2));
             }

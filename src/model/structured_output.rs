@@ -136,6 +136,7 @@ fn first_line(message: &str) -> String {
 }
 
 /// Tracks the grammar state of one completion.
+#[derive(Clone)]
 pub struct GrammarMatcher {
     matcher: Matcher,
     vocabulary: Arc<Vocabulary>,

@@ -204,7 +204,7 @@ impl EngineDevice for CudaDevice {
                 ordinal,
                 Element::for_kv(model.kv_dtype)?,
                 model.schedule.max_rows,
-                model.schedule.max_sequences,
+                model.schedule.max_logits.max(model.schedule.max_sequences),
             )
         };
         let device = Self::new(options)?;

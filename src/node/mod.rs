@@ -11,6 +11,7 @@ mod clear;
 mod control_loop;
 mod datagrams;
 pub mod device;
+mod draft;
 mod gpudirect;
 pub mod host;
 mod identity;

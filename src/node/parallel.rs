@@ -109,8 +109,18 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         Ok((sockets, loaded, instance, others))
     };
     let (mut sockets, loaded, instance, addresses) = prepare().map_err(|error: NodeError| group.watch().fail(error))?;
-    let LoadedShare { device, transformer, pool, fingerprint, partition, share, local_groups, collectives, layers } =
-        loaded;
+    let LoadedShare {
+        device,
+        transformer,
+        pool,
+        fingerprint,
+        drafter,
+        partition,
+        share,
+        local_groups,
+        collectives,
+        layers,
+    } = loaded;
     let mut whole = pool.clone();
     let pools = layers.map(|layers| {
         let (own, part) = own_pool(&pool, &share, &layers, group.index);
@@ -127,7 +137,8 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let mut leader = Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some());
     leader.step_timeout = step_timeout;
     let (block_fingerprint, leader) = (block_fingerprint(fingerprint, &partition.block_format()), Some(leader));
-    let loaded = Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, leader, pools };
+    let loaded =
+        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, drafter, leader, pools };
     Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
 }
 

@@ -30,6 +30,7 @@ use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::{CudaDevice, LendingOptions};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
+use crate::engine::speculation::{Drafter, SpeculationConfig};
 use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
 use crate::kv::groups::LocalGroups;
 use crate::kv::leases::Leases;
@@ -193,6 +194,9 @@ pub struct ModelParts {
     pub experimental_gpu_kernels: bool,
     pub gpu_lending: LendingOptions,
     pub schedule: SchedulerConfig,
+    pub speculation: SpeculationConfig,
+    /// A smaller model that proposes tokens.
+    pub draft: Option<Box<ModelParts>>,
     /// Maximum context length, in tokens.
     pub max_model_len: usize,
     /// Maximum number of queued requests.
@@ -305,6 +309,7 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub block_fingerprint: [u8; 32],
     /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
     pub whole: Arc<KvPool>,
+    pub drafter: Option<Box<dyn Drafter>>,
     pub leader: Option<Leader<D>>,
     /// If several ranks lend and borrow: the pools of all, and the leader's part of a block.
     pub pools: Option<(RankPools, BlockPart)>,
@@ -341,6 +346,7 @@ impl Node {
         if model.schedule.split_steps != SplitSteps::Never {
             transformer.reserve_halves(&mut device)?;
         }
+        let drafter = super::draft::load::<D>(config.pin, &mut model)?;
         let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape));
         let pool = Arc::new(device.pool(shape, bytes, model.spare_bytes)?);
         if D::NEEDS_WARMUP {
@@ -356,6 +362,7 @@ impl Node {
             instance,
             block_fingerprint,
             whole,
+            drafter,
             leader: None,
             pools: None,
         };
@@ -366,7 +373,7 @@ impl Node {
         config: &NodeConfig,
         model: ModelParts,
         mut sockets: Sockets,
-        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, leader, pools }: Loaded<D>,
+        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, drafter, leader, pools }: Loaded<D>,
     ) -> Result<Self, NodeError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
@@ -404,6 +411,7 @@ impl Node {
             max_model_len: model.max_model_len,
             max_waiting: model.max_waiting,
             batch_invariant: model.batch_invariant,
+            speculation: model.speculation,
             fingerprint: block_fingerprint,
         };
         let describe = device.describe();
@@ -421,6 +429,7 @@ impl Node {
             exchange: exchange.clone(),
             control: Box::new(assembly.link.clone()),
             tap: model.tap,
+            drafter,
             leader,
         };
         let running = Engine::start(engine_config, parts, inbox)?;

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use super::state::Stats;
 use super::vllm_metrics;
 use crate::engine::EngineStats;
+use crate::engine::speculation::SpeculationStats;
 
 /// A latency, recorded both as Prometheus buckets and as an HDR histogram for percentiles.
 pub struct Latency {
@@ -199,6 +200,29 @@ pub(super) fn kv_usage(stats: &EngineStats) -> f64 {
     if stats.blocks_total == 0 { 0.0 } else { used as f64 / stats.blocks_total as f64 }
 }
 
+/// The counters of speculative decoding, with `prefix` before their names.
+pub(super) fn encode_speculation(
+    encoder: &mut DescriptorEncoder,
+    prefix: &str,
+    stats: SpeculationStats,
+) -> fmt::Result {
+    let SpeculationStats { proposals, proposed_tokens, accepted } = stats;
+    let (kind, full) = (ConstCounter::new(0u64).metric_type(), |name| format!("{prefix}spec_decode_num_{name}"));
+    for (name, help, value) in [
+        ("drafts", "Proposals that speculative decoding has verified", proposals),
+        ("draft_tokens", "Tokens in those proposals", proposed_tokens),
+        ("accepted_tokens", "Proposed tokens that were accepted", accepted.iter().sum()),
+    ] {
+        ConstCounter::new(value).encode(encoder.encode_descriptor(&full(name), help, None, kind)?)?;
+    }
+    let name = full("accepted_tokens_per_pos");
+    let mut family = encoder.encode_descriptor(&name, "Accepted tokens, by their place in the proposal", None, kind)?;
+    for (position, count) in accepted.into_iter().enumerate() {
+        ConstCounter::new(count).encode(family.encode_family(&[("position", position)])?)?;
+    }
+    Ok(())
+}
+
 /// Reads the engine statistics at scrape time.
 struct EngineCollector(Stats);
 
@@ -238,6 +262,7 @@ impl Collector for EngineCollector {
         counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
         counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
         counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
+        encode_speculation(&mut encoder, "", s.speculation)?;
         let (computing, idle) = s.device_ns;
         if computing > 0 {
             let mut seconds = |name: &str, help: &str, ns: u64| {

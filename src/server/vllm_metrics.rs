@@ -75,6 +75,6 @@ impl Collector for Engine {
             let metric = ConstCounter::new(value);
             metric.encode(encoder.encode_descriptor(&format!("vllm:{name}"), help, None, metric.metric_type())?)?;
         }
-        Ok(())
+        super::metrics::encode_speculation(&mut encoder, "vllm:", stats.speculation)
     }
 }

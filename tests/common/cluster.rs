@@ -175,6 +175,8 @@ impl Setup {
             host_experts: 0,
             kv_bytes,
             host_kv_bytes: 0,
+            speculation: Default::default(),
+            draft: None,
             spare_bytes: 0,
             threads: self.threads,
             math: self.math,

@@ -45,7 +45,7 @@ fn a_rank_that_hangs_in_a_step_leaves_no_gpu_waiting() {
 }
 
 /// A node of a test cluster with a small model, and blocks of 16 tokens.
-fn node(model: &Path, cluster: &str, join: Option<&Server>, arguments: &str) -> Server {
+pub fn node(model: &Path, cluster: &str, join: Option<&Server>, arguments: &str) -> Server {
     let mut command = serve(arguments);
     command.args([
         "--listen",

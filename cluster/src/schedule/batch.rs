@@ -1,6 +1,6 @@
 //! One step's work in the form that the device takes, and the batching policy that fills it.
 //!
-//! Every decoding sequence gets one row. The rest of the step, up to the chunk size, goes to prefill. Tenants take
+//! Every decoding sequence gets one row, and more for its [proposal](super::speculation). The rest of the step, up to the chunk size, goes to prefill. Tenants take
 //! turns at going first. Within a tenant and priority, the request with the fewest remaining tokens goes first, which
 //! minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
 //!
@@ -16,6 +16,7 @@ use super::memory::Memory;
 use super::pipeline::Turn;
 use super::queue::Queue;
 use super::sequence::{SeqId, Sequence};
+use super::speculation::{self, Room};
 use crate::kv::name::BlockName;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
 use crate::kv::step::{AttnSeq, GroupInput, RowSlot, StepInput};
@@ -30,7 +31,7 @@ pub struct BatchItem {
     pub position: u32,
     /// Indices into the step's logits, which belong to the last of `rows`. Empty if no logits are needed.
     pub logits: Range<u32>,
-    /// The last row is the sequence's newest token, so the next token is sampled from its logits.
+    /// The rows reach the sequence's newest token, so the next token is sampled from its logits.
     pub ends: bool,
     /// The rows are in a gap: later tokens have their KV already.
     pub fills_gap: bool,
@@ -38,6 +39,20 @@ pub struct BatchItem {
     pub repeats: bool,
     /// Tokens before the rows whose KV arrives from a pipeline's predecessor during the step.
     pub received: u32,
+    /// The tokens of the last rows, which follow the sequence's newest if they are accepted. All rows have logits.
+    pub proposal: Vec<u32>,
+}
+
+impl BatchItem {
+    /// The position after the rows, without the proposal.
+    pub fn end(&self) -> usize {
+        self.position as usize + self.rows.len() - self.proposal.len()
+    }
+
+    /// It has one row besides its proposal.
+    pub fn is_single(&self) -> bool {
+        self.rows.len() == 1 + self.proposal.len()
+    }
 }
 
 /// A full local rBlock to write to a creditor.
@@ -94,9 +109,9 @@ impl Batch {
         self.tokens.is_empty()
     }
 
-    /// Each sequence has one row.
+    /// Each sequence has one row besides its proposal.
     pub fn is_decode(&self) -> bool {
-        self.items.iter().all(|item| item.rows.len() == 1)
+        self.items.iter().all(BatchItem::is_single)
     }
 
     /// The rows of each half, or all rows if the step is not split.
@@ -147,6 +162,7 @@ pub(super) struct Batcher {
     turn_is_overdue: bool,
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_room: usize,
+    proposal_room: Room,
 }
 
 impl Batcher {
@@ -162,6 +178,7 @@ impl Batcher {
             prefill_rows: config.chunk_rows,
             turn_is_overdue: false,
             checkpoint_room: 0,
+            proposal_room: Room::default(),
         }
     }
 
@@ -220,8 +237,15 @@ impl Batcher {
             // The sequences that were left out go first.
             ready.sort_by_key(|&index| admitted[index].flight.latest);
         }
+        if ready.iter().any(|&index| !admitted[index].proposal.is_empty()) {
+            // Every sequence may need a row of logits, and blocks for its next token.
+            let next_token = |s: &Sequence| s.missing(s.next().start / s.table.block_tokens());
+            let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(next_token).sum());
+            let rows = self.config.max_logits.min(self.config.max_rows).saturating_sub(admitted.len());
+            self.proposal_room = Room { rows, blocks };
+        }
         for &index in &ready {
-            if batch.tokens.len() < limit {
+            if batch.items.len() < limit {
                 self.add_rows(batch, &mut admitted[index], 1, memory);
             }
         }
@@ -289,10 +313,15 @@ impl Batcher {
         if let Some(state) = s.local.state() {
             state.plan_checkpoint(end, &mut self.checkpoint_room, &mut memory.pool.cache());
         }
+        let may_propose = decoding && !fills_gap && !s.proposal.is_empty();
+        let proposal =
+            if may_propose { speculation::take(s, start, &mut self.proposal_room, memory) } else { Vec::new() };
         s.raise_quota(0);
         (s.step, s.reuse_limit, s.checkpoint_guesses) = (start..end, usize::MAX, 0);
+        let ends = !fills_gap && end == s.tokens.len();
+        let (known, end) = (start..end, end + proposal.len());
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
-        batch.tokens.extend_from_slice(&s.tokens[start..end]);
+        batch.tokens.extend(s.tokens[known].iter().chain(&proposal));
         for position in start..end {
             let block = s.table.attended_locally(position / size).expect("an incomplete block is local").index;
             batch.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
@@ -305,15 +334,14 @@ impl Batcher {
         s.local.add_rows(seq, memory.batch_invariant, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
-        let ends = !fills_gap && end == s.tokens.len();
-        if !fills_gap && s.prompt_logits && start < s.prompt_len {
+        if !fills_gap && s.prompt_logits && start < s.prompt_len || !proposal.is_empty() {
             batch.logit_rows.extend(rows.clone());
         } else if ends {
             batch.logit_rows.push(rows.end - 1);
         }
         let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.lost > 0);
         let received = start.saturating_sub(s.scheduled) as u32;
-        batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received });
+        batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
 
         // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.
         if !decoding && !s.flight.staged && !s.table.loans().is_empty() {

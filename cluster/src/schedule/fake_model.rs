@@ -22,6 +22,7 @@ use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
 use crate::kv::tiers::Tiers;
 use std::time::Duration;
 
+mod proposals;
 pub mod stages;
 
 const SIZE: usize = 16;
@@ -98,6 +99,10 @@ pub struct World {
     pub lost: usize,
     pub steps: usize,
     pub computed: usize,
+    /// Decoding sequences get proposals, which are right up to a random token.
+    pub speculates: bool,
+    /// Proposed tokens that were accepted, and rejected.
+    pub verified: [usize; 2],
 }
 
 impl World {
@@ -151,6 +156,8 @@ impl World {
             lost: 0,
             steps: 0,
             computed: 0,
+            speculates: false,
+            verified: [0; 2],
         };
         world.tell();
         world
@@ -372,6 +379,7 @@ impl World {
 
     /// Schedules the next step, then delivers the previous step's tokens.
     fn next_batch(&mut self, batch: &mut Batch) {
+        self.propose();
         self.scheduler.next_batch(Duration::ZERO, batch);
         let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
         self.scheduler.commit(&previous);
@@ -385,7 +393,7 @@ impl World {
         let context = |item: &BatchItem| {
             let seq = self.scheduler.get(item.seq).unwrap();
             let loans = seq.table.loans().iter().filter(|loan| loan.attends()).map(|loan| (loan.key(), loan.placed));
-            Context { names: names(&seq.tokens), loans: loans.collect(), lost: false }
+            Context { names: names(&[&seq.tokens[..], &item.proposal].concat()), loans: loans.collect(), lost: false }
         };
         batch.items.iter().map(context).collect()
     }
@@ -532,6 +540,13 @@ impl World {
             assert!(!undone.contains(&item.seq), "a step that was undone was completed");
             self.computed += item.rows.len();
             assert!(!item.fills_gap || item.logits.is_empty());
+            if !item.proposal.is_empty() {
+                if self.verify(item) {
+                    self.scheduler.remove(item.seq);
+                    assert!(self.done.insert(item.seq));
+                }
+                continue;
+            }
             let seq = self.scheduler.get(item.seq).unwrap();
             if seq.scheduled < seq.tokens.len() {
                 continue;
@@ -603,7 +618,7 @@ pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u
     let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
     world.scheduler = world.scheduler.batch_invariant(groups.count() > 0 && seed.is_multiple_of(11));
     world.slow = chance.random_bool(0.5);
-    world.ahead = seed % 4 > 1;
+    (world.ahead, world.speculates) = (seed % 4 > 1, seed % 5 > 2);
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
     let rate = [0.0, 0.02, 0.1, 0.3][chance.random_range(0..4)];
     let count = chance.random_range(1..9);

@@ -157,6 +157,25 @@ impl Memory {
         }
     }
 
+    /// The device has finished the oldest step of `s`, which computed `tokens` and `ends` at the newest token or not.
+    pub fn commit(&mut self, s: &mut Sequence, tokens: Range<usize>, ends: bool) {
+        assert!(!s.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
+        self.finish_step(s);
+        let size = s.table.block_tokens();
+        let end = tokens.end / size;
+        if s.flight.staged && s.table.unassigned() > 0 && !ends {
+            // The chunk's blocks go to creditors, which frees them for a later chunk.
+            s.evacuate += end - tokens.start / size;
+        }
+        let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
+        let committed = std::mem::replace(&mut s.committed, complete);
+        self.name_blocks(s, committed..complete);
+        if s.local.groups() > 0 && end > 0 {
+            s.name(end - 1);
+            s.local.commit(tokens.end, &s.chain.names()[..end], &mut self.pool.cache());
+        }
+    }
+
     /// Takes the oldest step of `s` out of flight, and gives up what was kept for it.
     pub fn finish_step(&mut self, s: &mut Sequence) {
         let Some(step) = s.flight.pop() else { return };

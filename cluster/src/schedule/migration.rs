@@ -128,7 +128,7 @@ impl Migrations {
                 let (blocks, host_tiers) = (wanted - room, to.is_host_tier());
                 memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
             }
-            if !batch.items.iter().any(|item| item.seq == seq && item.rows.len() == 1 && !item.fills_gap) {
+            if !batch.items.iter().any(|item| item.seq == seq && item.is_single() && !item.fills_gap) {
                 continue;
             }
             let is_leaving = |index: &usize| batch.writes.iter().any(|write| write.seq == seq && write.index == *index);

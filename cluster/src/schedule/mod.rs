@@ -42,7 +42,10 @@ mod recovery;
 pub mod scheduler;
 pub mod sequence;
 mod sharing;
-pub mod state;
+pub mod speculation;
+#[cfg(test)]
+mod speculation_tests;
+mod state;
 mod waiting;
 pub mod windows;
 

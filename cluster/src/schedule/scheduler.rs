@@ -24,7 +24,7 @@ use super::pipeline::runner::Runner;
 use super::pipeline::wire::{Body, Message};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
-use super::{borrowing, halves, oversized, recovery, sharing};
+use super::{borrowing, halves, oversized, recovery, sharing, speculation};
 use crate::kv::groups::LocalGroups;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
@@ -186,6 +186,7 @@ impl Scheduler {
                 s.tokens.pop();
             }
             s.tokens.push(token);
+            s.proposal.clear();
         }
     }
 
@@ -366,7 +367,7 @@ impl Scheduler {
                 self.counters.recomputed_tokens += repeated as u64;
             } else {
                 (s.scheduled, s.stalls) = (end, 0);
-                s.local.state().into_iter().for_each(|state| state.complete(end));
+                s.local.state().filter(|_| item.proposal.is_empty()).into_iter().for_each(|state| state.complete(end));
                 self.counters.recomputed_tokens += s.restarted_at.min(end).saturating_sub(start) as u64;
             }
             true
@@ -387,29 +388,33 @@ impl Scheduler {
     }
 
     /// The device has finished the step of `items`, so other threads and nodes may read its full blocks: names them.
+    /// An item with a proposal takes [`accept`](Self::accept) instead.
     pub fn commit(&mut self, items: &[BatchItem]) {
-        for item in items {
+        for item in items.iter().filter(|item| item.proposal.is_empty()) {
             if item.seq == HELPED {
                 self.counters.helped_tokens += item.rows.len() as u64;
                 self.helper.commit(&self.memory);
             }
-            let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { continue };
-            assert!(!s.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
-            self.memory.finish_step(s);
-            let (size, tokens) = (s.table.block_tokens(), item.position as usize + item.rows.len());
-            let end = tokens / size;
-            if s.flight.staged && s.table.unassigned() > 0 && !item.ends {
-                // The chunk's blocks go to creditors, which frees them for a later chunk.
-                s.evacuate += end - item.position as usize / size;
-            }
-            let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
-            let committed = std::mem::replace(&mut s.committed, complete);
-            self.memory.name_blocks(s, committed..complete);
-            if s.local.groups() > 0 && end > 0 {
-                s.name(end - 1);
-                s.local.commit(tokens, &s.chain.names()[..end], &mut self.memory.pool.cache());
+            if let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) {
+                self.memory.commit(s, item.position as usize..item.end(), item.ends);
             }
         }
+    }
+
+    /// Asks the next step to verify that `tokens` follow those of a decoding sequence. It may take fewer or none.
+    pub fn propose(&mut self, seq: SeqId, tokens: Vec<u32>) {
+        if let Some(index) = self.index_of(seq) {
+            self.admitted[index].proposal = tokens;
+        }
+    }
+
+    /// Commits an item with a proposal, and appends the tokens `sampled` from its rows: the accepted ones and one more.
+    /// Call it before the next step is scheduled, unless there are several stages.
+    pub fn accept(&mut self, item: &BatchItem, sampled: &[u32]) {
+        let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { return };
+        let start = item.position as usize;
+        speculation::accept(s, start..start + item.rows.len(), sampled);
+        self.memory.commit(s, start..s.scheduled, true);
     }
 
     /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,

@@ -81,6 +81,8 @@ pub struct Sequence {
     pub pending: Option<Pending>,
     /// Prompt tokens that came from the prefix cache.
     pub cached_tokens: usize,
+    /// Tokens that may follow `tokens`, for the next step to [verify](super::speculation).
+    pub proposal: Vec<u32>,
     pub(super) salt: Salt,
     pub(super) chain: Chain,
     /// Leading blocks that the device has finished and that have been offered to the prefix cache.
@@ -149,6 +151,7 @@ impl Sequence {
             stage: Stage::Queued,
             pending: None,
             cached_tokens: 0,
+            proposal: Vec::new(),
             salt,
             chain,
             committed: 0,
@@ -202,6 +205,7 @@ impl Sequence {
         (self.scheduled, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
         (self.short, self.lost_pins, self.stalls, self.step, self.lost) = (false, false, 0, 0..0, 0);
         self.gaps.clear();
+        self.proposal.clear();
         (self.chunk, self.helper_shares) = (None, Vec::new());
         self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
     }

@@ -141,6 +141,23 @@ impl StateTable {
         }
     }
 
+    /// Makes the step that is being scheduled [repeatable](Self::can_repeat_step), if necessary with blocks from `room`.
+    /// Returns false if there are too few.
+    pub(super) fn keep_before_step(&mut self, room: &mut usize, cache: &mut PrefixCache) -> bool {
+        if self.can_repeat_step() {
+            return true;
+        }
+        let mut fresh = Vec::new();
+        if *room < self.size || !fill(&mut fresh, self.size, cache) {
+            return false;
+        }
+        *room -= self.size;
+        // It is off the grid, and gets no name.
+        let blocks = std::mem::replace(&mut self.current, fresh);
+        self.held.push_back(Held { tokens: self.completed, blocks, is_named: true });
+        true
+    }
+
     pub(super) fn add_rows(&self, seq: AttnSeq, inputs: &mut Vec<GroupInput>) {
         inputs.resize_with(1, GroupInput::default);
         let checkpoint = self.checkpoint().into_iter().flat_map(|held| &held.blocks);

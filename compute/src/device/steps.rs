@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{DeviceError, LaneRows, PositionEncoding, Result, StepInput, Storage};
+use super::{AttentionShape, DeviceError, LaneRows, PositionEncoding, Result, StepInput, Storage};
 use crate::kv::pool::KvPool;
 
 /// What the caller of [`Steps::begin_step`] must do next.
@@ -65,6 +65,12 @@ pub trait Steps: Storage {
     /// that waits for the device.
     fn end_step(&mut self) -> Result<()> {
         Ok(())
+    }
+
+    /// The most rows of one sequence that attention over a long context computes about as fast as one row; at least 1.
+    fn max_decode_rows(&self, shape: &AttentionShape) -> usize {
+        let _ = shape;
+        usize::MAX
     }
 
     /// True while the current step is being captured as a CUDA graph: nothing runs before [`end_step`](Self::end_step).

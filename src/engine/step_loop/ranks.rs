@@ -1,9 +1,10 @@
 //! The iteration of an engine that leads several ranks. It keeps as many steps in flight as there are stages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use super::Engine;
+use super::tokens::by_sequence;
 use crate::device::Device;
 use crate::engine::timing::Work;
 use crate::parallel::{Ending, Leader, Wanted};
@@ -20,7 +21,7 @@ struct Step {
     items: Vec<BatchItem>,
     logit_rows: usize,
     wants_hidden: bool,
-    /// The sequences whose tokens a device samples. If there are none, the host reads the logits.
+    /// The sequence of each token that a device samples. If there are none, the host reads the logits.
     sampled: Vec<SeqId>,
     work: Work,
     /// Ended sequences whose rBlocks no later step uses.
@@ -61,6 +62,7 @@ impl<D: Device + 'static> Engine<D> {
         }
         leader.lanes(&mut self.debtor).poll();
         self.poll_host_loads();
+        self.propose();
         self.iteration.prepare(self.start.elapsed(), &mut leader.lanes(&mut self.debtor));
         let loaded = self.execute_for_ranks(leader);
         let batch = &self.iteration.batch;
@@ -94,17 +96,17 @@ impl<D: Device + 'static> Engine<D> {
             return Ok(false);
         };
         leader.finish(&mut self.debtor)?;
-        let mut tokens = BTreeMap::new();
+        let mut tokens = None;
         if sampled.is_empty() {
             let hidden = wants_hidden.then_some(&mut self.hidden);
             leader.read_logits((&mut self.device, &mut self.model), logit_rows, &mut self.logits, hidden)?;
         } else {
             let vocab = self.model.config().vocab;
-            tokens.extend(sampled.iter().zip(leader.read_tokens(&mut self.device, sampled.len(), vocab)?));
+            let read = leader.read_tokens(&mut self.device, sampled.len(), vocab)?;
+            tokens = Some(by_sequence(sampled, read));
         }
         self.iteration.apply_losses(self.start.elapsed(), &mut self.debtor);
         self.iteration.scheduler.discard_invalid(&mut items);
-        let tokens = (!sampled.is_empty()).then(|| items.iter().map(|item| tokens.remove(&item.seq)).collect());
         self.deliver(&items, tokens);
         self.timing.observe(&work, &mut self.iteration.scheduler);
         detached.into_iter().for_each(|mut sequence| self.iteration.scheduler.release(&mut sequence));

@@ -142,6 +142,7 @@ pub enum SampleError {
 }
 
 /// The sampling state of one request.
+#[derive(Clone)]
 pub struct Sampler {
     params: SamplingParams,
     penalties: Option<Penalties>,

@@ -3,6 +3,7 @@
 use super::SamplingParams;
 
 /// The tokens that a request has seen, and how often it generated each.
+#[derive(Clone)]
 pub(super) struct Penalties {
     repetition: f32,
     presence: f32,

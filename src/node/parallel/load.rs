@@ -7,6 +7,7 @@ use super::collectives::RankDevice;
 use super::fit::{gib, too_large, with_advice};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
+use crate::engine::speculation::Drafter;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
@@ -15,7 +16,7 @@ use crate::model::share::{Collectives, Partition, Share};
 use crate::model::transformer::Transformer;
 use crate::node::device::{DeviceName, MIN_BLOCKS, blocks};
 use crate::node::identity::fingerprint_with;
-use crate::node::{ModelParts, NodeConfig, NodeError};
+use crate::node::{ModelParts, NodeConfig, NodeError, draft};
 use crate::parallel::formation::Member;
 use crate::parallel::{Ending, Group};
 
@@ -29,6 +30,8 @@ pub(super) struct LoadedShare<D: RankDevice> {
     pub pool: Arc<KvPool>,
     /// Of the whole model, so it does not depend on the layout.
     pub fingerprint: [u8; 32],
+    /// Only on the leader.
+    pub drafter: Option<Box<dyn Drafter>>,
     pub partition: Partition,
     pub share: Share,
     pub local_groups: LocalGroups,
@@ -81,6 +84,7 @@ pub(super) fn load<D: RankDevice>(
     let mut transformer =
         Transformer::load_share(&mut device, &share, &**weights, local_groups, rows, logits, progress)
             .map_err(|error| with_advice(error, model))?;
+    let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
     let own_blocks = match model.pool_bytes(&shape, local_groups) {
         Some(bytes) => blocks(&shape, bytes)?,
         None => device.pool(shape, None, model.spare_bytes)?.blocks(),
@@ -94,7 +98,18 @@ pub(super) fn load<D: RankDevice>(
     }
     group.set_hidden(model.config.hidden);
     let pool = Arc::new(pool);
-    Ok(LoadedShare { device, collectives, transformer, pool, fingerprint, partition, share, local_groups, layers })
+    Ok(LoadedShare {
+        device,
+        collectives,
+        transformer,
+        pool,
+        fingerprint,
+        drafter,
+        partition,
+        share,
+        local_groups,
+        layers,
+    })
 }
 
 /// The stages of one tensor rank follow each other, so the number of stages does not change the shape of an rBlock.

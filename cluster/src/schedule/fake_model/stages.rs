@@ -95,6 +95,7 @@ impl Stages {
         self.lose_at_random(rate / 4.0);
         self.world.scheduler.written(&mut moves);
         self.world.place(&moves);
+        self.world.propose();
         self.world.scheduler.next_batch(Duration::ZERO, &mut batch);
         if batch.is_empty() {
             return false;
@@ -153,7 +154,13 @@ impl Stages {
         for (item, context) in batch.items.iter().zip(&contexts).filter(|(item, _)| items.contains(item)) {
             let Some(s) = self.world.scheduler.get(item.seq) else { continue };
             assert!(!context.lost, "a step of sequence {} was committed without its remote KV", s.id);
-            let end = item.position as usize + item.rows.len();
+            if !item.proposal.is_empty() {
+                if self.world.verify(item) {
+                    self.detach(item.seq);
+                }
+                continue;
+            }
+            let end = item.end();
             if s.prompt_logits && !item.fills_gap {
                 let known = self.logits.entry(s.id).or_default();
                 assert!(end - item.logits.len() <= *known, "sequence {} skipped logits", s.id);
@@ -202,6 +209,7 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool as u32, &lenders, chance.random_range(1..3), groups);
     (world.slow, world.planned) = (chance.random_bool(0.5), [0.0, 0.1, 0.5][chance.random_range(0..3)]);
+    world.speculates = seed % 5 > 2;
     if local_only {
         world.scheduler = world.scheduler.local_only();
     }

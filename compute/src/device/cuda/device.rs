@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::attention::expansion::Expansion;
 use super::attention::latent;
-use super::attention::paged::AttentionIo;
+use super::attention::paged::{self, AttentionIo};
 use super::attention::short::NormAddresses;
 use super::driver::memory::Placement;
 use super::gemm::job::{Epilogue, LinearOp};
@@ -148,6 +148,10 @@ impl Steps for CudaDevice {
         let ended = self.graphs.end(&self.stream, self.failed.take());
         self.release_gpu().and(ended)?;
         self.clock.end_forward(&self.stream)
+    }
+
+    fn max_decode_rows(&self, shape: &AttentionShape) -> usize {
+        paged::decode_rows(shape).max(1)
     }
 
     fn is_capturing(&self) -> bool {

@@ -45,17 +45,24 @@ impl CudaDevice {
         let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
-        let use_graph = self.options.graphs && !step.eager && fits && self.info.plain_decode && small_batch;
+        let seq_rows = self.info.max_seq_rows;
+        let verifies = self.options.experimental_kernels && logits == rows && self.attention.decodes_all(seq_rows);
+        let use_graph =
+            self.options.graphs && !step.eager && fits && (self.info.plain_decode || verifies) && small_batch;
         if use_graph && (lanes.is_empty() || self.lanes.supports_capture()?) {
             // A CUDA graph launches all layers at once.
             self.kv_loads.finish()?;
             let creditors = lanes.iter().map(|lane| lane.creditor).collect();
-            let key = GraphKey { rows: padded, short_split: shares, creditors, free_sms: self.stream.free_sms() };
+            let key =
+                GraphKey { rows: padded, seq_rows, short_split: shares, creditors, free_sms: self.stream.free_sms() };
             if self.graphs.begin(&self.stream, key)? {
                 self.clock.end_forward(&self.stream)?;
                 return Ok(Pass::Replayed);
             }
             (rows, logits) = (padded, padded);
+            if seq_rows > 1 {
+                self.step.generalize(padded);
+            }
         }
         self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
         Ok(Pass::Run { rows, logits })

@@ -245,6 +245,15 @@ impl StepMemory {
         info
     }
 
+    /// Makes the summaries of the last step cover every step of up to `rows` rows whose longest sequence has as many rows,
+    /// so that a CUDA graph can replay its launches for them.
+    pub fn generalize(&mut self, rows: usize) {
+        for info in &mut self.infos {
+            let multi_row = [(info.max_seq_rows, 0); 8];
+            *info = StepInfo { seqs: rows, min_seq_rows: 1, single_row: (0, 0), multi_row, ..*info };
+        }
+    }
+
     /// The addresses and the summary of one layer group of the last step.
     pub fn group(&self, group: usize) -> Result<(Addresses, StepInfo)> {
         let missing = || DeviceError::Unsupported(format!("invalid step: it lacks layer group {group}"));

@@ -111,6 +111,8 @@ impl TestModel {
             device: self.device,
             kv_bytes: Some(self.files.config.kv_bytes(tokens, BLOCK_TOKENS, self.kv_dtype())),
             host_kv_bytes: 0,
+            speculation: Default::default(),
+            draft: None,
             host_experts: 0,
             spare_bytes: 0,
             threads: 1,

@@ -34,6 +34,7 @@ use crate::kv::pool::KvPool;
 const NARROW: usize = 8;
 /// Minimum decode work units per thread block.
 const MIN_UNITS: u32 = 1;
+const LATENT_DECODE_ROWS: usize = 4;
 /// Maximum cached kernel sets. A model has one or two head shapes; a creditor's debtors may have more.
 const MAX_KERNEL_SETS: usize = 8;
 
@@ -125,6 +126,11 @@ impl Attention {
     pub fn short_split(&self, rows: usize, info: &StepInfo) -> Option<KvSplit> {
         let [set] = &self.kernel_sets[..] else { return None };
         set.short.as_ref()?.plan(rows, info)
+    }
+
+    /// True if sequences of up to `rows` rows use the same launches whatever their number and their lengths.
+    pub fn decodes_all(&self, rows: usize) -> bool {
+        !self.batch_invariant && self.kernel_sets.iter().all(|set| rows <= decode_rows(&set.shape))
     }
 
     /// Disables the fused short-context decode kernel, for models with features that it lacks.
@@ -481,6 +487,14 @@ impl Attention {
             unsafe { self.prefill_plan.launch(stream, Grid::new(1, 1024), &arguments)? };
         }
         Ok((index, true))
+    }
+}
+
+/// The most rows of a sequence whose KV is split over all SMs. A row of latent attention fills its own query tiles.
+pub fn decode_rows(shape: &AttentionShape) -> usize {
+    match shape.latent {
+        Some(_) => LATENT_DECODE_ROWS,
+        None => crate::device::cuda::DECODE_TILE / (shape.heads / shape.kv_heads),
     }
 }
 

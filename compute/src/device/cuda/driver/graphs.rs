@@ -17,6 +17,8 @@ const MAX_GRAPHS: usize = 256;
 pub struct GraphKey {
     /// The [padded](padded_batch_size) batch size.
     pub rows: usize,
+    /// The most rows of a sequence: more than 1 if proposed tokens are verified.
+    pub seq_rows: usize,
     /// The KV split of the short-context kernel, if the step uses it.
     pub short_split: Option<KvSplit>,
     /// The creditors that hold KV of the step.

@@ -1,0 +1,57 @@
+//! Speculative decoding: a decode step also computes the rows of tokens that were proposed to follow.
+//!
+//! Proposed tokens are not part of their sequence, and `scheduled` does not count them. The KV of rejected ones lies
+//! beyond the sequence's end, where later steps overwrite it. A recurrent state cannot be taken back that way, so the step
+//! writes to a new one. Unless all tokens are accepted, the next step computes them again from the old state.
+
+use std::ops::Range;
+
+use super::memory::Memory;
+use super::sequence::Sequence;
+
+/// What a step has left for proposed tokens.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Room {
+    pub rows: usize,
+    /// Local blocks that no sequence needs for its next token.
+    pub blocks: usize,
+}
+
+/// Takes as much of the proposal of `s` as fits into `room`, and allocates its blocks. The newest token is at `position`,
+/// and has its blocks.
+pub(super) fn take(s: &mut Sequence, position: usize, room: &mut Room, memory: &Memory) -> Vec<u32> {
+    let (mut proposal, first, size) = (std::mem::take(&mut s.proposal), position + 1, s.table.block_tokens());
+    // The last token of a sequence gets no row.
+    let mut end = (first + proposal.len().min(room.rows)).min(s.limit.saturating_sub(1)).max(first);
+    if let Some(state) = s.local.state() {
+        // A checkpoint is taken only by a step whose rows all count.
+        end = end.min(first.next_multiple_of(state.grid() * size) - 1).max(first);
+        if end > first && !state.keep_before_step(&mut room.blocks, &mut memory.pool.cache()) {
+            end = first;
+        }
+    }
+    for index in first.div_ceil(size)..end.div_ceil(size) {
+        let Some(left) = room.blocks.checked_sub(s.missing(index)) else {
+            end = index * size;
+            break;
+        };
+        room.blocks = left;
+    }
+    proposal.truncate(memory.allocate(s, first..end) - first);
+    room.rows -= proposal.len();
+    proposal
+}
+
+/// Appends the `sampled` tokens of the step that computed the positions `rows`. All but the last were proposed.
+pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32]) {
+    assert!(s.tokens.len() == rows.start + 1 && sampled.len() <= rows.len(), "the tokens are not from this step");
+    s.tokens.extend_from_slice(sampled);
+    s.scheduled = match s.local.state() {
+        None => rows.start + sampled.len().max(1),
+        Some(state) if sampled.len() == rows.len() => {
+            state.complete(rows.end);
+            rows.end
+        }
+        Some(_) => rows.start,
+    };
+}

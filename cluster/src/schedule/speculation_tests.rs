@@ -1,0 +1,29 @@
+//! Proposals in the scheduler. The seeded tests of the fake model also make them, under losses and with stages.
+
+use super::fake_model::World;
+use crate::kv::groups::{LocalGroups, Windows};
+
+#[test]
+fn accepted_proposals_save_steps_in_every_kind_of_layer_group() {
+    let windows = Windows { groups: 2, tokens: 40 };
+    for groups in [LocalGroups::default(), windows.into(), LocalGroups::State(3)] {
+        let [plain, speculating] = [false, true].map(|speculates| {
+            let mut world = World::with_groups(1, 100, &[], 1, groups);
+            world.speculates = speculates;
+            world.add(1, World::prompt(1, 30), 300);
+            world.finish(1, 0.0);
+            world
+        });
+        assert!(speculating.verified.iter().all(|count| *count > 20), "{groups:?}: {:?}", speculating.verified);
+        assert_eq!(speculating.steps + speculating.verified[0], plain.steps, "{groups:?}");
+    }
+}
+
+#[test]
+fn a_sequence_with_remote_kv_verifies_proposals_too() {
+    let mut world = World::new(1, 8, &[60], 1);
+    world.speculates = true;
+    world.add(1, World::prompt(1, 400), 200);
+    world.finish(1, 0.0);
+    assert!(world.failed.is_empty() && world.verified[0] > 50, "{:?}", world.verified);
+}
