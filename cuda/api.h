@@ -455,6 +455,26 @@ struct SigmoidGate {
     uint32_t gates;       // divides cols
 };
 
+constexpr uint32_t NO_COPY = 0x7fffffff; // ends a list of gathered rows
+
+// Attention to shared prefixes. `shared_gather_<T>` copies each row's queries to its gathered rows, and `shared_merge_<T>`
+// merges their partials into the row's own.
+struct SharedRows {
+    const void *q;           // T [rows, q_stride]
+    void *o;                 // T [rows, heads, head_dim]
+    float *lse;              // [rows, heads]
+    void *gathered_q;        // T [gathered rows, heads, head_dim]
+    const void *gathered_o;  // likewise
+    const float *gathered_lse;
+    const uint32_t *first;   // [rows]: the row's first gathered row
+    const uint32_t *next;    // [gathered rows]: the same row's next one
+    const uint32_t *rows;    // active rows
+    uint32_t q_stride;       // a multiple of 8, like head_dim
+    uint32_t heads;
+    uint32_t head_dim;
+    uint32_t reserved;       // 0
+};
+
 // Kernel `copy_slice`: copies a slice of each row of a wider `x`, or fills a slice of a wider `out` and zeroes the rest.
 struct CopySlice {
     const uint32_t *x;    // [rows, x_words]

@@ -454,6 +454,16 @@ mod long {
     use super::*;
 
     #[test]
+    fn verification_steps_replay_cuda_graphs() {
+        check_hopper_kernels("verification --models fused", &["decode_"]);
+    }
+
+    #[test]
+    fn shared_prefixes_are_read_once() {
+        check_hopper_kernels("shared_prefixes --models fused", &["shared_gather_", "shared_merge_"]);
+    }
+
+    #[test]
     fn every_planted_fault_exceeds_a_limit_on_ampere() {
         check(AMPERE, "faults");
     }

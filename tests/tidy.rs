@@ -93,6 +93,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/attention/latent.rs",        // kernel launches with raw pointers
     "compute/src/device/cuda/delta.rs",                   // kernel launches with raw pointers
     "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/shared_prefixes.rs", // kernel launches with raw pointers
     "compute/src/device/disk/block.rs",                   // threads and the OS write to disjoint memory
     "compute/src/device/disk/page_cache.rs",              // a system call that no crate wraps
     "compute/src/device/disk/reader.rs",                  // a ring of read buffers

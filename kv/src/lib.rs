@@ -12,6 +12,7 @@ pub mod migration;
 pub mod name;
 pub mod pool;
 pub mod rblock;
+pub mod shared_prefixes;
 pub mod step;
 pub mod sync;
 pub mod table;

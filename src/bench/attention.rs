@@ -52,6 +52,9 @@ pub struct Args {
     /// Number of sequences.
     #[arg(long, default_value_t = 1)]
     pub batch: usize,
+    /// Leading tokens whose rBlocks all sequences share.
+    #[arg(long, default_value_t = 0)]
+    pub shared: usize,
     /// Query tokens per sequence: 1 for decode, more for a prefill chunk.
     #[arg(long, default_value_t = 1)]
     pub rows: usize,
@@ -138,7 +141,10 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     let blocks = args.batch * kv.blocks_for(args.depth);
     // Iterations cycle through layers, so the layer count sets the working set size.
     kv.layers = u32::try_from((args.rotation << 20).div_ceil(blocks * kv.layer_bytes()).max(1))?;
-    let work = Problem { shape, kv, blocks, layout: layout(args, blocks) };
+    ensure!(args.shared + args.rows <= args.depth, "--shared must leave --rows of --depth to each sequence");
+    let (seqs, mut runs) = layout(args, blocks);
+    seqs.iter().for_each(|seq| runs.copy_within(..args.shared / args.block_tokens, seq.run as usize));
+    let work = Problem { shape, kv, blocks, layout: (seqs, runs) };
     match args.device {
         DeviceName::Cpu => on_cpu(args, &work),
         DeviceName::Cuda(ordinal) => on_gpu(args, &work, ordinal),
@@ -217,6 +223,10 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope.clone().into(), &step, &pool, &[])?;
     // Run once so that lazy initialization happens outside graph capture.
+    device.attention(shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
+    device.end_step()?;
+    // Shared prefixes are found only once the kernels are known.
+    device.begin_step(&rope.clone().into(), &step, &pool, &[])?;
     device.attention(shape, None, KvLayer::full(0), &pool, &qkv, &mut o, &mut lse);
     device.end_step()?;
     let launches = LAUNCHES.next_multiple_of(kv.layers as usize);
@@ -379,6 +389,7 @@ mod tests {
             head_dim: 8,
             latent_rank: None,
             depth: 50,
+            shared: 0,
             batch: 3,
             rows: 2,
             kv_dtype: KvDtype::F32,

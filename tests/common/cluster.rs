@@ -138,31 +138,7 @@ impl Setup {
     ) -> Result<Cluster, NodeError> {
         let (logits, has_logits) = (Logits::default(), Arc::new(AtomicBool::new(false)));
         let (seen, reached) = (logits.clone(), has_logits.clone());
-        let config = NodeConfig {
-            shares_cache: true,
-            is_transient: false,
-            disk: None,
-            cluster: format!("test-{}", unique_name()),
-            key: None,
-            insecure_fabric: false,
-            rdma: Default::default(),
-            // libfabric's tcp provider is available on every machine.
-            ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },
-            require_rdma: false,
-            rank: 0,
-            join: Vec::new(),
-            job: None,
-            fabric_listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
-            ports: None,
-            http: String::new(),
-            peers: None,
-            fabric: self.fabric,
-            lend: 1.0,
-            creditor_threads: 1,
-            host_tier: Default::default(),
-            pin: false,
-            tuning: self.tuning,
-        };
+        let config = self.node_config();
         let shape = files.config.kv_shape(16, self.kv_dtype);
         let bytes = |tokens: usize| shape.blocks_for(tokens) * shape.block_bytes();
         let max_sequences = self.sequences;
@@ -231,6 +207,34 @@ impl Setup {
         let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
         until("the engine to see all lendable memory", || cluster.node.stats().reach_tokens >= reach);
         Ok(cluster)
+    }
+
+    fn node_config(&self) -> NodeConfig {
+        NodeConfig {
+            shares_cache: true,
+            is_transient: false,
+            disk: None,
+            cluster: format!("test-{}", unique_name()),
+            key: None,
+            insecure_fabric: false,
+            rdma: Default::default(),
+            // libfabric's tcp provider is available on every machine.
+            ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },
+            require_rdma: false,
+            rank: 0,
+            join: Vec::new(),
+            job: None,
+            fabric_listen: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0),
+            ports: None,
+            http: String::new(),
+            peers: None,
+            fabric: self.fabric,
+            lend: 1.0,
+            creditor_threads: 1,
+            host_tier: Default::default(),
+            pin: false,
+            tuning: self.tuning,
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod host_tier;
 mod moves;
 mod paths;
 mod recovery;
+mod shared_prefixes;
 mod windows;
 
 use crate::common::cluster::{Cluster, Logits, Setup, model, outcome, prompt, tokens, until};

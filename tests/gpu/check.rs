@@ -47,6 +47,7 @@ mod overlap;
 mod partials;
 mod quantized;
 mod reference;
+mod reuse;
 mod self_test;
 mod shared_prefill;
 mod shares;
@@ -115,6 +116,8 @@ const CHECKS: &[(&str, Check)] = &[
     ("shared", shared_prefill::shared),
     ("rdma", home::rdma),
     ("nccl", home::nccl),
+    ("verification", reuse::verification),
+    ("shared_prefixes", reuse::shared_prefixes),
     ("shares", shares::shares),
     ("share_formats", shares::formats),
     ("share_failures", shares::failures),

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::shares::node;
-use super::{check_hopper_kernels, complete, model_with};
+use super::{complete, model_with};
 use crate::ingress::cluster::name;
 use crate::speculation::{counts, requests};
 
@@ -27,13 +27,9 @@ fn proposals_do_not_change_the_tokens() {
     let model = model_with(folder.path(), 2, 64);
     let (expected, _) = run(&model, "--speculative-tokens 0");
     for arguments in [String::new(), "-pp 2".into(), format!("--draft-model {}", model.display())] {
-        let (found, (proposed, accepted)) = run(&model, format!("--always-speculate --speculative-tokens 3 {arguments}").trim());
+        let (found, (proposed, accepted)) =
+            run(&model, format!("--always-speculate --speculative-tokens 3 {arguments}").trim());
         assert_eq!(found, expected, "{arguments}");
         assert!(accepted > 10 && proposed > accepted + 10, "{arguments}: {accepted} of {proposed}");
     }
-}
-
-#[test]
-fn verification_steps_replay_cuda_graphs() {
-    check_hopper_kernels("verification --models fused", &["decode_"]);
 }

@@ -3,7 +3,7 @@
 //! A long context is split across threads (split-KV, as in Flash-Decoding). Each KV split (`part` in the code) produces
 //! a partial: an unnormalized output and its online softmax maximum and sum.
 //!
-//! A row's result is bitwise independent of the other rows in the step. A decode sequence is split according to its own
+//! A row's result is bitwise independent of the other rows in the step, unless decode rows share a prefix. A decode sequence is split according to its own
 //! length only. Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
 #![allow(unsafe_code)]
 
@@ -12,6 +12,7 @@ use super::attention_prefill::{LANES, Prefill, SPAN};
 use super::buffer::{Aligned, Shared};
 use super::kv_view::KvView;
 use super::matmul::SendPtr;
+use super::shared_prefixes::Sharing;
 use super::simd::{Isa, dispatch};
 use super::threads::ThreadPool;
 use crate::device::{AttentionShape, AttnSeq};
@@ -108,15 +109,33 @@ pub(super) struct Attention {
     items: Vec<Item>,
     partials: Aligned,
     scratch: Vec<Aligned>,
+    sharing: Sharing,
 }
 
 impl Attention {
     pub fn new(isa: Isa, threads: usize) -> Self {
         let scratch = (0..threads).map(|_| Aligned::default()).collect();
-        Self { isa, plans: Vec::new(), items: Vec::new(), partials: Aligned::default(), scratch }
+        Self {
+            isa,
+            plans: Vec::new(),
+            items: Vec::new(),
+            partials: Aligned::default(),
+            scratch,
+            sharing: Sharing::default(),
+        }
     }
 
     pub fn run(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
+        let mut sharing = std::mem::take(&mut self.sharing);
+        match sharing.plan(&job) {
+            true => sharing.run(self, threads, job),
+            false => self.run_sequences(threads, job),
+        }
+        self.sharing = sharing;
+    }
+
+    /// Like [`run`](Self::run), but each sequence reads all its runs.
+    pub fn run_sequences(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
         let Attend { shape, window, q, q_stride, seqs, runs, o_stride, lse_stride, .. } = job;
         let kv = KvView::new(job.pool, job.layer, shape);
         let (d, heads) = (shape.head_dim, shape.heads);
@@ -194,6 +213,14 @@ impl Attention {
                 }
             }
         });
+        self.merge_parts(threads, job, partials);
+    }
+
+    /// Merges the `partials` of all work items into the job's outputs.
+    fn merge_parts(&self, threads: &mut ThreadPool, job: Attend<'_>, partials: Partials) {
+        let Attend { shape, seqs, o_stride, lse_stride, .. } = job;
+        let plans = &self.plans;
+        let (d, heads, padded) = (shape.head_dim, shape.heads, shape.head_dim.next_multiple_of(PAD));
         let o = Shared::new(job.o);
         let lse = Shared::new(job.lse);
         let rows = seqs.iter().map(|s| s.rows as usize).sum::<usize>();
@@ -214,7 +241,7 @@ impl Attention {
                             let o = o.range(row * o_stride + h * d..row * o_stride + (h + 1) * d);
                             (o, lse.range(row * lse_stride + h..row * lse_stride + h + 1))
                         };
-                        // SAFETY: the previous parallel loop wrote all partials.
+                        // SAFETY: the caller's parallel loop wrote all partials.
                         lse[0] = unsafe { merge(partials, padded, plan.parts as usize, index, o) };
                     }
                 }

@@ -47,6 +47,7 @@ mod row_kernels;
 mod rows;
 #[cfg(test)]
 mod rows_tests;
+mod shared_prefixes;
 mod simd;
 mod step;
 mod ternary;

@@ -343,6 +343,13 @@ impl MixerKernels for CudaDevice {
             if d.attention.prepare(&d.kernels, &d.stream, shape, pool)? {
                 d.graphs.clear();
             }
+            if let Some(sharing) = d.sharing.as_mut().filter(|_| window.is_none() && at.group == 0) {
+                sharing.prepare(&d.kernels, &d.stream, &d.attention, shape, pool)?;
+                if sharing.applies_to(shape) {
+                    let io = AttentionIo::from_buffers(shape, qkv, o, lse);
+                    return sharing.run(&d.stream, &mut d.attention, rows, layer, io);
+                }
+            }
             match d.short {
                 Some(step) => {
                     let rope_table = d.ropes.table(step.rope)?;

@@ -42,6 +42,7 @@ pub use ranks::RankLinks;
 use attention::expansion::Expansion;
 use attention::latent::LatentKernels;
 use attention::paged::Attention;
+use attention::shared_prefixes::Sharing;
 use attention::short::ShortStep;
 use copier::{Loads, Overlaps};
 use delta::DeltaKernels;
@@ -89,6 +90,7 @@ pub struct CudaDevice {
     moe: Moe,
     attention: Attention,
     latent: LatentKernels,
+    sharing: Option<Sharing>,
     expansion: Option<Expansion>,
     delta: DeltaKernels,
     lanes: Lanes,
@@ -183,6 +185,10 @@ impl CudaDevice {
                 options.batch_invariant,
             )?,
             latent: LatentKernels::new(&kernels)?,
+            sharing: options
+                .shares_prefixes()
+                .then(|| Sharing::new(&context, &kernels, options.element, (padded, capacity.seqs)))
+                .transpose()?,
             expansion: None,
             delta: DeltaKernels::new(&kernels)?,
             lanes: Lanes::new(&context, &kernels, options.element)?,

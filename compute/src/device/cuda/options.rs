@@ -45,6 +45,11 @@ pub struct CudaOptions {
 }
 
 impl CudaOptions {
+    /// Reading shared prefixes once changes the order of sums, and has not run on a real GPU yet.
+    pub(super) fn shares_prefixes(&self) -> bool {
+        self.experimental_kernels && !self.batch_invariant
+    }
+
     /// The defaults: CUDA graphs, exact math, all weights on the GPU.
     pub fn new(ordinal: usize, element: Element, max_rows: usize, max_seqs: usize) -> Self {
         Self {

@@ -1,5 +1,6 @@
 //! The start and end of a step's forward pass, and the switches between the halves of a split step.
 
+use super::attention::shared_prefixes::Sharing;
 use super::attention::short::{NormAddresses, ShortStep};
 use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
 use super::driver::memory::copy_within;
@@ -32,6 +33,12 @@ impl CudaDevice {
             self.graphs.clear_remote();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        if let Some(sharing) = &mut self.sharing
+            && sharing.plan(&self.stream, step.seqs, step.runs, pool)?
+        {
+            self.graphs.clear();
+        }
+        let shares_prefixes = self.sharing.as_ref().is_some_and(Sharing::is_planned);
         self.sm_reserve.iter().for_each(|reserve| reserve.begin_step(&self.stream, pool, self.info.rows));
         self.clock.begin(&self.stream)?;
         self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
@@ -42,7 +49,10 @@ impl CudaDevice {
         let scaled = positions
             .query_scaling
             .is_some_and(|scaling| self.info.max_position + self.info.max_seq_rows > scaling.interval as usize);
-        let shares = self.attention.short_split(padded, &self.info).filter(|_| fits && lanes.is_empty() && !scaled);
+        let shares = self
+            .attention
+            .short_split(padded, &self.info)
+            .filter(|_| fits && lanes.is_empty() && !scaled && !shares_prefixes);
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let seq_rows = self.info.max_seq_rows;
@@ -53,8 +63,14 @@ impl CudaDevice {
             // A CUDA graph launches all layers at once.
             self.kv_loads.finish()?;
             let creditors = lanes.iter().map(|lane| lane.creditor).collect();
-            let key =
-                GraphKey { rows: padded, seq_rows, short_split: shares, creditors, free_sms: self.stream.free_sms() };
+            let key = GraphKey {
+                rows: padded,
+                seq_rows,
+                shares_prefixes,
+                short_split: shares,
+                creditors,
+                free_sms: self.stream.free_sms(),
+            };
             if self.graphs.begin(&self.stream, key)? {
                 self.clock.end_forward(&self.stream)?;
                 return Ok(Pass::Replayed);
@@ -62,6 +78,7 @@ impl CudaDevice {
             (rows, logits) = (padded, padded);
             if seq_rows > 1 {
                 self.step.generalize(padded);
+                self.sharing.iter_mut().for_each(|sharing| sharing.generalize(padded));
             }
         }
         self.try_launch(|d| d.ropes.fill(&d.stream, &d.metadata, rows));
@@ -100,6 +117,7 @@ impl CudaDevice {
     /// The copy is ordered behind the kernels that read the previous metadata.
     fn replace_metadata(&mut self, step: &StepInput<'_>, pool: &KvPool) -> Result<()> {
         assert!(self.graphs.capturing_rows().is_none(), "a split step is not captured as a CUDA graph");
+        self.sharing.iter_mut().for_each(Sharing::clear);
         self.attention.begin();
         let pages = step.groups().map(|group| group.runs.len()).sum();
         if self.step.reserve(pages, 1 + step.local_groups.len(), &self.stream)? {

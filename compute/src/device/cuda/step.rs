@@ -226,12 +226,26 @@ impl StepMemory {
         blocks: u32,
         block_tokens: u32,
     ) -> Result<StepInfo> {
-        let rows = seqs.iter().map(|seq| seq.rows as usize).sum();
-        self.dummy_tokens.resize(rows, 0);
-        self.dummy_slots.resize(rows, RowSlot { position: 0, block: 0, offset: 0 });
-        let (tokens, slots) = (std::mem::take(&mut self.dummy_tokens), std::mem::take(&mut self.dummy_slots));
+        let mut tags = std::mem::take(&mut self.dummy_tokens);
+        tags.resize(seqs.iter().map(|seq| seq.rows as usize).sum(), 0);
+        let info = self.upload_tagged(stream, &tags, (seqs, runs), blocks, block_tokens);
+        self.dummy_tokens = tags;
+        info
+    }
+
+    /// Like [`upload_queries`](Self::upload_queries), with a number below 2³¹ for each row in place of its token.
+    pub fn upload_tagged(
+        &mut self,
+        stream: &Stream,
+        tags: &[u32],
+        (seqs, runs): (&[AttnSeq], &[KvRun]),
+        blocks: u32,
+        block_tokens: u32,
+    ) -> Result<StepInfo> {
+        let mut slots = std::mem::take(&mut self.dummy_slots);
+        slots.resize(tags.len(), RowSlot { position: 0, block: 0, offset: 0 });
         let step = StepInput {
-            tokens: &tokens,
+            tokens: tags,
             slots: &slots,
             seqs,
             runs,
@@ -241,7 +255,7 @@ impl StepMemory {
             local_groups: &[],
         };
         let info = self.upload(stream, &step, blocks, block_tokens);
-        (self.dummy_tokens, self.dummy_slots) = (tokens, slots);
+        self.dummy_slots = slots;
         info
     }
 

@@ -7,5 +7,6 @@ pub mod kernel_set;
 pub mod latent;
 pub mod paged;
 pub mod pools;
+pub mod shared_prefixes;
 pub mod short;
 pub mod tiles;

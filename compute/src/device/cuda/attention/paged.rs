@@ -122,6 +122,11 @@ impl Attention {
         self.kernel_sets.first().is_some_and(|set| set.is_for(pool))
     }
 
+    /// True if the layer that was prepared last has the decode and prefill kernels.
+    pub fn is_tiled(&self) -> bool {
+        matches!(self.kernel_sets.get(self.current), Some(KernelSet { kernels: Backend::Tiled(_), .. }))
+    }
+
     /// The KV split for [`run_short`](Self::run_short), if it can run this step padded to `rows` rows.
     pub fn short_split(&self, rows: usize, info: &StepInfo) -> Option<KvSplit> {
         let [set] = &self.kernel_sets[..] else { return None };

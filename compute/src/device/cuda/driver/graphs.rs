@@ -19,6 +19,7 @@ pub struct GraphKey {
     pub rows: usize,
     /// The most rows of a sequence: more than 1 if proposed tokens are verified.
     pub seq_rows: usize,
+    pub shares_prefixes: bool,
     /// The KV split of the short-context kernel, if the step uses it.
     pub short_split: Option<KvSplit>,
     /// The creditors that hold KV of the step.

@@ -66,6 +66,7 @@ pub struct CudaHolder {
     /// Present if imports run in the background.
     imports: Option<TransferQueue>,
     sm_reserve: Option<Arc<SmReserve>>,
+    shares_prefixes: bool,
     kernels: Arc<Kernels>,
     context: Arc<Context>,
 }
@@ -85,7 +86,10 @@ impl CudaHolder {
             _drain: crate::device::cuda::Drain(context.clone()),
             element,
             inboxes: device.new_inbox_allocator(),
-            responder: Responder::new(context, kernels, element, 0)?.with_reserve(device.sm_reserve.clone()),
+            responder: Responder::new(context, kernels, element, 0)?
+                .with_reserve(device.sm_reserve.clone())
+                .with_sharing(element, device.options.shares_prefixes())?,
+            shares_prefixes: device.options.shares_prefixes(),
             registered: Vec::new(),
             joined: BTreeMap::new(),
             converted: None,
@@ -247,7 +251,8 @@ impl HolderKernel for CudaHolder {
             )));
         }
         let responder = Responder::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
-        let responder = responder.with_reserve(self.sm_reserve.clone());
+        let responder =
+            responder.with_reserve(self.sm_reserve.clone()).with_sharing(self.element, self.shares_prefixes)?;
         self.joined.insert(lane, Joined { responder, layers, inboxes: JoinedInboxes::new(&self.context, endpoints)? });
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::sm_reserve::SmReserve;
 use crate::device::cuda::attention::paged::{Attention, AttentionIo};
+use crate::device::cuda::attention::shared_prefixes::Sharing;
 use crate::device::cuda::driver::kernels::Kernels;
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
@@ -23,6 +24,7 @@ const INITIAL_PAGES: usize = 1 << 14;
 /// A creditor's stream, with its step metadata and attention state.
 pub struct Responder {
     attention: Attention,
+    sharing: Option<Sharing>,
     step: StepMemory,
     at: Addresses,
     info: StepInfo,
@@ -48,6 +50,7 @@ impl Responder {
         let step = step_memory(context, capacity)?;
         Ok(Self {
             attention: Attention::new(context, kernels, element, capacity, false)?,
+            sharing: None,
             at: step.addresses(0, 0),
             step,
             info: StepInfo::default(),
@@ -63,6 +66,13 @@ impl Responder {
     /// Sizes decode attention for the SMs that the engine on this GPU leaves free.
     pub fn with_reserve(self, sm_reserve: Option<Arc<SmReserve>>) -> Self {
         Self { sm_reserve, ..self }
+    }
+
+    /// Reads shared prefixes once if `enabled`, in steps that are not larger than expected.
+    pub fn with_sharing(self, element: Element, enabled: bool) -> Result<Self> {
+        let capacity = (self.capacity.0.max(MAX_INITIAL_SEQS), MAX_INITIAL_SEQS);
+        let sharing = enabled.then(|| Sharing::new(&self.context, &self.kernels, element, capacity)).transpose()?;
+        Ok(Self { sharing, ..self })
     }
 
     pub fn kernels(&self) -> &Kernels {
@@ -94,6 +104,9 @@ impl Responder {
         self.info = self.step.upload_queries(&self.stream, step.seqs, &runs, blocks, tokens)?;
         self.at = self.step.addresses(self.info.rows, self.info.seqs);
         self.attention.begin();
+        if let Some(sharing) = &mut self.sharing {
+            sharing.plan(&self.stream, step.seqs, &runs, pool)?;
+        }
         if let Some(reserve) = &self.sm_reserve {
             self.attention.size_decode_for(reserve.decode_sms(runs.len() * pool.shape().layer_bytes())?);
         }
@@ -103,14 +116,21 @@ impl Responder {
 
     /// Selects the kernels for a layer. The first call for a head shape synchronizes the stream.
     pub fn prepare(&mut self, layer: &LayerAttention, pool: &KvPool) -> Result<()> {
-        self.attention.prepare(&self.kernels, &self.stream, &layer.heads, pool).map(drop)
+        self.attention.prepare(&self.kernels, &self.stream, &layer.heads, pool)?;
+        match self.sharing.as_mut().filter(|_| layer.window.is_none()) {
+            Some(sharing) => sharing.prepare(&self.kernels, &self.stream, &self.attention, &layer.heads, pool),
+            None => Ok(()),
+        }
     }
 
     /// Enqueues one layer's attention for the current step.
     pub fn attend(&mut self, layer: &LayerAttention, pool: &KvPool, io: AttentionIo) -> Result<()> {
         self.prepare(layer, pool)?;
         let rows = self.info.rows;
-        self.attention.run(&self.stream, &self.at, &self.info, rows, layer.window, layer.kv, io)
+        match self.sharing.as_mut().filter(|sharing| layer.window.is_none() && sharing.applies_to(&layer.heads)) {
+            Some(sharing) => sharing.run(&self.stream, &mut self.attention, rows, layer.kv, io),
+            None => self.attention.run(&self.stream, &self.at, &self.info, rows, layer.window, layer.kv, io),
+        }
     }
 }
 

@@ -1,0 +1,186 @@
+//! Finds the rBlocks that several sequences of a step begin with, so that attention reads them once.
+//!
+//! The queries of the sequences that share a prefix are gathered into one multi-row MicroAttention over it, and its
+//! partials are merged with those over each sequence's own blocks. Prefixes may be nested.
+
+use std::ops::Range;
+
+use super::rblock::KvRun;
+use super::step::AttnSeq;
+
+/// When sharing pays on a device.
+#[derive(Clone, Copy, Debug)]
+pub struct SharingRule {
+    /// The shortest prefix, or extension of one, that gets its own attention.
+    pub min_tokens: usize,
+    /// The fewest rows that attend to it.
+    pub min_rows: usize,
+    /// The fewest tokens that a step must not read again for any sharing to be worth its launches.
+    pub min_saved_tokens: usize,
+    /// The most gathered rows.
+    pub max_rows: usize,
+}
+
+/// The attention of a step in two parts, whose sequences both index the step's runs.
+#[derive(Debug, Default)]
+pub struct SharedPrefixes {
+    /// The step's sequences without their shared runs.
+    pub own: Vec<AttnSeq>,
+    /// Sequences of gathered rows, which see all their runs.
+    pub shared: Vec<AttnSeq>,
+    /// The step's row of each gathered row.
+    pub rows: Vec<u32>,
+    saved_tokens: usize,
+}
+
+/// The step that is being divided.
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    seqs: &'a [AttnSeq],
+    runs: &'a [KvRun],
+    rule: SharingRule,
+}
+
+impl Step<'_> {
+    /// A run of a sequence, if all its rows see all of it.
+    fn run(&self, seq: usize, index: u32) -> Option<(u32, u32, u32)> {
+        let seq = &self.seqs[seq];
+        let run = (index < seq.runs).then(|| self.runs[(seq.run + index) as usize])?;
+        (run.position + run.tokens <= seq.position).then_some((run.block, run.position, run.tokens))
+    }
+}
+
+impl SharedPrefixes {
+    /// Divides a step, of whose sequences only those that `may_share` are considered. Returns false if it does not pay.
+    pub fn plan(
+        &mut self,
+        seqs: &[AttnSeq],
+        runs: &[KvRun],
+        rule: SharingRule,
+        may_share: impl Fn(&AttnSeq) -> bool,
+    ) -> bool {
+        self.own.clear();
+        self.shared.clear();
+        self.rows.clear();
+        self.saved_tokens = 0;
+        let is_candidate = |seq: &AttnSeq| seq.position as usize >= rule.min_tokens && may_share(seq);
+        if seqs.iter().filter(|seq| is_candidate(seq)).count() < 2 {
+            return false;
+        }
+        self.own.extend_from_slice(seqs);
+        let mut members: Vec<_> = (0..seqs.len()).filter(|&index| is_candidate(&seqs[index])).collect();
+        self.divide(Step { seqs, runs, rule }, &mut members, 0..0);
+        !self.shared.is_empty() && self.saved_tokens >= rule.min_saved_tokens
+    }
+
+    /// The `members` have the same runs up to the end of `common`, which are not shared yet.
+    fn divide(&mut self, step: Step<'_>, members: &mut [usize], common: Range<u32>) {
+        members.sort_by_key(|&seq| step.run(seq, common.end));
+        let is_same = |a: usize, b: usize, index| step.run(a, index).is_some_and(|run| step.run(b, index) == Some(run));
+        for group in members.chunk_by_mut(|&a, &b| is_same(a, b, common.end)).filter(|group| group.len() > 1) {
+            let same_up_to =
+                |end, &seq: &usize| (common.end..end).find(|&index| !is_same(group[0], seq, index)).unwrap_or(end);
+            let end = group[1..].iter().fold(u32::MAX, same_up_to);
+            let start = if self.share(step, group, common.start..end) { end } else { common.start };
+            self.divide(step, group, start..end);
+        }
+    }
+
+    /// Returns false if the rule is against it.
+    fn share(&mut self, Step { seqs, runs, rule }: Step<'_>, members: &[usize], part: Range<u32>) -> bool {
+        let (run, count) = (seqs[members[0]].run + part.start, part.end - part.start);
+        let tokens: usize = runs[run as usize..][..count as usize].iter().map(|run| run.tokens as usize).sum();
+        let (row, rows) = (self.rows.len(), members.iter().map(|&seq| seqs[seq].rows as usize).sum::<usize>());
+        if tokens < rule.min_tokens || rows < rule.min_rows || row + rows > rule.max_rows {
+            return false;
+        }
+        let position = members.iter().map(|&seq| seqs[seq].position).min().unwrap_or(0);
+        self.shared.push(AttnSeq { row: row as u32, rows: rows as u32, position, run, runs: count });
+        for &seq in members {
+            let own = &mut self.own[seq];
+            (own.run, own.runs) = (own.run + count, own.runs - count);
+            self.rows.extend(own.row..own.row + own.rows);
+        }
+        self.saved_tokens += tokens * (members.len() - 1);
+        true
+    }
+
+    /// Cuts the shared sequences along their runs, for a kernel that gives each tile of `tile_rows` rows to one of
+    /// `workers`. Every piece has its own copy of the rows and at least `min_runs` runs. The number of gathered rows stays
+    /// within `max_rows`.
+    pub fn split(&mut self, (workers, tile_rows): (usize, usize), min_runs: usize, max_rows: usize) {
+        let work: usize =
+            self.shared.iter().map(|seq| (seq.rows as usize).div_ceil(tile_rows) * seq.runs as usize).sum();
+        let (runs_per_piece, most) = (work.div_ceil(workers.max(1)).max(min_runs), max_rows / self.rows.len().max(1));
+        let (whole, rows) = (std::mem::take(&mut self.shared), std::mem::take(&mut self.rows));
+        for seq in whole {
+            let pieces = (seq.runs as usize / runs_per_piece).min(most).max(1) as u32;
+            let cut = |piece: u32| (u64::from(seq.runs) * u64::from(piece) / u64::from(pieces)) as u32;
+            for piece in 0..pieces {
+                let (row, run, runs) = (self.rows.len() as u32, seq.run + cut(piece), cut(piece + 1) - cut(piece));
+                self.shared.push(AttnSeq { row, run, runs, ..seq });
+                self.rows.extend_from_slice(&rows[seq.row as usize..][..seq.rows as usize]);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const RULE: SharingRule = SharingRule { min_tokens: 8, min_rows: 2, min_saved_tokens: 0, max_rows: 64 };
+
+    /// Each sequence has full blocks of 4 tokens, and then a block of its own with its `rows` rows.
+    fn step(sequences: &[(Vec<u32>, u32)]) -> (Vec<AttnSeq>, Vec<KvRun>) {
+        let (mut seqs, mut runs, mut row) = (Vec::new(), Vec::new(), 0);
+        for (blocks, rows) in sequences {
+            let (position, run) = (4 * blocks.len() as u32, runs.len() as u32);
+            runs.extend(blocks.iter().zip(0..).map(|(&block, index)| KvRun { block, position: 4 * index, tokens: 4 }));
+            runs.push(KvRun { block: 1000 + row, position, tokens: *rows });
+            seqs.push(AttnSeq { row, rows: *rows, position, run, runs: runs.len() as u32 - run });
+            row += rows;
+        }
+        (seqs, runs)
+    }
+
+    #[test]
+    fn nested_prefixes_are_each_read_once() {
+        let blocks = [vec![1, 2, 3, 4, 5], vec![9, 8, 7], vec![1, 2, 6], vec![1, 2, 3, 4], vec![1, 2, 6, 7]];
+        let (seqs, runs) = step(&blocks.map(|blocks| (blocks, 1)));
+        let mut plan = SharedPrefixes::default();
+        assert!(plan.plan(&seqs, &runs, RULE, |_| true));
+        // Block 6 alone is too short.
+        assert_eq!(plan.rows, [0, 2, 3, 4, 0, 3]);
+        assert_eq!(plan.own.iter().map(|seq| seq.runs).collect::<Vec<_>>(), [2, 4, 2, 1, 3]);
+        assert_eq!(plan.saved_tokens, 32);
+        assert!(!plan.plan(&seqs, &runs, SharingRule { min_saved_tokens: 33, ..RULE }, |_| true));
+        assert!(!plan.plan(&seqs, &runs, RULE, |seq| seq.row < 2));
+    }
+
+    proptest! {
+        #[test]
+        fn every_row_attends_to_each_of_its_runs_once(
+            sequences in prop::collection::vec((prop::collection::vec(prop_oneof![9 => Just(0u32), 1 => 1..3u32], 0..30), 1..4u32), 1..12),
+            (workers, max_rows) in (1..40usize, 4..100usize),
+        ) {
+            let ((seqs, runs), mut plan) = (step(&sequences), SharedPrefixes::default());
+            if !plan.plan(&seqs, &runs, SharingRule { max_rows, ..RULE }, |_| true) {
+                return Ok(());
+            }
+            plan.split((workers, 4), 2, max_rows);
+            prop_assert!(plan.rows.len() <= max_rows);
+            let of = |seq: &AttnSeq| &runs[seq.run as usize..][..seq.runs as usize];
+            for (seq, own) in seqs.iter().zip(&plan.own) {
+                for row in seq.row..seq.row + seq.rows {
+                    let has_row = |it: &&AttnSeq| plan.rows[it.row as usize..][..it.rows as usize].contains(&row);
+                    let seen: Vec<_> = plan.shared.iter().filter(has_row).chain([own]).flat_map(of).copied().collect();
+                    prop_assert_eq!(seen, of(seq));
+                }
+            }
+            prop_assert!(plan.shared.iter().all(|seq| of(seq).iter().all(|run| run.position + run.tokens <= seq.position)));
+        }
+    }
+}
