@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::Receiver;
 use std::time::Instant;
 
 use distkv_fabric::Address;
@@ -77,4 +78,15 @@ pub enum Command {
     Pipeline(pipeline::wire::Message),
     /// Fails all requests and ends the engine.
     Stop,
+}
+
+/// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. Loans that it requested may still be
+/// granted, and nothing else would repay them.
+pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dyn ControlPlane>)) {
+    for command in inbox.iter().take_while(|command| !matches!(command, Command::Stop)) {
+        let Command::Granted { loans, .. } = command else { continue };
+        for GrantedLoan { loan, .. } in loans {
+            control.execute(Action::Repay { creditor: loan.creditor, loan: loan.loan });
+        }
+    }
 }

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::ranks::Ranks;
-use super::command::{Command, ControlPlane};
+use super::command::{Command, ControlPlane, repay_late_grants};
 use super::handle::{EngineHandle, Request};
 use super::host_loads::HostLoads;
 use super::lost::Lost;
@@ -97,6 +97,8 @@ pub struct Engine<D: Device> {
     /// Holds also while an iteration has taken `ranks`.
     has_ranks: bool,
     stopped: bool,
+    /// False if the engine has stopped by itself, because its device is lost.
+    was_told_to_stop: bool,
 }
 
 struct Sampling {
@@ -213,8 +215,10 @@ where
             has_ranks: parts.leader.is_some(),
             ranks: parts.leader.map(Ranks::new),
             stopped: false,
+            was_told_to_stop: false,
         };
-        let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run());
+        let thread =
+            std::thread::Builder::new().name("engine".into()).spawn(move || engine.run().map_or((), repay_late_grants));
         let thread = thread.map_err(|error| DeviceError::System(format!("cannot start the engine thread: {error}")))?;
         Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread })
     }
@@ -223,7 +227,8 @@ where
         sync_channel(INBOX)
     }
 
-    fn run(mut self) {
+    /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
+    fn run(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
         while !self.stopped {
             while let Ok(command) = self.inbox.try_recv() {
                 self.handle(command);
@@ -239,6 +244,7 @@ where
         }
         self.clients.fail_all("the node was stopped");
         self.release_detached();
+        (!self.was_told_to_stop).then_some((self.inbox, self.control))
     }
 
     fn idle(&mut self) {
@@ -295,7 +301,7 @@ where
             Command::Moves(plan) => self.iteration.scheduler.set_migrations(plan),
             Command::MemoryReturned => self.iteration.scheduler.memory_returned(),
             Command::Pipeline(message) => self.on_pipeline_message(message),
-            Command::Stop => self.stopped = true,
+            Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
         }
     }
 

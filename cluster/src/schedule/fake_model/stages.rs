@@ -154,19 +154,20 @@ impl Stages {
         for (item, context) in batch.items.iter().zip(&contexts).filter(|(item, _)| items.contains(item)) {
             let Some(s) = self.world.scheduler.get(item.seq) else { continue };
             assert!(!context.lost, "a step of sequence {} was committed without its remote KV", s.id);
-            if !item.proposal.is_empty() {
-                if self.world.verify(item) {
-                    self.detach(item.seq);
-                }
-                continue;
-            }
             let end = item.end();
             if s.prompt_logits && !item.fills_gap {
                 let known = self.logits.entry(s.id).or_default();
-                assert!(end - item.logits.len() <= *known, "sequence {} skipped logits", s.id);
+                assert!(end + item.proposal.len() - item.logits.len() <= *known, "sequence {} skipped logits", s.id);
                 *known = end.max(*known);
             }
-            if item.ends {
+            if !item.proposal.is_empty() {
+                if self.world.verify(item) {
+                    self.detach(item.seq);
+                } else if let Some(known) = self.logits.get_mut(&item.seq) {
+                    // The accepted tokens had logits too.
+                    *known = self.world.scheduler.get(item.seq).unwrap().tokens.len() - 1;
+                }
+            } else if item.ends {
                 assert_eq!(end, s.tokens.len(), "sequence {} got a token twice", s.id);
                 match end + 1 >= s.limit {
                     true => self.detach(item.seq),
