@@ -109,7 +109,7 @@ impl KvPool {
 
     /// A view of the same blocks, with the same table and prefix cache, whose contents have `shape` and are in `memory`.
     /// It stands for the pools of all ranks of an instance.
-    pub fn widened(&self, shape: KvShape, memory: Arc<dyn DeviceMemory>) -> Self {
+    pub fn instance_view(&self, shape: KvShape, memory: Arc<dyn DeviceMemory>) -> Self {
         self.view(shape, Store::Device(memory))
     }
 

@@ -142,7 +142,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
 }
 
-/// `layers` are those of each rank, and `index` is this one.
+/// `layers` has each rank's layer range, and `index` is this rank's position in it.
 fn own_pool(pool: &KvPool, share: &Share, layers: &[Range<u32>], index: usize) -> (RankPools, BlockPart) {
     let (total_layers, own) = (layers.iter().map(|layers| layers.end).max().unwrap_or(0), layers[index].clone());
     let part = BlockPart { first_layer: own.start, total_layers, tokens: share.token_part() };

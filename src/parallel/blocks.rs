@@ -25,7 +25,7 @@ impl Group {
     /// On the leader: the pool of `whole` blocks, with the table of `own` and the `layers` of each rank.
     pub fn instance_pool(&self, own: &Arc<KvPool>, whole: KvShape, layers: &[Range<u32>]) -> KvPool {
         let layers = layers.iter().map(|layers| layers.start as usize..layers.end as usize).collect();
-        own.widened(whole, Arc::new(Pools { own: own.clone(), layers, caller: self.links.caller.clone() }))
+        own.instance_view(whole, Arc::new(Pools { own: own.clone(), layers, caller: self.links.caller.clone() }))
     }
 
     /// On a follower: copies its part of blocks for the leader.

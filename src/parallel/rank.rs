@@ -10,7 +10,7 @@ use crate::model::transformer::Transformer;
 
 pub struct Rank<D: Device> {
     pub group: Group,
-    /// Those of the device, if it has its own. Otherwise the group moves activations through host memory.
+    /// The device's own collectives, such as NCCL. Without them, activations pass through host memory.
     pub collectives: Option<Box<dyn Collectives<D> + Send>>,
 }
 

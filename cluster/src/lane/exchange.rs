@@ -36,7 +36,7 @@ pub(super) struct Way {
     pub transport: usize,
     pub addresses: Vec<Address>,
     pub same_host: bool,
-    /// The addresses are those of another rank of the creditor.
+    /// True if the creditor has redirected this lane to another of its ranks.
     pub is_redirected: bool,
 }
 

@@ -401,7 +401,7 @@ impl Scheduler {
         }
     }
 
-    /// Asks the next step to verify that `tokens` follow those of a decoding sequence. It may take fewer or none.
+    /// Proposes `tokens` as the continuation of a decoding sequence. The next step may verify fewer, or none.
     pub fn propose(&mut self, seq: SeqId, tokens: Vec<u32>) {
         if let Some(index) = self.index_of(seq) {
             self.admitted[index].proposal = tokens;

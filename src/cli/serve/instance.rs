@@ -77,7 +77,7 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Returns when all ranks of the job have started, and this one is connected to those of its instance.
+    /// Returns when all ranks of the job have started, and this rank is connected to its instance's other ranks.
     pub fn form(args: &Args, rank: Option<Rank>) -> Result<(Self, Children)> {
         refuse_unsupported(args)?;
         host::raise_file_limit();

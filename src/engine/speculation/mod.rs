@@ -141,7 +141,7 @@ impl Speculation {
         }
     }
 
-    /// The tokens that are expected after those of `s`, each with the chance that it and all before it are accepted.
+    /// The predicted continuation of `s`. Each token has the probability that it and all earlier ones are accepted.
     /// `None` if the sequence has not changed. Predictions are judged whether they were proposed or not.
     fn look_up(&mut self, s: &Sequence) -> Option<Vec<(u32, f64)>> {
         let unknown = usize::from(s.tokens.last().is_some_and(|token| token & CHOSEN != 0));
