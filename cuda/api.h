@@ -703,6 +703,31 @@ struct MoeGemv {
     QuantFormat coding;      // only for `<kernel>_packed_<T>`, whose weights are quantized (moe/quantized.cuh)
 };
 
+constexpr uint32_t MOE_TILED_MAX_STAGES = 4; // deepest pipeline of `experts_tiled_packed`
+
+// Kernel `experts_tiled_packed_<T>` (moe/tiled_gemv.cu): one projection of quantized experts for each sorted row, within
+// the MoE GEMV's limits. The down projection must be launched directly after the gate/up projection.
+struct MoeTiledGemv {
+    const void *x;           // T [rows, in_features]; down: [sorted rows, in_features]
+    const float *squares;    // as in MoeGemv; down: unused
+    const uint32_t *source;  // sorted row to pick; down: unused
+    const uint64_t *weights; // [experts, 2] addresses: the matrix's tensor map; f32 bias or 0
+    void *out;               // T [sorted rows, results]
+    const uint32_t *first;   // [experts + 1]
+    const uint32_t *rows;    // active rows
+    uint32_t in_features;    // a multiple of 8
+    uint32_t results;        // output columns
+    uint32_t chosen;
+    uint32_t experts;
+    uint32_t gated;          // 1: gate/up projection and activation; 0: down projection
+    uint32_t gating;         // GATING_...
+    uint32_t stages;         // pipeline depth, 2 ..= MOE_TILED_MAX_STAGES
+    uint32_t chunk_bytes;    // bytes per 128 weights
+    float eps;               // of the RMS norm
+    uint32_t reserved;       // 0
+    QuantFormat coding;
+};
+
 // Kernel `combine_<T>`: out[r] += the weighted sum of the outputs of the row's experts. `combine_part_<T>` adds only
 // those of the `experts` that `first` describes.
 struct Combine {
@@ -759,6 +784,49 @@ struct Convert {
     void *out;         // [elements]
     uint64_t offset;   // source elements to skip
     uint64_t elements;
+};
+
+constexpr uint32_t SOURCE_Q4_0 = 0;    // `repack_quantized` reads Q4_0 blocks
+constexpr uint32_t SOURCE_Q4_1 = 1;    // `repack_quantized` reads Q4_1 blocks
+constexpr uint32_t SOURCE_Q5_0 = 2;    // `repack_quantized` reads Q5_0 blocks
+constexpr uint32_t SOURCE_Q5_1 = 3;    // `repack_quantized` reads Q5_1 blocks
+constexpr uint32_t SOURCE_Q8_0 = 4;    // `repack_quantized` reads Q8_0 blocks
+constexpr uint32_t SOURCE_IQ4_NL = 5;  // `repack_quantized` reads IQ4_NL blocks
+constexpr uint32_t SOURCE_MXFP4 = 6;   // `repack_quantized` reads MXFP4 blocks
+constexpr uint32_t SOURCE_NVFP4 = 7;   // `repack_quantized` reads NVFP4 blocks
+constexpr uint32_t SOURCE_Q2_K = 8;    // `repack_quantized` reads Q2_K blocks
+constexpr uint32_t SOURCE_Q3_K = 9;    // `repack_quantized` reads Q3_K blocks
+constexpr uint32_t SOURCE_Q4_K = 10;   // `repack_quantized` reads Q4_K blocks
+constexpr uint32_t SOURCE_Q5_K = 11;   // `repack_quantized` reads Q5_K blocks
+constexpr uint32_t SOURCE_Q6_K = 12;   // `repack_quantized` reads Q6_K blocks
+constexpr uint32_t SOURCE_IQ4_XS = 13; // `repack_quantized` reads IQ4_XS blocks
+
+// Kernel `repack_quantized_<T>`: repacks part of a matrix from file order to the GPU layout, in strips of 32 weights.
+// Padding is not written.
+struct RepackQuantized {
+    const void *bytes;     // whole blocks, of any alignment
+    uint32_t *words;       // the whole matrix: its codes, or an expert's codes and scales
+    float *terms;          // [out_features, groups per padded feature, 2] scales and offsets; null for an expert
+    uint32_t *largest;     // [1] f32, raised to the largest offset or range; for an expert, scale or offset as T
+    uint64_t first;        // row-major index of the first strip in the matrix
+    uint32_t strips;
+    uint32_t in_features;  // a multiple of 32
+    uint32_t source;       // SOURCE_...
+    uint32_t block_bytes;
+    uint32_t block_strips; // 1 or 8
+    uint32_t expands;      // 1: the source's codes index `table`, and the matrix stores its entries
+    uint32_t table[4];
+    QuantFormat coding;    // of the matrix
+};
+
+// Kernel `repack_scales`: divides the `terms` of RepackQuantized by `unit`, and stores them as in gemm/quantized.cuh.
+struct RepackScales {
+    const float *terms;
+    uint32_t *scales;
+    float unit;
+    uint32_t in_features;
+    uint32_t out_features;
+    uint32_t groups; // per 128 weights
 };
 
 // --- Sampling: `rows` counts the active rows of logits ---
@@ -842,6 +910,15 @@ struct GemmSm90 {
     uint32_t band;             // rasterization: row tiles (or pairs of them) that traverse the weights together
     uint32_t wait_for_weights; // 1: the previous kernel writes (dequantizes) the weights
     uint32_t reserved;         // 0
+};
+
+// Kernels `linear_many_packed_r<N>_<T>`: the same GEMM for quantized weights (gemm/gemm_sm90_quantized.cu), with
+// `tile_rows` up to N, any `results` and `stride`, and no clusters. This struct follows GemmSm90, at byte 384.
+struct GemmQuantization {
+    const uint32_t *scales;
+    float unit;             // per-matrix multiplier of the quantization scales and offsets
+    uint32_t reserved;      // 0
+    QuantFormat coding;
 };
 
 // Kernel `sum_splits_<T>`: split-K reduction, x[r] += sums[0, r] + sums[1, r] + ...; then, if `weight` is given, out[r]

@@ -58,3 +58,12 @@ fn no_kernel_spills() {
     }
     assert!(count > 100, "only {count} kernels were compiled");
 }
+
+/// ptxas only warns when it makes each wgmma wait for the previous one, which leaves the tensor cores idle.
+#[test]
+fn no_wgmma_is_serialized() {
+    assert!(!IMAGES.is_empty(), "this build has no CUDA kernels: {WITHOUT_KERNELS}");
+    let lines = IMAGES.iter().flat_map(|image| image.report.lines());
+    let warnings: Vec<_> = lines.filter(|line| line.contains("instructions are serialized")).collect();
+    assert!(warnings.is_empty(), "{warnings:#?}");
+}

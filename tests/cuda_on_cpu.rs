@@ -175,14 +175,26 @@ fn hopper_gemm_is_invariant_to_tiling() {
         "driver/mma.cuh",
         "driver/rows.cuh",
         "driver/wgmma.cuh",
+        "driver/half2.cuh",
         "cuda_runtime.h",
     ];
-    copy(folder.path(), &["driver/quad.cuh", "gemm/activation.cuh", "gemm/split_k.cu", "api.h"], &stubs, "whole.h");
+    let files = [
+        "driver/quad.cuh",
+        "gemm/activation.cuh",
+        "gemm/dequantize.cuh",
+        "gemm/gemm_sm90.cuh",
+        "gemm/quantized.cuh",
+        "gemm/split_k.cu",
+        "api.h",
+    ];
+    copy(folder.path(), &files, &stubs, "whole.h");
     let here = format!("uint8_t *const memory = {DYNAMIC}");
     let memory = [("extern __shared__ __align__(1024) uint8_t memory[];", &*here)];
     write(folder.path(), "gemm/gemm_sm90.cu", body("cuda/gemm/gemm_sm90.cu", "#define GEMM(", &memory));
+    let quantized = body("cuda/gemm/gemm_sm90_quantized.cu", ENTRY_POINTS, &memory);
+    write(folder.path(), "gemm/gemm_sm90_quantized.cu", quantized);
     let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
-    compile_and_run("gemm_sm90", folder.path(), &emulator_options(&whole), 24);
+    compile_and_run("gemm_sm90", folder.path(), &emulator_options(&whole), 48);
 }
 
 #[test]
@@ -254,17 +266,19 @@ fn moe_gemv_matches_reference() {
         &stubs,
         "whole.h",
     );
-    for name in ["moe/gemv.cu", "moe/gemv_fused.cu"] {
+    for name in ["moe/gemv.cu", "moe/gemv_fused.cu", "moe/tiled_gemv.cu"] {
         let kernel = read(&format!("cuda/{name}"))
             .replace(
                 "extern __shared__ __align__(128) uint8_t memory[];",
                 &format!("uint8_t *const memory = {DYNAMIC}"),
             )
             .replace("__shared__ WorkList list;", "WorkList &list = gpu::own<WorkList>([] {});")
+            .replace("__shared__ Work work;", "Work &work = gpu::own<Work>([] {});")
             .replace("__shared__ DownList downs;", "DownList &downs = gpu::own<DownList>([] {});");
         write(folder.path(), name, &kernel[..kernel.find(ENTRY_POINTS).expect("the kernel has entry points")]);
     }
-    compile_and_run("moe_gemv", folder.path(), &emulator_options(&["-include", "whole.h", "-D__CUDA_ARCH__=900"]), 32);
+    let whole = ["-include", "whole.h", "-D__CUDA_ARCH_FEAT_SM90_ALL", "-D__CUDA_ARCH__=900"];
+    compile_and_run("moe_gemv", folder.path(), &emulator_options(&whole), 48);
 }
 
 /// A kernel's source up to `until`, with the shared-memory declarations in `memory` replaced.

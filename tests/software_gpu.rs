@@ -156,6 +156,19 @@ fn quantized_gemms_match_the_cpu() {
     check(AMPERE, "packed --models fused");
 }
 
+#[test]
+fn quantized_weights_are_repacked_on_the_gpu() {
+    let trace = check_with(AMPERE, &[("FAKE_CUDA_TRACE", "1")], "repack --models fused");
+    assert!(trace.contains("repack_quantized_") && trace.contains("repack_scales"));
+}
+
+#[test]
+fn hopper_dequantizes_inside_its_gemms() {
+    let kernels = ["linear_many_packed_", "experts_tiled_packed_"];
+    let trace = check_hopper_kernels("quantized_gemm quantized_experts --models fused", &kernels);
+    assert!(!trace.contains("widen_packed"));
+}
+
 /// Activations are quantized too. The software cuBLASLt accepts only what NVIDIA's documentation allows.
 #[test]
 fn fp8_weights_are_multiplied_in_fp8() {
@@ -520,6 +533,11 @@ mod long {
     #[test]
     fn hopper_chains_gemms_with_quantized_weights() {
         check_hopper_kernels("packed", &["_codes4_", "_codes8_", "_places4_"]);
+    }
+
+    #[test]
+    fn hopper_dequantizes_all_formats_inside_its_gemms() {
+        check_hopper_kernels("quantized_gemm quantized_experts repack", &["linear_many_packed_r192_"]);
     }
 
     #[test]

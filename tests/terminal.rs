@@ -174,6 +174,25 @@ fn the_encoding_of_a_prompt_is_detected() {
 }
 
 #[test]
+fn generate_applies_a_logit_bias_and_reports_its_proposals() {
+    let folder = tempfile::tempdir().unwrap();
+    write_model(folder.path());
+    let generate = |bias: &str| {
+        let mut command = distkv(&["generate", folder.path().to_str().unwrap(), "--json", "--max-tokens", "20"]);
+        run_with_input(command.args(["--always-speculate", "--logit-bias", bias]), b"hello")
+    };
+    let answer: Value = serde_json::from_slice(&generate("42=100").stdout).unwrap();
+    assert_eq!(answer["tokens"], Value::from(vec![42; 20]));
+    let [proposed, accepted] = ["proposed_tokens", "accepted_tokens"].map(|name| answer["speculation"][name].as_u64());
+    assert!(accepted > Some(8) && proposed >= accepted, "{answer}");
+    for (bias, problem) in [("42", "such as 42=-1.5"), ("42=101", "from -100 to 100"), ("9999999=1", "vocabulary")] {
+        let output = generate(bias);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains(problem), "{bias}: {stderr}");
+    }
+}
+
+#[test]
 fn a_batch_invariant_request_that_borrows_warns_once() {
     let folder = tempfile::tempdir().unwrap();
     write_model(folder.path());

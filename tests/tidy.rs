@@ -71,6 +71,8 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/driver/mod.rs",              // CUDA driver calls
     "compute/src/device/cuda/moe/experts.rs",             // kernel launches with raw pointers
     "compute/src/device/cuda/moe/gemv.rs",                // kernel launches with raw pointers
+    "compute/src/device/cuda/moe/tiled_gemv.rs",          // kernel launches with raw pointers
+    "compute/src/device/cuda/gemm/repack_gpu.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/gemm/fp8.rs",                // kernel launches with raw pointers
     "compute/src/device/cuda/exchange/holder.rs",         // kernel launches; words shared by the GPU and the host
     "compute/src/device/cuda/exchange/inbox.rs",          // GPU memory mapped by several processes

@@ -242,22 +242,7 @@ __device__ __forceinline__ void mainloop_quantized(float (&sums)[2][M / 2], cons
                 for (uint32_t g = 0; g < GROUPS / 4; g++) {
                     by[g] = shared_load_2(qparams_at + i * 8 * GROUPS * 4 + run % 2 * GROUPS * 2 + g * 8);
                 }
-#pragma unroll
-                for (uint32_t step = 0; step < 4; step++) {
-                    const uint2 &two = by[GROUPS == 8 ? step / 2 : 0];
-                    const Dequantizer<T> dequant((GROUPS == 8 ? step : step / 2) % 2 == 0 ? two.x : two.y);
-                    uint32_t of[PLANES];
-#pragma unroll
-                    for (uint32_t plane = 0; plane < PLANES; plane++) {
-                        of[plane] = (step < 2 ? words[plane].x : words[plane].y) >> step % 2 * 8;
-                    }
-                    if constexpr (W::TABLE) {
-                        const uint2 numbers = table.at(of[0]);
-                        frag[n % 2][step][i] = dequant.of(numbers.x), frag[n % 2][step][i + 2] = dequant.of(numbers.y);
-                    } else {
-                        frag[n % 2][step][i] = dequant.at(of, 0), frag[n % 2][step][i + 2] = dequant.at(of, 4);
-                    }
-                }
+                dequantize_slice<T, W::TABLE>(frag[n % 2], i, words, by, table);
             }
         };
         dequantize(0);

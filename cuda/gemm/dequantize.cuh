@@ -46,4 +46,27 @@ struct Lut {
     }
 };
 
+// Dequantizes a lane's share of 64 elements of one feature into the A fragments of four wgmmas. `row` is 0 or 1, for the
+// lane's first or second feature.
+template <class T, bool TABLE, uint32_t PLANES, uint32_t PAIRS>
+__device__ __forceinline__ void dequantize_slice(uint32_t (&fragments)[4][4], uint32_t row, const uint2 (&words)[PLANES],
+                                                 const uint2 (&qparams)[PAIRS], const Lut &table) {
+#pragma unroll
+    for (uint32_t step = 0; step < 4; step++) {
+        const uint2 &two = qparams[PAIRS == 2 ? step / 2 : 0];
+        const Dequantizer<T> dequant((PAIRS == 2 ? step : step / 2) % 2 == 0 ? two.x : two.y);
+        uint32_t codes[PLANES];
+#pragma unroll
+        for (uint32_t plane = 0; plane < PLANES; plane++) {
+            codes[plane] = (step < 2 ? words[plane].x : words[plane].y) >> step % 2 * 8;
+        }
+        if constexpr (TABLE) {
+            const uint2 numbers = table.at(codes[0]);
+            fragments[step][row] = dequant.of(numbers.x), fragments[step][row + 2] = dequant.of(numbers.y);
+        } else {
+            fragments[step][row] = dequant.at(codes, 0), fragments[step][row + 2] = dequant.at(codes, 4);
+        }
+    }
+}
+
 } // namespace distkv

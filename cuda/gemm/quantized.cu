@@ -43,12 +43,6 @@ template <uint32_t PLANES, uint32_t GROUPS> struct QuantChunk {
     }
 };
 
-// Maps four nibbles to their table entries, one byte each.
-__device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t nibbles) {
-    const uint32_t index = nibbles & 0x7777, upper = (nibbles & 0x8888) >> 1;
-    return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
-}
-
 template <class T> __device__ __forceinline__ void put(const QuantizedGemv &p, uint32_t row, uint32_t feature, float sum) {
     const uint64_t to = uint64_t(row) * p.out_stride + feature;
     if (p.epilogue == QUANT_OUT_STORE) {

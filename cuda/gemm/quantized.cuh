@@ -26,4 +26,10 @@ struct QuantParams {
 // Stride between the quantization scales of consecutive 128-element chunks, in output features.
 __device__ __forceinline__ uint32_t qparams_pitch(uint32_t features) { return (features + 15) / 16 * 16; }
 
+// Maps four nibbles to their table entries, one byte each.
+__device__ __forceinline__ uint32_t look_up(const uint32_t (&table)[4], uint32_t nibbles) {
+    const uint32_t index = nibbles & 0x7777, upper = (nibbles & 0x8888) >> 1;
+    return __byte_perm(__byte_perm(table[0], table[1], index), __byte_perm(table[2], table[3], index), 0x3210 | upper);
+}
+
 } // namespace distkv

@@ -46,7 +46,7 @@ struct WorkList {
 
 // Builds the list of `RowGroup`s, with one warp. `p.first` was written before the previous kernel, but L1 may still
 // hold the previous layer's values, so it is read from L2.
-template <uint32_t MAX_ROWS> __device__ __forceinline__ void make_list(const MoeGemv &p, WorkList &list) {
+template <uint32_t MAX_ROWS, class P, class List> __device__ __forceinline__ void make_list(const P &p, List &list) {
     constexpr uint32_t UNROLL = 4; // loads in flight per lane
     const uint32_t lane = threadIdx.x % 32;
     uint32_t parts = 0;
@@ -332,9 +332,9 @@ __device__ __forceinline__ void consume(const MoeGemv &p, WorkList &list, const 
     }
 }
 
-// Computes each row's 1 / rms, which is applied after the matmul.
-__device__ __forceinline__ void scale_rows(const MoeGemv &p, WorkList &list, uint32_t rows) {
-    for (uint32_t row = threadIdx.x / 32; row < rows; row += WARPS) {
+// Computes each row's 1 / rms, which is applied after the matmul, with the first `warps` warps.
+template <class P, class List> __device__ __forceinline__ void scale_rows(const P &p, List &list, uint32_t rows, uint32_t warps = WARPS) {
+    for (uint32_t row = threadIdx.x / 32; row < rows; row += warps) {
         float sum = 0.0f;
         for (uint32_t i = threadIdx.x % 32; p.squares != nullptr && i < p.in_features / 32; i += 32) {
             sum += p.squares[row * (p.in_features / 32) + i];

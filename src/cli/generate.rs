@@ -56,6 +56,9 @@ pub struct Args {
     /// Keep generating after the EOS token.
     #[arg(long, help_heading = "Requests")]
     ignore_eos: bool,
+    /// Add BIAS, from -100 to 100, to the logit of the token with this id; may be repeated.
+    #[arg(long, value_name = "TOKEN=BIAS", value_parser = logit_bias, help_heading = "Requests")]
+    logit_bias: Vec<(u32, f32)>,
     /// Number of in-process nodes: one runs the model and the others lend KV cache memory, on the same --device.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64), help_heading = "Cluster")]
     nodes: u32,
@@ -74,6 +77,11 @@ pub struct Args {
     fabric: FabricOptions,
 }
 
+fn logit_bias(text: &str) -> Result<(u32, f32), &'static str> {
+    let parsed = text.split_once('=').and_then(|(token, bias)| token.parse().ok().zip(bias.parse().ok()));
+    parsed.ok_or("must be a token id and a number, such as 42=-1.5")
+}
+
 pub fn run(args: Args) -> anyhow::Result<()> {
     let files = args.model.open()?;
     let tokenizer = files.tokenizer.as_ref().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
@@ -82,6 +90,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         temperature: args.temperature,
         top_p: args.top_p,
         seed: args.seed,
+        logit_bias: args.logit_bias.clone(),
         ..SamplingParams::default()
     };
     sampling.validate()?;
@@ -100,8 +109,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         flow: Default::default(),
     };
     let completion = complete(&args, &cluster.node, tokenizer, request)?;
-    let (stats, exchange) = (cluster.node.stats(), cluster.node.exchange().histograms());
+    let (engine, exchange) = (cluster.node.handle().cloned(), cluster.node.exchange().histograms());
     cluster.stop();
+    // The engine publishes the last step's counters after its tokens.
+    let stats = engine.map(|engine| engine.stats()).unwrap_or_default();
 
     let Completion { ttft, total, .. } = completion;
     let prefill = prompt_len as f64 / ttft.as_secs_f64();
@@ -125,6 +136,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             "finish_reason": finish,
             "timings": timings,
             "exchange": stages_json(&exchange),
+            "speculation": {
+                "proposed_tokens": stats.speculation.proposed_tokens,
+                "accepted_tokens": stats.speculation.accepted.iter().sum::<u64>(),
+            },
         });
         println!("{object}");
         return Ok(());

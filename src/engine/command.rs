@@ -90,3 +90,35 @@ pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dy
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use super::*;
+
+    impl ControlPlane for Sender<Action> {
+        fn execute(&mut self, action: Action) {
+            self.send(action).unwrap();
+        }
+
+        fn report(&mut self, _: Vec<Held>, _: Vec<u32>) {}
+
+        fn creditor_failed(&mut self, _: Failure) {}
+    }
+
+    #[test]
+    fn loans_that_arrive_after_the_device_is_lost_are_repaid() {
+        let grant = |creditor, loan| {
+            let loan = HeldLoan::new(InstanceId(creditor), LoanId(loan), 0, Vec::new(), Vec::new());
+            GrantedLoan { loan, addresses: Vec::new(), same_host: true }
+        };
+        let ((commands, inbox), (control, actions)) = (channel(), channel());
+        commands.send(Command::MemoryReturned).unwrap();
+        commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
+        commands.send(Command::Stop).unwrap();
+        repay_late_grants((inbox, Box::new(control)));
+        let repay = |creditor, loan| Action::Repay { creditor: InstanceId(creditor), loan: LoanId(loan) };
+        assert_eq!(actions.iter().collect::<Vec<_>>(), [repay(2, 7), repay(3, 8)]);
+    }
+}

@@ -1,9 +1,10 @@
-// The MoE GEMV (cuda/moe/gemv.cuh) on the emulator (gpu.h), as two kernels or fused, compared with a reference for
-// random layers.
+// The MoE GEMV (cuda/moe/gemv.cuh) on the emulator (gpu.h), as two kernels, fused or tiled (cuda/moe/tiled_gemv.cu),
+// compared with a reference for random layers.
 //
 //     moe_gemv CASES [SEED]
 #include "moe/gemv_fused.cu"
 #include "moe/gemv.cu"
+#include "moe/tiled_gemv.cu"
 
 #include "quantized.h"
 
@@ -51,10 +52,28 @@ static std::vector<float> expert_output(const Expert &expert, const Element *x, 
     return out;
 }
 
+// Runs the projection that `of` describes with the tiled kernel. x is valid only once the previous kernel has finished.
+static void launch_tiled(uint32_t seed, const MoeGemv &of, bool is_gated, uint32_t x_rows, std::vector<Element> &out) {
+    const uint32_t chunk_bytes = of.feature_bytes / ((of.in_features + 127) / 128), stages = pick(2, MOE_TILED_MAX_STAGES + 1);
+    std::vector<CUtensorMap> maps(of.experts);
+    std::vector<uint64_t> weights(of.weights, of.weights + 2 * of.experts);
+    for (uint32_t i = 0; i < of.experts; i++) {
+        maps[i] = matrix(reinterpret_cast<const void *>(weights[2 * i]), {of.feature_bytes / 2, of.out_features}, {of.feature_bytes / 2}, {chunk_bytes, 64});
+        maps[i].swizzle = 2; // none
+        weights[2 * i] = reinterpret_cast<uint64_t>(&maps[i]);
+    }
+    std::vector<Element> late(x_rows * of.in_features, {0xffff});
+    gpu::previous = [&] { memcpy(late.data(), of.x, 2 * late.size()); };
+    const MoeTiledGemv p = {late.data(), of.squares, of.places, weights.data(), out.data(), of.first, of.rows, of.in_features, of.out_features >> is_gated,
+                            of.chosen, of.experts, is_gated, of.gating, stages, chunk_bytes, of.eps, 0, of.coding};
+    gpu::launch(seed, pick(1, 6), TILED_THREADS, [&] { experts_tiled_packed<Element>(p); });
+    gpu::previous = nullptr;
+}
+
 static uint32_t barrier_word[1];
 
 static bool check(uint32_t seed, double &worst) {
-    const bool fused = one_in(2), packed = one_in(2);
+    const bool tiled = one_in(3), fused = !tiled && one_in(2), packed = tiled || one_in(2);
     const QuantFormat codings[2] = {random_format(), random_format()};
     static uint32_t rows;
     rows = pick(1, (fused ? MOE_FUSED_MAX_ROWS : 50) + 1);
@@ -132,10 +151,18 @@ static bool check(uint32_t seed, double &worst) {
         }
         gate.first = down.first = first.data(), gate.places = picks.data(), down.places = places.data(), down.shares = shares.data();
         gpu::cluster = 1;
-        gpu::launch(seed, blocks, moe_gemv::THREADS,
-                    packed ? [] { experts_gate_packed<Element>(both.gate); } : [] { experts_gate<Element>(both.gate); });
-        gpu::launch(seed, (ins + down.tile - 1) / down.tile, moe_gemv::THREADS,
-                    packed ? [] { experts_down_packed<Element>(both.down); } : [] { experts_down<Element>(both.down); });
+        if (tiled) {
+            std::vector<Element> outputs(rows * chosen * ins, {0xffff});
+            launch_tiled(seed, gate, true, rows, activated);
+            launch_tiled(seed, down, false, rows * chosen, outputs);
+            for (uint32_t i = 0; i < outputs.size(); i++)
+                out[i / ins / chosen * ins + i % ins] += shares[i / ins] * to_float(outputs[places[i / ins] * ins + i % ins]);
+        } else {
+            gpu::launch(seed, blocks, moe_gemv::THREADS,
+                        packed ? [] { experts_gate_packed<Element>(both.gate); } : [] { experts_gate<Element>(both.gate); });
+            gpu::launch(seed, (ins + down.tile - 1) / down.tile, moe_gemv::THREADS,
+                        packed ? [] { experts_down_packed<Element>(both.down); } : [] { experts_down<Element>(both.down); });
+        }
     }
 
     double apart = 0, length = 0;

@@ -1,4 +1,4 @@
-// Random expert matrices, 16-bit or quantized in the layout of cuda/moe/quantized.cuh.
+// Random matrices, 16-bit or quantized in the layouts of cuda/moe/quantized.cuh and cuda/gemm/quantized.cuh.
 #pragma once
 #include "api.h"
 #include "cases.h"
@@ -46,4 +46,29 @@ struct Features {
 
     const Element &operator[](size_t i) const { return values[i]; }
     uint64_t address() const { return words.empty() ? uint64_t(values.data()) : uint64_t(words.data()); }
+};
+
+// A quantized matrix that is not an expert's.
+struct DenseFeatures {
+    static constexpr float UNIT = 1.0f / 1024;
+    std::vector<uint32_t> codes, scales;
+    uint32_t bytes; // of codes per feature
+
+    DenseFeatures(const Features &from, uint32_t outs, const distkv::QuantFormat &coding) {
+        using namespace distkv;
+        const uint32_t words = coding.form == QUANT_INT8 ? 32 : 16, groups = 4 << coding.halves, chunks = from.bytes / 4 / (words + groups);
+        const uint32_t pitch = (outs + 15) / 16 * 16;
+        bytes = chunks * words * 4, codes.resize(outs * chunks * words), scales.resize(chunks * pitch * groups);
+        for (uint32_t i = 0; i < outs * chunks; i++) {
+            const uint32_t *const chunk = &from.words[i * (words + groups)];
+            for (uint32_t n = 0; n < words * 8; n++) {
+                const uint32_t k = n % 128, code = chunk[n / 8] >> (k % 8 / 2 * 4 + k % 2 * 16) & 15;
+                codes[i * words + n / 128 * 16 + k % 8 / 2 * 4 + k / 32] |= code << (k % 32 / 8 * 4 + k % 2 * 16);
+            }
+            for (uint32_t group = 0; group < groups; group++) {
+                const uint32_t both = chunk[words + group];
+                scales[(i % chunks * pitch + i / chunks) * groups + group] = pack<__half>(unpack<Element>(both, 0) / UNIT, unpack<Element>(both, 1) / UNIT);
+            }
+        }
+    }
 };

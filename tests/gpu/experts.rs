@@ -205,9 +205,6 @@ fn parts(random: &mut ChaCha8Rng) -> impl Iterator<Item = Case> {
 /// Random layers, with few and with many rows per expert.
 pub fn experts(settings: &Settings) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(3);
-    let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
-    let host = KvPool::new(kv, 1).map_err(|e| e.to_string())?;
-    let mut worst = 0f64;
     let mut cases: Vec<_> = (0..16).map(|seed| (Case::random(&mut random, seed), Element::Bf16)).collect();
     // Row counts for the fused GEMV, the GEMV and the grouped GEMM kernels.
     for (i, (types, rows)) in MIXES.into_iter().flat_map(|types| [2, 33, 130].map(|rows| (types, rows))).enumerate() {
@@ -234,14 +231,45 @@ pub fn experts(settings: &Settings) -> Result<String, String> {
     if settings.is_short() {
         cases.retain(|(case, _)| case.rows * case.experts * case.hidden <= 70_000);
     }
-    let count = cases.len();
+    compare(settings, cases, |case| {
+        case.routing.groups.is_some() || case.held.is_some() || case.quantized == Some(MIXES[0])
+    })
+}
+
+/// Quantized layers with the experimental kernels: repacking on the GPU, and on Hopper the tiled GEMV.
+pub fn quantized_experts(settings: &Settings) -> Result<String, String> {
+    let mut random = ChaCha8Rng::seed_from_u64(4);
+    let sizes: &[_] = if settings.is_short() { &[(9, 3)] } else { &[(9, 40), (32, 8), (128, 5)] };
+    let mut cases = Vec::new();
+    for (i, (types, &(rows, experts))) in
+        MIXES.iter().flat_map(|types| sizes.iter().map(move |it| (types, it))).enumerate()
+    {
+        let any = Case::random(&mut random, i as u64);
+        let (hidden, ffn) = if types.iter().all(|dtype| dtype.block_len() <= 32) { (352, 96) } else { (256, 256) };
+        let (routing, held) = (Routing { chosen: 2, ..any.routing }, (i % 4 == 2).then_some(1..experts));
+        let case = Case { quantized: Some(*types), rows, hidden, ffn, experts, routing, held, ..any };
+        cases.push((case, [Element::Bf16, Element::F16][i % 2]));
+    }
+    compare(settings, cases, |_| true)
+}
+
+/// Runs `cases` on the CPU and on the GPU, with the default kernels unless `is_experimental`.
+fn compare(
+    settings: &Settings,
+    cases: Vec<(Case, Element)>,
+    is_experimental: fn(&Case) -> bool,
+) -> Result<String, String> {
+    let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
+    let host = KvPool::new(kv, 1).map_err(|e| e.to_string())?;
+    let (count, mut worst) = (cases.len(), 0f64);
     for (case, element) in cases {
         let options = CpuOptions { pin: false, math: Math::Exact, max_rows: MAX_ROWS, ..CpuOptions::default() };
         let mut cpu = checked(CpuDevice::new(options))?;
         let want = case.run(&mut cpu, &host)?;
         // Use a fresh device: its choice of kernels depends on all weights that it has loaded.
         let options = CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256);
-        let mut device = checked(CudaDevice::new(CudaOptions { experimental_kernels: true, ..options }))?;
+        let mut device =
+            checked(CudaDevice::new(CudaOptions { experimental_kernels: is_experimental(&case), ..options }))?;
         let dtype = if element == Element::F16 { KvDtype::F16 } else { KvDtype::Bf16 };
         let gpu_pool = checked(device.pool(KvShape { dtype, ..kv }, 1))?;
         let error = relative_error(&case.run(&mut device, &gpu_pool)?, &want);

@@ -2,7 +2,7 @@
 
 use distkv::device::cpu::Math;
 use distkv::device::cuda::fp8_trial::Trial;
-use distkv::device::cuda::{Buffer, CudaDevice, Element, Matrix, Vector};
+use distkv::device::cuda::{Buffer, CudaDevice, CudaOptions, Element, Matrix, Vector};
 use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{AttnSeq, Norm, RowSlot, StepInput};
@@ -13,7 +13,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
-use crate::kernels::{ROPE, gpu_with_math, relative_error};
+use crate::kernels::{MAX_ROWS, ROPE, ordinal, relative_error};
 
 /// `x · Wᵀ + bias`, in f64.
 fn matmul(x: &[f32], w: &[f64], cols: usize, bias: Option<&[f32]>) -> Vec<f32> {
@@ -45,6 +45,8 @@ pub fn fp8_paths(device: &mut CudaDevice) -> Result<Vec<String>, String> {
 pub struct GemmCheck {
     pub device: CudaDevice,
     pub element: Element,
+    /// The device allows experimental kernels.
+    is_experimental: bool,
     pool: KvPool,
     /// The most rows that the small-batch kernels take, and the error limit of their f32 output.
     small_batch: (usize, f64),
@@ -56,13 +58,25 @@ pub struct GemmCheck {
 
 impl GemmCheck {
     pub fn new(settings: &Settings, element: Element, math: Math, small_batch: (usize, f64)) -> Result<Self, String> {
+        Self::with_kernels(settings, (element, math), true, small_batch)
+    }
+
+    /// A device with the kernels that users get by default, or with the experimental ones.
+    pub fn with_kernels(
+        settings: &Settings,
+        (element, math): (Element, Math),
+        is_experimental: bool,
+        small_batch: (usize, f64),
+    ) -> Result<Self, String> {
+        let options = CudaOptions::new(ordinal(settings)?, element, MAX_ROWS, 256);
+        let options = CudaOptions { math, experimental_kernels: is_experimental, ..options };
+        let device = CudaDevice::new(options).map_err(|e| e.to_string())?;
         let dtype = if element == Element::Bf16 { KvDtype::Bf16 } else { KvDtype::F16 };
         let kv = KvShape { layers: 1, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype };
-        let device = gpu_with_math(settings, element, math)?;
         // Quantizing activations to FP8 costs about 2.5%.
         let fp8_error = if math == Math::Fast { 4e-2 } else { 0.0 };
         let pool = device.pool(kv, 4).map_err(|e| e.to_string())?;
-        Ok(Self { device, element, pool, small_batch, fp8_error, worst: (0.0, 0.0) })
+        Ok(Self { device, element, is_experimental, pool, small_batch, fp8_error, worst: (0.0, 0.0) })
     }
 
     fn buffer(&mut self, rows: usize, cols: usize, is_f32: bool, values: Option<&[f32]>) -> Result<Buffer, String> {
@@ -89,32 +103,52 @@ impl GemmCheck {
         if close { Ok(error) } else { Err(format!("{what}: differs by {error}")) }
     }
 
-    /// Checks lookups in an embedding table whose dequantized weights are `w`.
-    pub fn table(&mut self, random: &mut ChaCha8Rng, raw: &RawTensor<'_>, w: &[f64]) -> Result<(), String> {
-        let table = self.device.load_matrix(&[*raw]).map_err(|e| e.to_string())?;
-        let tokens: Vec<u32> = (0..5).map(|_| random.random_range(0..raw.rows as u32)).collect();
-        let slots = [RowSlot { position: 0, block: 0, offset: 0 }; 5];
-        let seqs = [AttnSeq { row: 0, rows: 5, position: 0, run: 0, runs: 0 }];
+    fn begin_step(&mut self, tokens: &[u32]) -> Result<(), String> {
+        let rows = tokens.len() as u32;
+        let slots: Vec<_> = (0..rows).map(|position| RowSlot { position, block: 0, offset: 0 }).collect();
         let step = StepInput {
-            tokens: &tokens,
+            tokens,
             slots: &slots,
-            seqs: &seqs,
+            seqs: &[AttnSeq { row: 0, rows, position: 0, run: 0, runs: 0 }],
             runs: &[],
             decoding: 0,
             eager: false,
             logit_rows: &[],
             local_groups: &[],
         };
-        self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
-        let mut out = self.buffer(5, raw.cols, true, None)?;
+        self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map(drop).map_err(|e| e.to_string())
+    }
+
+    /// Loads a matrix, and returns its rows `features` as the GPU dequantizes them.
+    pub fn read_back(&mut self, raw: &[RawTensor<'_>], features: &[u32]) -> Result<Vec<f32>, String> {
+        let table = self.device.load_matrix(raw).map_err(|e| e.to_string())?;
+        self.begin_step(features)?;
+        let mut out = self.buffer(features.len(), raw[0].cols, true, None)?;
         self.device.embed(&table, &mut out);
+        self.device.end_step().map_err(|e| e.to_string())?;
+        let mut values = vec![0.0; features.len() * raw[0].cols];
+        self.device.download(&out, features.len(), &mut values).map_err(|e| e.to_string())?;
+        Ok(values)
+    }
+
+    /// Checks lookups in an embedding table whose dequantized weights are `w`.
+    pub fn table(&mut self, random: &mut ChaCha8Rng, raw: &RawTensor<'_>, w: &[f64]) -> Result<(), String> {
+        let tokens: Vec<u32> = (0..5).map(|_| random.random_range(0..raw.rows as u32)).collect();
+        let row = |token: &u32| &w[*token as usize * raw.cols..][..raw.cols];
+        let want: Vec<f32> = tokens.iter().flat_map(row).map(|w| *w as f32).collect();
+        let error = relative_error(&self.read_back(&[*raw], &tokens)?, &want);
+        if error >= self.small_batch.1 {
+            return Err(format!("embedding of {}: differs by {error}", raw.dtype));
+        }
+        if !self.is_experimental {
+            return Ok(());
+        }
         // As a tensor-parallel rank's table, it begins after one of the tokens.
+        let table = self.device.load_matrix(&[*raw]).map_err(|e| e.to_string())?;
+        self.begin_step(&tokens)?;
         let (mut part, first) = (self.buffer(5, raw.cols, true, None)?, tokens[0] + 1);
         self.device.embed_part(&table, first as usize, &mut part);
         self.device.end_step().map_err(|e| e.to_string())?;
-        let row = |token: &u32| &w[*token as usize * raw.cols..][..raw.cols];
-        let want: Vec<f32> = tokens.iter().flat_map(row).map(|w| *w as f32).collect();
-        self.compare(&format!("embedding of {}", raw.dtype), &out, 5, &want, self.small_batch.1)?;
         let zeros = vec![0.0; raw.cols];
         let rows = tokens.iter().flat_map(|token| token.checked_sub(first).map_or(&zeros[..], |index| row(&index)));
         let want: Vec<f32> = rows.map(|w| *w as f32).collect();
@@ -142,20 +176,7 @@ impl GemmCheck {
         let bias: Option<Vec<f32>> =
             random.random_bool(0.5).then(|| (0..outs).map(|_| random.random_range(-1.0..1.0)).collect());
         let vector = bias.as_deref().map(|bias| self.vector(bias)).transpose()?;
-        let tokens = vec![0; rows];
-        let slots: Vec<RowSlot> = (0..rows as u32).map(|r| RowSlot { position: r, block: 0, offset: 0 }).collect();
-        let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 0, run: 0, runs: 0 }];
-        let step = StepInput {
-            tokens: &tokens,
-            slots: &slots,
-            seqs: &seqs,
-            runs: &[],
-            decoding: 0,
-            eager: false,
-            logit_rows: &[],
-            local_groups: &[],
-        };
-        self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map_err(|e| e.to_string())?;
+        self.begin_step(&vec![0; rows])?;
 
         // For large batches the weights are dequantized to 16 bits, which rounds them. 16-bit output is always rounded.
         let (small_rows, small_batch) = self.small_batch;

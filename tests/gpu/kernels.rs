@@ -22,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::Settings;
 
-const MAX_ROWS: usize = 1024;
+pub const MAX_ROWS: usize = 1024;
 /// The head dimensions whose kernels come closest to a GPU's shared memory limit.
 const WIDE_HEADS: [usize; 3] = [128, 256, 512];
 

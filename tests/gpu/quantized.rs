@@ -3,6 +3,7 @@
 use distkv::device::cpu::Math;
 use distkv::device::cpu::quant::dequantize_row;
 use distkv::device::cuda::Element;
+use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::self_test::weights::{TYPES, random_blocks};
 use rand::seq::IndexedRandom;
@@ -12,18 +13,37 @@ use rand_chacha::ChaCha8Rng;
 use crate::Settings;
 use crate::gemm::GemmCheck;
 
+/// Tensors of each of `parts`: (type, rows, bytes).
+fn tensors(parts: &[(DType, usize, Vec<u8>)], cols: usize) -> Vec<RawTensor<'_>> {
+    let all = parts.iter();
+    all.map(|(dtype, rows, bytes)| RawTensor { dtype: *dtype, rows: *rows, cols, bytes, stored: None, scales: None })
+        .collect()
+}
+
 /// Every type, with small and large batches.
 pub fn quantized(settings: &Settings) -> Result<String, String> {
+    gemms(settings, false)
+}
+
+/// As [`quantized`], with the experimental kernels: repacking on the GPU, and on Hopper the GEMM that dequantizes.
+pub fn quantized_experimental(settings: &Settings) -> Result<String, String> {
+    gemms(settings, true)
+}
+
+fn gemms(settings: &Settings, experimental: bool) -> Result<String, String> {
     let mut random = ChaCha8Rng::seed_from_u64(31);
     let (mut count, mut worst) = (0, (0f64, 0f64));
     let stride = if settings.is_short() { 4 } else { 1 };
     for element in [Element::Bf16, Element::F16] {
-        // The decode chain also rounds scales and offsets to the activation type.
-        let small_batch = if element == Element::Bf16 { (96, 8e-3) } else { (16, 1e-3) };
-        let mut check = GemmCheck::new(settings, element, Math::Exact, small_batch)?;
-        for (i, rows) in
-            [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130].into_iter().cycle().take(24).enumerate().step_by(stride)
-        {
+        // Kernels that dequantize in registers also round scales and offsets to the activation type.
+        let rows_in_registers = if experimental { usize::MAX } else { 96 };
+        let small_batch = if element == Element::Bf16 { (rows_in_registers, 8e-3) } else { (16, 1e-3) };
+        let mut check = GemmCheck::with_kernels(settings, (element, Math::Exact), experimental, small_batch)?;
+        let rows = match experimental {
+            true => [33, 1, 64, 200, 130, 17, 256, 65, 100, 192, 32],
+            false => [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 130],
+        };
+        for (i, rows) in rows.into_iter().cycle().take(24).enumerate().step_by(stride) {
             // Each type in turn, stacked with others as in Q4_K_M files.
             let stacked = random.random_range(1..4);
             let mut types = vec![TYPES[i % TYPES.len()]];
@@ -39,17 +59,7 @@ pub fn quantized(settings: &Settings) -> Result<String, String> {
                     (layout.0, outs, random_blocks(&mut random, layout, outs * cols, 1.0))
                 })
                 .collect();
-            let raw: Vec<RawTensor<'_>> = parts
-                .iter()
-                .map(|(dtype, rows, bytes)| RawTensor {
-                    dtype: *dtype,
-                    rows: *rows,
-                    cols,
-                    bytes,
-                    stored: None,
-                    scales: None,
-                })
-                .collect();
+            let raw = tensors(&parts, cols);
             let w = raw.iter().flat_map(|part| {
                 let mut values = vec![0.0; part.rows * cols];
                 dequantize_row(part.dtype, part.bytes, &mut values);
@@ -64,4 +74,41 @@ pub fn quantized(settings: &Settings) -> Result<String, String> {
         worst = (worst.0.max(check.worst.0), worst.1.max(check.worst.1));
     }
     Ok(format!("{count} random GEMMs, f32 output within {:.1e}, 16-bit within {:.1e}", worst.0, worst.1))
+}
+
+/// Repacking on the GPU gives the same bits as on the CPU, and refuses the same weights.
+pub fn repack(settings: &Settings) -> Result<String, String> {
+    let mut random = ChaCha8Rng::seed_from_u64(32);
+    let device = |experimental| GemmCheck::with_kernels(settings, (Element::Bf16, Math::Exact), experimental, (0, 0.0));
+    let (mut on_cpu, mut on_gpu) = (device(false)?, device(true)?);
+    // Each type alone, and stacked on one that needs a wider format. The last is uploaded in several pieces.
+    let mut cases: Vec<_> = TYPES.iter().flat_map(|it| [vec![(*it, 5)], vec![(TYPES[0], 3), (*it, 18)]]).collect();
+    if !settings.is_short() {
+        cases.push(vec![(TYPES[9], 7), (TYPES[9], 45_000)]);
+    }
+    for case in &cases {
+        let cols = if case.iter().all(|((dtype, _), _)| dtype.block_len() == 32) { 160 } else { 512 };
+        let part =
+            |&(layout, rows): &((DType, _), _)| (layout.0, rows, random_blocks(&mut random, layout, rows * cols, 1.0));
+        let parts: Vec<_> = case.iter().map(part).collect();
+        let outs = parts.iter().map(|(_, rows, _)| *rows).sum::<usize>();
+        let (raw, features) = (tensors(&parts, cols), (0..outs as u32).rev().step_by(outs.div_ceil(100)));
+        let features: Vec<_> = features.collect();
+        if on_gpu.read_back(&raw, &features)? != on_cpu.read_back(&raw, &features)? {
+            return Err(format!("the weights differ for {case:?}"));
+        }
+    }
+    let mut bytes = random_blocks(&mut random, TYPES[1], 40 * 64, 1.0);
+    bytes[18 * 77..][..2].copy_from_slice(&half::f16::NAN.to_le_bytes());
+    let parts = [(TYPES[1].0, 40, bytes)];
+    for GemmCheck { device, .. } in [&mut on_cpu, &mut on_gpu] {
+        let raw = tensors(&parts, 64);
+        let as_expert = device.load_expert(0, &raw).and_then(|_| device.finish_loading());
+        for result in [as_expert, device.load_matrix(&raw).map(drop)] {
+            if !result.is_err_and(|error| error.to_string().contains("NaN or out of range")) {
+                return Err("a scale that is NaN was not refused".into());
+            }
+        }
+    }
+    Ok(format!("{} matrices have the same bits", cases.len()))
 }

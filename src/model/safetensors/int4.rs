@@ -10,13 +10,15 @@
 //! They are repacked to Q4_1 blocks with the minimum `−zero · scale`, rounded to f16 (exact if the zero point is 8).
 //! Weights with activation reordering (`g_idx`) are dequantized to f16 instead.
 
+use std::array::from_fn;
 use std::ops::Range;
 
 use half::f16;
+use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::names::Location;
-use super::repack::{Repack, RepackPlan, TensorRef, Tensors};
+use super::repack::{Repack, RepackPlan, TensorData, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
 use crate::model::mapping::Mapping;
@@ -39,6 +41,8 @@ pub enum Packing {
 
 /// Elements per Q4_1 block.
 const BLOCK: usize = 32;
+/// Output features that are repacked together, so that each cache line of a transposed tensor is read once.
+const BAND: usize = 128;
 /// The nibble in which AWQ stores each of eight consecutive output features.
 const AWQ_ORDER: [usize; 8] = [0, 4, 1, 5, 2, 6, 3, 7];
 const FLOATS: [Dtype; 3] = [Dtype::F16, Dtype::BF16, Dtype::F32];
@@ -121,7 +125,63 @@ fn nibble(word: u32, index: usize) -> u8 {
     (word >> (4 * index) & 15) as u8
 }
 
+/// Transposes 8 × 8 nibbles: nibble `j` of word `i` becomes nibble `i` of word `j`.
+fn transpose(mut words: [u32; 8]) -> [u32; 8] {
+    for (step, mask) in [(4, 0x0000_ffff), (2, 0x00ff_00ff), (1, 0x0f0f_0f0f)] {
+        for i in (0..8).filter(|i| i & step == 0) {
+            let swapped = (words[i] >> (4 * step) ^ words[i + step]) & mask;
+            (words[i], words[i + step]) = (words[i] ^ swapped << (4 * step), words[i + step] ^ swapped);
+        }
+    }
+    words
+}
+
+/// Moves each nibble of `word` to a byte of its own.
+fn spread(word: u32) -> u64 {
+    let steps = [(16, 0x0000_ffff_0000_ffff), (8, 0x00ff_00ff_00ff_00ff), (4, 0x0f0f_0f0f_0f0f_0f0f)];
+    steps.into_iter().fold(word.into(), |bits: u64, (shift, mask)| (bits | bits << shift) & mask)
+}
+
 impl Int4Weight {
+    /// The codes of input features `8 * index..` of the eight output features from `8 * group`, one word each.
+    fn words(&self, codes: &TensorData<'_>, group: usize, index: usize) -> [u32; 8] {
+        match self.packing {
+            Packing::Awq => {
+                let words = transpose(from_fn(|i| codes.word((8 * index + i) * (self.outs / 8) + group)));
+                AWQ_ORDER.map(|at| words[at])
+            }
+            Packing::Compressed => from_fn(|i| codes.word((8 * group + i) * (self.ins / 8) + index)),
+            _ => from_fn(|i| codes.word(index * self.outs + 8 * group + i)),
+        }
+    }
+
+    /// Q4_1 blocks whose scale and minimum are `terms(output feature, quantization group)`.
+    fn blocks(&self, codes: &TensorData<'_>, terms: &(impl Fn(usize, usize) -> [f16; 2] + Sync)) -> Vec<u8> {
+        const BYTES: usize = DType::Q4_1.block_bytes();
+        let (per_row, per_group) = (self.ins / BLOCK, self.ins / self.groups / BLOCK);
+        let mut bytes = vec![0; self.rows * per_row * BYTES];
+        bytes.as_chunks_mut::<BYTES>().0.par_chunks_mut(BAND * per_row).enumerate().for_each(|(band, blocks)| {
+            let first = self.first + band * BAND;
+            let outs = first..first + blocks.len() / per_row;
+            let mut band_terms = [[f16::ZERO; 2]; BAND];
+            for block in 0..per_row {
+                if block.is_multiple_of(per_group) {
+                    outs.clone().for_each(|out| band_terms[out - first] = terms(out, block / per_group));
+                }
+                for group in outs.start / 8..outs.end.div_ceil(8) {
+                    let words: [_; 4] = from_fn(|i| self.words(codes, group, 4 * block + i));
+                    for out in outs.start.max(8 * group)..outs.end.min(8 * group + 8) {
+                        let (to, [a, b, c, d]) =
+                            (&mut blocks[(out - first) * per_row + block], from_fn(|i| spread(words[i][out % 8])));
+                        to[..4].copy_from_slice(band_terms[out - first].map(f16::to_le_bytes).as_flattened());
+                        to[4..].copy_from_slice([a | c << 4, b | d << 4].map(u64::to_le_bytes).as_flattened());
+                    }
+                }
+            }
+        });
+        bytes
+    }
+
     pub fn row_range(&self, rows: Range<usize>) -> Self {
         Self { first: self.first + rows.start, rows: rows.len(), ..*self }
     }
@@ -163,29 +223,9 @@ impl Int4Weight {
             });
             return (DType::F16, rows);
         }
-        let rows = par_fill_rows(self.rows, self.ins / BLOCK * DType::Q4_1.block_bytes(), &|row, bytes| {
-            let out = self.first + row;
-            for (block, bytes) in bytes.chunks_exact_mut(DType::Q4_1.block_bytes()).enumerate() {
-                let first = block * BLOCK;
-                let (scale, zero) = (scale(out, first / size), zero(out, first / size));
-                bytes[..2].copy_from_slice(&f16::from_f32(scale).to_le_bytes());
-                bytes[2..4].copy_from_slice(&f16::from_f32(-f32::from(zero) * scale).to_le_bytes());
-                if matches!(self.packing, Packing::Compressed) {
-                    // Fast path: in this layout the 4-bit values of one Q4_1 block are contiguous.
-                    let half = |word: usize| {
-                        let at = (out * self.ins + first) / 8 + word;
-                        u64::from(codes.word(at)) | u64::from(codes.word(at + 1)) << 32
-                    };
-                    let (low, high) = (half(0), half(2));
-                    for (i, byte) in bytes[4..].iter_mut().enumerate() {
-                        *byte = (low >> (4 * i) & 15) as u8 | ((high >> (4 * i) & 15) as u8) << 4;
-                    }
-                    continue;
-                }
-                for (i, byte) in bytes[4..].iter_mut().enumerate() {
-                    *byte = code(out, first + i) | code(out, first + i + BLOCK / 2) << 4;
-                }
-            }
+        let rows = self.blocks(&codes, &|out, group| {
+            let scale = scale(out, group);
+            [scale, -f32::from(zero(out, group)) * scale].map(f16::from_f32)
         });
         (DType::Q4_1, rows)
     }

@@ -57,6 +57,7 @@ use exchange::lanes::Lanes;
 use exchange::sm_reserve::SmReserve;
 use gemm::linear::Linears;
 use gemm::load::Loader;
+use gemm::repack_gpu::Repacker;
 use moe::experts::Moe;
 use rope::RopeTables;
 use rows::RowKernels;
@@ -105,6 +106,7 @@ pub struct CudaDevice {
     /// u32 `[logits]`: the tokens sampled last, which the next step embeds.
     sampled: GpuMemory,
     loader: Option<Loader>,
+    repacker: Option<Repacker>,
     step: StepMemory,
     metadata: Addresses,
     info: StepInfo,
@@ -200,6 +202,7 @@ impl CudaDevice {
             sampler: None,
             sampled: GpuMemory::new(&context, capacity.logits * size_of::<u32>(), "sampled tokens")?,
             loader: None,
+            repacker: None,
             kernels,
             options,
             step,

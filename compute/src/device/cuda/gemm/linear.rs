@@ -56,15 +56,17 @@ impl Linears {
         let CudaOptions { element, max_rows, fenced_below, math, batch_invariant, .. } = *options;
         let blas = CublasLt::new(context, element)?;
         let fp8_activations = [Operands::Codes, Operands::Blocks].map(|of| math == Math::Fast && blas.supports(of));
+        let sm90 = Sm90Gemm::new(context, kernels, options)?;
+        let needs_scratch = !sm90.as_ref().is_some_and(Sm90Gemm::dequantizes);
         Ok(Self {
             context: context.clone(),
             element,
             blas,
             chain: GemvChain::new(context, kernels, element, fenced_below)?,
-            sm90: Sm90Gemm::new(context, kernels, options)?,
+            sm90,
             batch_invariant,
             fp8: Fp8Linear::new(context, kernels, stream, element, Self::row_capacity(max_rows), fp8_activations)?,
-            quantized: QuantizedLinear::new(context, kernels, element)?,
+            quantized: QuantizedLinear::new(context, kernels, element, needs_scratch)?,
             add: kernels.typed("add", 0)?,
             add_bias: kernels.typed("add_bias", 0)?,
             glu: kernels.typed("glu", 0)?,
@@ -177,7 +179,9 @@ impl Linears {
             return Ok(Some(next.map_or(NormFusion::Unfused, |_| NormFusion::Deferred)));
         }
         self.flush(stream)?;
-        if let Some(chain) = self.chain.as_mut().filter(|chain| chain.prefers_multi_pass(op)) {
+        if self.dequantizes_in_gemm(op) {
+            return self.run_sm90(stream, op, next).map(Some);
+        } else if let Some(chain) = self.chain.as_mut().filter(|chain| chain.prefers_multi_pass(op)) {
             chain.run_multi_pass(stream, op)?;
         } else if self.fp8.supports(op) {
             self.fp8.run(stream, op)?;
@@ -196,6 +200,12 @@ impl Linears {
         self.sm90.is_some() && Sm90Gemm::is_fastest(&op) && !in_fp8 && !multi_pass
     }
 
+    /// True if `op` has quantized weights that [`Sm90Gemm`] can read as they are, and is not a job for a GEMV.
+    fn dequantizes_in_gemm(&self, op: LinearOp<'_>) -> bool {
+        let for_gemv = op.x.deferred_norm.is_some() || self.quantized.supports(op);
+        op.weight.quantized().is_some() && !for_gemv && self.sm90.as_ref().is_some_and(Sm90Gemm::dequantizes)
+    }
+
     /// Runs `op` with [`Sm90Gemm`], dequantizing the weights first if necessary.
     fn run_sm90(&mut self, stream: &Stream, op: LinearOp<'_>, next: NextNorm<'_>) -> Result<NormFusion> {
         let Some(sm90) = self.sm90.as_mut().filter(|_| Sm90Gemm::supports(&op)) else {
@@ -204,11 +214,14 @@ impl Linears {
                 "CUDA: --batch-invariant needs a multiple of 8 input features, but a layer has {ins}"
             )));
         };
-        let weights = match self.quantized.dequantize(stream, op.weight)? {
-            Some(dequantized) => dequantized,
-            None => self.fp8.dequantize(stream, op.weight)?,
+        let normed = if let Some(codes) = op.weight.quantized().filter(|_| sm90.dequantizes()) {
+            sm90.run_quantized(stream, op, codes, next)?
+        } else if let Some(dequantized) = self.quantized.dequantize(stream, op.weight)? {
+            sm90.run(stream, op, dequantized, next)?
+        } else {
+            sm90.run(stream, op, self.fp8.dequantize(stream, op.weight)?, next)?
         };
-        Ok(if sm90.run(stream, op, weights, next)? { NormFusion::Complete } else { NormFusion::Unfused })
+        Ok(if normed { NormFusion::Complete } else { NormFusion::Unfused })
     }
 
     /// Runs a layer whose result is [stored](Epilogue::store_for) as it is.

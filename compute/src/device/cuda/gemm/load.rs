@@ -1,5 +1,5 @@
 //! The weight upload pipeline: raw bytes pass through pinned memory to the GPU, where a kernel converts them to the
-//! compute dtype.
+//! compute dtype or repacks them.
 
 #![allow(unsafe_code)]
 
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use cudarc::driver::result;
 
+use super::repack::STRIP;
 use crate::device::cpu::quant::dequantize_row;
 use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
@@ -47,25 +48,20 @@ unsafe impl ReadBuffer for Staging {
     }
 }
 
-/// The kernel launch that converts one uploaded piece of a tensor to its target dtype.
+/// The kernel launch that converts one uploaded piece of a tensor.
 struct Conversion {
     kernel: Kernel,
-    /// Kept alive until the launch, even if the matrix is dropped.
-    out: Arc<GpuMemory>,
-    /// The destination offset in `out`, in elements of `size` bytes.
-    at: usize,
-    size: usize,
+    arguments: Arguments,
     elements: usize,
-    /// Set for FP8 weights, which are packed instead of converted.
-    fp8: Option<Fp8Packing>,
+    /// What the kernel writes to: kept alive until the launch, even if the matrix is dropped.
+    _outputs: (Arc<GpuMemory>, Option<Arc<GpuMemory>>),
 }
 
-#[derive(Clone, Copy)]
-struct Fp8Packing {
-    /// Input features.
-    ins: usize,
-    /// Address of the flag that the kernel sets if an FP8 weight is NaN.
-    flag: u64,
+/// A conversion kernel's arguments, without the address of the uploaded piece.
+enum Arguments {
+    Convert(api::Convert),
+    Fp8(api::PackFp8),
+    Quantized(api::RepackQuantized),
 }
 
 /// Uploads weights in order. Tensors passed to [`load`](Self::load) are read, copied and converted in the background,
@@ -131,13 +127,9 @@ impl Loader {
         let from = kernel_dtype_name(dtype)
             .ok_or_else(|| DeviceError::Unsupported(format!("CUDA: cannot load weights of type {dtype}")))?;
         let kernel = kernels.plain(&format!("convert_{from}_{to}"), 0)?;
-        self.send(stream, tensor, |first, elements| Conversion {
-            kernel,
-            out: out.clone(),
-            at: at + first,
-            size,
-            elements,
-            fp8: None,
+        self.send(stream, kernel, tensor, (out, None), |first, elements| {
+            let out = out.address() + ((at + first) * size) as u64;
+            Arguments::Convert(api::Convert { bytes: 0, out, offset: 0, elements: elements as u64 })
         })
     }
 
@@ -163,23 +155,48 @@ impl Loader {
             return Err(DeviceError::Unsupported(problem));
         }
         assert!(at + elements <= out.len(), "tensor exceeds its matrix");
-        let fp8 = Some(Fp8Packing { ins: tensor.cols, flag });
-        self.send(stream, tensor, |first, elements| Conversion {
-            kernel,
-            out: out.clone(),
-            at: at + first,
-            size: 1,
-            elements,
-            fp8,
+        self.send(stream, kernel, tensor, (out, None), |first, elements| {
+            Arguments::Fp8(api::PackFp8 {
+                codes: 0,
+                weights: out.address(),
+                flag,
+                first: (at + first) as u64,
+                elements: elements as u64,
+                in_features: tensor.cols as u32,
+                reserved: 0,
+            })
         })
     }
 
-    /// Starts reading a tensor in pieces. `conversion(first element, element count)` describes each piece's kernel.
+    /// Like [`load`](Self::load), but repacks quantized weights with the kernel `repack_quantized`. `whole` holds its
+    /// arguments for the whole tensor.
+    ///
+    /// # Safety
+    ///
+    /// `whole` must describe `tensor`, and its addresses must be valid for the kernel until the loader has finished, or
+    /// lie in `outputs`.
+    pub unsafe fn load_quantized(
+        &mut self,
+        stream: &Stream,
+        kernel: Kernel,
+        tensor: &RawTensor<'_>,
+        outputs: (&Arc<GpuMemory>, Option<&Arc<GpuMemory>>),
+        whole: api::RepackQuantized,
+    ) -> Result<()> {
+        self.send(stream, kernel, tensor, outputs, |first, elements| {
+            let (first, strips) = (whole.first + (first / STRIP) as u64, (elements / STRIP) as u32);
+            Arguments::Quantized(api::RepackQuantized { first, strips, ..whole })
+        })
+    }
+
+    /// Starts reading a tensor in pieces, and runs `kernel` on each with `arguments(first element, element count)`.
     fn send(
         &mut self,
         stream: &Stream,
+        kernel: Kernel,
         tensor: &RawTensor<'_>,
-        conversion: impl Fn(usize, usize) -> Conversion,
+        outputs: (&Arc<GpuMemory>, Option<&Arc<GpuMemory>>),
+        arguments: impl Fn(usize, usize) -> Arguments,
     ) -> Result<()> {
         let (elements, dtype) = (tensor.rows * tensor.cols, tensor.dtype);
         // Read whole conversion tiles, so that every piece of the tensor is as well aligned as the first.
@@ -191,7 +208,12 @@ impl Loader {
             while !self.begin(tensor, range.clone())? {
                 self.reclaim_staging(stream)?;
             }
-            self.waiting.push_back(conversion(first, count));
+            self.waiting.push_back(Conversion {
+                kernel,
+                arguments: arguments(first, count),
+                elements: count,
+                _outputs: (outputs.0.clone(), outputs.1.cloned()),
+            });
             while self.launch(stream, false)? {}
         }
         Ok(())
@@ -258,29 +280,18 @@ impl Loader {
         // `drop`).
         unsafe { result::memcpy_htod_async(from, bytes, stream.raw()) }
             .map_err(|e| failed("copying weights to the GPU", e))?;
-        let Conversion { kernel, out, at, size, elements, fp8 } = conversion;
-        let grid = Grid::new(elements.div_ceil(TILE).min(1 << 20), 256);
-        match fp8 {
-            None => {
-                let out = out.address() + (at * size) as u64;
-                let arguments = api::Convert { bytes: from, out, offset: 0, elements: elements as u64 };
-                // SAFETY: the copy holds `elements` elements, and they fit in `out`, as checked in `load`.
-                unsafe { kernel.launch(stream, grid, &arguments)? };
-            }
-            Some(Fp8Packing { ins, flag }) => {
-                let arguments = api::PackFp8 {
-                    codes: from,
-                    weights: out.address(),
-                    flag,
-                    first: at as u64,
-                    elements: elements as u64,
-                    in_features: ins as u32,
-                    reserved: 0,
-                };
-                // SAFETY: the copy holds `elements` FP8 weights, and `out` holds the whole stacked matrix, as checked
-                // in `load_fp8`.
-                unsafe { kernel.launch(stream, grid, &arguments)? };
-            }
+        let Conversion { kernel, elements, .. } = conversion;
+        let grid = |per_block: usize| Grid::new(elements.div_ceil(per_block).min(1 << 20), 256);
+        // SAFETY: the copy holds `elements` elements, and the outputs have room for them, as `load` and `load_fp8`
+        // check and the caller of `load_quantized` guarantees.
+        unsafe {
+            match conversion.arguments {
+                Arguments::Convert(rest) => kernel.launch(stream, grid(TILE), &api::Convert { bytes: from, ..rest }),
+                Arguments::Fp8(rest) => kernel.launch(stream, grid(TILE), &api::PackFp8 { codes: from, ..rest }),
+                Arguments::Quantized(rest) => {
+                    kernel.launch(stream, grid(256 * STRIP), &api::RepackQuantized { bytes: from, ..rest })
+                }
+            }?;
         }
         let event = match self.spare.pop() {
             Some(event) => event,

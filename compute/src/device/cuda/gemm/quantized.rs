@@ -1,6 +1,6 @@
 //! Weights that stay quantized in GPU memory: every format is repacked as 4-bit or 8-bit values with scales and offsets
-//! (`cuda/gemm/quantized.cuh`). Small batches use the GEMV chain or the GEMV kernel here. For large batches the whole
-//! matrix is dequantized into a shared scratch buffer, for a regular GEMM.
+//! (`cuda/gemm/quantized.cuh`). Small batches use the GEMV chain or the GEMV kernel here. Large batches use the Hopper
+//! GEMM that dequantizes in registers, or else dequantize the whole matrix into a shared scratch buffer first.
 
 #![allow(unsafe_code)]
 
@@ -69,6 +69,8 @@ pub struct QuantizedLinear {
     dequantize: Kernel,
     embed: Kernel,
     embed_part: Kernel,
+    /// No GEMM reads quantized weights, so each matrix must fit `scratch`.
+    needs_scratch: bool,
     scratch: Option<GpuMemory>,
     /// The GEMV chain supports every quantized matrix loaded so far.
     chained: bool,
@@ -77,7 +79,7 @@ pub struct QuantizedLinear {
 }
 
 impl QuantizedLinear {
-    pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element) -> Result<Self> {
+    pub fn new(context: &Arc<Context>, kernels: &Kernels, element: Element, needs_scratch: bool) -> Result<Self> {
         Ok(Self {
             context: context.clone(),
             element,
@@ -85,6 +87,7 @@ impl QuantizedLinear {
             dequantize: kernels.typed("widen_packed", 0)?,
             embed: kernels.plain("embed_packed", 0)?,
             embed_part: kernels.plain("embed_part_packed", 0)?,
+            needs_scratch,
             scratch: None,
             chained: true,
             staging: None,
@@ -105,24 +108,29 @@ impl QuantizedLinear {
         self.staging = None;
     }
 
-    /// Loads a matrix, and grows the scratch buffer so that it can be dequantized.
-    pub fn load(&mut self, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
-        let bytes = parts.iter().map(|part| part.rows * part.cols).sum::<usize>() * self.element.size();
-        if self.scratch.as_ref().is_none_or(|scratch| scratch.len() < bytes) {
+    /// Prepares the kernels for a matrix that has been loaded, and grows the scratch buffer if it needs one.
+    pub fn register(&mut self, matrix: &Matrix) -> Result<()> {
+        let bytes = matrix.outs() * matrix.ins() * self.element.size();
+        if self.needs_scratch && self.scratch.as_ref().is_none_or(|scratch| scratch.len() < bytes) {
             self.context.synchronize()?;
             self.scratch = None;
             self.scratch = Some(GpuMemory::new(&self.context, bytes, "a dequantized matrix")?);
         }
+        self.chained &= matrix.ins().is_multiple_of(64) && matrix.outs().is_multiple_of(4);
+        Ok(())
+    }
+
+    /// Repacks a matrix on the CPU and uploads it.
+    pub fn load(&mut self, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let outs = check(parts)?;
         let Some(host) = pack_matrix(parts) else { return Err(non_finite_error(&parts[0])) };
         let (codes, scales) =
             (self.upload(Placement::Gpu, stream, &host.codes)?, self.upload(Placement::Gpu, stream, &host.scales)?);
-        self.chained &= parts[0].cols.is_multiple_of(64) && outs.is_multiple_of(4);
         let layout = Layout::Quantized(QuantParams { scales, unit: host.unit, form: host.form });
         Ok(Matrix::new(Arc::new(codes), outs, parts[0].cols, layout))
     }
 
-    /// Loads an expert's matrix, which is never dequantized as a whole.
+    /// Like [`load`](Self::load), for an expert's matrix, which is never dequantized as a whole.
     pub fn load_expert(&mut self, place: Placement, stream: &Stream, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let outs = check(parts)?;
         parts.iter().try_for_each(crate::device::fp8::check)?;
@@ -245,7 +253,7 @@ impl QuantizedLinear {
 }
 
 /// Checks each tensor's byte length against its shape, and returns the total output features.
-fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
+pub(super) fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
     for RawTensor { dtype, rows, cols, bytes, .. } in parts {
         if dtype.bytes(*cols).map(|row| row * rows) != Some(bytes.len()) {
             let problem = format!("{dtype} tensor of shape [{rows}, {cols}] cannot have {} bytes", bytes.len());
@@ -255,6 +263,6 @@ fn check(parts: &[RawTensor<'_>]) -> Result<usize> {
     Ok(parts.iter().map(|part| part.rows).sum())
 }
 
-fn non_finite_error(part: &RawTensor<'_>) -> DeviceError {
+pub(super) fn non_finite_error(part: &RawTensor<'_>) -> DeviceError {
     DeviceError::Unsupported(format!("{} weights contain a scale that is NaN or out of range", part.dtype))
 }

@@ -9,9 +9,9 @@ use crate::device::cuda::element::Element;
 use crate::device::tensor::{DType, RawTensor};
 
 /// Input features per chunk; rows are padded to whole chunks.
-const CHUNK: usize = 128;
+pub const CHUNK: usize = 128;
 /// Input features that one thread of an MoE kernel dequantizes with one scale.
-const STRIP: usize = 32;
+pub const STRIP: usize = 32;
 /// Output features whose scales TMA loads together.
 pub const FEATURES: usize = 16;
 /// Scales and offsets are normalized to at most this (f16's limit is 65504), so that small ones keep their precision.
@@ -25,26 +25,41 @@ pub struct Repacked {
     pub form: CodeFormat,
 }
 
+/// The format and padded size of a repacked matrix.
 #[derive(Clone, Copy)]
-struct Packing {
-    form: CodeFormat,
+pub struct Packing {
+    pub form: CodeFormat,
     /// Use the MoE layout.
     expert: bool,
     chunks: usize,
 }
 
 impl Packing {
-    fn new(form: CodeFormat, expert: bool, cols: usize) -> Self {
-        Self { form, expert, chunks: cols.div_ceil(CHUNK) }
+    /// The packing that can represent each of the stacked tensors; `None` if one is not quantized.
+    pub fn of(parts: &[RawTensor<'_>], expert: bool) -> Option<Self> {
+        let forms = parts.iter().map(|part| affine::code_format(part.dtype));
+        let form = forms.reduce(|a, b| Some(common_format(a?, b?)))??;
+        Some(Self { form, expert, chunks: parts[0].cols.div_ceil(CHUNK) })
+    }
+
+    /// Number of u32 that hold the quantized weights of a whole matrix. TMA loads 256 4-bit weights at once, even at
+    /// the end of the last row, so this includes 128 weights of padding.
+    pub fn matrix_words(&self, outs: usize) -> usize {
+        outs * self.words() + CHUNK / 8
+    }
+
+    /// The lookup table of `dtype`, if its entries must be stored in place of the indices.
+    pub fn expanded_table(&self, dtype: DType) -> Option<[u8; 16]> {
+        affine::code_format(dtype).and_then(|own| own.table).filter(|_| self.form.table.is_none())
     }
 
     /// Number of u32 that hold one output feature's quantized weights.
-    fn words(&self) -> usize {
+    pub fn words(&self) -> usize {
         self.chunks * self.form.bits as usize / 4 * CHUNK / 8
     }
 
     /// Quantization groups per output feature.
-    fn groups(&self) -> usize {
+    pub fn groups(&self) -> usize {
         self.chunks * CHUNK / self.form.shared
     }
 }
@@ -111,12 +126,9 @@ fn pack_fp8_expert(parts: &[RawTensor<'_>], element: Element) -> Option<Vec<u32>
 
 /// The quantized weights, scales and offsets of all tensors, concatenated, in a format that can represent each.
 fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32>, Vec<Terms>)> {
-    let form =
-        parts.iter().map(|part| affine::code_format(part.dtype)).reduce(|a, b| Some(common_format(a?, b?)))??;
-    let packing = Packing::new(form, expert, parts[0].cols);
+    let packing = Packing::of(parts, expert)?;
     let outs = parts.iter().map(|part| part.rows).sum::<usize>();
-    // TMA loads 256 4-bit weights at once, even at the end of the last row, so add 128 weights of padding.
-    let mut codes = vec![0; outs * packing.words() + CHUNK / 8];
+    let mut codes = vec![0; packing.matrix_words(outs)];
     let mut terms = vec![Terms::default(); outs * packing.groups()];
     let mut first = 0;
     for part in parts {
@@ -132,7 +144,7 @@ fn pack_parts(parts: &[RawTensor<'_>], expert: bool) -> Option<(Packing, Vec<u32
 pub fn pack_matrix(parts: &[RawTensor<'_>]) -> Option<Repacked> {
     let (packing, codes, terms) = pack_parts(parts, false)?;
     let (form, outs) = (packing.form, parts.iter().map(|part| part.rows).sum::<usize>());
-    let unit = unit(&terms, form)?;
+    let unit = unit(largest(&terms, form)?)?;
     let groups = CHUNK / form.shared;
     let mut scales = vec![0; packing.chunks * outs.next_multiple_of(FEATURES) * groups];
     scales.par_chunks_exact_mut(outs.next_multiple_of(FEATURES) * groups).enumerate().for_each(|(chunk, scales)| {
@@ -154,13 +166,17 @@ fn common_format(a: CodeFormat, b: CodeFormat) -> CodeFormat {
     }
 }
 
-/// The divisor of scales and offsets that makes them and the weights fit f16. It is a power of two, so that the
-/// division is exact.
-fn unit(terms: &[Terms], form: CodeFormat) -> Option<f32> {
+/// The largest offset or range of a quantization group; `None` if a scale or offset is not finite.
+fn largest(terms: &[Terms], form: CodeFormat) -> Option<f32> {
     let max_code = if form.bits == 4 && form.table.is_none() { 15.0 } else { 255.0 };
     let largest = terms.iter().fold(0.0f32, |largest, t| largest.max(t.scale.abs() * max_code).max(t.offset.abs()));
-    let all_finite = terms.iter().all(|t| t.scale.is_finite() && t.offset.is_finite());
-    all_finite.then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
+    terms.iter().all(|t| t.scale.is_finite() && t.offset.is_finite()).then_some(largest)
+}
+
+/// The divisor of scales and offsets that makes them and the weights fit f16, given the `largest` offset or range. It
+/// is a power of two, so that the division is exact.
+pub fn unit(largest: f32) -> Option<f32> {
+    largest.is_finite().then(|| if largest > 0.0 { (largest / LARGEST).log2().ceil().exp2() } else { 1.0 })
 }
 
 /// A quantization scale and its offset as two f16 in one u32.
@@ -183,7 +199,7 @@ fn pack_rows(part: &RawTensor<'_>, packing: &Packing, codes: &mut [u32], terms: 
 
 fn pack_row(dtype: DType, bytes: &[u8], packing: &Packing, words: &mut [u32], to: &mut [Terms]) {
     let (len, shared, planes) = (dtype.block_len(), packing.form.shared, packing.form.bits as usize / 4);
-    let table = affine::code_format(dtype).and_then(|own| own.table).filter(|_| packing.form.table.is_none());
+    let table = packing.expanded_table(dtype);
     let (mut codes, mut terms) = ([0u8; 256], [Terms::default(); 256 / RUN]);
     for (block, bytes) in bytes.chunks_exact(dtype.block_bytes()).enumerate() {
         affine::read(dtype, bytes, &mut codes[..len], &mut terms[..len / RUN]);

@@ -15,9 +15,9 @@ pub const SHARED: usize = 232_448;
 const SLICE: usize = 64;
 const LINE: usize = 2 * SLICE;
 /// Maximum pipeline stages.
-const STAGES: usize = 32;
+pub const STAGES: usize = 32;
 /// Activation rows that are multiplied with all the weights before the next rows, so that they stay in L2.
-const BAND: usize = 2048;
+pub const BAND: usize = 2048;
 /// More than the number of distinct GEMM shapes in any step.
 const CACHE_SIZE: usize = 32;
 

@@ -6,9 +6,11 @@ use super::fp8;
 use super::load::{self, Loader};
 use super::quantized::QuantizedLinear;
 use super::repack::is_fp8_expert;
+use super::repack_gpu::Repacker;
 use crate::device::cuda::CudaDevice;
 use crate::device::cuda::buffer::Layout;
 use crate::device::cuda::buffer::{Matrix, Vector};
+use crate::device::cuda::driver::Stream;
 use crate::device::cuda::driver::memory::{GpuMemory, Placement};
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
@@ -22,7 +24,12 @@ impl CudaDevice {
         }
         if QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
-            return self.linears.quantized().load(&self.stream, parts);
+            let matrix = match self.repacks_on_gpu(parts) {
+                true => self.repack(|repacker, loader, stream| repacker.load(loader, stream, parts))?,
+                false => self.linears.quantized().load(&self.stream, parts)?,
+            };
+            self.linears.quantized().register(&matrix)?;
+            return Ok(matrix);
         }
         self.load_plain(Placement::Gpu, parts)
     }
@@ -32,9 +39,28 @@ impl CudaDevice {
         let stays_fp8 = width(parts)? > 0 && self.options.experimental_kernels && parts.iter().all(is_fp8_expert);
         if stays_fp8 || QuantizedLinear::is_quantized(parts) {
             self.context.bind()?;
-            return self.linears.quantized().load_expert(placement, &self.stream, parts);
+            return match self.repacks_on_gpu(parts) {
+                true => self.repack(|repacker, loader, stream| repacker.load_expert(loader, stream, placement, parts)),
+                false => self.linears.quantized().load_expert(placement, &self.stream, parts),
+            };
         }
         self.load_plain(placement, parts)
+    }
+
+    fn repacks_on_gpu(&self, parts: &[RawTensor<'_>]) -> bool {
+        self.options.experimental_kernels && Repacker::supports(parts)
+    }
+
+    /// Calls `load` with the repacker and the loader. After an error the loader is not used again.
+    fn repack(&mut self, load: impl FnOnce(&mut Repacker, &mut Loader, &Stream) -> Result<Matrix>) -> Result<Matrix> {
+        let repacker = match &mut self.repacker {
+            Some(repacker) => repacker,
+            none => none.insert(Repacker::new(&self.context, &self.kernels, &self.stream, self.options.element)?),
+        };
+        let mut loader = self.loader.take().map_or_else(|| Loader::new(&self.context), Ok)?;
+        let matrix = load(repacker, &mut loader, &self.stream)?;
+        self.loader = Some(loader);
+        Ok(matrix)
     }
 
     fn load_plain(&mut self, placement: Placement, parts: &[RawTensor<'_>]) -> Result<Matrix> {
@@ -61,6 +87,7 @@ impl CudaDevice {
             Some(loader) => loader.finish(&self.stream)?,
             None => self.stream.synchronize()?,
         }
+        self.repacker.take().map_or(Ok(()), |repacker| repacker.finish(&self.stream))?;
         self.linears.fp8().check(&self.stream)
     }
 

@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use super::gemm_sm90::Sm90GroupedGemm;
 use super::gemv::{self, MoeGemv, MoeOp};
+use super::tiled_gemv::TiledGemv;
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Buffer, ExpertFormat, Matrix, Vector};
-use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
+use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
@@ -38,8 +39,10 @@ const TILE: usize = 128;
 pub struct ExpertWeights {
     /// `[experts, 2]`: the addresses of each matrix and its bias.
     pub addresses: GpuMemory,
-    /// TMA tensor maps for [`Sm90GroupedGemm`]; only for unquantized weights in GPU memory.
+    /// TMA tensor maps of weights in GPU memory: for [`Sm90GroupedGemm`], or if they are quantized for [`TiledGemv`].
     pub maps: Option<GpuMemory>,
+    /// For [`TiledGemv`]: like `addresses`, with each matrix's tensor map in its place.
+    pub map_addresses: Option<GpuMemory>,
     /// Bytes per output feature.
     pub feature_bytes: usize,
     /// The quantization format, if any.
@@ -127,6 +130,8 @@ pub struct Moe {
     route_grouped: Kernel,
     place: Kernel,
     gemv: MoeGemv,
+    /// Replaces `gemv` for quantized weights and medium batches.
+    tiled: Option<TiledGemv>,
     /// Every batch size uses the grouped GEMM.
     batch_invariant: bool,
     linear: KernelPair,
@@ -150,6 +155,7 @@ impl Moe {
             route_grouped: kernels.plain("route_grouped", 0)?,
             place: kernels.plain("place", 0)?,
             gemv: MoeGemv::new(context, kernels, stream)?,
+            tiled: TiledGemv::new(kernels, options)?,
             batch_invariant,
             linear: KernelPair::new(kernels, "experts_linear", 64 << 10)?,
             sm90: Sm90GroupedGemm::new(context, kernels, stream, element)?,
@@ -237,14 +243,25 @@ impl Moe {
         if all.iter().any(|(matrix, _)| matrix.expert_format() != form) {
             return Err(DeviceError::Unsupported("CUDA: one layer's experts differ in quantization format".into()));
         }
-        let addresses: Vec<u64> =
-            all.iter().flat_map(|(matrix, bias)| [matrix.address(), bias.map_or(0, Vector::address)]).collect();
-        // TMA loads from host memory are untested on real GPUs, so experts there do not use them.
-        let sm90 = self.sm90.as_ref().filter(|_| form.is_none() && !all.iter().any(|(matrix, _)| matrix.is_on_host()));
-        let maps = sm90.map(|sm90| sm90.maps(all.iter().map(|(matrix, _)| *matrix))).transpose()?;
+        let with_biases = |address: &dyn Fn(usize) -> u64| {
+            let pairs = all.iter().enumerate().map(|(i, (_, bias))| [address(i), bias.map_or(0, Vector::address)]);
+            self.upload(stream, bytemuck::cast_slice(&pairs.collect::<Vec<_>>()))
+        };
+        let map = |matrix: &Matrix| match form {
+            // TMA loads from host memory are untested on real GPUs, so experts there do not use them.
+            _ if matrix.is_on_host() => None,
+            None => Some(self.sm90.as_ref()?.map(matrix)),
+            Some(_) => Some(self.tiled.as_ref()?.map(matrix)),
+        };
+        let maps: Option<Result<Vec<_>>> =
+            all.iter().map(|(matrix, _)| Some(map(matrix)?.map(TensorMap::words))).collect();
+        let maps = maps.map(|maps| self.upload(stream, bytemuck::cast_slice(&maps?))).transpose()?;
+        let first_map = maps.as_ref().filter(|_| form.is_some()).map(GpuMemory::address);
+        let map_addresses = first_map.map(|first| with_biases(&|i| first + (i * size_of::<TensorMap>()) as u64));
         Ok(ExpertWeights {
-            addresses: self.upload(stream, bytemuck::cast_slice(&addresses))?,
-            maps: maps.map(|maps| self.upload(stream, bytemuck::cast_slice(&maps))).transpose()?,
+            addresses: with_biases(&|i| all[i].0.address())?,
+            maps,
+            map_addresses: map_addresses.transpose()?,
             feature_bytes,
             form,
             coding: form.map_or_else(bytemuck::Zeroable::zeroed, |form| expert_coding(self.element, form)),
@@ -293,7 +310,7 @@ impl Moe {
         linears.flush(stream)?;
 
         let route = scratch.route(layer, counts);
-        let api::Route { source, place, first, .. } = route;
+        let api::Route { place, first, .. } = route;
         let LayerWeights { gate_up, down } = addresses;
         let assignments =
             Assignments { first: first + 4 * layer.first as u64, experts: layer.experts.len(), top_k, rows };
@@ -303,28 +320,12 @@ impl Moe {
             return Ok(());
         }
         self.route_and_sort(stream, &route, rows)?;
-        if !self.batch_invariant && self.gemv.run(stream, &work)? {
-            return Ok(());
-        }
-        assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
-        let sm90 = |x, source, weights, gating, out| match &self.sm90 {
-            Some(sm90) => sm90.run(stream, x, source, &assignments, weights, gating, out),
-            None => Ok(false),
-        };
-        if !sm90(x, source, gate_up, Some(layer.gating), &scratch.activated)? {
-            self.grouped_gemm(stream, x, source, &assignments, gate_up, &scratch.gate_up)?;
-            linears.activate(
-                stream,
-                counts,
-                &scratch.gate_up,
-                (rows, top_k),
-                None,
-                layer.gating,
-                &scratch.activated,
-            )?;
-        }
-        if !sm90(&scratch.activated, 0, down, None, &scratch.expert_out)? {
-            self.grouped_gemm(stream, &scratch.activated, 0, &assignments, down, &scratch.expert_out)?;
+        let tiled = self.tiled.as_ref().map_or(Ok(false), |tiled| tiled.run(stream, &work, &scratch.expert_out))?;
+        if !tiled {
+            if !self.batch_invariant && self.gemv.run(stream, &work)? {
+                return Ok(());
+            }
+            self.run_grouped(stream, linears, &work, scratch)?;
         }
         let combine = api::Combine {
             expert_out: scratch.expert_out.address(),
@@ -342,6 +343,24 @@ impl Moe {
         let grid = Grid::new((rows * out.cols()).div_ceil(2048), 256);
         // SAFETY: the scratch holds `rows` rows, as checked; `out` holds `rows` rows as wide as `expert_out`.
         unsafe { kernel.launch_pdl(stream, grid, &combine) }
+    }
+
+    /// Writes the output of each (row, expert) assignment to the scratch, with the grouped GEMMs.
+    fn run_grouped(&self, stream: &Stream, linears: &Linears, op: &MoeOp<'_>, scratch: &Scratch) -> Result<()> {
+        let MoeOp { x, activated, route, held, gating, gate_up, down, .. } = *op;
+        assert!(x.deferred_norm.is_none(), "only the GEMV kernels can finish a deferred norm");
+        let sm90 = |x, source, weights, gating, out| match &self.sm90 {
+            Some(sm90) => sm90.run(stream, x, source, held, weights, gating, out),
+            None => Ok(false),
+        };
+        if !sm90(x, route.source, gate_up, Some(gating), activated)? {
+            self.grouped_gemm(stream, x, route.source, held, gate_up, &scratch.gate_up)?;
+            linears.activate(stream, route.rows, &scratch.gate_up, (held.rows, held.top_k), None, gating, activated)?;
+        }
+        if !sm90(activated, 0, down, None, &scratch.expert_out)? {
+            self.grouped_gemm(stream, activated, 0, held, down, &scratch.expert_out)?;
+        }
+        Ok(())
     }
 
     /// Selects each row's experts and sorts the (row, expert) assignments by expert.

@@ -39,20 +39,17 @@ impl Sm90GroupedGemm {
         Ok(Some(Self { element, kernel: KernelPair::new(kernels, "experts_many", SHARED)?, tile_counter }))
     }
 
-    /// The TMA tensor maps of unquantized expert matrices.
-    pub fn maps<'a>(&self, matrices: impl Iterator<Item = &'a Matrix>) -> Result<Vec<[u64; 16]>> {
-        let map = |matrix: &Matrix| {
-            let tensor = Tensor {
-                address: matrix.address(),
-                dims: &[matrix.ins() as u64, matrix.outs() as u64],
-                strides: &[matrix.ins() as u64 * 2],
-                box_dims: &[64, TILE as u32],
-                swizzle: Swizzle::Bytes128,
-                promotion: 128,
-            };
-            TensorMap::new(self.element, &tensor).map(TensorMap::words)
+    /// The TMA tensor map of an unquantized expert's matrix.
+    pub fn map(&self, matrix: &Matrix) -> Result<TensorMap> {
+        let tensor = Tensor {
+            address: matrix.address(),
+            dims: &[matrix.ins() as u64, matrix.outs() as u64],
+            strides: &[matrix.ins() as u64 * 2],
+            box_dims: &[64, TILE as u32],
+            swizzle: Swizzle::Bytes128,
+            promotion: 128,
         };
-        matrices.map(map).collect()
+        TensorMap::new(self.element, &tensor)
     }
 
     /// Multiplies each expert's matrix with the rows assigned to it, and applies `gating` if given. `source` is the

@@ -44,7 +44,12 @@ impl MoeOp<'_> {
         self.held.experts < self.route.experts as usize
     }
 
-    fn assignments(&self) -> usize {
+    /// True if the rows and their assignments are within the limits of the GEMV kernels.
+    pub fn fits_gemv(&self) -> bool {
+        self.held.rows <= api::MOE_GEMV_MAX_ROWS as usize && self.assignments() <= api::MOE_GEMV_MAX_PICKS as usize
+    }
+
+    pub fn assignments(&self) -> usize {
         self.held.rows * self.route.chosen as usize
     }
 
@@ -146,7 +151,7 @@ impl MoeGemv {
     /// Adds the expert outputs of rows that are already routed. Returns false if there are too many rows for the
     /// kernels or for the GPU's shared memory.
     pub fn run(&self, stream: &Stream, op: &MoeOp<'_>) -> Result<bool> {
-        if op.held.rows > api::MOE_GEMV_MAX_ROWS as usize || op.assignments() > api::MOE_GEMV_MAX_PICKS as usize {
+        if !op.fits_gemv() {
             return Ok(false);
         }
         let properties = self.context.properties();

@@ -3,3 +3,4 @@
 pub mod experts;
 pub mod gemm_sm90;
 pub mod gemv;
+pub mod tiled_gemv;
