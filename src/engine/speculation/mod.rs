@@ -26,8 +26,10 @@ const MATCH_PRIORS: [f32; LONG_MATCH.ilog2() as usize] = [0.3, 0.5, 0.7, 0.85, 0
 const DRAFT_PRIOR: f32 = 0.7;
 /// Stands in until the engine has timed enough steps.
 const ASSUMED: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 2e6, key_ns: 0.0 };
-/// While drafting does not pay, one token is drafted after this many steps, so that a change is noticed.
+/// While drafting does not pay, one token is drafted now and then, so that a change is noticed: after at least this many
+/// steps, and so rarely that it takes this share of the time. The draft model must first catch up, which is slow.
 const PROBE_INTERVAL: u32 = 64;
+const PROBE_SHARE: f64 = 0.005;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SpeculationConfig {
@@ -70,7 +72,9 @@ pub struct Speculation {
     drafter: Option<Box<dyn Drafter>>,
     /// The time to draft one token, once it has been measured.
     draft_ns: Option<f64>,
-    steps_without_draft: u32,
+    steps_until_probe: u32,
+    /// The time that the draft model has taken for the current probe.
+    probe_ns: f64,
     pub stats: SpeculationStats,
 }
 
@@ -89,7 +93,8 @@ impl Speculation {
             draft_rate: DRAFT_PRIOR,
             drafter,
             draft_ns: None,
-            steps_without_draft: 0,
+            steps_until_probe: PROBE_INTERVAL,
+            probe_ns: 0.0,
             stats: SpeculationStats::default(),
         }
     }
@@ -169,12 +174,13 @@ impl Speculation {
             sequences.iter().map(|(seq, _)| self.contexts[seq].drafts.estimate(self.draft_rate)).collect();
         let SpeculationConfig { tokens: most, always } = self.config;
         let best = if always { most } else { self.draft_ns.map_or(1, |ns| outlook.draft_length(&rates, ns, most)) };
-        self.steps_without_draft += 1;
-        let count = best.max((self.steps_without_draft > PROBE_INTERVAL).into());
+        self.steps_until_probe = self.steps_until_probe.saturating_sub(1);
+        let count = best.max((self.steps_until_probe == 0).into());
         if count == 0 {
             return Ok(Vec::new());
         }
-        let is_ready = drafter.catch_up(sequences)?;
+        let (started, is_ready) = (Instant::now(), drafter.catch_up(sequences)?);
+        self.probe_ns += started.elapsed().as_nanos() as f64;
         let ready: Vec<_> =
             sequences.iter().zip(is_ready).filter_map(|(it, is_ready)| is_ready.then_some(*it)).collect();
         if ready.is_empty() {
@@ -183,12 +189,52 @@ impl Speculation {
         let (started, mut drafts) = (Instant::now(), drafter.draft(&ready, count)?);
         let ns = started.elapsed().as_nanos() as f64 / count as f64;
         // A time that is too high would stop drafting, and with it the measurements.
-        (self.draft_ns, self.steps_without_draft) =
-            (Some(self.draft_ns.map_or(ns, |old| ns.min(0.9 * old + 0.1 * ns))), 0);
+        self.draft_ns = Some(self.draft_ns.map_or(ns, |old| ns.min(0.9 * old + 0.1 * ns)));
+        let steps = (std::mem::take(&mut self.probe_ns) + ns) / PROBE_SHARE / outlook.ns;
+        self.steps_until_probe = if best == 0 { PROBE_INTERVAL.max(steps as u32) } else { PROBE_INTERVAL };
         for ((seq, _), draft) in ready.iter().zip(&mut drafts) {
             draft.truncate(draft.iter().take_while(|token| (**token as usize) < self.vocab).count());
             self.contexts.entry(*seq).and_modify(|context| context.is_drafted = true);
         }
         Ok(ready.iter().map(|(seq, _)| *seq).zip(drafts).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Takes at least this long to catch up.
+    struct SlowDrafter(Duration);
+
+    impl Drafter for SlowDrafter {
+        fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> device::Result<Vec<bool>> {
+            std::thread::sleep(self.0);
+            Ok(vec![true; sequences.len()])
+        }
+
+        fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> device::Result<Vec<Vec<u32>>> {
+            Ok(vec![vec![1; count]; sequences.len()])
+        }
+    }
+
+    /// The drafts in 1,000 steps of `step_ns` whose rows are too expensive for any to pay.
+    fn probes(step_ns: f64) -> usize {
+        let drafter = Box::new(SlowDrafter(Duration::from_millis(2)));
+        let mut speculation = Speculation::new(SpeculationConfig { tokens: 3, always: false }, Some(drafter), 8, 8);
+        let (matches, drafts) = Default::default();
+        let context = Context { lookup: Lookup::new(&[0]), matches, drafts, is_drafted: false, considered: 0 };
+        speculation.contexts.insert(1, context);
+        speculation.draft_ns = Some(0.0);
+        let outlook = Outlook { tokens: 1.0, ns: step_ns, row_ns: step_ns };
+        (0..1000).map(|_| speculation.draft(&[(1, &[0])], &outlook).unwrap().len()).sum()
+    }
+
+    #[test]
+    fn a_draft_model_that_does_not_pay_is_tried_less_often_the_longer_that_takes() {
+        assert_eq!(probes(1e15), 1000 / PROBE_INTERVAL as usize);
+        assert!((1..=3).contains(&probes(1e6)));
     }
 }
