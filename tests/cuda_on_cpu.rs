@@ -52,7 +52,7 @@ fn compile(name: &str, folder: &Path, options: &[&str]) -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cuda_on_cpu");
     let compiler = std::env::var("CXX").unwrap_or_else(|_| "c++".into());
     let options =
-        [&["-std=c++17", "-O1", "-g", "-w", "-Wno-psabi", "-fno-sanitize-recover=all", "-pthread"], options].concat();
+        [&["-std=c++17", "-O1", "-g1", "-w", "-Wno-psabi", "-fno-sanitize-recover=all", "-pthread"], options].concat();
     let mut hash = DefaultHasher::new();
     options.hash(&mut hash);
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{:016x}", hash.finish()));
@@ -126,7 +126,7 @@ fn copy(folder: &Path, files: &[&str], stubs: &[&str], emulator: &str) {
 /// Compiler options for the fiber emulator, followed by `more`. Fibers `longjmp` between stacks, which
 /// `_FORTIFY_SOURCE` would reject.
 fn emulator_options<'a>(more: &[&'a str]) -> Vec<&'a str> {
-    [&["-O2", "-U_FORTIFY_SOURCE", "-fsanitize=undefined", "-include", "gpu.h"], more].concat()
+    [&["-U_FORTIFY_SOURCE", "-fsanitize=undefined", "-include", "gpu.h"], more].concat()
 }
 
 /// Start of a thread block's dynamic shared memory in the emulator.

@@ -134,7 +134,7 @@ pub struct EngineOptions {
     #[arg(long, env = "DISTKV_GPU_SELF_TEST", value_enum, default_value_t, help_heading = "Computing")]
     pub gpu_self_test: self_test::Mode,
     /// Allow the GPU kernels that have not run on a real GPU yet, which hybrid, latent attention and OLMo models need.
-    /// The self-test then checks them at startup.
+    /// Quantized weights also get newer kernels. The self-test then checks them at startup.
     #[arg(long, env = "DISTKV_EXPERIMENTAL_GPU_KERNELS", help_heading = "Computing")]
     pub experimental_gpu_kernels: bool,
     /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many above

@@ -148,6 +148,15 @@ mod long {
     }
 
     #[test]
+    fn hoppers_experimental_gemm_for_quantized_weights_is_tested() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut command = generate(&synth(folder.path(), "int4"), "a");
+        command.env("LD_LIBRARY_PATH", libraries(HOPPER)).env("FAKE_CUDA_CAPABILITY", "90");
+        let names = blamed(command.arg("--experimental-gpu-kernels"), "linear_many_packed");
+        assert!(names.iter().any(|name| name.starts_with("linear_many_packed")), "{names:?}");
+    }
+
+    #[test]
     fn the_kernels_of_quantized_weights_are_tested() {
         let folder = tempfile::tempdir().unwrap();
         let model = synth(folder.path(), "int4");

@@ -143,15 +143,15 @@ fn spread(word: u32) -> u64 {
 }
 
 impl Int4Weight {
-    /// The codes of input features `8 * index..` of the eight output features from `8 * group`, one word each.
-    fn words(&self, codes: &TensorData<'_>, group: usize, index: usize) -> [u32; 8] {
+    /// The codes of input features `8 * index..` of the eight output features from `8 * octet`, one word each.
+    fn words(&self, codes: &TensorData<'_>, octet: usize, index: usize) -> [u32; 8] {
         match self.packing {
             Packing::Awq => {
-                let words = transpose(from_fn(|i| codes.word((8 * index + i) * (self.outs / 8) + group)));
+                let words = transpose(from_fn(|i| codes.word((8 * index + i) * (self.outs / 8) + octet)));
                 AWQ_ORDER.map(|at| words[at])
             }
-            Packing::Compressed => from_fn(|i| codes.word((8 * group + i) * (self.ins / 8) + index)),
-            _ => from_fn(|i| codes.word(index * self.outs + 8 * group + i)),
+            Packing::Compressed => from_fn(|i| codes.word((8 * octet + i) * (self.ins / 8) + index)),
+            _ => from_fn(|i| codes.word(index * self.outs + 8 * octet + i)),
         }
     }
 
@@ -168,11 +168,12 @@ impl Int4Weight {
                 if block.is_multiple_of(per_group) {
                     outs.clone().for_each(|out| band_terms[out - first] = terms(out, block / per_group));
                 }
-                for group in outs.start / 8..outs.end.div_ceil(8) {
-                    let words: [_; 4] = from_fn(|i| self.words(codes, group, 4 * block + i));
-                    for out in outs.start.max(8 * group)..outs.end.min(8 * group + 8) {
-                        let (to, [a, b, c, d]) =
-                            (&mut blocks[(out - first) * per_row + block], from_fn(|i| spread(words[i][out % 8])));
+                for octet in outs.start / 8..outs.end.div_ceil(8) {
+                    let words: [_; 4] = from_fn(|i| self.words(codes, octet, 4 * block + i));
+                    for out in outs.start.max(8 * octet)..outs.end.min(8 * octet + 8) {
+                        let to = &mut blocks[(out - first) * per_row + block];
+                        // The low nibbles hold the block's first 16 codes, and the high nibbles the rest.
+                        let [a, b, c, d] = words.map(|words| spread(words[out % 8]));
                         to[..4].copy_from_slice(band_terms[out - first].map(f16::to_le_bytes).as_flattened());
                         to[4..].copy_from_slice([a | c << 4, b | d << 4].map(u64::to_le_bytes).as_flattened());
                     }
