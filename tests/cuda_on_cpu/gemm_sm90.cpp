@@ -43,8 +43,8 @@ struct Layer {
         return end == SWIGLU ? y / (1 + expf(-y)) * product(row, feature + results) : end == ADD ? y + before[at] : y;
     }
 
-    void launch_16bit(uint32_t seed, GemmArgs &a) const {
-        const uint32_t widths[] = {32, 48, 224}, kind = results % 8 != 0 ? 0 : pick(0, 3), n = widths[kind], depth = 4 >> kind;
+    void launch_16bit(uint32_t seed, GemmArgs &a, uint32_t kind) const {
+        const uint32_t widths[] = {32, 48, 224}, n = widths[kind], depth = 4 >> kind;
         void (*const kernels[])(const GemmArgs &) = {linear_many<Element, 32, 4>, linear_many<Element, 48, 2>, linear_many<Element, 224, 1>};
         GemmSm90 &p = a.p;
         p.paired = pick(0, 2), p.stages = min(p.stages, 228352 / (depth * (p.tile_rows + n) * 128));
@@ -66,6 +66,7 @@ struct Layer {
 
     // Runs the kernel with a random tiling. May reduce `splits`.
     std::vector<float> run(uint32_t seed, uint32_t &splits) const {
+        const uint32_t kind = results % 8 != 0 ? 0 : pick(0, 3); // of the 16-bit kernel
         // x and the output are valid only once the previous kernel has finished.
         std::vector<Element> late(x.size(), {0xffff}), narrow(before.size());
         std::vector<float> single(before.size(), NAN), sums(splits * most_rows * results, NAN);
@@ -78,10 +79,10 @@ struct Layer {
         p.bias = bias.empty() ? nullptr : bias.data(), p.rows = &rows, p.most_rows = most_rows;
         p.in_features = ins, p.results = p.stride = results, p.band = pick(1, 4);
         p.tile_rows = 8 * pick(most_rows > 70 ? 7 : 1, is_quantized && one_in(2) ? 25 : 17), p.stages = pick(2, 6);
-        p.splits = splits = min(splits, ceil_div(ins, is_quantized ? 128 : 256)), p.epilogue = splits > 1 ? SINGLE : end;
+        p.splits = splits = min(splits, ceil_div(ins, is_quantized ? 128 : 256 >> kind)), p.epilogue = splits > 1 ? SINGLE : end;
         p.out = splits > 1 ? sums.data() : end >= ADD ? single.data() : static_cast<void *>(narrow.data());
         a.x = matrix(late.data(), {ins, most_rows}, {ins}, {64, p.tile_rows});
-        is_quantized ? launch_quantized(seed, a) : launch_16bit(seed, a);
+        is_quantized ? launch_quantized(seed, a) : launch_16bit(seed, a, kind);
         gpu::previous = nullptr;
         if (splits > 1) {
             const SplitKReduce sum = {single.data(), sums.data(), nullptr, nullptr, &rows, most_rows, results, splits, 0};
@@ -99,8 +100,7 @@ static bool check(uint32_t seed, double &worst) {
     const std::vector<float> whole = layer.run(seed, one), other = layer.run(seed, splits);
     for (uint32_t at = 0; at < whole.size(); at++) {
         const float expected = layer.expected(at), apart = fabsf(whole[at] - expected) / (1 + fabsf(expected));
-        // 8-bit weights are dequantized in two steps, and so rounded twice.
-        if (!(apart <= (layer.is_quantized && layer.coding.form == QUANT_INT8 ? 3e-2f : layer.end < ADD ? 5e-3f : 1e-5f)))
+        if (!(apart <= (layer.end < ADD ? 5e-3f : 1e-5f)))
             return fail("output", whole[at], expected);
         if (!(fabsf(other[at] - whole[at]) <= (splits > 1 ? 1e-5f : 0)))
             return fail("output with another tiling", other[at], whole[at]);

@@ -40,7 +40,10 @@ struct Features {
             for (uint32_t plane = 0; plane < codes / 16; plane++)
                 its[plane * 16 + k / 8] |= (code >> 4 * plane & 15) << (k % 8 / 2 * 4 + k % 2 * 16);
             const uint32_t number = coding->form == QUANT_LUT4 ? coding->table[code / 4] >> code % 4 * 8 & 255 : code;
-            values[i] = from_float<Element>(to_float(qparams[0]) * number + to_float(qparams[1]));
+            // 8-bit codes are dequantized in two steps, high nibble first, and each step rounds.
+            const uint32_t high = coding->form == QUANT_INT8 ? number & 0xf0 : 0;
+            const Element upper = from_float<Element>(to_float(qparams[0]) * high + to_float(qparams[1]));
+            values[i] = from_float<Element>(to_float(qparams[0]) * (number - high) + to_float(upper));
         }
     }
 
