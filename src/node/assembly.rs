@@ -208,7 +208,7 @@ impl Assembly {
             view: view.clone(),
             is_transient: config.is_transient,
         };
-        threads.handles.push(std::thread::Builder::new().name("fabric".into()).spawn(move || control.run())?);
+        threads.handles.push(control.start()?);
         if engine.is_some() {
             let (fabric, at, options) =
                 (config.fabric, config.fabric_listen.ip(), config.fabric_options(self.security));

@@ -2,9 +2,11 @@
 //! executes its outputs.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, Sender, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use distkv_fabric::{Address, PeerId, Transport, Waker};
@@ -175,12 +177,18 @@ pub(super) struct ControlLoop {
 }
 
 impl ControlLoop {
+    /// Starts the loop's thread. The view contains this node's own row when this returns.
+    pub(super) fn start(mut self) -> io::Result<JoinHandle<()>> {
+        let mut state = State::new(Instant::now());
+        self.feed(Duration::ZERO, &mut state, Input::Tick);
+        self.view.publish(Duration::ZERO, &self.controller, state.drained);
+        thread::Builder::new().name("fabric".into()).spawn(move || self.run(state))
+    }
+
     /// Runs until a `Leave` or `Vanish` command.
-    pub(super) fn run(mut self) {
-        let start = Instant::now();
-        let mut state = State::new(start);
+    fn run(mut self, mut state: State) {
+        let start = state.start;
         let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
-        self.feed(start.elapsed(), &mut state, Input::Tick);
         while !state.left {
             self.take_commands(start, &mut state);
             self.take_events(start, &mut state);

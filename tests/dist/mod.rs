@@ -8,6 +8,7 @@ mod moves;
 mod paths;
 mod recovery;
 mod shared_prefixes;
+mod startup;
 mod windows;
 
 use crate::common::cluster::{Cluster, Logits, Setup, model, outcome, prompt, tokens, until};

@@ -1,0 +1,27 @@
+//! What a node reports right after it has started.
+
+use distkv::kv::rblock::KvDtype;
+use distkv::node::Node;
+use distkv::node::transports::FabricChoice;
+use serde_json::{Value, json};
+
+use crate::common::cluster::{Setup, model};
+
+/// Starts several nodes, because a node's threads may win the race with the caller.
+#[test]
+fn a_node_lists_itself_as_soon_as_it_has_started() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = model(dir.path(), json!({}));
+    let status = |node: &Node| -> Value { node.cluster_json(None)() };
+    for _ in 0..5 {
+        let cluster = Setup::new(FabricChoice::Tcp, KvDtype::F32, &[256]).start_by(&files, |config, parts| {
+            let lender = Node::lender(config, 1 << 20)?;
+            assert_eq!(status(&lender)["instances"][0]["lendable_bytes"], 1 << 20);
+            lender.stop();
+            let engine = Node::engine(config, parts)?;
+            assert_eq!(status(&engine)["instances"][0]["blocks_total"], 16);
+            Ok(engine)
+        });
+        cluster.unwrap().stop();
+    }
+}
