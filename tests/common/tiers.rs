@@ -48,10 +48,10 @@ impl Tier {
             None => until("write-back", || pool.cache().spare() == pool.blocks() as usize),
         }
         // A request that outgrows the pool cannot keep all its local hits, and pins their written-back copies instead.
-        if self == Self::Creditor {
-            return;
+        if self != Self::Creditor {
+            pool.cache().clear();
         }
-        pool.cache().clear();
+        // Blocks count as written back once they are sent, which is before the lender has stored them.
         for lender in &cluster.lenders {
             let pool = lender.lent_pool().unwrap();
             until("the lender to store the blocks", || pool.table().counts().used == 0);
