@@ -48,7 +48,9 @@ def mpirun(work: Path, slots: list[int]) -> list[str]:
     """The start of a command that runs on host 0 and starts `slots[host]` ranks on each host."""
     # OpenMPI runs this instead of ssh. Without a mount namespace per host, all ranks would share memory.
     enter = f"nsenter --net=/run/netns/dk{os.getpid()}-$((host - 1)) unshare -m"
-    write_script(work / "agent", f'host=${{1##*.}}; shift\nexec {enter} sh -c "$*"')
+    # Daemons that share a session directory overwrite each other's files and crash.
+    session = f"export OMPI_MCA_orte_tmpdir_base={work}/session-$host"
+    write_script(work / "agent", f'host=${{1##*.}}; shift\n{session}\nexec {enter} sh -c "$*"')
     hosts = ",".join(f"{address(host)}:{count}" for host, count in enumerate(slots))
     command = ["nsenter", f"--net=/run/netns/{namespace(0)}", "mpirun.openmpi", "--allow-run-as-root"]
     return [*command, "--mca", "plm_rsh_agent", str(work / "agent"), "--bind-to", "none", "--host", hosts]
