@@ -37,7 +37,7 @@ impl Tier {
         setup
     }
 
-    /// Waits until the cached blocks have reached this tier, and removes them from the main pool.
+    /// Waits until the cached blocks have reached this tier, and makes the next request use them there.
     pub fn demote(self, cluster: &Cluster) {
         if self == Self::Local {
             return;
@@ -47,7 +47,7 @@ impl Tier {
             Some(disk) => disk.flush(Instant::now() + Duration::from_secs(60)),
             None => until("write-back", || pool.cache().spare() == pool.blocks() as usize),
         }
-        // A request that outgrows the pool cannot keep all its local hits, and pins their written-back copies instead.
+        // A creditor's copies are pinned even without this, because the request outgrows the main pool.
         if self != Self::Creditor {
             pool.cache().clear();
         }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::common::cluster::{Setup, model};
 
-/// Starts several nodes, because a node's threads may win the race with the caller.
+/// Repeated, because a row that is published too late can still appear in time by chance.
 #[test]
 fn a_node_lists_itself_as_soon_as_it_has_started() {
     let dir = tempfile::tempdir().unwrap();
