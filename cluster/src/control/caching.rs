@@ -38,6 +38,15 @@ impl Controller {
         }
     }
 
+    /// Sends new members the hints ahead of this instance's row, with which a starting node becomes ready.
+    pub(super) fn advertise_to_new_members(&mut self, now: Duration) {
+        if !self.left && self.advertiser.is_idle(now) {
+            // A joiner accepts hints only after the reply to its announcement.
+            self.flush_swim();
+            self.advertise(now);
+        }
+    }
+
     /// Returns true if a hint has changed.
     fn collect_hints(&mut self) -> bool {
         // A memory-only lender's cache is lost when its memory is divided for another KV shape.
@@ -77,10 +86,11 @@ impl Controller {
     }
 
     pub(super) fn receive_hints(&mut self, from: SocketAddr, delta: &HintDelta) {
-        if !self.swim.up().contains_key(&delta.instance) {
-            return;
-        }
-        let gap = self.config.directory.write().apply(delta);
+        let gap = match self.swim.up().contains_key(&delta.instance) {
+            true => self.config.directory.write().apply(delta),
+            // The sender learned of this instance first. It retries every round until it is known here.
+            false => Some(0),
+        };
         if let Some(version) = gap {
             self.send_datagram(from, &Packet::HintsMissing { instance: self.config.instance, version });
         }

@@ -20,6 +20,7 @@ impl Controller {
     }
 
     pub(super) fn apply_membership_changes(&mut self, now: Duration, changes: Vec<Change>) {
+        let has_new_members = changes.iter().any(|change| matches!(change, Change::Up(_)));
         for change in changes {
             match change {
                 Change::Up(member) => {
@@ -36,6 +37,9 @@ impl Controller {
                     self.row_next = now;
                 }
             }
+        }
+        if has_new_members {
+            self.advertise_to_new_members(now);
         }
     }
 

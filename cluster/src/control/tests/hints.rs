@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::network::{NodeSpec, World, ms};
+use super::network::{NodeSpec, World, gossip, ms};
 use super::{cache, context, shape};
 use crate::control::controller::Input;
 use crate::control::directory::{Directory, Hint};
@@ -113,6 +113,38 @@ fn replicas_converge_after_loss_reordering_a_partition_and_a_late_join() {
             assert_eq!(known, Vec::from_iter((blocks > 0).then_some(blocks)), "node {node}");
         }
     }
+}
+
+/// A node reports that it is ready once it has a peer's row, and its first request should find that peer's cache.
+#[test]
+fn a_new_member_has_the_hints_of_its_seed_when_it_has_its_row() {
+    for phase in (0..100).step_by(7) {
+        let (mut world, disk) = cluster(1, 0);
+        world.max_delay = 0;
+        disk.0.lock().unwrap().push((Segment(1), 1));
+        world.run_for(ROUND + ms(phase));
+        let joiner = world.start(NodeSpec::new("joiner", &[], 8));
+        // The joiner's next round, which fetches the row, may now come before the seed's.
+        world.run_for(ROUND - ms(10));
+        world.input(joiner, Input::Join(gossip("node-0")));
+        while world.nodes[joiner].control.ledger().get(world.nodes[0].instance).is_none() {
+            world.run_for(ms(1));
+        }
+        assert_eq!(holders(&world, joiner, Segment(1)).len(), 1, "phase {phase}");
+    }
+}
+
+#[test]
+fn hints_that_arrive_before_their_sender_is_known_are_sent_again() {
+    let (mut world, _) = cluster(24, 0);
+    let disk = Arc::new(Disk(Mutex::new(vec![(Segment(1), 1)])));
+    let joiner = world.start(NodeSpec { disk: Some(disk), ..NodeSpec::new("joiner", &["node-0"], 8) });
+    while world.nodes.iter().any(|node| node.control.members() < joiner) {
+        world.run_for(ms(1));
+    }
+    world.run_for(ROUND + ms(5));
+    let uninformed: Vec<_> = (0..joiner).filter(|node| holders(&world, *node, Segment(1)).is_empty()).collect();
+    assert_eq!(uninformed, [0; 0]);
 }
 
 #[test]

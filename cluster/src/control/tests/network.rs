@@ -134,6 +134,7 @@ pub struct World {
     events: BTreeMap<(Duration, u64), Event>,
     count: u64,
     lives: u64,
+    /// In milliseconds. With 0, all delays are equal, so datagrams arrive in order.
     pub max_delay: u64,
     /// Percentage of datagrams that are dropped or duplicated (half of them each).
     pub loss: u32,
@@ -280,6 +281,10 @@ impl World {
         self.ends[&conn].open
     }
 
+    fn delay(&mut self) -> Duration {
+        Duration::from_micros(self.rng.random_range(100..=(self.max_delay * 1000).max(100)))
+    }
+
     fn any_connection(&mut self) -> Option<u64> {
         let open: Vec<_> = self.ends.iter().filter(|(_, e)| e.open && !e.stalled).map(|(c, _)| *c).collect();
         (!open.is_empty()).then(|| open[self.rng.random_range(0..open.len())])
@@ -381,13 +386,13 @@ impl World {
                     copies = self.rng.random_range(0..=1) * 2;
                 }
                 for _ in 0..if self.cut.contains(&node) { 0 } else { copies } {
-                    let at = now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
+                    let at = now + self.delay();
                     let key = (at, self.next_id());
                     self.events.insert(key, Event::Datagram { from, to, bytes: bytes.clone() });
                 }
             }
             Output::Connect { address } => {
-                let at = now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
+                let at = now + self.delay();
                 let key = (at, self.next_id());
                 self.events.insert(key, Event::Dial { node, address });
             }
@@ -492,7 +497,7 @@ impl World {
 
     /// Schedules an event at one end of a connection, after all earlier events there.
     fn post(&mut self, conn: u64, event: Event) {
-        let at = self.now + Duration::from_micros(self.rng.random_range(100..=self.max_delay * 1000));
+        let at = self.now + self.delay();
         let name = self.next_id();
         let Some(end) = self.ends.get_mut(&conn) else { return };
         end.last = end.last.max(at);
