@@ -262,7 +262,9 @@ impl WriteBack {
         }
         let names = drain.queue.iter().take(self.max_blocks).copied().collect();
         let offer = self.peers.choose(now, directory, names);
-        drain.stuck = offer.is_none() && !drain.queue.is_empty();
+        let is_blocked = offer.is_none() && !drain.queue.is_empty();
+        self.retry_at = self.peers.next_check_for_new_lender(now).filter(|_| is_blocked);
+        drain.stuck = is_blocked && self.retry_at.is_none();
         drain.queue.drain(..offer.as_ref().map_or(0, |offer| offer.names.len()));
         self.offering = offer.is_some();
         offer

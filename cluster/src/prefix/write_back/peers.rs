@@ -13,6 +13,8 @@ use crate::kv::rblock::InstanceId;
 
 /// Maximum age of the list of destinations, which takes a pass over the ledger to build.
 const REFRESH: Duration = Duration::from_millis(100);
+/// How long a drain waits for a new lender, whose row has no shape until it has heard of an engine.
+const NEW_LENDER_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Upper bound in tokens on the context length that is assumed when estimating the cost of recomputing a block.
@@ -48,6 +50,8 @@ pub(super) struct Peers {
     draining: bool,
     destinations: BTreeMap<InstanceId, NextTier>,
     refresh_at: Duration,
+    /// Set while a lender has not divided its memory into rBlocks.
+    new_lender_since: Option<Duration>,
     history: BTreeMap<InstanceId, History>,
     /// The receiver of the previous offer.
     current: Option<InstanceId>,
@@ -65,6 +69,7 @@ impl Peers {
         }
         self.refresh_at = now + REFRESH;
         self.destinations.clear();
+        let new_lender_since = self.new_lender_since.take().unwrap_or(now);
         let contents = directory.read();
         self.history.retain(|&peer, _| contents.ledger.get(peer).is_some());
         let Some(own) = contents.ledger.get(contents.own) else { return };
@@ -75,11 +80,19 @@ impl Peers {
         for row in contents.ledger.rows() {
             let is_compatible = row.shape.as_ref() == Some(pool.shape()) && row.cleared_at == own.cleared_at;
             let is_open = row.service == Service::Serving && !row.profile.cache.is_empty();
+            if is_open && row.shape.is_none() && row.shapeable_bytes > 0 {
+                self.new_lender_since = Some(new_lender_since);
+            }
             if row.instance != own.instance && is_compatible && is_open && !recomputing_is_faster(own, row, pool) {
                 let tier = as_next_tier(row, pool, self.draining);
                 self.destinations.extend((tier.capacity > 0).then_some((row.instance, tier)));
             }
         }
+    }
+
+    /// When to look again for a new lender that is about to become a destination, if there is one.
+    pub fn next_check_for_new_lender(&self, now: Duration) -> Option<Duration> {
+        self.new_lender_since.filter(|since| now < *since + NEW_LENDER_TIMEOUT).map(|_| self.refresh_at)
     }
 
     /// The available destination with the most capacity. Sizing the reserve by all peers together would make every

@@ -291,6 +291,23 @@ fn a_drain_includes_clean_blocks_and_blocks_released_later() {
 }
 
 #[test]
+fn a_drain_waits_briefly_for_a_new_lender_to_divide_its_memory() {
+    for divides in [true, false] {
+        let mut cluster = Cluster::new(&[(Role::Engine, 8, 0.5), (Role::Lender, 8, 1.0)]);
+        let names = fill(&cluster.nodes[0].pool, 1, 4);
+        (cluster.nodes[1].row.shape, cluster.nodes[1].row.shapeable_bytes) = (None, 1 << 20);
+        cluster.nodes[0].policy.drain();
+        assert_eq!(cluster.next(0), None);
+        assert!(!cluster.nodes[0].policy.is_drained());
+        cluster.now = cluster.nodes[0].policy.retry_at().unwrap();
+        cluster.nodes[1].row.shape = divides.then_some(SHAPE);
+        cluster.settle();
+        assert!(cluster.nodes[0].policy.is_drained());
+        assert_eq!(held(&cluster.nodes[1].pool, &names), range(0..if divides { 4 } else { 0 }));
+    }
+}
+
+#[test]
 fn a_full_host_tier_moves_its_coldest_blocks_into_the_clean_blocks_of_a_peer() {
     let mut cluster = Cluster::new(&[(Role::Engine, 8, 1.0), (Role::Engine, 8, 1.0)]);
     let hosts = [pool(64), pool(64)];
