@@ -4,7 +4,7 @@
 //! file and then lists the directory, so of two concurrent writers at least one counts the other's bytes, and a
 //! concurrent clear either deletes the partial file or is noticed. A pack's modification time is its last use.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl Catalog {
     pub fn scan(&mut self) -> io::Result<()> {
         let (shared, started) = (self.shared.clone(), Instant::now());
         let version = Some(shared.directory.modified()?).filter(|&time| age(time) > TIMESTAMP_GRANULARITY);
-        let listed: HashSet<FileName> = shared.directory.list()?.into_iter().collect();
+        let listed = shared.directory.list()?;
         self.next_scan = Instant::now() + shared.tuning.scan_interval.max(20 * started.elapsed());
         for name in &listed {
             if let FileName::Cleared(time) = *name
@@ -80,7 +80,10 @@ impl Catalog {
     }
 
     fn discover(&mut self, name: FileName) -> io::Result<()> {
-        let Some((file, metadata)) = self.shared.directory.open_file(name)? else { return Ok(()) };
+        let Some((file, metadata)) = self.shared.directory.open_file(name)? else {
+            // Its writer may have renamed it since the listing.
+            return name.published().map_or(Ok(()), |pack| self.discover(pack));
+        };
         let (mut bytes, used) = (metadata.len(), metadata.modified()?);
         match name {
             FileName::Partial { .. } if age(used) > ABANDONED_AFTER => return self.remove(name),

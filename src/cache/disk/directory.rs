@@ -1,5 +1,6 @@
 //! File operations in the cache's private directory. All are relative to its descriptor and follow no symlinks.
 
+use std::collections::HashSet;
 use std::fs::{DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -61,12 +62,17 @@ impl Directory {
         self.handle.metadata()?.modified()
     }
 
-    pub fn list(&self) -> io::Result<Vec<FileName>> {
-        let mut names = Vec::new();
-        for entry in Dir::read_from(&self.handle)? {
-            names.extend(entry?.file_name().to_str().ok().and_then(FileName::parse));
+    /// Includes every file that exists throughout the call, under one of its names.
+    pub fn list(&self) -> io::Result<HashSet<FileName>> {
+        let mut names = HashSet::new();
+        // A pass can miss both names of a file that is renamed meanwhile, but no file is renamed twice.
+        for _ in 0..2 {
+            for entry in Dir::read_from(&self.handle)? {
+                names.extend(entry?.file_name().to_str().ok().and_then(FileName::parse));
+            }
         }
-        Ok(names)
+        let is_renamed = |name: &FileName| name.published().is_some_and(|pack| names.contains(&pack));
+        Ok(names.iter().copied().filter(|name| !is_renamed(name)).collect())
     }
 
     /// Opens a file for reading. `None` if it is gone, or is not a regular file that this user owns and can read.

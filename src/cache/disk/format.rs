@@ -147,6 +147,11 @@ pub enum FileName {
 }
 
 impl FileName {
+    /// The name that a partial file gets when it is complete.
+    pub fn published(self) -> Option<Self> {
+        if let Self::Partial { id, .. } = self { Some(Self::Pack(id)) } else { None }
+    }
+
     pub fn parse(name: &str) -> Option<Self> {
         let number = |text: &str| {
             let is_canonical = text.len() == 16 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));

@@ -349,6 +349,24 @@ fn ranks_share_blocks_and_the_limit() {
 }
 
 #[test]
+fn a_scan_counts_each_pack_that_another_rank_publishes_meanwhile() {
+    const PACKS: u64 = 500;
+    for _ in 0..10 {
+        let dir = tempdir().unwrap();
+        let path = |name: FileName| dir.path().join(SUBDIRECTORY).join(name.to_string());
+        let partial = |id| path(FileName::Partial { id, bytes: 1 });
+        fs::create_dir(dir.path().join(SUBDIRECTORY)).unwrap();
+        (0..PACKS).for_each(|id| fs::write(partial(id), [0]).unwrap());
+        let rank = std::thread::scope(|scope| {
+            scope.spawn(|| (0..PACKS).for_each(|id| fs::rename(partial(id), path(FileName::Pack(id))).unwrap()));
+            // Only the scan at startup runs.
+            Rank::with(dir.path(), 1 << 30, Tuning { scan_interval: PATIENCE, ..tuning() })
+        });
+        assert_eq!(rank.tier.stats().used_bytes, PACKS);
+    }
+}
+
+#[test]
 fn a_clear_deletes_written_and_pending_blocks_and_is_remembered() {
     let (dir, names) = (tempdir().unwrap(), names("model", 6));
     let rank = Rank::new(dir.path());
