@@ -111,10 +111,11 @@ fn blocks_migrate_away_from_a_draining_creditor() {
         };
         let first = creditor(None);
         let second = creditor(Some(&first));
-        let debtor = engine(dir.path(), &cluster, 256, Some(&first), &[TWO_BY_TWO, &["--min-members", "2"]].concat());
+        let debtor = engine(dir.path(), &cluster, 128, Some(&first), &[TWO_BY_TWO, &["--min-members", "2"]].concat());
         let stream = debtor.stream(request.clone());
         stream.wait_for_events(100);
-        until("a loan to show", || lent(&first) + lent(&second) > 0);
+        // Up to 8 blocks of a creditor may be an empty reservation, which is returned without a move.
+        until("a creditor to hold KV", || lent(&first).max(lent(&second)) > 8);
         [&first, &second].into_iter().max_by_key(|creditor| lent(creditor)).unwrap().signal(Signal::TERM);
         assert_eq!(stream.finish().text, expected);
         assert!(debtor.cluster()["moves"]["fetched_blocks"].as_u64() > Some(0), "{}", debtor.log());

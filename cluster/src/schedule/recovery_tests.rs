@@ -2,6 +2,7 @@
 
 use super::fake_model::{CHUNK, World, one_seed};
 use crate::kv::groups::Windows;
+use crate::kv::migration::Migration;
 
 /// A lost creditor's blocks are recomputed in whole chunks, not one rBlock at a time.
 #[test]
@@ -162,4 +163,23 @@ fn random_losses(windows: fn(u64) -> Windows) {
 #[test]
 fn runs_are_deterministic() {
     assert_eq!(one_seed(5, Windows::default()), one_seed(5, Windows::default()));
+}
+
+/// Otherwise a draining creditor would keep its last blocks until the drain times out.
+#[test]
+fn blocks_move_between_creditors_through_a_full_pool() {
+    for blocks in 1..=6 {
+        let mut world = World::new(1, 16, &[100, 100], 1);
+        world.add(1, World::prompt(1, 220), 400);
+        world.run_until(|s| s.holdings().iter().any(|held| held.remote.len() == 2));
+        let remote = world.scheduler.holdings().remove(0).remote;
+        let mut creditors: Vec<_> = remote.keys().copied().collect();
+        creditors.sort_by_key(|creditor| remote[creditor]);
+        let migration = Migration { request: 1, blocks, from: Some(creditors[1]), to: Some(creditors[0]) };
+        world.scheduler.set_migrations([migration]);
+        (0..32).for_each(|_| world.step(0.0));
+        assert_eq!(world.scheduler.planned_moves(), (blocks.into(), blocks.into()));
+        world.finish(1, 0.0);
+        assert!(world.failed.is_empty(), "{:?}", world.failed);
+    }
 }
