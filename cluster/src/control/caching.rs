@@ -38,7 +38,7 @@ impl Controller {
         }
     }
 
-    /// Sends new members the hints ahead of this instance's row, with which a starting node becomes ready.
+    /// Sends hints at once. A starting node is ready when it has a peer's row, so the hints should arrive first.
     pub(super) fn advertise_to_new_members(&mut self, now: Duration) {
         if !self.left && self.advertiser.is_idle(now) {
             // A joiner accepts hints only after the reply to its announcement.

@@ -158,8 +158,8 @@ impl Migrations {
         let promised: usize = admitted.iter().filter(|s| !s.is_steady()).map(Sequence::promised).sum();
         let available = memory.pool.obtainable().saturating_sub(promised);
         // Some blocks are kept for growth, but a move between creditors may always refill the blocks that it has freed.
-        let relays = self.plan.iter().filter(|entry| entry.migration.from.is_some());
-        let freed: usize = relays.map(|entry| entry.sent.saturating_sub(entry.requested)).sum();
+        let incoming = self.plan.iter().filter(|entry| entry.migration.from.is_some());
+        let freed: usize = incoming.map(|entry| entry.sent.saturating_sub(entry.requested)).sum();
         let room = available.saturating_sub(admitted.len().max(2)).max(freed.min(available));
         let limit = first + self.pace.left().max(usize::from(first == 0)).min(room);
         for index in 0..self.plan.len() {

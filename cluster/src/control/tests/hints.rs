@@ -144,7 +144,7 @@ fn hints_that_arrive_before_their_sender_is_known_are_sent_again() {
     }
     world.run_for(ROUND + ms(5));
     let uninformed: Vec<_> = (0..joiner).filter(|node| holders(&world, *node, Segment(1)).is_empty()).collect();
-    assert_eq!(uninformed, [0; 0]);
+    assert!(uninformed.is_empty(), "nodes without the hint: {uninformed:?}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(super) struct Peers {
     draining: bool,
     destinations: BTreeMap<InstanceId, NextTier>,
     refresh_at: Duration,
-    /// Set while a lender has not divided its memory into rBlocks.
+    /// When a lender that has not yet divided its memory into rBlocks was first seen; `None` if there is none.
     new_lender_since: Option<Duration>,
     history: BTreeMap<InstanceId, History>,
     /// The receiver of the previous offer.
