@@ -274,17 +274,21 @@ impl Worker {
         lock(&self.shared.failures).extend(peer.map(|peer| ((peer, self.index), Instant::now())));
     }
 
-    /// Ends connection attempts and offers that have timed out, and closes idle connections.
+    /// Ends connection attempts and offers that have timed out, and closes connections that are idle or whose peer has
+    /// been declared dead.
     fn expire(&mut self) {
         let (now, deadline) = (Instant::now(), self.shared.deadline);
         self.outgoing.retain(|&peer, outgoing| {
             let silence = now.saturating_duration_since(outgoing.last_activity);
-            if outgoing.waiting.is_some() && silence > deadline {
+            let is_awaited = outgoing.waiting.is_some() || outgoing.offer.is_some() || self.fetcher.uses(peer);
+            let is_dead = || self.shared.directory.read().ledger.get(outgoing.instance).is_none();
+            if (is_awaited || self.puller.uses(peer)) && is_dead() {
+                self.connections.fail(peer, "the peer was declared dead");
+            } else if outgoing.waiting.is_some() && silence > deadline {
                 self.connections.fail(peer, "connecting timed out");
             }
             outgoing.offer.take_if(|_| silence > deadline.saturating_mul(OFFER_DEADLINES));
-            let in_use = || outgoing.waiting.is_some() || outgoing.offer.is_some() || self.fetcher.uses(peer);
-            silence < IDLE_TIMEOUT || in_use() || !self.connections.close(peer)
+            silence < IDLE_TIMEOUT || is_awaited || !self.connections.close(peer)
         });
     }
 }
