@@ -35,6 +35,7 @@ fn main() {
             model: None,
             host: i / 8,
             rank: 0,
+            layout: Default::default(),
             control: Vec::new(),
             creditor: Vec::new(),
             http: String::new(),
@@ -56,7 +57,7 @@ fn main() {
             // Half the instances are idle; a busy creditor's own decode slows down when it attends for a debtor.
             running: if i % 2 == 0 { 0 } else { 8 },
             waiting: if rng.random_bool(0.3) { 5 } else { 0 },
-            wanted: 0,
+            claim: None,
             tokens_s: 1000,
             perf: Some(perf),
             links: Vec::new(),

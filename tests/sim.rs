@@ -54,6 +54,7 @@ fn every_request_gets_the_correct_tokens_under_faults() {
         ("offloaded", sum(|r| r.offloaded)),
         ("helped", sum(|r| r.helped)),
         ("forwarded", sum(|r| r.forwarded)),
+        ("truncated", sum(|r| r.truncated as u64)),
     ];
     println!("{seen:?}");
     assert!(seen.iter().all(|(_, count)| *count > reports.len() as u64 / 40), "{seen:?}");

@@ -1,4 +1,5 @@
-//! The control plane's summary of the cluster's memory for the local scheduler.
+//! What the scheduler and the control plane tell each other about the cluster's memory: a summary of what can be
+//! borrowed, and the claims of requests that wait for it.
 
 use crate::kv::rblock::InstanceId;
 
@@ -17,8 +18,12 @@ pub struct Lendable {
     pub cap: usize,
     /// The part of `cap` in host tiers.
     pub host_cap: usize,
-    /// Local blocks to keep free for a prompt that is too long for its own instance.
+    /// Local blocks that another instance's [`Claim`] needs, including those that are lent already.
     pub hold: usize,
+    /// The earliest urgent claim of another instance. If there is one, `hold` is for it.
+    pub rival: Option<Rival>,
+    /// Memory that this instance could use is held by requests that run, or by a dead debtor whose leases will expire.
+    pub will_be_released: bool,
     /// This instance's creditors that have requests of their own.
     pub busy_creditors: Vec<InstanceId>,
     /// Set if the instances have enough requests to use their memory.
@@ -34,4 +39,43 @@ pub struct Contention {
     pub is_claimed: bool,
     /// Other engines of this host, on the same kind of device.
     pub neighbors: usize,
+}
+
+/// A request's place in the one order that decides all conflicts over memory between instances. Smaller is earlier.
+///
+/// Clocks that disagree make the order less fair, but every instance still sees the same one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Seniority {
+    /// Arrival at the ingress, in µs since the Unix epoch.
+    pub arrived_us: u64,
+    pub request: u64,
+}
+
+/// Published in an instance's ledger row while one of its requests waits for the memory of other instances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    pub seniority: Seniority,
+    /// rBlocks that the request needs from other instances, including those that it has borrowed. 0 if it only needs
+    /// the blocks that its own instance has lent.
+    pub blocks: u32,
+    /// The most that their main pools can lend to it. Each keeps the fraction `blocks / of` of its limit free.
+    pub of: u32,
+    /// The instance can compute nothing until the claim is met, so later requests must yield. Other claims only keep
+    /// new prompts from filling the memory.
+    pub is_urgent: bool,
+}
+
+/// An urgent [`Claim`] of another instance, for memory that this instance uses too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rival {
+    pub instance: InstanceId,
+    pub seniority: Seniority,
+    /// Decides between sequences of one request: the instance with the lower id goes first.
+    pub wins_ties: bool,
+}
+
+impl Rival {
+    pub fn precedes(&self, other: Seniority) -> bool {
+        self.seniority < other || self.seniority == other && self.wins_ties
+    }
 }

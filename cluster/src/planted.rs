@@ -23,6 +23,18 @@ pub(crate) enum Bug {
     StaleHint,
     /// Block names ignore the request's salt.
     IgnoreSalt,
+    /// A sequence takes the checkpoint that it holds for somebody else's memory, and waits for it.
+    OwnCheckpoint,
+    /// A refusal lowers the copy of the creditor's row until that row changes.
+    LastingRefusal,
+    /// Of two sequences that need each other's memory, one yields only after a timeout.
+    TimedYield,
+    /// A forwarded request that has exhausted the cluster's memory keeps looking for an instance.
+    RetryExhausted,
+    /// A sequence waits for the memory that its own replicas hold.
+    OwnReplicas,
+    /// A debtor counts on a creditor whose ranks divide the layers differently.
+    ForeignLayout,
 }
 
 #[cfg(not(test))]

@@ -19,6 +19,7 @@ fn deliver(bytes: &[u8]) {
         model: None,
         host: 1,
         rank: 0,
+        layout: Default::default(),
         control: Vec::new(),
         creditor: Vec::new(),
         cache: Vec::new(),

@@ -174,7 +174,18 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
     for (instance, service) in ids.into_iter().zip([&holder, &node]) {
         let cache = service.addresses().iter().map(ToString::to_string).collect();
         let (role, control, creditor, http) = (Role::Engine, Vec::new(), Vec::new(), String::new());
-        let profile = Profile { role, model: None, host: 0, rank: 0, control, creditor, cache, http, peers: None };
+        let profile = Profile {
+            role,
+            model: None,
+            host: 0,
+            rank: 0,
+            layout: Default::default(),
+            control,
+            creditor,
+            cache,
+            http,
+            peers: None,
+        };
         ledger.merge(Row::new(instance, profile));
     }
     directories.iter().for_each(|directory| directory.set_ledger(ledger.clone()));

@@ -195,6 +195,18 @@ fn a_load_keeps_what_arrived_before_the_peer_died_or_fell_silent() {
 }
 
 #[test]
+fn a_load_from_a_silent_peer_ends_when_the_peer_is_declared_dead() {
+    let (mut cluster, mut peer) = (Cluster::new(), Scripted::new(Kind::Tcp));
+    cluster.deadline = PATIENCE * 2;
+    let node = cluster.node(&[Kind::Tcp], &[pool(LARGE, 8)]);
+    let member = cluster.member(&[peer.transport.address()]);
+    let load = node.load(Source::Peer(member), &names(1, 8));
+    peer.next_get();
+    cluster.declare_dead(member);
+    assert_eq!(load.finish(), [false; 8]);
+}
+
+#[test]
 fn a_late_write_does_not_reach_a_later_transfer() {
     let (mut cluster, mut late, mut next) = (Cluster::new(), Scripted::new(Kind::Shm), Scripted::new(Kind::Shm));
     cluster.deadline = SHORT;

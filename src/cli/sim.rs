@@ -73,7 +73,7 @@ pub struct Args {
     /// Number of simulations, with consecutive seeds starting at --seed.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     seeds: u64,
-    /// Simulate small clusters with many faults; the seed determines the whole configuration.
+    /// Simulate small clusters with many faults or too little memory; the seed determines the whole configuration.
     #[arg(long)]
     small: bool,
     /// Faults to inject: `default` (random), `none`, or a JSON file such as [{"at_ms": 5000, "fault": {"crash":
@@ -341,7 +341,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         schedule,
         host_blocks,
         disk_blocks,
-        windows: Default::default(),
+        local_groups: Default::default(),
     };
     Ok(Config { faults, warm_up: args.warm_up, ..Config::new(seed, args.instances, setup, jobs) })
 }

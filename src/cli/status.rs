@@ -1,5 +1,6 @@
 //! `distkv status`: prints one node's view of the cluster.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
@@ -12,8 +13,10 @@ use crate::args::web::{Trust, hint};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of planned migrations to show, newest first.
 const DECISIONS: usize = 8;
+/// Number of requests to list for each kind of wait, longest wait first.
+const WAITERS: usize = 8;
 
-/// Show the cluster: instances, memory, load, cache, loans, links.
+/// Show the cluster: instances, memory, load, waiting requests, cache, loans, links.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "Examples:\n  distkv status\n  distkv status --url http://node7:8000 --watch\n  \
                         distkv status --json | jq .loans")]
@@ -96,6 +99,7 @@ fn render(cluster: &Value) -> String {
         ],
         instances.iter().map(|instance| instance_row(cluster, instance)),
     );
+    out += &waits(list("waits"));
     out += &layouts(instances);
     out += &ranks(list("ranks"));
     out += &host_tiers(instances);
@@ -175,6 +179,27 @@ fn render(cluster: &Value) -> String {
         out += "\n";
     }
     out
+}
+
+/// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.
+fn waits(waits: &[Value]) -> String {
+    if waits.is_empty() {
+        return String::new();
+    }
+    let (mut rows, mut counts) = (Vec::new(), BTreeMap::<_, usize>::new());
+    for wait in waits {
+        let description = text(&wait["description"]) + if wait["stuck"] == true { " (stuck)" } else { "" };
+        let count = counts.entry(description.clone()).or_default();
+        *count += 1;
+        if *count <= WAITERS {
+            let waited = wait["waited_ms"].as_f64().map_or("-".into(), |ms| format!("{:.1} s", ms / 1e3));
+            rows.push(vec![text(&wait["request"]), text(&wait["tokens"]), waited, description]);
+        }
+    }
+    for (description, count) in counts.into_iter().filter(|(_, count)| *count > WAITERS) {
+        rows.push(vec![format!("{} more", count - WAITERS), "-".into(), "-".into(), description]);
+    }
+    format!("\n{}", table(&["WAITING HERE", "TOKENS", "WAITED", "FOR"], rows.into_iter()))
 }
 
 /// Table of the instances that have several ranks; empty if there are none.
@@ -434,6 +459,16 @@ requests: placed_elsewhere 3 continued 1
 ";
         let shown = render(&cluster);
         assert_eq!(shown, expected, "\n{shown}");
+    }
+
+    #[test]
+    fn a_long_queue_does_not_hide_other_waits() {
+        let wait = |request: usize, description, stuck| json!({"request": request, "tokens": 40, "waited_ms": 61_300, "description": description, "stuck": stuck});
+        let queued = (0..WAITERS + 3).map(|request| wait(request, "the queue", false));
+        let shown = waits(&Vec::from_iter(queued.chain([wait(99, "creditors to reply", true)])));
+        let lines: Vec<_> = shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines[1..3], ["WAITING HERE TOKENS WAITED FOR", "0 40 61.3 s the queue"]);
+        assert_eq!(lines[2 + WAITERS..], ["99 40 61.3 s creditors to reply (stuck)", "3 more - - the queue"]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The interface between an engine and the rest of its node.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use distkv_fabric::Address;
@@ -37,6 +37,23 @@ pub struct GrantedLoan {
     pub same_host: bool,
 }
 
+/// The summary of the cluster's memory that the engine has yet to read. A newer one replaces it, so that a long step
+/// cannot fill the engine's inbox, which would block the control plane.
+#[derive(Clone, Default)]
+pub struct LatestSlack(Arc<Mutex<Option<Lendable>>>);
+
+impl LatestSlack {
+    /// Returns the command to send, unless one is still in the inbox.
+    pub fn update(&self, slack: Lendable) -> Option<Command> {
+        let unread = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(slack);
+        unread.is_none().then(|| Command::Slack(self.clone()))
+    }
+
+    pub(super) fn take(&self) -> Option<Lendable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
 pub enum Command {
     Submit {
         request: Request,
@@ -63,7 +80,7 @@ pub enum Command {
     LoansLost {
         loans: Vec<(InstanceId, LoanId)>,
     },
-    Slack(Lendable),
+    Slack(LatestSlack),
     /// A creditor's loans are valid at least until this time.
     LeaseUntil {
         creditor: InstanceId,
@@ -105,6 +122,14 @@ mod tests {
         fn report(&mut self, _: Vec<Held>, _: Vec<u32>) {}
 
         fn creditor_failed(&mut self, _: Failure) {}
+    }
+
+    #[test]
+    fn summaries_that_the_engine_has_not_read_take_one_place_in_its_inbox() {
+        let (latest, with_free) = (LatestSlack::default(), |free| Lendable { free, ..Lendable::default() });
+        assert_eq!((0..100).filter_map(|free| latest.update(with_free(free))).count(), 1);
+        assert_eq!(latest.take(), Some(with_free(99)));
+        assert!(latest.update(with_free(99)).is_some());
     }
 
     #[test]

@@ -12,6 +12,7 @@ use crate::kv::name::Salt;
 use crate::kv::tiers::CacheStats;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 use crate::schedule::fairness::Flow;
+use crate::schedule::waits::Waiter;
 
 /// A tokenized request. Detokenization, stop strings and templates are up to the caller.
 #[derive(Clone, Debug, PartialEq)]
@@ -136,6 +137,16 @@ pub trait Submit: Send + Sync {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected>;
+    /// Like [`submit`](Self::submit), for a request that was accepted before and has lost its runner. It is exempt from
+    /// the limit on waiting requests.
+    fn resume(
+        &self,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<(), Rejected> {
+        self.submit(request, outputs, cancelled)
+    }
     /// Like [`submit`](Self::submit), but the request may be forwarded. Resolves once an instance has accepted it.
     fn place(
         &self,
@@ -160,8 +171,10 @@ pub struct EngineStats {
     pub deferred: usize,
     /// Requests that the scheduler has not seen yet.
     pub queued: usize,
-    /// rBlocks that the first queued request must borrow because it exceeds the local pool; otherwise 0.
-    pub wanted: usize,
+    /// The requests that have had no step for a while, longest wait first.
+    pub waiters: Arc<[Waiter]>,
+    /// Steps computed since start.
+    pub steps: u64,
     /// Size of the local pool in rBlocks.
     pub blocks_total: usize,
     /// Free local rBlocks.
@@ -215,6 +228,14 @@ pub struct EngineStats {
     pub lost: Option<Arc<str>>,
 }
 
+impl EngineStats {
+    /// Describes a request whose wait nothing will end, if there is one.
+    pub fn stuck(&self) -> Option<String> {
+        let Waiter { seq, wait, waited, .. } = self.waiters.iter().find(|waiter| waiter.is_stuck)?;
+        Some(format!("request {seq} has waited {} s for {wait}, and nothing will end that wait", waited.as_secs()))
+    }
+}
+
 /// Lets a wrapper, such as the ingress, stand in for an engine.
 impl Submit for EngineHandle {
     fn submit(
@@ -224,6 +245,15 @@ impl Submit for EngineHandle {
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
         self.inner.submit(request, outputs, cancelled)
+    }
+
+    fn resume(
+        &self,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<(), Rejected> {
+        self.inner.resume(request, outputs, cancelled)
     }
 
     fn place(

@@ -121,7 +121,7 @@ impl Clients {
     /// Ends a request that has no memory for its next token. That is an error only if it has generated nothing.
     pub(super) fn out_of_memory(&mut self, seq: SeqId, message: String) {
         if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0) {
-            tracing::info!(seq, message, "an answer ends for want of KV memory");
+            tracing::info!(seq, message, "a completion ends because the KV memory is exhausted");
             self.finish(seq, FinishReason::Length);
         } else {
             self.fail(seq, message);

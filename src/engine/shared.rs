@@ -13,14 +13,15 @@ use super::queue_limit::QueueLimit;
 use crate::attention::exchange::ExchangeStats;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
+use crate::schedule::capacity::Capacity;
 
 pub(super) struct Shared {
     pub inbox: SyncSender<Command>,
     pub stats: Mutex<EngineStats>,
     pub draining: Arc<AtomicBool>,
     pub max_model_len: usize,
-    /// Local rBlocks plus the most that creditors may lend.
-    pub reach: AtomicUsize,
+    /// The most rBlocks that creditors may lend.
+    pub lendable: AtomicUsize,
     /// If both are needed, `stats` is locked first.
     pub queue: Mutex<QueueLimit>,
     pub pool: Arc<KvPool>,
@@ -38,9 +39,38 @@ impl Shared {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn reach_tokens(&self) -> usize {
-        let block_tokens = self.pool.shape().block_tokens as usize;
-        self.local_groups.longest(self.reach.load(Ordering::Relaxed), block_tokens) * block_tokens
+    fn capacity(&self) -> Capacity {
+        let (local, block_tokens) = (self.pool.blocks() as usize, self.pool.shape().block_tokens as usize);
+        Capacity {
+            local,
+            lendable: Some(self.lendable.load(Ordering::Relaxed)),
+            groups: self.local_groups,
+            block_tokens,
+        }
+    }
+
+    fn enqueue(
+        &self,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+        is_resumed: bool,
+    ) -> Result<(), Rejected> {
+        if self.draining.load(Ordering::Acquire) {
+            return Err(Rejected::Draining);
+        }
+        let limit = self.max_model_len.min(self.capacity().tokens());
+        let tokens = request.prompt.len() + request.resume.len() + 1;
+        if tokens > limit {
+            return Err(Rejected::TooLong { tokens, limit });
+        }
+        let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
+        let has_place = is_resumed || queue.has_room_for(tenant);
+        if !has_place || self.inbox.try_send(Command::Submit { request, outputs, cancelled }).is_err() {
+            return Err(Rejected::Overloaded { waiting: queue.waiting() });
+        }
+        queue.add(tenant);
+        Ok(())
     }
 }
 
@@ -51,21 +81,16 @@ impl Submit for Shared {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected> {
-        if self.draining.load(Ordering::Acquire) {
-            return Err(Rejected::Draining);
-        }
-        let limit = self.max_model_len.min(self.reach_tokens());
-        let tokens = request.prompt.len() + request.resume.len() + 1;
-        if tokens > limit {
-            return Err(Rejected::TooLong { tokens, limit });
-        }
-        let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
-        if !queue.has_room_for(tenant) || self.inbox.try_send(Command::Submit { request, outputs, cancelled }).is_err()
-        {
-            return Err(Rejected::Overloaded { waiting: queue.waiting() });
-        }
-        queue.add(tenant);
-        Ok(())
+        self.enqueue(request, outputs, cancelled, false)
+    }
+
+    fn resume(
+        &self,
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        cancelled: Arc<AtomicBool>,
+    ) -> Result<(), Rejected> {
+        self.enqueue(request, outputs, cancelled, true)
     }
 
     fn stats(&self) -> EngineStats {
@@ -78,8 +103,8 @@ impl Submit for Shared {
         stats.blocks_lent = self.pool.lent() as usize;
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
-        stats.reach_blocks = self.reach.load(Ordering::Relaxed);
-        stats.reach_tokens = self.reach_tokens();
+        let capacity = self.capacity();
+        (stats.reach_blocks, stats.reach_tokens) = (capacity.reach(), capacity.tokens());
         stats
     }
 }

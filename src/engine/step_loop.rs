@@ -40,6 +40,7 @@ use crate::schedule::pipeline::helper::HELPED;
 use crate::schedule::pipeline::wire::{Body, Message};
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
+use crate::schedule::waits::Watchdog;
 
 /// Capacity of the command queue.
 const INBOX: usize = 4096;
@@ -75,6 +76,7 @@ pub struct Engine<D: Device> {
     shared: Arc<Shared>,
     clients: Clients,
     timing: Timing,
+    watchdog: Watchdog,
     speculation: Speculation,
     next_seq: SeqId,
     /// Requests received since the statistics were last published.
@@ -160,7 +162,7 @@ where
             stats: Mutex::default(),
             draining: draining.clone(),
             max_model_len: config.max_model_len,
-            reach: AtomicUsize::new(pool.blocks() as usize),
+            lendable: AtomicUsize::new(0),
             queue: Mutex::new(QueueLimit::new(config.max_waiting)),
             pool: parts.tiers.main.clone(),
             local_groups,
@@ -203,6 +205,7 @@ where
             shared: shared.clone(),
             clients: Clients::default(),
             timing: Timing::default(),
+            watchdog: Watchdog::default(),
             next_seq: 1,
             received: 0,
             config,
@@ -229,6 +232,7 @@ where
 
     /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
     fn run(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
+        let _guard = self.shared.lost.on_panic();
         while !self.stopped {
             while let Ok(command) = self.inbox.try_recv() {
                 self.handle(command);
@@ -292,8 +296,9 @@ where
             }
             Command::LoansLost { loans } => self.iteration.loans_lost(loans),
             Command::Slack(_) if self.ranks.as_ref().is_some_and(|ranks| !ranks.leader.is_pooled) => {}
-            Command::Slack(slack) => {
-                self.shared.reach.store(self.pool.blocks() as usize + slack.cap, Ordering::Relaxed);
+            Command::Slack(latest) => {
+                let Some(slack) = latest.take() else { return };
+                self.shared.lendable.store(slack.cap, Ordering::Relaxed);
                 self.iteration.scheduler.set_lendable(slack);
             }
             Command::LeaseUntil { creditor, until } => self.debtor.lease_until(creditor, until),
@@ -552,7 +557,16 @@ where
         stats.waiting = scheduler.waiting();
         stats.deferred = scheduler.deferred();
         stats.blocks_promised = scheduler.promised();
-        stats.wanted = scheduler.wanted();
+        stats.steps = scheduler.steps();
+        if let Some(waiters) = self.watchdog.poll(self.start.elapsed(), scheduler) {
+            let was_stuck = stats.stuck().is_some();
+            stats.waiters = waiters.into();
+            match (was_stuck, stats.stuck()) {
+                (false, Some(reason)) => tracing::error!(reason, "this node is stuck, and /health fails; restart it"),
+                (true, None) => tracing::warn!("this node is no longer stuck"),
+                _ => {}
+            }
+        }
         stats.blocks_borrowed = scheduler.borrowed();
         stats.preemptions = counters.preemptions;
         stats.cached_tokens = counters.cached_tokens;

@@ -41,6 +41,8 @@ pub(super) enum Loss {
     Garbage(&'static str),
     /// The runner is shutting down and hands the request back.
     Leaving,
+    /// The runner is healthy, but cannot hold another token.
+    Exhausted,
     /// The request failed on the runner.
     Failed(String),
 }
@@ -56,6 +58,7 @@ impl Loss {
             Self::Down => "down",
             Self::Garbage(_) => "garbage",
             Self::Leaving => "leaving",
+            Self::Exhausted => "exhausted",
             Self::Failed(_) => "failed",
         }
     }

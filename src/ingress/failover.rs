@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -14,11 +14,8 @@ use super::{Placed, Remote, Shared};
 use crate::engine::{FinishReason, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
+use crate::prefix::resumption::{Rejection, Resumption};
 
-/// After this many failovers a request runs on the local engine, which fails only together with the client connection.
-const MAX_LOSSES: u32 = 8;
-/// How long a request that lost its runner waits for capacity on any instance.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between liveness checks of the runner.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between attempts to find another instance for the request.
@@ -34,7 +31,7 @@ pub(super) struct Failover {
     started: bool,
     /// Prompt logprobs received so far.
     prompt_logprobs: Vec<TokenLogprobs>,
-    losses: u32,
+    resumption: Resumption,
 }
 
 /// How the request ended on one runner.
@@ -51,7 +48,15 @@ impl Failover {
         outputs: mpsc::UnboundedSender<Output>,
         cancelled: Arc<AtomicBool>,
     ) -> Self {
-        Self { shared, request, outputs, cancelled, started: false, prompt_logprobs: Vec::new(), losses: 0 }
+        Self {
+            shared,
+            request,
+            outputs,
+            cancelled,
+            started: false,
+            prompt_logprobs: Vec::new(),
+            resumption: Resumption::default(),
+        }
     }
 
     /// Drives the request to completion, starting on `remote`.
@@ -146,6 +151,7 @@ impl Failover {
             // Another instance may succeed. Only a failure of the local engine is final.
             Event::Failed(message) => return Err(Loss::Failed(message)),
             Event::Leaving => return Err(Loss::Leaving),
+            Event::Exhausted => return Err(Loss::Exhausted),
             Event::Accepted | Event::Refused(_) => return Err(Loss::Garbage("request was accepted or refused twice")),
         }
         Ok(false)
@@ -154,11 +160,15 @@ impl Failover {
     /// Records a lost runner. Returns false if all tokens were already sent, which completes the request.
     fn record_loss(&mut self, at: InstanceId, loss: Loss) -> bool {
         let sent = self.request.resume.len();
-        self.losses += 1;
+        self.resumption.runner_ended(at, loss == Loss::Exhausted);
         self.prompt_logprobs.clear();
         self.shared.stats.continued(loss.name());
-        self.shared.back_off(at, &loss);
-        tracing::warn!(%at, ?loss, sent, "lost the runner of a request; resuming from the tokens already sent");
+        if loss == Loss::Exhausted {
+            tracing::info!(%at, sent, "a forwarded request has exhausted the KV memory that its runner can reach");
+        } else {
+            self.shared.back_off(at, &loss);
+            tracing::warn!(%at, ?loss, sent, "lost the runner of a request; resuming from the tokens already sent");
+        }
         let done = sent >= self.request.max_tokens;
         if done {
             self.send(Output::Finished { reason: FinishReason::Length });
@@ -169,13 +179,11 @@ impl Failover {
     /// Finds another instance for the request after a failure. Returns the new runner, or `None` if the request ran to
     /// its end locally, failed, or lost its client.
     async fn place_again(&mut self) -> Option<Remote> {
-        let start = Instant::now();
         let rejected = loop {
             if self.outputs.is_closed() {
                 return None;
             }
-            let may_forward = self.losses < MAX_LOSSES;
-            let ticket = match if may_forward { self.shared.route(&self.request) } else { Placed::Here(None) } {
+            let ticket = match self.shared.route(&self.request, Some(&self.resumption)) {
                 Placed::Here(ticket) => ticket,
                 Placed::At(target, ticket) => match self.shared.forward(&target, ticket, &self.request).await {
                     Ok(remote) => return Some(remote),
@@ -183,19 +191,25 @@ impl Failover {
                 },
             };
             let (sender, outputs) = mpsc::unbounded_channel();
-            match self.shared.submit_here(ticket, self.request.clone(), sender, self.cancelled.clone()) {
+            let submitted = self.shared.local.resume(self.request.clone(), sender, self.cancelled.clone());
+            match submitted.inspect_err(|_| self.shared.rejected_here(ticket)) {
                 Ok(()) => {
                     self.relay_local(outputs).await;
                     return None;
                 }
                 Err(rejected) => {
-                    if may_forward
-                        && let Placed::At(target, ticket) = self.shared.route_elsewhere(&self.request)
+                    if let Placed::At(target, ticket) =
+                        self.shared.route_elsewhere(&self.request, Some(&self.resumption))
                         && let Ok(remote) = self.shared.forward(&target, ticket, &self.request).await
                     {
                         return Some(remote);
                     }
-                    if start.elapsed() > RESUME_TIMEOUT || rejected == Rejected::Draining {
+                    let rejection = match rejected {
+                        Rejected::Overloaded { .. } => Rejection::Busy,
+                        Rejected::TooLong { .. } => Rejection::TooLong,
+                        Rejected::Draining => Rejection::Draining,
+                    };
+                    if !self.resumption.waits_after(rejection) {
                         break rejected;
                     }
                 }

@@ -26,6 +26,7 @@ use crate::engine::{EngineStats, Output, Rejected, Request, Submit};
 use crate::kv::name::{BlockHash, Chain};
 use crate::kv::rblock::InstanceId;
 use crate::node::ClusterView;
+use crate::prefix::resumption::Resumption;
 use crate::prefix::routing::{self, Candidate, Demand, Load, Router, Ticket};
 
 pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH};
@@ -194,7 +195,8 @@ impl Shared {
         request.sampling.seed.get_or_insert_with(rand::random);
         let mut refused = None;
         for _ in 0..MAX_ATTEMPTS {
-            let placed = if refused.is_some() { self.route_elsewhere(&request) } else { self.route(&request) };
+            let placed =
+                if refused.is_some() { self.route_elsewhere(&request, None) } else { self.route(&request, None) };
             match (placed, refused.take()) {
                 (Placed::At(target, ticket), before) => {
                     refused = before;
@@ -206,7 +208,8 @@ impl Shared {
                 }
                 (Placed::Here(_), Some(rejected)) => return Err(rejected),
                 (Placed::Here(ticket), None) => {
-                    match self.submit_here(ticket, request.clone(), outputs.clone(), cancelled.clone()) {
+                    let submitted = self.local.submit(request.clone(), outputs.clone(), cancelled.clone());
+                    match submitted.inspect_err(|_| self.rejected_here(ticket)) {
                         Ok(()) => return Ok(()),
                         Err(rejected) => refused = Some(rejected),
                     }
@@ -219,16 +222,16 @@ impl Shared {
         }
     }
 
-    fn route(&self, request: &Request) -> Placed {
-        self.consult(request, |router, now, demand, others| {
+    fn route(&self, request: &Request, resumption: Option<&Resumption>) -> Placed {
+        self.consult(request, resumption, |router, now, demand, others| {
             let route = router.route(now, demand, &self.local_load(), others);
             route.target.map_or(Placed::Here(Some(route.ticket)), |target| Placed::At(target.clone(), route.ticket))
         })
     }
 
     /// Routes a request that the local engine has rejected, but only to an instance that can start it at once.
-    fn route_elsewhere(&self, request: &Request) -> Placed {
-        self.consult(request, |router, now, demand, others| {
+    fn route_elsewhere(&self, request: &Request, resumption: Option<&Resumption>) -> Placed {
+        self.consult(request, resumption, |router, now, demand, others| {
             let route = router.route_elsewhere(now, demand, others);
             route.map_or(Placed::Here(None), |(target, ticket)| Placed::At(target.clone(), ticket))
         })
@@ -238,9 +241,11 @@ impl Shared {
     fn consult(
         &self,
         request: &Request,
+        resumption: Option<&Resumption>,
         decide: impl FnOnce(&mut Router, Duration, &Demand<'_>, &[Candidate]) -> Placed,
     ) -> Placed {
-        let others = self.candidates(request);
+        let mut others = self.candidates(request);
+        others.retain(|other| resumption.is_none_or(|it| it.may_forward_to(other.instance)));
         if others.is_empty() {
             return Placed::Here(None);
         }
@@ -256,18 +261,8 @@ impl Shared {
         decide(&mut self.peers().router, self.started.elapsed(), &demand, &others)
     }
 
-    fn submit_here(
-        &self,
-        ticket: Option<Ticket>,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        let submitted = self.local.submit(request, outputs, cancelled);
-        if let (Err(_), Some(ticket)) = (&submitted, ticket) {
-            self.peers().router.refused(ticket);
-        }
-        submitted
+    fn rejected_here(&self, ticket: Option<Ticket>) {
+        ticket.into_iter().for_each(|ticket| self.peers().router.refused(ticket));
     }
 
     /// Forwards a request to an instance. An instance that does not accept is skipped for a backoff period.

@@ -177,9 +177,8 @@ impl Runner {
                 output = stream.next() => {
                     let token = matches!(output, Some(Output::Token { .. }));
                     let events = match output {
-                        // This instance ran out of KV memory; report a failure so that another one can resume.
                         Some(Output::Finished { reason: FinishReason::Length }) if (index as usize) < max_tokens => {
-                            vec![Event::Failed(format!("the instance ran out of KV memory after {index} tokens"))]
+                            vec![Event::Exhausted]
                         }
                         Some(output) => Event::from_output(output, index),
                         None => vec![Event::Failed("the engine stopped".into())],

@@ -11,7 +11,7 @@ use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::structured_output::{Constraint, MAX_GRAMMAR};
 
 /// Format version; requests with another version are refused.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// Maximum size of an encrypted request in bytes.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
@@ -74,6 +74,8 @@ pub enum Event {
     Failed(String),
     /// The runner is shutting down, so the request must resume elsewhere. Ends the reply.
     Leaving,
+    /// The memory that the runner can reach cannot hold another token, but another instance's may. Ends the reply.
+    Exhausted,
 }
 
 /// One frame of a reply.
@@ -97,6 +99,7 @@ impl ForwardedRequest {
         out.put_u64(flow.tenant);
         out.put_u64(flow.priority.cast_unsigned());
         out.put_u64(flow.request);
+        out.put_u64(flow.arrived_us);
         out.put_u32(u32::try_from(*max_tokens).unwrap_or(u32::MAX));
         out.put_u8((*prompt_logprobs).into());
         for value in [
@@ -135,7 +138,7 @@ impl ForwardedRequest {
         let (from, to) = (InstanceId(r.u64()?), InstanceId(r.u64()?));
         let model = r.array()?;
         let salt = Salt(r.array()?);
-        let flow = Flow { tenant: r.u64()?, priority: r.u64()?.cast_signed(), request: r.u64()? };
+        let flow = Flow { tenant: r.u64()?, priority: r.u64()?.cast_signed(), request: r.u64()?, arrived_us: r.u64()? };
         let max_tokens = r.u32()? as usize;
         let prompt_logprobs = r.bool()?;
         let [temperature, top_p, min_p] = [r.f32()?, r.f32()?, r.f32()?];
@@ -188,6 +191,7 @@ const TOKEN: u8 = 5;
 const FINISHED: u8 = 6;
 const FAILED: u8 = 7;
 const LEAVING: u8 = 8;
+const EXHAUSTED: u8 = 9;
 
 const TOO_LONG: u8 = 0;
 const OVERLOADED: u8 = 1;
@@ -246,6 +250,7 @@ impl Frame {
                 out.put_bytes(&message.as_bytes()[..end]);
             }
             Event::Leaving => out.put_u8(LEAVING),
+            Event::Exhausted => out.put_u8(EXHAUSTED),
         }
     }
 
@@ -278,6 +283,7 @@ impl Frame {
             }),
             FAILED => Event::Failed(r.text("message", MAX_MESSAGE)?),
             LEAVING => Event::Leaving,
+            EXHAUSTED => Event::Exhausted,
             _ => return Err(DecodeError::Invalid("reply frame has an unknown type")),
         };
         r.finish()?;
@@ -288,7 +294,7 @@ impl Frame {
 impl Event {
     /// Whether this event ends the reply.
     pub fn is_last(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::Finished(_) | Self::Failed(_) | Self::Leaving)
+        matches!(self, Self::Refused(_) | Self::Finished(_) | Self::Failed(_) | Self::Leaving | Self::Exhausted)
     }
 
     /// Converts an engine output to events. `index` is the number of tokens generated before it.

@@ -43,7 +43,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                 model,
                 request: Request {
                     salt: Salt(salt),
-                    flow: Flow { tenant, priority, request },
+                    flow: Flow { tenant, priority, request, arrived_us: !request },
                     prompt,
                     sampling,
                     max_tokens: resume.len() + more,
@@ -64,7 +64,7 @@ fn frame() -> impl Strategy<Value = Frame> {
     let event = prop_oneof![
         Just(Event::Heartbeat),
         Just(Event::Accepted),
-        Just(Event::Leaving),
+        prop_oneof![Just(Event::Leaving), Just(Event::Exhausted)],
         Just(Event::Refused(Rejected::Draining)),
         any::<[u32; 2]>()
             .prop_map(|[t, l]| Event::Refused(Rejected::TooLong { tokens: t as usize, limit: l as usize })),

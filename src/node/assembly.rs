@@ -123,6 +123,7 @@ impl Assembly {
             model: None,
             host: host_id(),
             rank: config.rank,
+            layout: Default::default(),
             control: vec![control.address().0],
             creditor: addresses(&creditors),
             cache: Vec::new(),
@@ -259,7 +260,6 @@ fn local_stats(
         LocalStats {
             running: stats.running as u32,
             waiting: (stats.waiting - stats.deferred) as u32,
-            wanted: stats.wanted as u32,
             tokens_s: rate.update(Instant::now(), stats.generated_tokens),
             // A lender has no engine, but peers still need its attention speed for planning.
             perf: if engine.is_some() { stats.perf.map(PerfModel::rounded) } else { memory(&creditor) },

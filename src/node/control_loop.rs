@@ -17,17 +17,13 @@ use crate::control::controller::{ControlStats, Controller, Input, Loan, LocalSta
 use crate::control::ledger::Ledger;
 use crate::control::row::LinkRow;
 use crate::control::view::LedgerView;
-use crate::engine::{Command, ControlPlane, Failure, GrantedLoan};
+use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
 use crate::kv::leases::Leases;
 use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Action;
-use crate::schedule::interface::Lendable;
-
-/// Delay after a refused loan of KV memory before the engine is again sent how much it can borrow.
-const SLACK_RESEND_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval between checks for newly cached blocks. A conversation's next turn may arrive at another node at once.
 const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
@@ -321,9 +317,6 @@ impl ControlLoop {
                 self.send_to_engine(Command::Granted { seq: request, loans });
             }
             Output::Refused { request, reason } => {
-                // After a refused loan the engine waits for an update of the borrowable capacity, so resend one after a
-                // delay even if it is unchanged.
-                state.resend_slack_at = Some(now + SLACK_RESEND_DELAY);
                 self.send_to_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
             Output::LeaseUntil { creditor, until } => {
@@ -387,11 +380,8 @@ impl ControlLoop {
             return;
         }
         let lent = self.controller.rmanager().lent();
-        let slack = self.controller.slack();
-        let again = state.resend_slack_at.take_if(|at| *at <= now).is_some();
-        if slack != state.slack || again {
-            state.slack = slack.clone();
-            self.send_to_engine(Command::Slack(slack));
+        if let Some(command) = self.controller.poll_slack(now).and_then(|slack| state.slack.update(slack)) {
+            self.send_to_engine(command);
         }
         if lent < state.lent {
             self.send_to_engine(Command::MemoryReturned);
@@ -413,9 +403,7 @@ struct State {
     creditors: BTreeMap<InstanceId, Creditor>,
     dialing: BTreeMap<u64, String>,
     events: Vec<OwnedEvent>,
-    slack: Lendable,
-    /// When to resend `slack`, the borrowable capacity, to the engine.
-    resend_slack_at: Option<Duration>,
+    slack: LatestSlack,
     lent: u32,
     drained: bool,
     left: bool,
@@ -428,8 +416,7 @@ impl State {
             creditors: BTreeMap::new(),
             dialing: BTreeMap::new(),
             events: Vec::new(),
-            slack: Lendable::default(),
-            resend_slack_at: None,
+            slack: LatestSlack::default(),
             lent: 0,
             drained: false,
             left: false,
@@ -445,6 +432,11 @@ fn log(note: &Note) {
             %instance,
             "no KV is exchanged with this member, because its rBlocks have another shape; compare --tensor-parallel-size \
              and --block-tokens"
+        ),
+        Note::OtherStages(instance) => tracing::warn!(
+            %instance,
+            "this member and this instance cannot both lend to each other, because a debtor's stage must not \
+             span several of the creditor's; compare --pipeline-parallel-size"
         ),
         Note::Left(instance) => tracing::info!(%instance, "a member has left"),
         Note::Renewed(life) => tracing::warn!(life, "this node was declared dead and has rejoined"),

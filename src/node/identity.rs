@@ -4,12 +4,10 @@ use std::time::Instant;
 
 use super::device::DeviceName;
 use super::start::ModelParts;
-use crate::control::row::Profile;
 use crate::device::DeviceError;
 use crate::device::cpu::Math;
 use crate::kv::rblock::{InstanceId, KvDtype};
 use crate::model::fingerprint::{hash_config, hash_weights};
-use crate::model::share::Layout;
 
 pub(super) fn new_instance() -> InstanceId {
     InstanceId::from_bits(rand::random())
@@ -28,20 +26,6 @@ pub(super) fn host_id() -> u64 {
 pub(super) fn machine_tag() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("machine://{:016x}", u64::from_le_bytes(derive("distkv machine id v1", boot.trim()))))
-}
-
-/// A pseudo-address that an instance with several ranks advertises among those of its lanes. Unlike a field of the
-/// ledger row, it does not keep earlier releases out of the cluster.
-pub(super) fn layout_tag(layout: Layout) -> String {
-    format!("layout://{}x{}", layout.tensor, layout.pipeline)
-}
-
-pub(super) fn layout_of(profile: &Profile) -> Layout {
-    let parse = |address: &String| {
-        let (tensor, pipeline) = address.strip_prefix("layout://")?.split_once('x')?;
-        Some(Layout { tensor: tensor.parse::<u16>().ok()?.into(), pipeline: pipeline.parse::<u16>().ok()?.into() })
-    };
-    profile.creditor.iter().find_map(parse).unwrap_or(Layout::SINGLE)
 }
 
 /// Derives `N` bytes from the cluster name, with `purpose` as the key derivation context.

@@ -14,7 +14,7 @@ use super::Node;
 use super::assembly::{Assembly, HostTierParts};
 use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
-use super::identity::{derive, fingerprint, layout_tag, new_instance};
+use super::identity::{derive, fingerprint, new_instance};
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::attention::debtor::{Debtor, DebtorConfig};
@@ -24,7 +24,7 @@ use crate::cache::pipeline;
 use crate::control::controller::ConfigError;
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager, RankPools};
-use crate::control::row::Tier;
+use crate::control::row::{RankLayout, Tier};
 use crate::control::seal::KEY_BYTES;
 use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::{CudaDevice, LendingOptions};
@@ -39,6 +39,7 @@ use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{Load, Tiers};
 use crate::lane::wire::BlockPart;
 use crate::model::config::ModelConfig;
+use crate::model::share::Layout;
 use crate::model::share::LayoutError;
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
@@ -383,6 +384,7 @@ impl Node {
         let source = PoolSource::Pool(pool.clone());
         let mut assembly = Assembly::new(config, sockets, source, (instance, Role::Engine))?;
         let (pools, part) = pools.unzip();
+        let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);
         pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
         if let Some(leader) = &leader {
             leader.rank.group.answer_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
@@ -390,7 +392,9 @@ impl Node {
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
-        assembly.config.profile.creditor.extend(leader.as_ref().map(|leader| layout_tag(leader.layout())));
+        if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
+            assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
+        }
         assembly.config.shape = Some(shape);
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;

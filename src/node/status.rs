@@ -10,7 +10,6 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use serde_json::{Value, json};
 
-use super::identity::layout_of;
 use super::parallel::RankInfo;
 use super::{ClusterView, Node};
 use crate::attention::exchange::Stage;
@@ -18,6 +17,7 @@ use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
 use crate::control::message::Role;
 use crate::engine::EngineStats;
 use crate::kv::rblock::InstanceId;
+use crate::schedule::waits::Waiter;
 
 impl Node {
     /// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
@@ -28,6 +28,8 @@ impl Node {
             let (stats, control) = (stats(), view.control());
             let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
             cluster["ranks"] = ranks.clone();
+            cluster["steps"] = json!(stats.steps);
+            cluster["waits"] = stats.waiters.iter().map(wait_json).collect();
             cluster["paths"] = paths_json(&exchange.paths, &me);
             let stages = exchange.histograms();
             let stages = stages.iter().filter(|(_, h)| !h.is_empty());
@@ -53,6 +55,17 @@ impl Node {
             cluster
         }
     }
+}
+
+fn wait_json(waiter: &Waiter) -> Value {
+    json!({
+        "request": waiter.seq,
+        "tokens": waiter.tokens,
+        "waited_ms": waiter.waited.as_millis() as u64,
+        "for": waiter.wait.code(),
+        "description": waiter.wait.to_string(),
+        "stuck": waiter.is_stuck,
+    })
 }
 
 /// The measured latency and bandwidth to each memory lender per transport, marking the transport in use and
@@ -83,8 +96,8 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
 /// This node's copy of the ledger, as JSON.
 fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
     let ledger = view.ledger();
-    let layouts: HashMap<_, _> =
-        view.read(|_, ledger| ledger.rows().map(|row| (row.instance.to_string(), layout_of(&row.profile))).collect());
+    let layouts: HashMap<_, _> = view
+        .read(|_, ledger| ledger.rows().map(|row| (row.instance.to_string(), row.profile.layout.clone())).collect());
     let instances = ledger.instances.iter().map(|i| {
         let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));
         let mut entry = json!({

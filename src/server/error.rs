@@ -122,6 +122,12 @@ impl ApiError {
         Self { code: Some("device_lost"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
+    /// 503: a request waits for something that will not happen.
+    pub fn stuck(reason: &str) -> Self {
+        let message = format!("{reason}; restart this node");
+        Self { code: Some("stuck"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
+    }
+
     /// Translates field names in `param` and `message` into those of another API. Each `(internal, external)` pair also
     /// applies to nested paths such as `internal.x` and `internal[0]`. The first match wins.
     pub fn rename_fields(mut self, names: &[(String, String)]) -> Self {

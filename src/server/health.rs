@@ -21,11 +21,13 @@ use super::text::tokenize_error;
 
 type Shared = State<Arc<ServerState>>;
 
-/// Liveness probe: fails only if the device was lost.
+/// Liveness probe: fails only if a restart would help. A draining node ends by itself, and must not be cut short.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    match state.stats().lost {
-        Some(reason) => Err(ApiError::device_lost(&reason)),
-        None => Ok(Json(json!({"status": "ok"}))),
+    let stats = state.stats();
+    match (&stats.lost, stats.stuck().filter(|_| !state.is_draining())) {
+        (Some(reason), _) => Err(ApiError::device_lost(reason)),
+        (None, Some(reason)) => Err(ApiError::stuck(&reason)),
+        (None, None) => Ok(Json(json!({"status": "ok"}))),
     }
 }
 

@@ -36,7 +36,9 @@ pub(super) struct Caller {
 impl Caller {
     /// The flow of a new request, with vLLM's `priority` field.
     pub(super) fn flow(self, fields: &Fields) -> Result<Flow, ApiError> {
-        Ok(Flow { tenant: self.tenant, priority: fields.i64("priority")?.unwrap_or(0), request: rand::random() })
+        let priority = fields.i64("priority")?.unwrap_or(0);
+        let arrived_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
+        Ok(Flow { tenant: self.tenant, priority, request: rand::random(), arrived_us })
     }
 }
 

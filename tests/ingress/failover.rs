@@ -276,6 +276,22 @@ async fn a_lost_request_waits_for_capacity() {
 }
 
 #[tokio::test]
+async fn a_request_that_no_instance_can_hold_ends_after_one_attempt() {
+    let harness = Harness::new();
+    *harness.engine.refuses.lock().unwrap() = Some(Rejected::TooLong { tokens: 99, limit: 98 });
+    harness
+        .peer(2, |mut peer| async move {
+            peer.begin(5).await;
+            peer.send(Event::Exhausted).await;
+        })
+        .await;
+    let all = outputs(harness.handle.place(request(&PROMPT)).await.unwrap()).await;
+    assert_eq!(all.iter().filter(|output| matches!(output, Output::Token { .. })).count(), 5);
+    assert_eq!(all.last(), Some(&Output::Finished { reason: distkv::engine::FinishReason::Length }));
+    assert_eq!((harness.engine.seen.lock().unwrap().len(), harness.count("placed_elsewhere")), (1, 1));
+}
+
+#[tokio::test]
 async fn a_request_that_cannot_be_resumed_fails_with_the_reason() {
     let harness = Harness::new();
     *harness.engine.refuses.lock().unwrap() = Some(Rejected::Draining);

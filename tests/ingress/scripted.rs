@@ -44,7 +44,7 @@ pub fn request(prompt: &[u32]) -> Request {
         prompt_logprobs: true,
         resume: Vec::new(),
         salt: SALT,
-        flow: distkv::engine::Flow { tenant: 3, priority: -2, request: 7 },
+        flow: distkv::engine::Flow { tenant: 3, priority: -2, request: 7, arrived_us: 11 },
     }
 }
 

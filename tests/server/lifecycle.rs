@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use distkv::cli::status;
-use distkv::engine::FinishReason;
+use distkv::engine::{EngineStats, FinishReason};
+use distkv::schedule::waits::{Wait, Waiter};
 use distkv::server::ServerState;
 use serde_json::json;
 
@@ -198,6 +199,36 @@ fn requests_get_503_until_the_node_is_ready() {
     ready.store(true, Ordering::Release);
     assert_eq!(server.get("/ready").status, 200);
     assert_eq!(server.post("/v1/completions", &json!({"prompt": "a"})).status, 200);
+}
+
+#[test]
+fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
+    let (is_stuck, ready) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(true)));
+    let flag = is_stuck.clone();
+    let stats = move || {
+        let (waited, is_stuck) = (Duration::from_secs(600), flag.load(Ordering::Acquire));
+        EngineStats {
+            waiters: [Waiter { seq: 7, tokens: 1, wait: Wait::Loan, waited, is_stuck }].into(),
+            ..Default::default()
+        }
+    };
+    let (requests, submitted) = channel();
+    let model = toy::model(move |request| Ok(requests.send(request).unwrap()));
+    let mut server = Server::with(ServerState::new(Some(model), Arc::new(stats), Arc::new(|| json!({})), ready));
+    assert_eq!(server.get("/health").status, 200);
+    is_stuck.store(true, Ordering::Release);
+    let failed = server.get("/health");
+    assert_eq!((failed.status, &failed.json()["error"]["code"]), (503, &json!("stuck")));
+    assert!(failed.body.contains("request 7 has waited 600 s for creditors to reply"), "{}", failed.body);
+
+    let _running = server.open("POST", "/v1/completions", &[], br#"{"prompt": "a"}"#);
+    let request: Submitted = submitted.recv_timeout(TIMEOUT).unwrap();
+    server.shut_down();
+    while server.get("/ready").status == 200 {}
+    assert_eq!(server.get("/health").status, 200);
+    request.started(0);
+    request.finish(FinishReason::Stop);
+    server.join();
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::controller::Controller;
 use super::debts::{BorrowError, Lender, Lenders, Loan, LoanRequest, Progress};
 use super::event::{Note, Output};
+use super::gossip::{ROUND, publish_interval};
 use super::message::{MAX_RENEWALS, Message};
 use super::perf::{PerfModel, launch_wait_ns};
 use super::row::{PoolRow, TierRow};
@@ -89,14 +90,15 @@ impl Controller {
         self.send_to(now, creditor.owner(), message.for_pool(creditor.is_host_tier()));
     }
 
-    /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid. The creditor's
-    /// next published row overwrites the adjustment. `change` gets the pool's usage and this instance's debt to it.
+    /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid, for as long
+    /// as its next row takes to arrive. `change` gets the pool's usage and this instance's debt to it.
     fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow, &mut u32)) {
         let owner = creditor.owner();
         if owner == self.config.instance {
             return;
         }
-        let Some(row) = self.gossip.ledger_mut().get_mut(owner) else { return };
+        let until = self.last + publish_interval(self.swim.up().len()) + ROUND;
+        let Some(row) = self.gossip.ledger_mut().correct(owner, until) else { return };
         let pool = match creditor.is_host_tier() {
             true => row.host_tier.as_mut().map(|host| (&mut host.usage, &mut host.debts)),
             false => row.tiers.first_mut().map(|usage| (usage, &mut row.debts)),

@@ -9,6 +9,7 @@ use super::row::*;
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
+use crate::lendable::{Claim, Seniority};
 
 /// Protocol name used in version-mismatch errors.
 const PROTOCOL: &str = "control protocol";
@@ -64,8 +65,11 @@ impl Reader<'_> {
             borrowed: self.u32()?,
             running: self.u32()?,
             waiting: self.u32()?,
-            wanted: self.u32()?,
             tokens_s: self.u32()?,
+            claim: self.option(|r| {
+                let seniority = Seniority { arrived_us: r.u64()?, request: r.u64()? };
+                Ok(Claim { seniority, blocks: r.u32()?, of: r.u32()?, is_urgent: r.bool()? })
+            })?,
             perf: self.option(Self::perf)?,
             links: self.list("links", MAX_LINKS, 16, |r| {
                 Ok(LinkRow { peer: r.instance()?, rtt_us: r.u32()?, mb_s: r.u32()? })
@@ -127,6 +131,11 @@ impl Reader<'_> {
             model: self.option(|r| r.array())?,
             host: self.u64()?,
             rank: self.u32()?,
+            layout: RankLayout {
+                tensor: self.u32()?,
+                pipeline: self.u32()?,
+                cuts: self.list("ranks", MAX_RANKS, 4, Self::u32)?,
+            },
             control: self.list("control addresses", MAX_ADDRESSES, 4, |r| r.text("control address", MAX_ADDRESS))?,
             creditor: self.list("creditor addresses", MAX_ADDRESSES, 4, |r| r.text("creditor address", MAX_ADDRESS))?,
             cache: self.addresses()?,
@@ -270,7 +279,14 @@ fn put_row(out: &mut Vec<u8>, row: &Row) {
     out.put_u64(row.shapeable_bytes);
     out.put_list(&row.tiers, put_tier);
     out.put_list(&row.debts, put_debt);
-    [row.borrowed, row.running, row.waiting, row.wanted, row.tokens_s].into_iter().for_each(|count| out.put_u32(count));
+    [row.borrowed, row.running, row.waiting, row.tokens_s].into_iter().for_each(|count| out.put_u32(count));
+    out.put_option(&row.claim, |out, claim| {
+        out.put_u64(claim.seniority.arrived_us);
+        out.put_u64(claim.seniority.request);
+        out.put_u32(claim.blocks);
+        out.put_u32(claim.of);
+        out.put_u8(claim.is_urgent.into());
+    });
     out.put_option(&row.perf, put_perf);
     out.put_list(&row.links, |out, link| {
         out.put_u64(link.peer.0);
@@ -314,7 +330,8 @@ fn put_profile(out: &mut Vec<u8>, profile: &Profile) {
     });
     out.put_option(&profile.model, |out, model| out.put(model));
     out.put_u64(profile.host);
-    out.put_u32(profile.rank);
+    [profile.rank, profile.layout.tensor, profile.layout.pipeline].into_iter().for_each(|number| out.put_u32(number));
+    out.put_list(&profile.layout.cuts, |out, cut| out.put_u32(*cut));
     out.put_list(&profile.control, put_text);
     out.put_list(&profile.creditor, put_text);
     out.put_list(&profile.cache, put_text);

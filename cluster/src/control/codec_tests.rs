@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::kv::rblock::{KvDtype, KvShape};
+use crate::lendable::{Claim, Seniority};
 
 fn shape() -> impl Strategy<Value = KvShape> {
     let (count, size) = (1u32..=4096, 1u32..=1024);
@@ -44,10 +45,15 @@ fn perf() -> impl Strategy<Value = Option<PerfModel>> {
 
 fn profile() -> BoxedStrategy<Profile> {
     let identity = (any::<bool>(), prop::option::of(any::<[u8; 32]>()), any::<u64>(), any::<u32>());
-    (identity, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
-        .prop_map(|((engine, model, host, rank), control, creditor, cache, http, peers)| {
+    let layout = (any::<[u32; 2]>(), vec(any::<u32>(), 0..9)).prop_map(|([tensor, pipeline], cuts)| RankLayout {
+        tensor,
+        pipeline,
+        cuts,
+    });
+    (identity, layout, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
+        .prop_map(|((engine, model, host, rank), layout, control, creditor, cache, http, peers)| {
             let role = if engine { Role::Engine } else { Role::Lender };
-            Profile { role, model, host, rank, control, creditor, cache, http, peers }
+            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers }
         })
         .boxed()
 }
@@ -80,7 +86,12 @@ fn row() -> BoxedStrategy<Row> {
             borrowed: n[2],
             running: n[3],
             waiting: n[4],
-            wanted: n[5],
+            claim: (n[5] % 3 > 0).then(|| Claim {
+                seniority: Seniority { arrived_us: wide[1], request: wide[2] },
+                blocks: n[5],
+                of: n[6],
+                is_urgent: n[5] % 3 == 1,
+            }),
             tokens_s: n[6],
             perf,
             links,

@@ -33,8 +33,10 @@ use super::planning::Planning;
 use super::rmanager::RManager;
 use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, PoolRow, Row, Stamp, Tier};
 use super::seal::{NONCE_BYTES, Seal};
+use super::slack::Reported;
 use super::swim::{Member, Swim};
 use crate::kv::rblock::InstanceId;
+use crate::lendable::Claim;
 
 /// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
 const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
@@ -74,6 +76,8 @@ pub struct Controller {
     pub(super) outputs: VecDeque<Output>,
     pub(super) stats: ControlStats,
     pub(super) local: LocalStats,
+    pub(super) claim: Option<Claim>,
+    pub(super) reported: Reported,
     pub(super) stamp: Stamp,
     /// Time of the last update of each instance's ledger row.
     pub(super) row_updated: BTreeMap<InstanceId, Duration>,
@@ -123,6 +127,8 @@ impl Controller {
             outputs: VecDeque::new(),
             stats: ControlStats::default(),
             local: LocalStats::default(),
+            claim: None,
+            reported: Reported::default(),
             stamp: Stamp::default(),
             row_updated: BTreeMap::new(),
             reject_logged: BTreeMap::new(),
@@ -158,6 +164,7 @@ impl Controller {
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
         self.compensate_for_pause(now);
         self.out_of_reach.retain(|_, until| now < *until);
+        self.gossip.ledger_mut().expire_corrections(now).into_iter().for_each(|instance| self.share_row(instance));
         match input {
             Input::Datagram { from, bytes } => self.datagram(now, from, bytes),
             Input::PeerConnected { conn, address } => {
@@ -174,6 +181,8 @@ impl Controller {
                 self.borrow(now, request, blocks, avoid, only, host_tiers)
             }
             Input::Pin { request, wanted, creditors } => self.pin(now, request, wanted, creditors),
+            Input::Claim(claim) => self.set_claim(claim),
+            Input::RepeatSlack => self.reported.repeat(now),
             Input::Plan { requests, queue } => self.plan(now, requests, queue),
             Input::ShrinkLoan { creditor, loan, keep } => self.shrink(now, creditor, loan, keep),
             Input::RepayRequest { request } => self.repay_request(now, request),
@@ -328,16 +337,17 @@ impl Controller {
         let (instance, cleared_at) = (row.instance, row.cleared_at);
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         let is_same_model = row.profile.model.is_some() && row.profile.model == self.config.profile.model;
-        let differs =
-            is_same_model && engine_shape != self.config.shape && self.gossip.ledger().get(instance).is_none();
+        let mismatch = match engine_shape == self.config.shape {
+            false => Some(Note::OtherShape(instance)),
+            true => (row.profile.layout.cuts != self.config.profile.layout.cuts).then_some(Note::OtherStages(instance)),
+        };
+        let mismatch = mismatch.filter(|_| is_same_model && self.gossip.ledger().get(instance).is_none());
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
         let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
         if instance.is_host_tier() || !self.gossip.learn(row) {
             return;
         }
-        if differs {
-            self.outputs.push_back(Output::Note(Note::OtherShape(instance)));
-        }
+        self.outputs.extend(mismatch.map(Output::Note));
         self.row_updated.insert(instance, now);
         self.share_row(instance);
         self.announce_creditor(instance, life);
@@ -468,10 +478,8 @@ impl Controller {
     /// Returns the host id and lane endpoints of `instance` if its memory is compatible with this instance.
     fn creditor(&self, instance: InstanceId) -> Option<(u64, Vec<String>)> {
         let mine = self.config.shape?;
-        let PoolRow { owner: row, addresses, .. } = self.gossip.ledger().pool(instance)?;
-        // A memory-only lender can re-divide its KV pool for another KV shape; an engine's shape is fixed by its model.
-        let compatible = row.profile.role == Role::Lender || row.shape == Some(mine);
-        (compatible && !addresses.is_empty()).then(|| (row.profile.host, addresses.to_vec()))
+        let pool = self.gossip.ledger().pool(instance)?;
+        pool.can_lend_to(&self.config.profile, &mine).then(|| (pool.owner.profile.host, pool.addresses.to_vec()))
     }
 
     // ---- time -----------------------------------------------------------------
@@ -552,6 +560,7 @@ impl Controller {
         row.stamp = self.stamp;
         self.gossip.learn(row);
         self.share_row(self.config.instance);
+        self.inform_claimant();
     }
 
     /// Schedules the next publication of this instance's ledger row as early as the rate limit allows.
@@ -581,7 +590,7 @@ impl Controller {
             borrowed: self.debts.borrowed(),
             running: self.local.running,
             waiting: self.local.waiting,
-            wanted: self.local.wanted,
+            claim: self.claim,
             tokens_s: self.local.tokens_s,
             perf: self.local.perf,
             links,

@@ -11,6 +11,7 @@ use super::plan::{Held, Move};
 use super::row::{Backlog, LinkRow};
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
+use crate::lendable::Claim;
 
 /// The part of the instance's ledger row that the engine supplies.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -19,8 +20,6 @@ pub struct LocalStats {
     pub running: u32,
     /// Requests in the waiting queue.
     pub waiting: u32,
-    /// rBlocks that the first waiting request must borrow because it is too long for this instance alone, or 0.
-    pub wanted: u32,
     /// Smoothed output tokens per second.
     pub tokens_s: u32,
     /// Fitted step-time model; `None` until enough steps have run.
@@ -72,6 +71,11 @@ pub enum Input<'a> {
         /// Asked in this order, each for the blocks that are still missing.
         creditors: Vec<InstanceId>,
     },
+    /// Replaces the claim in this instance's row.
+    Claim(Option<Claim>),
+    /// The engine has stopped borrowing after a refusal. [`poll_slack`](super::controller::Controller::poll_slack) soon
+    /// returns a summary, even if nothing has changed.
+    RepeatSlack,
     /// Triggers migration planning from the engine's current requests. Results in [`Output::Moves`].
     Plan {
         /// Running requests.
@@ -187,6 +191,8 @@ pub enum Note {
     Down(InstanceId),
     /// A member runs the same model with rBlocks of another shape.
     OtherShape(InstanceId),
+    /// A member runs the same model, but its stages end at other layers, so at least one cannot lend to the other.
+    OtherStages(InstanceId),
     /// A member left after draining.
     Left(InstanceId),
     /// This instance was wrongly declared dead and rejoined with the given incarnation.

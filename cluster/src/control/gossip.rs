@@ -93,7 +93,8 @@ impl Gossip {
         // have probably already spread through other members.
         let mut order: Vec<InstanceId> = self.hot.keys().copied().collect();
         order.sort_by_key(|instance| std::cmp::Reverse(self.hot.get(instance).map(|(_, learned)| *learned)));
-        let hot: Vec<&Row> = order.iter().filter_map(|instance| self.ledger.get(*instance)).collect();
+        let hot = order.iter().filter_map(|instance| self.ledger.get(*instance));
+        let hot: Vec<&Row> = hot.map(|row| self.ledger.as_published(row)).collect();
         let batches = batches(hot, MAX_PUSH);
         let pushed: usize = batches.iter().map(Vec::len).sum();
         for _ in 0..PUSH_PEERS.min(up.len()) {
@@ -118,7 +119,7 @@ impl Gossip {
     /// rows, also replies with the local digest, unless the peer's digest is itself a reply.
     pub fn compare(&self, digest: &Digest, reply: &mut impl FnMut(Packet)) {
         let peer_stamps: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
-        let mine = || self.ledger.range(digest.from, digest.until);
+        let mine = || self.ledger.range(digest.from, digest.until).map(|row| self.ledger.as_published(row));
         let newer: Vec<&Row> =
             mine().filter(|row| peer_stamps.get(&row.instance).is_none_or(|stamp| *stamp < row.stamp)).collect();
         for rows in batches(newer, usize::MAX) {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::row::{PoolRow, Row};
 use crate::kv::rblock::InstanceId;
@@ -13,6 +14,8 @@ use crate::planted::{Bug, planted};
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     rows: BTreeMap<InstanceId, Arc<Row>>,
+    /// For each row that was [corrected](Self::correct): the row as published, and when it is restored.
+    originals: BTreeMap<InstanceId, (Arc<Row>, Duration)>,
 }
 
 impl Ledger {
@@ -21,6 +24,7 @@ impl Ledger {
         match self.rows.get_mut(&row.instance) {
             Some(known) if known.stamp >= row.stamp && !planted(Bug::Merge) => false,
             Some(known) => {
+                self.originals.remove(&row.instance);
                 *known = Arc::new(row);
                 true
             }
@@ -47,28 +51,50 @@ impl Ledger {
         if creditor.is_host_tier() { row.host_pool() } else { Some(row.main_pool()) }
     }
 
-    /// All pools that `debtor` could borrow from: every host tier, and the main pools of the other instances.
+    /// All pools that `debtor` could borrow from if they have its shape: every host tier, and the main pools of the
+    /// other instances whose ranks suit it.
     pub fn pools_for(&self, debtor: InstanceId) -> impl Iterator<Item = PoolRow<'_>> {
         let pools = self.rows().flat_map(|row| [Some(row.main_pool()), row.host_pool()]).flatten();
         // An instance's own host tier serves it until its last request has ended.
         let own = move |pool: PoolRow<'_>| pool.id.owner() == debtor;
+        let profile = self.get(debtor).map(|row| &row.profile);
         pools
-            .filter(move |pool| pool.id != debtor)
+            .filter(move |pool| pool.id != debtor && profile.is_none_or(|profile| pool.suits_ranks_of(profile)))
             .map(move |pool| PoolRow { draining: pool.draining && !own(pool), ..pool })
     }
 
     pub fn remove(&mut self, instance: InstanceId) {
         self.rows.remove(&instance);
+        self.originals.remove(&instance);
     }
 
     pub fn get(&self, instance: InstanceId) -> Option<&Row> {
         self.rows.get(&instance).map(Arc::as_ref)
     }
 
-    /// Gives access to an instance's ledger row for a local correction after a loan is granted or refused. The row's
-    /// version stamp is unchanged, so the instance's next published row overwrites the correction.
-    pub fn get_mut(&mut self, instance: InstanceId) -> Option<&mut Row> {
-        self.rows.get_mut(&instance).map(Arc::make_mut)
+    /// Gives access to an instance's row, to apply what a reply has revealed before the next row arrives. That row may
+    /// never come, because an instance does not publish a state that was over too soon. So the corrections are undone
+    /// `until` the given time; further ones do not extend it.
+    pub fn correct(&mut self, instance: InstanceId, until: Duration) -> Option<&mut Row> {
+        let row = self.rows.get_mut(&instance)?;
+        self.originals.entry(instance).or_insert_with(|| (row.clone(), until));
+        Some(Arc::make_mut(row))
+    }
+
+    /// Undoes the corrections that have expired, and returns their instances.
+    pub(super) fn expire_corrections(&mut self, now: Duration) -> Vec<InstanceId> {
+        let has_expired = |until: Duration| until <= now && !planted(Bug::LastingRefusal);
+        let expired = self.originals.iter().filter(|(_, (_, until))| has_expired(*until));
+        let expired: Vec<_> = expired.map(|(instance, _)| *instance).collect();
+        for instance in &expired {
+            self.rows.extend(self.originals.remove(instance).map(|(row, _)| (*instance, row)));
+        }
+        expired
+    }
+
+    /// One of this ledger's rows without its corrections, as gossip must pass it on.
+    pub(super) fn as_published<'a>(&'a self, row: &'a Row) -> &'a Row {
+        self.originals.get(&row.instance).map_or(row, |(original, _)| original)
     }
 
     /// All rows, ordered by instance id.

@@ -1,6 +1,6 @@
 //! The active loans of a pool, as the threads that serve attention queries see them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
@@ -41,6 +41,14 @@ pub struct RankPools {
     /// On the leader: applies a new or shrunk loan, or the end of one, to the other ranks'
     /// [mirrors](LentPool::mirror), and returns when they have it.
     pub propagate: Option<Propagate>,
+}
+
+impl RankPools {
+    /// On the leader: see [`RankLayout::cuts`](super::row::RankLayout::cuts).
+    pub fn cuts(&self) -> Vec<u32> {
+        let starts: BTreeSet<_> = self.others.iter().map(|(layers, _)| layers.start).collect();
+        starts.into_iter().filter(|start| *start > 0).collect()
+    }
 }
 
 pub type Propagate = Box<dyn Fn(LoanId, Option<&LoanRecord>) + Send + Sync>;

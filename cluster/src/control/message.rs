@@ -11,7 +11,7 @@ use crate::kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 pub use crate::codec::DecodeError;
 
 /// Wire format version. Peers with a different version are rejected.
-pub const VERSION: u8 = 5;
+pub const VERSION: u8 = 6;
 /// Maximum number of loans renewed per heartbeat; additional loans go into further heartbeats.
 pub const MAX_RENEWALS: usize = 1024;
 /// Maximum number of block ranges per grant; a more fragmented reservation is refused.

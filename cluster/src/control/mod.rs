@@ -12,6 +12,7 @@
 
 mod borrowing;
 mod caching;
+mod claims;
 mod codec;
 mod config;
 pub mod controller;

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::message::{Role, Service};
 use super::perf::PerfModel;
 use crate::kv::rblock::{InstanceId, KvShape};
+use crate::lendable::Claim;
+use crate::planted::{Bug, planted};
 
 pub const MAX_TIERS: usize = 4;
 /// Maximum number of debtors listed in a ledger row. Only the largest are listed; [`TierRow::lent`] counts all.
@@ -21,6 +23,8 @@ pub const MAX_LINKS: usize = 16;
 pub const MAX_ADDRESSES: usize = 8;
 /// Maximum length of an address in bytes.
 pub const MAX_ADDRESS: usize = 256;
+/// Maximum number of ranks of one instance.
+pub const MAX_RANKS: usize = 4096;
 
 /// The kind of memory that holds a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,6 +70,28 @@ pub struct LinkRow {
     pub mb_s: u32,
 }
 
+/// How an instance is divided among its ranks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RankLayout {
+    pub tensor: u32,
+    pub pipeline: u32,
+    /// The layers of an rBlock at which the pool of another rank begins, ascending.
+    pub cuts: Vec<u32>,
+}
+
+impl Default for RankLayout {
+    fn default() -> Self {
+        Self { tensor: 1, pipeline: 1, cuts: Vec::new() }
+    }
+}
+
+impl RankLayout {
+    /// Each rank of a debtor has a lane to one rank of the creditor, which must therefore hold all its layers.
+    pub fn can_lend_to(&self, debtor: &Self) -> bool {
+        self.cuts.iter().all(|cut| debtor.cuts.binary_search(cut).is_ok())
+    }
+}
+
 /// The part of a ledger row that is constant for the lifetime of an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
@@ -76,6 +102,7 @@ pub struct Profile {
     pub host: u64,
     /// Rank assigned by a launcher, or 0.
     pub rank: u32,
+    pub layout: RankLayout,
     /// Control-plane addresses, in order of preference.
     pub control: Vec<String>,
     /// Addresses at which debtors open lanes (data connections), in order of preference.
@@ -144,8 +171,7 @@ pub struct Row {
     pub running: u32,
     /// Requests in the waiting queue.
     pub waiting: u32,
-    /// rBlocks that the first waiting request must borrow because it is too long for this instance alone, or 0.
-    pub wanted: u32,
+    pub claim: Option<Claim>,
     /// Smoothed output tokens per second.
     pub tokens_s: u32,
     /// Fitted step-time model; `None` until enough steps have run.
@@ -177,6 +203,18 @@ impl PoolRow<'_> {
         self.usage.tier == Tier::Device && (self.owner.running > 0 || self.owner.waiting > 0)
     }
 
+    /// True if the pool's layers are divided in a way that `debtor` can use. A host tier is never divided.
+    pub fn suits_ranks_of(&self, debtor: &Profile) -> bool {
+        self.id.is_host_tier() || self.owner.profile.layout.can_lend_to(&debtor.layout) || planted(Bug::ForeignLayout)
+    }
+
+    /// True if a debtor with this profile and rBlocks of `shape` can ever borrow from the pool. A memory-only lender can
+    /// divide its memory again for another shape; an engine's shape is fixed by its model.
+    pub fn can_lend_to(&self, debtor: &Profile, shape: &KvShape) -> bool {
+        let has_shape = self.owner.profile.role == Role::Lender || self.owner.shape.as_ref() == Some(shape);
+        has_shape && self.suits_ranks_of(debtor) && !self.addresses.is_empty()
+    }
+
     /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
         if !self.id.is_host_tier() {
@@ -188,12 +226,16 @@ impl PoolRow<'_> {
         }
     }
 
-    /// Number of rBlocks of `shape` that this pool may lend at most.
+    /// Number of rBlocks of `shape` that this pool may lend at most, once its present loans have ended.
     pub fn capacity(&self, shape: &KvShape) -> u32 {
-        if !self.draining && self.owner.shape.as_ref() == Some(shape) {
-            self.usage.lend_cap
-        } else {
-            self.lendable(shape)
+        match self.owner.shape {
+            _ if self.draining => 0,
+            Some(own) if own == *shape => self.usage.lend_cap,
+            Some(other) if self.owner.profile.role == Role::Lender && self.usage.lent > 0 => {
+                let bytes = u64::from(self.usage.lend_cap).saturating_mul(other.block_bytes() as u64);
+                u32::try_from(bytes.checked_div(shape.block_bytes() as u64).unwrap_or(0)).unwrap_or(u32::MAX)
+            }
+            _ => self.lendable(shape),
         }
     }
 }
@@ -279,7 +321,7 @@ impl Row {
             borrowed: 0,
             running: 0,
             waiting: 0,
-            wanted: 0,
+            claim: None,
             tokens_s: 0,
             perf: None,
             links: Vec::new(),

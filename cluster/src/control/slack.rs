@@ -1,17 +1,45 @@
 //! Summary of the cluster's memory for the local scheduler: how much other instances can lend, and how much local
-//! memory to keep free for a long prompt on another instance.
+//! memory to keep free for a claim of another instance.
 
+use std::time::Duration;
+
+use super::claims::{first_claim, precedence};
 use super::controller::Controller;
+use super::gossip::ROUND;
 use super::message::Role;
-use super::row::{PoolRow, Tier};
-use crate::lendable::{Contention, Lendable};
+use super::row::{PoolRow, Row, Tier};
+use crate::lendable::{Contention, Lendable, Rival};
 
 /// A cluster is loaded if it has this many requests per engine.
 const LOADED_REQUESTS: u32 = 4;
 /// If one in this many GPUs is busy, all count as busy, because routing will soon give the others work too.
 const BUSY_GPUS: usize = 3;
 
+/// What the engine was last told.
+#[derive(Default)]
+pub(super) struct Reported {
+    slack: Lendable,
+    repeat_at: Option<Duration>,
+}
+
+impl Reported {
+    /// Asking again before newer rows can have arrived would only yield the same refusal.
+    pub(super) fn repeat(&mut self, now: Duration) {
+        self.repeat_at.get_or_insert(now + ROUND);
+    }
+}
+
 impl Controller {
+    /// The [`slack`](Self::slack), if the engine must be told it. Call this at least after every tick.
+    pub fn poll_slack(&mut self, now: Duration) -> Option<Lendable> {
+        let slack = self.slack();
+        let is_due = self.reported.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.reported.slack;
+        is_due.then(|| {
+            self.reported.slack.clone_from(&slack);
+            slack
+        })
+    }
+
     /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
     pub fn slack(&self) -> Lendable {
         let Some(shape) = self.config.shape else { return Lendable::default() };
@@ -44,20 +72,32 @@ impl Controller {
                 contention.neighbors += usize::from(is_neighbor);
             }
         }
-        // Reserve memory for one oversized prompt at a time, so that two such prompts do not each gather half of the
-        // cluster's memory. The instance with the lowest id goes first.
-        let own = (self.local.wanted > 0).then_some((self.config.instance, 0));
-        let rows = self.announced.keys().filter_map(|creditor| self.gossip.ledger().get(*creditor));
-        let others = rows.filter(|row| row.wanted > 0).map(|row| (row.instance, row.wanted));
-        if let Some((first, wanted)) = others.chain(own).min() {
-            contention.is_claimed = first != self.config.instance;
-            // Reserve a share of the wanted blocks in proportion to the local lending limit. `slack.cap` includes the
-            // requester's lending limit instead of the local one; the two limits are assumed to be equal.
-            let (local_cap, lent) = (u64::from(self.rmanager.lend_cap()), self.rmanager.lent());
-            let share = (u64::from(wanted) * local_cap).div_ceil((slack.cap as u64).max(1));
-            slack.hold = (share.min(local_cap) as usize).saturating_sub(lent as usize);
+        // Memory is kept free for one claim at a time, so that two do not each gather half of it.
+        let own = self.claim.map(|claim| precedence(self.config.instance, claim));
+        if let Some((row, claim)) = first_claim(self.competitors()) {
+            contention.is_claimed = own.is_none_or(|own| precedence(row.instance, claim) < own);
+            let wins_ties = row.instance < self.config.instance;
+            slack.rival =
+                claim.is_urgent.then_some(Rival { instance: row.instance, seniority: claim.seniority, wins_ties });
+            let can_lend = row.shape == Some(shape) && self.config.profile.layout.can_lend_to(&row.profile.layout);
+            if can_lend && (claim.is_urgent || contention.is_claimed) {
+                let limit = u64::from(self.rmanager.lend_cap());
+                slack.hold = (limit * u64::from(claim.blocks)).div_ceil(claim.of.max(1).into()).min(limit) as usize;
+            }
         }
+        slack.will_be_released = self.claim.is_some() && self.will_memory_be_released();
         slack.contention = (engines > 1 && requests >= LOADED_REQUESTS * engines).then_some(contention);
         slack
+    }
+
+    fn will_memory_be_released(&self) -> bool {
+        let ledger = self.gossip.ledger();
+        let runs = |row: &Row| row.running > 0 && row.claim.is_none_or(|claim| !claim.is_urgent);
+        let mut debts = ledger
+            .rows()
+            .flat_map(|row| [Some(row.main_pool()), row.host_pool()])
+            .flatten()
+            .flat_map(|pool| pool.debts);
+        self.competitors().any(runs) || debts.any(|debt| ledger.get(debt.debtor).is_none())
     }
 }

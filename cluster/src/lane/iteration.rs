@@ -173,6 +173,7 @@ impl Iteration {
                     ready.push(Action::Fail { seq, message: self.suspects.explain(message) });
                     continue;
                 }
+                Action::Claim(_) | Action::RequestReport => (action, 0),
                 Action::Borrow { .. } => (self.suspects.avoid(now, action), 0),
                 Action::Pin { .. } | Action::Shrink { .. } | Action::Repay { .. } => {
                     (self.suspects.avoid(now, action), lanes.placements())
@@ -214,7 +215,7 @@ impl Iteration {
 
     /// True if progress depends on something that only polling notices.
     pub fn needs_polling(&self) -> bool {
-        !self.opening.is_empty() || !self.ordered.is_empty() || self.scheduler.awaits_write_back()
+        !self.opening.is_empty() || !self.ordered.is_empty() || self.scheduler.needs_polling()
     }
 
     // ---- a step -----------------------------------------------------------------------
@@ -347,6 +348,8 @@ pub fn with_control_input(action: Action, feed: impl FnOnce(Input<'_>)) {
         Action::Pin { seq, wanted, creditors } => feed(Input::Pin { request: seq, wanted, creditors }),
         Action::Shrink { creditor, loan, keep } => feed(Input::ShrinkLoan { creditor, loan, keep: keep as u32 }),
         Action::Repay { creditor, loan } => feed(Input::RepayLoan { creditor, loan }),
+        Action::Claim(claim) => feed(Input::Claim(claim)),
+        Action::RequestReport => feed(Input::RepeatSlack),
         Action::Load(_) | Action::Pipeline(_) | Action::Fail { .. } => {
             panic!("{action:?} is not for the control plane")
         }

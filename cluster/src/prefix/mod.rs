@@ -1,6 +1,8 @@
-//! Decisions about the cluster-wide prefix cache: the cost model, request routing, and write-back to slower tiers and peers.
+//! Decisions about the cluster-wide prefix cache: the cost model, request routing and resumption, and
+//! write-back to slower tiers and peers.
 
 pub mod cost;
+pub mod resumption;
 pub mod routing;
 pub(crate) mod split;
 mod team;

@@ -42,6 +42,7 @@ fn row(instance: u64) -> Row {
             model: Some([1; 32]),
             host: 0,
             rank: 0,
+            layout: Default::default(),
             control: address(),
             creditor: address(),
             cache: address(),
@@ -56,7 +57,7 @@ fn row(instance: u64) -> Row {
         borrowed: 0,
         running: 0,
         waiting: 0,
-        wanted: 0,
+        claim: None,
         tokens_s: 0,
         perf: None,
         links: Vec::new(),
@@ -94,7 +95,7 @@ impl Cluster {
     }
 
     fn row(&mut self, instance: u64) -> &mut Row {
-        self.ledger.get_mut(InstanceId(instance)).unwrap()
+        self.ledger.correct(InstanceId(instance), Duration::MAX).unwrap()
     }
 
     fn cache(&mut self, instance: u64, tier: CacheTier, names: &[BlockName]) {

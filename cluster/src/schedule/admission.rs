@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::PROMPT_TOO_LONG;
 use super::block_table::HeldLoan;
+use super::capacity::MIN_LOCAL_BLOCKS;
 use super::interface::{Action, Counters};
 use super::loads::LoadPlan;
 use super::locate::{Locations, Locator, Query};
-use super::memory::{MIN_LOCAL_BLOCKS, Memory};
-use super::oversized;
+use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::{Pending, SeqId, Sequence, Stage};
+use super::{claims, oversized};
 use crate::kv::name::Segment;
 use crate::kv::tiers::{CacheStats, CacheTier, Tiers};
 
@@ -32,7 +32,7 @@ struct Room {
     missing: usize,
     /// What is left for them next to the local groups.
     available: usize,
-    /// Blocks to leave free for an oversized prompt.
+    /// Blocks to leave free for claims.
     hold: usize,
     /// No other sequence is admitted, so waiting frees no local memory.
     alone: bool,
@@ -50,7 +50,7 @@ impl Room {
         Self {
             missing: s.need() - s.table.held(),
             available: memory.available(admitted).saturating_sub(s.local_need() + chunk.min(memory.blocks() / 8)),
-            hold: if alone { 0 } else { memory.cluster.hold + memory.claimed },
+            hold: claims::hold_against(s, alone, memory),
             alone,
             must_borrow: alone || s.footprint() > memory.blocks(),
             may_borrow: memory.cluster.spare,
@@ -95,6 +95,7 @@ impl Admission {
         if queue.wake(admitted) {
             memory.blocked = false;
         }
+        memory.watch_pool(admitted.is_empty());
         let mut reuse = true;
         loop {
             oversized::reorder(now, queue, admitted, memory);
@@ -103,9 +104,14 @@ impl Admission {
                 Some(index) if admitted[index].pending.is_some() => return,
                 Some(index) => admitted.remove(index),
                 None if memory.blocked || admitted.len() >= self.max_sequences => return,
+                None if !queue.waiting.is_empty() && is_exhausted(admitted, memory) => return,
                 None => {
-                    let head = queue.head(admitted).filter(|s| !competes_for_loan(s, admitted, memory));
+                    let may_try = |s: &&Sequence| {
+                        !competes_for_loan(s, admitted, memory) && !claims::is_unmet(s, admitted, memory)
+                    };
+                    let head = queue.head(admitted).filter(may_try);
                     let Some(mut s) = head.map(|s| s.flow).and_then(|flow| queue.waiting.pop(flow)) else { return };
+                    s.passed = memory.rival_of(&s).map(|rival| rival.seniority);
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
                         let mut tiers = self.pin_local_hits(&mut s, memory);
@@ -134,13 +140,15 @@ impl Admission {
             }
             let had_hits = s.table.local() > 0;
             withdraw(&mut s, memory);
-            if let Some(message) = never_fits(&s, memory).filter(|_| room.alone || memory.local_only) {
+            // While others run, a lender may still join.
+            if let Some(message) = s.check_fits(memory).err().filter(|_| room.alone || memory.local_only) {
                 memory.actions.push(Action::Fail { seq: s.id, message });
                 continue;
             }
             // If its own hits fill the pool, nothing will ever make room next to them; try again without.
             reuse = !(room.alone && had_hits);
             memory.blocked = reuse;
+            s.is_starved |= room.alone && reuse;
             queue.waiting.push_front(s);
         }
     }
@@ -208,6 +216,7 @@ impl Admission {
                 pin.push(*creditor);
             }
         }
+        pin.retain(|_| !memory.is_backfill(s));
         pin.retain(|pool| !pool.is_host_tier() || !borrows || memory.may_use_host_tiers(s, true));
         if pin.is_empty() && load.is_empty() {
             s.scheduled = s.gaps.trim(s.scheduled);
@@ -223,22 +232,11 @@ impl Admission {
     }
 }
 
-/// The error for a sequence that the cluster's memory cannot hold.
-fn never_fits(s: &Sequence, memory: &Memory) -> Option<String> {
-    let (need, unlendable, local, lent) = (s.footprint(), s.local_need(), memory.blocks(), memory.cluster.cap);
-    if need > memory.reach() {
-        let reach = match memory.local_only {
-            true => memory.describe_reach(),
-            false => format!("this node has {local}, others lend at most {lent}"),
-        };
-        return Some(format!("{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; {reach}"));
-    }
-    (unlendable > 0 && local < need.min(unlendable + MIN_LOCAL_BLOCKS)).then(|| {
-        let subject = s.local.subject();
-        format!(
-            "{PROMPT_TOO_LONG}: its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"
-        )
-    })
+/// True if a running sequence has no memory for its next token. That is settled first: no sequence is preempted while
+/// another waits for a reply, so repeated attempts at admission would put it off for ever.
+fn is_exhausted(admitted: &[Sequence], memory: &Memory) -> bool {
+    let obtainable = memory.pool.obtainable();
+    admitted.iter().any(|s| s.is_runnable() && s.remaining() > 0 && s.missing_next() > obtainable)
 }
 
 /// True if `s` may have to borrow while an earlier sequence waits for a loan. Each could then cause the other's refusal,

@@ -239,8 +239,7 @@ impl Batcher {
         }
         if ready.iter().any(|&index| !admitted[index].proposal.is_empty()) {
             // Every sequence may need a row of logits, and blocks for its next token.
-            let next_token = |s: &Sequence| s.missing(s.next().start / s.table.block_tokens());
-            let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(next_token).sum());
+            let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(Sequence::missing_next).sum());
             let rows = self.config.max_logits.min(self.config.max_rows).saturating_sub(admitted.len());
             self.proposal_room = Room { rows, blocks };
         }
@@ -317,6 +316,7 @@ impl Batcher {
         let proposal =
             if may_propose { speculation::take(s, start, &mut self.proposal_room, memory) } else { Vec::new() };
         s.raise_quota(0);
+        s.is_starved = false;
         (s.step, s.reuse_limit, s.checkpoint_guesses) = (start..end, usize::MAX, 0);
         let ends = !fills_gap && end == s.tokens.len();
         let (known, end) = (start..end, end + proposal.len());

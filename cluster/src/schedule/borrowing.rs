@@ -37,13 +37,21 @@ fn request_next_replica(s: &mut Sequence, memory: &mut Memory) {
     s.pending = Some(Pending::Replica(loan.key()));
 }
 
+/// Repays the newest replica of `s`, whose memory is needed. Returns false if there is none.
+pub(super) fn drop_replica(s: &mut Sequence, memory: &mut Memory) -> bool {
+    let newest = s.table.loans().iter().rfind(|loan| matches!(loan.role, Role::Replica { .. }));
+    let Some(key) = newest.map(HeldLoan::key) else { return false };
+    tracing::info!(seq = s.id, "gave up a replica for lack of KV memory");
+    s.table.drop_loans(|loan| loan.key() == key).loans.iter().for_each(|loan| memory.repay(loan));
+    true
+}
+
 /// Handles a refusal of `asked` blocks by asking for less, if less would do. `available` local blocks are unpromised.
 /// Returns false if the sequence cannot continue.
 pub(super) fn ask_for_less(s: &mut Sequence, asked: usize, available: usize, alone: bool, memory: &mut Memory) -> bool {
     if s.stage == Stage::Running {
         match asked {
-            // Stop asking until the next report.
-            1 => (memory.cluster.free, memory.cluster.host_free) = (0, 0),
+            1 => memory.distrust_report(),
             _ => memory.borrow(s, 1, false, alone),
         }
         return true;
@@ -72,8 +80,7 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
     if !writes.is_empty() {
         return;
     }
-    let next_token = |s: &Sequence| s.missing(s.next().start / s.table.block_tokens());
-    let needed: usize = admitted.iter().filter(|s| s.is_runnable()).map(next_token).sum();
+    let needed: usize = admitted.iter().filter(|s| s.is_runnable()).map(Sequence::missing_next).sum();
     let obtainable = memory.pool.obtainable() + admitted.iter().flat_map(Sequence::kept_blocks).count();
     if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {
         return;

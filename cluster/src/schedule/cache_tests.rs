@@ -149,7 +149,7 @@ fn a_load_waits_for_write_back_before_it_evicts() {
     }
     world.add_tokens(1, prompt(165), 2);
     world.step();
-    assert!(world.loads.is_empty() && world.scheduler.awaits_write_back());
+    assert!(world.loads.is_empty() && world.scheduler.needs_polling());
     assert_eq!(world.pool.cache().demand(), 11);
     assert_eq!(world.pool.cache().evicted(), 0);
     let written: Vec<_> = world.pool.cache().dirty().take(10).collect();

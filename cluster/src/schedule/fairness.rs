@@ -5,6 +5,7 @@
 //! priority, the order is first come, first served.
 
 use super::sequence::Sequence;
+use crate::lendable::Seniority;
 
 /// Whose share a sequence counts towards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +16,14 @@ pub struct Flow {
     pub priority: i64,
     /// Common to the prompts and choices of one API request.
     pub request: u64,
+    /// Arrival at the ingress, in µs since the Unix epoch. It stays the same if the request moves to another instance.
+    pub arrived_us: u64,
+}
+
+impl Flow {
+    pub fn seniority(&self) -> Seniority {
+        Seniority { arrived_us: self.arrived_us, request: self.request }
+    }
 }
 
 /// The number of sequences per tenant and per request.

@@ -16,7 +16,7 @@ use crate::kv::groups::Windows;
 const CHAT: SeqId = 1000;
 
 fn flow(tenant: u64, request: u64) -> Flow {
-    Flow { tenant, priority: 0, request }
+    Flow { tenant, request, ..Flow::default() }
 }
 
 fn own(id: SeqId) -> Flow {

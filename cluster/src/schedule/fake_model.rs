@@ -188,6 +188,7 @@ impl World {
                 Action::Borrow { .. } => self.asked.push(ask),
                 // These creditors cache nothing; the simulator tests pins under faults.
                 Action::Pin { seq, .. } => self.scheduler.granted(seq, Vec::new()),
+                Action::Claim(_) | Action::RequestReport => {}
                 Action::Load(_) | Action::Pipeline(_) => unreachable!("there are no other tiers or engines"),
                 Action::Repay { creditor, loan } => {
                     let loan = self.loans.get_mut(&(creditor, loan)).unwrap();
@@ -659,7 +660,7 @@ pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
     for id in 1..=24 {
         // Later arrivals tend to have the better claim.
         let (tenant, request) = (chance.random_range(0..=id / 12), chance.random_range(0..=id / 8));
-        let flow = Flow { tenant, priority: -chance.random_range(0..=id as i64 / 16), request };
+        let flow = Flow { tenant, priority: -chance.random_range(0..=id as i64 / 16), request, arrived_us: 0 };
         let prompt = World::prompt(if chance.random_bool(0.3) { 0 } else { id }, chance.random_range(1..100));
         let limit = prompt.len() + chance.random_range(10..40);
         world.scheduler.add(NewSequence { id, prompt, limit, flow, ..NewSequence::default() });

@@ -9,7 +9,7 @@ use super::sequence::SeqId;
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::{CacheStats, Load};
-pub use crate::lendable::Lendable;
+pub use crate::lendable::{Claim, Lendable};
 
 #[derive(Clone, Copy, Debug)]
 pub struct SchedulerConfig {
@@ -87,6 +87,10 @@ pub enum Action {
         creditor: InstanceId,
         loan: LoanId,
     },
+    /// Replaces this instance's [claim](super::claims).
+    Claim(Option<Claim>),
+    /// Results in [`set_lendable`](super::scheduler::Scheduler::set_lendable), even if nothing has changed.
+    RequestReport,
     /// Results in [`loaded`](super::scheduler::Scheduler::loaded).
     Load(Load),
     Pipeline(Order),

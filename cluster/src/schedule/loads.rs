@@ -75,6 +75,11 @@ impl Loads {
         self.in_flight.values().map(|entry| &entry.load)
     }
 
+    /// The source that the load in flight for `seq` reads, if there is one.
+    pub fn source_for(&self, seq: SeqId) -> Option<Source> {
+        self.in_flight.values().rfind(|entry| entry.seq == seq).map(|entry| entry.load.source)
+    }
+
     /// Starts each sequence's next load, or lets the sequence run if no source is left.
     pub fn advance(
         &mut self,

@@ -72,14 +72,6 @@ impl LocalTable {
         }
     }
 
-    /// What the blocks are, for error messages.
-    pub(super) fn subject(&self) -> &'static str {
-        match self {
-            Self::Windows(_) => "sliding windows need",
-            Self::State(_) => "recurrent state needs",
-        }
-    }
-
     pub(super) fn state(&mut self) -> Option<&mut StateTable> {
         match self {
             Self::Windows(_) => None,

@@ -6,18 +6,20 @@ use std::sync::Arc;
 
 use super::batch::BlockWrite;
 use super::block_table::{HeldLoan, LoanKey};
+use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::interface::{Action, Lendable};
 use super::sequence::{Pending, Sequence, Stage};
+use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
+use crate::lendable::Rival;
 
-/// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
-pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
 /// Number of recent creditors to remember.
 const RECENT_CREDITORS: usize = 8;
 
 pub(super) struct Memory {
     pub pool: Arc<KvPool>,
+    pub groups: LocalGroups,
     /// Blocks in a prefill chunk.
     pub chunk_blocks: usize,
     pub batch_invariant: bool,
@@ -28,8 +30,10 @@ pub(super) struct Memory {
     pub cluster: Lendable,
     /// Local blocks to keep free for an [oversized](super::oversized) prompt that is deferred here.
     pub claimed: usize,
-    /// `free + host_free` as last reported.
-    reported: usize,
+    /// The last report, unadjusted.
+    reported: Lendable,
+    /// The pool's obtainable blocks when admission last looked at them.
+    obtainable: usize,
     /// Admission failed for lack of memory, and is not retried until some is released or becomes lendable.
     pub blocked: bool,
     /// Admission is retried with the next report, even if that shows no more memory.
@@ -43,31 +47,64 @@ impl Memory {
         Self {
             chunk_blocks: (chunk_rows / pool.shape().block_tokens as usize).max(MIN_LOCAL_BLOCKS),
             pool,
+            groups: LocalGroups::default(),
             batch_invariant: false,
             local_only: false,
             actions: Vec::new(),
             cluster: Lendable::default(),
             claimed: 0,
-            reported: 0,
+            reported: Lendable::default(),
+            obtainable: 0,
             blocked: false,
             retry_on_report: false,
             recent_creditors: Vec::new(),
         }
     }
 
-    pub fn report(&mut self, new: Lendable) {
+    /// `is_idle`: no sequence is admitted, so none will release memory, and any change is worth another attempt.
+    pub fn report(&mut self, new: Lendable, is_idle: bool) {
         let new = if self.local_only { Lendable::default() } else { new };
-        let (old, free) = (&self.cluster, new.free + new.host_free);
-        let improved = free > self.reported || new.cap != old.cap || new.spare > old.spare || new.hold < old.hold;
-        if std::mem::take(&mut self.retry_on_report) || improved {
+        let old = &self.reported;
+        let has_more = new.free + new.host_free > old.free + old.host_free || new.spare > old.spare;
+        let has_improved = has_more || new.cap != old.cap || new.hold < old.hold || new.rival != old.rival;
+        if std::mem::take(&mut self.retry_on_report) || has_improved || is_idle && new != *old {
             self.blocked = false;
         }
-        (self.cluster, self.reported) = (new, free);
+        (self.cluster, self.reported) = (new.clone(), new);
     }
 
-    /// Stops admission until the control plane reports again.
+    /// Retries the admission of an idle instance whenever its pool has changed. Debtors and the cache's transfers hold
+    /// blocks too, and the latter announce no release.
+    pub fn watch_pool(&mut self, is_idle: bool) {
+        let before = std::mem::replace(&mut self.obtainable, self.pool.obtainable());
+        self.blocked &= !is_idle || self.obtainable == before || self.retry_on_report;
+    }
+
+    /// Stops admission until the report that this requests.
     pub fn block_until_report(&mut self) {
         (self.blocked, self.retry_on_report) = (true, true);
+        self.actions.push(Action::RequestReport);
+    }
+
+    /// Stops borrowing until the report that this requests.
+    pub fn distrust_report(&mut self) {
+        (self.cluster.free, self.cluster.host_free) = (0, 0);
+        self.actions.push(Action::RequestReport);
+    }
+
+    /// Local blocks to keep free for another instance's claim.
+    pub fn hold(&self) -> usize {
+        self.cluster.hold.saturating_sub(self.pool.lent() as usize)
+    }
+
+    /// The urgent claim of an earlier request than `s`, if there is one.
+    pub fn rival_of(&self, s: &Sequence) -> Option<Rival> {
+        self.cluster.rival.filter(|rival| rival.precedes(s.flow.seniority()))
+    }
+
+    /// True if `s` was admitted during an earlier claim that is still open, so it may use only what that leaves.
+    pub fn is_backfill(&self, s: &Sequence) -> bool {
+        self.cluster.rival.is_some_and(|rival| s.passed == Some(rival.seniority))
     }
 
     /// Size of the local pool.
@@ -75,17 +112,14 @@ impl Memory {
         self.pool.blocks() as usize
     }
 
-    /// The most blocks that one sequence could ever have.
-    pub fn reach(&self) -> usize {
-        self.blocks() + self.cluster.cap
+    pub fn capacity(&self) -> Capacity {
+        let (lendable, block_tokens) = ((!self.local_only).then_some(self.cluster.cap), self.pool.shape().block_tokens);
+        Capacity { local: self.blocks(), lendable, groups: self.groups, block_tokens: block_tokens as usize }
     }
 
-    /// Explains [`reach`](Self::reach) in an error message.
-    pub fn describe_reach(&self) -> String {
-        match self.local_only {
-            true => format!("this instance has {} rBlocks and cannot borrow", self.blocks()),
-            false => format!("this node has {} rBlocks and others lend at most {}", self.blocks(), self.cluster.cap),
-        }
+    /// The most blocks that one sequence could ever have.
+    pub fn reach(&self) -> usize {
+        self.capacity().reach()
     }
 
     /// Local blocks that are free or evictable, and not promised to any of `admitted`.
@@ -117,7 +151,8 @@ impl Memory {
 
     /// True if a loan for `s` has a chance of being granted.
     pub fn can_borrow(&self, s: &Sequence, alone: bool) -> bool {
-        self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone)
+        let has_lender = self.cluster.free > 0 || self.cluster.host_free > 0 && self.may_use_host_tiers(s, alone);
+        has_lender && !self.is_backfill(s)
     }
 
     /// True if only busy GPUs can lend. They delay every layer of the debtor's whole batch, which costs more than waiting

@@ -9,21 +9,24 @@
 //! | [`local`], [`windows`], [`state`] | its blocks that are never lent |
 //! | `flight` | its steps that are not committed yet |
 //! | `queue`, `waiting` | sequences that are not admitted yet |
-//! | `memory` | the local pool, what the cluster can lend, and the requests to the control plane |
+//! | `memory`, [`capacity`] | the local pool, what the cluster can lend, and the requests to the control plane |
+//! | [`waits`] | what each sequence waits for, and whether anything will end that wait |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
 //! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `chunk`, [`halves`] | the step, its prefill budget, and its split |
 //! | [`pipeline`] | a long prompt that several instances compute together |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
-//! `borrowing`, [`fairness`], `oversized`, `sharing` and `recovery` are policies over that state.
+//! `borrowing`, [`claims`], [`fairness`], `oversized`, `sharing` and `recovery` are policies over that state.
 
 mod admission;
 pub mod batch;
 pub mod block_table;
 mod borrowing;
+pub mod capacity;
 mod checkpoints;
 mod chunk;
+pub mod claims;
 pub mod fairness;
 mod flight;
 pub mod gaps;
@@ -47,6 +50,7 @@ pub mod speculation;
 mod speculation_tests;
 mod state;
 mod waiting;
+pub mod waits;
 pub mod windows;
 
 /// Starts the message of a request that fails because the KV memory cannot hold its prompt. Failures cross nodes as text.
@@ -54,6 +58,8 @@ pub const PROMPT_TOO_LONG: &str = "prompt is too long";
 
 #[cfg(test)]
 mod cache_tests;
+#[cfg(test)]
+mod claim_tests;
 #[cfg(test)]
 mod fairness_tests;
 #[cfg(test)]

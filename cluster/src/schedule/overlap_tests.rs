@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
-use super::interface::{SchedulerConfig, SharePrompts};
+use super::interface::{Action, SchedulerConfig, SharePrompts};
 use super::locate::OwnTiers;
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId, Sequence};
@@ -179,7 +179,7 @@ impl World {
             self.scheduler.next_batch(Duration::ZERO, &mut batch);
         }
         assert!(moves.is_empty() && self.scheduler.is_local(), "nobody lends");
-        assert_eq!(self.scheduler.drain_actions().count(), 0);
+        assert!(self.scheduler.drain_actions().all(|action| matches!(action, Action::Claim(_))));
         self.others();
         self.deliver();
         self.others();

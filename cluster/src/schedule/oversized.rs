@@ -2,7 +2,7 @@
 //!
 //! One of them keeps only a few devices busy, but takes memory on all. If several ran at once, the other requests would
 //! have no memory left, and devices would idle. So such a prompt is *deferred*, and the requests behind it pass. When
-//! enough would be left for them, it *claims* its memory: every instance keeps a share free, until the prompt can start.
+//! enough would be left for them, it [claims](super::claims) its memory: every instance keeps a share free, until the prompt can start.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], m
     memory.claimed = claimed;
 }
 
-/// The rBlocks that other instances should keep free for the next oversized prompt, or 0.
-pub(super) fn wanted(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> usize {
-    let next = starting(queue, admitted, memory).or(queue.deferred.front().filter(|_| memory.claimed > 0));
-    next.filter(|_| !memory.local_only).map_or(0, |s| s.footprint() - local_share(s, memory))
+/// The next oversized prompt, with the rBlocks that other instances should keep free for it.
+pub(super) fn wanted<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> Option<(&'a Sequence, usize)> {
+    let next = starting(queue, admitted, memory).or(queue.deferred.front().filter(|_| memory.claimed > 0))?;
+    Some((next, next.footprint() - local_share(next, memory)))
 }

@@ -22,10 +22,14 @@ fn admitted(world: &World) -> Vec<u64> {
     world.scheduler.admitted().iter().map(|s| s.id).collect()
 }
 
+fn wanted(world: &World) -> u32 {
+    world.scheduler.claim().map_or(0, |claim| claim.blocks)
+}
+
 #[test]
 fn it_lets_others_pass_while_another_has_the_memory_and_then_takes_an_equal_share() {
     let mut world = loaded(100, 92);
-    assert_eq!((admitted(&world), world.scheduler.waiting(), world.scheduler.wanted()), (vec![2], 1, 0));
+    assert_eq!((admitted(&world), world.scheduler.waiting(), wanted(&world)), (vec![2], 1, 0));
     world.report(|report| (report.free, report.contention.as_mut().unwrap().lent) = (192, 0));
     world.step();
     assert_eq!((admitted(&world), world.scheduler.borrowed()), (vec![2, LONG], 76));
@@ -36,7 +40,7 @@ fn it_claims_memory_here_and_elsewhere_until_enough_is_free() {
     let mut world = loaded(0, 10);
     world.add(3, 600, 2);
     world.step();
-    assert_eq!((admitted(&world), world.scheduler.wanted()), (vec![2], 76), "38 more blocks would leave too few");
+    assert_eq!((admitted(&world), wanted(&world)), (vec![2], 76), "38 more blocks would leave too few");
     world.report(|report| report.free = 80);
     world.step();
     assert!(admitted(&world).contains(&LONG));
@@ -48,7 +52,7 @@ fn it_gives_up_its_claim_to_one_that_goes_first() {
     world.report(|report| report.contention.as_mut().unwrap().is_claimed = true);
     world.add(3, 600, 100);
     world.step();
-    assert_eq!((admitted(&world), world.scheduler.wanted()), (vec![2, 3], 0));
+    assert_eq!((admitted(&world), wanted(&world)), (vec![2, 3], 0));
 }
 
 #[test]
@@ -68,5 +72,5 @@ fn it_can_be_cancelled_while_deferred() {
     let mut world = loaded(0, 10);
     assert!(world.scheduler.remove(LONG).is_some());
     world.step();
-    assert_eq!((world.scheduler.waiting(), world.scheduler.wanted()), (0, 0));
+    assert_eq!((world.scheduler.waiting(), wanted(&world)), (0, 0));
 }

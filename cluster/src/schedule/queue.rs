@@ -31,6 +31,11 @@ impl Queue {
         self.followers.len()
     }
 
+    /// Each follower with its leader.
+    pub fn following(&self) -> impl Iterator<Item = (&Sequence, SeqId)> {
+        self.followers.iter().map(|follower| (&follower.sequence, follower.leader))
+    }
+
     /// All but the deferred sequences, which delay no other.
     pub fn iter(&self) -> impl Iterator<Item = &Sequence> {
         self.waiting.iter().chain(self.followers.iter().map(|follower| &follower.sequence))

@@ -7,14 +7,16 @@
 //! A sequence is admitted when its prompt fits, locally or partly at creditors. When decoding sequences outgrow the
 //! pool, blocks of the largest move to a creditor. Only if nobody lends is a sequence preempted.
 
+mod queries;
+
 use std::ops::Range;
 use std::time::Duration;
 
-use super::PROMPT_TOO_LONG;
 use super::admission::{self, Admission};
 use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
 use super::block_table::HeldLoan;
-use super::interface::{Action, Counters, Lendable, Outstanding, SchedulerConfig, SharePrompts};
+use super::claims::{self, Verdict};
+use super::interface::{Action, Claim, Counters, Lendable, SchedulerConfig, SharePrompts};
 use super::loads::Loads;
 use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
@@ -24,22 +26,18 @@ use super::pipeline::runner::Runner;
 use super::pipeline::wire::{Body, Message};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
-use super::{borrowing, halves, oversized, recovery, sharing, speculation};
+use super::{borrowing, halves, recovery, sharing, speculation};
 use crate::kv::groups::LocalGroups;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::CHOSEN;
-use crate::kv::tiers::{Load, Loaded, Tiers};
+use crate::kv::tiers::{Loaded, Tiers};
 use crate::planted::{Bug, planted};
-
-/// Iterations for which a lone sequence waits for other instances' memory before it gives up its own.
-const MAX_STALLS: u32 = 200;
 
 pub struct Scheduler {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
-    local_groups: LocalGroups,
     /// In order of admission.
     admitted: Vec<Sequence>,
     /// With stages: the detached sequences whose memory is about to be released.
@@ -56,6 +54,10 @@ pub struct Scheduler {
     counters: Counters,
     /// The sequence whose pin request is in flight, and when it was made.
     pin_started: Option<(SeqId, Duration)>,
+    /// The claim that the control plane was last given.
+    claim: Option<Claim>,
+    /// The last batch was empty only because a lone sequence has yet to borrow or spill.
+    retries: bool,
 }
 
 fn can_rewind(s: &Sequence) -> bool {
@@ -77,7 +79,6 @@ impl Scheduler {
         Self {
             config,
             fingerprint: fingerprint.to_vec(),
-            local_groups: LocalGroups::default(),
             admitted: Vec::new(),
             detached: Vec::new(),
             queue: Queue::default(),
@@ -90,6 +91,8 @@ impl Scheduler {
             helper: Helper::new(fingerprint, config.chunk_rows),
             counters: Counters::default(),
             pin_started: None,
+            claim: None,
+            retries: false,
         }
     }
 
@@ -99,8 +102,9 @@ impl Scheduler {
         self
     }
 
-    pub fn local_groups(self, groups: impl Into<LocalGroups>) -> Self {
-        Self { local_groups: groups.into(), ..self }
+    pub fn local_groups(mut self, groups: impl Into<LocalGroups>) -> Self {
+        self.memory.groups = groups.into();
+        self
     }
 
     /// For a pipeline-parallel instance: up to `count` steps are in flight, which every stage computes in order.
@@ -135,7 +139,7 @@ impl Scheduler {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let mut s =
-            Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.local_groups);
+            Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.memory.groups);
         s.flight.staged = self.batcher.chunk.stages > 1;
         s.expected_hits = self.admission.expected_hits(&s);
         let id = s.id;
@@ -215,13 +219,22 @@ impl Scheduler {
 
     /// Fills `batch` with the next step, or leaves it empty if nothing can be computed now.
     pub fn next_batch(&mut self, now: Duration, batch: &mut Batch) {
+        self.retries = false;
+        self.fill(now, batch);
+        let claim = claims::current(&self.queue, &self.admitted, &self.memory);
+        if std::mem::replace(&mut self.claim, claim) != claim {
+            self.memory.actions.push(Action::Claim(claim));
+        }
+    }
+
+    fn fill(&mut self, now: Duration, batch: &mut Batch) {
         let may_restart =
             |s: &Sequence| !s.flight.is_empty() && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty());
         if self.admitted.iter().any(may_restart) {
             // The sequence may have to restart, for which its last step must have finished.
             return batch.clear();
         }
-        let is_plain = self.local_groups.count() == 0 && self.batcher.chunk.stages == 1 && !self.memory.local_only;
+        let is_plain = self.memory.groups.count() == 0 && self.batcher.chunk.stages == 1 && !self.memory.local_only;
         let may_help = is_plain && !self.memory.batch_invariant && !self.runner.is_active();
         let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
@@ -233,6 +246,7 @@ impl Scheduler {
             return batch.clear();
         }
         self.displace();
+        self.counters.preemptions += u64::from(claims::preempt_backfill(&self.queue, &mut self.admitted, &self.memory));
         loop {
             self.recover();
             self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
@@ -255,7 +269,7 @@ impl Scheduler {
                     || !s.flight.is_empty()
             };
             let frees_memory = self.loads().next().is_some() || !self.detached.is_empty();
-            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt() {
+            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt(now) {
                 break;
             }
         }
@@ -312,7 +326,7 @@ impl Scheduler {
     }
 
     /// Called when no admitted sequence has memory for its next token. Returns false if nothing changed.
-    fn preempt(&mut self) -> bool {
+    fn preempt(&mut self, now: Duration) -> bool {
         let shares = self.queue.shares(&self.admitted);
         let Some(index) = shares.weakest(&self.admitted, Sequence::is_runnable) else { return false };
         let alone = self.admitted.len() == 1;
@@ -321,20 +335,18 @@ impl Scheduler {
             tracing::info!(seq = s.id, tokens = s.scheduled, "preempted for lack of KV memory");
             self.requeue(index);
             self.counters.preemptions += 1;
-        } else if s.gaps.is_empty()
-            && self.memory.pool.shape().blocks_for(s.scheduled + 1) + s.local_need() > self.memory.reach()
-        {
-            let message = format!("out of KV memory at {} tokens: {}", s.scheduled, self.memory.describe_reach());
-            self.fail(index, message);
-        } else if s.gaps.is_empty() && s.stalls < MAX_STALLS {
-            s.stalls += 1;
-            return false;
-        } else {
-            // The instances that have the memory may be waiting for this sequence's.
-            self.restart(index);
-            self.memory.block_until_report();
+            return true;
         }
-        true
+        match claims::judge(now, s, &mut self.memory) {
+            Verdict::Retry => self.retries = true,
+            Verdict::Wait => {}
+            Verdict::Yield => {
+                self.restart(index);
+                self.counters.preemptions += 1;
+            }
+            Verdict::Exhausted(message) => self.fail(index, message),
+        }
+        self.admitted.is_empty()
     }
 
     /// Measures how long admission waits for pin requests.
@@ -366,7 +378,7 @@ impl Scheduler {
                 s.lost -= repeated;
                 self.counters.recomputed_tokens += repeated as u64;
             } else {
-                (s.scheduled, s.stalls) = (end, 0);
+                s.scheduled = end;
                 s.local.state().filter(|_| item.proposal.is_empty()).into_iter().for_each(|state| state.complete(end));
                 self.counters.recomputed_tokens += s.restarted_at.min(end).saturating_sub(start) as u64;
             }
@@ -423,10 +435,14 @@ impl Scheduler {
         self.batcher.chunk.observe(rows, took_ns, without_ns);
     }
 
-    /// Gives up a sequence's KV after a loss or a deadlock. Its generated tokens stay.
+    /// Gives up a sequence's KV after a loss or a conflict. Its generated tokens stay.
     fn restart(&mut self, index: usize) {
         let s = &mut self.admitted[index];
-        tracing::info!(seq = s.id, tokens = s.scheduled, "restarting a sequence that lost its KV memory");
+        tracing::info!(
+            seq = s.id,
+            tokens = s.scheduled,
+            "restarting a sequence that has lost or given up its KV memory"
+        );
         if s.hits.is_none() {
             s.restarted_at = s.restarted_at.max(s.scheduled);
         }
@@ -468,7 +484,8 @@ impl Scheduler {
             Some((Pending::Helper, s)) => sharing::add_helper(s, loans, memory),
             Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
             Some((Pending::Blocks(_) | Pending::Migration, s)) => {
-                borrowing::add_loans(s, loans, self.config.replicas > 1, memory);
+                let replicate = self.config.replicas > 1 && memory.rival_of(s).is_none();
+                borrowing::add_loans(s, loans, replicate, memory);
             }
         }
     }
@@ -496,13 +513,10 @@ impl Scheduler {
             if !recovery::wait_for_local_memory(s, alone, &self.memory) {
                 self.restart(index);
             }
-        } else if alone && s.footprint() > self.memory.reach() {
-            let (need, local) = (s.footprint(), self.memory.blocks());
-            let message = format!(
-                "{PROMPT_TOO_LONG}: it needs {need} rBlocks of KV memory; this node has {local}, and borrowing failed: {reason}"
-            );
-            self.fail(index, message);
+        } else if let Some(message) = s.check_fits(&self.memory).err().filter(|_| alone) {
+            self.fail(index, format!("{message}; borrowing failed: {reason}"));
         } else {
+            s.is_starved |= alone;
             self.requeue(index);
             self.memory.block_until_report();
         }
@@ -524,7 +538,7 @@ impl Scheduler {
     }
 
     pub fn set_lendable(&mut self, lendable: Lendable) {
-        self.memory.report(lendable);
+        self.memory.report(lendable, self.admitted.is_empty());
         sharing::drop_busy(&mut self.admitted, &mut self.memory);
     }
 
@@ -564,8 +578,9 @@ impl Scheduler {
     // ---- planned migrations ---------------------------------------------------------
 
     pub fn holdings(&self) -> Vec<Held> {
-        let mut holdings: Vec<_> = self.admitted.iter().map(migration::holdings).collect();
-        let stays = self.memory.batch_invariant || self.memory.local_only || self.memory.only_busy_creditors();
+        let (memory, mut holdings) = (&self.memory, Vec::from_iter(self.admitted.iter().map(migration::holdings)));
+        let is_scarce = memory.only_busy_creditors() || memory.cluster.rival.is_some();
+        let stays = memory.batch_invariant || memory.local_only || is_scarce;
         holdings.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
         holdings
     }
@@ -597,93 +612,5 @@ impl Scheduler {
     /// A step with migrations took `took_ns`, where `expected_ns` was predicted without them.
     pub fn observe_migration(&mut self, took_ns: f64, expected_ns: f64) {
         self.migrations.pace.observe(took_ns, expected_ns);
-    }
-
-    // ---- statistics -----------------------------------------------------------------
-
-    /// Sequences that wait for memory or for a place in the batch.
-    pub fn waiting(&self) -> usize {
-        self.waiting_by_tenant().map(|(_, count)| count).sum()
-    }
-
-    /// [`waiting`](Self::waiting) by tenant. A tenant may be listed more than once.
-    pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
-        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.flow.tenant, 1)))
-    }
-
-    /// The [`waiting`](Self::waiting) sequences that let others pass, and so say nothing about this instance's capacity.
-    pub fn deferred(&self) -> usize {
-        self.queue.deferred.len()
-    }
-
-    /// Admitted sequences, and those whose prefix an admitted one is computing.
-    pub fn running(&self) -> usize {
-        self.admitted.len() + self.queue.followers()
-    }
-
-    /// rBlocks that the next prompt that is too long for this instance is about to borrow, or 0.
-    pub fn wanted(&self) -> usize {
-        oversized::wanted(&self.queue, &self.admitted, &self.memory)
-    }
-
-    /// Local rBlocks that are set aside for admitted sequences and not allocated yet.
-    pub fn promised(&self) -> usize {
-        self.admitted.iter().map(Sequence::reserved).sum()
-    }
-
-    /// Borrowed rBlocks, including replicas and helpers' copies.
-    pub fn borrowed(&self) -> usize {
-        self.admitted.iter().flat_map(|s| s.table.loans()).map(|loan| loan.blocks.len()).sum()
-    }
-
-    pub fn borrows_from(&self, creditor: InstanceId) -> bool {
-        self.admitted.iter().flat_map(|s| s.table.loans()).any(|loan| loan.creditor == creditor)
-    }
-
-    /// Borrowed rBlocks that should have a replica and have none.
-    pub fn unreplicated(&self) -> usize {
-        self.admitted.iter().filter(|_| self.config.replicas > 1).map(|s| s.table.unreplicated()).sum()
-    }
-
-    /// True if steps need no creditor.
-    pub fn is_local(&self) -> bool {
-        self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost == 0)
-    }
-
-    /// True if a load is waiting for write-back or spills, which only polling notices.
-    pub fn awaits_write_back(&self) -> bool {
-        self.admitted.iter().any(|s| s.stage == Stage::Running && s.loading.as_ref().is_some_and(|p| !p.is_in_flight()))
-    }
-
-    pub fn counters(&self) -> Counters {
-        self.counters
-    }
-
-    /// rBlocks that planned migrations have moved to creditors, and home.
-    pub fn planned_moves(&self) -> (u64, u64) {
-        (self.migrations.sent, self.migrations.fetched)
-    }
-
-    pub fn fetches(&self) -> &[Fetch] {
-        &self.migrations.fetches
-    }
-
-    /// The loads in flight, each of which references its destination blocks.
-    pub fn loads(&self) -> impl Iterator<Item = &Load> {
-        self.loads.in_flight()
-    }
-
-    pub fn outstanding(&self) -> Outstanding {
-        let mut total = self.helper.outstanding();
-        for s in self.admitted.iter().chain(self.queue.iter()) {
-            let (len, queued) = (s.tokens.len() as u64, s.stage == Stage::Queued);
-            let rows = s.uncached() as u64;
-            if !s.is_decoding() {
-                total.prefill_rows += rows;
-                total.prefill_pairs += rows * (len - rows / 2);
-            }
-            total.keys += if queued { 0 } else { len };
-        }
-        total
     }
 }

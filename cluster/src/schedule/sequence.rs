@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::PROMPT_TOO_LONG;
 use super::batch::BlockWrite;
 use super::block_table::{BlockTable, LoanKey};
 use super::fairness::Flow;
@@ -10,12 +11,14 @@ use super::flight::Flight;
 use super::gaps::Gaps;
 use super::loads::LoadPlan;
 use super::local::LocalTable;
+use super::memory::Memory;
 use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::CHOSEN;
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::{CacheStats, Source};
+use crate::lendable::Seniority;
 
 /// Identifies a sequence within its engine.
 pub type SeqId = u64;
@@ -106,8 +109,10 @@ pub struct Sequence {
     pub(super) short: bool,
     /// The lost blocks had been pinned, so other creditors may have them cached too.
     pub(super) lost_pins: bool,
-    /// Consecutive iterations in which it was alone and found no memory for its next token.
-    pub(super) stalls: u32,
+    /// It was alone on its instance and found no memory. Set until its next step is scheduled, in the queue too.
+    pub(super) is_starved: bool,
+    /// The earlier request whose urgent [claim](super::claims) was open when this sequence was admitted.
+    pub(super) passed: Option<Seniority>,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     pub(super) step: Range<usize>,
     /// The device may still be writing the blocks of these steps, so they must not be released.
@@ -164,7 +169,8 @@ impl Sequence {
             helper_shares: Vec::new(),
             short: false,
             lost_pins: false,
-            stalls: 0,
+            is_starved: false,
+            passed: None,
             step: 0..0,
             flight: Flight::default(),
             lost: 0,
@@ -203,7 +209,7 @@ impl Sequence {
         self.expected_hits = self.scheduled - self.gaps.tokens();
         (self.stage, self.pending, self.loading, self.rewinds) = (Stage::Queued, None, None, false);
         (self.scheduled, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
-        (self.short, self.lost_pins, self.stalls, self.step, self.lost) = (false, false, 0, 0..0, 0);
+        (self.short, self.lost_pins, self.passed, self.step, self.lost) = (false, false, None, 0..0, 0);
         self.gaps.clear();
         self.proposal.clear();
         (self.chunk, self.helper_shares) = (None, Vec::new());
@@ -277,6 +283,14 @@ impl Sequence {
         self.need() + self.local_need()
     }
 
+    /// Fails if the cluster can never hold the current tokens and the next one.
+    pub(super) fn check_fits(&self, memory: &Memory) -> Result<(), String> {
+        memory.capacity().check(self.tokens.len() + 1).map_err(|reason| match self.tokens.len() {
+            tokens if tokens > self.prompt_len => format!("out of KV memory at {tokens} tokens: {reason}"),
+            _ => format!("{PROMPT_TOO_LONG}: {reason}"),
+        })
+    }
+
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
     pub(super) fn reusable(&self) -> usize {
         let length = if self.prompt_logits { 0 } else { (self.tokens.len() - 1) / self.table.block_tokens() };
@@ -297,6 +311,11 @@ impl Sequence {
     pub(super) fn missing(&self, index: usize) -> usize {
         usize::from(self.table.is_absent(index))
             + self.local.missing(self.next().start / self.table.block_tokens(), index)
+    }
+
+    /// The blocks that must be allocated for the next token to compute.
+    pub(super) fn missing_next(&self) -> usize {
+        self.missing(self.next().start / self.table.block_tokens())
     }
 
     /// Blocks that it needs and neither has nor was promised, locally or by creditors.

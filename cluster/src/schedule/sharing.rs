@@ -10,7 +10,7 @@ use super::sequence::{Pending, Sequence};
 
 /// Pins the next helper's share for each decoding sequence that has any left.
 pub(super) fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
-    if memory.cluster.hold > 0 {
+    if memory.hold() > 0 {
         // Another instance needs everyone's memory.
         return end_all(admitted, memory);
     }

@@ -93,5 +93,6 @@ fn a_local_scheduler_fails_what_exceeds_its_pool() {
     world.step(0.0);
     assert!(world.failed[&2].ends_with("26 rBlocks of KV memory; this instance has 20 rBlocks and cannot borrow"));
     world.finish(2, 0.0);
-    assert_eq!(world.failed[&1], "out of KV memory at 320 tokens: this instance has 20 rBlocks and cannot borrow");
+    let expected = "out of KV memory at 321 tokens: it needs 21 rBlocks of KV memory; this instance has 20 rBlocks and";
+    assert_eq!(world.failed[&1], format!("{expected} cannot borrow"));
 }

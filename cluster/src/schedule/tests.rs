@@ -156,6 +156,8 @@ impl World {
                     self.scheduler.granted(seq, held.into_iter().collect());
                 }
                 Action::Load(load) => self.loads.push(load),
+                // Each test decides when the next report comes.
+                Action::Claim(_) | Action::RequestReport => {}
                 Action::Repay { loan, .. } => self.lendable += self.loans.insert(loan, 0).unwrap(),
                 Action::Shrink { .. } | Action::Pipeline(_) => unreachable!("nothing was planned"),
                 Action::Fail { seq, message } => {
@@ -362,7 +364,7 @@ fn a_long_prompt_waits_until_creditors_have_room() {
     world.report(|report| (report.free, report.cap) = (10, 200));
     world.add(1, 2000, 4);
     world.step();
-    assert!(world.failed.is_empty() && world.scheduler.wanted() > 0);
+    assert!(world.failed.is_empty() && world.scheduler.claim().is_some_and(|claim| claim.blocks > 0));
     world.lendable = 200;
     world.report(|report| (report.free, report.cap) = (200, 200));
     world.finish(1);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::instance::Instance;
 use crate::control::rmanager::RManager;
-use crate::control::row::{Row, Stamp};
+use crate::control::row::Stamp;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::{BlockRef, State};
 
@@ -88,10 +88,7 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, 
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
 pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
-    // Ignore the block counts (`tiers`, `host_tier`), which a debtor corrects locally after a loan is granted or refused.
-    let plain = |row: &Row| Row { tiers: Vec::new(), host_tier: None, ..row.clone() };
-    let own = |it: &Instance| it.control.controller().ledger().get(it.id).map(plain);
-    let written: Vec<_> = all.iter().map(|it| (it.id, own(it))).collect();
+    let written: Vec<_> = all.iter().map(|it| (it.id, it.control.controller().ledger().get(it.id))).collect();
     for it in all {
         let ledger = it.control.controller().ledger();
         if let Some(row) = ledger.rows().find(|row| all.iter().all(|other| other.id != row.instance)) {
@@ -99,8 +96,8 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
-            if known.map(plain) != *own {
-                let stamps = (known.map(|row| row.stamp), own.as_ref().map(|row| row.stamp));
+            if known != *own {
+                let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));
                 return Err(format!("{}'s copy of {instance}'s row differs from the original: {stamps:?}", it.id));
             }
         }

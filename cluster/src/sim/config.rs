@@ -9,7 +9,8 @@ use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::workload::{self, Job, Synthetic};
-use crate::kv::groups::Windows;
+use crate::kv::groups::{LocalGroups, Windows};
+use crate::schedule::capacity::Capacity;
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 
 /// Number of requests of [`Config::small`].
@@ -30,11 +31,17 @@ pub struct Setup {
     pub host_blocks: u32,
     /// Size of the disk tier in rBlocks; 0 for none.
     pub disk_blocks: u32,
-    /// The model's sliding-window layers, which take memory but no time.
-    pub windows: Windows,
+    /// The model's sliding-window or recurrent layers, which take memory but no time.
+    pub local_groups: LocalGroups,
 }
 
 impl Setup {
+    /// What one request can have if other pools lend `lendable` rBlocks.
+    pub fn capacity(&self, lendable: usize) -> Capacity {
+        let (local, block_tokens) = (self.cost.blocks as usize, self.cost.block_tokens as usize);
+        Capacity { local, lendable: Some(lendable), groups: self.local_groups, block_tokens }
+    }
+
     /// Fraction of the host tier that may be lent, also to its own instance. As on a real node, it is all or nothing.
     pub fn host_lend(&self) -> f64 {
         if self.lend > 0.0 { 1.0 } else { 0.0 }
@@ -78,7 +85,11 @@ pub struct Config {
     pub setup: Setup,
     /// For a tensor-parallel instance, the cost model of one of its devices and their number.
     pub devices: Option<(CostModel, usize)>,
+    /// The number of stages of the first nodes, where it differs from the cost model's.
+    pub stages: Vec<u32>,
     pub routing: Routing,
+    /// If false, a request runs on its ingress, as with `--place local`.
+    pub forwards: bool,
     /// Requests, sorted by arrival time.
     pub jobs: Vec<Job>,
     /// Number of leading jobs that latencies and the steady state do not include.
@@ -89,9 +100,8 @@ pub struct Config {
     pub every_event: bool,
     /// If true, keep the log text in addition to its hash.
     pub keep_log: bool,
-    /// The run fails if requests are open but none arrives, completes or computes a new token for this long (virtual
-    /// time) after all faults have ended.
-    pub stall_timeout: Duration,
+    /// If true, a request whose output cannot fit runs until the memory is exhausted. Otherwise it counts as too long.
+    pub truncates: bool,
     /// If true, a failed request is counted as too long instead of being retried.
     pub give_up: bool,
     /// If set, the run stops once it can no longer meet these.
@@ -108,12 +118,14 @@ impl Config {
             every_event: setup.cost.blocks <= 512 && setup.cost.block_tokens <= 16,
             setup,
             devices: None,
+            stages: Vec::new(),
             routing: Routing::Pooled,
+            forwards: true,
             jobs,
             warm_up: 0,
             faults: Vec::new(),
             keep_log: false,
-            stall_timeout: Duration::from_secs(600),
+            truncates: false,
             give_up: false,
             objectives: None,
         }
@@ -121,7 +133,8 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas, sliding windows, split steps, pipeline stages and clearing.
+    /// replicas, sliding windows, recurrent state, split steps, pipeline stages and clearing. Some are
+    /// [crowded](Self::crowd).
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -143,12 +156,15 @@ impl Config {
             let (prompt, output, long) = ((4, tokens / 3), (4, tokens / 2), (tokens / 2, tokens * 5 / 4));
             Synthetic { requests: SMALL_REQUESTS, rate: 1.5, prompt, output, long_share: 0.25, long }.jobs(seed)
         };
-        let groups = if seed % 5 == 4 { 1 + seed as usize / 5 % 3 } else { 0 };
-        let windows = Windows { groups, tokens: 2 + seed as usize % 11 };
-        let window_blocks = groups * windows.decode_blocks(cost.block_tokens as usize);
+        let local_groups = match seed % 5 {
+            3 => LocalGroups::State([2, 16, 1, 5][seed as usize / 5 % 4]),
+            4 => Windows { groups: 1 + seed as usize / 5 % 3, tokens: 2 + seed as usize % 11 }.into(),
+            _ => LocalGroups::default(),
+        };
+        let unlendable = local_groups.min_blocks(usize::MAX, cost.block_tokens as usize);
         let setup = Setup {
-            cost: CostModel { blocks: blocks + window_blocks as u32, ..cost },
-            windows,
+            cost: CostModel { blocks: blocks + unlendable as u32, ..cost },
+            local_groups,
             lend: 0.6,
             // Shorter than some faults, so that leases of live debtors expire too.
             lease: Duration::from_secs(3),
@@ -168,7 +184,44 @@ impl Config {
             host_blocks: if rng.random_bool(0.4) { rng.random_range(blocks / 2..blocks * 3) } else { 0 },
             disk_blocks: if rng.random_bool(0.3) { rng.random_range(blocks..blocks * 6) } else { 0 },
         };
-        Self { faults, ..Self::new(seed, instances, setup, jobs) }
+        let config = Self { faults, ..Self::new(seed, instances, setup, jobs) };
+        if seed % 11 >= 6 { config.crowd(&mut rng) } else { config }
+    }
+
+    /// Makes requests compete for memory, mostly without faults. They come in bursts, their outputs fill the pool or
+    /// the cluster, and the instances may differ in their stages. Steps may be so short that a loan ends before any
+    /// ledger row has shown it.
+    fn crowd(mut self, rng: &mut ChaCha8Rng) -> Self {
+        if rng.random_bool(0.8) {
+            self.faults.clear();
+        }
+        self.instances = if self.faults.is_empty() { rng.random_range(1..=self.instances) } else { self.instances };
+        if self.faults.is_empty() && rng.random_bool(0.35) {
+            self.stages = (0..self.instances).map(|_| rng.random_range(1..=3)).collect();
+        }
+        let setup = &mut self.setup;
+        setup.lend = [0.3, 0.5, 0.9][rng.random_range(0..3)];
+        setup.schedule.replicas = rng.random_range(1..=2);
+        setup.host_blocks *= u32::from(rng.random_bool(0.4));
+        let slowness = [0.005, 0.05, 0.5][rng.random_range(0..3)];
+        (setup.cost.fixed_ns, setup.cost.row_ns) = (setup.cost.fixed_ns * slowness, setup.cost.row_ns * slowness);
+        let (pool, cluster) = (setup.capacity(0).tokens() as u32, self.capacity(0).tokens() as u32);
+        self.jobs = workload::bursts(rng, SMALL_REQUESTS, pool, cluster);
+        Self { forwards: rng.random_bool(0.6), truncates: true, ..self }
+    }
+
+    pub fn stages_of(&self, slot: usize) -> u32 {
+        self.stages.get(slot).copied().unwrap_or(self.setup.cost.stages)
+    }
+
+    /// What a request on the node `slot` can have while all nodes are up.
+    pub fn capacity(&self, slot: usize) -> Capacity {
+        let setup = &self.setup;
+        let main = (f64::from(setup.cost.blocks) * setup.lend) as usize;
+        let host = (f64::from(setup.host_blocks) * setup.host_lend()) as usize;
+        let peers = (0..self.instances).filter(|peer| *peer != slot && self.routing == Routing::Pooled);
+        let lends = |peer| host + if self.stages_of(slot).is_multiple_of(self.stages_of(peer)) { main } else { 0 };
+        setup.capacity(host + peers.map(lends).sum::<usize>())
     }
 
     /// The cost model of one device, and the number of devices.
@@ -215,6 +268,7 @@ impl Config {
             let (schedule, sequences) = (&mut setup.schedule, self.setup.schedule.max_sequences * n);
             schedule.max_rows = schedule.chunk_rows + sequences;
             (schedule.max_sequences, schedule.max_logits) = (sequences, sequences);
+            config.stages.clear();
             // Any fault would take down the whole tensor-parallel group.
             config.faults.clear();
         }

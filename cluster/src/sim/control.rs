@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use super::disk::Disk;
 use super::network::{Arrival, Slot};
-use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
+use crate::control::controller::{Config, Controller, Input, LocalStats, Note, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
-use crate::control::row::{Profile, Tier};
+use crate::control::row::{Profile, RankLayout, Tier};
 use crate::kv::migration::Migration;
 use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::kv::tiers::DiskIndex;
@@ -75,6 +75,7 @@ pub struct Identity {
     /// Cluster size, from which the seed addresses are derived; 0 for an isolated instance.
     pub instances: usize,
     pub shape: KvShape,
+    pub layout: RankLayout,
     pub disk: Option<Arc<Disk>>,
 }
 
@@ -84,12 +85,10 @@ pub struct Control {
     asks: BTreeMap<u64, String>,
     next_ask: u64,
     creditors: BTreeMap<InstanceId, Slot>,
-    /// The last summary of remote memory reported to the engine; `None` forces a new report.
-    slack: Option<Lendable>,
     lent: u32,
     calls: Vec<Call>,
     events: Vec<EngineEvent>,
-    notes: Vec<String>,
+    notes: Vec<Note>,
     /// The time of a request to clear the cache that has not been carried out.
     clear: Option<u64>,
 }
@@ -120,6 +119,7 @@ impl Control {
             model: Some([7; 32]),
             host: identity.host,
             rank: 0,
+            layout: identity.layout.clone(),
             control: vec![address(identity.slot)],
             creditor: vec![format!("lane-{}", identity.slot)],
             http: String::new(),
@@ -147,7 +147,6 @@ impl Control {
             asks: BTreeMap::new(),
             next_ask: 0,
             creditors: BTreeMap::new(),
-            slack: Some(Lendable::default()),
             lent: 0,
             calls: Vec::new(),
             events: Vec::new(),
@@ -174,7 +173,6 @@ impl Control {
     pub fn tick(&mut self, now: Duration, stats: LocalStats) {
         self.feed(now, Input::LocalRow(stats));
         self.feed(now, Input::Tick);
-        self.refresh_slack();
     }
 
     /// Handles a datagram or an event on a control connection.
@@ -218,24 +216,19 @@ impl Control {
         std::mem::take(&mut self.events)
     }
 
-    /// Drains the pending log lines.
-    pub fn take_notes(&mut self) -> Vec<String> {
+    pub fn take_notes(&mut self) -> Vec<Note> {
         std::mem::take(&mut self.notes)
     }
 
-    /// Notifies the engine if the summary of remote memory has changed.
-    fn refresh_slack(&mut self) {
-        let slack = self.controller.slack();
-        if self.slack.as_ref() != Some(&slack) {
-            self.slack = Some(slack.clone());
-            self.events.push(EngineEvent::Slack(slack));
-        }
-    }
-
     pub fn feed(&mut self, now: Duration, input: Input<'_>) {
+        // A node looks after every input. Most are gossip, for which the next tick is soon enough.
+        let is_frequent = matches!(input, Input::Datagram { .. } | Input::LocalRow(_) | Input::Advertise);
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_output() {
             self.output(output);
+        }
+        if !is_frequent {
+            self.events.extend(self.controller.poll_slack(now).map(EngineEvent::Slack));
         }
     }
 
@@ -257,9 +250,6 @@ impl Control {
                 self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
             }
             Output::Refused { request, reason } => {
-                // After a refused borrow, the scheduler stops borrowing until the next summary of remote memory
-                // (`Slack`), so force a new summary at the next tick.
-                self.slack = None;
                 self.events.push(EngineEvent::Refused { request, reason: reason.to_string() });
             }
             Output::CreditorLeaves { creditor } => self.events.push(EngineEvent::CreditorLeaves(creditor)),
@@ -275,7 +265,7 @@ impl Control {
                 self.creditors.remove(&instance);
                 self.events.push(EngineEvent::CreditorLost(instance));
             }
-            Output::Note(note) => self.notes.push(format!("{note:?}")),
+            Output::Note(note) => self.notes.push(note),
             Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
             Output::ClearCache { at_ms } => self.clear = Some(at_ms),
             Output::Drained => {}

@@ -150,6 +150,7 @@ impl World {
                 model: None,
                 host: i as u64,
                 rank: i as u32,
+                layout: Default::default(),
                 control: vec![format!("tcp://{}", address(i))],
                 creditor: vec![format!("tcp://10.0.0.{i}:40000")],
                 http: format!("10.0.0.{i}:8000"),

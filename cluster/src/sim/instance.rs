@@ -4,12 +4,14 @@
 
 mod compute;
 pub mod pipeline;
+pub mod requests;
 pub mod stages;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::requests::Running;
 use super::config::Setup;
 use super::control::{Call, Control, EngineEvent, Identity, slot_of};
 use super::cost::CostModel;
@@ -22,22 +24,21 @@ use super::oracle::FINGERPRINT;
 use super::packet::{LaneCall, Packet};
 use super::service::{Message, Service, Timer};
 use super::toy;
-use super::workload::Job;
-use crate::control::controller::{Input, LocalStats};
+use crate::control::controller::{Input, LocalStats, Note};
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
-use crate::control::row::{Backlog, Tier};
+use crate::control::row::{Backlog, RankLayout};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::AttnSeq;
 use crate::kv::tiers::{DiskIndex, Tiers};
 use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::cost::{ClusterLocator, Sizes};
-use crate::prefix::routing::{self, Demand, Load, Router, Ticket};
+use crate::prefix::routing::Router;
 use crate::prefix::split::SWITCH_NS;
-use crate::schedule::batch::BatchItem;
 use crate::schedule::interface::Action;
 use crate::schedule::scheduler::Scheduler;
-use crate::schedule::sequence::{NewSequence, SeqId};
+use crate::schedule::sequence::SeqId;
+use crate::schedule::waits::{Waiter, Watchdog};
 
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,11 +115,18 @@ pub enum Effect {
         /// Prompt tokens that came from a cache.
         cached: usize,
     },
-    /// A request failed on this instance.
-    Failed {
+    /// The memory that this instance can reach cannot hold another token of a request.
+    Exhausted {
         request: u64,
+        output: Vec<u32>,
+        cached: usize,
         reason: String,
     },
+    /// A member was declared dead. Lost datagrams can cause that without a fault.
+    MemberDown,
+    LaneFailed(String),
+    /// A real node would fail its health check.
+    Stuck(Waiter),
     Log(String),
 }
 
@@ -148,18 +156,14 @@ pub struct Start {
     pub peers: usize,
     pub seed: u64,
     pub disk: Option<Arc<Disk>>,
+    /// The number of stages of each node.
+    pub stages: Vec<u32>,
 }
 
-/// A request that runs on this instance.
-struct Running {
-    request: u64,
-    tenant: u64,
-    output: Vec<u32>,
-    want: usize,
-    /// Cached prompt tokens as of the first output token.
-    cached: usize,
-    /// The most tokens that have had their KV at one time.
-    furthest: usize,
+/// The toy model divides evenly into any number of stages, up to 16.
+fn layout(stages: u32) -> RankLayout {
+    const LAYERS: u32 = 720_720;
+    RankLayout { tensor: 1, pipeline: stages, cuts: (1..stages).map(|stage| stage * (LAYERS / stages)).collect() }
 }
 
 struct Step {
@@ -183,8 +187,9 @@ pub struct Instance {
     pub router: Router,
     /// The engine's iteration logic, which owns the scheduler.
     pub iteration: Iteration,
-    /// Number of steps started.
+    /// Number of steps started, and their rows.
     pub steps: u64,
+    pub rows: u64,
     pub stages: stages::Stages,
     /// Has the cost model of one stage.
     setup: Setup,
@@ -203,25 +208,38 @@ pub struct Instance {
     /// The same for the thread that serves the host tier.
     host_serving: Duration,
     lanes_wake: Option<Duration>,
+    watchdog: Watchdog,
+    /// The most rBlocks that others lend, as last reported.
+    lendable: usize,
     effects: Vec<Effect>,
 }
 
 impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
-    pub fn new(setup: Setup, Start { slot, life, peers, seed, disk }: Start) -> Self {
-        let setup = Setup { cost: setup.cost.of_stage(), ..setup };
-        let (cost, shape) = (&setup.cost, setup.cost.shape());
+    pub fn new(setup: Setup, Start { slot, life, peers, seed, disk, stages }: Start) -> Self {
+        // As on real nodes, the shape is the same with any number of stages.
+        let shape = setup.cost.of_stage().shape();
+        let setup = Setup { cost: CostModel { stages: stages[slot], ..setup.cost }.of_stage(), ..setup };
+        let cost = &setup.cost;
         let main = toy::pool(shape, cost.blocks);
         let host = (setup.host_blocks > 0).then(|| toy::pool(shape, setup.host_blocks));
         let manage = |pool: &Arc<_>, lend| RManager::new(PoolSource::Pool(Arc::clone(pool)), lend, setup.lease);
         let (rmanager, host_rmanager) =
             (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
-        let lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
+        let mut lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
+        lender.mismatched = (0..stages.len()).filter(|&other| !stages[other].is_multiple_of(cost.stages)).collect();
         let host_lender = host_rmanager.as_ref().map(|host| Lender::of_host_tier(slot, host.lent_pool().clone(), cost));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
-        let identity =
-            Identity { instance: id, slot, host: cost.host(slot) as u64, instances: peers, shape, disk: disk.clone() };
+        let identity = Identity {
+            instance: id,
+            slot,
+            host: cost.host(slot) as u64,
+            instances: peers,
+            shape,
+            layout: layout(cost.stages),
+            disk: disk.clone(),
+        };
         let control = Control::new(&identity, rmanager, host_rmanager, seed);
         let directory = control.controller().directory().clone();
         let pools = std::iter::once(&main).chain(&host).cloned().collect();
@@ -230,7 +248,7 @@ impl Instance {
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
         let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator))
-            .local_groups(setup.windows)
+            .local_groups(setup.local_groups)
             .stages(cost.stages as usize);
         Self {
             id,
@@ -240,6 +258,7 @@ impl Instance {
             router: Router::new(directory, sizes),
             iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
+            rows: 0,
             stages: stages::Stages::default(),
             debtor: Debtor::new(id, life, shape, cost),
             lender,
@@ -254,6 +273,8 @@ impl Instance {
             serving: Duration::ZERO,
             host_serving: Duration::ZERO,
             lanes_wake: None,
+            watchdog: Watchdog::default(),
+            lendable: 0,
             effects: Vec::new(),
         }
     }
@@ -269,6 +290,13 @@ impl Instance {
         (lenders().map(|it| it.served).sum(), lenders().map(|it| it.refused).sum(), self.debtor.lanes.rejected())
     }
 
+    /// True while the device computes, or KV is copied that a request waits for.
+    pub fn is_working(&self) -> bool {
+        let scheduler = &self.iteration.scheduler;
+        let copies = scheduler.loads().next().is_some() || self.service.is_writing_back() && scheduler.needs_polling();
+        self.step.is_some() || self.stages.in_flight() > 0 || copies
+    }
+
     /// Number of rBlocks moved to creditors.
     pub fn moves(&self) -> u64 {
         self.debtor.moves
@@ -278,10 +306,9 @@ impl Instance {
     pub fn tick(&mut self, now: Duration) {
         let scheduler = &self.iteration.scheduler;
         let (running, waiting) = (scheduler.running() as u32, (scheduler.waiting() - scheduler.deferred()) as u32);
-        let wanted = scheduler.wanted() as u32;
         let cost = &self.setup.cost;
         let (perf, host_key_ns) = (Some(self.perf(cost.key_ns)), Some((cost.key_ns * cost.cpu_slowdown) as f32));
-        let stats = LocalStats { running, waiting, wanted, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
+        let stats = LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
         self.control.tick(now, stats);
         if let Some((requests, queue)) = self.iteration.report(now) {
             self.control.feed(now, Input::Plan { requests, queue });
@@ -297,44 +324,6 @@ impl Instance {
 
     fn backlog(&self) -> Backlog {
         Backlog { prefill: Some(self.perf(self.setup.cost.pair_ns)), ..self.iteration.backlog() }
-    }
-
-    /// Chooses the runner of a request that arrives at this node, other than those that have `failed` to accept it.
-    pub fn route(&mut self, now: Duration, demand: &Demand<'_>, failed: &[InstanceId]) -> (InstanceId, Ticket) {
-        let mut others = routing::candidates(self.id, self.control.controller().ledger());
-        others.retain(|other| !failed.contains(&other.instance));
-        let (usage, scheduler) = (self.control.controller().rmanager().usage(Tier::Device), &self.iteration.scheduler);
-        let here = Load {
-            total: usage.total,
-            free: usage.free,
-            cached: usage.cached,
-            lent: usage.lent,
-            running: scheduler.running() as u32,
-            waiting: (scheduler.waiting() - scheduler.deferred()) as u32,
-            queued: 0,
-            backlog: self.backlog(),
-        };
-        let route = self.router.route(now, demand, &here, &others);
-        (route.target.map_or(self.id, |target| target.instance), route.ticket)
-    }
-
-    pub fn submit(&mut self, now: Duration, request: u64, prompt: Vec<u32>, job: &Job) {
-        let (seq, want) = (self.next_seq, job.output as usize);
-        self.next_seq += 1;
-        let limit = prompt.len() + want;
-        self.iteration.scheduler.add(NewSequence {
-            id: seq,
-            prompt,
-            limit,
-            salt: job.salt(),
-            ..NewSequence::default()
-        });
-        let running = Running { request, tenant: job.tenant, output: Vec::new(), want, cached: 0, furthest: 0 };
-        self.running.insert(seq, running);
-        if self.iteration.scheduler.helped().is_some() {
-            self.fail_turn(self.steps);
-        }
-        self.work(now);
     }
 
     /// Asks the cluster to clear its cache.
@@ -488,7 +477,10 @@ impl Instance {
                 LaneCall::Close { conn } => Effect::Close { conn },
             });
         }
-        self.effects.extend(self.control.take_notes().into_iter().map(Effect::Log));
+        for note in self.control.take_notes() {
+            self.effects.extend(matches!(note, Note::Down(_) | Note::Renewed(_)).then_some(Effect::MemberDown));
+            self.effects.push(Effect::Log(format!("{note:?}")));
+        }
         self.effects.extend(self.service.take_effects());
         self.inbox.extend(self.control.take_events());
     }
@@ -510,9 +502,11 @@ impl Instance {
         if self.stages.in_flight() == self.setup.cost.stages as usize {
             return;
         }
+        let waiters = self.watchdog.poll(now, &self.iteration.scheduler);
+        self.effects.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(Effect::Stuck));
         self.iteration.prepare(now, &mut self.debtor);
         self.execute_actions(now);
-        let polls = self.iteration.batch.is_empty() && self.iteration.scheduler.awaits_write_back();
+        let polls = self.iteration.batch.is_empty() && self.iteration.scheduler.needs_polling();
         let deadline = self.debtor.lanes.deadline().into_iter().chain(polls.then_some(now + POLL_INTERVAL)).min();
         if let Some(at) = deadline.filter(|at| self.lanes_wake.is_none_or(|set| *at < set)) {
             self.lanes_wake = Some(at);
@@ -534,7 +528,10 @@ impl Instance {
             EngineEvent::Refused { request, reason } => self.iteration.refused(request, &reason),
             EngineEvent::LoansLost(loans) => self.iteration.loans_lost(loans),
             EngineEvent::CreditorLost(creditor) => self.iteration.creditor_lost(&mut self.debtor, creditor),
-            EngineEvent::Slack(slack) => self.iteration.scheduler.set_lendable(slack),
+            EngineEvent::Slack(slack) => {
+                self.lendable = slack.cap;
+                self.iteration.scheduler.set_lendable(slack);
+            }
             EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
             EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
             EngineEvent::Moves(migrations) => self.iteration.scheduler.set_migrations(migrations),
@@ -547,16 +544,12 @@ impl Instance {
             match action {
                 Action::Load(load) => self.service.load(now, load),
                 Action::Pipeline(order) => self.execute_order(order),
-                Action::Fail { seq, message } => {
-                    if let Some(running) = self.running.remove(&seq) {
-                        self.effects.push(Effect::Failed { request: running.request, reason: message });
-                    }
-                }
+                Action::Fail { seq, message } => self.give_up(seq, message),
                 action => with_control_input(action, |input| self.control.feed(now, input)),
             }
         }
         for Failure { creditor, reason, out_of_reach } in self.iteration.take_failed() {
-            self.effects.push(Effect::Log(format!("lost {creditor}: {reason}")));
+            self.effects.push(Effect::LaneFailed(format!("lost {creditor}: {reason}")));
             if out_of_reach {
                 self.control.feed(now, Input::OutOfReach { creditor });
             }
@@ -582,6 +575,7 @@ impl Instance {
         // Charge the device time spent on debtors during the previous step.
         let local = now + launches.duration(cost) + overhead + std::mem::take(&mut self.lent_time);
         self.steps += 1;
+        self.rows += batch.tokens.len() as u64;
         let number = self.steps;
         if self.debtor.awaits() {
             let at = now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
@@ -611,33 +605,5 @@ impl Instance {
         self.iteration.complete(&mut self.debtor);
         self.enter_stages(begun, now, tokens);
         self.deliver_returned(now);
-    }
-
-    fn deliver(&mut self, item: &BatchItem, token: u32) {
-        let Some(sequence) = self.iteration.scheduler.get(item.seq) else { return };
-        let end = item.position as usize + item.rows.len();
-        let Some(running) = self.running.get_mut(&item.seq) else { return };
-        // Later chunks may still be in flight.
-        let known = if item.fills_gap { sequence.tokens.len() - sequence.remaining() } else { end };
-        if known > running.furthest {
-            running.furthest = known;
-            self.effects.push(Effect::Progress { request: running.request, tokens: known });
-        }
-        if item.logits.is_empty() || end < sequence.tokens.len() {
-            return;
-        }
-        let request = running.request;
-        if running.output.is_empty() {
-            running.cached = sequence.cached_tokens;
-            self.effects.push(Effect::Started { request });
-        }
-        running.output.push(token);
-        if running.output.len() < running.want {
-            return self.iteration.scheduler.push_token(item.seq, token);
-        }
-        self.iteration.scheduler.remove(item.seq);
-        if let Some(running) = self.running.remove(&item.seq) {
-            self.effects.push(Effect::Finished { request, output: running.output, cached: running.cached });
-        }
     }
 }

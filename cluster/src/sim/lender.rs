@@ -47,6 +47,8 @@ pub struct Lender {
     slot: Slot,
     cost: CostModel,
     is_host_tier: bool,
+    /// The nodes whose stages span several of this one's. One stage stands for all, so the lanes cannot tell.
+    pub mismatched: Vec<Slot>,
     lanes: Creditor<u64, Link>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
@@ -60,7 +62,17 @@ pub struct Lender {
 impl Lender {
     pub fn new(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
         let (lanes, conns) = (Creditor::new(lent_pool), BTreeSet::new());
-        Self { slot, cost: cost.clone(), is_host_tier: false, lanes, conns, calls: Vec::new(), served: 0, refused: 0 }
+        Self {
+            slot,
+            cost: cost.clone(),
+            is_host_tier: false,
+            mismatched: Vec::new(),
+            lanes,
+            conns,
+            calls: Vec::new(),
+            served: 0,
+            refused: 0,
+        }
     }
 
     pub fn of_host_tier(slot: Slot, lent_pool: Arc<LentPool>, cost: &CostModel) -> Self {
@@ -135,6 +147,9 @@ impl Lender {
             Err(NoLane::Refused(reason)) => return Err(reason),
             Err(elsewhere) => return Ok(elsewhere.into()),
         };
+        if self.mismatched.contains(&slot_of_instance(greeted.hello.debtor)) {
+            return Err("the debtor's layers span several of the creditor's pipeline stages".into());
+        }
         let pool = &greeted.pool;
         let link = Link {
             debtor: slot_of_instance(greeted.hello.debtor),

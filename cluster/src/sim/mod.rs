@@ -9,6 +9,7 @@
 //! - [`workload`], [`trace`], [`clients`]: synthetic and recorded requests, and their latencies
 //! - [`toy`], [`oracle`], [`checker`]: a hash-based attention that makes every token verifiable, the correct outputs,
 //!   and the invariants
+//! - `liveness`: the checks that requests do not hang
 //! - [`router`]: the cache-aware router of the baselines
 //! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
@@ -26,6 +27,8 @@ pub mod gossip;
 pub mod instance;
 pub mod launches;
 pub mod lender;
+mod liveness;
+mod local_groups;
 pub mod network;
 pub mod oracle;
 pub mod packet;
@@ -34,7 +37,6 @@ pub mod router;
 pub mod service;
 pub mod toy;
 pub mod trace;
-mod windows;
 pub mod workload;
 pub mod world;
 

@@ -23,7 +23,7 @@ fn config(instances: usize, prompt: u32) -> Config {
         schedule,
         host_blocks: 0,
         disk_blocks: 0,
-        windows: Default::default(),
+        local_groups: Default::default(),
     };
     Config::new(1, instances, setup, vec![Job { prompt, output: 200, ..Job::default() }])
 }

@@ -58,6 +58,8 @@ pub struct Report {
     pub mode: String,
     /// Requests that completed with exactly the expected tokens.
     pub finished: usize,
+    /// The `finished` requests whose output ended where the cluster could hold no more.
+    pub truncated: usize,
     /// Requests too long for the available memory.
     pub too_long: usize,
     /// Requests left when a violation or a missed objective ended the run.

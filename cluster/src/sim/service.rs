@@ -24,8 +24,8 @@ use crate::prefix::write_back::{Accepted, Intake, Job, Outcome, WriteBack, mark_
 /// Maximum size of a piece with more than one block.
 const PIECE_BYTES: u64 = 256 << 20;
 const PIECE_BLOCKS: u64 = 1024;
-/// Time after which a peer's reply counts as lost.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a live peer's reply counts as lost: the default of `--exchange-deadline-ms`.
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Indices of a node's pools.
 const MAIN: usize = 0;
 const HOST: usize = 1;
@@ -51,6 +51,8 @@ pub enum Message {
         id: u64,
         stored: Vec<bool>,
     },
+    /// From the host of a process that has died: nothing listens on its port.
+    Reset,
     /// For the instance's engine.
     Pipeline(pipeline::Message),
 }
@@ -62,6 +64,7 @@ impl fmt::Display for Message {
             Self::Blocks { id, blocks, .. } => write!(f, "{} blocks for fetch {id}", blocks.iter().flatten().count()),
             Self::Offer { id, names, .. } => write!(f, "offer {id} of {} blocks", names.len()),
             Self::Stored { id, stored } => write!(f, "stored {stored:?} of offer {id}"),
+            Self::Reset => f.write_str("connection reset"),
             Self::Pipeline(message) => write!(f, "{:.200}", format!("{message:?}")),
         }
     }
@@ -235,6 +238,10 @@ impl Service {
         self.transfers.is_empty() && self.demotion.is_none()
     }
 
+    pub fn is_writing_back(&self) -> bool {
+        self.demotion.is_some() || self.offer.is_some()
+    }
+
     pub fn clear(&mut self, at_ms: u64) {
         self.pools.iter().for_each(|pool| pool.cache().clear());
         self.disk.iter().for_each(|disk| disk.clear(at_ms));
@@ -249,8 +256,12 @@ impl Service {
         self.to_gpu.pass(since, blocks)
     }
 
-    /// Starts the write-back that is due.
+    /// Ends the transfers with peers that were declared dead, and starts the write-back that is due.
     pub fn poll(&mut self, now: Duration) {
+        if self.timeout_is_set {
+            let directory = self.directory.clone();
+            self.abandon(now, |peer, _| directory.read().ledger.get(peer.owner()).is_none());
+        }
         while let Some(job) = self.write_back.next(now, &self.directory) {
             match &job {
                 Job::Demote(blocks) => {
@@ -284,6 +295,7 @@ impl Service {
     pub fn on_message(&mut self, now: Duration, peer: InstanceId, message: Message) {
         match message {
             Message::Fetch { id, names } => self.read(now, Some(peer), id, names, Self::locate),
+            Message::Reset => self.abandon(now, |other, _| other.owner() == peer),
             Message::Pipeline(_) => unreachable!("the instance handles these"),
             Message::Blocks { id, since, blocks } => self.receive(now, id, since, blocks),
             Message::Offer { id, names, draining } => {
@@ -446,13 +458,23 @@ impl Service {
         }
     }
 
-    fn expire(&mut self, now: Duration) {
-        if let Some((.., job)) = self.offer.take_if(|(_, deadline, _)| *deadline <= now) {
+    /// Ends the transfers and the offer that wait for a reply, if `is_over` for its peer and deadline.
+    fn abandon(&mut self, now: Duration, is_over: impl Fn(InstanceId, Duration) -> bool) {
+        let has_failed =
+            |(_, deadline, job): &mut (_, _, Job)| matches!(job, Job::Offer(it) if is_over(it.peer, *deadline));
+        if let Some((.., job)) = self.offer.take_if(has_failed) {
             self.write_back.finished(now, job, Outcome::Failed);
         }
-        let waiting: Vec<_> =
-            self.transfers.iter().filter_map(|(id, transfer)| Some((*id, transfer.deadline?))).collect();
-        waiting.iter().filter(|(_, deadline)| *deadline <= now).for_each(|(id, _)| self.finish(*id));
+        let has_failed = |transfer: &Transfer| match (transfer.source, transfer.deadline) {
+            (Source::Peer(peer), Some(deadline)) => is_over(peer, deadline),
+            _ => false,
+        };
+        let failed: Vec<_> = self.transfers.iter().filter(|(_, it)| has_failed(it)).map(|(id, _)| *id).collect();
+        failed.into_iter().for_each(|id| self.finish(id));
+    }
+
+    fn expire(&mut self, now: Duration) {
+        self.abandon(now, |_, deadline| deadline <= now);
         let deadlines = self.transfers.values().filter_map(|transfer| transfer.deadline);
         let next = deadlines.chain(self.offer.as_ref().map(|(_, deadline, _)| *deadline)).min();
         self.timeout_is_set = next.is_some();

@@ -46,8 +46,7 @@ fn stages_shorten_a_long_prefill_but_not_a_lone_decode() {
 
 #[test]
 fn a_stage_that_dies_or_hangs_ends_its_instance_and_the_requests_continue_elsewhere() {
-    // The prompts are shorter than a block, so that no request waits for a load from the dead instance.
-    let config = || llama_70b(2, 4, 16, 50, 40);
+    let config = || llama_70b(2, 4, 16, 100, 40);
     let healthy = run(config());
     // The fault comes shortly before the requests would have finished.
     let at_ms = (healthy.seconds * 900.0) as u64;

@@ -85,6 +85,36 @@ fn detects_a_cache_hit_across_salts() {
 }
 
 #[test]
+fn detects_a_wait_for_the_own_checkpoint() {
+    assert_detected(Bug::OwnCheckpoint, 100);
+}
+
+#[test]
+fn detects_a_refusal_that_is_believed_for_ever() {
+    assert_detected(Bug::LastingRefusal, 100);
+}
+
+#[test]
+fn detects_a_conflict_that_a_timer_resolves() {
+    assert_detected(Bug::TimedYield, 100);
+}
+
+#[test]
+fn detects_a_forwarded_request_that_waits_although_memory_is_exhausted() {
+    assert_detected(Bug::RetryExhausted, 100);
+}
+
+#[test]
+fn detects_a_wait_for_the_own_replicas() {
+    assert_detected(Bug::OwnReplicas, 100);
+}
+
+#[test]
+fn detects_a_loan_from_a_peer_with_other_stages() {
+    assert_detected(Bug::ForeignLayout, 100);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_log() {
     let small = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
     let (first, second) = (small(3), small(3));
@@ -167,7 +197,7 @@ fn the_exchange_deadline_applies_to_a_layer_and_a_request_that_always_misses_it_
 
 #[test]
 fn neither_a_long_prefill_nor_a_pause_between_requests_is_a_stall() {
-    let mut config = Config { stall_timeout: Duration::from_millis(1500), ..turns(1, 1, 160, 0, 0) };
+    let mut config = turns(1, 1, 160, 0, 0);
     config.setup.cost.row_ns = 1e7;
     config.jobs.iter_mut().for_each(|job| job.at *= 5);
     assert!(cached_share(config.baseline(Baseline::Router)) > 0.8);

@@ -102,6 +102,28 @@ pub fn conversations(rng: &mut ChaCha8Rng, requests: usize, rate: f64, longest: 
     jobs
 }
 
+/// Generates `requests` in bursts, with pauses in which a small cluster falls quiet. Their lengths are near the limits of
+/// one `pool` and of the `cluster`, in tokens, and some outputs exceed both. Half of the prompts begin one of two texts.
+pub fn bursts(rng: &mut ChaCha8Rng, requests: usize, pool: u32, cluster: u32) -> Vec<Job> {
+    let mut at = Duration::ZERO;
+    let job = |_| {
+        if rng.random_bool(0.25) {
+            at += Duration::from_millis(rng.random_range(0..3000));
+        }
+        let (prompt, output) = match rng.random_range(0..8) {
+            0 | 1 => ((1, pool / 4), (1, 8)),
+            2..5 => ((pool * 3 / 4, pool), (pool / 8, pool / 2)),
+            5 => ((pool.min(cluster / 2), cluster), (1, 8)),
+            6 => ((cluster / 2, cluster), (cluster / 4, cluster / 2)),
+            _ => ((pool / 4, pool * 3 / 4), (cluster / 2, cluster * 5 / 4)),
+        };
+        let job = Job { at, prompt: length(rng, prompt), output: length(rng, output), ..Job::default() };
+        let text = rng.random_range(0..4);
+        if text < 2 { Job { shared: vec![text], shared_tokens: cluster, ..job } } else { job }
+    };
+    (0..requests).map(job).collect()
+}
+
 /// A synthetic workload with Poisson arrivals. Lengths are log-uniform, since contexts span orders of magnitude.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Synthetic {

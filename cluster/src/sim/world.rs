@@ -19,6 +19,7 @@ use super::config::{Routing, Setup};
 use super::disk::Disk;
 use super::fault::{Fault, STAGE_TIMEOUT, Timed};
 use super::instance::{Effect, Instance, Payload, Start, Wake, slot_of_instance};
+use super::liveness::Liveness;
 use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
 use super::report::{Report, Violation};
@@ -81,6 +82,8 @@ struct Node {
     paused: Option<Duration>,
     /// Time of the next queued tick.
     tick: Option<Duration>,
+    /// The last result of [`Instance::is_working`].
+    is_working: bool,
     /// The requests that run on this node.
     requests: BTreeSet<usize>,
     disk: Option<Arc<Disk>>,
@@ -104,8 +107,7 @@ pub struct World {
     baseline_router: CacheAwareRouter,
     next_ingress: Slot,
     faults_end: Duration,
-    /// Time of the last request arrival, completion or [`Effect::Progress`].
-    progress: Duration,
+    liveness: Liveness,
     digest: Digest,
     log: String,
     report: Report,
@@ -131,6 +133,7 @@ impl World {
             instance: None,
             paused: None,
             tick: None,
+            is_working: false,
             requests: BTreeSet::new(),
             disk: (disk_blocks > 0).then(|| Arc::new(Disk::new(disk_blocks, cost.disk_bytes_s))),
             seen: BTreeMap::new(),
@@ -151,7 +154,7 @@ impl World {
             baseline_router: CacheAwareRouter::new(&config.jobs, config.instances, cost),
             next_ingress: 0,
             faults_end: start + config.faults.iter().map(Timed::end).max().unwrap_or_default(),
-            progress: Duration::ZERO,
+            liveness: Liveness::new(config.setup.lease),
             digest: Digest::default(),
             log: String::new(),
             report: Report {
@@ -198,25 +201,8 @@ impl World {
             if let Err(violation) = self.step() {
                 return Some(violation);
             }
-            let since = self.progress.max(self.faults_end);
-            if self.now > since + self.config.stall_timeout && !self.clients.is_idle(self.now) {
-                for slot in 0..self.nodes.len() {
-                    let state = self.nodes[slot]
-                        .instance
-                        .as_ref()
-                        .map(|it| format!("{:?} {:?}", it.tiers.main.table().counts(), it.iteration.scheduler));
-                    self.note(format_args!("{slot}: {}", state.unwrap_or_default()));
-                }
-                let open: Vec<_> = (0..self.clients.requests.len())
-                    .filter(|i| !matches!(self.clients.requests[*i].state, State::Done | State::TooLong))
-                    .take(8)
-                    .collect();
-                return Some(
-                    self.violation(
-                        "waiting",
-                        format!("{} requests are stalled, including {open:?}", self.clients.open),
-                    ),
-                );
+            if let Err(broken) = self.check_liveness() {
+                return Some(self.describe_stall(broken));
             }
         }
         // Let leases expire and repayments arrive.
@@ -254,6 +240,30 @@ impl World {
         let over =
             self.nodes.iter_mut().filter_map(|node| node.instance.as_mut()).find_map(|it| checker::no_leaks(it).err());
         over.map(|broken| self.violation("the end", broken))
+    }
+
+    fn check_liveness(&mut self) -> Result<(), String> {
+        let is_stalled = !self.nodes.iter().any(|node| node.is_working) && !self.clients.is_idle(self.now);
+        self.liveness.check_idle(self.now, is_stalled)?;
+        if !self.done.is_multiple_of(CHECK_INTERVAL) {
+            return Ok(());
+        }
+        let running = self.nodes.iter().flat_map(|node| &node.requests).map(|index| &self.config.jobs[*index]);
+        self.liveness.check_repetition(running.map(|job| u64::from(job.prompt) + u64::from(job.output)).sum())
+    }
+
+    /// Also logs the state of every scheduler.
+    fn describe_stall(&mut self, broken: String) -> Violation {
+        for slot in 0..self.nodes.len() {
+            let state = |it: &Instance| format!("{:?} {:?}", it.tiers.main.table().counts(), it.iteration.scheduler);
+            let state = self.nodes[slot].instance.as_ref().map(state).unwrap_or_default();
+            self.note(format_args!("{slot}: {state}"));
+        }
+        let requests = self.clients.requests.iter().enumerate();
+        let waiting =
+            requests.filter(|(_, it)| it.arrived <= self.now && !matches!(it.state, State::Done | State::TooLong));
+        let waiting: Vec<_> = waiting.map(|(index, _)| index).take(8).collect();
+        self.violation("waiting", format!("{broken}, while requests such as {waiting:?} wait"))
     }
 
     fn violation(&self, what: &str, broken: String) -> Violation {
@@ -352,13 +362,11 @@ impl World {
 
     fn apply(&mut self, event: Event) -> Result<(), String> {
         match event {
-            Event::Job(index) => {
-                self.progress = self.now;
-                self.route(index)
-            }
-            Event::Retry(index) => self.route(index),
+            Event::Job(index) | Event::Retry(index) => self.route(index),
             Event::Fault(index) => {
                 self.report.faults += 1;
+                let timed = &self.config.faults[index];
+                self.liveness.disturb(self.now + timed.end() - Duration::from_millis(timed.at_ms));
                 self.fault(self.config.faults[index].fault)
             }
             Event::StageLost { slot, life, back_ms } if self.nodes[slot].life == life => {
@@ -395,9 +403,18 @@ impl World {
             Event::Wake(..) => Ok(()),
             Event::Cache { from, to, message } => match self.reaches(slot_of_instance(from), to) {
                 true => self.drive(slot_of_instance(to), |it, now| it.on_cache_message(now, from, message)),
-                false => Ok(()),
+                false => self.reset_connection(from, to),
             },
         }
+    }
+
+    /// If the process `to` has died, its host refuses the connection of the cache service of `from`.
+    fn reset_connection(&mut self, from: InstanceId, to: InstanceId) -> Result<(), String> {
+        let (slot, now) = (slot_of_instance(from), self.now);
+        if self.reaches(slot_of_instance(to), from) && self.nodes[slot].paused.is_none() {
+            return self.drive(slot, |it, _| it.on_cache_message(now, to, Message::Reset));
+        }
+        Ok(())
     }
 
     /// True if the process `to` is alive and not partitioned from the node `from`.
@@ -409,9 +426,12 @@ impl World {
     /// Runs `act` on an instance, executes the resulting effects and schedules the instance's next tick.
     fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
+        let rows = it.rows;
         act(it, self.now);
+        self.liveness.computed(it.rows - rows);
         let effects = it.take_effects();
         let (id, deadline) = (it.id, it.control.deadline());
+        self.nodes[slot].is_working = it.is_working();
         for effect in effects {
             self.apply_effect(id, effect)?;
         }
@@ -452,7 +472,7 @@ impl World {
                 }
             }
             Effect::Progress { request, tokens } => {
-                self.progress = now;
+                self.liveness.progressed();
                 self.clients.progress(now, request as usize, tokens as u32);
             }
             Effect::Started { request } => {
@@ -460,11 +480,17 @@ impl World {
                 self.note(format_args!("request {request} produced its first token"));
             }
             Effect::Finished { request, output, cached } => return self.complete(request as usize, &output, cached),
-            Effect::Failed { request, reason } => {
+            Effect::Exhausted { request, output, cached, reason } => {
                 self.note(format_args!("request {request} failed at {slot}: {reason}"));
-                if self.config.give_up { self.too_long(request as usize) } else { self.requeue(request as usize) }
+                return self.exhausted(request as usize, from, output, cached);
             }
-            Effect::Log(line) => self.note(format_args!("{slot}: {line}")),
+            Effect::MemberDown => self.liveness.disturb(now),
+            Effect::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
+                return Err(format!("{slot} {reason}, without a fault"));
+            }
+            Effect::Stuck(waiter) if self.liveness.is_calm(now) => return Err(format!("{slot} reports {waiter:?}")),
+            Effect::Stuck(_) => {}
+            Effect::Log(line) | Effect::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
         }
         Ok(())
     }
@@ -477,7 +503,7 @@ impl World {
             Fault::Crash { node, back_ms } => {
                 let Some(it) = self.nodes[node].instance.take() else { return Ok(()) };
                 self.count(&it);
-                self.nodes[node].paused = None;
+                (self.nodes[node].paused, self.nodes[node].is_working) = (None, false);
                 self.network.crash(self.now, &mut self.rng, node);
                 self.nodes[node].disk.iter().for_each(|disk| disk.crash());
                 self.nodes[node].requests.clone().into_iter().for_each(|index| self.requeue(index));
@@ -538,12 +564,13 @@ impl World {
             return Ok(());
         }
         let seed = self.rng.random();
+        let stages = (0..self.nodes.len()).map(|slot| self.config.stages_of(slot)).collect();
         let node = &mut self.nodes[slot];
         node.life += 1;
         node.tick = None;
         node.seen.clear();
         let peers = if self.config.routing == Routing::Pooled { self.config.instances } else { 0 };
-        let start = Start { slot, life: node.life, peers, seed, disk: node.disk.clone() };
+        let start = Start { slot, life: node.life, peers, seed, disk: node.disk.clone(), stages };
         node.instance = Some(Instance::new(self.config.setup.clone(), start));
         self.drive(slot, |it, now| it.tick(now))
     }

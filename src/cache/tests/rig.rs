@@ -255,6 +255,7 @@ impl Cluster {
             model: None,
             host: 0,
             rank: 0,
+            layout: Default::default(),
             control: Vec::new(),
             creditor: Vec::new(),
             cache: addresses.iter().map(Address::to_string).collect(),
@@ -266,8 +267,13 @@ impl Cluster {
         instance
     }
 
+    pub fn declare_dead(&mut self, instance: InstanceId) {
+        self.ledger.remove(instance);
+        self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));
+    }
+
     pub fn change(&mut self, instance: InstanceId, change: impl FnOnce(&mut Row)) {
-        change(self.ledger.get_mut(instance).unwrap());
+        change(self.ledger.correct(instance, Duration::MAX).unwrap());
         self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));
     }
 }

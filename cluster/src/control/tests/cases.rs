@@ -14,7 +14,7 @@ use crate::control::swim::{Change, Member, Swim};
 use crate::kv::rblock::{InstanceId, LoanId};
 
 /// A converged cluster in which node `i` has `blocks[i]` blocks.
-fn cluster(seed: u64, blocks: &[u32]) -> World {
+pub(super) fn cluster(seed: u64, blocks: &[u32]) -> World {
     let mut world = World::new(seed);
     for (i, blocks) in blocks.iter().enumerate() {
         world.start(NodeSpec::new(&format!("node-{i}"), &["node-0"], *blocks));
@@ -40,6 +40,7 @@ fn profile(address: &str) -> Profile {
         model: None,
         host: 1,
         rank: 0,
+        layout: Default::default(),
         control: vec![address.into()],
         creditor: vec!["somewhere".into()],
         http: String::new(),
@@ -419,7 +420,7 @@ impl MockPeer {
             borrowed: 0,
             running: 0,
             waiting: 0,
-            wanted: 0,
+            claim: None,
             tokens_s: 0,
             perf: None,
             links: Vec::new(),

@@ -1,6 +1,7 @@
 //! Control-plane tests, mostly of several controllers on a simulated network.
 
 mod cases;
+mod claims;
 mod hints;
 mod lending;
 mod membership;

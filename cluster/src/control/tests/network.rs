@@ -186,6 +186,7 @@ impl World {
             model: (!plan.lender).then_some([7; 32]),
             host: 1,
             rank: 0,
+            layout: Default::default(),
             control: vec![plan.address.clone()],
             creditor: vec![format!("creditor-of-{}", plan.address)],
             http: String::new(),

@@ -22,6 +22,7 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         model: None,
         host: 1,
         rank: 0,
+        layout: Default::default(),
         control: Vec::new(),
         creditor: Vec::new(),
         http: String::new(),
@@ -42,7 +43,7 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         borrowed: 0,
         running: 4,
         waiting: 0,
-        wanted: 0,
+        claim: None,
         tokens_s: 0,
         perf: Some(PerfModel { fixed_ns: 1e7, row_ns: 1e4, key_ns: 50.0 }),
         links: Vec::new(),
@@ -165,7 +166,7 @@ fn apply(ledger: &mut Ledger, own: &mut LocalState, moves: &[Move]) {
 }
 
 fn debt(ledger: &mut Ledger, creditor: InstanceId, blocks: i64) {
-    let row = ledger.get_mut(creditor).expect("the creditor is in the ledger");
+    let row = ledger.correct(creditor, std::time::Duration::MAX).expect("the creditor is in the ledger");
     let tier = &mut row.tiers[0];
     tier.lent = u32::try_from(i64::from(tier.lent) + blocks).expect("lent blocks stay non-negative");
     tier.free = u32::try_from(i64::from(tier.free) - blocks).expect("free blocks stay non-negative");

@@ -75,7 +75,18 @@ impl Cluster {
             let (control, creditor, cache) = (Vec::new(), Vec::new(), vec!["tcp://cache".into()]);
             let lend_cap = (f64::from(total) * lend) as u32;
             let (http, peers) = (String::new(), None);
-            let profile = Profile { role, model: None, host: 0, rank: 0, control, creditor, cache, http, peers };
+            let profile = Profile {
+                role,
+                model: None,
+                host: 0,
+                rank: 0,
+                layout: Default::default(),
+                control,
+                creditor,
+                cache,
+                http,
+                peers,
+            };
             let tiers = vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap }];
             let row = Row { shape: Some(SHAPE), tiers, ..Row::new(InstanceId(id), profile) };
             let pool = pool(total);

@@ -103,7 +103,7 @@ impl Helper {
         if self.sequence().is_some_and(|s| !s.flight.is_empty()) {
             return None;
         }
-        let is_available = is_idle && memory.cluster.hold == 0;
+        let is_available = is_idle && memory.hold() == 0;
         let must_leave = |membership: &mut Membership| !is_available || !membership.assign(now, memory);
         if let Some(membership) = self.membership.take_if(must_leave) {
             membership.leave(memory);

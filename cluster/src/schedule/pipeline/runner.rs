@@ -106,7 +106,7 @@ impl Runner {
         memory: &mut Memory,
     ) {
         // With a hold, another instance needs everyone's memory.
-        let is_allowed = memory.cluster.hold == 0 && !memory.batch_invariant;
+        let is_allowed = memory.hold() == 0 && !memory.batch_invariant;
         if let Some(mut ring) = self.ring.take() {
             admitted.iter_mut().for_each(|s| s.chunk = None);
             match admitted.iter_mut().find(|s| s.id == ring.seq && is_allowed && is_shareable(s)) {

@@ -6,8 +6,8 @@ use super::Instance;
 use crate::kv::rblock::KvRun;
 use crate::schedule::halves::intersect;
 use crate::schedule::sequence::SeqId;
+use crate::sim::local_groups::Rows;
 use crate::sim::toy;
-use crate::sim::windows::Rows;
 
 impl Instance {
     /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
@@ -40,7 +40,7 @@ impl Instance {
         let mut total = merged.before.wrapping_add(tenant);
         if let Some(sequence) = self.iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
             let rows = Rows { index, tokens: &sequence.tokens, before: total };
-            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.windows.tokens));
+            total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.local_groups));
         }
         let rows = rows.start as usize..rows.end as usize;
         let mut tokens = batch.tokens[rows.clone()].iter();

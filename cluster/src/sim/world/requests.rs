@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use super::{Event, World};
 use crate::kv::name::BlockName;
+use crate::kv::rblock::InstanceId;
+use crate::prefix::resumption::{Rejection, Resumption};
 use crate::prefix::routing::Demand;
 use crate::sim::clients::State;
 use crate::sim::config::Routing;
@@ -15,9 +17,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn route(&mut self, index: usize) -> Result<(), String> {
+        if self.clients.requests[index].resumed.is_some() {
+            return self.resume(index);
+        }
         let job = &self.config.jobs[index];
-        let tokens = u64::from(job.prompt) + u64::from(job.output);
-        if !self.fits(tokens) {
+        let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
+        let slots = 0..if self.config.stages.is_empty() { 1 } else { self.nodes.len() };
+        if slots.into_iter().any(|slot| tokens > self.config.capacity(slot).tokens() as u64) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
             return Ok(());
@@ -28,7 +34,11 @@ impl World {
         // The last prompt token is always computed.
         let names = &chain.names()[..((job.prompt - 1) / block_tokens) as usize];
         let runner = match self.config.routing {
-            Routing::Pooled => self.through_ingress(index, names),
+            Routing::Pooled => {
+                let (prompt_tokens, max_output_tokens) = (job.prompt as usize, job.output as usize);
+                let demand = Demand { names, prompt_tokens, max_output_tokens };
+                self.next_in_turn().and_then(|ingress| self.through_ingress(index, ingress, &demand))
+            }
             Routing::RoundRobin => self.next_in_turn(),
             Routing::LeastLoaded => self.least_loaded(),
             Routing::CacheAware => self.cache_aware(index, names),
@@ -37,12 +47,73 @@ impl World {
             self.push(self.now + RETRY_DELAY, Event::Retry(index));
             return Ok(());
         };
-        let request = &mut self.clients.requests[index];
-        (request.state, request.expected) = (State::At(slot), Some((output, chain)));
+        self.clients.requests[index].expected = Some((output, chain));
+        self.submit(index, slot, prompt, Vec::new())
+    }
+
+    fn submit(&mut self, index: usize, slot: Slot, prompt: Vec<u32>, output: Vec<u32>) -> Result<(), String> {
+        self.clients.requests[index].state = State::At(slot);
         self.nodes[slot].requests.insert(index);
-        self.note(format_args!("request {index} to {slot}: {tokens} tokens"));
+        self.note(format_args!("request {index} to {slot}: {} + {} tokens", prompt.len(), output.len()));
         let job = self.config.jobs[index].clone();
-        self.drive(slot, |it, now| it.submit(now, index as u64, prompt, &job))
+        self.drive(slot, |it, now| it.submit(now, index as u64, (prompt, output), &job))
+    }
+
+    /// The memory that `runner` can reach cannot hold another token. The ingress of a forwarded request tries to
+    /// resume it elsewhere.
+    pub(super) fn exhausted(
+        &mut self,
+        index: usize,
+        runner: InstanceId,
+        output: Vec<u32>,
+        cached: usize,
+    ) -> Result<(), String> {
+        let (request, slot) = (&mut self.clients.requests[index], slot_of_instance(runner));
+        let tokens = self.config.jobs[index].prompt as usize + output.len();
+        let longest = self.config.capacity(slot).tokens();
+        if !self.config.truncates || tokens < longest {
+            if self.config.truncates && self.liveness.is_calm(self.now) {
+                return Err(format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}"));
+            }
+            if self.config.give_up {
+                self.too_long(index)
+            } else {
+                self.requeue(index)
+            }
+            return Ok(());
+        }
+        let Some((ingress, _)) = request.ticket.filter(|(ingress, _)| *ingress != runner) else {
+            return self.complete(index, &output, cached);
+        };
+        let mut resumption = request.resumed.take().map_or_else(Resumption::default, |(_, resumption, _)| resumption);
+        resumption.runner_ended(runner, true);
+        request.resumed = Some((ingress, resumption, output));
+        self.detach(index);
+        self.push(self.now, Event::Retry(index));
+        Ok(())
+    }
+
+    fn resume(&mut self, index: usize) -> Result<(), String> {
+        let Some((ingress, resumption, output)) = self.clients.requests[index].resumed.clone() else { return Ok(()) };
+        let (job, slot) = (&self.config.jobs[index], slot_of_instance(ingress));
+        if !self.reaches(slot, ingress) || self.nodes[slot].paused.is_some() {
+            self.requeue(index);
+            return Ok(());
+        }
+        let (prompt, tokens) = (job.tokens(index as u64), job.prompt as usize + output.len());
+        let demand =
+            Demand { names: &[], prompt_tokens: tokens, max_output_tokens: job.output as usize - output.len() };
+        let can_hold =
+            |world: &Self, slot: Slot| world.nodes[slot].instance.as_ref().is_some_and(|it| it.can_hold(tokens));
+        if let Some(runner) = self.through_ingress(index, slot, &demand).filter(|runner| can_hold(self, *runner)) {
+            return self.submit(index, runner, prompt, output);
+        }
+        self.detach(index);
+        if resumption.waits_after(Rejection::TooLong) {
+            self.push(self.now + RETRY_DELAY, Event::Retry(index));
+            return Ok(());
+        }
+        self.complete(index, &output, 0)
     }
 
     /// The nodes that pass a health check.
@@ -56,14 +127,16 @@ impl World {
         Some(slot)
     }
 
-    fn through_ingress(&mut self, index: usize, names: &[BlockName]) -> Option<Slot> {
-        let ingress = self.next_in_turn()?;
-        let job = &self.config.jobs[index];
-        let demand = Demand { names, prompt_tokens: job.prompt as usize, max_output_tokens: job.output as usize };
+    fn through_ingress(&mut self, index: usize, ingress: Slot, demand: &Demand<'_>) -> Option<Slot> {
         let mut failed = Vec::new();
         loop {
+            let resumed = &self.clients.requests[index].resumed;
+            let eligible = |other| {
+                let is_allowed = resumed.as_ref().is_none_or(|(_, resumption, _)| resumption.may_forward_to(other));
+                self.config.forwards && is_allowed && !failed.contains(&other)
+            };
             let it = self.nodes[ingress].instance.as_mut()?;
-            let (own, (target, ticket)) = (it.id, it.route(self.now, &demand, &failed));
+            let (own, (target, ticket)) = (it.id, it.route(self.now, demand, eligible));
             let runner = slot_of_instance(target);
             if self.reaches(ingress, target) && self.nodes[runner].paused.is_none() {
                 self.clients.requests[index].ticket = Some((own, ticket));
@@ -95,17 +168,6 @@ impl World {
         self.baseline_router.route(self.now, index, &self.config.jobs[index], &cached)
     }
 
-    /// Returns true if `tokens` fit in one instance plus everything that the others may lend.
-    fn fits(&self, tokens: u64) -> bool {
-        let setup = &self.config.setup;
-        let lent = (f64::from(setup.cost.blocks) * setup.lend) as u64;
-        let host = (f64::from(setup.host_blocks) * setup.host_lend()) as u64;
-        let peers = if self.config.routing == Routing::Pooled { self.config.instances as u64 - 1 } else { 0 };
-        let reach = u64::from(setup.cost.blocks) + host + (lent + host) * peers;
-        let block_tokens = setup.cost.block_tokens as usize;
-        tokens <= (setup.windows.longest(reach as usize, block_tokens) * block_tokens) as u64
-    }
-
     pub(super) fn too_long(&mut self, index: usize) {
         self.detach(index);
         self.clients.requests[index].state = State::TooLong;
@@ -116,6 +178,7 @@ impl World {
     /// Schedules the client's retry.
     pub(super) fn requeue(&mut self, index: usize) {
         self.detach(index);
+        self.clients.requests[index].resumed = None;
         self.report.retries += 1;
         self.push(self.now + RETRY_DELAY, Event::Retry(index));
     }
@@ -136,12 +199,13 @@ impl World {
     /// `cached` of the request's prompt tokens came from a cache.
     pub(super) fn complete(&mut self, index: usize, output: &[u32], cached: usize) -> Result<(), String> {
         self.detach(index);
+        let (prompt, wanted) = (self.config.jobs[index].prompt as usize, self.config.jobs[index].output as usize);
         self.clients.complete(self.now, index, output)?;
-        let prompt = self.config.jobs[index].prompt as usize;
+        self.report.truncated += usize::from(output.len() < wanted);
         if cached >= prompt {
             return Err(format!("request {index}: {cached} of {prompt} prompt tokens count as cached"));
         }
-        self.progress = self.now;
+        self.liveness.progressed();
         self.report.finished += 1;
         self.report.longest = self.report.longest.max(prompt + output.len());
         self.report.prompt_tokens += prompt as u64;

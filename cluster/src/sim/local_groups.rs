@@ -1,9 +1,12 @@
-//! The toy model's sliding-window layers.
+//! The toy model's sliding-window and recurrent layers.
 //!
-//! Each of their slots holds the sum of all KV up to its token, masked by the group. A window is right if each slot
-//! follows from the one before, and the last agrees with full attention.
+//! Each slot of a window holds the sum of all KV up to its token, masked by the group. A window is right if each slot
+//! follows from the one before, and the last agrees with full attention. Each block of a recurrent state holds the same
+//! sum for the last token, masked by the block's place.
 
 use super::toy::{self, Memory};
+use crate::kv::groups::LocalGroups;
+use crate::kv::rblock::KvRun;
 use crate::kv::step::GroupInput;
 
 fn mask(group: usize) -> u64 {
@@ -21,8 +24,30 @@ pub struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    /// Writes the rows' slots in all groups. Returns false if a group does not have the right `window` tokens.
-    pub fn compute(&self, memory: &mut Memory, groups: &[GroupInput], window: usize) -> bool {
+    /// Computes the rows in all local groups. Returns false if they started from a wrong window or state.
+    pub fn compute(&self, memory: &mut Memory, inputs: &[GroupInput], groups: LocalGroups) -> bool {
+        match groups {
+            LocalGroups::Windows(windows) => self.slide(memory, inputs, windows.tokens),
+            LocalGroups::State(size) => self.recur(memory, &inputs[0], size),
+        }
+    }
+
+    fn recur(&self, memory: &mut Memory, input: &GroupInput, size: usize) -> bool {
+        let seq = input.seqs[self.index];
+        let (blocks, checkpoint) = input.runs[seq.run as usize..][..seq.runs as usize].split_at(size);
+        let after = (seq.position..seq.position + seq.rows).fold(self.before, |total, at| self.advance(total, at));
+        let mut is_right = true;
+        for (place, (from, to)) in
+            (if checkpoint.is_empty() { blocks } else { checkpoint }).iter().zip(blocks).enumerate()
+        {
+            let state = memory.attend([KvRun { block: from.block, position: 0, tokens: 1 }], 1, 1).before;
+            is_right &= seq.position == 0 || state ^ mask(place) == self.before;
+            memory.write(to.block, 0, &[after ^ mask(place)]);
+        }
+        is_right
+    }
+
+    fn slide(&self, memory: &mut Memory, groups: &[GroupInput], window: usize) -> bool {
         let mut is_right = true;
         for (group, input) in groups.iter().enumerate() {
             is_right &= self.has_window(memory, group, input, window);

@@ -1,0 +1,70 @@
+//! Whether the cluster can ever hold a sequence. Request intake, admission and the simulator all ask here.
+//!
+//! The limit is for a sequence that has all memory to itself:
+//!
+//! - Its windows, or its recurrent state together with one checkpoint, must fit in the local pool.
+//! - Only pools that can lend to this instance's shape and ranks count. The control plane knows which.
+//! - Replicas count as free, because a sequence gives them up before it waits or ends.
+
+use crate::kv::groups::LocalGroups;
+
+/// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
+pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Capacity {
+    /// Size of the local pool in rBlocks.
+    pub local: usize,
+    /// The most rBlocks that other pools can lend; `None` if the instance cannot borrow.
+    pub lendable: Option<usize>,
+    pub groups: LocalGroups,
+    pub block_tokens: usize,
+}
+
+impl Capacity {
+    /// The most tokens whose KV one sequence can have.
+    pub fn tokens(&self) -> usize {
+        let longest = |blocks| self.groups.longest(blocks, self.block_tokens);
+        // A borrowing sequence passes its blocks through what its local groups leave of the pool.
+        let borrowing = match self.local.checked_sub(MIN_LOCAL_BLOCKS) {
+            Some(left) if self.unlendable(usize::MAX) <= left => longest(self.reach()),
+            Some(left) if matches!(self.groups, LocalGroups::Windows(_)) => {
+                longest(self.reach()).min(left / self.groups.count())
+            }
+            _ => 0,
+        };
+        borrowing.max(longest(self.local)) * self.block_tokens
+    }
+
+    /// Fails with the reason if a sequence needs KV for more than [`tokens`](Self::tokens) tokens.
+    pub fn check(&self, tokens: usize) -> Result<(), String> {
+        if tokens <= self.tokens() {
+            return Ok(());
+        }
+        let (length, local) = (tokens.div_ceil(self.block_tokens), self.local);
+        let unlendable = self.unlendable(length);
+        let need = length + unlendable;
+        Err(match (self.lendable, self.groups) {
+            (None, _) => {
+                format!("it needs {need} rBlocks of KV memory; this instance has {local} rBlocks and cannot borrow")
+            }
+            (Some(lent), _) if need > self.reach() || unlendable == 0 => {
+                format!("it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}")
+            }
+            (Some(_), groups) => {
+                let subject =
+                    if let LocalGroups::State(_) = groups { "recurrent state needs" } else { "sliding windows need" };
+                format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}")
+            }
+        })
+    }
+
+    /// The local and the lendable rBlocks.
+    pub fn reach(&self) -> usize {
+        self.local + self.lendable.unwrap_or(0)
+    }
+
+    fn unlendable(&self, length: usize) -> usize {
+        self.groups.min_blocks(length, self.block_tokens)
+    }
+}

@@ -1,0 +1,115 @@
+//! Conflicts over memory between instances. They are decided by one fixed order, [`Seniority`], and never by a timer.
+//!
+//! A sequence is *starved* if it is alone on its instance, or the head of an otherwise empty instance's queue, and
+//! finds no memory. Nothing local can help it, so the instance publishes an urgent [`Claim`] in its ledger row. Every
+//! instance then treats the sequences that are later than the earliest such claim as follows:
+//!
+//! - One that is starved too *yields*: it returns to the queue, and its blocks stay cached. So nothing that waits holds
+//!   memory which the claim needs.
+//! - One that is queued is admitted only as a *backfill*: it does not borrow, it leaves this instance's share of the
+//!   claim free, and it is preempted if it grows into that share. So new requests cannot keep the claim waiting.
+//! - One that was running before continues, and releases its memory when it ends or starves.
+//!
+//! The earliest claim is therefore met, provided that the cluster [can hold](super::capacity) its sequence.
+//!
+//! [`Seniority`]: crate::lendable::Seniority
+
+use std::time::Duration;
+
+use super::borrowing::{drop_replica, movable};
+use super::interface::Claim;
+use super::memory::Memory;
+use super::oversized;
+use super::queue::Queue;
+use super::sequence::{Sequence, Stage};
+use crate::planted::{Bug, planted};
+
+/// What becomes of a lone sequence that has no memory for its next token.
+pub(super) enum Verdict {
+    /// The next iteration borrows or spills.
+    Retry,
+    /// Others hold memory that it can use.
+    Wait,
+    /// It returns to the queue, for an earlier request or because only a new start can use its memory better.
+    Yield,
+    /// The cluster cannot hold another token. Has the message for the client.
+    Exhausted(String),
+}
+
+pub(super) fn judge(now: Duration, s: &mut Sequence, memory: &mut Memory) -> Verdict {
+    let missing = s.missing_next();
+    let movable = movable(s).take(missing).count();
+    if movable > 0 {
+        let can_spill = s.table.unassigned() > 0 || memory.can_borrow(s, true);
+        if can_spill || !planted(Bug::OwnReplicas) && drop_replica(s, memory) {
+            return Verdict::Retry;
+        }
+    }
+    let local_groups = if planted(Bug::OwnCheckpoint) { s.local_need() } else { s.local.held() };
+    let held_by_others = memory.blocks().saturating_sub(s.table.local() + local_groups);
+    let borrowed: usize = match planted(Bug::OwnReplicas) {
+        false => s.table.loans().iter().map(|loan| loan.blocks.len()).sum(),
+        true => s.table.remote(),
+    };
+    let lendable = if memory.may_use_host_tiers(s, true) { memory.reach() } else { memory.main_reach() };
+    let unborrowed = lendable.saturating_sub(memory.blocks() + borrowed);
+    if held_by_others + movable.min(unborrowed) < missing {
+        return s.check_fits(memory).map_or_else(Verdict::Exhausted, |()| Verdict::Yield);
+    }
+    s.is_starved = true;
+    let must_yield = match planted(Bug::TimedYield) {
+        false => memory.rival_of(s).is_some(),
+        true => now.as_secs().is_multiple_of(10),
+    };
+    if must_yield { Verdict::Yield } else { Verdict::Wait }
+}
+
+/// The local blocks that the admission of `s` must leave free.
+pub(super) fn hold_against(s: &Sequence, alone: bool, memory: &Memory) -> usize {
+    let is_bound = match memory.cluster.rival {
+        Some(_) => memory.rival_of(s).is_some(),
+        // A claim that is not urgent leaves no instance idle.
+        None => !alone,
+    };
+    usize::from(is_bound) * memory.hold() + usize::from(!alone) * memory.claimed
+}
+
+/// True if the starved head of the queue still lacks memory. A lookup would only pin blocks that others could use.
+pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
+    if !s.is_starved || !admitted.is_empty() || s.check_fits(memory).is_err() {
+        return false;
+    }
+    let available = memory.available(admitted);
+    match memory.rival_of(s) {
+        Some(_) => s.footprint() + memory.hold() > available,
+        None => s.footprint() > available + memory.cluster.free + memory.cluster.host_free,
+    }
+}
+
+/// Has the weakest backfill return to the queue while the pool is short of its share of the claim.
+pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory: &Memory) -> bool {
+    if memory.cluster.rival.is_none()
+        || memory.available(admitted) >= memory.hold()
+        || admitted.iter().any(|s| s.rewinds)
+    {
+        return false;
+    }
+    let weakest = queue.shares(admitted).weakest(admitted, |s| memory.is_backfill(s) && s.is_runnable());
+    weakest.inspect(|&index| admitted[index].rewinds = true).is_some()
+}
+
+/// The claim that this instance should publish.
+pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Option<Claim> {
+    if memory.local_only {
+        return None;
+    }
+    // One that is loading has its memory.
+    let is_unserved = |s: &&Sequence| s.is_starved && !(s.stage == Stage::Running && s.loading.is_some());
+    let starved = admitted.iter().chain(queue.head(admitted)).filter(is_unserved).min_by_key(|s| s.flow.seniority());
+    // The local groups may hold a checkpoint besides what they need.
+    let urgent = starved.map(|s| (s, (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())));
+    let (s, blocks) = urgent.or_else(|| oversized::wanted(queue, admitted, memory))?;
+    let of = memory.main_reach() - memory.blocks();
+    let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
+    Some(Claim { seniority: s.flow.seniority(), blocks: count(blocks), of: count(of), is_urgent: urgent.is_some() })
+}

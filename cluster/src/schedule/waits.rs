@@ -1,0 +1,218 @@
+//! What each sequence waits for, and a watchdog for sequences whose wait nothing will end.
+//!
+//! Waits are derived from the scheduler's state, not recorded, so they cannot be out of date. A wait is *live* if its
+//! owner, the party that ends it, is known to be working.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::loads::Loads;
+use super::memory::Memory;
+use super::queue::Queue;
+use super::scheduler::Scheduler;
+use super::sequence::{Pending, SeqId, Sequence, Stage};
+use crate::kv::rblock::InstanceId;
+use crate::kv::tiers::Source;
+
+/// A sequence is stuck after this long without a step or a live wait.
+pub const STUCK_AFTER: Duration = Duration::from_secs(60);
+const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// Its step is on the device.
+    Device,
+    /// Other sequences get the rows of the steps.
+    Turn,
+    /// Sequences that go first in the queue have yet to be admitted.
+    Queue,
+    /// The batch is full.
+    Batch,
+    /// The given sequence is computing a common prefix.
+    Prefix(SeqId),
+    /// This instance's other sequences hold the memory.
+    LocalMemory,
+    /// Other instances' sequences hold the memory, and this one has [claimed](super::claims) it.
+    ClusterMemory,
+    /// An earlier request on the given instance has claimed the memory.
+    EarlierClaim(InstanceId),
+    /// An [oversized](super::oversized) prompt lets others pass.
+    Deferral,
+    /// The control plane's reply to a request for a loan or a pin, and the lanes to its creditors.
+    Loan,
+    Load(Source),
+    /// Write-back or a spill frees the blocks for a load.
+    Room,
+}
+
+impl Wait {
+    /// The stable name in `/cluster`.
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::Device => "device",
+            Self::Turn => "turn",
+            Self::Queue => "queue",
+            Self::Batch => "batch",
+            Self::Prefix(_) => "prefix",
+            Self::LocalMemory => "local_memory",
+            Self::ClusterMemory => "cluster_memory",
+            Self::EarlierClaim(_) => "earlier_request",
+            Self::Deferral => "deferral",
+            Self::Loan => "loan",
+            Self::Load(_) => "load",
+            Self::Room => "write_back",
+        }
+    }
+}
+
+/// Completes "waits for".
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Device => f.write_str("its step to finish"),
+            Self::Turn => f.write_str("a share of the next steps"),
+            Self::Queue => f.write_str("the requests before it in the queue"),
+            Self::Batch => f.write_str("a place in the batch"),
+            Self::Prefix(leader) => write!(f, "request {leader} to compute a common prefix"),
+            Self::LocalMemory => f.write_str("KV memory that this instance's requests hold"),
+            Self::ClusterMemory => f.write_str("KV memory that other instances' requests hold"),
+            Self::EarlierClaim(instance) => write!(f, "an earlier request on {instance} to get its KV memory"),
+            Self::Deferral => f.write_str("the cluster's load to leave enough KV memory for it"),
+            Self::Loan => f.write_str("creditors to reply"),
+            Self::Load(Source::Host) => f.write_str("cached KV from host memory"),
+            Self::Load(Source::Disk) => f.write_str("cached KV from the disk"),
+            Self::Load(Source::Peer(peer)) => write!(f, "cached KV from {}", peer.owner()),
+            Self::Room => f.write_str("write-back to free blocks for its cached KV"),
+        }
+    }
+}
+
+/// The parts of a scheduler that determine the waits.
+pub(super) struct Survey<'a> {
+    pub queue: &'a Queue,
+    pub admitted: &'a [Sequence],
+    pub memory: &'a Memory,
+    pub loads: &'a Loads,
+    pub max_sequences: usize,
+}
+
+impl<'a> Survey<'a> {
+    /// Every sequence, with what it waits for if it has no row in the next step.
+    fn waits(&self) -> Vec<(&'a Sequence, Wait)> {
+        let head = self.queue.head(self.admitted).map(|s| s.id);
+        let queued = |s: &'a Sequence| (s, if Some(s.id) == head { self.of_head(s) } else { Wait::Queue });
+        let mut waits: Vec<_> = self.admitted.iter().map(|s| (s, self.of_admitted(s))).collect();
+        waits.extend(self.queue.following().map(|(s, leader)| (s, Wait::Prefix(leader))));
+        waits.extend(self.queue.waiting.iter().map(queued));
+        waits.extend(self.queue.deferred.iter().map(|s| (s, Wait::Deferral)));
+        waits
+    }
+
+    fn of_admitted(&self, s: &Sequence) -> Wait {
+        if let Some(source) = self.loads.source_for(s.id).filter(|_| s.loading.is_some()) {
+            Wait::Load(source)
+        } else if !s.flight.is_empty() {
+            Wait::Device
+        } else if s.stage == Stage::Running && s.loading.is_some() {
+            Wait::Room
+        } else if s.is_starved {
+            self.of_starved(s)
+        } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
+            Wait::Loan
+        } else if s.missing_next() > self.memory.pool.obtainable() {
+            Wait::LocalMemory
+        } else {
+            Wait::Turn
+        }
+    }
+
+    fn of_head(&self, s: &Sequence) -> Wait {
+        if self.admitted.len() >= self.max_sequences {
+            Wait::Batch
+        } else if self.admitted.is_empty() {
+            self.of_starved(s)
+        } else {
+            Wait::LocalMemory
+        }
+    }
+
+    fn of_starved(&self, s: &Sequence) -> Wait {
+        self.memory.rival_of(s).map_or(Wait::ClusterMemory, |rival| Wait::EarlierClaim(rival.instance))
+    }
+
+    /// Whether the owner of `wait` is working; `None` if the owners are this instance's other sequences.
+    fn is_live(&self, wait: Wait) -> Option<bool> {
+        match wait {
+            // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
+            Wait::Device | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
+            Wait::ClusterMemory => Some(self.memory.cluster.will_be_released),
+            Wait::Deferral => Some(self.memory.cluster.contention.is_some()),
+            // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
+            Wait::Loan | Wait::Room => Some(false),
+            Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
+        }
+    }
+}
+
+/// A sequence that had no step between the last two surveys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Waiter {
+    pub seq: SeqId,
+    pub tokens: usize,
+    pub wait: Wait,
+    /// Time since its last step or its arrival.
+    pub waited: Duration,
+    /// Its wait has not been live for [`STUCK_AFTER`].
+    pub is_stuck: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Record {
+    /// The serial of the sequence's latest step.
+    step: u64,
+    since: Duration,
+    /// For how long the wait has not been live.
+    orphaned: Duration,
+}
+
+/// Surveys a scheduler's sequences a few times per second.
+#[derive(Default)]
+pub struct Watchdog {
+    last: Duration,
+    steps: u64,
+    records: BTreeMap<SeqId, Record>,
+}
+
+impl Watchdog {
+    /// Returns the waiting sequences, longest wait first, if a survey is due. Call it between steps, so that a long step
+    /// counts as progress.
+    pub fn poll(&mut self, now: Duration, scheduler: &Scheduler) -> Option<Vec<Waiter>> {
+        let elapsed = now.checked_sub(self.last).filter(|elapsed| *elapsed >= SURVEY_INTERVAL)?;
+        // A process that was stopped has not been waiting for anybody.
+        let elapsed = elapsed.min(4 * SURVEY_INTERVAL);
+        let (survey, before) = (scheduler.survey(), std::mem::take(&mut self.records));
+        let waits = survey.waits();
+        let has_stepped = std::mem::replace(&mut self.steps, scheduler.steps()) != scheduler.steps();
+        let is_working =
+            has_stepped || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && survey.is_live(*wait) == Some(true));
+        let mut waiters = Vec::new();
+        for (s, wait) in waits {
+            let mut record = Record { step: s.flight.latest, since: now, orphaned: Duration::ZERO };
+            if let Some(old) = before.get(&s.id).filter(|old| old.step == record.step) {
+                record.since = old.since;
+                if !survey.is_live(wait).unwrap_or(is_working) {
+                    record.orphaned = old.orphaned + elapsed;
+                }
+            }
+            if record.since < now || s.stage == Stage::Queued {
+                let (waited, is_stuck) = (now - record.since, record.orphaned >= STUCK_AFTER);
+                waiters.push(Waiter { seq: s.id, tokens: s.tokens.len(), wait, waited, is_stuck });
+            }
+            self.records.insert(s.id, record);
+        }
+        self.last = now;
+        waiters.sort_by_key(|waiter| std::cmp::Reverse(waiter.waited));
+        Some(waiters)
+    }
+}

@@ -1,0 +1,61 @@
+//! Checks that requests do not hang. Both checks are suspended while the cluster recovers from a fault.
+
+use std::time::Duration;
+
+/// The longest time for which no instance may work while a request waits.
+pub const MAX_IDLE: Duration = Duration::from_secs(1);
+/// Without a new token anywhere, the open requests may be computed this many times over.
+const MAX_RECOMPUTATIONS: u64 = 8;
+/// After a fault, the time for a death to be declared and for the deadlines of transfers to pass, besides a lease.
+const RECOVERY: Duration = Duration::from_secs(6);
+
+pub struct Liveness {
+    lease: Duration,
+    disturbed_until: Duration,
+    /// Since when requests have waited while no instance worked.
+    idle_since: Option<Duration>,
+    /// Rows computed since any request last got further than before.
+    repeated_rows: u64,
+}
+
+impl Liveness {
+    pub fn new(lease: Duration) -> Self {
+        Self { lease, disturbed_until: Duration::ZERO, idle_since: None, repeated_rows: 0 }
+    }
+
+    /// A fault lasts until `end`.
+    pub fn disturb(&mut self, end: Duration) {
+        self.disturbed_until = self.disturbed_until.max(end + self.lease + RECOVERY);
+    }
+
+    pub fn is_calm(&self, now: Duration) -> bool {
+        now >= self.disturbed_until
+    }
+
+    pub fn computed(&mut self, rows: u64) {
+        self.repeated_rows += rows;
+    }
+
+    pub fn progressed(&mut self) {
+        self.repeated_rows = 0;
+    }
+
+    /// Call after every event. `is_stalled`: requests wait, and no instance works.
+    pub fn check_idle(&mut self, now: Duration, is_stalled: bool) -> Result<(), String> {
+        let is_calm = self.is_calm(now);
+        self.idle_since = (is_stalled && is_calm).then(|| self.idle_since.unwrap_or(now));
+        self.repeated_rows *= u64::from(is_calm);
+        match self.idle_since {
+            Some(since) if now - since > MAX_IDLE => Err(format!("the cluster has been idle since {since:?}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// `open_tokens` is the total length of the requests that have arrived and not ended.
+    pub fn check_repetition(&self, open_tokens: u64) -> Result<(), String> {
+        match self.repeated_rows > MAX_RECOMPUTATIONS * open_tokens && open_tokens > 0 {
+            true => Err(format!("{} rows were computed without a new token", self.repeated_rows)),
+            false => Ok(()),
+        }
+    }
+}
