@@ -1,0 +1,151 @@
+"""The load: branching conversations that are about as long as the memory allows."""
+
+import collections
+import http.client
+import json
+import random
+import re
+import time
+from dataclasses import dataclass
+
+from plan import Json
+from processes import Journal, Node
+
+# For this long after a fault, the cluster may have less memory than usual.
+RECOVERY_S = 12
+LONGEST_CONVERSATION = 1400
+
+Scored = list[tuple[int, float]]
+
+
+@dataclass
+class Completion:
+    """One choice, to be checked against the oracle."""
+
+    # The tokens before `scored`: the prompt, unless it was echoed.
+    known: list[int]
+    scored: Scored
+    # From this position on, each token must be the likeliest; None if the request sampled or had a bias.
+    greedy_from: int | None
+    about: str
+
+
+class Load:
+    def __init__(
+        self, engines: list[Node], nodes: list[Node], limits: tuple[int, int], vocab: int, journal: Journal
+    ) -> None:
+        """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
+        self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
+        self.pool, self.reach = limits
+        rng = random.Random(vocab)
+        self.openings = [self.text(rng, length) for length in (40, 150, 290)]
+        self.histories = collections.deque(self.openings, maxlen=12)
+        self.completions: list[Completion] = []
+        # For each client with an open request, when it was sent.
+        self.open: dict[int, float] = {}
+
+    def text(self, rng: random.Random, length: int) -> list[int]:
+        """Random tokens. Half of the texts repeat a phrase, so that speculation has something to propose."""
+        phrase = [rng.randrange(3, self.vocab) for _ in range(rng.choice([length, rng.randint(2, 12)]))]
+        return (phrase * length)[:length]
+
+    def body(self, rng: random.Random) -> Json:
+        prompt = rng.choice(self.openings if rng.random() < 0.25 else list(self.histories))
+        longest = min(self.reach, LONGEST_CONVERSATION) - 8
+        if rng.random() < 0.25 or len(prompt) > longest - 20:
+            # Branch, often at the edge of a block.
+            prompt = prompt[: max(1, rng.randrange(len(prompt)) // 16 * 16 + rng.choice([-1, 0, 1, 7]))]
+        prompt = (prompt + self.text(rng, rng.choice([0, 1, 9, 40, 120, 300])))[:longest]
+        max_tokens = rng.choice([1, 8, 24, 60, 150])
+        if rng.random() < 0.05:
+            # The completion exhausts the cluster's memory.
+            prompt += self.text(rng, max(0, self.reach - rng.randint(8, 60) - len(prompt)))
+            max_tokens = 100
+        body = {
+            "prompt": prompt,
+            "max_tokens": max_tokens,
+            "n": rng.choice([1, 1, 1, 2, 3]),
+            "temperature": rng.choice([0, 0, 0, 0.8]),
+            "seed": rng.randrange(1 << 30),
+            "priority": rng.choice([0, 0, 0, -1, 1]),
+            "stream": rng.random() < 0.7,
+            "echo": rng.random() < 0.05,
+            "ignore_eos": True,
+            "logprobs": 0,
+            "return_tokens_as_token_ids": True,
+        }
+        if rng.random() < 0.4:
+            # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
+            body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
+        return body
+
+    def run_client(self, number: int, rng: random.Random, end: float) -> None:
+        while time.monotonic() < end:
+            body = self.body(rng)
+            cancel_at = rng.randint(1, body["max_tokens"]) if body["stream"] and rng.random() < 0.2 else None
+            sent = time.monotonic()
+            node = rng.choice([it for it in self.engines if it.hurt_until < sent or rng.random() < 0.1] or self.engines)
+            self.open[number] = sent
+            choices, error = complete(node, body, cancel_at)
+            del self.open[number]
+            self.record(node, body, sent, choices, error)
+            if error is None:
+                self.histories.append(body["prompt"] * (not body["echo"]) + [token for token, _ in rng.choice(choices)])
+            elif error != "canceled":
+                time.sleep(0.3)
+
+    def record(self, node: Node, body: Json, sent: float, choices: list[Scored], error: str | None) -> None:
+        prompt = body["prompt"]
+        options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
+        lengths = [len(choice) for choice in choices]
+        about = (
+            f"{node.name}, sent at {sent - self.journal.began:.2f} s, prompt {len(prompt)}, got {lengths}, {options}"
+        )
+        self.journal.log(f"{error or 'ok'}: {about}")
+        self.journal.count("requests")
+        known = [] if body["echo"] else prompt
+        greedy_from = len(prompt) if body["temperature"] == 0 and "logit_bias" not in body else None
+        self.completions += [Completion(known, choice, greedy_from, about) for choice in choices if choice]
+
+        is_calm = all(other.hurt_until < sent - RECOVERY_S for other in self.nodes)
+        certain = self.reach if is_calm else self.pool
+        if error is None:
+            wanted = len(prompt) + body["max_tokens"]
+            self.journal.count("exhausted", len(known) + min(lengths) < wanted)
+            if not all(min(wanted, certain) <= len(known) + length <= wanted for length in lengths):
+                self.journal.fail(f"wrong length, although {certain} tokens fit: {about}")
+        elif error != "canceled":
+            is_too_long = len(prompt) >= certain and re.search("context_length_exceeded|tokens of context", error)
+            lost_ingress = node.hurt_until > sent and re.search("^closed|^503|this node ends", error)
+            if is_too_long or lost_ingress:
+                self.journal.count("documented errors")
+            else:
+                self.journal.fail(f"{error}: {about}")
+
+
+def complete(node: Node, body: Json, cancel_at: int | None) -> tuple[list[Scored], str | None]:
+    """Returns the tokens and logprobs of each choice, and an error unless all choices were finished."""
+    choices: list[Scored] = [[] for _ in range(body["n"])]
+    finished = 0
+    try:
+        with node.request("/v1/completions", body) as response:
+            if response.status != 200:
+                return choices, f"{response.status} {response.read().decode()}"
+            for line in response if body["stream"] else [b"data: " + response.read()]:
+                if not line.startswith(b"data: {"):
+                    continue
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    return choices, f"in the stream: {json.dumps(event)}"
+                for choice in event["choices"]:
+                    scores = choice["logprobs"] or {"tokens": [], "token_logprobs": []}
+                    tokens = (int(token.removeprefix("token_id:")) for token in scores["tokens"])
+                    choices[choice["index"]] += zip(tokens, scores["token_logprobs"], strict=True)
+                    finished += choice["finish_reason"] is not None
+                if cancel_at is not None and sum(map(len, choices)) >= cancel_at:
+                    return choices, "canceled"
+    except TimeoutError:
+        return choices, "hang"
+    except (OSError, http.client.HTTPException) as error:
+        return choices, f"closed: {error!r}"
+    return choices, None if finished == body["n"] else "closed before the end"

@@ -1,0 +1,67 @@
+"""Injects faults into running nodes, and heals them."""
+
+import random
+import signal
+import time
+
+from processes import Broken, Journal, Node, until
+
+# The processes share few cores, so only a real fault may look like one.
+TIMEOUTS = [
+    "--lost-after-ms",
+    "4000",
+    "--suspicion-ms",
+    "3000",
+    "--exchange-deadline-ms",
+    "8000",
+    "--drain-seconds",
+    "12",
+]
+# Longer than a lease, and than it takes to be declared dead.
+LONG_PAUSE_S = 12
+
+
+def inject(
+    rng: random.Random, kinds: list[str], victims: list[Node], nodes: list[Node], end: float, journal: Journal
+) -> None:
+    """Hurts one of `victims` at a time until `end`. Callers with different victims make faults overlap."""
+    while kinds and time.monotonic() + 3 < end:
+        time.sleep(rng.uniform(1, 3))
+        kind, node = rng.choice(kinds), rng.choice(victims)
+        journal.log(f"fault: {kind} {node.name}")
+        journal.count("faults")
+        if kind == "clear":
+            status, text = node.fetch("/cache/clear", {"all": True})
+            if status != 200 and not any(other.hurt_until > time.monotonic() - LONG_PAUSE_S for other in nodes):
+                journal.fail(f"{node.name} did not clear the cache: {status} {text}")
+            continue
+        node.hurt_until = float("inf")
+        if hurt(rng, kind, node):
+            await_exit(node, kind == "drain", journal)
+            time.sleep(rng.choice([0, 0, 1, 5]))
+            node.start([other for other in nodes if other is not node])
+        node.hurt_until = time.monotonic()
+        journal.log(f"healed {node.name}")
+
+
+def hurt(rng: random.Random, kind: str, node: Node) -> bool:
+    """Returns True if the node ends."""
+    if kind in ("pause", "long-pause"):
+        node.signal(signal.SIGSTOP)
+        time.sleep(LONG_PAUSE_S if kind == "long-pause" else rng.uniform(0.3, 2.5))
+        node.signal(signal.SIGCONT)
+        # Ranks that were silent for too long give each other up.
+        return kind == "long-pause" and bool(node.ranks) and until(lambda: node.exit_code() is not None, 3)
+    pids = node.pids()
+    if node.exit_code() is not None:
+        raise Broken(f"{node.name} exited by itself with code {node.exit_code()}")
+    node.signal(signal.SIGTERM if kind == "drain" else signal.SIGKILL, pids[-1:] if kind == "kill-rank" else pids[:1])
+    return True
+
+
+def await_exit(node: Node, is_drain: bool, journal: Journal) -> None:
+    if not until(lambda: not node.pids()):
+        journal.fail(f"{node.name} still has the processes {node.pids()}")
+        node.kill()
+    elif is_drain and node.exit_code() != 0:
+        journal.fail(f"{node.name} drained with code {node.exit_code()}")

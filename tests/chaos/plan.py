@@ -1,0 +1,139 @@
+"""Everything that a seed decides about the cluster. A new feature joins the test with a field and its options here."""
+
+import json
+import random
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+Json = dict[str, Any]
+
+ROOT = Path(__file__).resolve().parents[2]
+# Consecutive seeds take the kinds in turn. The names are those of tests/golden/models.
+FAMILIES = {
+    "dense": ["qwen3", "llama3-scaled-tied"],
+    "MoE": ["qwen3-moe", "mixtral"],
+    "sliding-window": ["gemma3", "gpt-oss"],
+    "hybrid": ["qwen3.5", "qwen3.5-moe", "qwen3-next"],
+    "MLA": ["deepseek-v3", "deepseek-v2-lite"],
+}
+FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "clear"]
+MAX_CONTEXT = 8192
+DISK_BYTES = 16 << 20
+
+
+@dataclass
+class Plan:
+    family: str
+    # The parallelism options of each instance with a model.
+    layouts: list[str]
+    # The memory of each node without a model, in pools.
+    lenders: list[float]
+    pool_tokens: int
+    block_tokens: int
+    chunk_tokens: int
+    max_sequences: int
+    lend: float
+    replicas: int
+    fabric: str
+    place: str
+    disk: bool
+    share_prompts: bool
+    split_steps: bool
+    draft_model: bool
+    always_speculate: bool
+    clients: int
+    faults: list[str]
+
+    @staticmethod
+    def of(seed: int) -> "Plan":
+        rng = random.Random(seed)
+        family = rng.choice(list(FAMILIES.values())[seed % len(FAMILIES)])
+        layouts = rng.choice([[""], [""], [""], ["", "-pp 2"], ["-pp 2"], ["-tp 2"], ["", "-tp 2", "-pp 2"]])
+        if not has_stages(golden_config(family)):
+            layouts = [layout.replace("-pp", "-tp") for layout in layouts]
+        return Plan(
+            family=family,
+            layouts=[rng.choice(layouts) for _ in range(rng.choice([1, 2, 2, 2, 3]))],
+            lenders=[rng.choice([0.5, 1, 2]) for _ in range(rng.choice([0, 0, 1, 2]))],
+            pool_tokens=rng.choice([384, 512, 768]),
+            block_tokens=rng.choice([16, 16, 16, 32]),
+            chunk_tokens=rng.choice([256, 256, 64, 40]),
+            max_sequences=rng.choice([64, 64, 3]),
+            lend=rng.choice([0.5, 0.5, 0.9]),
+            replicas=rng.choice([1, 1, 2]),
+            fabric=rng.choice(["tcp", "shm"]),
+            place=rng.choice(["ledger", "ledger", "local"]),
+            disk=rng.random() < 0.4,
+            share_prompts=rng.random() < 0.4,
+            split_steps=rng.random() < 0.4,
+            draft_model=rng.random() < 0.3,
+            always_speculate=rng.random() < 0.6,
+            clients=rng.choice([2, 4, 8]),
+            faults=FAULTS if rng.random() < 0.55 else [],
+        )
+
+    def node_options(self, work: Path) -> list[str]:
+        """The options of all nodes."""
+        disk = ["--kv-disk", str(work / "disk"), "--kv-disk-size", str(DISK_BYTES)]
+        return ["--fabric", self.fabric, *disk * self.disk]
+
+    def engine_options(self, layout: str, draft: Path, token_bytes: int) -> list[str]:
+        """The further options of an instance with a model."""
+        # `--kv-tokens` would add memory for the windows or states of all sequences.
+        memory = self.pool_tokens * token_bytes // (2 if layout else 1)
+        options = f"""{layout} --kv-memory {memory} --block-tokens {self.block_tokens}
+            --chunk-tokens {self.chunk_tokens} --max-sequences {self.max_sequences} --lend {self.lend}
+            --kv-replicas {self.replicas} --place {self.place}""".split()
+        options += ["--always-speculate"] * self.always_speculate
+        options += ["--draft-model", str(draft)] * self.draft_model
+        # Instances with several ranks refuse these.
+        options += ["--share-prompts", "96"] * (self.share_prompts and not layout)
+        options += ["--split-steps", "always"] * (self.split_steps and not layout)
+        return options
+
+
+def golden_config(family: str) -> Json:
+    config: Json = json.loads((ROOT / f"tests/golden/models/{family}.json").read_text())["config"]
+    text_config(config)["max_position_embeddings"] = MAX_CONTEXT
+    return config
+
+
+def text_config(config: Json) -> Json:
+    return config.get("text_config") or config
+
+
+def has_stages(config: Json) -> bool:
+    """Each of two pipeline stages needs a layer with attention."""
+    kinds = text_config(config).get("layer_types")
+    return kinds is None or sum(kind != "linear_attention" for kind in kinds) >= 2
+
+
+def write_models(binary: str, family: str, work: Path) -> tuple[Path, Path, int]:
+    """Writes random weights. Returns the model, its draft model and the size of the vocabulary."""
+
+    def synth(name: str, config: Json, *options: str) -> Path:
+        (work / f"{name}.json").write_text(json.dumps(config))
+        command = [binary, "model", "synth", "--config", f"{work / name}.json", "--out", str(work / name), *options]
+        subprocess.run(command, check=True, capture_output=True)
+        return work / name
+
+    config = golden_config(family)
+    model, vocab = synth("model", config), text_config(config)["vocab_size"]
+    if family not in FAMILIES["hybrid"]:
+        # A model that drafts for itself has most of its proposals accepted.
+        return model, model, vocab
+    # A draft model cannot have recurrent state.
+    draft = {
+        "model_type": "llama",
+        "architectures": ["LlamaForCausalLM"],
+        "hidden_size": 32,
+        "intermediate_size": 32,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "vocab_size": vocab,
+        "max_position_embeddings": MAX_CONTEXT,
+        "rms_norm_eps": 1e-5,
+    }
+    return model, synth("draft", draft, "--tokenizer", str(model)), vocab
