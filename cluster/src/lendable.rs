@@ -16,6 +16,8 @@ pub struct Lendable {
     pub host_free: usize,
     /// The most that could ever be lent, including host tiers.
     pub cap: usize,
+    /// What the main pools in `cap` have lent to other debtors.
+    pub lent_to_others: usize,
     /// The part of `cap` in host tiers.
     pub host_cap: usize,
     /// Local blocks that another instance's [`Claim`] needs, including those that are lent already.
@@ -55,12 +57,12 @@ pub struct Seniority {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub seniority: Seniority,
-    /// rBlocks that the request needs from other instances, including those that it has borrowed. 0 if it only needs
-    /// the blocks that its own instance has lent.
+    /// rBlocks that other instances should keep free for the request, including those that it has borrowed. 0 while it
+    /// waits for other debtors to repay theirs.
     pub blocks: u32,
     /// The most that their main pools can lend to it. Each keeps the fraction `blocks / of` of its limit free.
     pub of: u32,
-    /// The instance can compute nothing until the claim is met, so later requests must yield. Other claims only keep
+    /// The request is starved, so later ones must yield. Other claims only keep
     /// new prompts from filling the memory.
     pub is_urgent: bool,
 }

@@ -16,7 +16,7 @@ pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy 
 }
 
 impl Controller {
-    /// An instance stands still until its urgent claim is met, and others hold back until it is withdrawn, so neither
+    /// A request stands still until its urgent claim is met, and others hold back until it is withdrawn, so neither
     /// change waits for the next gossip round.
     pub(super) fn set_claim(&mut self, claim: Option<Claim>) {
         let before = std::mem::replace(&mut self.claim, claim);

@@ -7,7 +7,7 @@ use super::claims::{first_claim, precedence};
 use super::controller::Controller;
 use super::gossip::ROUND;
 use super::message::Role;
-use super::row::{PoolRow, Row, Tier};
+use super::row::{PoolRow, Tier};
 use crate::lendable::{Contention, Lendable, Rival};
 
 /// A cluster is loaded if it has this many requests per engine.
@@ -65,6 +65,7 @@ impl Controller {
             if own_requests > 0 && self.debts.owes(row.instance) {
                 slack.busy_creditors.push(row.instance);
             }
+            slack.lent_to_others += pool.usage.lent.saturating_sub(row.owed_by(self.config.instance)) as usize;
             contention.lent += pool.usage.lent as usize;
             if row.profile.role == Role::Engine {
                 (requests, engines) = (requests.saturating_add(own_requests), engines + 1);
@@ -92,12 +93,11 @@ impl Controller {
 
     fn will_memory_be_released(&self) -> bool {
         let ledger = self.gossip.ledger();
-        let runs = |row: &Row| row.running > 0 && row.claim.is_none_or(|claim| !claim.is_urgent);
         let mut debts = ledger
             .rows()
             .flat_map(|row| [Some(row.main_pool()), row.host_pool()])
             .flatten()
             .flat_map(|pool| pool.debts);
-        self.competitors().any(runs) || debts.any(|debt| ledger.get(debt.debtor).is_none())
+        self.competitors().any(|row| row.running > 0) || debts.any(|debt| ledger.get(debt.debtor).is_none())
     }
 }

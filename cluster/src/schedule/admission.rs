@@ -112,6 +112,7 @@ impl Admission {
                     let head = queue.head(admitted).filter(may_try);
                     let Some(mut s) = head.map(|s| s.flow).and_then(|flow| queue.waiting.pop(flow)) else { return };
                     s.passed = memory.rival_of(&s).map(|rival| rival.seniority);
+                    s.left_share = memory.cluster.hold > 0;
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
                         let mut tiers = self.pin_local_hits(&mut s, memory);

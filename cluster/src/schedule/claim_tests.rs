@@ -73,6 +73,27 @@ fn a_starved_sequence_claims_memory_and_keeps_its_own_against_a_later_claim() {
 }
 
 #[test]
+fn no_memory_is_kept_free_for_a_claim_that_loans_keep_waiting_anyway() {
+    let mut world = starved();
+    world.report(|report| report.lent_to_others = 8);
+    world.step();
+    assert!(world.scheduler.claim().is_some_and(|claim| claim.is_urgent && claim.blocks == 0));
+}
+
+#[test]
+fn a_long_prompt_that_waits_for_loans_to_end_lets_others_pass_and_keeps_its_claim() {
+    let mut world = World::new(8, 0);
+    world.report(|report| (report.cap, report.lent_to_others) = (8, 8));
+    add(&mut world, 1, 200, 2);
+    add(&mut world, 2, 50, 2);
+    assert_eq!(run(&mut world, 10), [2]);
+    assert!(world.scheduler.claim().is_some_and(|claim| claim.is_urgent && claim.seniority.request == 1));
+    world.report(|report| report.lent_to_others = 0);
+    lend(&mut world, 8);
+    world.finish(1);
+}
+
+#[test]
 fn a_starved_sequence_yields_at_once_to_an_earlier_claim_and_resumes_from_the_cache() {
     let mut world = starved();
     world.report(|report| (report.rival, report.hold) = (rival(9), 1));
@@ -145,7 +166,10 @@ fn every_waiting_request_names_what_it_waits_for() {
     add(&mut world, 11, 16, 1);
     assert_eq!(waits(&mut world), [(10, Wait::ClusterMemory), (11, Wait::LocalMemory)]);
     world.report(|report| report.rival = rival(9));
-    assert_eq!(waits(&mut world), [(10, Wait::EarlierClaim(PEER)), (11, Wait::Queue)]);
+    assert_eq!(waits(&mut world), [(10, Wait::Deferral)], "the short request has passed it");
+    world.report(|report| report.hold = 8);
+    add(&mut world, 12, 16, 1);
+    assert_eq!(waits(&mut world), [(10, Wait::Deferral), (12, Wait::EarlierClaim(PEER))]);
 }
 
 #[test]

@@ -1,13 +1,15 @@
 //! Conflicts over memory between instances. They are decided by one fixed order, [`Seniority`], and never by a timer.
 //!
 //! A sequence is *starved* if it is alone on its instance, or the head of an otherwise empty instance's queue, and
-//! finds no memory. Nothing local can help it, so the instance publishes an urgent [`Claim`] in its ledger row. Every
-//! instance then treats the sequences that are later than the earliest such claim as follows:
+//! finds no memory, or if it is [`oversized`] and others have borrowed what it needs. Nothing local can help it, so the
+//! instance publishes an urgent [`Claim`] in its ledger row. Every instance
+//! then treats the sequences that are later than the earliest such claim as follows:
 //!
 //! - One that is starved too *yields*: it returns to the queue, and its blocks stay cached. So nothing that waits holds
 //!   memory which the claim needs.
 //! - One that is queued is admitted only as a *backfill*: it does not borrow, it leaves this instance's share of the
-//!   claim free, and it is preempted if it grows into that share. So new requests cannot keep the claim waiting.
+//!   claim free, and it is preempted if it grows into that share. So new requests cannot keep the claim waiting. The
+//!   shares are 0 until enough loans have ended, which can take minutes, so that no memory is kept free in vain.
 //! - One that was running before continues, and releases its memory when it ends or starves.
 //!
 //! The earliest claim is therefore met, provided that the cluster [can hold](super::capacity) its sequence.
@@ -94,11 +96,13 @@ pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory:
     {
         return false;
     }
-    let weakest = queue.shares(admitted).weakest(admitted, |s| memory.is_backfill(s) && s.is_runnable());
+    let yields = |s: &Sequence| memory.is_backfill(s) && s.left_share && s.is_runnable();
+    let weakest = queue.shares(admitted).weakest(admitted, yields);
     weakest.inspect(|&index| admitted[index].rewinds = true).is_some()
 }
 
-/// The claim that this instance should publish.
+/// The claim that this instance should publish. It is always for a sequence that can take the memory once that is free.
+/// Otherwise the sequence that stands in its way could yield to a third, which yields to the claim.
 pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Option<Claim> {
     if memory.local_only {
         return None;
@@ -106,10 +110,21 @@ pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> 
     // One that is loading has its memory.
     let is_unserved = |s: &&Sequence| s.is_starved && !(s.stage == Stage::Running && s.loading.is_some());
     let starved = admitted.iter().chain(queue.head(admitted)).filter(is_unserved).min_by_key(|s| s.flow.seniority());
-    // The local groups may hold a checkpoint besides what they need.
-    let urgent = starved.map(|s| (s, (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())));
+    let deferred = || oversized::next_deferred(queue, admitted, memory).filter(|_| memory.cluster.contention.is_none());
+    let urgent = starved.or_else(deferred).map(|s| (s, if waits_for_loans(s, memory) { 0 } else { excess(s, memory) }));
     let (s, blocks) = urgent.or_else(|| oversized::wanted(queue, admitted, memory))?;
-    let of = memory.main_reach() - memory.blocks();
     let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
-    Some(Claim { seniority: s.flow.seniority(), blocks: count(blocks), of: count(of), is_urgent: urgent.is_some() })
+    let (blocks, of) = (count(blocks), count(memory.main_reach() - memory.blocks()));
+    Some(Claim { seniority: s.flow.seniority(), blocks, of, is_urgent: urgent.is_some() })
+}
+
+/// True if `s` cannot have its memory before other debtors repay theirs, whatever else ends.
+pub(super) fn waits_for_loans(s: &Sequence, memory: &Memory) -> bool {
+    let lendable = memory.main_reach() - memory.blocks();
+    (excess(s, memory) + memory.pool.lent() as usize).min(lendable) + memory.cluster.lent_to_others > lendable
+}
+
+/// The blocks of `s` that do not fit in the local pool. Its local groups may hold a checkpoint besides what they need.
+fn excess(s: &Sequence, memory: &Memory) -> usize {
+    (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())
 }

@@ -1,11 +1,16 @@
-//! Prompts that are too long for one instance, in a loaded cluster.
+//! Prompts that are too long for one instance.
 //!
-//! One of them keeps only a few devices busy, but takes memory on all. If several ran at once, the other requests would
-//! have no memory left, and devices would idle. So such a prompt is *deferred*, and the requests behind it pass. When
-//! enough would be left for them, it [claims](super::claims) its memory: every instance keeps a share free, until the prompt can start.
+//! One of them keeps only a few devices busy, but takes memory on all. If several ran at once in a loaded cluster, the
+//! other requests would have no memory left, and devices would idle. So such a prompt is *deferred*, and the requests
+//! behind it pass. When enough would be left for them, it [claims](super::claims) its memory: every instance keeps a
+//! share free, until the prompt can start.
+//!
+//! Without load, it is deferred only while an earlier claim or the loans of others keep it from starting. It then counts
+//! as starved, so that it keeps its place among the cluster's claims.
 
 use std::time::Duration;
 
+use super::claims;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::{Sequence, Stage};
@@ -33,9 +38,11 @@ fn may_claim(s: &Sequence, memory: &Memory) -> bool {
 
 fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memory) -> bool {
     let is_oversized = (memory.blocks() + 1..=memory.reach()).contains(&s.footprint());
-    if !is_oversized || memory.cluster.contention.is_none() || s.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL)
-    {
+    if !is_oversized || s.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL) {
         return false;
+    }
+    if memory.cluster.contention.is_none() {
+        return memory.rival_of(s).is_some() || claims::waits_for_loans(s, memory);
     }
     // A prompt that needs host tiers starts alone.
     let has_memory = s.footprint() <= memory.cluster.free + memory.available(admitted);
@@ -48,21 +55,28 @@ fn starting<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> 
     admitted.iter().filter(is_starting).chain(queue.head(admitted)).find(|s| s.footprint() > memory.blocks())
 }
 
+/// The deferred prompt that returns to the queue as soon as the cluster has the memory.
+pub(super) fn next_deferred<'a>(queue: &'a Queue, admitted: &[Sequence], memory: &Memory) -> Option<&'a Sequence> {
+    queue.deferred.front().filter(|_| starting(queue, admitted, memory).is_none())
+}
+
 /// Moves oversized prompts between the head of the queue and the deferred ones, and updates the local claim.
 pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], memory: &mut Memory) {
     while let Some(flow) = queue.head(admitted).filter(|s| must_defer(s, now, admitted, memory)).map(|s| s.flow) {
         let Some(mut s) = queue.waiting.pop(flow) else { break };
-        let since = *s.deferred_at.get_or_insert(now);
-        let place = queue.deferred.partition_point(|other| other.deferred_at <= Some(since));
+        s.deferred_at.get_or_insert(now);
+        s.is_starved |= memory.cluster.contention.is_none();
+        let order = |s: &Sequence| (s.flow.seniority(), s.deferred_at);
+        let place = queue.deferred.partition_point(|other| order(other) <= order(&s));
         queue.deferred.insert(place, s);
         memory.blocked = false;
     }
     let mut claimed = 0;
-    if let Some(next) = queue.deferred.front().filter(|_| starting(queue, admitted, memory).is_none()) {
+    if let Some(next) = next_deferred(queue, admitted, memory) {
         if !must_defer(next, now, admitted, memory) {
             queue.deferred.pop_front().into_iter().for_each(|s| queue.waiting.push_front(s));
             memory.blocked = false;
-        } else if may_claim(next, memory) {
+        } else if memory.cluster.contention.is_some() && may_claim(next, memory) {
             claimed = local_share(next, memory);
         }
     }

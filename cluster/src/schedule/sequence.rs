@@ -109,10 +109,12 @@ pub struct Sequence {
     pub(super) short: bool,
     /// The lost blocks had been pinned, so other creditors may have them cached too.
     pub(super) lost_pins: bool,
-    /// It was alone on its instance and found no memory. Set until its next step is scheduled, in the queue too.
+    /// Only other instances can give it [memory](super::claims). Set until its next step is scheduled, in the queue too.
     pub(super) is_starved: bool,
     /// The earlier request whose urgent [claim](super::claims) was open when this sequence was admitted.
     pub(super) passed: Option<Seniority>,
+    /// That claim had a share of the local pool already.
+    pub(super) left_share: bool,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     pub(super) step: Range<usize>,
     /// The device may still be writing the blocks of these steps, so they must not be released.
@@ -171,6 +173,7 @@ impl Sequence {
             lost_pins: false,
             is_starved: false,
             passed: None,
+            left_share: false,
             step: 0..0,
             flight: Flight::default(),
             lost: 0,

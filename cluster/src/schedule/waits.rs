@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use super::interface::Lendable;
 use super::loads::Loads;
 use super::memory::Memory;
 use super::queue::Queue;
@@ -78,7 +79,7 @@ impl fmt::Display for Wait {
             Self::LocalMemory => f.write_str("KV memory that this instance's requests hold"),
             Self::ClusterMemory => f.write_str("KV memory that other instances' requests hold"),
             Self::EarlierClaim(instance) => write!(f, "an earlier request on {instance} to get its KV memory"),
-            Self::Deferral => f.write_str("the cluster's load to leave enough KV memory for it"),
+            Self::Deferral => f.write_str("other long requests to leave it enough KV memory"),
             Self::Loan => f.write_str("creditors to reply"),
             Self::Load(Source::Host) => f.write_str("cached KV from host memory"),
             Self::Load(Source::Disk) => f.write_str("cached KV from the disk"),
@@ -147,7 +148,11 @@ impl<'a> Survey<'a> {
             // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
             Wait::Device | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
             Wait::ClusterMemory => Some(self.memory.cluster.will_be_released),
-            Wait::Deferral => Some(self.memory.cluster.contention.is_some()),
+            // Otherwise it waits for another oversized prompt of this instance to start.
+            Wait::Deferral => {
+                let Lendable { contention, rival, will_be_released, .. } = &self.memory.cluster;
+                (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
+            }
             // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
             Wait::Loan | Wait::Room => Some(false),
             Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
