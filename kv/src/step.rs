@@ -118,8 +118,8 @@ pub struct StepInput<'a> {
     pub seqs: &'a [AttnSeq],
     /// The sequences' KV runs.
     pub runs: &'a [KvRun],
-    /// Leading rows that are each the newest token of a sequence; those behind are of
-    /// prompts.
+    /// The number of leading decode rows; the others are prefill. A sequence may have several: its newest token and
+    /// proposed ones, or accepted tokens that its recurrent state lacks. A CPU sums each as in a step of its own.
     pub decoding: u32,
     /// The device must neither capture nor replay a CUDA graph, nor pad the rows for one.
     pub eager: bool,

@@ -3,8 +3,9 @@
 //! A long context is split across threads (split-KV, as in Flash-Decoding). Each KV split (`part` in the code) produces
 //! a partial: an unnormalized output and its online softmax maximum and sum.
 //!
-//! A row's result is bitwise independent of the other rows in the step, unless decode rows share a prefix. A decode sequence is split according to its own
-//! length only. Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
+//! A row's result is bitwise independent of the other rows in the step, unless decode rows share a prefix. A decode row
+//! is split according to the keys that it sees, so a proposed token gets the bits that a step of its own would give it.
+//! Prefill keys are summed in spans at fixed positions, which are merged in order for any thread count.
 #![allow(unsafe_code)]
 
 use super::attention_decode::Decode;
@@ -21,7 +22,7 @@ use crate::kv::rblock::KvRun;
 
 /// GQA group size from which decode rows also use the prefill kernel, which has one SIMD lane per query vector.
 const LARGE_GROUP: usize = 16;
-/// Minimum tokens per KV split of a decode sequence.
+/// Minimum tokens per KV split of a decode row.
 const PART_TOKENS: usize = 256;
 /// The head dimension is padded to a multiple of this on every instruction set.
 pub(super) const PAD: usize = 16;
@@ -37,8 +38,8 @@ pub(super) struct Attend<'a> {
     pub q_stride: usize,
     pub seqs: &'a [AttnSeq],
     pub runs: &'a [KvRun],
-    /// Index of the first prefill row. Sequences with several rows always count as prefill.
-    pub prefill_from: usize,
+    /// Number of leading decode rows. A creditor is not told, and takes the sequences with one row for decodes.
+    pub decoding: Option<usize>,
     /// Rows of `o_stride` elements.
     pub o: &'a mut [f32],
     pub o_stride: usize,
@@ -47,9 +48,10 @@ pub(super) struct Attend<'a> {
     pub lse_stride: usize,
 }
 
-/// A sequence's KV splits. Split `p` of row `r` and head `h` writes partial `first + (p · rows + r) · heads + h`.
+/// The KV splits of a sequence, or of one row for the decode kernel. Split `p` of row `r` and head `h` writes partial `first + (p · rows + r) · heads + h`.
 #[derive(Clone, Copy)]
 struct Plan {
+    seq: AttnSeq,
     parts: u32,
     first: u32,
 }
@@ -57,7 +59,7 @@ struct Plan {
 /// An attention work item, which one thread claims.
 #[derive(Clone, Copy)]
 struct Item {
-    seq: u32,
+    plan: u32,
     /// Index of the KV split. `None` processes all splits in order, accumulating into the same partials.
     part: Option<u32>,
     /// The KV head and its first query vector (prefill), or `None` for all heads (decode).
@@ -164,8 +166,7 @@ impl Attention {
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] };
             let scratch = scratch.f32s_mut().as_mut_ptr();
             for item in &items[range] {
-                let seq = &seqs[item.seq as usize];
-                let plan = plans[item.seq as usize];
+                let plan @ Plan { seq, .. } = &plans[item.plan as usize];
                 let runs = runs_of(seq, runs);
                 let part = item.part.unwrap_or(0);
                 let first = plan.first as usize + (part * seq.rows) as usize * heads;
@@ -228,7 +229,7 @@ impl Attention {
         let grain = (65536 / (heads * padded)).max(1);
         threads.run(rows, grain, &|_, range| {
             let mut before = 0;
-            for (seq, plan) in seqs.iter().zip(plans) {
+            for plan @ Plan { seq, .. } in plans {
                 let start = range.start.clamp(before, before + seq.rows as usize) - before;
                 let end = range.end.clamp(before, before + seq.rows as usize) - before;
                 before += seq.rows as usize;
@@ -256,40 +257,57 @@ impl Attention {
         self.items.clear();
         let group = shape.heads / shape.kv_heads;
         let is_compute_bound = group >= LARGE_GROUP || shape.latent.is_some();
-        let is_prefill = |seq: &AttnSeq| seq.rows > 1 || seq.row as usize >= job.prefill_from || is_compute_bound;
+        let is_prefill =
+            |seq: &AttnSeq| is_compute_bound || job.decoding.map_or(seq.rows > 1, |rows| seq.row as usize >= rows);
         let tiles = |seq: &AttnSeq| (seq.rows as usize * group).div_ceil(LANES) * shape.kv_heads;
         // Split a prefill's KV across threads only if there are too few query tiles to occupy them all, because every
         // KV split needs its own partials.
         let split = seqs.iter().filter(|seq| is_prefill(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
         let mut partials = 0;
-        for (index, seq) in seqs.iter().enumerate() {
-            let (index, all) = (index as u32, runs_of(seq, runs));
-            let parts = if !is_prefill(seq) {
-                let tokens: usize = all.iter().map(|run| run.tokens as usize).sum();
-                let most = if threads == 1 { 1 } else { 4 * threads };
-                (tokens / PART_TOKENS).min(most).min(all.len()).max(1)
-            } else if split {
-                spans(all).count().max(1)
-            } else {
-                1
-            };
-            self.plans.push(Plan { parts: parts as u32, first: partials as u32 });
+        let mut add_plan = |plans: &mut Vec<Plan>, seq: AttnSeq, parts: usize| {
+            plans.push(Plan { seq, parts: parts as u32, first: partials as u32 });
             partials += parts * seq.rows as usize * shape.heads;
-            for part in 0..parts as u32 {
-                if !is_prefill(seq) {
-                    self.items.push(Item { seq: index, part: Some(part), head: None });
-                    continue;
-                }
-                let part = split.then_some(part);
-                for head in 0..shape.kv_heads as u32 {
-                    for lane in (0..seq.rows as usize * group).step_by(LANES) {
-                        self.items.push(Item { seq: index, part, head: Some((head, lane as u32)) });
+        };
+        for seq in seqs {
+            let first = self.plans.len() as u32;
+            if is_prefill(seq) {
+                let parts = if split { spans(runs_of(seq, runs)).count().max(1) } else { 1 };
+                add_plan(&mut self.plans, *seq, parts);
+                for part in (0..parts as u32).map(|part| split.then_some(part)) {
+                    for head in 0..shape.kv_heads as u32 {
+                        for lane in (0..seq.rows as usize * group).step_by(LANES) {
+                            self.items.push(Item { plan: first, part, head: Some((head, lane as u32)) });
+                        }
                     }
                 }
+                continue;
+            }
+            let most = if threads == 1 { 1 } else { 4 * threads };
+            for row in 0..seq.rows {
+                let (row, tokens) = single_row(seq, row, runs, job.window);
+                add_plan(&mut self.plans, row, (tokens / PART_TOKENS).min(most).min(row.runs as usize).max(1));
+            }
+            // The rows take each split in turn, so that all but the first find its KV in the CPU's caches.
+            let rows = &self.plans[first as usize..];
+            for part in 0..rows.iter().map(|row| row.parts).max().unwrap_or(0) {
+                let plans = (first..).zip(rows).filter(|(_, row)| part < row.parts);
+                self.items.extend(plans.map(|(plan, _)| Item { plan, part: Some(part), head: None }));
             }
         }
         partials
     }
+}
+
+/// Row `row` of `seq` as a sequence of its own, without the runs before its window and after its position. Also returns
+/// the number of tokens in its runs, up to that position.
+fn single_row(seq: &AttnSeq, row: u32, runs: &[KvRun], window: Option<u32>) -> (AttnSeq, usize) {
+    let (all, position) = (runs_of(seq, runs), seq.position + row);
+    let oldest = window.map_or(0, |window| (position + 1).saturating_sub(window));
+    let end = all.iter().rposition(|run| run.position <= position).map_or(0, |last| last + 1);
+    let start = all[..end].iter().take_while(|run| run.position + run.tokens <= oldest).count();
+    let tokens = all[start..end].iter().map(|run| run.tokens.min((position + 1).saturating_sub(run.position)) as usize);
+    let (run, runs) = (seq.run + start as u32, (end - start) as u32);
+    (AttnSeq { row: seq.row + row, rows: 1, position, run, runs }, tokens.sum())
 }
 
 /// Groups a prefill sequence's KV runs into spans of [`SPAN`] token positions.

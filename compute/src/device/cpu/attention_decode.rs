@@ -114,7 +114,8 @@ impl Decode<'_> {
                 // Prefetch this block's values while reading its keys, and the next block's keys while reading the
                 // values: early enough to hide memory latency, late enough to stay in cache.
                 let ahead = values as isize - keys as isize;
-                let count = run.tokens as usize;
+                // The rest of the run belongs to later rows of the step.
+                let count = high;
                 // Score all heads first, so that their exponentials overlap in the pipeline.
                 for head in 0..heads {
                     let (q, scores) = (q.add(head * vectors * padded), scores.add(head * vectors * tokens));
@@ -293,10 +294,10 @@ impl Decode<'_> {
         acc: *mut f32,
     ) {
         let padded = self.kv.head_dim.next_multiple_of(PAD);
-        let width = (run.tokens as usize).next_multiple_of(S::LANES);
+        let (low, high) = self.visible(run);
+        let width = high.next_multiple_of(S::LANES);
         // SAFETY: the pointers are the scratch arrays of `attend_heads`.
         unsafe {
-            let (low, high) = self.visible(run);
             for v in 0..self.group {
                 let scores = scores.add(v * tokens);
                 for t in 0..low.min(width) {

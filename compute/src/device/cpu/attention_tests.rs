@@ -4,9 +4,10 @@ use proptest::prelude::*;
 
 use std::sync::Arc;
 
-use super::attention::{Attend, Attention};
+use super::attention::{Attend, Attention, runs_of};
 use super::matmul_tests::noise;
 use super::simd::tests::isas;
+use super::step::SMALL_BATCH;
 use super::threads::ThreadPool;
 use super::*;
 use crate::device::AttentionShape;
@@ -128,16 +129,16 @@ impl Spec {
 
 impl Case {
     fn run(&self, isa: Isa, threads: usize, seqs: &[AttnSeq], runs: &[KvRun]) -> (Vec<f32>, Vec<f32>) {
-        self.run_from(isa, threads, seqs, runs, usize::MAX)
+        self.run_with(isa, threads, seqs, runs, None)
     }
 
-    fn run_from(
+    fn run_with(
         &self,
         isa: Isa,
         threads: usize,
         seqs: &[AttnSeq],
         runs: &[KvRun],
-        prefill_from: usize,
+        decoding: Option<usize>,
     ) -> (Vec<f32>, Vec<f32>) {
         let mut pool = ThreadPool::new(threads, false).unwrap();
         let mut attention = Attention::new(isa, threads);
@@ -152,7 +153,7 @@ impl Case {
             q_stride: self.shape.q_width(),
             seqs,
             runs,
-            prefill_from,
+            decoding,
             o: &mut o,
             o_stride: self.shape.q_width(),
             lse: &mut lse,
@@ -254,13 +255,13 @@ fn bits(case: &Case, row: u32, (o, lse): &(Vec<f32>, Vec<f32>)) -> Vec<u32> {
 fn assert_batch_invariant(spec: &Spec, cut: u32, threads: usize) {
     let case = spec.case();
     for isa in isas() {
-        let all = case.run_from(isa, 2, &case.seqs, &case.runs, 0);
+        let all = case.run_with(isa, 2, &case.seqs, &case.runs, Some(0));
         for seq in &case.seqs {
             // Run this sequence alone, with its first rows treated as cached.
             let cached = cut % seq.rows;
             let rest =
                 AttnSeq { row: seq.row + cached, rows: seq.rows - cached, position: seq.position + cached, ..*seq };
-            let alone = case.run_from(isa, threads, &[rest], &case.runs, 0);
+            let alone = case.run_with(isa, threads, &[rest], &case.runs, Some(0));
             for row in rest.row..rest.row + rest.rows {
                 assert_eq!(bits(&case, row, &all), bits(&case, row, &alone), "{isa:?} row {row}");
             }
@@ -290,6 +291,70 @@ proptest! {
         // Make the first sequence long enough for several KV splits, in prefill and in decode.
         spec.seqs[0].1 += longer;
         assert_batch_invariant(&spec, cut, threads);
+    }
+}
+
+/// Checks that each row of a step of decode rows has the bits of a step of its own, whose runs end at that row and may
+/// begin at its window.
+fn assert_rows_match_plain_steps(case: &Case, threads: usize) {
+    for isa in isas() {
+        let all = case.run_with(isa, threads, &case.seqs, &case.runs, Some(case.rows));
+        for (seq, offset) in case.seqs.iter().flat_map(|seq| (0..seq.rows).map(move |offset| (seq, offset))) {
+            let (row, position) = (seq.row + offset, seq.position + offset);
+            let oldest = case.window.map_or(0, |window| position.saturating_sub(window));
+            let held = runs_of(seq, &case.runs).iter().filter(|run| run.position + run.tokens > oldest);
+            let written = |run: &KvRun| KvRun { tokens: run.tokens.min(position + 1 - run.position), ..*run };
+            let runs: Vec<_> = held.filter(|run| run.position <= position).map(written).collect();
+            let plain = AttnSeq { row, rows: 1, position, run: 0, runs: runs.len() as u32 };
+            let alone = case.run_with(isa, threads, &[plain], &runs, Some(case.rows));
+            assert_eq!(bits(case, row, &all), bits(case, row, &alone), "{isa:?} position {position}");
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(40) })]
+
+    #[test]
+    fn verified_rows_have_the_bits_of_plain_steps(
+        spec in specs(),
+        (rows, splits, before) in (2u32..17, 1u32..5, 0u32..20),
+        wider in prop::sample::select(vec![0u32, 500]),
+        threads in 1usize..4,
+    ) {
+        // The rows are near a length at which the number of KV splits changes.
+        let seqs = vec![(rows, 256 * splits - before, false), (2, 40, false)];
+        let (window, head_dim) = (spec.window.map(|window| window + wider), spec.head_dim.min(128));
+        assert_rows_match_plain_steps(&Spec { seqs, window, head_dim, ..spec }.case(), threads);
+    }
+}
+
+#[test]
+fn only_a_large_batch_shares_a_prefix() {
+    let same_prefix = |sequences: usize| {
+        let (dtype, seqs) = (KvDtype::Bf16, vec![(3, 300, false); sequences]);
+        let spec = Spec {
+            kv_heads: 1,
+            group: 8,
+            head_dim: 8,
+            block_tokens: 16,
+            dtype,
+            window: None,
+            seqs,
+            extreme: 1.0,
+            seed: 3,
+        };
+        let mut case = spec.case();
+        case.seqs.iter().for_each(|seq| case.runs.copy_within(..17, seq.run as usize));
+        case
+    };
+    assert_rows_match_plain_steps(&same_prefix(SMALL_BATCH), 2);
+    let case = same_prefix(SMALL_BATCH + 1);
+    for isa in isas() {
+        let [all, alone] =
+            [&case.seqs[..], &case.seqs[..1]].map(|seqs| case.run_with(isa, 2, seqs, &case.runs, Some(case.rows)));
+        case.assert_close(&all, &case.reference(), 8e-6, &format!("{isa:?}"));
+        assert_ne!(bits(&case, 0, &all), bits(&case, 0, &alone), "{isa:?}: the prefix was not shared");
     }
 }
 

@@ -3,7 +3,7 @@
 use super::attention::Attend;
 use super::lanes::Partials;
 use super::latent::{self, LatentKernels, LatentScratch};
-use super::matmul::GEMV_ROWS;
+use super::step::{SMALL_BATCH, decode_sequences};
 use super::{Buffer, CpuDevice, Math, Matrix, Vector, delta, matrix, reference, rows};
 use crate::device::experts::{Experts, Gating};
 use crate::device::mailbox::LanePort;
@@ -25,6 +25,7 @@ impl CpuDevice {
         let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
         self.step.begin(&StepInput { decoding, ..*step }, self.options.max_rows)?;
         self.matmul.decoding = self.step.decoding;
+        self.matmul.is_small_batch = decode_sequences(step.seqs, self.step.decoding) <= SMALL_BATCH;
         Ok(())
     }
 
@@ -55,8 +56,7 @@ impl Storage for CpuDevice {
 
     fn load_matrix(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         let matrix = Matrix::new(parts, &mut self.weights, &mut self.threads)?;
-        let max_rows = self.options.max_rows;
-        self.matmul.reserve(max_rows, max_rows.min(GEMV_ROWS), 1, &matrix)?;
+        self.matmul.reserve(self.options.max_rows, 1, &matrix)?;
         Ok(matrix)
     }
 
@@ -252,7 +252,7 @@ impl MixerKernels for CpuDevice {
             q_stride: qkv.cols(),
             seqs: &self.step.groups[layer.group].seqs,
             runs: &self.step.groups[layer.group].runs,
-            prefill_from: self.step.decoding,
+            decoding: Some(self.step.decoding),
             o: o.as_mut_slice(),
             o_stride,
             lse: lse.as_mut_slice(),

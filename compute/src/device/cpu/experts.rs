@@ -82,7 +82,7 @@ impl Mixture {
             }
         }
         for weight in [gate_up, down] {
-            matmul.reserve(picks, picks, 2 * experts, weight)?;
+            matmul.reserve(picks, 2 * experts, weight)?;
         }
         self.picks.reserve(picks);
         self.slots.reserve(picks);

@@ -68,7 +68,7 @@ impl HolderKernel for CpuHolder {
             q_stride: width,
             seqs,
             runs,
-            prefill_from: usize::MAX,
+            decoding: None,
             o,
             o_stride: width,
             lse,

@@ -7,7 +7,7 @@ use std::ops::Range;
 use super::attention::{Attend, Attention, PAD, runs_of};
 use super::buffer::{Buffer, Shared};
 use super::kv_view::{KvView, upcast};
-use super::matmul::{GEMV_ROWS, Group, Grouped, Matmul};
+use super::matmul::{Group, Grouped, Matmul};
 use super::row_kernels::{Rotation, store_kv};
 use super::simd::{Isa, Kernel, Simd, dispatch};
 use super::step::Step;
@@ -45,9 +45,9 @@ impl LatentScratch {
     ) -> Result<()> {
         let (shape @ LatentShape { heads, rank, .. }, tokens) = (layer.shape, PIECES * PIECE_TOKENS);
         for weights in [&layer.absorb, &layer.project] {
-            matmul.reserve(heads * rows, heads * rows.min(GEMV_ROWS), heads, &weights[0])?;
+            matmul.reserve(heads * rows, heads, &weights[0])?;
         }
-        matmul.reserve(tokens, GEMV_ROWS, 1, &layer.expand)?;
+        matmul.reserve(tokens, 1, &layer.expand)?;
         if known.as_ref().is_some_and(|known| known.shape == shape && known.rows >= rows) {
             return Ok(());
         }
@@ -236,7 +236,10 @@ impl LatentKernels<'_> {
     ) {
         let LatentBuffers { absorbed, o, lse, values } = buffers;
         let (shape, input) = (self.weights.shape, &self.step.groups[layer.group]);
-        let expands = |seq: &AttnSeq| may_expand && shape.prefers_expanded(seq.position, seq.rows);
+        let decoding = self.step.decoding;
+        let expands = |seq: &AttnSeq| {
+            may_expand && seq.row as usize >= decoding && shape.prefers_expanded(seq.position, seq.rows)
+        };
         for seqs in input.seqs.chunk_by(|a, b| !expands(a) && !expands(b)) {
             let (first, last) = (&seqs[0], &seqs[seqs.len() - 1]);
             let rows = first.row as usize..(last.row + last.rows) as usize;
@@ -262,7 +265,7 @@ impl LatentKernels<'_> {
                 q_stride: absorbed.cols(),
                 seqs,
                 runs: &input.runs,
-                prefill_from: self.step.decoding,
+                decoding: Some(self.step.decoding),
                 o: o.as_mut_slice(),
                 o_stride,
                 lse: lse.as_mut_slice(),
@@ -302,7 +305,7 @@ impl LatentKernels<'_> {
                 q_stride: q.cols(),
                 seqs: &[AttnSeq { row: 0, run: 0, runs: count as u32, ..*seq }],
                 runs: &std::array::from_fn::<_, PIECES, _>(run),
-                prefill_from: 0,
+                decoding: Some(0),
                 o: partial.as_mut_slice(),
                 o_stride: shape.q_width(),
                 lse: self.scratch.lse.as_mut_slice(),

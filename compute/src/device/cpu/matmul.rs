@@ -1,7 +1,7 @@
 //! Matmul for linear layers: picks a GEMV or GEMM kernel and splits the work across the thread pool.
 //!
 //! A row's result is bitwise independent of the batch size and of how much of its prompt was cached. Where GEMV and
-//! GEMM round differently, prefill rows always use GEMM, and decode rows use GEMV as long as the decode batch is small.
+//! GEMM round differently, prefill rows always use GEMM, and decode rows use GEMV as long as few sequences decode.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
@@ -89,6 +89,8 @@ pub(super) struct Matmul {
     pub dots: Option<DotIsa>,
     /// Number of leading decode rows; the remaining rows are prefill.
     pub decoding: usize,
+    /// The decode rows belong to at most [`SMALL_BATCH`](super::step::SMALL_BATCH) sequences.
+    pub is_small_batch: bool,
     /// Activations packed for GEMM, or zero-padded for GEMV.
     packed: Aligned,
     /// Activations quantized to int8, `[rows, cols / BLOCK]`.
@@ -103,7 +105,7 @@ impl Matmul {
         let amx = math == Math::Fast && isa == Isa::Avx512 && amx::available();
         let dots = if math == Math::Fast { DotIsa::of(isa) } else { None };
         let [packed, quantized, sums] = [(); 3].map(|()| Aligned::default());
-        Ok(Self { isa, amx, dots, decoding: usize::MAX, packed, quantized, sums, scratch })
+        Ok(Self { isa, amx, dots, decoding: usize::MAX, is_small_batch: false, packed, quantized, sums, scratch })
     }
 
     /// Whether all of `weight` runs on the int8 kernels.
@@ -121,16 +123,15 @@ impl Matmul {
         rows.div_ceil(self.tile())
     }
 
-    /// Preallocates scratch so that steps do not allocate: for up to `rows` rows (`gemv_rows` of them through GEMV) in
-    /// up to `groups` groups, with weights shaped like `weight`.
-    pub fn reserve(&mut self, rows: usize, gemv_rows: usize, groups: usize, weight: &Matrix) -> Result<()> {
+    /// Preallocates scratch so that steps do not allocate: for up to `rows` rows in up to `groups` groups, with weights
+    /// shaped like `weight`.
+    pub fn reserve(&mut self, rows: usize, groups: usize, weight: &Matrix) -> Result<()> {
         let cols = weight.cols();
-        let padded = gemv_rows * cols.next_multiple_of(DEPTH);
+        let padded = rows * cols.next_multiple_of(DEPTH);
         // Each row group may end in a partial tile.
         let tiled = packed_len(rows + (groups - 1) * (self.tile() - 1), cols);
         self.sums.grow(padded / SUM * 4)?;
-        if self.dots.is_some() {
-            let rows = if self.all_int8(weight) && !self.amx { rows } else { gemv_rows };
+        if self.dots.is_some() && weight.segments().iter().any(Segment::is_quantized) {
             self.quantized.grow(rows * (cols / BLOCK) * size_of::<Block>())?;
         }
         if self.amx {
@@ -146,7 +147,10 @@ impl Matmul {
     pub fn uses_gemv(&self, rows: usize, decoding: bool, weight: &Matrix) -> bool {
         let all_int8 = self.all_int8(weight) && !self.amx;
         let limit = if self.isa == Isa::Avx512 { GEMV_ROWS } else { GEMV_ROWS_LOW };
-        let small = if self.gemv_matches_gemm(weight) { rows <= limit } else { decoding && rows <= GEMV_ROWS_LOW };
+        let small = match self.gemv_matches_gemm(weight) {
+            true => rows <= limit,
+            false => decoding && (self.is_small_batch || rows <= GEMV_ROWS_LOW),
+        };
         all_int8 || small && self.isa != Isa::Portable
     }
 

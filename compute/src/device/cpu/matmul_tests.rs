@@ -248,7 +248,8 @@ proptest! {
         kinds in prop::collection::vec((prop_oneof![0usize..3, 0..DTYPES.len()], 1usize..70), 1..3),
         blocks in 1usize..4,
         prompts in 0usize..40,
-        decoding in 0usize..=GEMV_ROWS,
+        decoding in prop_oneof![0..=GEMV_ROWS, 0usize..64],
+        verifies: bool,
         fast: bool,
         seed in 0u64..1 << 40,
     ) {
@@ -256,7 +257,8 @@ proptest! {
         let (cols, rows) = (256 * blocks, prompts + decoding);
         for isa in isas() {
             let math = if fast { Math::Fast } else { Math::Exact };
-            let mut device = CpuDevice::new(options(isa, 2, math)).unwrap();
+            let mut device = CpuDevice::new(CpuOptions { max_rows: 104, ..options(isa, 2, math) }).unwrap();
+            device.matmul.is_small_batch = verifies;
             let bytes: Vec<_> = parts.iter().zip(seed..).map(|(part, seed)| raw(part.0, part.1, cols, seed)).collect();
             let mut tensors = Vec::new();
             for (&(dtype, rows), bytes) in parts.iter().zip(&bytes) {
@@ -264,9 +266,9 @@ proptest! {
             }
             let matrix = device.load_matrix(&tensors).unwrap();
             let values = noise(seed + 9, rows * cols);
-            // With more than 8 decode rows, batch invariance is guaranteed only for float weights.
+            // With more than 8 decoding sequences, batch invariance is guaranteed only for float weights.
             let promised = isa == Isa::Portable || device.matmul.gemv_matches_gemm(&matrix) || device.matmul.uses_gemv(decoding, true, &matrix);
-            prop_assert!(promised || decoding > 8);
+            prop_assert!(promised || decoding > 8 && !verifies);
             let mut run = |values: &[f32], decoding: usize| -> Vec<u32> {
                 let rows = values.len() / cols;
                 let mut x = device.buffer(rows, cols).unwrap();

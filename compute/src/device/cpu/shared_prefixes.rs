@@ -2,7 +2,9 @@
 
 use super::attention::{Attend, Attention};
 use super::attention_prefill::LANES;
+use super::step::{SMALL_BATCH, decode_sequences};
 use super::threads::ThreadPool;
+use crate::device::AttnSeq;
 use crate::kv::shared_prefixes::{SharedPrefixes, SharingRule};
 
 const MIN_TOKENS: usize = 256;
@@ -25,8 +27,10 @@ impl Sharing {
         let min_rows = LANES.div_ceil(job.shape.heads / job.shape.kv_heads);
         let rule = SharingRule { min_tokens: MIN_TOKENS, min_rows, min_saved_tokens: 0, max_rows: usize::MAX };
         let may_share =
-            |seq: &crate::device::AttnSeq| (seq.row as usize) < job.prefill_from && seq.rows <= MAX_SEQ_ROWS;
-        job.window.is_none() && min_rows > 1 && self.plan.plan(job.seqs, job.runs, rule, may_share)
+            |seq: &AttnSeq| job.decoding.is_none_or(|rows| (seq.row as usize) < rows) && seq.rows <= MAX_SEQ_ROWS;
+        // Sharing changes the order of the sums. A creditor's partials change it anyway.
+        let may_reorder = job.decoding.is_none_or(|rows| decode_sequences(job.seqs, rows) > SMALL_BATCH);
+        job.window.is_none() && min_rows > 1 && may_reorder && self.plan.plan(job.seqs, job.runs, rule, may_share)
     }
 
     pub fn run(&mut self, attention: &mut Attention, threads: &mut ThreadPool, job: Attend<'_>) {
@@ -38,7 +42,7 @@ impl Sharing {
         o.resize(q.len(), 0.0);
         lse.resize(plan.rows.len() * heads, 0.0);
         let (q_stride, o_stride, lse_stride) = (width, width, heads);
-        let shared = Attend { q, q_stride, seqs: &plan.shared, prefill_from: 0, o, o_stride, lse, lse_stride, ..job };
+        let shared = Attend { q, q_stride, seqs: &plan.shared, decoding: Some(0), o, o_stride, lse, lse_stride, ..job };
         attention.run_sequences(threads, shared);
         for (index, (partial, &partial_lse)) in o.chunks_exact(shape.head_dim).zip(&*lse).enumerate() {
             let (row, head) = (plan.rows[index / heads] as usize, index % heads);

@@ -1,8 +1,17 @@
 //! Per-step inputs shared by the kernels: tokens, KV slots, attention metadata and the RoPE cos/sin tables.
 
 use super::row_kernels::Rotation;
-use crate::device::{DeviceError, PositionEncoding, Result, RowSlot, StepInput};
+use crate::device::{AttnSeq, DeviceError, PositionEncoding, Result, RowSlot, StepInput};
 use crate::kv::step::GroupInput;
+
+/// While at most this many sequences decode, each decode row gets the bits that it would get in a step of its own. The
+/// limit counts sequences, because the number of rows depends on the proposals, and these on measured times.
+pub(super) const SMALL_BATCH: usize = 8;
+
+/// The number of `seqs` that begin within the first `decoding` rows.
+pub(super) fn decode_sequences(seqs: &[AttnSeq], decoding: usize) -> usize {
+    seqs.partition_point(|seq| (seq.row as usize) < decoding)
+}
 
 /// The device's copy of a [`StepInput`]. Its buffers are reused across steps.
 #[derive(Default)]
