@@ -240,12 +240,15 @@ impl Batcher {
         if ready.iter().any(|&index| !admitted[index].proposal.is_empty()) {
             // Every sequence may need a row of logits, and blocks for its next token.
             let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(Sequence::missing_next).sum());
-            let rows = self.config.max_logits.min(self.config.max_rows).saturating_sub(admitted.len());
+            let replayed: usize = ready.iter().map(|&index| admitted[index].remaining() - 1).sum();
+            let rows = self.config.max_logits.min(self.config.max_rows.saturating_sub(replayed));
+            let rows = rows.saturating_sub(admitted.len());
             self.proposal_room = Room { rows, blocks };
         }
         for &index in &ready {
-            if batch.items.len() < limit {
-                self.add_rows(batch, &mut admitted[index], 1, memory);
+            let rows = admitted[index].remaining();
+            if batch.items.len() < limit && batch.tokens.len() + rows <= self.config.max_rows {
+                self.add_rows(batch, &mut admitted[index], rows, memory);
             }
         }
         (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
@@ -312,7 +315,7 @@ impl Batcher {
         if let Some(state) = s.local.state() {
             state.plan_checkpoint(end, &mut self.checkpoint_room, &mut memory.pool.cache());
         }
-        let may_propose = decoding && !fills_gap && !s.proposal.is_empty();
+        let may_propose = decoding && !fills_gap && next.len() == 1 && !s.proposal.is_empty();
         let proposal =
             if may_propose { speculation::take(s, start, &mut self.proposal_room, memory) } else { Vec::new() };
         s.raise_quota(0);

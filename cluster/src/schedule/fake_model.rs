@@ -75,7 +75,7 @@ pub struct World {
     pub scheduler: Scheduler,
     pub pool: Arc<KvPool>,
     rng: ChaCha8Rng,
-    batch: Batch,
+    pub batch: Batch,
     local: Vec<Bytes>,
     /// Free blocks of each live creditor.
     lenders: BTreeMap<InstanceId, usize>,

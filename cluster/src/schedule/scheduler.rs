@@ -421,11 +421,12 @@ impl Scheduler {
     }
 
     /// Commits an item with a proposal, and appends the tokens `sampled` from its rows: the accepted ones and one more.
+    /// If the sequence `is_over`, that last token is left out, and the caller must detach the sequence.
     /// Call it before the next step is scheduled, unless there are several stages.
-    pub fn accept(&mut self, item: &BatchItem, sampled: &[u32]) {
+    pub fn accept(&mut self, item: &BatchItem, sampled: &[u32], is_over: bool) {
         let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { return };
         let start = item.position as usize;
-        speculation::accept(s, start..start + item.rows.len(), sampled);
+        speculation::accept(s, start..start + item.rows.len(), sampled, is_over);
         self.memory.commit(s, start..s.scheduled, true);
     }
 

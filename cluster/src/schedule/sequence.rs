@@ -86,6 +86,8 @@ pub struct Sequence {
     pub cached_tokens: usize,
     /// Tokens that may follow `tokens`, for the next step to [verify](super::speculation).
     pub proposal: Vec<u32>,
+    /// The length after the last proposal of which a recurrent state has not taken in the accepted tokens.
+    pub(super) replay_end: usize,
     pub(super) salt: Salt,
     pub(super) chain: Chain,
     /// Leading blocks that the device has finished and that have been offered to the prefix cache.
@@ -159,6 +161,7 @@ impl Sequence {
             pending: None,
             cached_tokens: 0,
             proposal: Vec::new(),
+            replay_end: 0,
             salt,
             chain,
             committed: 0,
@@ -215,11 +218,12 @@ impl Sequence {
         (self.short, self.lost_pins, self.passed, self.step, self.lost) = (false, false, None, 0..0, 0);
         self.gaps.clear();
         self.proposal.clear();
+        self.replay_end = 0;
         (self.chunk, self.helper_shares) = (None, Vec::new());
         self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
     }
 
-    /// Tokens whose KV is still to be computed; 1 while decoding.
+    /// Tokens whose KV is still to be computed; 1 while decoding, except in a replay.
     pub fn remaining(&self) -> usize {
         self.tokens.len() - self.scheduled + self.gaps.tokens()
     }
@@ -234,10 +238,12 @@ impl Sequence {
         self.stage == Stage::Running && self.loading.is_none() && !self.rewinds && !self.flight.is_invalid()
     }
 
-    /// Only the newest generated token is left. A prompt's last token does not count: devices may compute prefill
-    /// differently, and its result must not depend on whether the tokens before it were cached.
+    /// Only the newest generated token is left, or a [replay](super::speculation) up to it. A prompt's last token does
+    /// not count: devices may compute prefill differently, and its result must not depend on whether the tokens before
+    /// it were cached.
     pub fn is_decoding(&self) -> bool {
-        self.remaining() == 1 && self.scheduled >= self.prompt_len
+        let replays = self.replay_end == self.tokens.len() && self.remaining() > 0 && self.gaps.is_empty();
+        (self.remaining() == 1 || replays) && self.scheduled >= self.prompt_len
     }
 
     /// The consecutive tokens to compute next: its turn in a pipeline, the first gap, or else the new tokens.

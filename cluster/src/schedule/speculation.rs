@@ -2,7 +2,8 @@
 //!
 //! Proposed tokens are not part of their sequence, and `scheduled` does not count them. The KV of rejected ones lies
 //! beyond the sequence's end, where later steps overwrite it. A recurrent state cannot be taken back that way, so the step
-//! writes to a new one. Unless all tokens are accepted, the next step computes them again from the old state.
+//! writes to a new one. Unless all tokens are accepted, the next step *replays* the accepted ones from the old state.
+//! Those are decode rows too: as prefill they would be rounded differently than without the proposal.
 
 use std::ops::Range;
 
@@ -43,15 +44,21 @@ pub(super) fn take(s: &mut Sequence, position: usize, room: &mut Room, memory: &
 }
 
 /// Appends the `sampled` tokens of the step that computed the positions `rows`. All but the last were proposed.
-pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32]) {
+/// If the sequence `is_over`, `sampled` lacks that last one.
+pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32], is_over: bool) {
     assert!(s.tokens.len() == rows.start + 1 && sampled.len() <= rows.len(), "the tokens are not from this step");
     s.tokens.extend_from_slice(sampled);
     s.scheduled = match s.local.state() {
+        // The prefix cache gets the same blocks as after plain steps. The state is not used again.
+        _ if is_over => s.tokens.len(),
         None => rows.start + sampled.len().max(1),
         Some(state) if sampled.len() == rows.len() => {
             state.complete(rows.end);
             rows.end
         }
-        Some(_) => rows.start,
+        Some(_) => {
+            s.replay_end = s.tokens.len();
+            rows.start
+        }
     };
 }

@@ -20,6 +20,21 @@ fn accepted_proposals_save_steps_in_every_kind_of_layer_group() {
 }
 
 #[test]
+fn accepted_tokens_are_replayed_as_decode_rows() {
+    let mut world = World::with_groups(1, 100, &[], 1, LocalGroups::State(3));
+    world.speculates = true;
+    world.add(1, World::prompt(1, 30), 300);
+    let (mut prefill_rows, mut replayed_rows) = (0, 0);
+    while !world.done.contains(&1) {
+        world.step(0.0);
+        prefill_rows += world.batch.tokens.len() - world.batch.decoding as usize;
+        let generated = world.batch.items.iter().filter(|item| item.position >= 30);
+        replayed_rows += generated.map(|item| item.end() - item.position as usize - 1).sum::<usize>();
+    }
+    assert!(prefill_rows == 30 && replayed_rows > 20, "{prefill_rows} and {replayed_rows}");
+}
+
+#[test]
 fn a_sequence_with_remote_kv_verifies_proposals_too() {
     let mut world = World::new(1, 8, &[60], 1);
     world.speculates = true;

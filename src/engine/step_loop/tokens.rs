@@ -107,7 +107,7 @@ impl<D: Device + 'static> Engine<D> {
             } else {
                 let accepted = item.proposal.iter().zip(&tokens).take_while(|(a, b)| a == b).count();
                 self.speculation.observe(item.seq, item.proposal.len(), accepted);
-                self.iteration.scheduler.accept(item, &tokens);
+                self.iteration.scheduler.accept(item, &tokens, verdict == Verdict::Over);
             }
             generated += tokens.len() + usize::from(verdict == Verdict::Over);
             if verdict == Verdict::Over {

@@ -38,7 +38,7 @@ impl World {
         self.verified = [self.verified[0] + accepted, self.verified[1] + item.proposal.len() - accepted];
         assert!(tokens.len() <= limit, "a row was computed beyond the limit");
         // The last token ends the sequence instead of being appended.
-        self.scheduler.accept(item, &tokens[item.end()..tokens.len().min(limit - 1)]);
+        self.scheduler.accept(item, &tokens[item.end()..tokens.len().min(limit - 1)], tokens.len() == limit);
         tokens.len() == limit
     }
 }
