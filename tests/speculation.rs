@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
+use distkv::device::tensor::DType;
+use distkv::model::synth::{synth_int4_to, synth_to, write_tokenizer};
 use serde_json::{Value, json};
 
 use crate::ingress::cluster::{Node, model, name};
@@ -65,25 +67,111 @@ fn assert_some_accepted_and_rejected(node: &Node, what: &str) {
     assert!(accepted > 10 && proposed > accepted + 10, "{what}: {accepted} of {proposed} accepted");
 }
 
+/// Asserts that speculation changes no bit of the responses to `requests`, of which `clients` are sent at a time.
+fn assert_same_bits([plain, speculating]: &[Node; 2], requests: &[Value], clients: usize, what: &str) {
+    let run = |node| requests.chunks(clients).flat_map(|requests| choices(node, requests)).collect::<Vec<_>>();
+    let expected = run(plain);
+    assert!(run(speculating) == expected, "{what}: the tokens or their logprobs differ");
+    assert_some_accepted_and_rejected(speculating, what);
+    assert_eq!(counts(&plain.get("/metrics")), (0, 0));
+
+    // A follow-up reuses the KV and the state of accepted tokens.
+    let mut follow_up = requests[1].clone();
+    let prompt = follow_up["prompt"].as_array_mut().unwrap();
+    let first_generated = prompt.len() as u64;
+    let id = |token: &Value| token.as_str().unwrap()["token_id:".len()..].parse::<u32>().unwrap().into();
+    prompt.extend(tokens(&expected)[1].as_array().unwrap().iter().map(id));
+    let [(_, expected), (_, found)] = [plain, speculating].map(|node| node.post(&follow_up));
+    assert_eq!(found["usage"], expected["usage"], "{what}");
+    assert!(found["choices"] == expected["choices"], "{what}: the follow-ups differ");
+    let cached = found["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64();
+    assert!(cached > Some(first_generated + 30), "{what}: {found}");
+}
+
 #[test]
 fn batch_invariant_output_is_bitwise_the_same() {
     for model in ["qwen3", "gemma3", "mixtral", "qwen3-next", "deepseek-v3"] {
-        let ((_, dir), requests) = (golden(model), requests(90));
-        let [plain, speculating] =
-            [PLAIN, ALWAYS].map(|args| node(dir.path(), &[args, &["--batch-invariant"]].concat()));
-        let expected = choices(&plain, &requests);
-        assert_eq!(choices(&speculating, &requests), expected, "{model}");
-        assert_some_accepted_and_rejected(&speculating, model);
-        assert_eq!(counts(&plain.get("/metrics")), (0, 0));
-
-        // A follow-up reuses the KV and the state of accepted tokens.
-        let mut follow_up = requests[1].clone();
-        let id = |token: &Value| token.as_str().unwrap()["token_id:".len()..].parse::<u32>().unwrap().into();
-        follow_up["prompt"].as_array_mut().unwrap().extend(tokens(&expected)[1].as_array().unwrap().iter().map(id));
-        let [(_, expected), (_, found)] = [&plain, &speculating].map(|node| node.post(&follow_up));
-        assert_eq!((&found["choices"], &found["usage"]), (&expected["choices"], &expected["usage"]), "{model}");
-        assert!(found["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64() > Some(100), "{model}: {found}");
+        let (_, dir) = golden(model);
+        let nodes = [PLAIN, ALWAYS].map(|args| node(dir.path(), &[args, &["--batch-invariant"]].concat()));
+        assert_same_bits(&nodes, &requests(90), 4, model);
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Weights {
+    Bf16,
+    /// With int8 activations.
+    Int4,
+    /// With f32 activations, for which GEMV and GEMM round differently, as they do for all weights with AMX.
+    Int4Exact,
+}
+
+/// Compares a plain and a speculating node without `--batch-invariant`. `sizes` overrides fields of the golden model's
+/// configuration, and `more` has further options of the speculating node.
+fn compare_default_nodes(model: &str, sizes: Value, weights: Weights, clients: usize, more: &[&str]) {
+    let (mut golden, dir) = (golden(model).0, tempfile::tempdir().unwrap());
+    golden.config["max_position_embeddings"] = 1024.into();
+    golden.config.as_object_mut().unwrap().extend(sizes.as_object().cloned().unwrap());
+    match weights {
+        Weights::Bf16 => synth_to(dir.path(), &golden.config, golden.seed, DType::Bf16).unwrap(),
+        Weights::Int4 | Weights::Int4Exact => synth_int4_to(dir.path(), &golden.config, golden.seed).unwrap(),
+    };
+    write_tokenizer(dir.path(), golden.config["vocab_size"].as_u64().unwrap() as usize).unwrap();
+    let math = if weights == Weights::Int4Exact { "exact" } else { "fast" };
+    let common = ["--model", dir.path().to_str().unwrap(), "--kv-tokens", "8192", "--threads", "2", "--math", math];
+    let speculating = [ALWAYS, &["--speculative-tokens", "15"], more].concat();
+    let nodes = [PLAIN, &speculating].map(|args| Node::serve(&name(), None, &[&common, args].concat()));
+    // The prompts are long enough for a shared prefix. At 512 tokens, the threads begin to split a row's keys. The
+    // last row that is computed completes a block, which the follow-up must find.
+    let mut requests = requests(60);
+    for prompt in requests.iter_mut().map(|request| request["prompt"].as_array_mut().unwrap()) {
+        *prompt = prompt.iter().cycle().take(485).cloned().collect();
+    }
+    assert_same_bits(&nodes, &requests, clients, &format!("{model} {weights:?}"));
+}
+
+#[test]
+fn no_bit_changes_with_any_weights() {
+    for weights in [Weights::Bf16, Weights::Int4, Weights::Int4Exact] {
+        compare_default_nodes("qwen3", json!({}), weights, 4, &[]);
+    }
+}
+
+#[test]
+fn no_bit_changes_with_experts() {
+    compare_default_nodes("mixtral", json!({}), Weights::Int4Exact, 4, &[]);
+}
+
+#[test]
+fn no_bit_changes_with_sliding_windows() {
+    compare_default_nodes("gpt-oss", json!({}), Weights::Bf16, 4, &[]);
+    // The threads split this window, and it begins to move during the completions.
+    compare_default_nodes("gemma3", json!({"sliding_window": 512}), Weights::Int4, 4, &[]);
+}
+
+#[test]
+fn no_bit_changes_with_recurrent_state() {
+    compare_default_nodes("qwen3-next", json!({}), Weights::Int4Exact, 4, &[]);
+}
+
+#[test]
+fn no_bit_changes_with_latent_attention() {
+    // With heads this narrow, a prefill chunk as long as a proposal would take the expanded form.
+    let sizes = json!({"qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8});
+    // The rounding of MLA's prefill depends on the chunks, and these on the other requests.
+    compare_default_nodes("deepseek-v3", sizes, Weights::Int4Exact, 1, &[]);
+}
+
+#[test]
+fn no_bit_changes_with_a_draft_model() {
+    let (_, draft) = golden("gemma3");
+    compare_default_nodes(
+        "qwen3",
+        json!({}),
+        Weights::Int4Exact,
+        4,
+        &["--draft-model", draft.path().to_str().unwrap()],
+    );
 }
 
 #[test]

@@ -59,7 +59,8 @@ impl Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
         command
             .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster])
-            .args(["--threads", "1", "--no-pin", "--log", "info"])
+            .args(["--no-pin", "--log", "info"])
+            .env("DISTKV_THREADS", "1")
             .args(args)
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
