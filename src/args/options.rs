@@ -15,7 +15,7 @@ use super::speculation::SpeculationOptions;
 use crate::device::cpu::Math;
 use crate::device::cuda::LendingOptions;
 use crate::device::tensor::DType;
-use crate::engine::speculation::SpeculationConfig;
+use crate::engine::speculation::{FixedCosts, SpeculationConfig};
 use crate::kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use crate::model::config::ModelConfig;
 use crate::model::kv_scales;
@@ -342,6 +342,9 @@ impl EngineOptions {
         };
         let draft =
             self.speculation.open_draft(files)?.map(|draft| of_draft.model_parts(&draft, None, threads)).transpose()?;
+        // Only a CPU gives verified rows the bits of a plain step.
+        let fixed_costs =
+            (self.device != DeviceName::Cpu).then(|| FixedCosts::new(&config, draft.as_ref().map(|it| &it.config)));
         let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
         Ok(ModelParts {
@@ -368,7 +371,7 @@ impl EngineOptions {
             },
             schedule,
             max_model_len,
-            speculation: self.speculation(),
+            speculation: SpeculationConfig { fixed_costs, ..self.speculation() },
             draft: draft.map(Box::new),
             max_waiting: self.max_waiting,
             tap: None,

@@ -34,6 +34,7 @@ impl SpeculationOptions {
         SpeculationConfig {
             tokens: self.speculative_tokens.map_or(default, usize::from),
             always: self.always_speculate,
+            fixed_costs: None,
         }
     }
 

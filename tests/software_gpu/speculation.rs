@@ -6,8 +6,13 @@ use serde_json::{Value, json};
 
 use super::shares::node;
 use super::{complete, model_with};
+use crate::common::server::Server;
 use crate::ingress::cluster::name;
 use crate::speculation::{counts, requests};
+
+fn counts_of(server: &Server) -> (u64, u64) {
+    counts(&ureq::get(format!("{}/metrics", server.url)).call().unwrap().body_mut().read_to_string().unwrap())
+}
 
 /// The texts of requests of every kind, and the proposed and accepted tokens.
 fn run(model: &Path, arguments: &str) -> (Vec<Value>, (u64, u64)) {
@@ -17,8 +22,7 @@ fn run(model: &Path, arguments: &str) -> (Vec<Value>, (u64, u64)) {
         serde_json::from_reader::<_, Value>(complete(&server, request)).unwrap()["choices"][0]["text"].take()
     };
     let texts = requests(24).iter().chain([&grammar]).map(text).collect();
-    let metrics = ureq::get(format!("{}/metrics", server.url)).call().unwrap().body_mut().read_to_string().unwrap();
-    (texts, counts(&metrics))
+    (texts, counts_of(&server))
 }
 
 #[test]
@@ -31,5 +35,27 @@ fn proposals_do_not_change_the_tokens() {
             run(&model, format!("--always-speculate --speculative-tokens 3 {arguments}").trim());
         assert_eq!(found, expected, "{arguments}");
         assert!(accepted > 10 && proposed > accepted + 10, "{arguments}: {accepted} of {proposed}");
+    }
+}
+
+#[test]
+fn a_lone_request_gets_the_same_proposals_and_logprobs_every_time() {
+    let (folder, draft_folder) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (model, draft) = (model_with(folder.path(), 2, 256), model_with(draft_folder.path(), 1, 32));
+    let mut request = requests(24).swap_remove(1);
+    // A prompt of less than a block leaves the cache without a hit for the next request.
+    request["prompt"].as_array_mut().unwrap().truncate(15);
+    for arguments in [String::new(), format!("--draft-model {}", draft.display())] {
+        let server = node(&model, &name(), None, format!("--kv-tokens 512 {arguments}").trim());
+        let run = || {
+            let before = counts_of(&server);
+            let choices = serde_json::from_reader::<_, Value>(complete(&server, &request)).unwrap()["choices"].take();
+            let after = counts_of(&server);
+            (after.0 - before.0, after.1 - before.1, choices)
+        };
+        // The engine has timed enough steps for a model of their cost by the last run, but not in the first.
+        let expected = run();
+        assert!(expected.1 > 0 && expected.0 > expected.1, "{arguments}: {expected:?}");
+        (0..3).for_each(|_| assert_eq!(run(), expected, "{arguments}"));
     }
 }

@@ -2,22 +2,29 @@
 //!
 //! Verification samples each row as a plain step would, with the same random number, and stops at the first token that
 //! was not proposed. Proposals therefore change how many tokens a step yields, and never which.
+//!
+//! On a GPU they also change the rounding. A sequence that runs alone there gets proposals that are a function of its
+//! tokens: [`FixedCosts`] stand in for measured times, and nothing that other sequences have taught the engine is used.
 
 mod acceptance;
+mod costs;
 mod draft;
 mod lookup;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use self::acceptance::{Outlook, Rate};
+pub use self::costs::FixedCosts;
 pub use self::draft::{DRAFT_CONTEXT, DRAFT_SEQUENCES, DraftModel, Drafter};
 use self::lookup::{LONG_MATCH, Lookup};
 use crate::control::perf::PerfModel;
 use crate::device;
 use crate::kv::step::CHOSEN;
 use crate::schedule::scheduler::Scheduler;
-use crate::schedule::sequence::{SeqId, Sequence};
+use crate::schedule::sequence::SeqId;
 
 /// The most tokens that can be proposed for a sequence and step.
 pub const MAX_PROPOSED: usize = 15;
@@ -37,6 +44,8 @@ pub struct SpeculationConfig {
     pub tokens: usize,
     /// Propose that many whatever the acceptance and the load.
     pub always: bool,
+    /// Set for a device on which proposals change the rounding; applies while a sequence runs alone.
+    pub fixed_costs: Option<FixedCosts>,
 }
 
 /// Counters since startup.
@@ -59,6 +68,26 @@ struct Context {
     is_drafted: bool,
     /// Its length plus its number of known tokens when a proposal was last considered.
     considered: usize,
+    /// Its length when a proposal was last considered, and after its last verification.
+    length: usize,
+    verified_length: usize,
+    /// Replaces the engine's counter under [`FixedCosts`].
+    steps_until_probe: u32,
+}
+
+impl Context {
+    fn new(tokens: &[u32]) -> Self {
+        Self {
+            lookup: Lookup::new(tokens),
+            matches: Default::default(),
+            drafts: Rate::default(),
+            is_drafted: false,
+            considered: 0,
+            length: 0,
+            verified_length: 0,
+            steps_until_probe: PROBE_INTERVAL,
+        }
+    }
 }
 
 pub struct Speculation {
@@ -101,7 +130,7 @@ impl Speculation {
 
     /// True if the next proposals need the tokens that the device is still sampling.
     pub fn needs_tokens(&self, scheduler: &Scheduler) -> bool {
-        self.drafter.is_some() && scheduler.admitted().len() <= DRAFT_SEQUENCES
+        self.may_draft(scheduler.admitted().len())
     }
 
     /// Makes the proposals for the next step. `model` predicts the time of a decode step.
@@ -109,29 +138,14 @@ impl Speculation {
         if self.config.tokens == 0 {
             return Ok(());
         }
-        let (admitted, model) = (scheduler.admitted(), model.unwrap_or(ASSUMED));
+        let admitted = scheduler.admitted();
         if self.contexts.len() > admitted.len() {
             self.contexts.retain(|seq, _| admitted.iter().any(|s| s.id == *seq));
         }
-        let decoding: Vec<_> = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding()).collect();
-        let (rows, keys) = (decoding.len() as f64, decoding.iter().map(|s| s.tokens.len() as f64).sum());
-        let mut outlook = Outlook { tokens: rows, ns: model.step_ns(rows, keys), row_ns: model.row_ns.into() };
-        let looked_up: Vec<_> = decoding.into_iter().filter_map(|s| Some((s, self.look_up(s)?))).collect();
-        let mut chances: Vec<_> = looked_up.iter().flat_map(|(_, rows)| rows).map(|(_, chance)| *chance).collect();
-        let room = self.max_logits.saturating_sub(admitted.len());
-        let lowest =
-            if self.config.always { 0.0 } else { outlook.add_rows(&mut chances, room).unwrap_or(f64::INFINITY) };
-        let (mut proposals, mut to_draft, may_draft) = (Vec::new(), Vec::new(), self.needs_tokens(scheduler));
-        for (s, rows) in looked_up {
-            let worthwhile = rows.iter().take_while(|(_, chance)| *chance >= lowest);
-            let proposal: Vec<_> = worthwhile.map(|(token, _)| *token).collect();
-            let draft_rate = self.contexts[&s.id].drafts.estimate(self.draft_rate);
-            if may_draft && (proposal.is_empty() || rows[0].1 < draft_rate) {
-                to_draft.push((s.id, &s.tokens[..]));
-            }
-            proposals.extend((!proposal.is_empty()).then_some((s.id, proposal)));
-        }
-        proposals.extend(self.draft(&to_draft, &outlook)?);
+        // A replay of accepted tokens takes no proposal.
+        let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding() && s.remaining() == 1);
+        let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens[..])).collect();
+        let proposals = self.proposals(&decoding, admitted.len(), model.unwrap_or(ASSUMED))?;
         proposals.into_iter().for_each(|(seq, tokens)| scheduler.propose(seq, tokens));
         Ok(())
     }
@@ -141,41 +155,94 @@ impl Speculation {
         self.stats.proposals += 1;
         self.stats.proposed_tokens += proposed as u64;
         self.stats.accepted[..accepted].iter_mut().for_each(|count| *count += 1);
-        if let Some(context) = self.contexts.get_mut(&seq).filter(|context| context.is_drafted) {
+        let Some(context) = self.contexts.get_mut(&seq) else { return };
+        context.verified_length = context.length + accepted + 1;
+        if context.is_drafted {
             (0..proposed.min(accepted + 1)).for_each(|at| context.drafts.observe(at < accepted, &mut self.draft_rate));
         }
     }
 
-    /// The predicted continuation of `s`. Each token has the probability that it and all earlier ones are accepted.
+    fn may_draft(&self, admitted: usize) -> bool {
+        self.drafter.is_some() && admitted <= DRAFT_SEQUENCES
+    }
+
+    /// The proposals for the `decoding` ones of `admitted` sequences. A later one replaces an earlier one of its sequence.
+    fn proposals(
+        &mut self,
+        decoding: &[(SeqId, &[u32])],
+        admitted: usize,
+        model: PerfModel,
+    ) -> device::Result<Vec<(SeqId, Vec<u32>)>> {
+        let fixed = self.config.fixed_costs.filter(|_| admitted == 1);
+        let (rows, keys) = (decoding.len() as f64, decoding.iter().map(|(_, tokens)| tokens.len() as f64).sum());
+        let measured = Outlook { tokens: rows, ns: model.step_ns(rows, keys), row_ns: model.row_ns.into() };
+        let mut outlook = fixed.map_or(measured, FixedCosts::outlook);
+        let look_up = |&(seq, tokens)| Some(((seq, tokens), self.look_up(seq, tokens, fixed.is_some())?));
+        let looked_up: Vec<_> = decoding.iter().filter_map(look_up).collect();
+        let mut chances: Vec<_> = looked_up.iter().flat_map(|(_, rows)| rows).map(|(_, chance)| *chance).collect();
+        let room = self.max_logits.saturating_sub(admitted);
+        let lowest =
+            if self.config.always { 0.0 } else { outlook.add_rows(&mut chances, room).unwrap_or(f64::INFINITY) };
+        let (mut proposals, mut to_draft, mut rates) = (Vec::new(), Vec::new(), Vec::new());
+        for ((seq, tokens), rows) in looked_up {
+            let worthwhile = rows.iter().take_while(|(_, chance)| *chance >= lowest);
+            let proposal: Vec<_> = worthwhile.map(|(token, _)| *token).collect();
+            let rate = self.contexts[&seq].drafts.estimate(if fixed.is_some() { DRAFT_PRIOR } else { self.draft_rate });
+            if self.may_draft(admitted) && (proposal.is_empty() || rows[0].1 < rate) {
+                to_draft.push((seq, tokens));
+                rates.push(rate);
+            }
+            proposals.extend((!proposal.is_empty()).then_some((seq, proposal)));
+        }
+        if !to_draft.is_empty() {
+            proposals.extend(self.draft(&to_draft, &rates, &outlook, fixed)?);
+        }
+        Ok(proposals)
+    }
+
+    /// The predicted continuation of `tokens`. Each token has the probability that it and all earlier ones are accepted.
     /// `None` if the sequence has not changed. Predictions are judged whether they were proposed or not.
-    fn look_up(&mut self, s: &Sequence) -> Option<Vec<(u32, f64)>> {
-        let unknown = usize::from(s.tokens.last().is_some_and(|token| token & CHOSEN != 0));
-        let known = &s.tokens[..s.tokens.len() - unknown];
-        let context = self.contexts.entry(s.id).or_insert_with(|| {
-            let (matches, drafts) = Default::default();
-            Context { lookup: Lookup::new(known), matches, drafts, is_drafted: false, considered: 0 }
-        });
-        if std::mem::replace(&mut context.considered, s.tokens.len() + known.len()) == context.considered {
+    fn look_up(&mut self, seq: SeqId, tokens: &[u32], is_fixed: bool) -> Option<Vec<(u32, f64)>> {
+        let is_sampling = tokens.last().is_some_and(|token| token & CHOSEN != 0);
+        // After a step without a proposal, the engine may or may not have waited for the newest token. It always has
+        // after a verification, and if it drafts.
+        let follows_verification = self.contexts.get(&seq).is_some_and(|it| it.verified_length == tokens.len());
+        let unknown = usize::from(is_sampling || is_fixed && !follows_verification && self.drafter.is_none());
+        let known = &tokens[..tokens.len() - unknown];
+        let context = self.contexts.entry(seq).or_insert_with(|| Context::new(known));
+        // The arrival of a sampled token clears the scheduler's proposal, so it counts as a change.
+        let version = 2 * tokens.len() - usize::from(is_sampling);
+        if std::mem::replace(&mut context.considered, version) == version {
             return None;
         }
-        let (Context { lookup, matches, is_drafted, .. }, shared) = (context, &mut self.match_rates);
-        *is_drafted = false;
+        (context.is_drafted, context.length) = (false, tokens.len());
+        let (Context { lookup, matches, .. }, shared) = (context, &mut self.match_rates);
         lookup.extend(known, |length, is_right| matches[bucket(length)].observe(is_right, &mut shared[bucket(length)]));
+        let priors = if is_fixed { &MATCH_PRIORS } else { &*shared };
         let chances = lookup.predict(known).scan(1.0, |chance, (token, length)| {
-            *chance *= matches[bucket(length)].estimate(shared[bucket(length)]);
+            *chance *= matches[bucket(length)].estimate(priors[bucket(length)]);
             Some((token, *chance))
         });
         Some(chances.skip(unknown).take(self.config.tokens).collect())
     }
 
-    fn draft(&mut self, sequences: &[(SeqId, &[u32])], outlook: &Outlook) -> device::Result<Vec<(SeqId, Vec<u32>)>> {
-        let Some(drafter) = self.drafter.as_mut().filter(|_| !sequences.is_empty()) else { return Ok(Vec::new()) };
-        let rates: Vec<_> =
-            sequences.iter().map(|(seq, _)| self.contexts[seq].drafts.estimate(self.draft_rate)).collect();
-        let SpeculationConfig { tokens: most, always } = self.config;
-        let best = if always { most } else { self.draft_ns.map_or(1, |ns| outlook.draft_length(&rates, ns, most)) };
-        self.steps_until_probe = self.steps_until_probe.saturating_sub(1);
-        let count = best.max((self.steps_until_probe == 0).into());
+    /// `rates` has the acceptance of drafts for each of the `sequences`, of which there is at least one.
+    fn draft(
+        &mut self,
+        sequences: &[(SeqId, &[u32])],
+        rates: &[f64],
+        outlook: &Outlook,
+        fixed: Option<FixedCosts>,
+    ) -> device::Result<Vec<(SeqId, Vec<u32>)>> {
+        let Some(drafter) = &mut self.drafter else { return Ok(Vec::new()) };
+        let (draft_ns, steps_until_probe) = match fixed.zip(self.contexts.get_mut(&sequences[0].0)) {
+            Some((fixed, context)) => (Some(fixed.draft), &mut context.steps_until_probe),
+            None => (self.draft_ns, &mut self.steps_until_probe),
+        };
+        let SpeculationConfig { tokens: most, always, .. } = self.config;
+        let best = if always { most } else { draft_ns.map_or(1, |ns| outlook.draft_length(rates, ns, most)) };
+        *steps_until_probe = steps_until_probe.saturating_sub(1);
+        let count = best.max((*steps_until_probe == 0).into());
         if count == 0 {
             return Ok(Vec::new());
         }
@@ -190,51 +257,14 @@ impl Speculation {
         let ns = started.elapsed().as_nanos() as f64 / count as f64;
         // A time that is too high would stop drafting, and with it the measurements.
         self.draft_ns = Some(self.draft_ns.map_or(ns, |old| ns.min(0.9 * old + 0.1 * ns)));
-        let steps = (std::mem::take(&mut self.probe_ns) + ns) / PROBE_SHARE / outlook.ns;
-        self.steps_until_probe = if best == 0 { PROBE_INTERVAL.max(steps as u32) } else { PROBE_INTERVAL };
+        let measured = std::mem::take(&mut self.probe_ns) + ns;
+        // A probe takes one step of the draft model to catch up, and one to draft.
+        let steps = fixed.map_or(measured, |fixed| 2.0 * fixed.draft) / PROBE_SHARE / outlook.ns;
+        *steps_until_probe = if best == 0 { PROBE_INTERVAL.max(steps as u32) } else { PROBE_INTERVAL };
         for ((seq, _), draft) in ready.iter().zip(&mut drafts) {
             draft.truncate(draft.iter().take_while(|token| (**token as usize) < self.vocab).count());
             self.contexts.entry(*seq).and_modify(|context| context.is_drafted = true);
         }
         Ok(ready.iter().map(|(seq, _)| *seq).zip(drafts).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    /// Takes at least this long to catch up.
-    struct SlowDrafter(Duration);
-
-    impl Drafter for SlowDrafter {
-        fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> device::Result<Vec<bool>> {
-            std::thread::sleep(self.0);
-            Ok(vec![true; sequences.len()])
-        }
-
-        fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> device::Result<Vec<Vec<u32>>> {
-            Ok(vec![vec![1; count]; sequences.len()])
-        }
-    }
-
-    /// The drafts in 1,000 steps of `step_ns` whose rows are too expensive for any to pay.
-    fn probes(step_ns: f64) -> usize {
-        let drafter = Box::new(SlowDrafter(Duration::from_millis(2)));
-        let mut speculation = Speculation::new(SpeculationConfig { tokens: 3, always: false }, Some(drafter), 8, 8);
-        let (matches, drafts) = Default::default();
-        let context = Context { lookup: Lookup::new(&[0]), matches, drafts, is_drafted: false, considered: 0 };
-        speculation.contexts.insert(1, context);
-        speculation.draft_ns = Some(0.0);
-        let outlook = Outlook { tokens: 1.0, ns: step_ns, row_ns: step_ns };
-        (0..1000).map(|_| speculation.draft(&[(1, &[0])], &outlook).unwrap().len()).sum()
-    }
-
-    #[test]
-    fn a_draft_model_that_does_not_pay_is_tried_less_often_the_longer_that_takes() {
-        assert_eq!(probes(1e15), 1000 / PROBE_INTERVAL as usize);
-        assert!((1..=3).contains(&probes(1e6)));
     }
 }

@@ -1,0 +1,45 @@
+//! Step times that are estimated from the models' shapes, for proposals that must not depend on measured times.
+
+use super::acceptance::Outlook;
+use crate::model::config::ModelConfig;
+
+/// The cost of one more row through the weights that a step reads anyway. A GPU takes under 1% of a step for it; the
+/// rest allows for the wait for the host that follows each verification.
+const ROW: f64 = 0.05;
+/// The cost of a step of the draft model besides its weights: its launches and the wait for its token.
+const DRAFT_STEP: f64 = 0.1;
+
+/// Times as fractions of a plain decode step of one sequence on a GPU, which is bound by reading the weights.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct FixedCosts {
+    /// One proposed token.
+    pub(super) row: f64,
+    /// One step of the draft model.
+    pub(super) draft: f64,
+}
+
+impl FixedCosts {
+    pub fn new(model: &ModelConfig, draft: Option<&ModelConfig>) -> Self {
+        let (all, routed) = active_weights(model);
+        // Another row reads the experts that it does not share with the first.
+        let unshared = model.mixture.as_ref().map_or(0.0, |it| 1.0 - it.routing.chosen as f64 / it.experts as f64);
+        let draft = draft.map_or(0.0, |draft| DRAFT_STEP + active_weights(draft).0 / all);
+        Self { row: ROW + unshared * routed / all, draft }
+    }
+
+    /// Its unit of time is the step.
+    pub(super) fn outlook(self) -> Outlook {
+        Outlook { tokens: 1.0, ns: 1.0, row_ns: self.row }
+    }
+}
+
+/// Roughly the number of weights that one token reads, and how many of them belong to routed experts.
+fn active_weights(model: &ModelConfig) -> (f64, f64) {
+    let (mut dense, mut routed) = (model.vocab, 0);
+    for layer in 0..model.layers {
+        // The mixer is taken to have four square projections.
+        dense += 4 * model.hidden + 3 * model.experts(layer).map_or(model.dense_ffn(layer), |mixture| mixture.shared);
+        routed += model.experts(layer).map_or(0, |mixture| 3 * mixture.routing.chosen * mixture.ffn);
+    }
+    (((dense + routed) * model.hidden) as f64, (routed * model.hidden) as f64)
+}

@@ -1,0 +1,106 @@
+use std::time::Duration;
+
+use super::*;
+use crate::model::{hf, synth};
+
+/// Takes at least this long to catch up, and always drafts token 1.
+struct SlowDrafter(Duration);
+
+impl Drafter for SlowDrafter {
+    fn catch_up(&mut self, sequences: &[(SeqId, &[u32])]) -> device::Result<Vec<bool>> {
+        std::thread::sleep(self.0);
+        Ok(vec![true; sequences.len()])
+    }
+
+    fn draft(&mut self, sequences: &[(SeqId, &[u32])], count: usize) -> device::Result<Vec<Vec<u32>>> {
+        Ok(vec![vec![1; count]; sequences.len()])
+    }
+}
+
+fn speculation(fixed_costs: Option<FixedCosts>, catch_up: Option<Duration>) -> Speculation {
+    let drafter = catch_up.map(|time| Box::new(SlowDrafter(time)) as Box<dyn Drafter>);
+    Speculation::new(SpeculationConfig { tokens: 3, always: false, fixed_costs }, drafter, 8, 8)
+}
+
+/// The drafts in 1,000 steps of `step_ns` whose rows are too expensive for any to pay.
+fn probes(step_ns: f64) -> usize {
+    let mut speculation = speculation(None, Some(Duration::from_millis(2)));
+    speculation.draft_ns = Some(0.0);
+    let outlook = Outlook { tokens: 1.0, ns: step_ns, row_ns: step_ns };
+    (0..1000).map(|_| speculation.draft(&[(1, &[0])], &[0.7], &outlook, None).unwrap().len()).sum()
+}
+
+#[test]
+fn a_draft_model_that_does_not_pay_is_tried_less_often_the_longer_that_takes() {
+    assert_eq!(probes(1e15), 1000 / PROBE_INTERVAL as usize);
+    assert!((1..=3).contains(&probes(1e6)));
+}
+
+const COSTS: FixedCosts = FixedCosts { row: 0.1, draft: 0.2 };
+const CHEAP_ROWS: PerfModel = PerfModel { fixed_ns: 1e9, row_ns: 1.0, key_ns: 0.0 };
+const DEAR_ROWS: PerfModel = PerfModel { fixed_ns: 1.0, row_ns: 1e6, key_ns: 0.0 };
+
+/// Tokens that repeat in part, and in which token 1 is common at first and then rare.
+fn text() -> Vec<u32> {
+    (0..600u32).map(|at| if at < 60 && at % 9 > 1 { 1 } else { (at * at / 7 + at / 23) % 5 + 2 }).collect()
+}
+
+/// Decodes `text` as one of `admitted` sequences, and returns each step's proposal. With `overlaps`, the token of a plain
+/// step is still being sampled when the next proposal is made.
+fn decode(
+    speculation: &mut Speculation,
+    (seq, text): (SeqId, &[u32]),
+    admitted: usize,
+    model: PerfModel,
+    overlaps: bool,
+) -> Vec<Vec<u32>> {
+    let (mut length, mut steps) = (10, Vec::<Vec<u32>>::new());
+    while length < text.len() {
+        let mut tokens = text[..length].to_vec();
+        if overlaps && steps.last().is_none_or(Vec::is_empty) {
+            tokens[length - 1] = CHOSEN;
+        }
+        let proposal = speculation.proposals(&[(seq, &tokens)], admitted, model).unwrap().pop().unwrap_or_default().1;
+        let accepted = proposal.iter().zip(&text[length..]).take_while(|(a, b)| a == b).count();
+        if !proposal.is_empty() {
+            speculation.observe(seq, proposal.len(), accepted);
+        }
+        length += accepted + 1;
+        steps.push(proposal);
+    }
+    steps
+}
+
+#[test]
+fn with_fixed_costs_the_proposals_of_a_lone_sequence_depend_only_on_its_tokens() {
+    for catch_up in [None, Some(Duration::ZERO)] {
+        let expected = decode(&mut speculation(Some(COSTS), catch_up), (1, &text()), 1, CHEAP_ROWS, false);
+        assert!([0, 1, 3].iter().all(|length| expected.iter().any(|it| it.len() == *length)), "{expected:?}");
+
+        let mut used = speculation(Some(COSTS), catch_up.map(|_| Duration::from_micros(200)));
+        decode(&mut used, (1, &[1; 900]), 2, CHEAP_ROWS, false);
+        for seq in [2, 3] {
+            // The engine waits for every token if it has a draft model.
+            assert_eq!(decode(&mut used, (seq, &text()), 1, DEAR_ROWS, catch_up.is_none()), expected, "{catch_up:?}");
+        }
+    }
+}
+
+#[test]
+fn measured_times_decide_among_other_sequences_and_without_fixed_costs() {
+    for (costs, admitted) in [(Some(COSTS), 2), (None, 1)] {
+        let proposed =
+            |model| decode(&mut speculation(costs, None), (1, &text()), admitted, model, false).concat().len();
+        assert!(proposed(CHEAP_ROWS) > 100 && proposed(DEAR_ROWS) == 0, "{costs:?}");
+    }
+}
+
+#[test]
+fn fixed_costs_grow_with_routed_experts_and_with_the_draft_model() {
+    let [dense, small, moe] = ["llama-3-8b", "llama-3.2-1b", "qwen3-30b-a3b"]
+        .map(|name| hf::parse(&synth::shape(name).unwrap(), None).unwrap().model);
+    let (with_small, with_itself) = (FixedCosts::new(&dense, Some(&small)), FixedCosts::new(&dense, Some(&dense)));
+    assert!(with_small.draft < 0.3 && with_itself.draft > 1.0, "{with_small:?} {with_itself:?}");
+    let moe = FixedCosts::new(&moe, None);
+    assert!(with_small.row < 0.1 && (0.3..0.8).contains(&moe.row), "{with_small:?} {moe:?}");
+}
