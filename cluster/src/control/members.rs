@@ -29,11 +29,17 @@ impl Controller {
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
                 }
-                Change::Down(member) => self.down(now, member.instance),
+                Change::Down(member) => {
+                    let row = self.gossip.ledger().get(member.instance);
+                    let note =
+                        if row.is_some_and(|row| row.service == Service::Draining) { Note::Left } else { Note::Down };
+                    self.outputs.push_back(Output::Note(note(member.instance)));
+                    self.down(now, member.instance);
+                }
                 Change::Replaced(member) => self.replaced(now, member.instance),
-                Change::Renewed(me) => {
+                Change::Renewed { me, was_declared_dead } => {
                     self.stamp = Stamp { incarnation: me.life, version: 0 };
-                    self.outputs.push_back(Output::Note(Note::Renewed(me.life)));
+                    self.outputs.extend(was_declared_dead.then_some(Output::Note(Note::Renewed(me.life))));
                     self.row_next = now;
                 }
             }
@@ -49,9 +55,6 @@ impl Controller {
         for conn in self.links.remove(instance) {
             self.outputs.push_back(Output::Disconnect { conn });
         }
-        let row = self.gossip.ledger().get(instance);
-        let left = row.is_some_and(|row| row.service == Service::Draining);
-        self.outputs.push_back(Output::Note(if left { Note::Left(instance) } else { Note::Down(instance) }));
         self.gossip.forget(instance);
         self.row_updated.remove(&instance);
         self.config.directory.write().forget(instance);

@@ -15,7 +15,10 @@ use std::time::Duration;
 
 use core::net::SocketAddr;
 
-use foca::{Foca, Identity, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime, State, Timer};
+use foca::{
+    Codec, Foca, Header, Identity, Message, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime,
+    State, Timer,
+};
 use rand_chacha_next::ChaCha8Rng;
 use rand_chacha_next::rand_core::SeedableRng;
 use serde::{Deserialize, Serialize};
@@ -69,10 +72,14 @@ pub enum Change {
     Up(Member),
     /// The member died, is partitioned or has left.
     Down(Member),
-    /// The member is certainly dead, because another process now uses its address.
+    /// A member that is down is certainly dead, because another process now uses its address.
     Replaced(Member),
-    /// This instance was declared dead and has rejoined with a new incarnation.
-    Renewed(Member),
+    /// This instance has a new incarnation, because it was declared dead or because a predecessor at its address
+    /// outranked it.
+    Renewed {
+        me: Member,
+        was_declared_dead: bool,
+    },
 }
 
 /// One instance's view of the membership.
@@ -87,6 +94,8 @@ pub struct Swim {
     out_of_reach: VecDeque<Member>,
     /// Time of the last message from any member.
     last_received: Duration,
+    /// When another member first treated this process as alive.
+    accepted_at: Option<Duration>,
     size: usize,
     refused: u64,
 }
@@ -153,6 +162,7 @@ impl Swim {
             suspects: BTreeMap::new(),
             out_of_reach: VecDeque::new(),
             last_received: Duration::ZERO,
+            accepted_at: None,
             size: 2,
             refused: 0,
         }
@@ -218,6 +228,9 @@ impl Swim {
     /// Processes a decrypted SWIM message.
     pub fn receive(&mut self, now: Duration, bytes: &[u8], changes: &mut Vec<Change>) {
         self.mark_received(now);
+        if self.accepted_at.is_none() && self.is_acceptance(bytes) {
+            self.accepted_at = Some(now);
+        }
         let done = self.foca.handle_data(bytes, &mut self.io);
         self.count(done);
         let refuted = |suspect: &&Suspect| self.suspected(&suspect.member).is_none();
@@ -226,6 +239,12 @@ impl Swim {
             self.suspects.remove(&instance);
         }
         self.collect(changes);
+    }
+
+    /// True if the message shows that its sender counts this process as a live member.
+    fn is_acceptance(&self, bytes: &[u8]) -> bool {
+        let accepts = |header: Header<Member>| header.dst == *self.me() && header.message != Message::TurnUndead;
+        PostcardCodec.decode_header(bytes).is_ok_and(accepts)
     }
 
     /// Runs the timers that are due.
@@ -328,17 +347,22 @@ impl Swim {
                 // foca sends no separate notification.
                 MemberEvent::Rename(before, after) => {
                     let was_up = self.up.remove(&before.instance).is_some();
+                    if was_up {
+                        changes.push(Change::Down(before.clone()));
+                    }
                     if before.instance != after.instance {
                         changes.push(Change::Replaced(before));
-                    } else if was_up {
-                        changes.push(Change::Down(before));
                     }
                     if was_up {
                         self.up.insert(after.instance, after.clone());
                         changes.push(Change::Up(after));
                     }
                 }
-                MemberEvent::Renewed(me) => changes.push(Change::Renewed(me)),
+                MemberEvent::Renewed(me) => {
+                    // A verdict follows a suspicion, so an earlier one is about a predecessor at this address.
+                    let was_declared_dead = self.accepted_at.is_some_and(|at| at + self.half_suspicion <= self.io.now);
+                    changes.push(Change::Renewed { me, was_declared_dead });
+                }
             }
         }
         let size = (self.up.len() + 1).next_power_of_two().max(2);
@@ -475,7 +499,7 @@ mod tests {
         world.run(ms(6000));
         assert!(world.members.iter().all(|m| m.up().len() == 4), "the partitioned member must rejoin");
         assert!(world.members[2].me().life > 0);
-        assert!(world.changes[2].iter().any(|(_, c)| matches!(c, Change::Renewed(_))));
+        assert!(world.changes[2].iter().any(|(_, c)| matches!(c, Change::Renewed { was_declared_dead: true, .. })));
     }
 
     #[test]

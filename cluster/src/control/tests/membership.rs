@@ -1,7 +1,7 @@
 //! Failure detection under network partitions and process restarts.
 
 use super::network::{NodeSpec, World, ms};
-use crate::control::controller::Note;
+use crate::control::controller::{Input, Note};
 use crate::kv::rblock::InstanceId;
 
 fn cluster(seed: u64, nodes: usize) -> World {
@@ -22,6 +22,10 @@ fn reported_down(world: &World, node: usize) -> Vec<usize> {
         .iter()
         .filter_map(|note| if let Note::Down(id) = note { Some(index_of(id)) } else { None })
         .collect()
+}
+
+fn was_declared_dead(world: &World, node: usize) -> bool {
+    world.nodes[node].notes.iter().any(|note| matches!(note, Note::Renewed(_)))
 }
 
 #[test]
@@ -63,6 +67,25 @@ fn restarted_node_joins_regardless_of_id_and_previous_incarnations() {
         assert!(world.up(0, again) && world.up(1, again) && !world.up(0, 2), "{instance}");
         let sent = world.log.matches(&format!(" {again} > Datagram")).count() - before;
         assert!(sent < 300, "{sent} datagrams in 3 s");
+        assert!(!was_declared_dead(&world, again), "the new process has never been a member before");
+        assert!(was_declared_dead(&world, 2));
+        world.check_quiet();
+    }
+}
+
+#[test]
+fn a_restart_does_not_report_the_predecessor_again() {
+    for (leaves, pause, expected) in [(false, 0, 1), (false, 4000, 1), (true, 4000, 0)] {
+        let mut world = cluster(2, 3);
+        world.max_delay = 0;
+        if leaves {
+            world.input(2, Input::Leave);
+        }
+        world.kill(2);
+        world.run_for(ms(pause));
+        world.start(world.nodes[2].plan.clone());
+        world.run_for(ms(3000));
+        assert_eq!(reported_down(&world, 0), vec![2; expected], "after {pause} ms");
         world.check_quiet();
     }
 }
