@@ -233,6 +233,10 @@ impl Swim {
         }
         let done = self.foca.handle_data(bytes, &mut self.io);
         self.count(done);
+        // After a renewal foca announces the new identity once, and then stops its timers until it applies an update.
+        // If that announcement is lost, no member ever sends one. An empty update restarts the probes.
+        let done = self.foca.apply_many(std::iter::empty(), false, &mut self.io);
+        self.count(done);
         let refuted = |suspect: &&Suspect| self.suspected(&suspect.member).is_none();
         let refuted: Vec<_> = self.suspects.values().filter(refuted).map(|suspect| suspect.member.instance).collect();
         for instance in refuted {
