@@ -114,6 +114,11 @@ impl<W: ControlMessage> Link<W> {
         Ok(())
     }
 
+    /// See [`Session::early_close_reason`].
+    pub(crate) fn early_close_reason(&self) -> &'static str {
+        self.session.early_close_reason()
+    }
+
     fn socket_error(&self, errno: Errno) -> Error {
         match (&self.target, self.session.is_established()) {
             (Some(target), false) => Error::Unreachable(target.clone(), io::Error::from(errno).to_string()),

@@ -119,13 +119,19 @@ fn make_ofi_rdma() -> Box<dyn distkv_fabric::Transport> {
 }
 
 suite_for!(loopback, crate::suite::make_loopback, [], write_guard_is_enforced);
-suite_for!(tcp, crate::suite::make_tcp, [], write_guard_is_enforced);
+suite_for!(tcp, crate::suite::make_tcp, [], write_guard_is_enforced, early_close_is_not_blamed_on_the_key);
 suite_for!(tcp_insecure, crate::suite::make_tcp_insecure, [], write_guard_is_enforced);
 suite_for!(shm, crate::suite::make_shm, []);
 suite_for!(nccl, crate::suite::make_nccl, [], write_guard_is_enforced);
-suite_for!(ofi, crate::suite::make_ofi, [], write_guard_is_enforced);
+suite_for!(ofi, crate::suite::make_ofi, [], write_guard_is_enforced, early_close_is_not_blamed_on_the_key);
 suite_for!(ofi_sockets, crate::suite::make_ofi_sockets, [], write_guard_is_enforced);
-suite_for!(verbs, crate::suite::rdma_devices::make_verbs, [], write_guard_is_enforced);
+suite_for!(
+    verbs,
+    crate::suite::rdma_devices::make_verbs,
+    [],
+    write_guard_is_enforced,
+    early_close_is_not_blamed_on_the_key
+);
 suite_for!(
     ofi_rdma,
     crate::suite::make_ofi_rdma,

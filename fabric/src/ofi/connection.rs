@@ -318,10 +318,7 @@ impl Connection {
         let (Some(address), Phase::Handshake { .. }) = (&self.target, self.phase) else { return reason };
         match reason {
             Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
-            Error::PeerGone => Error::Unreachable(
-                address.clone(),
-                "connection closed during the handshake: the peer may have a different cluster key".into(),
-            ),
+            Error::PeerGone => Error::Unreachable(address.clone(), self.link.early_close_reason().into()),
             Error::Lost(because) => Error::Unreachable(address.clone(), because),
             _ => Error::Unreachable(address.clone(), reason.to_string()),
         }

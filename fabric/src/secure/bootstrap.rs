@@ -210,6 +210,11 @@ impl Bootstrap {
         !self.closed && self.sent_ready && self.received_ready
     }
 
+    /// See [`Session::early_close_reason`].
+    pub(crate) fn early_close_reason(&self) -> &'static str {
+        self.session.early_close_reason()
+    }
+
     /// Returns the keys for data records, or `None` if the bootstrap is incomplete or has unsent output.
     pub fn finish(self) -> Option<(Sealer, Opener)> {
         (self.is_complete() && self.output().is_empty()).then_some(self.session)?.split()

@@ -112,6 +112,16 @@ impl Session {
         matches!(self.state, State::Established(_))
     }
 
+    /// For the initiator: describes a connection that the peer has closed during the handshake. A peer that rejects
+    /// the first message sends no reply, and so looks the same as one that is stopping.
+    pub(crate) fn early_close_reason(&self) -> &'static str {
+        if self.is_established() {
+            "the peer closed the connection during the handshake"
+        } else {
+            "the peer closed the connection without replying to the handshake; unless it has stopped, its log has the reason"
+        }
+    }
+
     /// Encrypts a record and appends it to `out`: see [`Sealer::seal`].
     pub fn seal(&mut self, kind: Kind, parts: &[&[u8]], out: &mut Vec<u8>) -> Result<(), Refused> {
         match &mut self.state {

@@ -56,10 +56,10 @@ impl Handshaker {
         Self { state, incarnation, connecting: false, hello: Vec::new() }
     }
 
-    /// The likely cause if the peer closes during the handshake. A peer that rejects a connection sends no reason.
+    /// Describes an outgoing connection that the peer has closed during the handshake.
     pub fn early_close_reason(&self) -> &'static str {
-        match self.state {
-            State::Sealed(_) => "connection closed during the handshake: the peer may have a different cluster key",
+        match &self.state {
+            State::Sealed(bootstrap) => bootstrap.early_close_reason(),
             _ => "connection closed during the handshake: the peer may require encryption, which is off here",
         }
     }

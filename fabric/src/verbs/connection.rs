@@ -28,10 +28,6 @@ use crate::{Address, Error, Event, PeerId, RegionId, Result};
 /// How long to wait for a peer's in-flight messages and writes after its `Bye` control message.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The error text for a peer that closes the control channel during the handshake.
-const CLOSED: &str =
-    "the peer disconnected during the handshake: it may have another cluster key or no active RDMA port";
-
 /// The error text for a peer's RDMA operation that moved the local queue pair to the error state.
 const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
 
@@ -319,7 +315,10 @@ impl Connection {
             {
                 match reason {
                     Error::Unreachable(..) => reason,
-                    Error::PeerGone => Error::Unreachable(address.clone(), CLOSED.into()),
+                    Error::PeerGone => {
+                        let closed = self.link.early_close_reason();
+                        Error::Unreachable(address.clone(), format!("{closed} (it also needs an active RDMA port)"))
+                    }
                     _ => Error::Unreachable(address.clone(), reason.to_string()),
                 }
             }

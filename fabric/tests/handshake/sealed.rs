@@ -87,7 +87,7 @@ fn wrong_cluster_key_is_rejected_without_a_reply() {
     assert_eq!(proxy.captured[1], b"", "a client with the wrong key gets no reply");
     let closed = outsider.closed();
     assert!(
-        matches!(&closed[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("different cluster key"))
+        matches!(&closed[..], [(p, Error::Unreachable(_, why))] if *p == peer && why.contains("its log has the reason"))
     );
     let expected = Stats { accepted: 1, protocol_errors: 1, wrong_key: 1, half_open_dropped: 1, ..Stats::default() };
     assert_eq!((host.transport.stats(), host.accepted), (expected, 0));

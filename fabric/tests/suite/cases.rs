@@ -1,11 +1,13 @@
 //! Test cases for the `Transport` contract. Each is named after the guarantee that it checks.
 
 use std::io::{Read, Write as _};
+use std::net::{Shutdown, TcpListener};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use distkv_fabric::secure::{Purpose, Secret, Session};
 use distkv_fabric::{Access, Address, Error, Event, MAX_SEND, Notify, QUEUE_LIMIT, RemoteKey, Write, WriteGuard};
 
 use crate::common::node::{Make, Node, Seen, bytes, drive, join, pair, pattern, rounds, write};
@@ -30,6 +32,34 @@ pub fn unreachable_address_is_reported_as_closed(make: Make) {
     drive([&mut a], |[a]| !a.closed().is_empty());
     assert!(matches!(&a.seen[..], [Seen::Closed(p, Error::Unreachable(to, _))] if *p == peer && *to == gone));
     assert_eq!(a.transport.send(peer, b""), Err(Error::UnknownPeer(peer)));
+}
+
+/// A peer with the right key stops before or after its reply to the first handshake message.
+pub fn early_close_is_not_blamed_on_the_key(make: Make) {
+    for (replies, expected) in [(false, "without replying to the handshake"), (true, "during the handshake")] {
+        let (mut a, listener) = (Node::new(make), TcpListener::bind("127.0.0.1:0").unwrap());
+        let (name, address) = (a.transport.name(), listener.local_addr().unwrap());
+        let purpose = match name {
+            "verbs" => Purpose::Verbs,
+            "ofi" => Purpose::Ofi,
+            _ => Purpose::Tcp,
+        };
+        let peer = std::thread::spawn(move || {
+            let (mut socket, mut first) = (listener.accept().unwrap().0, [0; 60]);
+            socket.read_exact(&mut first).unwrap();
+            let mut session = Session::accept(&Secret::new([1; 32]), purpose);
+            session.feed(&first).unwrap();
+            socket.write_all(if replies { session.output() } else { &[] }).unwrap();
+            socket.shutdown(Shutdown::Write).unwrap();
+            // Closing the socket with unread input would reset the connection.
+            socket
+        });
+        a.transport.connect(&Address(format!("{name}://{address}")), b"").unwrap();
+        drive([&mut a], |[a]| !a.closed().is_empty());
+        let [Seen::Closed(_, Error::Unreachable(_, reason))] = &a.seen[..] else { panic!("{:?}", a.seen) };
+        assert!(reason.contains(expected) && !reason.contains("key"), "{reason}");
+        peer.join().unwrap();
+    }
 }
 
 pub fn posts_before_connected_are_queued(make: Make) {

@@ -27,7 +27,7 @@ fn verbs(devices: &str) -> (std::net::SocketAddr, Secret, Config) {
     config.handshake_timeout *= slow;
     // The ACK timeout is a base-2 exponent, so this multiplies it by at most `slow / 2`.
     config.ports.timeout += slow.ilog2().saturating_sub(1) as u8;
-    (([127, 0, 0, 1], 0).into(), Secret::new([7; 32]), config)
+    (([127, 0, 0, 1], 0).into(), Secret::new([1; 32]), config)
 }
 
 /// Creates a verbs transport over the software HCA.
