@@ -188,6 +188,12 @@ impl Debtor {
         self.start.elapsed()
     }
 
+    /// See [`debtor::Debtor::set_epoch`].
+    pub fn set_epoch(&mut self, creditor: InstanceId, epoch: u32) {
+        self.lanes.set_epoch(creditor, epoch);
+        self.execute_orders();
+    }
+
     /// Begins to open a lane to a creditor reached at one of `addresses`; does nothing
     /// where there is one, unless nothing is `borrowed` over it and another path has
     /// turned out better. `same_host` says that its clock is ours.

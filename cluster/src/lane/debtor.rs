@@ -131,6 +131,8 @@ pub struct Debtor<L> {
     half: Option<u8>,
     /// Until when the loans of each creditor are certainly in force.
     leases: BTreeMap<InstanceId, Duration>,
+    /// The epoch of each creditor's pool, according to its latest grant.
+    epochs: BTreeMap<InstanceId, u32>,
     orders: VecDeque<Order<L>>,
     lost: Vec<(InstanceId, String)>,
     /// To whom no lane opened, over any transport, when it was last tried.
@@ -153,6 +155,7 @@ impl<L> Debtor<L> {
             planned: true,
             half: None,
             leases: BTreeMap::new(),
+            epochs: BTreeMap::new(),
             orders: VecDeque::new(),
             lost: Vec::new(),
             out_of_reach: BTreeSet::new(),
@@ -193,6 +196,17 @@ impl<L> Debtor<L> {
             Some(_) => LaneState::Opening,
             None if self.dialing.contains_key(&creditor) => LaneState::Opening,
             None => LaneState::Absent,
+        }
+    }
+
+    /// Records the epoch of a grant; call it before [`open`](Self::open). A lane is bound to the pool that its creditor
+    /// had when it opened. If a lender has since divided its memory anew, for another KV shape and back, this closes
+    /// the lane. No KV is lost, because a lender does that only while it has no loans.
+    pub fn set_epoch(&mut self, creditor: InstanceId, epoch: u32) {
+        if self.epochs.insert(creditor, epoch).is_some_and(|before| before != epoch) {
+            let in_flight = self.lanes.get(&creditor).into_iter().flat_map(|lane| lane.fetches.in_flight());
+            self.landed.extend(in_flight.map(Landed::Refused));
+            self.close(creditor);
         }
     }
 

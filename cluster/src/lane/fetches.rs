@@ -64,6 +64,11 @@ impl Fetches {
         Some(slot as u8)
     }
 
+    /// The tickets of the rBlocks that have been requested and have not arrived.
+    pub fn in_flight(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().filter_map(|slot| if let Slot::Asked(ticket, _) = slot { Some(*ticket) } else { None })
+    }
+
     /// When the oldest that is still to come was asked for.
     pub fn oldest(&self) -> Option<Duration> {
         let asked = |slot: &Slot| if let Slot::Asked(_, since) = slot { Some(*since) } else { None };

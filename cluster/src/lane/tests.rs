@@ -17,6 +17,7 @@ use crate::kv::exchange::QueryDtype;
 use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape, LoanId};
+use crate::schedule::migration;
 
 const SHAPE: KvShape = KvShape { layers: 3, kv_heads: 1, head_dim: 8, block_tokens: 4, dtype: KvDtype::Bf16 };
 const DEBTOR: InstanceId = InstanceId(1);
@@ -402,4 +403,20 @@ fn a_placed_block_outlives_its_loan_and_a_pin_attends_to_it_in_place() {
     let mut again = Vec::new();
     LaneMessage::Place(vec![Placement { loan: pinned.loan, ..moved.placement }]).encode(&mut again);
     assert!(matches!(rig.creditor.lane(0).unwrap().message(&again), Verdict::Expel(_)));
+}
+
+#[test]
+fn a_grant_from_a_new_pool_closes_the_lane_and_ends_its_fetches() {
+    let mut rig = Rig::new();
+    let (Grant { loan, epoch, .. }, of) = rig.lend();
+    rig.debtor.set_epoch(CREDITOR, epoch);
+    let local = rig.manager.loans().next().unwrap().blocks[0];
+    let fetch =
+        migration::Fetch { ticket: 4, seq: 7, creditor: CREDITOR, loan, epoch, block: of.placement.block, local };
+    assert!(rig.debtor.fetch(at(1), &fetch, |(), _| Ok(())));
+    rig.debtor.set_epoch(CREDITOR, epoch);
+    assert_eq!(rig.debtor.state(CREDITOR), LaneState::Open);
+    rig.debtor.set_epoch(CREDITOR, epoch + 2);
+    assert_eq!(rig.debtor.state(CREDITOR), LaneState::Absent);
+    assert_eq!((rig.debtor.take_landed(), rig.debtor.take_lost()), (vec![Landed::Refused(4)], Vec::new()));
 }
