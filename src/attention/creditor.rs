@@ -243,7 +243,7 @@ impl Creditor {
     fn notified(&mut self, peer: PeerId, notify: Notify) {
         match self.echo.answer(&mut *self.transport, peer, notify) {
             Some(Ok(())) => return,
-            Some(Err(error)) => return self.expel(peer, &error.to_string()),
+            Some(Err(error)) => return self.send_failed(peer, &error),
             None => {}
         }
         match SlotNotify::decode(notify) {
@@ -255,7 +255,7 @@ impl Creditor {
     fn accept(&mut self, peer: PeerId, hello: &[u8]) {
         match self.echo.accept(&mut *self.transport, peer, hello) {
             Some(Ok(())) => return,
-            Some(Err(error)) => return self.expel(peer, &error.to_string()),
+            Some(Err(error)) => return self.send_failed(peer, &error),
             None => {}
         }
         let opened = self.lanes.greet(hello).and_then(|greeted| self.open(peer, greeted).map_err(NoLane::Refused));
@@ -467,7 +467,7 @@ impl Creditor {
             notify: Some(SlotNotify::Landed(fetch.slot).encode()),
         };
         if let Err(error) = posted.and_then(|()| self.transport.write(peer, write)) {
-            return self.expel(peer, &error.to_string());
+            return self.send_failed(peer, &error);
         }
         self.stats.returned.fetch_add(1, Ordering::Relaxed);
     }
@@ -558,6 +558,15 @@ impl Creditor {
         message.encode(&mut bytes);
         if let Err(error) = self.transport.send(peer, &bytes) {
             self.gone(peer, &error.to_string());
+        }
+    }
+
+    /// A peer may disconnect right after its request, as a probe does when its node stops. That deserves no warning.
+    fn send_failed(&mut self, peer: PeerId, error: &distkv_fabric::Error) {
+        if meeting::is_disconnect(error) {
+            self.gone(peer, &error.to_string());
+        } else {
+            self.expel(peer, &error.to_string());
         }
     }
 

@@ -76,7 +76,7 @@ pub fn map_peer(
     Mapping::Mapped(PeerInbox::Host { slots, words })
 }
 
-/// A lane that is closing does not fall back to anything.
-fn is_disconnect(error: &Error) -> bool {
+/// True if the error only shows that the connection has closed.
+pub fn is_disconnect(error: &Error) -> bool {
     matches!(error, Error::UnknownPeer(_) | Error::PeerGone | Error::Lost(_))
 }
