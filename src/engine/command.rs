@@ -19,6 +19,9 @@ use crate::schedule::interface::Lendable;
 use crate::schedule::pipeline;
 use crate::schedule::sequence::SeqId;
 
+/// Ends the error message of a request that fails because its node stops. Clients match it to retry on another node.
+pub const NODE_ENDS: &str = "this node ends: send the request again";
+
 /// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.
 pub trait ControlPlane: Send {
     /// Executes an action that concerns loans. The engine handles the others itself.

@@ -15,7 +15,7 @@ mod timing;
 mod turn;
 
 pub use crate::schedule::fairness::Flow;
-pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
+pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, NODE_ENDS};
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
 pub use lost::Lost;
 pub use requests::LogitTap;

@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::length::prompt_too_long;
-use crate::engine::Rejected;
+use crate::engine::{NODE_ENDS, Rejected};
 use crate::schedule::PROMPT_TOO_LONG;
 
 /// An HTTP status and the fields of an OpenAI error body.
@@ -109,6 +109,11 @@ impl ApiError {
             retry_after: Some(5),
             ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", Rejected::Draining.to_string())
         }
+    }
+
+    /// 503: the request was still running at the end of the drain limit.
+    pub fn cut_off() -> Self {
+        Self { message: format!("the request did not finish within the drain limit; {NODE_ENDS}"), ..Self::draining() }
     }
 
     /// 503: not ready yet.

@@ -113,7 +113,7 @@ impl Job {
             usage: Usage { prompt_tokens: self.prompt_tokens, n: self.n, ..Usage::default() },
         };
         if self.stream {
-            Ok(running.into_sse(self.formatter, admitted))
+            Ok(running.into_sse(self.formatter, state.clone(), admitted))
         } else {
             running.collect(self.formatter).await.map(|body| axum::Json(body).into_response())
         }
@@ -152,14 +152,23 @@ impl Running {
     }
 
     /// Returns an SSE response fed by a spawned task. A client disconnect ends the task and cancels the choices.
-    fn into_sse(self, formatter: Box<dyn ResponseFormatter>, admitted: InflightGuard) -> Response {
+    fn into_sse(
+        self,
+        mut formatter: Box<dyn ResponseFormatter>,
+        state: Arc<ServerState>,
+        admitted: InflightGuard,
+    ) -> Response {
         let (frames, body) = mpsc::channel::<Result<Bytes, Infallible>>(BACKLOG);
         tokio::spawn(async move {
             let _admitted = admitted;
             tokio::select! {
                 () = frames.closed() => {}
                 // A send fails only if the client has disconnected.
-                _ = self.send(formatter, &frames) => {}
+                sent = state.unless_cut_off(self.send(&mut *formatter, &frames)) => {
+                    if let Err(error) = sent {
+                        send(&frames, formatter.on_error(&error)).await;
+                    }
+                }
             }
         });
         let headers = [
@@ -171,7 +180,7 @@ impl Running {
         (headers, Body::from_stream(ReceiverStream::new(body))).into_response()
     }
 
-    async fn send(self, mut formatter: Box<dyn ResponseFormatter>, frames: &SseSender) -> Option<()> {
+    async fn send(self, formatter: &mut dyn ResponseFormatter, frames: &SseSender) -> Option<()> {
         let Self { text, metrics, arrived, keep_alive, streams, mut usage } = self;
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
         let mut last_sent = tokio::time::Instant::now();

@@ -2,15 +2,21 @@
 
 use std::future::Future;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::accept::{Listener, Routes};
 use super::loading::{self, LoadProgress};
 use super::state::ServerState;
 use super::{peer_router, router};
+
+/// How long a client has to read the error of a request that was cut off.
+const CUT_OFF_GRACE: Duration = Duration::from_secs(2);
 
 /// An HTTP server that accepts connections in a task of the current runtime, until it is drained or dropped.
 pub struct Server {
@@ -44,19 +50,24 @@ impl Server {
         self.routes.send_replace(Routes { plaintext: app.clone(), app });
     }
 
-    /// New generation requests get 503 while running ones finish, then the listener closes. Returns after the drain
-    /// limit at the latest; requests still running are dropped with the runtime.
+    /// New generation requests get 503 while running ones finish, then the listener closes. Requests that outlast the
+    /// drain limit fail with an error that tells their clients to retry.
     pub async fn drain(self, state: &ServerState) -> io::Result<()> {
-        let Self { stop, mut task, .. } = self;
+        let Self { stop, task, .. } = self;
+        let listener = task.abort_handle();
         state.drain();
-        let closed = async {
+        let mut closed = pin!(async {
             state.idle().await;
             drop(stop);
-            (&mut task).await.map_err(io::Error::other)
-        };
-        tokio::time::timeout(state.drain_limit, closed).await.unwrap_or_else(|_| {
-            tracing::warn!(running = state.running(), "drain timed out; closing open connections");
-            task.abort();
+            task.await.map_err(io::Error::other)
+        });
+        if let Ok(result) = timeout(state.drain_limit, &mut closed).await {
+            return result;
+        }
+        tracing::warn!(running = state.running(), "drain timed out; cutting off the running requests");
+        state.cut_off();
+        timeout(CUT_OFF_GRACE, closed).await.unwrap_or_else(|_| {
+            listener.abort();
             Ok(())
         })
     }

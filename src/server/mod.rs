@@ -94,6 +94,7 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
 
 fn router(state: Arc<ServerState>) -> Router {
     guarded_routes(&state)
+        .layer(middleware::from_fn_with_state(state.clone(), unless_cut_off))
         .layer(middleware::from_fn_with_state(state.clone(), authorize))
         // No API key: probes and scrapers send none, and these routes expose nothing private.
         .route("/", get(page::page))
@@ -226,6 +227,11 @@ async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, 
     let caller = state.api_keys.caller(request.headers()).ok_or_else(ApiError::unauthorized)?;
     request.extensions_mut().insert(caller);
     Ok(next.run(request).await)
+}
+
+/// Covers a request until its response begins. A stream reports the cut-off itself, as an event.
+async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {
+    state.unless_cut_off(next.run(request)).await
 }
 
 async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiError {

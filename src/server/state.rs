@@ -123,6 +123,7 @@ pub struct ServerState {
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     draining: AtomicBool,
+    is_cut_off: watch::Sender<bool>,
     inflight: watch::Sender<usize>,
 }
 
@@ -148,6 +149,7 @@ impl ServerState {
             clear_cache: None,
             started: unix_time(),
             draining: AtomicBool::new(false),
+            is_cut_off: watch::Sender::new(false),
             inflight: watch::Sender::new(0),
         }
     }
@@ -235,6 +237,21 @@ impl ServerState {
     /// Whether [`drain`](Self::drain) was called.
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::SeqCst)
+    }
+
+    /// Fails the requests that are still running.
+    pub(super) fn cut_off(&self) {
+        self.is_cut_off.send_replace(true);
+    }
+
+    /// Runs a part of a request, or cancels it when requests are [cut off](Self::cut_off).
+    pub(super) async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+        let mut is_cut_off = self.is_cut_off.subscribe();
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            _ = is_cut_off.wait_for(|is_cut_off| *is_cut_off) => Err(ApiError::cut_off()),
+        }
     }
 
     /// Waits until no request is in flight.

@@ -188,6 +188,41 @@ fn a_stalled_client_cannot_block_shutdown() {
 }
 
 #[test]
+fn requests_that_a_drain_cuts_off_are_told_to_retry() {
+    let (sender, submitted) = channel();
+    let state = toy::state(Some(toy::model(move |request| {
+        sender.send(request).unwrap();
+        Ok(())
+    })));
+    let mut server = Server::with(state.with_drain_limit(Duration::from_millis(20)));
+    let messages = json!([{"role": "user", "content": "a"}]);
+    let routes = [
+        ("/v1/completions", json!({"prompt": "a"})),
+        ("/v1/chat/completions", json!({"messages": messages})),
+        ("/v1/responses", json!({"input": "a"})),
+        ("/v1/messages", json!({"messages": messages, "max_tokens": 8})),
+    ];
+    let mut clients = Vec::new();
+    for (path, mut body) in routes {
+        for stream in [true, false] {
+            body["stream"] = stream.into();
+            let socket = server.open("POST", path, &[], body.to_string().as_bytes());
+            let request = submitted.recv_timeout(TIMEOUT).unwrap();
+            request.started(0);
+            clients.push((path, stream, socket, request));
+        }
+    }
+    server.shut_down();
+    server.join();
+    for (path, stream, socket, request) in clients {
+        let response = HttpResponse::read(socket);
+        assert_eq!(response.status, if stream { 200 } else { 503 }, "{path}");
+        assert!(response.body.contains("this node ends") && !response.body.contains("[DONE]"), "{}", response.body);
+        assert!(request.is_cancelled());
+    }
+}
+
+#[test]
 fn requests_get_503_until_the_node_is_ready() {
     let ready = Arc::new(AtomicBool::new(false));
     let model = fixed_model("x");
