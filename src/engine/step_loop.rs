@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::ranks::Ranks;
-use super::command::{Command, ControlPlane, repay_late_grants};
+use super::command::{Command, ControlPlane, NODE_ENDS, repay_late_grants};
 use super::handle::{EngineHandle, Request};
 use super::host_loads::HostLoads;
 use super::lost::Lost;
@@ -246,7 +246,7 @@ where
                 self.idle();
             }
         }
-        self.clients.fail_all("the node was stopped");
+        self.clients.fail_all(&format!("the node was stopped; {NODE_ENDS}"));
         self.release_detached();
         (!self.was_told_to_stop).then_some((self.inbox, self.control))
     }
@@ -279,6 +279,7 @@ where
                     let creditor = granted.loan.creditor;
                     let borrowed = self.iteration.borrows_from(creditor);
                     let (addresses, same_host) = (&granted.addresses, granted.same_host);
+                    self.debtor.set_epoch(creditor, granted.loan.epoch);
                     match &mut self.ranks {
                         Some(ranks) => {
                             ranks.leader.lanes(&mut self.debtor).open(creditor, addresses, same_host, borrowed)
@@ -473,7 +474,7 @@ where
         self.shared.lost.set(reason);
         for seq in self.clients.all() {
             self.detach(seq);
-            self.clients.fail(seq, format!("{reason}; this node ends: send the request again"));
+            self.clients.fail(seq, format!("{reason}; {NODE_ENDS}"));
         }
         self.release_detached();
         let repayments =

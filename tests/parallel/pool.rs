@@ -85,6 +85,28 @@ fn memory_only_nodes_and_instances_with_fewer_stages_lend_too() {
     matches_one_device("gemma4-moe", &[(tensor, None)]);
 }
 
+/// The lender divides its memory anew for each request, which outdates the lanes of the previous ones.
+#[test]
+fn instances_of_different_tensor_sizes_take_turns_at_one_lender() {
+    let (dir, request) = (llama(), long_request(0, 8));
+    for fabric in ["shm", "tcp"] {
+        let cluster = name();
+        let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
+        let debtors = ["1", "2"]
+            .map(|size| engine(dir.path(), &cluster, OWN_TOKENS, Some(&lender), &["-tp", size, "--fabric", fabric]));
+        for debtor in debtors.iter().cycle().take(4) {
+            until("the debtor to see the lender's memory unused", || {
+                let instances = debtor.cluster()["instances"].take();
+                instances.as_array().unwrap().iter().any(|it| it["lendable_bytes"].as_u64() > Some(0))
+            });
+            let (status, response) = debtor.post(&request);
+            assert_eq!(status, 200, "{response}\n{}", debtor.log());
+            assert!(recoveries(debtor) == 0 && !debtor.log().contains("lost a creditor"), "{}", debtor.log());
+            until("the loans to be repaid", || lent(&lender) == 0);
+        }
+    }
+}
+
 #[test]
 fn instances_whose_kv_does_not_match_say_so() {
     let dir = llama();
