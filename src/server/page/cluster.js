@@ -16,11 +16,14 @@ function read(json) {
     const total = num(entry.blocks_total);
     const free = num(entry.blocks_free) ?? 0;
     const lent = num(entry.blocks_lent) ?? 0;
+    // `blocks_free` includes the cached blocks, because they can be evicted.
+    const cached = Math.min(free, num(entry.blocks_cached) ?? 0);
+    const own = Math.max(0, (total ?? 0) - free - lent);
     return {
       ...entry,
       id: text(entry.id),
       own: text(entry.id) === self && self !== "",
-      memory: { total: total ?? 0, known: total !== null, free, lent, own: Math.max(0, (total ?? 0) - free - lent) },
+      memory: { total: total ?? 0, known: total !== null, own, lent, cached, free: free - cached },
     };
   });
   const links = readLinks(json, instances);
@@ -75,31 +78,30 @@ function readLinks(json, instances) {
 }
 
 function memoryText(instance) {
-  const { total, own, lent, free } = instance.memory;
-  if (total) return `${count(own)} of ${plural(total, "rBlock")} in own use, ${count(lent)} lent, ${count(free)} free`;
-  return num(instance.lendable_bytes) ? `${bytes(instance.lendable_bytes)} to lend, no loan yet` : "";
+  const { total, own, lent, cached, free } = instance.memory;
+  if (!total) return num(instance.lendable_bytes) ? `${bytes(instance.lendable_bytes)} to lend, no loan yet` : "";
+  return `${count(own)} of ${plural(total, "rBlock")} in own use, ${count(lent)} lent, ${count(cached)} cached, ${count(free)} free`;
 }
 
-/** Draws a memory bar: own use, lent, free. */
+/** Draws a memory bar. Its background is the free memory. */
 function drawBar(bar, memory) {
-  if (!bar.firstChild) bar.append(h("i", { className: "own" }), h("i", { className: "lent" }));
+  if (!bar.firstChild) bar.append(...OCCUPIED.map((kind) => h("i", { className: kind })));
   const width = (part) => (memory.total > 0 ? `${((100 * part) / memory.total).toFixed(2)}%` : "0");
-  bar.children[0].style.width = width(memory.own);
-  bar.children[1].style.width = width(memory.lent);
+  OCCUPIED.forEach((kind, i) => (bar.children[i].style.width = width(memory[kind])));
 }
 
 function drawMemory({ instances }) {
-  const all = { total: 0, own: 0, lent: 0, free: 0 };
+  const all = { total: 0, own: 0, lent: 0, cached: 0, free: 0 };
   for (const { memory } of instances) for (const kind in all) all[kind] += memory[kind];
   const tokens = instances.reduce((n, i) => n + i.memory.total * (num(i.block_tokens) ?? 0), 0);
   const room = tokens ? `, room for ${plural(tokens, "token")}` : "";
-  // A lender's memory is only divided into rBlocks at its first loan.
-  const more = sum(instances, "lendable_bytes");
+  // A lender without loans reports its bytes even if they are divided into rBlocks, which `tokens` has counted.
+  const more = sum(instances.filter((i) => !i.memory.total), "lendable_bytes");
   say($("memory-title"), `${plural(instances.length, "instance")}${room}${more ? `, ${bytes(more)} more to lend` : ""}`);
   const rate = sum(instances, "tokens_s");
   say($("load"), `${count(sum(instances, "running"))} running, ${count(sum(instances, "waiting"))} waiting, ${plural(rate, "token")}/s`);
   drawBar($("all"), all);
-  const kinds = [["own", "own use"], ["lent", "lent"], ["free", "free"]];
+  const kinds = [["own", "own use"], ["lent", "lent"], ["cached", "cached"], ["free", "free"]];
   follow($("legend"), kinds, ([kind]) => kind, ([kind, name]) => {
     return h("li", {}, h("i", { className: kind }), `${name} `, h("b"), h("span"));
   }, (item, [kind]) => {
@@ -110,7 +112,7 @@ function drawMemory({ instances }) {
 
 const COLUMNS = [
   ["Instance", (i) => i.id],
-  ["Memory", (i) => (i.memory.total ? 1 - i.memory.free / i.memory.total : -1)],
+  ["Memory", (i) => (i.memory.total ? (i.memory.own + i.memory.lent) / i.memory.total : -1)],
   ["Free", (i) => (i.memory.known ? i.memory.free : null)],
   ["Borrowed", (i) => num(i.blocks_borrowed)],
   ["Running", (i) => num(i.running)],
@@ -232,7 +234,6 @@ function drawChosen({ instances, ranks }) {
     ...(instance.own ? ranks.map((rank) => [`Rank ${count(rank.rank)}`, rankText(rank)]) : []),
     ["Memory", memoryText(instance)],
     ...(tiers.length > 1 ? tiers.map((t) => [`On ${text(t.tier)}`, `${count(t.free)} of ${count(t.total)} free`]) : []),
-    ["Cached", num(instance.blocks_cached) ? plural(instance.blocks_cached, "rBlock") : ""],
     ["Host tier", hostText(instance.host_tier)],
     ["May lend", num(instance.lend_cap) ? plural(instance.lend_cap, "rBlock") : ""],
     ["Tokens per rBlock", count(instance.block_tokens)],

@@ -3,6 +3,8 @@
 
 /** Up to this many instances are drawn as arcs; larger clusters use radial bars. */
 const ARCS = 16;
+/** The kinds of memory that are not free, in the order in which bars and arcs show them. */
+const OCCUPIED = ["own", "lent", "cached"];
 
 const polar = (radius, angle) => [radius * Math.cos(angle), radius * Math.sin(angle)];
 const points = (...pairs) => pairs.map((pair) => pair.map((x) => x.toFixed(2)).join(" "));
@@ -20,15 +22,21 @@ function geometry(n) {
   return { n, arcs: false, inner: 206, outer: 246, width: 560, height: 560, gap: 0.3 / n };
 }
 
-/** Angles of instance `i`, and of its three kinds of memory. */
+/** Angles of instance `i`, and the range of each kind of occupied memory: as angles, and as fractions of the pool. */
 function place(g, i, memory) {
   const turn = (2 * Math.PI) / g.n;
   const middle = i * turn - Math.PI / 2;
   const from = middle - turn / 2 + g.gap;
   const to = middle + turn / 2 - g.gap;
-  const [own, lent] = memory.total > 0 ? [memory.own / memory.total, memory.lent / memory.total] : [0, 0];
-  const at = (part) => from + (to - from) * part;
-  return { middle, from, to, own: [from, at(own)], lent: [at(own), at(own + lent)], parts: [own, lent] };
+  const at = { middle, from, to, parts: {} };
+  let filled = 0;
+  for (const kind of OCCUPIED) {
+    const start = filled;
+    filled += memory.total > 0 ? memory[kind] / memory.total : 0;
+    at.parts[kind] = [start, filled];
+    at[kind] = at.parts[kind].map((part) => from + (to - from) * part);
+  }
+  return at;
 }
 
 function drawRing(instances, debts) {
@@ -59,7 +67,7 @@ function drawRing(instances, debts) {
 
 function makeInstance(instance) {
   const group = s("g", { class: "at" }, s("title"));
-  for (const kind of ["free", "own", "lent"]) group.append(s("path", { class: kind }));
+  for (const kind of ["free", ...OCCUPIED]) group.append(s("path", { class: kind }));
   group.append(s("text"));
   group.addEventListener("click", () => choose(instance.id));
   group.addEventListener("pointerenter", () => near(instance.id));
@@ -68,18 +76,17 @@ function makeInstance(instance) {
 }
 
 function drawInstance(group, g, instance, at) {
-  const [title, free, own, lent, name] = group.children;
+  const [title, free, ...occupied] = group.children;
+  const name = occupied.pop();
   say(title, `${instance.id}: ${memoryText(instance)}`);
-  const depth = g.outer - g.inner;
-  const radii = [0, at.parts[0], at.parts[0] + at.parts[1]].map((part) => g.inner + depth * part);
   set(free, { d: sector(g.inner, g.outer, at.from, at.to) });
   free.classList.toggle("unshaped", !instance.memory.total);
-  // Arcs fill along the ring; bars fill from the inside out.
-  const kinds = g.arcs
-    ? [sector(g.inner, g.outer, ...at.own), sector(g.inner, g.outer, ...at.lent)]
-    : [sector(radii[0], radii[1], at.from, at.to), sector(radii[1], radii[2], at.from, at.to)];
-  set(own, { d: at.parts[0] ? kinds[0] : "" });
-  set(lent, { d: at.parts[1] ? kinds[1] : "" });
+  OCCUPIED.forEach((kind, i) => {
+    const [inner, outer] = at.parts[kind].map((part) => g.inner + (g.outer - g.inner) * part);
+    // Arcs fill along the ring; bars fill from the inside out.
+    const path = g.arcs ? sector(g.inner, g.outer, ...at[kind]) : sector(inner, outer, at.from, at.to);
+    set(occupied[i], { d: outer > inner ? path : "" });
+  });
   if (g.arcs) {
     const [x, y] = polar(g.outer + 10, at.middle);
     const side = Math.abs(x) < 20 ? "middle" : x > 0 ? "start" : "end";
