@@ -1,0 +1,162 @@
+//! A CPU device whose steps a test can pause or fail, so that an event falls into a known step.
+
+use std::cell::Cell;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+use distkv::device::cpu::{Buffer, CpuDevice, Matrix, Vector};
+use distkv::device::experts::{Experts, Gating};
+use distkv::device::mailbox::LanePort;
+use distkv::device::prelude::*;
+use distkv::device::tensor::RawTensor;
+use distkv::device::{
+    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
+    Result, StateLayer, StepInput,
+};
+use distkv::kv::pool::KvPool;
+use distkv::kv::rblock::{InstanceId, KvShape};
+use distkv::kv::step::TokenPart;
+use distkv::model::load::ModelFiles;
+use distkv::node::device::EngineDevice;
+use distkv::node::{ModelParts, Node, NodeError};
+
+use super::cluster::{Cluster, Setup};
+
+type Hook = Box<dyn FnMut() -> Result<()> + Send>;
+
+thread_local! {
+    /// Passes the hook to [`EngineDevice::create`], which has no argument for it.
+    static NEXT_HOOK: Cell<Option<Hook>> = const { Cell::new(None) };
+}
+
+/// Starts a cluster whose node 0 calls `hook` after the layers of each step. An error fails the step.
+pub fn start(setup: &Setup, files: &ModelFiles, hook: impl FnMut() -> Result<()> + Send + 'static) -> Cluster {
+    NEXT_HOOK.set(Some(Box::new(hook)));
+    setup.start_by(files, Node::engine_on::<Hooked>).unwrap()
+}
+
+/// Holds node 0 at the end of each step. Once this is dropped, the node runs freely.
+pub struct Stepper {
+    paused: Receiver<()>,
+    results: Sender<Result<()>>,
+}
+
+impl Stepper {
+    pub fn start(setup: &Setup, files: &ModelFiles) -> (Cluster, Self) {
+        let ((pause, paused), (results, result)) = (channel(), channel());
+        let hook = move || pause.send(()).ok().and_then(|()| result.recv().ok()).unwrap_or(Ok(()));
+        (start(setup, files, hook), Self { paused, results })
+    }
+
+    /// Waits for the next step, calls `during` while it is held, and ends it with the result.
+    pub fn step(&self, during: impl FnOnce() -> Result<()>) {
+        self.paused.recv_timeout(Duration::from_secs(60)).expect("the engine computes a step");
+        self.results.send(during()).unwrap();
+    }
+}
+
+struct Hooked {
+    cpu: CpuDevice,
+    hook: Hook,
+}
+
+impl EngineDevice for Hooked {
+    fn create(pin: bool, model: &ModelParts) -> std::result::Result<Self, NodeError> {
+        Ok(Self { cpu: CpuDevice::create(pin, model)?, hook: NEXT_HOOK.take().expect("`start` has set a hook") })
+    }
+
+    fn pool(&mut self, shape: KvShape, bytes: Option<usize>, spare: usize) -> std::result::Result<KvPool, NodeError> {
+        EngineDevice::pool(&mut self.cpu, shape, bytes, spare)
+    }
+}
+
+/// Implements methods by calling the CPU's.
+macro_rules! forward {
+    ($(fn $name:ident($($arg:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        fn $name(&mut self, $($arg: $type),*) $(-> $result)? {
+            self.cpu.$name($($arg),*)
+        }
+    )*};
+}
+
+impl Storage for Hooked {
+    type Matrix = Matrix;
+    type Vector = Vector;
+    type Buffer = Buffer;
+    type HeadMatrices = Vec<Matrix>;
+
+    fn describe(&self) -> String {
+        "hooked cpu".into()
+    }
+
+    forward! {
+        fn load_matrix(parts: &[RawTensor<'_>]) -> Result<Matrix>;
+        fn load_heads(heads: usize, tensor: RawTensor<'_>) -> Result<Vec<Matrix>>;
+        fn load_vector(parts: &[RawTensor<'_>]) -> Result<Vector>;
+        fn buffer(rows: usize, cols: usize) -> Result<Buffer>;
+        fn reserve_experts(rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()>;
+        fn reserve_latent(rows: usize, layer: &LatentOf<Self>) -> Result<()>;
+        fn download(x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
+        fn upload(src: &[f32], rows: usize, x: &mut Buffer) -> Result<()>;
+    }
+}
+
+impl Steps for Hooked {
+    forward! {
+        fn begin_step(positions: &PositionEncoding, step: &StepInput<'_>, pool: &KvPool, lanes: &[LaneRows<'_>])
+            -> Result<Pass>;
+    }
+
+    fn end_step(&mut self) -> Result<()> {
+        (self.hook)()?;
+        self.cpu.end_step()
+    }
+}
+
+impl LayerKernels for Hooked {
+    forward! {
+        fn embed(table: &Matrix, out: &mut Buffer);
+        fn embed_part(table: &Matrix, first: usize, out: &mut Buffer);
+        fn gather(x: &Buffer, rows: &[u32], out: &mut Buffer);
+        fn rms_norm(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
+        fn add_normed(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, out: &mut Buffer);
+        fn linear(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
+        fn linear_add(x: &Buffer, rows: usize, weight: &Matrix, bias: Option<&Vector>, out: &mut Buffer);
+        fn glu(gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer);
+        fn gelu_mul(gate: &Buffer, rows: usize, up: &Buffer, part: usize, out: &mut Buffer);
+        fn copy_slice(x: &Buffer, rows: usize, first: usize, out: &mut Buffer);
+        fn sigmoid_gate(gate: &Buffer, rows: usize, x: &mut Buffer);
+        fn copy(x: &Buffer, rows: usize, out: &mut Buffer);
+        fn scale(x: &mut Buffer, rows: usize, factor: f32);
+        fn softcap(x: &mut Buffer, rows: usize, limit: f32);
+        fn experts(x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer);
+    }
+}
+
+impl MixerKernels for Hooked {
+    forward! {
+        fn rope_append(shape: &AttentionShape, rope: usize, norms: Option<HeadNorms<'_, Vector>>, layer: KvLayer,
+            pool: &KvPool, qkv: &mut Buffer);
+        fn attention(shape: &AttentionShape, window: Option<u32>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
+            o: &mut Buffer, lse: &mut Buffer);
+        fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
+        fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
+            kv: &mut Buffer);
+        fn weigh_partial(lse: &Buffer, rows: usize, part: TokenPart, o: &mut Buffer);
+        fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
+        fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
+        fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
+    }
+}
+
+impl Exchange for Hooked {
+    forward! {
+        fn open_lane(creditor: InstanceId, port: LanePort) -> Result<()>;
+        fn close_lane(creditor: InstanceId);
+        fn send_queries(shape: &AttentionShape, creditor: InstanceId, layer: usize, qkv: &Buffer);
+        fn merge_partials(shape: &AttentionShape, creditor: InstanceId, layer: usize, o: &mut Buffer,
+            lse: &mut Buffer);
+    }
+}
+
+impl Sampling for Hooked {}
