@@ -264,6 +264,7 @@ impl Scheduler {
             let waits = |s: &Sequence| {
                 s.pending.is_some()
                     || s.loading.is_some()
+                    || s.awaits_helpers
                     || s.remaining() == 0
                     || s.awaits_token()
                     || !s.flight.is_empty()

@@ -105,6 +105,8 @@ pub struct Sequence {
     /// In a [pipeline](super::pipeline): the tokens of this instance's next turn. The KV from `scheduled` up to them
     /// arrives during that step.
     pub(super) chunk: Option<Range<usize>>,
+    /// Prefill starts once the invited helpers have replied, or the invitation has timed out.
+    pub(super) awaits_helpers: bool,
     /// The blocks that each helper of a pipeline has kept, and that are not pinned yet.
     pub(super) helper_shares: Vec<(InstanceId, Range<usize>)>,
     /// A lost loan has left the sequence with less memory than it needs.
@@ -171,6 +173,7 @@ impl Sequence {
             hits: Some(Box::default()),
             expected_hits: 0,
             chunk: None,
+            awaits_helpers: false,
             helper_shares: Vec::new(),
             short: false,
             lost_pins: false,
@@ -219,7 +222,7 @@ impl Sequence {
         self.gaps.clear();
         self.proposal.clear();
         self.replay_end = 0;
-        (self.chunk, self.helper_shares) = (None, Vec::new());
+        (self.chunk, self.awaits_helpers, self.helper_shares) = (None, false, Vec::new());
         self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
     }
 
@@ -235,7 +238,8 @@ impl Sequence {
     }
 
     pub fn is_runnable(&self) -> bool {
-        self.stage == Stage::Running && self.loading.is_none() && !self.rewinds && !self.flight.is_invalid()
+        let waits = self.loading.is_some() || self.awaits_helpers;
+        self.stage == Stage::Running && !waits && !self.rewinds && !self.flight.is_invalid()
     }
 
     /// Only the newest generated token is left, or a [replay](super::speculation) up to it. A prompt's last token does

@@ -57,6 +57,13 @@ fn prompts_that_gain_too_little_are_computed_alone() {
 }
 
 #[test]
+fn a_prompt_of_the_configured_length_is_shared_even_if_it_takes_one_step() {
+    let mut config = config(3, 4000);
+    config.setup.schedule.share_prompts = SharePrompts::From(4000);
+    assert!(run(config).helped >= 2400);
+}
+
+#[test]
 fn a_lost_helper_costs_a_timeout_and_its_share_of_the_rest() {
     let sound = run(config(4, LONG / 2)).first_token_ms.max;
     let faults = [Fault::Crash { node: 2, back_ms: 60_000 }, Fault::Pause { node: 1, ms: 60_000 }];

@@ -15,7 +15,7 @@ use crate::schedule::sequence::{SeqId, Sequence};
 /// Duration of a turn. It bounds the work that a failure loses, and the wait of a request that arrives at a helper.
 const TURN_TIME: Duration = Duration::from_millis(250);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-/// The wait for replies to an invitation. The runner computes alone meanwhile.
+/// The wait for replies to an invitation. Only a dead helper or a lost message uses it up.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// An instance that has declined, or not replied, is not invited for this long.
 const DECLINE_PENALTY: Duration = Duration::from_secs(10);
@@ -108,7 +108,7 @@ impl Runner {
         // With a hold, another instance needs everyone's memory.
         let is_allowed = memory.hold() == 0 && !memory.batch_invariant;
         if let Some(mut ring) = self.ring.take() {
-            admitted.iter_mut().for_each(|s| s.chunk = None);
+            admitted.iter_mut().for_each(|s| (s.chunk, s.awaits_helpers) = (None, false));
             match admitted.iter_mut().find(|s| s.id == ring.seq && is_allowed && is_shareable(s)) {
                 Some(s) => {
                     self.start(now, step_rows, &mut ring, s, memory);
@@ -119,6 +119,14 @@ impl Runner {
         }
         if is_allowed && now >= self.next_search {
             self.search(now, admitted, locator, memory);
+        }
+        // The cost model selects prompts that outlast an invitation, so the runner computes alone meanwhile. A prompt
+        // that is shared for its length could be finished before the first reply, so it waits unless it has begun.
+        if let Some(Ring { seq, phase: Phase::Inviting { .. }, .. }) = self.ring
+            && self.config.share_prompts != SharePrompts::Auto
+            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq)
+        {
+            s.awaits_helpers = s.hits.is_some();
         }
     }
 
