@@ -258,6 +258,13 @@ impl Cluster {
         node.handle().unwrap().submit(request).unwrap()
     }
 
+    /// Waits until the lenders know node 0 and each other, as helpers must. Starting waits only for node 0's ledger.
+    pub fn await_all_ledgers(&self) {
+        until("all ledgers to be complete", || {
+            self.lenders.iter().all(|lender| lender.view().members() == self.lenders.len())
+        });
+    }
+
     /// Waits until every block on every node is free again, then checks the tables' invariants.
     pub fn assert_all_returned(&self) {
         let lending = || self.lenders.iter().filter_map(Node::lent_pool).chain(self.node.host_pool().cloned());

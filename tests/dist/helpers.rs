@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use distkv::device::tensor::DType;
+use distkv::engine::Output;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
 use distkv::node::Node;
@@ -14,17 +15,19 @@ use serde_json::json;
 use super::{difference, with_software_hca};
 use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
+use crate::common::hooked::Stepper;
 
 const PROMPT: usize = 3_000;
 const OUTPUT: usize = 32;
-/// A runner may finish a prompt before a helper has replied, or before the test has seen it help.
-const ATTEMPTS: u64 = 200;
+/// Only a decode that the helpers never join fills this.
+const CONTEXT: usize = 16_384;
 
-/// One engine alone, and one with two helpers.
-fn clusters(files: &ModelFiles, fabric: FabricChoice, dtype: KvDtype) -> (Cluster, Cluster) {
-    let mut setup = Setup::new(fabric, dtype, &[4096; 3]);
-    (setup.share_prompts, setup.device_lends) = (SharePrompts::From(1_000), true);
-    (Setup::new(fabric, dtype, &[4096]).start(files), setup.start(files))
+fn alone(fabric: FabricChoice, dtype: KvDtype) -> Setup {
+    Setup::new(fabric, dtype, &[CONTEXT])
+}
+
+fn with_two_helpers(fabric: FabricChoice, dtype: KvDtype) -> Setup {
+    Setup { share_prompts: SharePrompts::From(1_000), device_lends: true, ..Setup::new(fabric, dtype, &[CONTEXT; 3]) }
 }
 
 fn helped_tokens(node: &Node) -> u64 {
@@ -36,27 +39,41 @@ fn llama_matches_one_node(fabric: FabricChoice) {
     same_as_one_node(&model(dir.path(), json!({})), fabric, KvDtype::F32, 1e-4);
 }
 
+/// Decoding does not wait for the helpers' shares to be pinned. This generates until `OUTPUT` tokens after all helpers
+/// have begun to attend.
+fn generate_with_all_helpers(team: &Cluster) -> Vec<u32> {
+    let attends = |node: &Node| node.creditor_stats().rows.load(Ordering::Relaxed) > 0;
+    let (mut stream, mut found, mut wanted) =
+        (team.submit(prompt(1, PROMPT), CONTEXT - PROMPT, false), Vec::new(), None);
+    while wanted != Some(found.len()) {
+        match stream.blocking_next() {
+            Some(Output::Started { .. }) => {}
+            Some(Output::Token { id, .. }) => found.push(id),
+            other => panic!("the helpers did not attend before {other:?}"),
+        }
+        if wanted.is_none() && team.lenders.iter().all(attends) {
+            wanted = Some(team.logits.lock().unwrap().len() + OUTPUT);
+        }
+    }
+    found
+}
+
 fn same_as_one_node(files: &ModelFiles, fabric: FabricChoice, dtype: KvDtype, tolerance: f32) {
-    let (one, team) = clusters(files, fabric, dtype);
-    let has_helped = |node: &Node| {
-        helped_tokens(node) >= PROMPT as u64 / 6 && node.creditor_stats().rows.load(Ordering::Relaxed) > 0
-    };
-    let attempts = (1..=ATTEMPTS).find(|&seed| {
-        let [expected, found] = [&one, &team].map(|cluster| {
-            cluster.logits.lock().unwrap().clear();
-            tokens(cluster.submit(prompt(seed, PROMPT), OUTPUT, false))
-        });
-        assert_eq!(found, expected);
-        let error = difference(&one.logits, &team.logits);
-        assert!(error <= tolerance, "logits differ by {error} of their range");
-        team.assert_all_returned();
-        team.lenders.iter().all(has_helped)
-    });
-    let attempts = attempts.expect("both helpers compute chunks and attend during decode");
-    assert_eq!(team.node.stats().prompt_tokens, attempts * PROMPT as u64);
+    let (one, team) = (alone(fabric, dtype).start(files), with_two_helpers(fabric, dtype).start(files));
+    team.await_all_ledgers();
+    let found = generate_with_all_helpers(&team);
+    team.assert_all_returned();
+    assert_eq!(found, tokens(one.submit(prompt(1, PROMPT), found.len(), false)));
+    // The runner may have computed more steps before it noticed the cancellation.
+    team.logits.lock().unwrap().truncate(found.len());
+    let error = difference(&one.logits, &team.logits);
+    assert!(error <= tolerance, "logits differ by {error} of their range");
+    let helped: Vec<_> = team.lenders.iter().map(helped_tokens).collect();
+    assert!(helped.iter().all(|tokens| *tokens >= PROMPT as u64 * 3 / 10), "each member computes a third: {helped:?}");
+    assert_eq!(team.node.stats().prompt_tokens, PROMPT as u64);
     // The runner caches the whole prompt, including the helpers' chunks.
     let cached = team.node.stats().cached_tokens;
-    tokens(team.submit(prompt(attempts, PROMPT), 1, false));
+    tokens(team.submit(prompt(1, PROMPT), 1, false));
     until("the prefix to be reused", || team.node.stats().cached_tokens >= cached + PROMPT as u64 - 16);
     one.stop();
     team.stop();
@@ -84,35 +101,34 @@ fn idle_engines_compute_a_prompt_together_with_shared_and_packed_kv_layers() {
     for name in ["gemma4-e", "gemma4-moe"] {
         let dir = tempfile::tempdir().unwrap();
         let mut files = models.iter().find(|model| model.name == name).unwrap().open(dir.path(), DType::F32);
-        (files.config.max_positions, files.config.extras.keeps_all_kv) = (4096, true);
+        (files.config.max_positions, files.config.extras.keeps_all_kv) = (CONTEXT, true);
         same_as_one_node(&files, FabricChoice::Shm, KvDtype::F32, 1e-3);
     }
 }
 
-/// Calls `interrupt` once the first helper has computed part of a prompt that is not finished.
+/// Calls `interrupt` at the end of the first round, when each helper has computed one chunk.
 fn survives(interrupt: impl FnOnce(&mut Cluster)) {
     let dir = tempfile::tempdir().unwrap();
-    let (one, mut team) = clusters(&model(dir.path(), json!({})), FabricChoice::Shm, KvDtype::F32);
-    let mut interrupt = Some(interrupt);
-    for seed in 1..=ATTEMPTS {
-        let expected = tokens(one.submit(prompt(seed, PROMPT), OUTPUT, false));
-        let before = helped_tokens(&team.lenders[0]);
-        let stream = team.submit(prompt(seed, PROMPT), OUTPUT, false);
-        let left = |team: &Cluster| seed * PROMPT as u64 - team.node.stats().prompt_tokens;
-        until("a helper's turn", || helped_tokens(&team.lenders[0]) > before || left(&team) == 0);
-        if left(&team) > PROMPT as u64 / 3 {
-            interrupt.take().unwrap()(&mut team);
-        }
-        assert_eq!(tokens(stream), expected);
-        team.assert_all_returned();
-        if interrupt.is_none() {
-            let stats = team.node.stats();
-            assert_eq!((stats.recomputed_tokens, stats.preemptions), (0, 0), "{stats:?}");
-            one.stop();
-            return team.stop();
-        }
-    }
-    panic!("no prompt was interrupted");
+    let (files, fabric, dtype) = (model(dir.path(), json!({})), FabricChoice::Shm, KvDtype::F32);
+    let one = alone(fabric, dtype).start(&files);
+    let expected = tokens(one.submit(prompt(1, PROMPT), OUTPUT, false));
+    let (mut team, stepper) = Stepper::start(&with_two_helpers(fabric, dtype), &files);
+    team.await_all_ledgers();
+    let stream = team.submit(prompt(1, PROMPT), OUTPUT, false);
+    // The runner's first turn precedes the first round.
+    stepper.step(|| Ok(()));
+    stepper.step(|| {
+        until("the helpers' turns", || team.lenders.iter().all(|helper| helped_tokens(helper) > 0));
+        interrupt(&mut team);
+        Ok(())
+    });
+    drop(stepper);
+    assert_eq!(tokens(stream), expected);
+    team.assert_all_returned();
+    let stats = team.node.stats();
+    assert_eq!((stats.recomputed_tokens, stats.preemptions), (0, 0), "{stats:?}");
+    one.stop();
+    team.stop();
 }
 
 #[test]

@@ -98,7 +98,15 @@ impl Pending {
     }
 
     /// Calls `on_token` with the number of tokens so far, as they arrive.
-    pub fn finish_with(mut self, mut on_token: impl FnMut(usize)) -> Result<Completion, String> {
+    pub fn finish_with(self, mut on_token: impl FnMut(usize)) -> Result<Completion, String> {
+        self.finish_or_cancel(|tokens| {
+            on_token(tokens);
+            false
+        })
+    }
+
+    /// Cancels the request as soon as `is_enough` accepts the number of tokens so far.
+    pub fn finish_or_cancel(mut self, mut is_enough: impl FnMut(usize) -> bool) -> Result<Completion, String> {
         let (mut tokens, mut logprobs) = (Vec::new(), Vec::new());
         loop {
             match self.stream.blocking_next().ok_or("a stream ended without a finish reason")? {
@@ -106,7 +114,9 @@ impl Pending {
                     tokens.push(id);
                     let top = reported.map(|reported| reported.top).filter(|top| top.len() == TOP_LOGPROBS);
                     logprobs.push(top.ok_or("a token came without its top logprobs")?);
-                    on_token(tokens.len());
+                    if is_enough(tokens.len()) {
+                        return Ok(Completion { request: self.request, tokens, logprobs, stopped: false });
+                    }
                 }
                 Output::Finished { reason } => {
                     let (request, stopped) = (self.request, reason == FinishReason::Stop);

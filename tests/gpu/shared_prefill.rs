@@ -17,8 +17,8 @@ use crate::{Settings, text};
 
 const PROMPT_TOKENS: usize = 600;
 const OUTPUT_TOKENS: usize = 12;
-/// A fast GPU may finish a prompt before a helper joins, or before the helper's lane has GPU memory.
-const ATTEMPTS: u64 = 200;
+/// Only a decode that the helpers never join fills this.
+const CONTEXT_TOKENS: usize = 16_384;
 
 /// Two idle engines help with a request, whose output matches the reference.
 pub fn shared(settings: &Settings) -> Result<String, String> {
@@ -29,29 +29,32 @@ pub fn shared(settings: &Settings) -> Result<String, String> {
     let mut files = model_of(folder.path(), sizes, DType::Bf16);
     condition(&mut files);
     let mut reference = Reference::new(&files, KvDtype::Bf16)?;
-    let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[2 * PROMPT_TOKENS; 3]);
+    let mut setup = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[CONTEXT_TOKENS; 3]);
     (setup.device, setup.device_lends, setup.taps) = (settings.device, true, false);
     (setup.chunk, setup.sequences, setup.share_prompts) = (48, 8, SharePrompts::From(PROMPT_TOKENS / 2));
     let cluster = setup.start(&files);
+    cluster.await_all_ledgers();
     let rows = |lender: &Node| lender.creditor_stats().rows.load(Ordering::Relaxed);
-    let mut helped_rows = 0;
-    for seed in 1..=ATTEMPTS {
-        let request = greedy(prompt(seed, PROMPT_TOKENS), OUTPUT_TOKENS);
-        reference.compare(&Pending::submit(&cluster.node, request)?.finish()?)?;
-        cluster.assert_all_returned();
-        helped_rows = cluster.lenders.iter().map(rows).sum::<u64>();
-        if helped_rows > 0 && check_lanes(&cluster.node, FabricChoice::Shm).is_ok() {
-            break;
+    let request = greedy(prompt(1, PROMPT_TOKENS), CONTEXT_TOKENS - PROMPT_TOKENS);
+    // Decoding waits neither for the helpers' shares to be pinned nor for their lanes to get GPU memory.
+    let mut wanted = None;
+    let completion = Pending::submit(&cluster.node, request)?.finish_or_cancel(|tokens| {
+        let all_attend = cluster.lenders.iter().all(|lender| rows(lender) > 0);
+        if wanted.is_none() && all_attend && check_lanes(&cluster.node, FabricChoice::Shm).is_ok() {
+            wanted = Some(tokens.max(cluster.node.stats().generated_tokens as usize) + OUTPUT_TOKENS);
         }
-    }
+        wanted == Some(tokens)
+    })?;
+    cluster.assert_all_returned();
     let (recoveries, lanes) = (cluster.node.stats().recoveries, check_lanes(&cluster.node, FabricChoice::Shm));
-    let computed: u64 = cluster.lenders.iter().map(|lender| lender.stats().helped_tokens).sum();
+    let computed: Vec<_> = cluster.lenders.iter().map(|lender| lender.stats().helped_tokens).collect();
+    let attended: Vec<_> = cluster.lenders.iter().map(rows).collect();
     cluster.stop();
     lanes?;
-    if computed == 0 || helped_rows == 0 || recoveries > 0 {
-        return Err(format!(
-            "helpers computed {computed} tokens and attended to {helped_rows} rows, with {recoveries} recoveries"
-        ));
+    let helped = format!("helpers computed {computed:?} tokens and attended to {attended:?} rows");
+    if computed.contains(&0) || attended.contains(&0) || recoveries > 0 {
+        return Err(format!("{helped}, with {recoveries} recoveries"));
     }
-    Ok(format!("helpers computed {computed} tokens and attended to {helped_rows} rows; {}", reference.verdict()?))
+    reference.compare(&completion)?;
+    Ok(format!("{helped}; {}", reference.verdict()?))
 }
