@@ -205,29 +205,44 @@ fn launches_stay_within_the_shared_memory_limits() {
     }
 }
 
-/// Of three engines on one GPU, two lend memory to the first. Its steps, CUDA graphs included, wait for the creditors'
-/// partials and receive them.
+/// Runs a request on three engines on one GPU, two of which lend memory to the first. Returns the number of queries
+/// that the host has posted, and standard error.
+fn generate_with_creditors(libraries: &Path, model: &str, fabric: &str, env: &[(&str, &Path)]) -> (u64, String) {
+    let mut generate = distkv(libraries, &["generate", "--model", model, "--device", "cuda:0", "--json"]);
+    generate.args(["--nodes", "3", "--kv-tokens-per-node", "96", "--chunk-tokens", "64", "--ignore-eos"]);
+    generate.args(["--fabric", fabric, "--max-tokens", "40", "--prompt", &"long ".repeat(40)]);
+    let output = run(generate.envs(env.iter().copied()));
+    let (stdout, stderr) = text(&output);
+    assert!(output.status.success(), "{stderr}");
+    let report: Value = serde_json::from_str(&stdout).unwrap();
+    assert!(report["prompt_tokens"].as_u64().unwrap() > 150, "{report}");
+    assert_eq!(report["tokens"].as_array().unwrap().len(), 40);
+    // The field is absent if nothing was posted.
+    (report["exchange"]["post"]["count"].as_u64().unwrap_or(0), stderr)
+}
+
+/// The debtor's steps, CUDA graphs included, wait for the creditors' partials and receive them.
 #[test]
 fn a_step_waits_for_creditors_on_the_same_gpu() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);
     let model = model(folder.path(), &libraries);
-    let posted = |fabric: &str| {
-        let mut generate = distkv(&libraries, &["generate", "--model", &model, "--device", "cuda:0", "--json"]);
-        generate.args(["--nodes", "3", "--kv-tokens-per-node", "96", "--chunk-tokens", "64", "--ignore-eos"]);
-        let output = run(generate.args(["--fabric", fabric, "--max-tokens", "40", "--prompt", &"long ".repeat(40)]));
-        let (stdout, stderr) = text(&output);
-        assert!(output.status.success(), "{stderr}");
-        let report: Value = serde_json::from_str(&stdout).unwrap();
-        assert!(report["prompt_tokens"].as_u64().unwrap() > 150, "{report}");
-        assert_eq!(report["tokens"].as_array().unwrap().len(), 40);
-        // The field is absent if nothing was posted.
-        report["exchange"]["post"]["count"].as_u64().unwrap_or(0)
-    };
     // One message per layer, to at least one creditor.
-    assert!(posted("tcp") >= 3 * 39);
+    let (posted, stderr) = generate_with_creditors(&libraries, &model, "tcp", &[]);
+    assert!(posted >= 3 * 39, "{posted} queries were posted: {stderr}");
     // With shared mailboxes, the GPUs signal each other without messages.
-    assert!(posted("auto") < 39);
+    let (posted, stderr) = generate_with_creditors(&libraries, &model, "auto", &[]);
+    assert!(posted < 39, "{posted} queries were posted: {stderr}");
+}
+
+#[test]
+fn the_nodes_of_one_process_wait_for_a_starved_thread() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let (model, starve) = (model(folder.path(), &libraries), libraries.join("starve.so"));
+    compile("starved_threads.c", &[], &starve);
+    let (posted, stderr) = generate_with_creditors(&libraries, &model, "auto", &[("LD_PRELOAD", &starve)]);
+    assert!(posted < 39 && !stderr.contains("WARN"), "{posted} queries were posted: {stderr}");
 }
 
 /// cuBLASLt algorithms for prompts of any length are selected before the node is ready.

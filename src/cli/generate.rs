@@ -23,6 +23,9 @@ use crate::model::tokenizer::{Purpose, Tokenizer};
 use crate::node::device::DeviceName;
 use crate::node::{Node, NodeConfig};
 
+/// How long the nodes of an in-process cluster wait for each other. Only a hang reaches it.
+const NODE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Arguments of `distkv generate`.
 #[derive(clap::Args)]
 #[command(group = ArgGroup::new("what").args(["MODEL", "model"]).required(true).multiple(true))]
@@ -262,6 +265,8 @@ pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let mut config = fabric.node(anywhere, 1.0, 1, false)?;
     config.cluster = format!("generate-{:016x}", rand::random::<u64>());
+    // The nodes of one process cannot die separately, so a silent one is only waiting for a core.
+    (config.tuning.suspicion, config.tuning.lost_after) = (NODE_TIMEOUT, NODE_TIMEOUT);
     Ok(config)
 }
 
@@ -307,17 +312,13 @@ fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
-/// Waits until `count` other members are up, then briefly for the engine to learn what they lend.
+/// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
 fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while node.view().members() < count {
+    let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
+    while view.members() < count || !view.covers_lendable_memory(node.stats().reach_blocks) {
         if Instant::now() > deadline {
-            bail!("the cluster's {count} other node(s) did not join within 10 s");
+            bail!("the memory of the cluster's {count} other node(s) was not available within {NODE_TIMEOUT:?}");
         }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    let deadline = Instant::now() + Duration::from_secs(1);
-    while !node.view().covers_lendable_memory(node.stats().reach_blocks) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())
