@@ -209,8 +209,11 @@ impl Links {
         lost_after: Duration,
         beating: impl Fn(InstanceId) -> bool,
     ) -> Vec<u64> {
-        let expired = |link: &Link| now >= self.expiry(link, hello_timeout, lost_after, &beating);
-        self.links.iter().filter(|(_, link)| expired(link)).map(|(conn, _)| *conn).collect()
+        self.links
+            .keys()
+            .copied()
+            .filter(|conn| now >= self.expiry(*conn, hello_timeout, lost_after, &beating))
+            .collect()
     }
 
     /// Earliest time at which a connection times out; see [`stale`](Self::stale).
@@ -220,19 +223,22 @@ impl Links {
         lost_after: Duration,
         beating: impl Fn(InstanceId) -> bool,
     ) -> Option<Duration> {
-        self.links.values().map(|link| self.expiry(link, hello_timeout, lost_after, &beating)).min()
+        self.links.keys().map(|conn| self.expiry(*conn, hello_timeout, lost_after, &beating)).min()
     }
 
     fn expiry(
         &self,
-        link: &Link,
+        conn: u64,
         hello_timeout: Duration,
         lost_after: Duration,
         beating: &impl Fn(InstanceId) -> bool,
     ) -> Duration {
+        let link = &self.links[&conn];
+        // Instances that have dialed each other have two connections. The other one may be about to carry a request.
+        let carries_heartbeats = |instance| beating(instance) && self.by_instance.get(&instance) == Some(&conn);
         match link.instance {
             None => link.opened + hello_timeout,
-            Some(instance) if beating(instance) => link.last_received + lost_after,
+            Some(instance) if carries_heartbeats(instance) => link.last_received + lost_after,
             Some(_) => link.used + IDLE_TIMEOUT,
         }
     }

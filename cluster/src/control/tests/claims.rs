@@ -60,3 +60,22 @@ fn memory_is_kept_for_the_earliest_urgent_claim() {
         [(None, 0), (None, 5)]
     );
 }
+
+#[test]
+fn a_loan_does_not_close_the_connection_on_which_the_creditor_borrows() {
+    let mut world = cluster(1, &[40, 40]);
+    world.max_delay = 0;
+    let borrow = |request| Input::Borrow { request, blocks: 1, avoid: &[], only: None, host_tiers: false };
+    let connections = |world: &World| world.nodes[0].control.view(world.now).links.len();
+    [0, 1].into_iter().for_each(|node| world.input(node, borrow(1)));
+    world.run_for(ms(100));
+    for node in [0, 1] {
+        world.nodes[node].loans.clear();
+        world.input(node, Input::RepayRequest { request: 1 });
+    }
+    world.run_for(ms(5000));
+    assert_eq!(connections(&world), 2, "both have dialed");
+    world.input(0, borrow(2));
+    world.run_for(ms(5000));
+    assert_eq!(connections(&world), 2);
+}
