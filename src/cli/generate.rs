@@ -266,7 +266,8 @@ pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let mut config = fabric.node(anywhere, 1.0, 1, false)?;
     config.cluster = format!("generate-{:016x}", rand::random::<u64>());
     // The nodes of one process cannot die separately, so a silent one is only waiting for a core.
-    (config.tuning.suspicion, config.tuning.lost_after) = (NODE_TIMEOUT, NODE_TIMEOUT);
+    config.tuning.suspicion = config.tuning.suspicion.max(NODE_TIMEOUT);
+    config.tuning.lost_after = config.tuning.lost_after.max(NODE_TIMEOUT);
     Ok(config)
 }
 

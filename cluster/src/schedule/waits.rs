@@ -42,6 +42,8 @@ pub enum Wait {
     Deferral,
     /// The control plane's reply to a request for a loan or a pin, and the lanes to its creditors.
     Loan,
+    /// The replies of the instances that are invited to compute its prompt.
+    Helpers,
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
     Room,
@@ -61,6 +63,7 @@ impl Wait {
             Self::EarlierClaim(_) => "earlier_request",
             Self::Deferral => "deferral",
             Self::Loan => "loan",
+            Self::Helpers => "helpers",
             Self::Load(_) => "load",
             Self::Room => "write_back",
         }
@@ -81,6 +84,7 @@ impl fmt::Display for Wait {
             Self::EarlierClaim(instance) => write!(f, "an earlier request on {instance} to get its KV memory"),
             Self::Deferral => f.write_str("other long requests to leave it enough KV memory"),
             Self::Loan => f.write_str("creditors to reply"),
+            Self::Helpers => f.write_str("invited helpers to reply"),
             Self::Load(Source::Host) => f.write_str("cached KV from host memory"),
             Self::Load(Source::Disk) => f.write_str("cached KV from the disk"),
             Self::Load(Source::Peer(peer)) => write!(f, "cached KV from {}", peer.owner()),
@@ -117,6 +121,8 @@ impl<'a> Survey<'a> {
             Wait::Device
         } else if s.stage == Stage::Running && s.loading.is_some() {
             Wait::Room
+        } else if s.awaits_helpers {
+            Wait::Helpers
         } else if s.is_starved {
             self.of_starved(s)
         } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
@@ -154,7 +160,7 @@ impl<'a> Survey<'a> {
                 (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
             }
             // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
-            Wait::Loan | Wait::Room => Some(false),
+            Wait::Loan | Wait::Helpers | Wait::Room => Some(false),
             Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
         }
     }

@@ -130,6 +130,10 @@ pub fn idle(all: &[&Instance]) -> Result<(), String> {
     if let Some(it) = all.iter().find(|it| it.stages.has_stopped() || it.stages.in_flight() > 0) {
         return Err(format!("{} has a stopped stage or a step in flight", it.id));
     }
+    // A helper that a fault has cut off from its runner leaves after a timeout.
+    if let Some(it) = all.iter().find(|it| it.iteration.scheduler.helped().is_some()) {
+        return Err(format!("{} still helps with a prompt", it.id));
+    }
     all.iter()
         .find(|it| !it.service.is_idle())
         .map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))
