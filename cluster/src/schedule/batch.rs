@@ -374,13 +374,15 @@ impl Batcher {
 }
 
 /// How many of the next `rows` rows of `s` have room in its local groups, next to the memory that is set aside for
-/// other sequences.
+/// other sequences and for a claim.
 fn rows_with_room(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
     if s.local.groups() == 0 || rows == 0 {
         return rows;
     }
     let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();
-    let (size, start, room) = (s.table.block_tokens(), s.next().start, memory.pool.obtainable().saturating_sub(others));
+    let claimed = if memory.is_backfill(s) { memory.hold() } else { 0 };
+    let (size, start) = (s.table.block_tokens(), s.next().start);
+    let room = memory.pool.obtainable().saturating_sub(others + claimed);
     let mut needed = 0;
     let too_many = (start / size..(start + rows).div_ceil(size)).find(|&index| {
         needed += s.missing(index);

@@ -90,10 +90,12 @@ pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> 
 
 /// Has the weakest backfill return to the queue while the pool is short of its share of the claim.
 pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory: &Memory) -> bool {
-    if memory.cluster.rival.is_none()
-        || memory.available(admitted) >= memory.hold()
-        || admitted.iter().any(|s| s.rewinds)
-    {
+    if memory.cluster.rival.is_none() || admitted.iter().any(|s| s.rewinds) {
+        return false;
+    }
+    // Admission does not count what a step takes for a moment, so it would readmit a sequence preempted for that.
+    let transient: usize = admitted.iter().map(|s| s.local.held().saturating_sub(s.local_need())).sum();
+    if memory.available(admitted) + transient >= memory.hold() {
         return false;
     }
     let yields = |s: &Sequence| memory.is_backfill(s) && s.left_share && s.is_runnable();
