@@ -93,6 +93,19 @@ fn paper_pooled_instances_hold_contexts_that_one_alone_cannot() {
 }
 
 #[test]
+fn a_stream_of_short_requests_does_not_starve_one_that_needs_all_memory() {
+    // Each instance is busy nine tenths of the time, and they are never idle together.
+    let short = |n: u32| Job { at: Duration::from_millis(750) * n, prompt: 100, output: 100, ..Job::default() };
+    let mut jobs: Vec<_> = (0..200).map(short).collect();
+    jobs[6] = Job { prompt: 700, output: 4, ..short(6) };
+    let mut config = Config { forwards: false, every_event: false, ..fault_free(3, 0.9, jobs) };
+    config.setup.cost.fixed_ns = 2e7;
+    let report = World::new(config).run().report;
+    assert_eq!((report.finished, report.longest, &report.violation), (200, 704, &None));
+    assert!(report.whole_ms.max < 15_000.0, "the stream lasts 150 s: {report:?}");
+}
+
+#[test]
 fn creditor_crash_delays_requests_but_loses_no_tokens() {
     let jobs =
         Synthetic { requests: 6, rate: 10.0, prompt: (300, 400), output: (60, 60), long_share: 0.0, long: (1, 1) };

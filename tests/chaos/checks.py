@@ -13,8 +13,8 @@ from processes import Broken, Journal, Node, until
 
 # The largest difference of a logprob if only the order of sums differs.
 ROUNDING = 1e-3
-# What a cluster without faults may warn of: the layouts that its seed has mixed.
-EXPECTED_WARNINGS = "another shape|cannot both lend"
+# What a cluster without faults may warn of: the layouts that its seed has mixed, and a pool that is too small.
+EXPECTED_WARNINGS = "another shape|cannot both lend|the KV pool is enlarged"
 # Metrics that show which features a run has really used.
 FEATURES = {
     "preemptions": "num_preemptions_total",

@@ -248,7 +248,10 @@ fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
         }
     };
     let (requests, submitted) = channel();
-    let model = toy::model(move |request| Ok(requests.send(request).unwrap()));
+    let model = toy::model(move |request| {
+        requests.send(request).unwrap();
+        Ok(())
+    });
     let mut server = Server::with(ServerState::new(Some(model), Arc::new(stats), Arc::new(|| json!({})), ready));
     assert_eq!(server.get("/health").status, 200);
     is_stuck.store(true, Ordering::Release);

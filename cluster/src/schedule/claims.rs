@@ -1,9 +1,8 @@
 //! Conflicts over memory between instances. They are decided by one fixed order, [`Seniority`], and never by a timer.
 //!
-//! A sequence is *starved* if it is alone on its instance, or the head of an otherwise empty instance's queue, and
-//! finds no memory, or if it is [`oversized`] and others have borrowed what it needs. Nothing local can help it, so the
-//! instance publishes an urgent [`Claim`] in its ledger row. Every instance
-//! then treats the sequences that are later than the earliest such claim as follows:
+//! A sequence is *starved* if nothing local can help it: it has its instance to itself and finds no memory, or it is
+//! [`oversized`] and others have borrowed what it needs. The instance then publishes an urgent [`Claim`] in its ledger
+//! row. Every instance treats the sequences that are later than the earliest such claim as follows:
 //!
 //! - One that is starved too *yields*: it returns to the queue, and its blocks stay cached. So nothing that waits holds
 //!   memory which the claim needs.
