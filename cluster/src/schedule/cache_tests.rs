@@ -9,6 +9,7 @@ use super::locate::{Locations, Locator, Query};
 use super::scheduler::Scheduler;
 use super::sequence::NewSequence;
 use super::tests::{LENDER, World};
+use super::waits::{STUCK_AFTER, Wait, Watchdog};
 use crate::kv::name::{BlockHash, BlockName, Chain, Salt};
 use crate::kv::rblock::InstanceId;
 use crate::kv::tiers::{Load, Loaded, Source, Tiers};
@@ -219,6 +220,24 @@ fn cached_blocks_that_do_not_fit_pass_through_the_pool_to_creditors() {
         assert_eq!((world.batch.tokens.len(), world.scheduler.counters().cached_tokens), (8, 992));
         world.finish(1);
     }
+}
+
+#[test]
+fn a_load_that_alternates_with_spills_for_minutes_is_not_stuck() {
+    let (mut world, mut watchdog) = (borrowing_world_with_peers(4), Watchdog::default());
+    world.add_tokens(1, prompt(6000), 2);
+    let mut waited_for_room = Duration::ZERO;
+    while world.scheduler.steps() == 0 {
+        world.step();
+        let Some(load) = world.loads.pop() else { continue };
+        world.scheduler.loaded(world.now, Loaded { ticket: load.ticket, found: vec![true; load.blocks.len()] });
+        world.now += Duration::from_secs(1);
+        for waiter in watchdog.poll(world.now, &world.scheduler).unwrap() {
+            assert!(!waiter.is_stuck, "{waiter:?}");
+            waited_for_room += Duration::from_secs((waiter.wait == Wait::Room).into());
+        }
+    }
+    assert!(waited_for_room > STUCK_AFTER, "{waited_for_room:?}");
 }
 
 #[test]

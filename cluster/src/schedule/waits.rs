@@ -182,6 +182,8 @@ pub struct Waiter {
 struct Record {
     /// The serial of the sequence's latest step.
     step: u64,
+    /// The blocks that it has spilled. A long context is loaded in turns with spills, and has no step meanwhile.
+    remote: usize,
     since: Duration,
     /// For how long the wait has not been live.
     orphaned: Duration,
@@ -209,10 +211,12 @@ impl Watchdog {
             has_stepped || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && survey.is_live(*wait) == Some(true));
         let mut waiters = Vec::new();
         for (s, wait) in waits {
-            let mut record = Record { step: s.flight.latest, since: now, orphaned: Duration::ZERO };
+            let mut record =
+                Record { step: s.flight.latest, remote: s.table.remote(), since: now, orphaned: Duration::ZERO };
             if let Some(old) = before.get(&s.id).filter(|old| old.step == record.step) {
                 record.since = old.since;
-                if !survey.is_live(wait).unwrap_or(is_working) {
+                let has_spilled = wait == Wait::Room && record.remote > old.remote;
+                if !has_spilled && !survey.is_live(wait).unwrap_or(is_working) {
                     record.orphaned = old.orphaned + elapsed;
                 }
             }
