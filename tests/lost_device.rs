@@ -6,16 +6,16 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::common::cluster::{Cluster, Setup, model, outcome, prompt, tokens, until};
+use crate::common::cluster::{Cluster, Setup, greedy, model, outcome, prompt, tokens, until};
 use crate::common::hooked::{self, Stepper};
 use distkv::device::DeviceError;
-use distkv::engine::{Rejected, Request};
+use distkv::engine::{Rejected, Submit};
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
-use distkv::model::sampler::SamplingParams;
 use distkv::node::transports::FabricChoice;
 use distkv::server::{ServerState, serve};
 use serde_json::{Value, json};
+use tokio::sync::mpsc::unbounded_channel;
 
 /// Number of steps that succeed before the device fails.
 const STEPS: usize = 8;
@@ -46,17 +46,9 @@ fn requests_fail_and_loans_are_repaid() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let reason = runtime.block_on(cluster.node.lost().wait());
     assert_eq!(cluster.node.stats().lost, Some(reason));
-    let request = Request {
-        prompt: prompt(3, 5),
-        sampling: SamplingParams::default(),
-        max_tokens: 1,
-        stop_tokens: Vec::new(),
-        prompt_logprobs: false,
-        resume: Vec::new(),
-        salt: Default::default(),
-        flow: Default::default(),
-    };
-    assert_eq!(cluster.node.handle().unwrap().submit(request).err(), Some(Rejected::Draining));
+    let (engine, request) = (cluster.node.handle().unwrap(), greedy(prompt(3, 5), 1));
+    assert_eq!(engine.submit(request.clone()).err(), Some(Rejected::Draining));
+    assert_eq!(engine.resume(request, unbounded_channel().0, Arc::default()), Err(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();
     until("the loan to be repaid", || lender.table().counts().used == 0);
     cluster.stop();

@@ -138,7 +138,7 @@ pub trait Submit: Send + Sync {
         cancelled: Arc<AtomicBool>,
     ) -> Result<(), Rejected>;
     /// Like [`submit`](Self::submit), for a request that was accepted before and has lost its runner. It is exempt from
-    /// the limit on waiting requests.
+    /// the limit on waiting requests, and a draining engine still takes it.
     fn resume(
         &self,
         request: Request,

@@ -56,7 +56,8 @@ impl Shared {
         cancelled: Arc<AtomicBool>,
         is_resumed: bool,
     ) -> Result<(), Rejected> {
-        if self.draining.load(Ordering::Acquire) {
+        // A drain waits for the requests that the node has accepted, wherever they run.
+        if self.draining.load(Ordering::Acquire) && (!is_resumed || self.lost.reason().is_some()) {
             return Err(Rejected::Draining);
         }
         let limit = self.max_model_len.min(self.capacity().tokens());

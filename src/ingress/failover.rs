@@ -11,7 +11,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::connection::Loss;
 use super::wire::Event;
 use super::{Placed, Remote, Shared};
-use crate::engine::{FinishReason, Output, Rejected, Request};
+use crate::engine::{FinishReason, NODE_ENDS, Output, Rejected, Request};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
 use crate::prefix::resumption::{Rejection, Resumption};
@@ -222,7 +222,8 @@ impl Failover {
             return None;
         }
         self.shared.stats.failed.inc();
-        let message = format!("the instance running this request was lost, and no other could resume it: {rejected}");
+        let cause = if rejected == Rejected::Draining { NODE_ENDS.into() } else { rejected.to_string() };
+        let message = format!("the instance running this request was lost, and no other could resume it; {cause}");
         self.send(Output::Failed { message });
         None
     }

@@ -244,18 +244,7 @@ impl Cluster {
     }
 
     pub fn submit_to(node: &Node, prompt: Vec<u32>, max_tokens: usize, prompt_logprobs: bool) -> Stream {
-        let sampling = SamplingParams { temperature: 0.0, ..SamplingParams::default() };
-        let request = Request {
-            prompt,
-            sampling,
-            max_tokens,
-            stop_tokens: Vec::new(),
-            prompt_logprobs,
-            resume: Vec::new(),
-            salt: Default::default(),
-            flow: Default::default(),
-        };
-        node.handle().unwrap().submit(request).unwrap()
+        node.handle().unwrap().submit(Request { prompt_logprobs, ..greedy(prompt, max_tokens) }).unwrap()
     }
 
     /// Waits until the lenders know node 0 and each other, as helpers must. Starting waits only for node 0's ledger.
@@ -334,4 +323,17 @@ fn unique_name() -> String {
     use std::sync::atomic::{AtomicU32, Ordering};
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
+    Request {
+        prompt,
+        sampling: SamplingParams { temperature: 0.0, ..SamplingParams::default() },
+        max_tokens,
+        stop_tokens: Vec::new(),
+        prompt_logprobs: false,
+        resume: Vec::new(),
+        salt: Default::default(),
+        flow: Default::default(),
+    }
 }

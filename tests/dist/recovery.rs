@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv::engine::{FinishReason, Output, Stream};
+use distkv::engine::{FinishReason, Output, Rejected, Stream, Submit};
 use distkv::kv::entry::State;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
@@ -14,7 +14,7 @@ use distkv::node::transports::FabricChoice;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::common::cluster::{Cluster, Setup, model, outcome, prompt, tokens, until};
+use crate::common::cluster::{Cluster, Setup, greedy, model, outcome, prompt, tokens, until};
 
 const FOUR_NODES: [usize; 4] = [1024; 4];
 const PROMPT: usize = 2_700;
@@ -287,4 +287,22 @@ fn an_unresponsive_creditor_is_replaced_and_frees_its_loans_on_return() {
         assert_eq!(again, expected, "{fabric:?}");
         cluster.stop();
     }
+}
+
+#[test]
+fn a_draining_engine_finishes_a_request_that_has_lost_its_runner() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Setup::new(FabricChoice::Shm, KvDtype::F32, &[128]).start(&model(dir.path(), json!({})));
+    let engine = cluster.node.handle().unwrap();
+    cluster.node.drain();
+    assert_eq!(engine.submit(greedy(prompt(1, 20), 3)).err(), Some(Rejected::Draining));
+    let (sender, mut outputs) = tokio::sync::mpsc::unbounded_channel();
+    engine.resume(greedy(prompt(1, 20), 3), sender, Default::default()).unwrap();
+    let last = std::iter::from_fn(|| outputs.blocking_recv()).last();
+    assert_eq!(last, Some(Output::Finished { reason: FinishReason::Length }));
+    // The ingress ends such a request with the tokens that it has.
+    let too_long =
+        engine.resume(greedy(prompt(1, 200), 3), tokio::sync::mpsc::unbounded_channel().0, Default::default());
+    assert!(matches!(too_long, Err(Rejected::TooLong { .. })), "{too_long:?}");
+    cluster.stop();
 }

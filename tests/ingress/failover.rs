@@ -299,7 +299,7 @@ async fn a_request_that_cannot_be_resumed_fails_with_the_reason() {
     let stream = harness.handle.place(request(&PROMPT)).await.unwrap();
     let all = outputs(stream).await;
     let Some(Output::Failed { message }) = all.last() else { panic!("{all:?}") };
-    assert!(message.contains("draining"), "{message}");
+    assert!(message.ends_with(distkv::engine::NODE_ENDS), "{message}");
     assert_eq!(harness.count("lost"), 1);
 }
 
