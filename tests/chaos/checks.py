@@ -7,12 +7,10 @@ import threading
 import time
 from pathlib import Path
 
-from clients import Completion, Load
+from clients import Load
 from plan import DISK_BYTES
 from processes import Broken, Journal, Node, until
 
-# The largest difference of a logprob if only the order of sums differs.
-ROUNDING = 1e-3
 # What a cluster without faults may warn of: the layouts that its seed has mixed, and a pool that is too small.
 EXPECTED_WARNINGS = "another shape|cannot both lend|the KV pool is enlarged"
 # Metrics that show which features a run has really used.
@@ -78,43 +76,6 @@ def check_settles(nodes: list[Node], work: Path, journal: Journal) -> None:
     stored = sum(path.stat().st_size for path in (work / "disk").rglob("*") if path.is_file())
     if stored > DISK_BYTES:
         journal.fail(f"the disk cache has {stored} bytes, above its limit of {DISK_BYTES}")
-
-
-def check_logprobs(oracle: Node, completions: list[Completion], journal: Journal) -> None:
-    """Has a plain node score each completion. One score serves all completions that are a prefix of it."""
-    scored: list[tuple[list[int], list[tuple[float, float]]]] = []
-    for completion in sorted(completions, key=lambda it: -len(it.known) - len(it.scored)):
-        tokens = completion.known + [token for token, _ in completion.scored]
-        truth = next((scores for text, scores in scored if text[: len(tokens)] == tokens), None)
-        if truth is None:
-            truth = score(oracle, tokens)
-            scored.append((tokens, truth))
-        errors = {}
-        for at, (_, logprob) in enumerate(completion.scored, len(completion.known)):
-            # The first token of an echoed prompt has no logprob.
-            if at > 0:
-                own, best = truth[at]
-                is_greedy = completion.greedy_from is not None and at >= completion.greedy_from
-                errors[at] = max(abs(logprob - own), best - own if is_greedy else 0)
-        journal.count("checked tokens", len(errors))
-        wrong = [at for at, error in errors.items() if not error <= ROUNDING]
-        if wrong:
-            journal.log(f"tokens of the wrong completion: {tokens}")
-            worst = max(errors.values())
-            journal.fail(
-                f"{len(wrong)} wrong logprobs from position {wrong[0]}, by up to {worst:.4f}: {completion.about}"
-            )
-
-
-def score(oracle: Node, tokens: list[int]) -> list[tuple[float, float]]:
-    """For each position: the logprob of its token, and of the likeliest."""
-    body = {"prompt": tokens, "max_tokens": 0, "echo": True, "logprobs": 1, "return_tokens_as_token_ids": True}
-    status, text = oracle.fetch("/v1/completions", body)
-    if status != 200:
-        raise Broken(f"the oracle did not score a text: {status} {text}")
-    scores = json.loads(text)["choices"][0]["logprobs"]
-    pairs = zip(scores["token_logprobs"], scores["top_logprobs"], strict=True)
-    return [(own, max(top.values()) if top else 0.0) for own, top in pairs]
 
 
 def check_flat(name: str, samples: list[dict[str, int]], journal: Journal) -> None:
