@@ -33,9 +33,6 @@ fn main() {
     for name in ["DISTKV_NVCC", "DISTKV_CUDA_TARGETS", "CUDA_HOME"] {
         println!("cargo::rerun-if-env-changed={name}");
     }
-    if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
-        println!("cargo::rustc-cfg=invariants");
-    }
     let header = fs::read_to_string(root.join("cuda/api.h")).expect("cuda/api.h is part of the tree");
     fs::write(out.join("cuda_api.rs"), structs(&header)).expect("the output folder can be written");
 

@@ -1,11 +1,13 @@
 //! Checks model loading and tokenization against numpy, transformers and llama.cpp.
 
 use crate::common::golden::GoldenModel;
+use distkv::device::cpu::{CpuDevice, CpuOptions};
 use distkv::device::tensor::DType;
 use distkv::model::hf;
 use distkv::model::load;
 use distkv::model::safetensors::locate;
 use distkv::model::synth;
+use distkv::model::transformer::Transformer;
 use distkv::model::weights::Param;
 use safetensors::SafeTensors;
 
@@ -79,7 +81,7 @@ fn memory(name: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// Mimics a loader: maps, copies and releases each tensor. nextest runs this test in its own process; with other
+/// nextest runs this test in its own process; with other
 /// runners, concurrent tests can only increase the measured peak.
 #[test]
 fn loading_never_holds_the_weights_twice() {
@@ -88,13 +90,10 @@ fn loading_never_holds_the_weights_twice() {
     let bytes = synth::synth_to(dir.path(), &config, 1, DType::Bf16).unwrap().bytes;
     let before = memory("VmRSS");
     let files = load::open(dir.path()).unwrap();
-    let mut loaded = Vec::new();
-    for (param, _) in files.params.all(&files.config) {
-        loaded.push(files.weights.get(param).unwrap().bytes.to_vec());
-        files.weights.release(param);
-    }
+    let (mut device, mut loaded) = (CpuDevice::new(CpuOptions { max_rows: 1, ..CpuOptions::default() }).unwrap(), 0);
+    let _model = Transformer::load(&mut device, &files.config, &*files.weights, 1, 1, |bytes| loaded = bytes).unwrap();
     let peak = memory("VmHWM") - before;
-    assert_eq!(loaded.iter().map(|t| t.len() as u64).sum::<u64>(), bytes);
+    assert_eq!(loaded, bytes);
     assert!(peak >= bytes, "the peak is below the size of the weights");
     println!("peak RSS is {:.3}x the weights", peak as f64 / bytes as f64);
     assert!(peak < bytes + bytes * 15 / 100, "peak {peak} for {bytes} bytes of weights");

@@ -13,7 +13,6 @@ use distkv::kv::groups::LocalGroups;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::config::{KvScales, Mixer, ModelConfig};
-use distkv::model::fingerprint::{WeightHash, hash_weights};
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::share::{Collectives, Layout, Partition, Share, layouts_that_fit, max_stages, tensor_sizes};
 use distkv::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
@@ -251,8 +250,6 @@ impl WeightSource for Replaced<'_> {
         Some(self.matrices.get(&param).map(Vec::as_slice).map_or(tensor, replace))
     }
 
-    fn release(&self, _: Param) {}
-
     fn total_bytes(&self) -> u64 {
         self.model.total_bytes()
     }
@@ -403,13 +400,4 @@ fn a_share_counts_only_its_own_weights() {
     assert_eq!(fit(1.0, 2), ["1 × 1", "2 × 1"]);
     assert_eq!(fit(0.45, 4), ["1 × 3", "4 × 1", "2 × 2"]);
     assert!(fit(0.01, 4).is_empty());
-}
-
-#[test]
-fn ranks_that_each_read_a_part_get_the_hash_of_one_device() {
-    let (_dir, ModelFiles { config, weights, .. }) = golden("mixtral", json!({}));
-    let hash = WeightHash::new(&config, &*weights);
-    let parts = [0, 1, 2].map(|part| hash.checksums(part, 3).unwrap());
-    assert_eq!(hash.finish(&parts.concat()), hash_weights(&config, &*weights));
-    assert!(hash.finish(&parts[..2].concat()).is_err());
 }

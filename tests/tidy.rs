@@ -96,11 +96,6 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/delta.rs",                   // kernel launches with raw pointers
     "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers
     "compute/src/device/cuda/attention/shared_prefixes.rs", // kernel launches with raw pointers
-    "compute/src/device/disk/block.rs",                   // threads and the OS write to disjoint memory
-    "compute/src/device/disk/page_cache.rs",              // a system call that no crate wraps
-    "compute/src/device/disk/reader.rs",                  // a ring of read buffers
-    "compute/src/device/disk/tests.rs",                   // read buffers
-    "compute/src/device/disk/uring.rs",                   // io_uring reads into raw buffers
     "compute/src/device/mailbox.rs",                      // slots and flag words shared with a peer
     "compute/src/device/nvtx.rs",                         // NVTX, loaded at run time
     "src/cache/disk/staging.rs",                          // io_uring transfers to and from a staging buffer

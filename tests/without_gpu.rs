@@ -395,7 +395,7 @@ fn a_gpu_failure_ends_the_server_with_an_error() {
         command
     });
     // The log reports how the weights were loaded.
-    assert!(server.said.contains("weights: 0.00") && server.said.contains(" by direct I/O, "), "{}", server.said);
+    assert!(server.said.contains("weights: 0.00") && server.said.contains(" GB/s"), "{}", server.said);
     let agent: ureq::Agent =
         ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(TIMEOUT)).build().into();
     assert_eq!(agent.get(format!("{}/health", server.url)).call().unwrap().status(), 200);

@@ -4,16 +4,6 @@
 // A build for one processor (`-C target-cpu=native`) never calls the fallback kernels for older ones.
 #![cfg_attr(target_feature = "avx512bw", allow(dead_code))]
 
-/// Replaces `debug_assert`, which is disabled in this crate even in tests (see `Cargo.toml`). Checked in tests and dev
-/// builds, compiled out in release builds.
-macro_rules! invariant {
-    ($($condition:tt)*) => {
-        if cfg!(invariants) {
-            assert!($($condition)*);
-        }
-    };
-}
-
 pub mod device;
 pub mod e4m3;
 

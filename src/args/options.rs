@@ -351,6 +351,7 @@ impl EngineOptions {
             config,
             host_kv_bytes: 0,
             weights: Arc::clone(&files.weights),
+            chunk_source: None,
             kv_dtype: self.kv_dtype.into(),
             block_tokens: self.block_tokens,
             device: self.device,

@@ -111,8 +111,15 @@ pub struct Bootstrap {
     pub job: Option<Job>,
     /// The rendezvous file, and whether this is rank 0, which writes it.
     pub file: Option<(PathBuf, bool)>,
-    /// The launcher's PMI connection, and whether this is rank 0, which publishes its address there.
-    pub pmi: Option<(Pmi, bool)>,
+    pmi: Option<PmiState>,
+}
+
+/// The exchange of rank 0's address through PMI, which can happen only once.
+#[derive(Debug)]
+enum PmiState {
+    /// The launcher's connection, and whether this is rank 0, which publishes its address there.
+    Connected(Pmi, bool),
+    Exchanging(Receiver<anyhow::Result<SocketAddr>>),
 }
 
 impl JoinOptions {
@@ -130,7 +137,7 @@ impl JoinOptions {
         {
             let ip = ip.or_else(openmpi_address).or_else(host::own_address).ok_or_else(no_address)?;
             let bootstrap = Bootstrap::of_rank(rank, ip, port, &[], Some(pmi.job()));
-            return Ok(Bootstrap { pmi: Some((pmi, rank.rank == 0)), ..bootstrap });
+            return Ok(Bootstrap { pmi: Some(PmiState::Connected(pmi, rank.rank == 0)), ..bootstrap });
         }
         let path = match &self.rendezvous {
             Some(Rendezvous(path)) => path.clone(),
@@ -249,10 +256,19 @@ impl Bootstrap {
         Self { listen, join, job, file: None, pmi: None }
     }
 
+    /// After a meeting at which rank 0 listened on `seed`: see [`of_leader`](Self::of_leader).
+    pub fn follow_seed(&mut self, rank: &Rank, seed: SocketAddr) {
+        let Self { listen, mut join, .. } = Self::of_leader(rank, self.listen.ip(), seed, self.job);
+        join.retain(|address| !self.join.contains(address));
+        self.join.extend(join);
+        self.listen = listen;
+    }
+
     /// Passes the seed addresses to `join` and waits until `wanted` other members are up. Meanwhile publishes or
-    /// discovers rank 0's address through the file or PMI, and warns if no peer responds.
+    /// discovers rank 0's address through the file or PMI, and warns if no peer responds. May be canceled and called
+    /// again for another node.
     pub async fn wait_for_members(
-        mut self,
+        &mut self,
         view: &ClusterView,
         own: &str,
         wanted: usize,
@@ -265,19 +281,22 @@ impl Bootstrap {
             let written = fs::write(&part, own.trim_start_matches("tcp://")).and_then(|()| fs::rename(&part, path));
             written.with_context(|| format!("cannot write this rank's address to {}", path.display()))?;
         }
-        let mut pmi_result = self.pmi.take().map(|(pmi, first)| exchange_via_pmi(pmi, first.then(|| own.to_string())));
+        self.pmi = self.pmi.take().map(|state| match state {
+            PmiState::Connected(pmi, first) => PmiState::Exchanging(exchange_via_pmi(pmi, first.then(|| own.into()))),
+            exchanging => exchanging,
+        });
         let (begun, mut next_warning, mut discovered) = (Instant::now(), FIRST_WARNING, None);
         while view.members() < wanted {
-            if let Some(receiver) = &pmi_result {
+            if let Some(PmiState::Exchanging(receiver)) = &self.pmi {
                 match receiver.try_recv() {
                     Err(TryRecvError::Empty) => {}
-                    Err(TryRecvError::Disconnected) => pmi_result = None,
+                    Err(TryRecvError::Disconnected) => self.pmi = None,
                     Ok(address) => {
                         let address = address.context(
                             "cannot get rank 0's address through PMI; set --master to its host, or --rendezvous \
                              file:PATH to a file that all hosts share",
                         )?;
-                        discovered = Some(address);
+                        self.join.push(address);
                         join(address);
                     }
                 }
@@ -306,7 +325,7 @@ impl Bootstrap {
                 let seeds: Vec<SocketAddr> = self.join.iter().copied().chain(discovered).collect();
                 let waited = begun.elapsed().as_secs();
                 match (&self.file, seeds.is_empty()) {
-                    _ if pmi_result.is_some() => {
+                    _ if self.pmi.is_some() => {
                         tracing::warn!(waited, "still waiting for all ranks of the job to start")
                     }
                     (Some((path, false)), true) => tracing::warn!(
@@ -323,11 +342,16 @@ impl Bootstrap {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        // All ranks have joined. Later nodes use another file or --join.
+        self.remove_file();
+        Ok(())
+    }
+
+    /// On rank 0: removes the rendezvous file, if it was written.
+    pub fn remove_file(&self) {
         if let Some((path, true)) = &self.file {
-            // All ranks have joined, so remove the rendezvous file. Later nodes use another file or --join.
             let _ = fs::remove_file(path);
         }
-        Ok(())
     }
 }
 

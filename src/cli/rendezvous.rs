@@ -20,26 +20,20 @@ pub fn other_ports(config: &NodeConfig) -> Option<Ports> {
 /// the ranks found rank 0, unless the time was up.
 pub fn announce(
     config: &NodeConfig,
-    bootstrap: Bootstrap,
+    bootstrap: &mut Bootstrap,
     address: &Address,
     timeout: Duration,
     mut all_joined: impl FnMut() -> Result<bool>,
 ) -> Result<Option<SocketAddr>> {
-    let file = bootstrap.file.clone();
     let config = NodeConfig { http: address.0.clone(), ..config.clone() };
-    let joined = join_until(config, bootstrap, timeout, |node| {
+    join_until(config, bootstrap, timeout, |node| {
         let own = || node.control_address().trim_start_matches("tcp://").parse();
         Ok(all_joined()?.then(own).transpose()?)
-    });
-    if let Some((path, _)) = file {
-        // It is missing if it could not be written.
-        let _ = std::fs::remove_file(path);
-    }
-    joined
+    })
 }
 
 /// On the other ranks: waits for the address.
-pub fn find_coordinator(config: &NodeConfig, bootstrap: Bootstrap, timeout: Duration) -> Result<Address> {
+pub fn find_coordinator(config: &NodeConfig, bootstrap: &mut Bootstrap, timeout: Duration) -> Result<Address> {
     let first_rank = |node: &Node| {
         Ok(node.view().read(|_, ledger| {
             ledger.rows().find(|row| row.profile.rank == 0).map(|row| Address(row.profile.http.clone()))
@@ -57,7 +51,7 @@ pub fn find_coordinator(config: &NodeConfig, bootstrap: Bootstrap, timeout: Dura
 
 fn join_until<T>(
     config: NodeConfig,
-    bootstrap: Bootstrap,
+    bootstrap: &mut Bootstrap,
     timeout: Duration,
     mut condition: impl FnMut(&Node) -> Result<Option<T>>,
 ) -> Result<Option<T>> {

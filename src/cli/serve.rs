@@ -4,6 +4,7 @@ mod assemble;
 mod follower;
 mod instance;
 mod lifecycle;
+mod loaders;
 mod role;
 mod state;
 

@@ -1,21 +1,15 @@
 //! Hashes of a model's configuration and weights, for the model fingerprint. Disk caches depend on their values, so
 //! they are computed from explicit encodings and never from Rust names.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-
-use rayon::prelude::*;
-
-use crate::device::disk::Stored;
 use crate::device::experts::{ExpertGroups, Gating, Routing};
 use crate::device::tensor::{RawTensor, Scales};
 use crate::device::{AttentionShape, DeltaShape, LatentShape, QueryScaling, Rope};
 use crate::model::config::{AttentionKind, Extras, Family, KvScales, Mixer, Mixture, ModelConfig, TokenInputs};
 use crate::model::params::possible_params;
-use crate::model::weights::{RepackInput, WeightSource};
+use crate::model::share::Share;
+use crate::model::stream::WeightStream;
+use crate::model::weights::{Param, WeightSource};
 
-/// Bytes of weights that one thread reads at a time.
-const READ_BYTES: usize = 1 << 20;
 /// Bytes of weights per CRC.
 const CRC_BYTES: usize = 64 << 10;
 
@@ -38,123 +32,47 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-/// Hashes every byte of every parameter, on all cores.
+/// Hashes every byte of every parameter. A node gets the same hash from the stream that loads its model.
 ///
 /// To keep up with memory and disks, the bytes are first reduced to one CRC-32 per 64 KiB. That always detects a change
 /// of one value, and misses a change of n such pieces with probability 2^(-32 n). It does not resist a checkpoint that
 /// was crafted to collide.
 pub fn hash_weights(config: &ModelConfig, weights: &dyn WeightSource) -> Result<[u8; 32], String> {
-    let hash = WeightHash::new(config, weights);
-    hash.finish(&hash.checksums(0, 1)?)
+    let mut stream = WeightStream::new(weights, &Share::whole(config), None)?;
+    let checksums = stream.finish()?;
+    stream.hash(config, weights, vec![checksums])
 }
 
-/// [`hash_weights`] in two phases, so that the ranks of an instance can each read a part of the bytes.
-pub struct WeightHash<'a> {
-    hasher: blake3::Hasher,
-    ranges: Ranges<'a>,
+/// The checksums of a tensor, or of a chunk of it.
+pub(super) fn crcs(bytes: &[u8]) -> Vec<u32> {
+    bytes.chunks(CRC_BYTES).map(crc32fast::hash).collect()
 }
 
-impl<'a> WeightHash<'a> {
-    pub fn new(config: &ModelConfig, weights: &'a dyn WeightSource) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key("distkv model weights v1");
-        let mut ranges = Ranges::default();
-        for (position, param) in possible_params(config).enumerate() {
-            let Some(RawTensor { dtype, rows, cols, scales, bytes, stored }) = weights.get(param) else { continue };
-            let inputs = weights.repack_inputs(param);
-            [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
-            dtype.to_string().feed(&mut hasher);
-            scales.feed(&mut hasher);
-            if inputs.is_empty() {
-                ranges.push(stored.map_or(Bytes::Memory(bytes), Bytes::File), bytes.len());
-            }
-            for RepackInput { stored, len, encoding } in inputs {
-                encoding.feed(&mut hasher);
-                ranges.push(Bytes::File(stored), len);
-            }
-        }
-        Self { hasher, ranges }
+/// The digest of a tensor with these checksums.
+pub(super) fn digest(crcs: &[u32]) -> blake3::Hash {
+    blake3::hash(&crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect::<Vec<_>>())
+}
+
+/// `digests` returns those of a parameter's repack inputs or of its tensor, or `None` if it is in memory.
+pub(super) fn hash_digests(
+    config: &ModelConfig,
+    weights: &dyn WeightSource,
+    digests: impl Fn(Param) -> Option<Vec<blake3::Hash>>,
+) -> [u8; 32] {
+    let (mut hasher, mut all) = (blake3::Hasher::new_derive_key("distkv model weights v1"), Vec::new());
+    for (position, param) in possible_params(config).enumerate() {
+        let Some(RawTensor { dtype, rows, cols, scales, bytes, .. }) = weights.get(param) else { continue };
+        let inputs = weights.repack_inputs(param);
+        [position, rows, cols, inputs.len()].as_slice().feed(&mut hasher);
+        dtype.to_string().feed(&mut hasher);
+        scales.feed(&mut hasher);
+        inputs.iter().for_each(|input| input.encoding.feed(&mut hasher));
+        all.extend(digests(param).unwrap_or_else(|| vec![digest(&crcs(bytes))]));
     }
-
-    /// Reads one of `parts` consecutive parts, and returns the checksums of each of its pieces.
-    pub fn checksums(&self, part: usize, parts: usize) -> Result<Vec<Vec<u8>>, String> {
-        let (pieces, start) = (&self.ranges.pieces, |part| self.ranges.pieces.len() * part / parts);
-        pieces[start(part)..start(part + 1)].par_iter().map_init(Vec::new, checksums).collect()
+    for digest in all {
+        hasher.update(digest.as_bytes());
     }
-
-    /// `checksums` are those of all parts, in order.
-    pub fn finish(&self, checksums: &[Vec<u8>]) -> Result<[u8; 32], String> {
-        if checksums.len() != self.ranges.pieces.len() {
-            return Err("the ranks have weights of different sizes".into());
-        }
-        let digest = |pieces: &std::ops::Range<usize>| blake3::hash(&checksums[pieces.clone()].concat());
-        let (digests, mut hasher): (Vec<_>, _) =
-            (self.ranges.distinct.iter().map(digest).collect(), self.hasher.clone());
-        for range in &self.ranges.order {
-            hasher.update(digests[*range].as_bytes());
-        }
-        Ok(*hasher.finalize().as_bytes())
-    }
-}
-
-#[derive(Clone, Copy)]
-enum Bytes<'a> {
-    File(Stored<'a>),
-    Memory(&'a [u8]),
-}
-
-struct Piece<'a> {
-    of: Bytes<'a>,
-    start: usize,
-    len: usize,
-}
-
-/// The byte ranges to hash. A file range that several parameters share, such as a tensor of all experts, is read once.
-#[derive(Default)]
-struct Ranges<'a> {
-    pieces: Vec<Piece<'a>>,
-    /// Each distinct range, as indices into `pieces`.
-    distinct: Vec<std::ops::Range<usize>>,
-    /// Each pushed range, as an index into `distinct`.
-    order: Vec<usize>,
-    /// Indices into `distinct` by file, offset and length.
-    known: HashMap<(usize, u64, usize), usize>,
-}
-
-impl<'a> Ranges<'a> {
-    fn push(&mut self, of: Bytes<'a>, len: usize) {
-        let next = self.distinct.len();
-        let index = match of {
-            Bytes::File(Stored { file, offset }) => {
-                *self.known.entry((Arc::as_ptr(file).addr(), offset, len)).or_insert(next)
-            }
-            Bytes::Memory(_) => next,
-        };
-        if index == next {
-            let first = self.pieces.len();
-            self.pieces.extend((0..len).step_by(READ_BYTES).map(|start| Piece {
-                of,
-                start,
-                len: READ_BYTES.min(len - start),
-            }));
-            self.distinct.push(first..self.pieces.len());
-        }
-        self.order.push(index);
-    }
-}
-
-fn checksums(buffer: &mut Vec<u8>, &Piece { of, start, len }: &Piece<'_>) -> Result<Vec<u8>, String> {
-    let bytes = match of {
-        Bytes::Memory(bytes) => &bytes[start..][..len],
-        // Reading through the mapping would make the weights resident, and raise SIGBUS on a truncated file.
-        Bytes::File(Stored { file, offset }) => {
-            if buffer.len() < len {
-                *buffer = vec![0; READ_BYTES];
-            }
-            file.read(&mut buffer[..len], offset + start as u64)?;
-            &buffer[..len]
-        }
-    };
-    Ok(bytes.chunks(CRC_BYTES).flat_map(|piece| crc32fast::hash(piece).to_le_bytes()).collect())
+    *hasher.finalize().as_bytes()
 }
 
 /// An unambiguous encoding into a hash.
@@ -304,9 +222,9 @@ mod tests {
     use super::*;
     use crate::device::tensor::DType;
     use crate::model::load;
+    use crate::model::stream::CHUNK_BYTES;
     use crate::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};
     use crate::model::weights::LayerParam;
-    use crate::model::weights::Param;
 
     fn config() -> ModelConfig {
         ModelConfig {
@@ -357,8 +275,6 @@ mod tests {
             })
         }
 
-        fn release(&self, _: Param) {}
-
         fn total_bytes(&self) -> u64 {
             self.1.len() as u64
         }
@@ -400,14 +316,14 @@ mod tests {
 
     #[test]
     fn every_piece_of_a_large_tensor_and_its_role_are_hashed() {
-        let (len, k) = (2 * READ_BYTES + 2, Param::Layer(0, LayerParam::K));
+        let (len, k) = (2 * CHUNK_BYTES + 2, Param::Layer(0, LayerParam::K));
         let hash = |param, changed: Option<usize>| {
             let mut bytes = vec![0; len];
             changed.into_iter().for_each(|at| bytes[at] = 1);
             hash_weights(&config(), &OneTensor(param, bytes)).unwrap()
         };
         let mut hashes = vec![hash(k, None), hash(Param::Layer(0, LayerParam::V), None)];
-        hashes.extend([0, CRC_BYTES, READ_BYTES - 1, READ_BYTES, len - 1].map(|at| hash(k, Some(at))));
+        hashes.extend([0, CRC_BYTES, CHUNK_BYTES - 1, CHUNK_BYTES, len - 1].map(|at| hash(k, Some(at))));
         assert_eq!(hashes.iter().collect::<HashSet<_>>().len(), hashes.len());
     }
 

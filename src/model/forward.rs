@@ -38,8 +38,8 @@ impl<D: Device> Weights<D> {
         let share = loader.share;
         let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
         let head = if config.tied_embeddings { (!is_first).then_some(Param::Embedding) } else { Some(Param::LmHead) };
-        // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, in
-        // the file mapping and in the device's layout.
+        // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
+        // it was read and in the device's layout.
         Ok(Self {
             positions,
             tensor_rank: share.tensor_rank(),
@@ -48,7 +48,7 @@ impl<D: Device> Weights<D> {
             embedding_scale: config.extras.embedding_scale,
             lm_head: head.filter(|_| is_last).map(|head| loader.matrix(&[head])).transpose()?,
             layers: (0..config.layers)
-                .map(|layer| Layer::load(loader, layer, ropes[layer]).inspect(|_| loader.release_others()))
+                .map(|layer| Layer::load(loader, layer, ropes[layer]))
                 .collect::<Result<_, _>>()?,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
             inputs: PerLayerInputs::load(loader)?,

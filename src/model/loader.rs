@@ -9,7 +9,8 @@ use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::kv_scales;
 use super::owned::OwnedTensor;
-use super::share::{Share, Slice};
+use super::share::{Input, Share, Slice};
+use super::stream::{TensorBytes, WeightStream};
 use super::weights::{Param, WeightSource};
 
 /// A model could not be loaded onto a device.
@@ -21,6 +22,8 @@ pub enum LoadError {
     /// A part of a parameter could not be read from its file.
     #[error("cannot read parameter {param:?}: {problem}")]
     Read { param: Param, problem: String },
+    #[error("{0}")]
+    Stream(String),
     /// The device failed to load a parameter.
     #[error("cannot load parameter {param:?}: {source}")]
     Device { param: Param, source: device::DeviceError },
@@ -45,6 +48,7 @@ impl<D: Device> NormWeights<D> {
 pub(super) struct Loader<'a, D: Device> {
     pub device: &'a mut D,
     source: &'a dyn WeightSource,
+    stream: &'a mut WeightStream,
     pub share: &'a Share,
     /// The share's configuration.
     pub config: &'a ModelConfig,
@@ -64,7 +68,7 @@ pub(super) struct Loader<'a, D: Device> {
 impl<'a, D: Device> Loader<'a, D> {
     pub fn new(
         device: &'a mut D,
-        source: &'a dyn WeightSource,
+        (source, stream): (&'a dyn WeightSource, &'a mut WeightStream),
         share: &'a Share,
         local_groups: Option<LocalGroups>,
         rows: usize,
@@ -72,33 +76,25 @@ impl<'a, D: Device> Loader<'a, D> {
     ) -> Self {
         let config = &share.config;
         let (groups, scratch, kept) = (config.layer_groups(), Plan::default(), Plan::default());
-        Self { device, source, share, config, groups, local_groups, rows, scratch, kept, loaded: 0, progress }
+        Self { device, source, stream, share, config, groups, local_groups, rows, scratch, kept, loaded: 0, progress }
     }
 
     pub fn has(&self, param: Param) -> bool {
         self.share.locate(param).is_some_and(|param| self.source.get(param).is_some())
     }
 
-    /// Releases the pages of other ranks' weights that were mapped along with the share's.
-    pub fn release_others(&self) {
-        if !self.share.is_whole() {
-            self.source.release_all();
-        }
-    }
-
     fn kv_factor(&self, param: Param) -> f32 {
         kv_scales::factor(self.config, |param| self.has(param), param)
     }
 
-    /// Returns the whole model's name for `param`, and the share's part of it.
-    fn read(&self, param: Param) -> Result<(Param, Slice<'a>), LoadError> {
-        let (source, param) = (self.source, self.share.locate(param).ok_or(LoadError::Missing(param))?);
-        let tensor = source.get(param).ok_or(LoadError::Missing(param))?;
-        let Some(cut) = self.share.cut(param, &tensor) else { return Ok((param, Slice::whole(source, param, tensor))) };
-        let part = Slice::part(source, param, tensor, &cut).map_err(|problem| LoadError::Read { param, problem })?;
-        // Repacking may have mapped the whole parameter.
-        source.release(param);
-        Ok((param, part))
+    /// The share's part of a parameter of the whole model.
+    fn slice<'b>(&self, param: Param, read: &'b [TensorBytes]) -> Result<Slice<'b>, LoadError>
+    where
+        'a: 'b,
+    {
+        let read = read.iter().map(|bytes| &**bytes).collect();
+        let input = Input::new(self.source, param, read).ok_or(LoadError::Missing(param))?;
+        Ok(self.share.cut(param, &input.tensor).map_or_else(|| Slice::whole(&input), |cut| Slice::part(&input, &cut)))
     }
 
     /// Loads `params` as one matrix, concatenated by rows.
@@ -137,13 +133,18 @@ impl<'a, D: Device> Loader<'a, D> {
         self.has(param).then(|| self.norm(param, 1.0)).transpose()
     }
 
-    /// Calls `load` with `params` in a format that devices accept, then releases their pages.
+    /// Calls `load` with `params` in a format that devices accept.
     pub fn load<T>(
         &mut self,
         params: &[Param],
         load: impl FnOnce(&mut D, &[RawTensor<'_>]) -> device::Result<T>,
     ) -> Result<T, LoadError> {
-        let (located, slices): (Vec<_>, Vec<_>) = params.iter().map(|&p| self.read(p)).collect::<Result<_, _>>()?;
+        let locate = |&param: &Param| self.share.locate(param).ok_or(LoadError::Missing(param));
+        let located: Vec<_> = params.iter().map(locate).collect::<Result<_, _>>()?;
+        let take = |&param: &Param| self.stream.take(param).map_err(|problem| LoadError::Read { param, problem });
+        let read: Vec<_> = located.iter().map(take).collect::<Result<_, _>>()?;
+        let slices = located.iter().zip(&read).map(|(&param, read)| self.slice(param, read));
+        let slices: Vec<_> = slices.collect::<Result<_, _>>()?;
         let parts: Vec<_> = slices.iter().map(Slice::view).collect();
         let factors = params.iter().map(|&param| self.kv_factor(param));
         let scaled = |(part, factor): (&RawTensor<'_>, f32)| (factor != 1.0).then(|| OwnedTensor::scaled(part, factor));
@@ -151,10 +152,7 @@ impl<'a, D: Device> Loader<'a, D> {
         let parts: Vec<_> =
             parts.iter().zip(&scaled).map(|(part, scaled)| scaled.as_ref().map_or(*part, OwnedTensor::view)).collect();
         let loaded = load(self.device, &parts).map_err(|source| LoadError::Device { param: located[0], source })?;
-        for param in located {
-            self.loaded += self.share.param_bytes(self.source, param);
-            self.source.release(param);
-        }
+        self.loaded += located.iter().map(|&param| self.share.param_bytes(self.source, param)).sum::<u64>();
         (self.progress)(self.loaded);
         Ok(loaded)
     }

@@ -1,4 +1,4 @@
-//! Memory-mapped weight files, whose pages are released as tensors are loaded.
+//! Memory-mapped weight files. Headers and scales are read through the mapping; tensors are [streamed](super::stream).
 
 #![allow(unsafe_code)]
 
@@ -6,7 +6,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use memmap2::{Mmap, UncheckedAdvice};
+use memmap2::{Mmap, MmapOptions, UncheckedAdvice};
 
 use crate::device::disk::StoredFile;
 use crate::model::error::{ModelError, Result};
@@ -30,10 +30,12 @@ impl Mapping {
         if meta.len() == 0 {
             return Err(ModelError::file(&path.display().to_string(), "the file is empty"));
         }
+        // The mapping is private, because FUSE file systems without a page cache refuse shared ones.
         // SAFETY: the mapping is read-only. Its bytes change only if the file is edited in place, which would give
         // wrong weights but no invalid value: the mapping is read as plain bytes, in ranges checked against its length.
-        let map = unsafe { Mmap::map(&file) }.map_err(|e| ModelError::io(path, e))?;
-        Ok(Self { map, file: Arc::new(StoredFile::new(file, path.display().to_string())) })
+        let map = unsafe { MmapOptions::new().map_copy_read_only(&file) }.map_err(|e| ModelError::io(path, e))?;
+        let file = StoredFile::new(&file, path.display().to_string()).map_err(|e| ModelError::io(path, e))?;
+        Ok(Self { map, file: Arc::new(file) })
     }
 
     /// The file name, for error messages.

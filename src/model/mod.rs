@@ -23,6 +23,7 @@ pub mod rope;
 pub mod safetensors;
 pub mod sampler;
 pub mod share;
+pub mod stream;
 pub mod structured_output;
 pub mod synth;
 pub mod tokenizer;

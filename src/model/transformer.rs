@@ -16,6 +16,7 @@ use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
 pub use super::loader::LoadError;
 use super::loader::Loader;
 use super::share::{Alone, Collectives, Share};
+use super::stream::WeightStream;
 use super::weights::WeightSource;
 
 /// A model, or one rank's share of it, loaded on a device.
@@ -44,18 +45,18 @@ pub struct Transformer<D: Device> {
 
 impl<D: Device> Transformer<D> {
     /// Loads all weights, then allocates activations for steps of up to `max_rows` rows and `max_logits` rows of
-    /// logits. Each parameter's mapped pages are released once it is loaded, so the weights are never resident twice.
-    /// `progress` is called with the bytes loaded so far.
+    /// logits. `progress` is called with the bytes loaded so far.
     pub fn load(
         device: &mut D,
         config: &ModelConfig,
         source: &dyn WeightSource,
         max_rows: usize,
         max_logits: usize,
-        mut progress: impl FnMut(u64),
+        progress: impl FnMut(u64),
     ) -> Result<Self, LoadError> {
         let share = Share::whole(config);
-        Self::new(Loader::new(device, source, &share, None, max_rows, &mut progress), max_logits)
+        let mut stream = WeightStream::new(source, &share, None).map_err(LoadError::Stream)?;
+        Self::load_from(device, &share, (source, &mut stream), None, max_rows, max_logits, progress)
     }
 
     /// Like [`load`](Self::load), for one rank's `share` of the model in `source`. `local_groups` are the
@@ -67,12 +68,26 @@ impl<D: Device> Transformer<D> {
         local_groups: LocalGroups,
         max_rows: usize,
         max_logits: usize,
+        progress: impl FnMut(u64),
+    ) -> Result<Self, LoadError> {
+        let mut stream = WeightStream::new(source, share, None).map_err(LoadError::Stream)?;
+        Self::load_from(device, share, (source, &mut stream), Some(local_groups), max_rows, max_logits, progress)
+    }
+
+    /// Like [`load`](Self::load) or [`load_share`](Self::load_share), from a stream of `share` that the caller finishes.
+    pub fn load_from(
+        device: &mut D,
+        share: &Share,
+        (source, stream): (&dyn WeightSource, &mut WeightStream),
+        local_groups: Option<LocalGroups>,
+        max_rows: usize,
+        max_logits: usize,
         mut progress: impl FnMut(u64),
     ) -> Result<Self, LoadError> {
         if let matrices @ 1.. = share.dequantized_matrices(source) {
             tracing::warn!(matrices, "dequantizing matrices to f16: the tensor-parallel size splits their blocks");
         }
-        Self::new(Loader::new(device, source, share, Some(local_groups), max_rows, &mut progress), max_logits)
+        Self::new(Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress), max_logits)
     }
 
     fn new(mut loader: Loader<'_, D>, max_logits: usize) -> Result<Self, LoadError> {

@@ -152,36 +152,40 @@ impl Param {
 /// A stored tensor from which a parameter is repacked.
 pub struct RepackInput<'a> {
     pub stored: Stored<'a>,
-    pub len: usize,
+    /// Memory-mapped.
+    pub bytes: &'a [u8],
     /// Everything besides the bytes that determines their meaning. Part of the model fingerprint.
     pub encoding: String,
 }
 
-/// A set of weights on disk, mapped or streamed.
+/// A set of weights. Those in files are mapped for inspection, and [streamed](super::stream) for loading.
 pub trait WeightSource: Send + Sync {
     /// Returns the parameter as stored, or `None` if the model lacks it (a bias, a tied LM head). Shapes were checked
     /// against the configuration when the source was opened.
     fn get(&self, param: Param) -> Option<RawTensor<'_>>;
 
-    /// Returns the parameter converted to a dtype and layout that devices support, or `None` if the stored bytes can be
-    /// used as they are.
-    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        let _ = param;
-        None
-    }
-
-    /// These rows of [`repacked`](Self::repacked). A source that repacks large matrices should convert only these.
-    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
-        let (dtype, bytes) = self.repacked(param)?;
-        let row = bytes.len() / self.get(param)?.rows;
-        Some((dtype, bytes[rows.start * row..rows.end * row].to_vec()))
-    }
-
-    /// Everything that [`repacked`](Self::repacked) reads, such as separately stored scales and zero points. Empty if
-    /// the parameter is not repacked.
+    /// Everything that [`repack`](Self::repack) reads, such as separately stored scales and zero points. Empty if the
+    /// parameter is not repacked.
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let _ = param;
         Vec::new()
+    }
+
+    /// Converts `rows` of the parameter to a dtype and layout that devices support, or returns `None` if the stored bytes
+    /// can be used as they are. `inputs` are the bytes of its [`repack_inputs`](Self::repack_inputs).
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let _ = (param, inputs, rows);
+        None
+    }
+
+    /// Like [`repack`](Self::repack), from the mapped inputs.
+    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let inputs: Vec<_> = self.repack_inputs(param).iter().map(|input| input.bytes).collect();
+        self.repack(param, &inputs, rows)
+    }
+
+    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
+        self.repacked_rows(param, 0..self.get(param)?.rows)
     }
 
     /// The scales of a layer's keys and values that the checkpoint was calibrated with, for an FP8 KV cache.
@@ -189,12 +193,6 @@ pub trait WeightSource: Send + Sync {
         let _ = layer;
         None
     }
-
-    /// Allows the pages of a loaded parameter to be dropped, so that the weights are never resident twice.
-    fn release(&self, param: Param);
-
-    /// Like [`release`](Self::release), for all pages: reading a parameter also maps pages of its neighbors in the file.
-    fn release_all(&self) {}
 
     /// Total bytes of all parameters, excluding quantization scales.
     fn total_bytes(&self) -> u64;

@@ -1,13 +1,10 @@
 //! Identifiers of a node's host, cluster and model.
 
-use std::time::Instant;
-
 use super::device::DeviceName;
 use super::start::ModelParts;
-use crate::device::DeviceError;
 use crate::device::cpu::Math;
 use crate::kv::rblock::{InstanceId, KvDtype};
-use crate::model::fingerprint::{hash_config, hash_weights};
+use crate::model::fingerprint::hash_config;
 
 pub(super) fn new_instance() -> InstanceId {
     InstanceId::from_bits(rand::random())
@@ -35,17 +32,9 @@ pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     bytes
 }
 
-/// Hashes everything that affects the KV of given tokens: configuration, weights, KV dtype and arithmetic. The disk
+/// Hashes everything that affects the KV of given tokens: configuration, hash of the weights, KV dtype and arithmetic. The disk
 /// tier relies on it to reject other models' blocks, so it must be the same in every process.
-pub(super) fn fingerprint(model: &ModelParts) -> Result<[u8; 32], DeviceError> {
-    let started = Instant::now();
-    let weights = hash_weights(&model.config, model.weights.as_ref()).map_err(DeviceError::System)?;
-    tracing::debug!(bytes = model.weights.total_bytes(), elapsed = ?started.elapsed(), "hashed the weights");
-    Ok(fingerprint_with(model, weights))
-}
-
-/// The [`fingerprint`] of a model whose weights have this hash.
-pub(super) fn fingerprint_with(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
+pub(super) fn fingerprint(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
     // Releases may round differently, so another release's KV would break the promise of bitwise equal output.
     let invariant_release = model.batch_invariant.then_some(env!("CARGO_PKG_VERSION"));
     combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)

@@ -18,6 +18,7 @@ mod identity;
 mod lifecycle;
 mod listen;
 mod measure;
+pub mod numa;
 pub mod parallel;
 pub mod rank;
 mod running;
@@ -25,6 +26,7 @@ mod sockets;
 mod start;
 mod status;
 pub mod transports;
+pub mod weights;
 
 pub use cache::Cache;
 pub use cache_status::CacheMetrics;

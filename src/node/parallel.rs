@@ -20,7 +20,7 @@ use super::device::DeviceName;
 use super::identity::{block_fingerprint, host_id, new_instance};
 use super::sockets::Sockets;
 use super::start::{Loaded, ModelParts, NodeConfig, NodeError, debtor_config};
-use super::transports::{self, FabricChoice};
+use super::transports::{self, FabricChoice, Transports};
 use super::{Node, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
 use crate::control::rmanager::RankPools;
@@ -64,27 +64,39 @@ pub fn listen(
     layout: Layout,
     device: DeviceName,
 ) -> Result<(Listeners, Member), NodeError> {
-    // The links carry host memory, between processes.
+    let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
+    let all_reduce = (layout.tensor > 1).then(|| transports::bind(Kind::Shm, ip, None, &options)).transpose()?;
+    let listeners = Listeners { links: open_links(config)?, all_reduce };
+    let member = Member {
+        memory: fit::memory_of(device, rank.local_size)?,
+        links: listeners.link_addresses(),
+        all_reduce: listeners.all_reduce.as_ref().map(|shm| shm.address().0),
+        ..member(rank, layout)
+    };
+    Ok((listeners, member))
+}
+
+/// Opens transports that carry host memory between processes.
+pub(super) fn open_links(config: &NodeConfig) -> distkv_fabric::Result<Transports> {
     let fabric = match config.fabric {
         FabricChoice::Nccl | FabricChoice::Loopback => FabricChoice::Tcp,
         other => other,
     };
     let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
-    let (links, _) = fabric.open_at(ip, config.ports, &options, config.require_rdma)?;
-    let all_reduce = (layout.tensor > 1).then(|| transports::bind(Kind::Shm, ip, None, &options)).transpose()?;
-    let listeners = Listeners { links, all_reduce };
-    let member = Member {
+    Ok(fabric.open_at(ip, config.ports, &options, config.require_rdma)?.0)
+}
+
+/// Describes this process, without its memory and addresses.
+pub fn member(rank: &rank::Rank, layout: Layout) -> Member {
+    Member {
         rank: rank.rank,
         tensor_size: layout.tensor,
         pipeline_size: layout.pipeline,
         host_id: host_id(),
         host: host::name(),
         pid: std::process::id(),
-        memory: fit::memory_of(device, rank.local_size)?,
-        links: listeners.link_addresses(),
-        all_reduce: listeners.all_reduce.as_ref().map(|shm| shm.address().0),
-    };
-    Ok((listeners, member))
+        ..Member::default()
+    }
 }
 
 impl Node {

@@ -39,8 +39,8 @@ use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::tiers::{Load, Tiers};
 use crate::lane::wire::BlockPart;
 use crate::model::config::ModelConfig;
-use crate::model::share::Layout;
-use crate::model::share::LayoutError;
+use crate::model::share::{Layout, LayoutError, Share};
+use crate::model::stream::{ChunkSource, WeightStream};
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::parallel::{Ending, Leader};
@@ -172,6 +172,8 @@ impl NodeConfig {
 pub struct ModelParts {
     pub config: ModelConfig,
     pub weights: Arc<dyn WeightSource>,
+    /// Set if the ranks of a job [divide the reading](super::weights) of the weights.
+    pub chunk_source: Option<Arc<dyn ChunkSource>>,
     pub kv_dtype: KvDtype,
     /// Tokens per rBlock.
     pub block_tokens: usize,
@@ -270,6 +272,23 @@ impl ModelParts {
         self.config.kv_shape(self.block_tokens, self.kv_dtype)
     }
 
+    /// Loads `share`, whose progress counts `scale` times. The caller finishes the stream.
+    pub(super) fn load<D: EngineDevice>(
+        &mut self,
+        device: &mut D,
+        share: &Share,
+        local_groups: Option<LocalGroups>,
+        scale: f64,
+    ) -> Result<(Transformer<D>, WeightStream), NodeError> {
+        let Self { weights, chunk_source, schedule, progress, .. } = self;
+        let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
+        let (rows, logits) = (schedule.max_rows, schedule.max_logits);
+        let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
+        let loaded =
+            Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
+        Ok((loaded.map_err(|error| super::parallel::with_advice(error, self))?, stream))
+    }
+
     /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
     pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
         let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
@@ -334,16 +353,12 @@ impl Node {
         let sockets = Sockets::open(config, model.host_kv_bytes > 0)?;
         nvtx::open();
         let mut device = D::create(config.pin, &model)?;
-        let fingerprint = fingerprint(&model)?;
-        let mut transformer = Transformer::load(
-            &mut device,
-            &model.config,
-            model.weights.as_ref(),
-            model.schedule.max_rows,
-            model.schedule.max_logits,
-            &mut model.progress,
-        )
-        .map_err(|error| super::parallel::with_advice(error, &model))?;
+        let whole_model = Share::whole(&model.config);
+        let (mut transformer, mut stream) = model.load(&mut device, &whole_model, None, 1.0)?;
+        let checksums = stream.finish().map_err(LoadError::Stream)?;
+        let weights = stream.hash(&model.config, &*model.weights, vec![checksums]).map_err(LoadError::Stream)?;
+        let fingerprint = fingerprint(&model, weights);
+        drop(stream);
         if model.schedule.split_steps != SplitSteps::Never {
             transformer.reserve_halves(&mut device)?;
         }

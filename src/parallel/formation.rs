@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::model::share::Layout;
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
-const PROTOCOL: &[u8] = concat!("distkv ranks 1 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const PROTOCOL: &[u8] = concat!("distkv ranks 2 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the coordinator waits for the ranks to take their assignments.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A rank, as it introduces itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// In the job.
     pub rank: u32,
@@ -31,6 +31,29 @@ pub struct Member {
     /// The addresses of its [`Listeners`].
     pub links: Vec<String>,
     pub all_reduce: Option<String>,
+    /// Where it serves weights to other ranks, the preferred transport first.
+    pub loader: Vec<String>,
+}
+
+/// A rank that takes part in reading the weights.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Loader {
+    pub rank: u32,
+    pub host_id: u64,
+    pub address: String,
+}
+
+/// The `members` that serve weights, with their addresses of the first transport that all have.
+fn loaders(members: &[&Member]) -> Vec<Loader> {
+    let members: Vec<_> = members.iter().filter(|member| !member.loader.is_empty()).collect();
+    let with_transport_of = |first: &String| {
+        let loader = |Member { rank, host_id, loader, .. }: &Member| {
+            let address = loader.iter().find(|address| address.split("://").next() == first.split("://").next())?;
+            Some(Loader { rank: *rank, host_id: *host_id, address: address.clone() })
+        };
+        members.iter().map(|member| loader(member)).collect()
+    };
+    members.first().and_then(|first| first.loader.iter().find_map(with_transport_of)).unwrap_or_default()
 }
 
 impl Member {
@@ -84,7 +107,7 @@ impl Greeting {
 pub struct Listeners {
     /// For steps, hidden states and logits; the preferred one first.
     pub links: Vec<Box<dyn Transport>>,
-    /// Shared memory, with tensor parallelism.
+    /// Shared memory, with tensor parallelism. A stage that spans hosts uses its links instead.
     pub all_reduce: Option<Box<dyn Transport>>,
 }
 
@@ -119,6 +142,8 @@ pub struct Assignment {
     pub index: usize,
     /// The fabric address of rank 0's node, which the other instances join.
     pub seed: Option<SocketAddr>,
+    /// Of the whole job.
+    pub loaders: Vec<Loader>,
 }
 
 /// The divisors of `number`, as a list for a message.
@@ -127,8 +152,8 @@ pub fn divisors(number: usize) -> String {
     divisors.map(|divisor| divisor.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the members of each instance. A stage takes consecutive ranks of one host, and an instance consecutive
-/// stages, so that it spans few hosts however the launcher has numbered the ranks.
+/// Returns the members of each instance. Stages and instances take consecutive ranks, host by host, so that they span
+/// few hosts however the launcher has numbered the ranks.
 fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, String> {
     members.sort_by_key(|member| member.rank);
     let layout = members[0].layout();
@@ -138,18 +163,6 @@ fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, String> {
     }
     let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
     members.sort_by_key(|member| hosts.iter().position(|host| *host == member.host_id));
-    let by_host = || members.chunk_by(|a, b| a.host_id == b.host_id);
-    if let Some(host) = by_host().find(|host| !host.len().is_multiple_of(layout.tensor)) {
-        let divides_all = |size: &usize| by_host().all(|host| host.len().is_multiple_of(*size));
-        return Err(format!(
-            "--tensor-parallel-size {} does not divide the {} ranks that share memory with {}; sizes that divide the \
-             ranks of every host: {}",
-            layout.tensor,
-            host.len(),
-            host[0].name(),
-            divisors((1..=host.len()).rfind(divides_all).unwrap_or(1)),
-        ));
-    }
     Ok(members.chunks(layout.ranks()).map(<[_]>::to_vec).collect())
 }
 
@@ -210,11 +223,13 @@ impl Coordinator {
     pub fn assign(mut self, seed: Option<SocketAddr>) -> Reply {
         let instances = self.instances();
         let first_id: u64 = rand::random();
+        let loaders = loaders(&self.members.iter().map(|(member, _)| member).collect::<Vec<_>>());
         let reply = |rank: u32| -> Reply {
             let instances = instances.as_ref().map_err(String::clone)?;
             let place = |(members, number): (&Vec<Member>, u64)| {
                 let (index, instance) = (members.iter().position(|m| m.rank == rank)?, first_id.wrapping_add(number));
-                Some(Assignment { instance, instances: instances.len(), members: members.clone(), index, seed })
+                let (instances, members, loaders) = (instances.len(), members.clone(), loaders.clone());
+                Some(Assignment { instance, instances, members, index, seed, loaders })
             };
             Ok(instances.iter().zip(0..).find_map(place).expect("every rank is in an instance"))
         };
@@ -233,7 +248,8 @@ impl Coordinator {
     fn instances(&mut self) -> Result<Vec<Vec<Member>>, String> {
         self.failure.take().map_or(Ok(()), Err)?;
         let is_missing = |rank: &usize| self.members.iter().all(|(member, _)| member.rank as usize != *rank);
-        if let Some(first) = (0..self.size).find(is_missing) {
+        // Instances of one rank do not need each other.
+        if let Some(first) = (0..self.size).find(is_missing).filter(|_| self.members[0].0.layout() != Layout::SINGLE) {
             return Err(format!(
                 "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size, \
                  --pipeline-parallel-size and cluster key",
@@ -281,10 +297,7 @@ mod tests {
             pipeline_size,
             host_id,
             host: format!("n{host_id}"),
-            pid: 1,
-            memory: 1,
-            links: Vec::new(),
-            all_reduce: None,
+            ..Member::default()
         };
         hosts.iter().zip(0..hosts.len() as u32).map(member).rev().collect()
     }
@@ -302,11 +315,20 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_does_not_divide_a_host_lists_those_that_do() {
-        let error = divide(job(&[1, 1, 1, 1, 1, 1, 2, 2], 4, 1)).unwrap_err();
-        assert!(
-            error.contains("the 6 ranks that share memory with rank 0 on n1") && error.ends_with(": 1, 2"),
-            "{error}"
+    fn a_stage_spans_hosts_only_if_it_has_to() {
+        assert_eq!(ranks(job(&[1, 2, 1, 2], 4, 1)), [[0, 2, 1, 3]]);
+        assert_eq!(ranks(job(&[1, 2, 1, 1], 2, 1)), [[0, 2], [3, 1]]);
+    }
+
+    #[test]
+    fn the_loaders_use_a_transport_that_all_have() {
+        let mut members = job(&[1, 2, 3], 1, 1);
+        members[0].loader = vec!["verbs://a".into(), "tcp://a".into()];
+        members[2].loader = vec!["tcp://c".into()];
+        let chosen = loaders(&members.iter().collect::<Vec<_>>());
+        assert_eq!(
+            chosen.iter().map(|it| (it.rank, &*it.address)).collect::<Vec<_>>(),
+            [(2, "tcp://a"), (0, "tcp://c")]
         );
     }
 

@@ -27,6 +27,7 @@ pub struct Group {
     hidden: usize,
     // Dropped before `all_reduce`, so that peers learn why this rank leaves before they miss it.
     pub(super) links: Links,
+    /// Set if the stage has several ranks, all on one host.
     all_reduce: Option<AllReduce>,
     values: Vec<f32>,
 }
@@ -39,14 +40,17 @@ impl Group {
         let (for_links, for_all_reduce) = listeners.choose(&members).map_err(Ending::Failed)?;
         let transport = for_links.name();
         let others = || members.iter().enumerate().filter(|(other, _)| *other != index);
-        let linked =
-            others().filter(|(other, _)| index.min(*other) == LEADER || index.abs_diff(*other) == layout.tensor);
+        let in_stage = |other: usize| layout.stage(other) == layout.stage(index);
+        let spans_hosts = others().any(|(other, member)| in_stage(other) && member.host_id != members[index].host_id);
+        let is_neighbor = |other: usize| index.min(other) == LEADER || index.abs_diff(other) == layout.tensor;
+        let linked = others().filter(|(other, _)| is_neighbor(*other) || spans_hosts && in_stage(*other));
         let peers = linked.map(|(other, member)| member.peer(other, member.link_address(transport))).collect();
         let links =
             Links::start(for_links, (&members[index].name(), greeting), peers, silence).map_err(Ending::Failed)?;
-        let stage = others().filter(|(other, _)| layout.stage(*other) == layout.stage(index));
+        let stage = others().filter(|(other, _)| in_stage(*other));
         let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
-        let all_reduce = for_all_reduce.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch().clone()));
+        let shm = for_all_reduce.filter(|_| !spans_hosts);
+        let all_reduce = shm.map(|shm| AllReduce::connect(shm, greeting, peers, links.watch().clone()));
         let all_reduce = all_reduce.transpose()?;
         let group = Self { layout, index, members, transport, hidden: 0, links, all_reduce, values: Vec::new() };
         // A rank that fails from now on can tell the leader why.
@@ -96,17 +100,43 @@ impl Group {
     }
 
     pub(super) fn send_values(&self, to: usize, values: &[f32]) {
-        self.links.send(to, Queue::Data, values.iter().flat_map(|value| value.to_le_bytes()).collect());
+        self.links.send(to, Queue::Data, encode_values(values));
     }
 
     /// Receives exactly `count` values.
     pub(super) fn receive_values(&self, from: usize, count: usize, to: &mut Vec<f32>) -> Result<(), Ending> {
-        let bytes = self.links.receive(from, Queue::Data)?;
+        self.receive_in(Queue::Data, from, count, to)
+    }
+
+    fn receive_in(&self, queue: Queue, from: usize, count: usize, to: &mut Vec<f32>) -> Result<(), Ending> {
+        let bytes = self.links.receive(from, queue)?;
         if bytes.len() != count * size_of::<f32>() {
             return Err(self.malformed(from, format_args!("{} bytes instead of {count} values", bytes.len())));
         }
         to.clear();
         to.extend(bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes));
+        Ok(())
+    }
+
+    /// The all-reduce of a stage that spans hosts. It adds in the order of the ranks, as [`AllReduce`] does.
+    fn sum_over_links(&self, values: &mut Vec<f32>) -> Result<(), Ending> {
+        let first = self.index - self.layout.tensor_rank(self.index);
+        let (stage, bytes) = (first..first + self.layout.tensor, encode_values(values));
+        stage
+            .clone()
+            .filter(|other| *other != self.index)
+            .for_each(|other| self.links.send(other, Queue::Sums, bytes.clone()));
+        let (own, mut received) = (std::mem::take(values), Vec::new());
+        for rank in stage {
+            if rank != self.index {
+                self.receive_in(Queue::Sums, rank, own.len(), &mut received)?;
+            }
+            let term = if rank == self.index { &own } else { &received };
+            match rank == first {
+                true => values.clone_from(term),
+                false => values.iter_mut().zip(term).for_each(|(sum, x)| *sum += x),
+            }
+        }
         Ok(())
     }
 
@@ -125,13 +155,19 @@ impl Group {
     }
 }
 
+fn encode_values(values: &[f32]) -> Vec<u8> {
+    values.iter().flat_map(|value| value.to_le_bytes()).collect()
+}
+
 /// Through host memory. After a step, [`Watch::ending`] tells whether its results are valid.
 impl<D: Device> Collectives<D> for Group {
     fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize, cols: Option<usize>) {
         self.with_values(rows * cols.unwrap_or(self.hidden), |group, values| {
-            let Some(all_reduce) = &mut group.all_reduce else { return Ok(()) };
             device.download(x, rows, values)?;
-            all_reduce.sum(values)?;
+            match &mut group.all_reduce {
+                Some(all_reduce) => all_reduce.sum(values)?,
+                None => group.sum_over_links(values)?,
+            }
             Ok(device.upload(values, rows, x)?)
         });
     }

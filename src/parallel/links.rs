@@ -48,8 +48,10 @@ pub(super) enum Queue {
     Data,
     Reports,
     Acknowledgments,
+    /// The terms of all-reduces between hosts.
+    Sums,
 }
-const QUEUES: usize = 3;
+const QUEUES: usize = 4;
 
 /// The subject of [calls](Caller). Each has its own thread, so that a copy of blocks does not delay a loan.
 #[derive(Clone, Copy, Debug)]

@@ -85,8 +85,6 @@ impl WeightSource for Miniature {
         self.tensors.get(&param).map(Tensor::view)
     }
 
-    fn release(&self, _: Param) {}
-
     fn total_bytes(&self) -> u64 {
         self.tensors.values().map(|tensor| tensor.view().bytes.len() as u64).sum()
     }
@@ -95,9 +93,9 @@ impl WeightSource for Miniature {
 /// The format in which each of the model's parameters reaches the device.
 fn formats(Subject { config, weights, .. }: &Subject<'_>) -> HashMap<Param, Format> {
     let tensors = || possible_params(config).filter_map(|param| Some((param, weights.get(param)?)));
-    // What INT4 is repacked to depends on the checkpoint's activation order, so repack its smallest matrix.
+    // What INT4 is repacked to depends on the checkpoint's activation order, so repack a row of its smallest matrix.
     let int4 = tensors().filter(|(_, tensor)| tensor.dtype == DType::Int4).min_by_key(|(_, tensor)| tensor.bytes.len());
-    let int4 = int4.and_then(|(param, _)| weights.repacked(param)).map(|(dtype, _)| dtype);
+    let int4 = int4.and_then(|(param, _)| weights.repacked_rows(param, 0..1)).map(|(dtype, _)| dtype);
     let format = |tensor: RawTensor<'_>| Format {
         dtype: int4.filter(|_| tensor.dtype == DType::Int4).unwrap_or(tensor.dtype),
         scale_block: tensor.scales.map(|scales| scales.block),

@@ -130,7 +130,7 @@ fn load<D: Probed>(probe: &mut Probe<D>, miniature: &Miniature, rows: usize) -> 
     Transformer::load(probe, &miniature.config, miniature, rows, rows, |_| {}).map_err(|error| match error {
         LoadError::Device { source, .. } | LoadError::Activations(source) => source,
         missing @ LoadError::Missing(_) => DeviceError::Unsupported(missing.to_string()),
-        unreadable @ LoadError::Read { .. } => DeviceError::System(unreadable.to_string()),
+        unreadable @ (LoadError::Read { .. } | LoadError::Stream(_)) => DeviceError::System(unreadable.to_string()),
     })
 }
 

@@ -145,6 +145,7 @@ impl Setup {
         let parts = |kv_bytes, tap| ModelParts {
             config: files.config.clone(),
             weights: files.weights.clone(),
+            chunk_source: None,
             kv_dtype: self.kv_dtype,
             block_tokens: 16,
             device: self.device,

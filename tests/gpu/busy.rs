@@ -76,8 +76,6 @@ impl WeightSource for RepeatedLayer {
         self.0.get(if let Param::Layer(_, part) = param { Param::Layer(0, part) } else { param })
     }
 
-    fn release(&self, _: Param) {}
-
     fn total_bytes(&self) -> u64 {
         self.0.total_bytes()
     }

@@ -1,12 +1,14 @@
 //! Planted faults, which prove that the limits of the layer-by-layer check are tight enough. Each fault changes what
 //! the GPU is given, so that its kernels compute what a kernel with that bug would.
 
+use std::ops::Range;
+
 use distkv::device::cpu::Math;
 use distkv::device::cpu::reference::dequantize;
 use distkv::device::tensor::{DType, RawTensor, Scales};
 use distkv::model::config::ModelConfig;
 use distkv::model::synth::Scaling;
-use distkv::model::weights::{LayerParam, Param, WeightSource};
+use distkv::model::weights::{LayerParam, Param, RepackInput, WeightSource};
 use distkv::self_test::exchange::Creditor;
 use distkv::self_test::step::{BLOCK_TOKENS, Step};
 
@@ -106,15 +108,18 @@ impl WeightSource for FaultyWeights<'_> {
         Some(tensor)
     }
 
-    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        if !self.is_scaled(param) || self.scales.is_some() {
-            return self.weights.repacked(self.source_of(param));
-        }
-        let values = dequantize(&self.weights.get(param)?);
-        Some((DType::F32, values.iter().flat_map(|value| (value * SCALE_ERROR).to_le_bytes()).collect()))
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        self.weights.repack_inputs(self.source_of(param))
     }
 
-    fn release(&self, _: Param) {}
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        if !self.is_scaled(param) || self.scales.is_some() {
+            return self.weights.repack(self.source_of(param), inputs, rows);
+        }
+        let tensor = self.weights.get(param)?;
+        let values = &dequantize(&tensor)[rows.start * tensor.cols..rows.end * tensor.cols];
+        Some((DType::F32, values.iter().flat_map(|value| (value * SCALE_ERROR).to_le_bytes()).collect()))
+    }
 
     fn total_bytes(&self) -> u64 {
         self.weights.total_bytes()

@@ -39,6 +39,18 @@ def bring_up(host: int) -> None:
     run("ip", "-n", namespace(host), "link", "set", "eth0", "up")
 
 
+def add_bridged_hosts(count: int) -> None:
+    """Adds hosts that a bridge connects, which has the next namespace."""
+    add_host(count)
+    switch = ["ip", "-n", namespace(count), "link"]
+    run(*switch, "add", "bridge0", "up", "type", "bridge")
+    for host in range(count):
+        add_host(host)
+        run(*switch, "add", f"port{host}", "type", "veth", "peer", "name", "eth0", "netns", namespace(host))
+        run(*switch, "set", f"port{host}", "master", "bridge0", "up")
+        bring_up(host)
+
+
 def write_script(path: Path, text: str) -> None:
     path.write_text(f"#!/bin/sh -e\n{text}\n")
     path.chmod(0o755)

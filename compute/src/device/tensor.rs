@@ -191,8 +191,8 @@ pub struct RawTensor<'a> {
     pub cols: usize,
     /// `rows × dtype.bytes(cols)` bytes, of no particular alignment.
     pub bytes: &'a [u8],
-    /// The location of `bytes` in a file, if any: for devices that read the file directly instead of through the memory
-    /// mapping.
+    /// The location of `bytes` in a file, if any. Loading reads them from there, and does not touch `bytes`, which
+    /// are then memory-mapped.
     pub stored: Option<Stored<'a>>,
     /// Present for FP8 only.
     pub scales: Option<Scales<'a>>,

@@ -93,7 +93,7 @@ pub(super) fn run(args: &super::Args) -> anyhow::Result<ExitCode> {
         rdma: args.rdma.clone(),
         ..FabricOptions::default()
     };
-    let bootstrap = options.join.bootstrap(Some(&rank), &fabric.cluster)?;
+    let mut bootstrap = options.join.bootstrap(Some(&rank), &fabric.cluster)?;
     let mut config = fabric.node(bootstrap.listen, 1.0, 1, false)?;
     (config.rank, config.shares_cache) = (rank.rank, false);
     // A slow machine must not look like a dead one.
@@ -104,7 +104,7 @@ pub(super) fn run(args: &super::Args) -> anyhow::Result<ExitCode> {
     let machine = serde_json::to_value(super::inspect(args, own_gpu)?)?;
     let agent = Agent::new(config.clone(), device, machine, timeout);
     if rank.rank > 0 {
-        agent.run(&rendezvous::find_coordinator(&config, bootstrap, timeout)?)?;
+        agent.run(&rendezvous::find_coordinator(&config, &mut bootstrap, timeout)?)?;
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -115,7 +115,9 @@ pub(super) fn run(args: &super::Args) -> anyhow::Result<ExitCode> {
     // Not joined: the report must not wait for an agent that hangs.
     let own_address = address.clone();
     std::thread::Builder::new().name("agent".into()).spawn(move || agent.run(&own_address))?;
-    rendezvous::announce(&config, bootstrap, &address, timeout, || coordinator.admit())?;
+    let announced = rendezvous::announce(&config, &mut bootstrap, &address, timeout, || coordinator.admit());
+    bootstrap.remove_file();
+    announced?;
     let results = coordinator.run(options.outlier_factor)?;
     let report = Report::new(&results, options.outlier_factor);
     let json = serde_json::to_string_pretty(&report)? + "\n";

@@ -12,7 +12,8 @@ use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
 use crate::node::host::{self, Launcher};
-use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, rank::Rank};
+use crate::node::weights::Loaders;
+use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, numa, rank::Rank};
 use crate::parallel::Group;
 use crate::schedule::interface::SharePrompts;
 use crate::{log::status_line, model::load::ModelFiles, server::LoadProgress};
@@ -35,7 +36,7 @@ pub struct Assembled {
 /// `url` its printed form.
 pub fn start(
     args: &Args,
-    (rank, group): (Option<&Rank>, Option<Group>),
+    (rank, group, loaders): (Option<&Rank>, Option<Group>, Option<Loaders>),
     bootstrap: &Bootstrap,
     (http, url): (Option<SocketAddr>, &str),
     loading: Arc<LoadProgress>,
@@ -47,7 +48,7 @@ pub fn start(
     let files = args.model.path().map(|_| args.model.open()).transpose()?;
     let node = match &files {
         Some(files) => {
-            let parts = model_parts(args, rank, files)?;
+            let parts = model_parts(args, rank, files, loaders)?;
             loading.set_total(files.weights.total_bytes());
             let mut show = parts.progress;
             let progress = Box::new(move |bytes| {
@@ -66,13 +67,22 @@ pub fn start(
     Ok(Assembled { node, files, launcher })
 }
 
-pub fn model_parts(args: &Args, rank: Option<&Rank>, files: &ModelFiles) -> Result<ModelParts> {
+pub fn model_parts(
+    args: &Args,
+    rank: Option<&Rank>,
+    files: &ModelFiles,
+    loaders: Option<Loaders>,
+) -> Result<ModelParts> {
     let (kv_bytes, local) = (kv_bytes(args, Some(files), rank)?, rank.map_or(1, |rank| rank.local_size as usize));
     let threads =
         args.engine.threads.unwrap_or_else(|| host::cores(rank.and_then(|_| Launcher::find()).as_ref(), local));
     args.vllm.check(files, &args.engine)?;
     let (spare_bytes, host_kv_bytes) = (args.vllm.spare(args.engine.device)?, host_kv_bytes(args, rank));
-    Ok(ModelParts { spare_bytes, host_kv_bytes, ..args.engine.model_parts(files, kv_bytes, threads)? })
+    if let Some(rank) = rank.filter(|_| args.engine.device == DeviceName::Cpu && !args.engine.no_pin) {
+        numa::bind(rank, threads);
+    }
+    let chunk_source = loaders.map_or(Ok(None), |loaders| loaders.share(files)).context("cannot read the weights")?;
+    Ok(ModelParts { spare_bytes, host_kv_bytes, chunk_source, ..args.engine.model_parts(files, kv_bytes, threads)? })
 }
 
 fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {

@@ -18,14 +18,14 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns when the instance has ended. A signal asks the leader to drain the instance.
 pub fn run(args: Args, instance: Instance) -> anyhow::Result<ExitCode> {
     let runtime = super::runtime(1).build().context("cannot start a thread")?;
-    let Instance { rank, group, bootstrap, is_self_launched, .. } = instance;
+    let Instance { rank, group, loaders, bootstrap, is_self_launched, .. } = instance;
     let (watch, (sender, finished)) = (group.watch().clone(), std::sync::mpsc::channel::<()>());
     let mut signals = runtime.block_on(async { Signals::watch(Launcher::find()) })?;
     let compute = move || {
         let _dropped_last = sender;
         let parts = || {
             let config = assemble::node_config(&args, Some(&rank), &bootstrap, None)?;
-            anyhow::Ok((config, assemble::model_parts(&args, Some(&rank), &args.model.open()?)?))
+            anyhow::Ok((config, assemble::model_parts(&args, Some(&rank), &args.model.open()?, loaders)?))
         };
         match parts() {
             Ok((config, mut model)) => {

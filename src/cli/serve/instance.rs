@@ -16,6 +16,7 @@ use crate::model::share::Layout;
 use crate::node::device::DeviceName;
 use crate::node::parallel::RankParts;
 use crate::node::rank::Rank;
+use crate::node::weights::{self, Loaders};
 use crate::node::{NodeConfig, host, parallel, transports};
 use crate::parallel::Group;
 use crate::parallel::formation::{Assignment, Coordinator, Member, divisors, introduce};
@@ -34,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Computing")]
 pub struct ParallelOptions {
-    /// Ranks of one host that divide each layer (also -tp). Without a launcher, `serve` starts them itself.
+    /// Ranks that divide each layer (also -tp). Without a launcher, `serve` starts them itself.
     #[arg(long, env = "DISTKV_TENSOR_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
     tensor_parallel_size: u16,
@@ -68,6 +69,7 @@ pub fn rank_parts(args: &Args, group: Group) -> RankParts {
 pub struct Instance {
     pub rank: Rank,
     pub group: Group,
+    pub loaders: Option<Loaders>,
     /// How the leader joins the cluster.
     pub bootstrap: Bootstrap,
     /// The number of instances in the job.
@@ -96,22 +98,31 @@ impl Instance {
         let own_job = JoinOptions { join: Vec::new(), ..args.join.clone() };
         let meeting = (!is_self_launched).then(|| own_job.bootstrap(Some(&rank), &args.fabric.cluster)).transpose()?;
         let listen = meeting.as_ref().map_or(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0), |it| it.listen);
-        let mut config = args.fabric.node(listen, 0.0, 1, false)?;
-        // A name of its own keeps the nodes of the rendezvous out of the cluster.
-        (config.cluster, config.rank, config.shares_cache) = (format!("{}/ranks", config.cluster), rank.rank, false);
-        args.engine.device.locate(&mut config.rdma);
+        let config = meeting_config(args, &rank, listen)?;
         let own_ports = NodeConfig { ports: rendezvous::other_ports(&config), ..config.clone() };
-        let (listeners, member) = parallel::listen(&own_ports, &rank, layout, args.engine.device)?;
+        let (listeners, mut member) = parallel::listen(&own_ports, &rank, layout, args.engine.device)?;
+        let for_weights = if rank.is_single_host() { Vec::new() } else { weights::listen(&config)? };
+        member.loader = for_weights.iter().map(|transport| transport.address().0).collect();
         let (job, mut children) = (meeting.as_ref().and_then(|meeting| meeting.job), Children::default());
-        let assignment = meet(&config, member, rank.size, (meeting, inherited), &mut children)?;
+        let mut assignment = meet(&config, member, rank.size, (meeting, inherited), &mut children)?;
         let bootstrap = match assignment.seed {
             Some(seed) if args.join.join.is_empty() => Bootstrap::of_leader(&rank, listen.ip(), seed, job),
             _ => args.join.bootstrap(None, &args.fabric.cluster)?,
         };
         let (count, silence) = (assignment.instances, config.tuning.lost_after + config.tuning.suspicion);
+        let loaders = Loaders::new(for_weights, std::mem::take(&mut assignment.loaders), rank.rank);
         let group = Group::connect(listeners, assignment, silence)?;
-        Ok((Self { rank, group, bootstrap, count, is_self_launched }, children))
+        Ok((Self { rank, group, loaders, bootstrap, count, is_self_launched }, children))
     }
+}
+
+/// For the node with which a rank finds rank 0 before it loads.
+pub fn meeting_config(args: &Args, rank: &Rank, listen: SocketAddr) -> Result<NodeConfig> {
+    let mut config = args.fabric.node(listen, 0.0, 1, false)?;
+    // A name of its own keeps the nodes of the rendezvous out of the cluster.
+    (config.cluster, config.rank, config.shares_cache) = (format!("{}/ranks", config.cluster), rank.rank, false);
+    args.engine.device.locate(&mut config.rdma);
+    Ok(config)
 }
 
 /// Set in the ranks that `serve` has started itself.
@@ -147,14 +158,18 @@ fn meet(
     let (ip, ports) = (config.fabric_listen.ip(), rendezvous::other_ports(config));
     let transport = transports::bind(Kind::Tcp, ip, ports, &config.security().into())?;
     if member.rank > 0 {
-        let found = meeting.map(|meeting| rendezvous::find_coordinator(config, meeting, JOIN_TIMEOUT)).transpose()?;
+        let found = meeting.map(|mut it| rendezvous::find_coordinator(config, &mut it, JOIN_TIMEOUT)).transpose()?;
         let address = found.or(inherited).context("no coordinator")?;
         return introduce(transport, &address, &member, 2 * JOIN_TIMEOUT).map_err(|error| anyhow!(error));
     }
     let mut coordinator = Coordinator::new(transport, member, size as usize);
     let address = coordinator.address();
     let seed = match meeting {
-        Some(meeting) => rendezvous::announce(config, meeting, &address, JOIN_TIMEOUT, || Ok(coordinator.admit()))?,
+        Some(mut meeting) => {
+            let seed = rendezvous::announce(config, &mut meeting, &address, JOIN_TIMEOUT, || Ok(coordinator.admit()));
+            meeting.remove_file();
+            seed?
+        }
         None => children.start(size, &address, || coordinator.admit()).map(|()| None)?,
     };
     coordinator.assign(seed).map_err(|error| anyhow!(error))

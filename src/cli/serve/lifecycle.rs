@@ -11,7 +11,7 @@ use tokio::signal::unix::SignalKind;
 use super::assemble::{self, Assembled};
 use super::instance::Instance;
 use super::state::state;
-use super::{Args, Role};
+use super::{Args, Role, loaders};
 use crate::args::options::Bytes;
 use crate::cli::http::{self, HttpAddress};
 use crate::cli::join::{Bootstrap, Endpoint};
@@ -68,9 +68,9 @@ impl Serving {
         args.vllm.spare(args.engine.device)?;
         host::raise_file_limit();
         let (rank, nodes) = (role.rank.as_ref(), role.nodes);
-        let (bootstrap, group) = match role.instance.take() {
-            Some(Instance { bootstrap, group, .. }) => (bootstrap, Some(group)),
-            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None),
+        let (mut bootstrap, group, mut loaders) = match role.instance.take() {
+            Some(Instance { bootstrap, group, loaders, .. }) => (bootstrap, Some(group), loaders),
+            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None, None),
         };
         let ranks = group.as_ref().map(|group| group.watch().clone());
         let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
@@ -84,8 +84,11 @@ impl Serving {
             runtime.block_on(async { Server::loading(listener, progress.clone(), args.clients.allow_origin.clone()) });
         tracing::info!(address = address.map(tracing::field::display), "accepting connections");
 
+        if let (Some(rank), None) = (rank, &group) {
+            loaders = loaders::meet(args, rank, &mut bootstrap);
+        }
         let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_failed(ranks, LOAD_ABORT_DELAY)));
-        let assembled = assemble::start(args, (rank, group), &bootstrap, (address, &url), progress);
+        let assembled = assemble::start(args, (rank, group, loaders), &bootstrap, (address, &url), progress);
         guard.inspect(|guard| guard.abort());
         let Assembled { node, files, launcher } = assembled?;
         if let Some(ranks) = &ranks {
@@ -110,7 +113,7 @@ impl Serving {
     pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> anyhow::Result<Result<T, Interrupt>> {
         let Self { node, ready, signals, ranks, bootstrap, min_members, .. } = self;
         let announce = async {
-            if let Some(bootstrap) = bootstrap.take() {
+            if let Some(mut bootstrap) = bootstrap.take() {
                 bootstrap.wait_for_members(node.view(), node.control_address(), *min_members, node.joiner()).await?;
             }
             node.wait_for_lendable_memory().await;

@@ -50,33 +50,18 @@ impl WeightSource for GgufWeights {
         extent.view(self.files.get(*file)?)
     }
 
-    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        let rows = self.located.nvfp4.get(&param)?;
-        Some(nvfp4::repack(*rows, self.get(param)?.bytes))
-    }
-
-    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
         let matrix = nvfp4::Matrix { rows: rows.len(), ..*self.located.nvfp4.get(&param)? };
-        Some(nvfp4::repack(matrix, self.get(param)?.row_range(rows).bytes))
+        Some(nvfp4::repack(matrix, RawTensor { bytes: inputs[0], ..self.get(param)? }.row_range(rows).bytes))
     }
 
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let input = |matrix: &nvfp4::Matrix| {
             let tensor = self.get(param)?;
             let encoding = format!("gguf nvfp4 {:08x}", matrix.global_scale.to_bits());
-            Some(RepackInput { stored: tensor.stored?, len: tensor.bytes.len(), encoding })
+            Some(RepackInput { stored: tensor.stored?, bytes: tensor.bytes, encoding })
         };
         self.located.nvfp4.get(&param).and_then(input).into_iter().collect()
-    }
-
-    fn release(&self, param: Param) {
-        if let Some((file, extent)) = self.located.tensors.get(&param) {
-            self.files[*file].release(extent.start, extent.len);
-        }
-    }
-
-    fn release_all(&self) {
-        self.files.iter().for_each(|file| file.release(0, usize::MAX));
     }
 
     fn total_bytes(&self) -> u64 {

@@ -109,8 +109,6 @@ impl WeightSource for NoWeights {
         None
     }
 
-    fn release(&self, _: Param) {}
-
     fn total_bytes(&self) -> u64 {
         0
     }

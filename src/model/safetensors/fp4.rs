@@ -13,11 +13,10 @@ use std::ops::Range;
 use safetensors::Dtype;
 
 use super::names::Location;
-use super::repack::{Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::device::tensor::DType;
 use crate::e4m3;
 use crate::model::error::{ModelError, Result};
-use crate::model::mapping::Mapping;
 use crate::model::weights::par_fill_rows;
 
 /// Elements per block in the device layout.
@@ -93,8 +92,8 @@ impl Fp4Weight {
         if matches!(self.scale_kind, ScaleKind::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
     }
 
-    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
-        let (codes, scales) = (self.codes.data(files), self.scales.data(files));
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
         // Writes the f32 scales of a block's two 16-element halves.
         let halves = |block: usize, header: &mut [u8], value: &dyn Fn(f32) -> f32| {

@@ -5,11 +5,10 @@
 use safetensors::Dtype;
 
 use super::names::{ExpertTensors, Naming};
-use super::repack::{Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::device::tensor::DType;
 use crate::model::config::ModelConfig;
 use crate::model::error::Result;
-use crate::model::mapping::Mapping;
 use crate::model::weights::{LayerParam, Param, par_fill_rows};
 
 const BLOCK: usize = 32;
@@ -109,10 +108,10 @@ impl ExpertSlice {
         }
     }
 
-    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
-        let (values, dtype) = (self.values.data(files), self.dtype());
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+        let (values, dtype) = (self.values.data(inputs), self.dtype());
         let feature = |row: usize| self.first + row * self.step;
-        let Some(exponents) = self.exponents.map(|exponents| exponents.data(files)) else {
+        let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {
             let size = dtype.block_bytes();
             let bytes = par_fill_rows(self.rows, self.ins * size, &|row, bytes| {
                 for (i, value) in bytes.chunks_exact_mut(size).enumerate() {

@@ -18,10 +18,9 @@ use rayon::prelude::*;
 use safetensors::Dtype;
 
 use super::names::Location;
-use super::repack::{Repack, RepackPlan, TensorData, TensorRef, Tensors};
+use super::repack::{Inputs, Repack, RepackPlan, TensorData, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
-use crate::model::mapping::Mapping;
 use crate::model::weights::par_fill_rows;
 
 /// Packing format of a checkpoint's INT4 weights.
@@ -187,10 +186,10 @@ impl Int4Weight {
         Self { first: self.first + rows.start, rows: rows.len(), ..*self }
     }
 
-    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
         let (outs, groups, size) = (self.outs, self.groups, self.ins / self.groups);
-        let (codes, scales) = (self.codes.data(files), self.scales.data(files));
-        let zeros = self.zeros.map(|zeros| zeros.data(files));
+        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
+        let zeros = self.zeros.map(|zeros| zeros.data(inputs));
         let code = |out: usize, i: usize| match self.packing {
             Packing::Awq => nibble(codes.word(i * (outs / 8) + out / 8), AWQ_ORDER[out % 8]),
             Packing::Compressed => nibble(codes.word(out * (self.ins / 8) + i / 8), i % 8),
@@ -209,7 +208,7 @@ impl Int4Weight {
             Packing::Compressed => scales.float(out * groups + group),
             _ => scales.float(group * outs + out),
         };
-        let order = self.order.map(|order| order.data(files));
+        let order = self.order.map(|order| order.data(inputs));
         let order = order.filter(|order| (0..self.ins).any(|i| order.word(i) as usize != i / size));
         if let Some(order) = order {
             // With `g_idx`, adjacent input features have different scales, which Q4_1 cannot express: dequantize to

@@ -12,10 +12,9 @@ use half::f16;
 use safetensors::Dtype;
 
 use super::names::Location;
-use super::repack::{Repack, RepackPlan, TensorRef, Tensors};
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::model::error::{ModelError, Result};
-use crate::model::mapping::Mapping;
 use crate::model::weights::par_fill_rows;
 
 /// Elements per Q8_0 block.
@@ -78,8 +77,8 @@ impl Int8Weight {
         Self { first: self.first + rows.start, rows: rows.len(), ..*self }
     }
 
-    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
-        let (codes, scales) = (self.codes.data(files), self.scales.data(files));
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let group_size = self.ins / self.groups.max(1);
         let offset = if self.codes.is(Dtype::I32) { 128 } else { 0 };
         let rows = par_fill_rows(self.rows, self.ins / BLOCK * BYTES, &|row, bytes| {

@@ -24,7 +24,7 @@ use crate::model::weights::{Param, RepackInput, WeightSource};
 pub use fused_experts::fused_tensor as tensor_of_experts;
 pub use int4::Packing;
 pub use names::{ExpertTensors, Location, Naming, locate, tensor_name};
-use repack::{Repack, RepackPlan, Tensors};
+use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
 /// A model's weights in memory-mapped safetensors files.
@@ -112,35 +112,26 @@ impl WeightSource for SafetensorsWeights {
         Some(RawTensor { scales: self.scales.get(&param).map(OwnedScales::view), ..tensor })
     }
 
-    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
-        self.repacks.get(&param).map(|(repack, _)| repack.repack(&self.files))
-    }
-
-    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
-        let (repack, _) = self.repacks.get(&param)?;
-        Some(repack.repack_rows(&self.files, self.tensors.get(&param)?.1.rows, rows))
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let (repack, sources) = self.repacks.get(&param)?;
+        Some(repack.repack_rows(&Inputs { sources, bytes: inputs }, self.tensors.get(&param)?.1.rows, rows))
     }
 
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
         let input = |source: &Source| {
-            let stored = Stored { file: self.files[source.file].file(), offset: source.start as u64 };
-            RepackInput { stored, len: source.len, encoding: source.encoding.clone() }
+            let mapping = &self.files[source.file];
+            let stored = Stored { file: mapping.file(), offset: source.start as u64 };
+            RepackInput {
+                stored,
+                bytes: &mapping.bytes()[source.start..][..source.len],
+                encoding: source.encoding.clone(),
+            }
         };
         self.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
     }
 
     fn kv_scales(&self, layer: usize) -> Option<KvScales> {
         *self.kv_scales.get(layer)?
-    }
-
-    fn release(&self, param: Param) {
-        if let Some((file, extent)) = self.tensors.get(&param) {
-            self.files[*file].release(extent.start, extent.len);
-        }
-    }
-
-    fn release_all(&self) {
-        self.files.iter().for_each(|file| file.release(0, usize::MAX));
     }
 
     fn total_bytes(&self) -> u64 {

@@ -6,11 +6,10 @@ use std::ops::Range;
 use half::{bf16, f16};
 use safetensors::Dtype;
 
-use super::{File, TensorInfo};
+use super::{File, Source, TensorInfo};
 use crate::device::tensor::DType;
 use crate::model::config::ModelConfig;
 use crate::model::error::{ModelError, Result};
-use crate::model::mapping::Mapping;
 use crate::model::params::{Extent, OptionalParams};
 use crate::model::weights::Param;
 
@@ -26,17 +25,24 @@ pub(super) struct TensorRef {
     dtype: Dtype,
 }
 
-/// A tensor's mapped bytes, with typed element access.
+/// A tensor's bytes, with typed element access.
 #[derive(Clone, Copy)]
 pub(super) struct TensorData<'a> {
     pub bytes: &'a [u8],
     dtype: Dtype,
 }
 
+/// The tensors that a parameter is repacked from, and the bytes of each.
+pub(super) struct Inputs<'a> {
+    pub sources: &'a [Source],
+    pub bytes: &'a [&'a [u8]],
+}
+
 impl TensorRef {
-    pub fn data<'a>(&self, files: &'a [Mapping]) -> TensorData<'a> {
-        let bytes = files.get(self.file).and_then(|file| file.bytes().get(self.start..self.start + self.len));
-        TensorData { bytes: bytes.unwrap_or_default(), dtype: self.dtype }
+    pub fn data<'a>(&self, inputs: &Inputs<'a>) -> TensorData<'a> {
+        let is_own = |source: &Source| (source.file, source.start, source.len) == (self.file, self.start, self.len);
+        let index = inputs.sources.iter().position(is_own).expect("a repack plan lists the tensors that it uses");
+        TensorData { bytes: inputs.bytes[index], dtype: self.dtype }
     }
 }
 
@@ -72,23 +78,14 @@ pub(super) enum Repack {
 }
 
 impl Repack {
-    pub fn repack(&self, files: &[Mapping]) -> (DType, Vec<u8>) {
-        match self {
-            Self::Int4(packed) => packed.repack(files),
-            Self::Int8(bytes) => bytes.repack(files),
-            Self::Fp4(floats) => floats.repack(files),
-            Self::FusedExpert(part) => part.repack(files),
-        }
-    }
-
     /// Repacks `rows` of the parameter's `total` rows.
-    pub fn repack_rows(&self, files: &[Mapping], total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
+    pub fn repack_rows(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
         match self {
-            Self::Int4(packed) => packed.row_range(rows).repack(files),
-            Self::Int8(bytes) => bytes.row_range(rows).repack(files),
-            Self::Fp4(floats) => floats.row_range(rows).repack(files),
+            Self::Int4(packed) => packed.row_range(rows).repack(inputs),
+            Self::Int8(bytes) => bytes.row_range(rows).repack(inputs),
+            Self::Fp4(floats) => floats.row_range(rows).repack(inputs),
             Self::FusedExpert(part) => {
-                let (dtype, bytes) = part.repack(files);
+                let (dtype, bytes) = part.repack(inputs);
                 let row = bytes.len() / total;
                 (dtype, bytes[rows.start * row..rows.end * row].to_vec())
             }

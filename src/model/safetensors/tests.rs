@@ -59,19 +59,6 @@ fn parameters_are_found_with_their_shapes() {
 }
 
 #[test]
-fn released_tensors_can_be_read_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut large = config();
-    large["vocab_size"] = json!(4096);
-    synth_to(dir.path(), &large, 3, DType::F32).unwrap();
-    let weights = open(dir.path(), &large).unwrap();
-    let before = weights.get(Param::Embedding).unwrap().bytes.to_vec();
-    weights.release(Param::Embedding);
-    assert_eq!(weights.get(Param::Embedding).unwrap().bytes, before);
-    weights.release(Param::Layer(9, LayerParam::Q));
-}
-
-#[test]
 fn config_mismatches_name_the_tensor() {
     let dir = model();
     let changed = |name: &str, value: Value| {

@@ -29,7 +29,7 @@ pub(super) use cut::Cut;
 pub use layout::{Layout, LayoutError};
 pub use nccl::{Nccl, NcclHandle};
 pub use partition::{Partition, layouts_that_fit};
-pub(super) use slice::Slice;
+pub(super) use slice::{Input, Slice};
 pub use stages::max_stages;
 use tensor::TensorSplit;
 pub use tensor::tensor_sizes;
@@ -83,8 +83,9 @@ impl Share {
         }
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        self.is_first_stage() && self.is_last_stage() && self.split.ranks == 1
+    /// The whole model's configuration.
+    pub(super) fn model(&self) -> &ModelConfig {
+        &self.model
     }
 
     /// The rank's routed experts in each MoE layer.
@@ -121,7 +122,15 @@ impl Share {
         self.cut(param, &tensor).map_or(tensor.bytes.len() as u64, |cut| cut.bytes(&tensor))
     }
 
-    fn holds(&self, param: Param) -> bool {
+    /// The byte ranges of the parameter's tensor that the rank needs, if it needs only some rows as they are stored.
+    pub(super) fn row_bytes(&self, weights: &dyn WeightSource, param: Param) -> Option<Vec<Range<usize>>> {
+        let tensor = weights.get(param).filter(|_| weights.repack_inputs(param).is_empty())?;
+        let Cut::Rows(rows) = self.cut(param, &tensor)? else { return None };
+        let row = tensor.bytes.len() / tensor.rows;
+        Some(rows.iter().map(|rows| rows.start * row..rows.end * row).collect())
+    }
+
+    pub(super) fn holds(&self, param: Param) -> bool {
         match param {
             Param::Embedding => self.is_first_stage() || (self.is_last_stage() && self.model.tied_embeddings),
             Param::TokenInputs | Param::ContextInputs | Param::InputsNorm => self.is_first_stage(),

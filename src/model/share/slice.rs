@@ -1,4 +1,4 @@
-//! Reads a [`Cut`] of a parameter, without making the rest of the parameter resident.
+//! Makes a parameter, or a [`Cut`] of it, from the bytes that were read.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -8,15 +8,41 @@ use rayon::prelude::*;
 
 use super::Cut;
 use crate::device::cpu::quant::dequantize_row;
-use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor, Scales};
 use crate::model::weights::{Param, WeightSource};
 
-/// Bytes of a parameter that one thread reads at a time.
-const READ_BYTES: usize = 1 << 20;
+/// Bytes of a parameter that one thread cuts at a time.
+const TASK_BYTES: usize = 1 << 20;
 
 /// The rows and columns that share a scale.
 type ScaleBlock = (usize, usize);
+
+/// A parameter of `source`, and the bytes that it is made from.
+pub struct Input<'a> {
+    source: &'a dyn WeightSource,
+    param: Param,
+    pub tensor: RawTensor<'a>,
+    repack_inputs: Vec<&'a [u8]>,
+}
+
+impl<'a> Input<'a> {
+    /// `read` is what a [`WeightStream`](crate::model::stream::WeightStream) has returned for the parameter.
+    pub fn new(source: &'a dyn WeightSource, param: Param, read: Vec<&'a [u8]>) -> Option<Self> {
+        let tensor = source.get(param)?;
+        Some(match read.first().filter(|_| source.repack_inputs(param).is_empty()) {
+            Some(bytes) => Self { source, param, tensor: RawTensor { bytes, ..tensor }, repack_inputs: Vec::new() },
+            None => Self { source, param, tensor, repack_inputs: read },
+        })
+    }
+
+    fn repack(&self, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        self.source.repack(self.param, &self.repack_inputs, rows)
+    }
+
+    fn rows(&self, rows: Range<usize>) -> Cow<'a, [u8]> {
+        self.repack(rows.clone()).map_or_else(|| self.tensor.row_range(rows).bytes.into(), |(_, bytes)| bytes.into())
+    }
+}
 
 /// A parameter or a part of it, in a format that devices accept.
 pub struct Slice<'a> {
@@ -24,77 +50,58 @@ pub struct Slice<'a> {
     rows: usize,
     cols: usize,
     bytes: Cow<'a, [u8]>,
-    stored: Option<Stored<'a>>,
     scales: Option<(ScaleBlock, Cow<'a, [f32]>)>,
 }
 
 impl<'a> Slice<'a> {
     pub fn view(&self) -> RawTensor<'_> {
-        let Self { dtype, rows, cols, stored, .. } = *self;
+        let Self { dtype, rows, cols, .. } = *self;
         let scales = self.scales.as_ref().map(|(block, values)| Scales { block: *block, values });
-        RawTensor { dtype, rows, cols, bytes: &self.bytes, stored, scales }
+        RawTensor { dtype, rows, cols, bytes: &self.bytes, stored: None, scales }
     }
 
-    /// `tensor` is `param` as `source` stores it.
-    pub fn whole(source: &dyn WeightSource, param: Param, tensor: RawTensor<'a>) -> Self {
-        let RawTensor { dtype, rows, cols, bytes, stored, scales } = tensor;
-        if let Some((dtype, bytes)) = source.repacked(param) {
-            return Self { dtype, rows, cols, bytes: bytes.into(), stored: None, scales: None };
+    pub fn whole(input: &Input<'a>) -> Self {
+        let RawTensor { dtype, rows, cols, bytes, scales, .. } = input.tensor;
+        if let Some((dtype, bytes)) = input.repack(0..rows) {
+            return Self { dtype, rows, cols, bytes: bytes.into(), scales: None };
         }
         let scales = scales.map(|Scales { block, values }| (block, values.into()));
-        Self { dtype, rows, cols, bytes: bytes.into(), stored, scales }
+        Self { dtype, rows, cols, bytes: bytes.into(), scales }
     }
 
-    /// Like [`whole`](Self::whole), for a part. Consecutive rows that need no repacking are not copied.
-    pub fn part(source: &dyn WeightSource, param: Param, tensor: RawTensor<'a>, cut: &Cut) -> Result<Self, String> {
+    /// Consecutive rows that need no repacking are not copied.
+    pub fn part(input: &Input<'a>, cut: &Cut) -> Self {
+        let tensor = input.tensor;
         let ranges = cut.ranges(&tensor);
         let [rows, cols] = ranges.each_ref().map(|ranges| ranges.iter().map(Range::len).sum());
-        let repacked = source.repacked_rows(param, 0..1).map(|(dtype, _)| dtype);
+        let repacked = input.repack(0..1).map(|(dtype, _)| dtype);
         let scales = tensor.scales.map(|scales| cut_scales(scales, &tensor, &ranges));
         if let (Cut::Rows(_), [range], None) = (cut, ranges[0].as_slice(), repacked) {
-            let RawTensor { dtype, bytes, stored, .. } = tensor.row_range(range.clone());
-            return Ok(Self { dtype, rows, cols, bytes: bytes.into(), stored, scales });
+            let RawTensor { dtype, bytes, .. } = tensor.row_range(range.clone());
+            return Self { dtype, rows, cols, bytes: bytes.into(), scales };
         }
         let from = repacked.unwrap_or(tensor.dtype);
         let dtype = if cut.splits_blocks(from) { DType::F16 } else { from };
-        let (row_bytes, chunk) = (size(dtype, cols), READ_BYTES.div_ceil(size(from, tensor.cols)));
+        let (row_bytes, chunk) = (size(dtype, cols), TASK_BYTES.div_ceil(size(from, tensor.cols)));
         let mut bytes = vec![0; rows * row_bytes];
         let mut rest = bytes.as_mut_slice();
         for range in &ranges[0] {
             let to = rest.split_off_mut(..range.len() * row_bytes).expect("the ranges add up to `rows`");
-            to.par_chunks_mut(chunk * row_bytes).enumerate().try_for_each(|(index, to)| {
+            to.par_chunks_mut(chunk * row_bytes).enumerate().for_each(|(index, to)| {
                 let first = range.start + index * chunk;
-                let read = read_rows(source, param, &tensor, first..first + to.len() / row_bytes)?;
+                let read = input.rows(first..first + to.len() / row_bytes);
                 for (row, to) in read.chunks_exact(size(from, tensor.cols)).zip(to.chunks_exact_mut(row_bytes)) {
                     copy_columns((from, row), &ranges[1], (dtype, to));
                 }
-                Ok::<_, String>(())
-            })?;
+            });
         }
-        Ok(Self { dtype, rows, cols, bytes: bytes.into(), stored: None, scales })
+        Self { dtype, rows, cols, bytes: bytes.into(), scales }
     }
 }
 
 /// Bytes of `elements` elements, which fill whole blocks.
 fn size(dtype: DType, elements: usize) -> usize {
     elements / dtype.block_len() * dtype.block_bytes()
-}
-
-fn read_rows(
-    source: &dyn WeightSource,
-    param: Param,
-    tensor: &RawTensor<'_>,
-    rows: Range<usize>,
-) -> Result<Vec<u8>, String> {
-    if let Some((_, bytes)) = source.repacked_rows(param, rows.clone()) {
-        return Ok(bytes);
-    }
-    let RawTensor { bytes, stored, .. } = tensor.row_range(rows);
-    let Some(Stored { file, offset }) = stored else { return Ok(bytes.to_vec()) };
-    // Reading through the mapping would make the other ranks' columns resident.
-    let mut read = vec![0; bytes.len()];
-    file.read(&mut read, offset)?;
-    Ok(read)
 }
 
 /// Copies `columns` of one row. If the types differ, the destination's is f16.

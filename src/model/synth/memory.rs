@@ -30,8 +30,6 @@ impl WeightSource for InMemory {
         Some(RawTensor { dtype: DTYPE, rows: *rows, cols: *cols, bytes, stored: None, scales: None })
     }
 
-    fn release(&self, _: Param) {}
-
     fn total_bytes(&self) -> u64 {
         self.0.values().map(|tensor| tensor.bytes.len() as u64).sum()
     }

@@ -4,18 +4,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::collectives::RankDevice;
-use super::fit::{gib, too_large, with_advice};
+use super::fit::{gib, too_large};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::by_hand::first_steps;
 use crate::engine::speculation::Drafter;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
-use crate::model::fingerprint::{WeightHash, hash_config};
+use crate::model::fingerprint::hash_config;
 use crate::model::share::{Collectives, Partition, Share};
-use crate::model::transformer::Transformer;
+use crate::model::transformer::{LoadError, Transformer};
 use crate::node::device::{DeviceName, MIN_BLOCKS, blocks};
-use crate::node::identity::fingerprint_with;
+use crate::node::identity::fingerprint;
 use crate::node::{ModelParts, NodeConfig, NodeError, draft};
 use crate::parallel::formation::Member;
 use crate::parallel::{Ending, Group};
@@ -75,15 +75,13 @@ pub(super) fn load<D: RankDevice>(
     nvtx::open();
     let mut device = D::create(config.pin, model)?;
     let collectives = device.collectives(group, model.config.hidden)?;
-    let fingerprint = fingerprint_with(model, hash_weights(model, group)?);
-    let ModelParts { weights, schedule, progress, .. } = model;
     // The leader's share stands for the whole model.
-    let scale = weights.total_bytes() as f64 / weight_bytes as f64;
-    let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
-    let (rows, logits) = (schedule.max_rows, schedule.max_logits);
-    let mut transformer =
-        Transformer::load_share(&mut device, &share, &**weights, local_groups, rows, logits, progress)
-            .map_err(|error| with_advice(error, model))?;
+    let scale = model.weights.total_bytes() as f64 / weight_bytes as f64;
+    let (mut transformer, mut stream) = model.load(&mut device, &share, Some(local_groups), scale)?;
+    let checksums = stream.finish().map_err(LoadError::Stream)?;
+    let weights = group.agree(checksums, |all| stream.hash(&model.config, &*model.weights, all))?;
+    let fingerprint = fingerprint(model, weights);
+    drop(stream);
     let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
     let own_blocks = match model.pool_bytes(&shape, local_groups) {
         Some(bytes) => blocks(&shape, bytes)?,
@@ -92,7 +90,7 @@ pub(super) fn load<D: RankDevice>(
     let fewest: u32 = group.agree(own_blocks, |all| Ok(all.into_iter().fold(own_blocks, u32::min)))?;
     let pool = device.pool(shape, Some(fewest.min(own_blocks) as usize * shape.block_bytes()), 0)?;
     if D::NEEDS_WARMUP {
-        let longest = model.schedule.chunk_rows.min(rows).min(model.max_model_len);
+        let longest = model.schedule.chunk_rows.min(model.schedule.max_rows).min(model.max_model_len);
         transformer.alone(&mut device, |device, share| first_steps(device, share, &pool, longest))??;
         device.autotune()?;
     }
@@ -170,10 +168,4 @@ fn stage_memory(group: &Group) -> Vec<u64> {
         Some(least) if is_equal => vec![*least; memory.len()],
         _ => memory,
     }
-}
-
-fn hash_weights(model: &ModelParts, group: &Group) -> Result<[u8; 32], NodeError> {
-    let hash = WeightHash::new(&model.config, &*model.weights);
-    let own = hash.checksums(group.index, group.members.len()).map_err(DeviceError::System)?;
-    Ok(group.agree(own, |all| hash.finish(&all.concat()))?)
 }

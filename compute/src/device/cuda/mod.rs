@@ -248,7 +248,6 @@ impl CudaDevice {
     /// Copies rows from the host to the start of `x`, and waits for the copy.
     pub fn upload(&mut self, x: &mut Buffer, values: &[f32]) -> Result<()> {
         self.context.bind()?;
-        self.flush_loads()?;
         self.linears.flush(&self.stream)?;
         x.deferred_norm = None;
         self.rows.upload(&self.stream, x, values)

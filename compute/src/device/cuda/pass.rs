@@ -18,7 +18,6 @@ impl CudaDevice {
         lanes: &[LaneRows<'_>],
     ) -> Result<Pass> {
         self.kv_loads = self.overlaps.take();
-        self.flush_loads()?;
         (self.failed, self.gathered) = (None, false);
         self.attention.begin();
         self.context.deferred_free().free_pending();

@@ -106,6 +106,7 @@ impl TestModel {
         let parts = ModelParts {
             config: self.files.config.clone(),
             weights: self.files.weights.clone(),
+            chunk_source: None,
             kv_dtype: self.kv_dtype(),
             block_tokens: BLOCK_TOKENS,
             device: self.device,

@@ -402,7 +402,6 @@ impl Fp8Linear {
         at: usize,
     ) -> Result<()> {
         let matrix = self.load(loader, stream, kernels, std::slice::from_ref(part))?;
-        loader.flush(stream)?;
         if let Some(scales) = matrix.fp8() {
             self.dequantize_into(stream, &matrix, scales, out, at)?;
         }

@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cudarc::driver::result;
+use rayon::prelude::*;
 
 use super::repack::STRIP;
 use crate::device::cpu::quant::dequantize_row;
@@ -15,47 +16,20 @@ use crate::device::cuda::api;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
 use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
 use crate::device::cuda::driver::{Context, Event, Stream, failed};
-use crate::device::disk::{ReadBuffer, ReadOptions, Reader};
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{DeviceError, Result};
 
 /// Size of the pinned staging buffer, and of its counterpart on the GPU.
 const STAGING_BYTES: usize = 128 << 20;
 /// Maximum bytes per piece, the slice of a tensor that is uploaded at once. A few pieces are being copied or converted
-/// while the rest of the staging buffer is being filled from disk.
+/// while the rest of the staging buffer is being filled.
 const PIECE: usize = 16 << 20;
 /// Elements that a thread block of the conversion kernel handles at a time.
 const TILE: usize = 2048;
-
-/// Pinned memory as the disk reader's destination.
-struct Staging {
-    _memory: Pinned,
-    pointer: *mut u8,
-    size: usize,
-}
-
-// SAFETY: `Staging` owns its pinned memory.
-unsafe impl Send for Staging {}
-
-// SAFETY: the pinned memory never moves, is page-aligned, and is owned exclusively.
-unsafe impl ReadBuffer for Staging {
-    fn pointer(&self) -> *mut u8 {
-        self.pointer
-    }
-
-    fn size(&self) -> usize {
-        self.size
-    }
-}
-
-/// The kernel launch that converts one uploaded piece of a tensor.
-struct Conversion {
-    kernel: Kernel,
-    arguments: Arguments,
-    elements: usize,
-    /// What the kernel writes to: kept alive until the launch, even if the matrix is dropped.
-    _outputs: (Arc<GpuMemory>, Option<Arc<GpuMemory>>),
-}
+/// Pieces start at multiples of this, which aligns the kernels' loads.
+const ALIGN: usize = 256;
+/// Bytes that one thread copies to the staging buffer at a time.
+const COPY_BYTES: usize = 1 << 20;
 
 /// A conversion kernel's arguments, without the address of the uploaded piece.
 enum Arguments {
@@ -64,44 +38,37 @@ enum Arguments {
     Quantized(api::RepackQuantized),
 }
 
-/// Uploads weights in order. Tensors passed to [`load`](Self::load) are read, copied and converted in the background,
-/// and are ready after [`finish`](Self::finish).
+/// Uploads weights in order. [`load`](Self::load) copies a tensor to the staging buffer, and enqueues the rest.
 pub struct Loader {
-    reader: Reader<Staging>,
+    /// Used as a ring. Positions in it count on from one round to the next.
+    staging: Pinned,
     device: GpuMemory,
-    /// The dtype conversions of the tensor pieces being read from disk, oldest first.
-    waiting: VecDeque<Conversion>,
-    /// One event per tensor piece on the stream, which completes when the GPU is done with its staging space.
-    busy: VecDeque<Event>,
+    /// The position after the last piece.
+    end: usize,
+    /// For each piece on the stream: its position, and an event that completes when the GPU is done with its space.
+    busy: VecDeque<(usize, Event)>,
     spare: Vec<Event>,
     began: Instant,
-    /// Time spent waiting for reads, and for the GPU.
-    waited: (Duration, Duration),
+    bytes: usize,
     /// The first lossy conversion, as (from, to), for the log.
     lossy: Option<(DType, &'static str)>,
 }
 
 impl Loader {
     pub fn new(context: &Arc<Context>) -> Result<Self> {
-        let mut memory = Pinned::new(context, STAGING_BYTES)?;
-        let pointer = memory.bytes_mut().as_mut_ptr();
-        let staging = Staging { _memory: memory, pointer, size: STAGING_BYTES };
-        let reader = Reader::new(staging, ReadOptions::default())
-            .map_err(|e| DeviceError::System(format!("cannot start the weight reader threads: {e}")))?;
         Ok(Self {
-            reader,
+            staging: Pinned::new(context, STAGING_BYTES)?,
             device: GpuMemory::new(context, STAGING_BYTES, "loading weights")?,
-            waiting: VecDeque::new(),
+            end: 0,
             busy: VecDeque::new(),
             spare: Vec::new(),
             began: Instant::now(),
-            waited: Default::default(),
+            bytes: 0,
             lossy: None,
         })
     }
 
     /// Starts loading `tensor` into `out` at element `at`, converted to `to` (`f32`, `f16` or `bf16`, of `size` bytes).
-    /// An error may concern an earlier tensor.
     pub fn load(
         &mut self,
         stream: &Stream,
@@ -127,7 +94,7 @@ impl Loader {
         let from = kernel_dtype_name(dtype)
             .ok_or_else(|| DeviceError::Unsupported(format!("CUDA: cannot load weights of type {dtype}")))?;
         let kernel = kernels.plain(&format!("convert_{from}_{to}"), 0)?;
-        self.send(stream, kernel, tensor, (out, None), |first, elements| {
+        self.send(stream, kernel, tensor, |first, elements| {
             let out = out.address() + ((at + first) * size) as u64;
             Arguments::Convert(api::Convert { bytes: 0, out, offset: 0, elements: elements as u64 })
         })
@@ -155,7 +122,7 @@ impl Loader {
             return Err(DeviceError::Unsupported(problem));
         }
         assert!(at + elements <= out.len(), "tensor exceeds its matrix");
-        self.send(stream, kernel, tensor, (out, None), |first, elements| {
+        self.send(stream, kernel, tensor, |first, elements| {
             Arguments::Fp8(api::PackFp8 {
                 codes: 0,
                 weights: out.address(),
@@ -173,119 +140,93 @@ impl Loader {
     ///
     /// # Safety
     ///
-    /// `whole` must describe `tensor`, and its addresses must be valid for the kernel until the loader has finished, or
-    /// lie in `outputs`.
+    /// `whole` must describe `tensor`, and its addresses must be valid for kernels that are enqueued now.
     pub unsafe fn load_quantized(
         &mut self,
         stream: &Stream,
         kernel: Kernel,
         tensor: &RawTensor<'_>,
-        outputs: (&Arc<GpuMemory>, Option<&Arc<GpuMemory>>),
         whole: api::RepackQuantized,
     ) -> Result<()> {
-        self.send(stream, kernel, tensor, outputs, |first, elements| {
+        self.send(stream, kernel, tensor, |first, elements| {
             let (first, strips) = (whole.first + (first / STRIP) as u64, (elements / STRIP) as u32);
             Arguments::Quantized(api::RepackQuantized { first, strips, ..whole })
         })
     }
 
-    /// Starts reading a tensor in pieces, and runs `kernel` on each with `arguments(first element, element count)`.
+    /// Uploads a tensor in pieces, and runs `kernel` on each with `arguments(first element, element count)`.
     fn send(
         &mut self,
         stream: &Stream,
         kernel: Kernel,
         tensor: &RawTensor<'_>,
-        outputs: (&Arc<GpuMemory>, Option<&Arc<GpuMemory>>),
         arguments: impl Fn(usize, usize) -> Arguments,
     ) -> Result<()> {
         let (elements, dtype) = (tensor.rows * tensor.cols, tensor.dtype);
-        // Read whole conversion tiles, so that every piece of the tensor is as well aligned as the first.
+        // Pieces are whole conversion tiles, so that every piece of the tensor is as well aligned as the first.
         let step = PIECE / dtype.block_bytes() * dtype.block_len() / TILE * TILE;
         for first in (0..elements).step_by(step) {
             let count = step.min(elements - first);
             let bytes = |elements: usize| elements / dtype.block_len() * dtype.block_bytes();
-            let range = bytes(first)..bytes(first + count);
-            while !self.begin(tensor, range.clone())? {
-                self.reclaim_staging(stream)?;
-            }
-            self.waiting.push_back(Conversion {
+            self.launch(
+                stream,
                 kernel,
-                arguments: arguments(first, count),
-                elements: count,
-                _outputs: (outputs.0.clone(), outputs.1.cloned()),
-            });
-            while self.launch(stream, false)? {}
+                &tensor.bytes[bytes(first)..bytes(first + count)],
+                count,
+                arguments(first, count),
+            )?;
         }
         Ok(())
     }
 
-    /// True if some weight uploads have not been enqueued on the stream yet.
-    pub fn is_busy(&self) -> bool {
-        !self.waiting.is_empty()
-    }
-
-    /// Waits for all pending reads and enqueues their copies and conversions.
-    pub fn flush(&mut self, stream: &Stream) -> Result<()> {
-        while self.launch(stream, true)? {}
-        Ok(())
-    }
-
     /// Waits until all weights are on the GPU, and logs the throughput.
-    pub fn finish(mut self, stream: &Stream) -> Result<()> {
-        self.flush(stream)?;
+    pub fn finish(self, stream: &Stream) -> Result<()> {
         stream.synchronize()?;
-        let seconds = self.began.elapsed().as_secs_f64();
-        let (sums, gb) = (self.reader.stats(), |bytes: u64| format!("{:.3} GB", bytes as f64 / 1e9));
-        tracing::info!(
-            "weights: {} in {seconds:.3} s, {:.2} GB/s: {} by direct I/O, {} from the page cache, {} by buffered \
-             reads; waited {:.3} s for reads, {:.3} s for the GPU",
-            gb(sums.total()),
-            sums.total() as f64 / 1e9 / seconds,
-            gb(sums.direct),
-            gb(sums.cached),
-            gb(sums.buffered),
-            self.waited.0.as_secs_f64(),
-            self.waited.1.as_secs_f64()
-        );
+        let (gb, seconds) = (self.bytes as f64 / 1e9, self.began.elapsed().as_secs_f64());
+        tracing::info!("weights: {gb:.3} GB in {seconds:.3} s, {:.2} GB/s", gb / seconds);
         if let Some((from, to)) = self.lossy {
             tracing::info!("converted {from} weights to {to} to match the KV cache; --kv-dtype {from} avoids this");
         }
         Ok(())
     }
 
-    fn begin(&mut self, tensor: &RawTensor<'_>, range: std::ops::Range<usize>) -> Result<bool> {
-        match tensor.stored {
-            Some(mut stored) => {
-                stored.offset += range.start as u64;
-                self.reader.begin(stored, range.len()).map_err(DeviceError::System)
-            }
-            None => Ok(self.reader.copy(&tensor.bytes[range])),
+    /// Returns the position of `len` contiguous bytes of the staging buffer, once the GPU is done with them.
+    fn reserve(&mut self, len: usize) -> Result<usize> {
+        let mut position = self.end.next_multiple_of(ALIGN);
+        if position % STAGING_BYTES + len > STAGING_BYTES {
+            position = position.next_multiple_of(STAGING_BYTES);
         }
+        self.end = position + len;
+        while let Some((_, event)) = self.busy.front().filter(|(oldest, _)| oldest + STAGING_BYTES < self.end) {
+            event.synchronize()?;
+            self.spare.extend(self.busy.pop_front().map(|(_, event)| event));
+        }
+        Ok(position)
     }
 
-    /// Enqueues the copy and conversion of the next tensor piece. Returns false if there is none, or if it has not been
-    /// read from disk yet and `wait` is false.
-    fn launch(&mut self, stream: &Stream, wait: bool) -> Result<bool> {
-        let waiting = Instant::now();
-        let piece = self.reader.next(wait).map_err(DeviceError::System)?;
-        if wait {
-            self.waited.0 += waiting.elapsed();
-        }
-        let Some(piece) = piece else { return Ok(false) };
-        let Some(conversion) = self.waiting.pop_front() else { unreachable!("every piece has a conversion") };
-        // Align the GPU copy for the kernel's loads; it stays within this tensor piece's range of the staging buffer.
-        let (at, bytes) = (piece.start / 256 * 256, self.reader.bytes(&piece));
-        let from = self.device.address() + at as u64;
-        // SAFETY: both ranges are in bounds, and belong to this piece until its event has completed (`reclaim_staging`,
-        // `drop`).
-        unsafe { result::memcpy_htod_async(from, bytes, stream.raw()) }
+    /// Enqueues the copy and conversion of a piece of `elements` elements.
+    fn launch(
+        &mut self,
+        stream: &Stream,
+        kernel: Kernel,
+        piece: &[u8],
+        elements: usize,
+        arguments: Arguments,
+    ) -> Result<()> {
+        let position = self.reserve(piece.len())?;
+        let at = position % STAGING_BYTES;
+        let (staged, from) = (&mut self.staging.bytes_mut()[at..][..piece.len()], self.device.address() + at as u64);
+        let parts = staged.par_chunks_mut(COPY_BYTES).zip(piece.par_chunks(COPY_BYTES));
+        parts.for_each(|(to, from)| to.copy_from_slice(from));
+        self.bytes += piece.len();
+        // SAFETY: both ranges are in bounds, and belong to this piece until its event has completed (`reserve`, `drop`).
+        unsafe { result::memcpy_htod_async(from, staged, stream.raw()) }
             .map_err(|e| failed("copying weights to the GPU", e))?;
-        let Conversion { kernel, elements, .. } = conversion;
         let grid = |per_block: usize| Grid::new(elements.div_ceil(per_block).min(1 << 20), 256);
         // SAFETY: the copy holds `elements` elements, and the outputs have room for them, as `load` and `load_fp8`
         // check and the caller of `load_quantized` guarantees.
         unsafe {
-            match conversion.arguments {
+            match arguments {
                 Arguments::Convert(rest) => kernel.launch(stream, grid(TILE), &api::Convert { bytes: from, ..rest }),
                 Arguments::Fp8(rest) => kernel.launch(stream, grid(TILE), &api::PackFp8 { codes: from, ..rest }),
                 Arguments::Quantized(rest) => {
@@ -298,23 +239,7 @@ impl Loader {
             None => Event::new(stream.context(), false)?,
         };
         event.record(stream)?;
-        self.busy.push_back(event);
-        Ok(true)
-    }
-
-    /// Waits until the GPU is done with the oldest tensor piece and frees its staging space. If no piece is on the
-    /// stream, waits for one to be read from disk and enqueues it instead.
-    fn reclaim_staging(&mut self, stream: &Stream) -> Result<()> {
-        if self.busy.is_empty() {
-            return self.launch(stream, true).map(drop);
-        }
-        let waiting = Instant::now();
-        if let Some(event) = self.busy.pop_front() {
-            event.synchronize()?;
-            self.reader.release();
-            self.spare.push(event);
-        }
-        self.waited.1 += waiting.elapsed();
+        self.busy.push_back((position, event));
         Ok(())
     }
 }
@@ -322,7 +247,7 @@ impl Loader {
 impl Drop for Loader {
     fn drop(&mut self) {
         // The GPU reads the staging buffer until these complete. Errors surface when the stream is synchronized.
-        self.busy.iter().for_each(|event| drop(event.synchronize()));
+        self.busy.iter().for_each(|(_, event)| drop(event.synchronize()));
     }
 }
 

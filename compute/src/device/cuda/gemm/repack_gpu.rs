@@ -84,7 +84,6 @@ impl Repacker {
         codes.fill(stream, 0)?;
         self.largest.fill_range(stream, OF_MATRIX..OF_MATRIX + 4, 0)?;
         self.send(loader, stream, parts, packing, &codes, Some(&terms))?;
-        loader.flush(stream)?;
         let unit = unit(self.read_largest(stream, OF_MATRIX)?).ok_or_else(|| non_finite_error(&parts[0]))?;
         let arguments = api::RepackScales {
             terms: terms.address(),
@@ -157,7 +156,7 @@ impl Repacker {
             };
             // SAFETY: the caller checked the tensors' sizes, and allocated `words` and `terms` for all of them.
             // `largest` is kept until the loader has finished.
-            unsafe { loader.load_quantized(stream, self.repack, part, (words, terms), arguments)? };
+            unsafe { loader.load_quantized(stream, self.repack, part, arguments)? };
             first += (part.rows * part.cols / STRIP) as u64;
         }
         Ok(())

@@ -91,17 +91,6 @@ impl CudaDevice {
         self.linears.fp8().check(&self.stream)
     }
 
-    /// Weights load in the background. This enqueues all pending uploads, so that later work on the stream sees them.
-    /// Call it before anything that reads weights.
-    pub(crate) fn flush_loads(&mut self) -> Result<()> {
-        let Some(loader) = self.loader.as_mut().filter(|loader| loader.is_busy()) else { return Ok(()) };
-        let flushed = loader.flush(&self.stream);
-        if flushed.is_err() {
-            self.loader = None;
-        }
-        flushed
-    }
-
     /// Like [`load_parts`](Self::load_parts), for a matrix that is entirely FP8 and stays so.
     fn load_fp8(&mut self, parts: &[RawTensor<'_>]) -> Result<Matrix> {
         self.context.bind()?;
@@ -117,7 +106,7 @@ impl CudaDevice {
     }
 
     /// Starts loading `parts`, concatenated and converted to `to`, and returns the memory and the element count. The
-    /// data is valid for work enqueued after [`flush_loads`](Self::flush_loads).
+    /// data is valid for work that is enqueued afterwards.
     fn load_parts(
         &mut self,
         parts: &[RawTensor<'_>],
@@ -141,8 +130,7 @@ impl CudaDevice {
                 linears.fp8().load_dequantized(loader, stream, kernels, part, &memory, at)
             } else if let Some(bytes) = load::dequantize_on_host(part) {
                 let part = RawTensor { dtype: DType::F32, bytes: &bytes, stored: None, scales: None, ..*part };
-                // Flush before `bytes` is dropped.
-                loader.load(stream, kernels, &part, to, size, &memory, at).and_then(|()| loader.flush(stream))
+                loader.load(stream, kernels, &part, to, size, &memory, at)
             } else {
                 loader.load(stream, kernels, part, to, size, &memory, at)
             };
