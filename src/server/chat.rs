@@ -17,6 +17,7 @@ use super::length::MaxTokens;
 use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use super::request::{Options, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
+use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
 use crate::model::sampler::TokenLogprobs;
@@ -49,7 +50,8 @@ pub(super) async fn chat_completions(
             created: unix_time(),
             model: model.name.clone(),
             text: model.text.clone(),
-            logprobs: options.sampling.logprobs.is_some(),
+            logprobs: options.sampling.logprobs,
+            details: TokenDetails::new(options.details, options.n),
             include_usage: options.include_usage,
             names,
             include_reasoning,
@@ -111,13 +113,18 @@ async fn generate(
     let text = model.text.clone();
     let (options, prompt, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
+    let mut formatter = formatter(model, &options, &parser_config);
+    match formatter.details() {
+        Some(details) => details.add_prompt(&prompt),
+        None => options.details.reject()?,
+    }
     let job = Job {
         specs: options.specs(&prompt, max_tokens, false),
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,
         arrived,
-        formatter: formatter(model, &options, &parser_config),
+        formatter,
     };
     job.run(state, model, admitted).await
 }
@@ -139,7 +146,9 @@ struct ChatFormatter {
     created: u64,
     model: String,
     text: Arc<dyn TextModel>,
-    logprobs: bool,
+    /// The number of top logprobs.
+    logprobs: Option<u32>,
+    details: TokenDetails,
     include_usage: bool,
     names: TokenNames,
     /// Return `reasoning_content`.
@@ -161,13 +170,18 @@ impl ChatFormatter {
         json!({"id": self.id, "object": object, "created": self.created, "model": self.model, "choices": choices})
     }
 
-    fn delta(&self, choice: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> SseEvent {
-        let choice = json!({"index": choice, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason});
+    fn chunk(&mut self, index: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> Value {
+        let mut choice = json!({"index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason});
+        self.details.write_generated(index, &mut choice);
         let mut body = self.body("chat.completion.chunk", vec![choice]);
         if self.include_usage {
             body["usage"] = Value::Null;
         }
-        SseEvent::data(&body)
+        body
+    }
+
+    fn delta(&mut self, choice: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> SseEvent {
+        SseEvent::data(&self.chunk(choice, delta, logprobs, finish_reason))
     }
 
     /// Converts parser output to a `delta` object; `None` if it would be empty.
@@ -209,14 +223,12 @@ impl ChatFormatter {
     }
 
     fn logprobs(&self, tokens: &[OutputToken]) -> Value {
-        if !self.logprobs {
-            return Value::Null;
-        }
+        let Some(count) = self.logprobs else { return Value::Null };
         let content: Vec<Value> = tokens
             .iter()
             .map(|token| {
                 let mut entry = self.entry(token.id, token.logprobs.sampled);
-                let top = top_logprobs(token.id, &token.logprobs, false);
+                let top = top_logprobs(token.id, &token.logprobs, count, false);
                 let top: Vec<Value> = top.into_iter().map(|(id, lp)| self.entry(id, lp).into()).collect();
                 entry.insert("top_logprobs".into(), top.into());
                 entry.into()
@@ -278,8 +290,14 @@ fn chat_finish_reason(finish_reason: &str, called: bool) -> &'static str {
 }
 
 impl ResponseFormatter for ChatFormatter {
+    fn details(&mut self) -> Option<&mut TokenDetails> {
+        Some(&mut self.details)
+    }
+
     fn on_start(&mut self, choice: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
-        vec![self.delta(choice, json!({"role": "assistant", "content": ""}), Value::Null, None)]
+        let mut chunk = self.chunk(choice, json!({"role": "assistant", "content": ""}), Value::Null, None);
+        self.details.write_prompt(choice, None, &*self.text, &mut chunk);
+        vec![SseEvent::data(&chunk)]
     }
 
     fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
@@ -310,12 +328,17 @@ impl ResponseFormatter for ChatFormatter {
     }
 
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
-        let choices = choices.iter().enumerate().map(|(index, choice)| {
+        let objects = choices.iter().enumerate().map(|(index, choice)| {
             let (message, reason) = self.message(choice);
             let logprobs = self.logprobs(&choice.tokens);
-            json!({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason})
+            let mut object = json!({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason});
+            self.details.write_generated(index, &mut object);
+            object
         });
-        let mut body = self.body("chat.completion", choices.collect());
+        let objects = objects.collect();
+        let mut body = self.body("chat.completion", objects);
+        let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());
+        self.details.write_prompt(0, prompt_logprobs, &*self.text, &mut body);
         body["usage"] = usage.json();
         body
     }

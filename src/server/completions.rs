@@ -17,6 +17,7 @@ use super::parser::ParserConfig;
 use super::request::{Options, check_choices, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel, unix_time};
 use super::text::tokenize_error;
+use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use crate::model::sampler::TokenLogprobs;
 use crate::model::tokenizer::Purpose;
@@ -100,6 +101,8 @@ pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: B
         Ok((options, prompts, specs))
     })
     .await?;
+    let mut details = TokenDetails::new(options.details, options.n);
+    prompts.iter().for_each(|prompt| details.add_prompt(&prompt.tokens));
     let job = Job {
         specs,
         prompt_tokens: prompts.iter().map(|prompt| prompt.tokens.len()).sum(),
@@ -113,7 +116,8 @@ pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: B
             text: model.text.clone(),
             prompts: if echo { prompts } else { Vec::new() },
             n: options.n,
-            logprobs,
+            logprobs: options.sampling.logprobs,
+            details,
             include_usage: options.include_usage,
             names,
         }),
@@ -189,7 +193,9 @@ struct CompletionFormatter {
     /// Empty unless `echo` is set.
     prompts: Vec<Prompt>,
     n: usize,
-    logprobs: bool,
+    /// The number of top logprobs.
+    logprobs: Option<u32>,
+    details: TokenDetails,
     include_usage: bool,
     names: TokenNames,
 }
@@ -214,8 +220,10 @@ impl CompletionFormatter {
         SseEvent::data(&body)
     }
 
-    fn choice(&self, index: usize, text: &str, logprobs: Value, finish_reason: Option<&str>) -> Value {
-        json!({"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason})
+    fn choice(&mut self, index: usize, text: &str, logprobs: Value, finish_reason: Option<&str>) -> Value {
+        let mut choice = json!({"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason});
+        self.details.write_generated(index, &mut choice);
+        choice
     }
 
     fn prompt(&self, choice: usize) -> Option<&Prompt> {
@@ -224,10 +232,8 @@ impl CompletionFormatter {
 
     /// Builds the `logprobs` object: OpenAI's four parallel arrays.
     fn logprobs(&self, choice: usize, echoed: Option<&[TokenLogprobs]>, tokens: &[OutputToken]) -> Value {
-        if !self.logprobs {
-            return Value::Null;
-        }
-        let mut arrays = LogprobArrays::default();
+        let Some(count) = self.logprobs else { return Value::Null };
+        let mut arrays = LogprobArrays { count, ..LogprobArrays::default() };
         if let (Some(echoed), Some(prompt)) = (echoed, self.prompt(choice)) {
             // The first token has no context, so it has no logprobs.
             let logprobs = std::iter::once(None).chain(echoed.iter().map(Some));
@@ -246,6 +252,8 @@ impl CompletionFormatter {
 /// The arrays of a completion's `logprobs`.
 #[derive(Default)]
 struct LogprobArrays {
+    /// The number of top logprobs per token.
+    count: u32,
     tokens: Vec<Value>,
     token_logprobs: Vec<Value>,
     top: Vec<Value>,
@@ -266,7 +274,7 @@ impl LogprobArrays {
         self.token_logprobs.push(logprobs.map_or(Value::Null, |logprobs| logprob_json(logprobs.sampled)));
         self.top.push(logprobs.map_or(Value::Null, |logprobs| {
             let mut top = Map::new();
-            for (id, logprob) in top_logprobs(id, logprobs, true) {
+            for (id, logprob) in top_logprobs(id, logprobs, self.count, true) {
                 let name = names.name(text, id);
                 // If two tokens have the same text, the less likely one is listed by ID.
                 let name = if top.contains_key(&name) { TokenNames::Ids.name(text, id) } else { name };
@@ -287,18 +295,28 @@ impl LogprobArrays {
 }
 
 impl ResponseFormatter for CompletionFormatter {
-    fn on_start(&mut self, choice: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
-        let Some(prompt) = self.prompt(choice) else { return Vec::new() };
-        let logprobs = self.logprobs(choice, prompt_logprobs, &[]);
-        vec![self.frame(self.choice(choice, &prompt.text, logprobs, None))]
+    fn details(&mut self) -> Option<&mut TokenDetails> {
+        Some(&mut self.details)
     }
 
-    fn on_text(&mut self, choice: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
-        vec![self.frame(self.choice(choice, text, self.logprobs(choice, None, tokens), None))]
+    fn on_start(&mut self, index: usize, prompt_logprobs: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
+        let mut choice = match self.prompt(index).map(|prompt| prompt.text.clone()) {
+            Some(echo) => self.choice(index, &echo, self.logprobs(index, prompt_logprobs, &[]), None),
+            None if self.details.has_token_ids() => self.choice(index, "", Value::Null, None),
+            None => return Vec::new(),
+        };
+        self.details.write_prompt(index, None, &*self.text, &mut choice);
+        vec![self.frame(choice)]
     }
 
-    fn on_finish(&mut self, choice: usize, end: &Finish) -> Vec<SseEvent> {
-        vec![self.frame(self.choice(choice, "", Value::Null, Some(end.reason)))]
+    fn on_text(&mut self, index: usize, text: &str, tokens: &[OutputToken]) -> Vec<SseEvent> {
+        let choice = self.choice(index, text, self.logprobs(index, None, tokens), None);
+        vec![self.frame(choice)]
+    }
+
+    fn on_finish(&mut self, index: usize, end: &Finish) -> Vec<SseEvent> {
+        let choice = self.choice(index, "", Value::Null, Some(end.reason));
+        vec![self.frame(choice)]
     }
 
     fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
@@ -316,9 +334,13 @@ impl ResponseFormatter for CompletionFormatter {
         let choices = choices.iter().enumerate().map(|(index, choice)| {
             let echo = self.prompt(index).map_or("", |prompt| prompt.text.as_str());
             let logprobs = self.logprobs(index, choice.prompt_logprobs.as_deref(), &choice.tokens);
-            self.choice(index, &format!("{echo}{}", choice.text), logprobs, Some(choice.end.reason))
+            let text = format!("{echo}{}", choice.text);
+            let mut object = self.choice(index, &text, logprobs, Some(choice.end.reason));
+            self.details.write_prompt(index, choice.prompt_logprobs.as_deref(), &*self.text, &mut object);
+            object
         });
-        let mut body = self.body(choices.collect());
+        let choices = choices.collect();
+        let mut body = self.body(choices);
         body["usage"] = usage.json();
         body
     }

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::fields::{Fields, Reservation};
-use super::parser::{ParserConfig, ReasoningMode, ToolCallFormat, control_token};
+use super::parser::{ParserConfig, ToolCallFormat, control_token, has_channels};
 use super::request::Options;
 use super::state::TextModel;
 use super::text::prompt_error;
@@ -79,14 +79,14 @@ impl Conversation {
     ) -> Result<(Options, Vec<u32>, ParserConfig), ApiError> {
         let prompt = self.fit_and_render(text, options.purpose)?;
         let template = self.template_source(text);
-        let calls = (!self.tools.callable.is_empty()).then(|| ToolCallFormat::detect(template));
+        let calls = (!self.tools.callable.is_empty()).then(|| text.parsers().call_format(template));
         let parser_config = ParserConfig {
-            reasoning_mode: ReasoningMode::detect(template, &prompt.text),
+            reasoning_mode: text.parsers().reasoning_mode(template, &prompt.text),
             call_format: calls,
             tools: self.tools.callable.clone(),
             parallel: self.tools.parallel,
             strict_auto: !self.tools.required && self.tools.callable.iter().any(|tool| tool.strict),
-            channels: template.contains("<|channel|>"),
+            channels: has_channels(template),
         };
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
         options.stop.reasoning = Some(ParserConfig { tools: Vec::new(), ..parser_config.clone() });

@@ -59,7 +59,7 @@ pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: By
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
     let mut embeddings = Vec::with_capacity(inputs.len());
     for inputs in inputs.chunks(BATCH_SIZE) {
-        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), salt, flow)));
+        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), state.salt(salt), flow)));
         for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
             embeddings.push(embedding(stream).await?);
         }

@@ -103,6 +103,8 @@ pub(super) struct Generation<'a> {
     pub cached_tokens: usize,
     /// Tokens generated.
     pub generated: usize,
+    /// Tokens generated since the caller last took them.
+    pub new_tokens: Vec<u32>,
     /// Generated tokens before the answer, if there was reasoning.
     pub reasoning_tokens: usize,
 }
@@ -144,6 +146,7 @@ impl<'a> Generation<'a> {
             prompt_tokens: params.prompt_tokens,
             cached_tokens: 0,
             generated: 0,
+            new_tokens: Vec::new(),
             reasoning_tokens: 0,
         }
     }
@@ -200,6 +203,7 @@ impl<'a> Generation<'a> {
 
     fn handle_token(&mut self, id: u32, logprobs: Option<TokenLogprobs>) {
         self.generated += 1;
+        self.new_tokens.push(id);
         self.timings.token();
         if let Some(logprobs) = logprobs {
             self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });

@@ -18,6 +18,7 @@ use super::error::ApiError;
 use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
 use super::metrics::Metrics;
 use super::state::{InflightGuard, Model, ServerState, TextModel};
+use super::token_details::TokenDetails;
 use crate::engine;
 use crate::model::sampler::TokenLogprobs;
 
@@ -26,6 +27,10 @@ const BACKLOG: usize = 64;
 
 /// Formats the response of one endpoint. The `on_*` methods return SSE events.
 pub(super) trait ResponseFormatter: Send + Sync {
+    /// `None` if the endpoint returns no token details.
+    fn details(&mut self) -> Option<&mut TokenDetails> {
+        None
+    }
     /// Called before `on_start`, with what is known of the usage by then.
     fn on_prompt_usage(&mut self, _: &Usage) {}
     /// Called before a choice's first text.
@@ -97,7 +102,9 @@ impl Job {
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
         let mut streams = Vec::with_capacity(self.specs.len());
-        for ChoiceSpec { request, stop, prompt_only } in self.specs {
+        for ChoiceSpec { mut request, stop, prompt_only } in self.specs {
+            request.salt = state.salt(request.salt);
+            request.sampling.seed = request.sampling.seed.or_else(|| state.next_seed());
             let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
             let params =
                 OutputParams { stop, min_tokens, prompt_tokens: request.prompt.len(), prompt_logprobs, prompt_only };
@@ -136,7 +143,7 @@ impl Running {
         let Self { text, metrics, arrived, streams, mut usage, .. } = self;
         let mut collected: Vec<ChoiceOutput> = streams.iter().map(|_| ChoiceOutput::default()).collect();
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
-        while let Some((index, event)) = choices.next(&mut usage).await {
+        while let Some((index, event)) = choices.next(&mut usage, formatter.details()).await {
             let choice = &mut collected[index];
             match event {
                 Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
@@ -185,7 +192,8 @@ impl Running {
         let mut choices = Choices::new(streams, &*text, arrived, &metrics);
         let mut last_sent = tokio::time::Instant::now();
         loop {
-            let Ok(next) = tokio::time::timeout_at(last_sent + keep_alive, choices.next(&mut usage)).await else {
+            let next = choices.next(&mut usage, formatter.details());
+            let Ok(next) = tokio::time::timeout_at(last_sent + keep_alive, next).await else {
                 send(frames, formatter.on_idle()).await?;
                 last_sent = tokio::time::Instant::now();
                 continue;
@@ -248,8 +256,12 @@ impl<'a> Choices<'a> {
     }
 
     /// The next event of any choice; `None` once all have ended.
-    async fn next(&mut self, usage: &mut Usage) -> Option<(usize, Event)> {
-        let (index, generation, event) = self.pending.next().await?;
+    async fn next(&mut self, usage: &mut Usage, details: Option<&mut TokenDetails>) -> Option<(usize, Event)> {
+        let (index, mut generation, event) = self.pending.next().await?;
+        let tokens = std::mem::take(&mut generation.new_tokens);
+        if let Some(details) = details {
+            details.add_generated(index, tokens);
+        }
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {
             usage.cached_tokens += generation.cached_tokens;

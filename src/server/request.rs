@@ -11,9 +11,10 @@ use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::parser::{self, ParserConfig};
 use super::state::{Model, TextModel};
+use super::token_details::DetailOptions;
 use crate::engine::{Flow, Request};
 use crate::kv::name::Salt;
-use crate::model::sampler::{SamplingParams, TokenLogprobs};
+use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::tokenizer::Purpose;
 
 /// Maximum choices per request (prompts times `n`).
@@ -35,6 +36,7 @@ pub(super) struct Options {
     pub structured_output: Option<StructuredOutput>,
     pub stream: bool,
     pub include_usage: bool,
+    pub details: DetailOptions,
     /// How the prompts are to be tokenized.
     pub purpose: Purpose,
     salt: Salt,
@@ -43,7 +45,7 @@ pub(super) struct Options {
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
 /// non-neutral values are rejected rather than ignored.
-const UNSUPPORTED_FIELDS: [(&str, f64, &str); 27] = [
+const UNSUPPORTED_FIELDS: [(&str, f64, &str); 25] = [
     ("allowed_token_ids", 0.0, "token allowlists are not implemented; use logit_bias"),
     ("audio", 0.0, "only text output is supported"),
     ("bad_words", 0.0, "word blocklists are not implemented; use logit_bias"),
@@ -58,8 +60,6 @@ const UNSUPPORTED_FIELDS: [(&str, f64, &str); 27] = [
     ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
     ("mm_processor_kwargs", 0.0, "only text input is supported"),
     ("prompt_embeds", 0.0, "prompts must be text or token ids"),
-    ("prompt_logprobs", 0.0, "it is not implemented; use /v1/completions with echo and logprobs"),
-    ("return_token_ids", 0.0, "it is not implemented; use logprobs with return_tokens_as_token_ids"),
     ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
     ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),
     ("tfs_z", 1.0, UNSUPPORTED_SAMPLER),
@@ -138,6 +138,7 @@ impl Options {
             structured_output: constraint::read(fields)?,
             stream,
             include_usage,
+            details: DetailOptions::read(fields, stream)?,
             purpose: Purpose::Prompt { context: model.max_len, salt },
             salt,
             flow: caller.flow(fields)?,
@@ -194,18 +195,21 @@ impl Options {
     }
 
     /// Builds the engine request and output options of each of the `n` choices for one prompt.
-    pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, prompt_logprobs: bool) -> Vec<ChoiceSpec> {
+    pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, scores_echo: bool) -> Vec<ChoiceSpec> {
+        // The top logprobs also give the ranks of the prompt's tokens.
+        let ranks_prompt = self.details.prompt_logprobs.is_some();
         (0..self.n)
             .map(|index| ChoiceSpec {
                 request: Request {
                     prompt: prompt.to_vec(),
                     sampling: SamplingParams {
                         seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
+                        logprobs: if ranks_prompt { Some(MAX_LOGPROBS) } else { self.sampling.logprobs },
                         ..self.sampling.clone()
                     },
                     max_tokens: max_tokens.max(1),
                     stop_tokens: self.stop_tokens.clone(),
-                    prompt_logprobs,
+                    prompt_logprobs: scores_echo || ranks_prompt,
                     resume: Vec::new(),
                     salt: self.salt,
                     flow: self.flow,
@@ -332,9 +336,9 @@ pub(super) fn logprob_json(logprob: f32) -> Value {
     serde_json::Number::from_f64(f64::from(logprob)).map_or(Value::Null, Value::Number)
 }
 
-/// Returns the top logprobs. With `with_sampled`, the sampled token is appended if it is not among them.
-pub(super) fn top_logprobs(id: u32, logprobs: &TokenLogprobs, with_sampled: bool) -> Vec<(u32, f32)> {
-    let mut top = logprobs.top.clone();
+/// Returns the `count` top logprobs. With `with_sampled`, the sampled token is appended if it is not among them.
+pub(super) fn top_logprobs(id: u32, logprobs: &TokenLogprobs, count: u32, with_sampled: bool) -> Vec<(u32, f32)> {
+    let mut top: Vec<_> = logprobs.top.iter().copied().take(count as usize).collect();
     if with_sampled && !top.iter().any(|(token, _)| *token == id) {
         top.push((id, logprobs.sampled));
     }

@@ -1,19 +1,23 @@
 //! State shared by the HTTP handlers.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use tokio::sync::watch;
 
 use super::error::ApiError;
 use super::keys::ApiKeys;
 use super::metrics::Metrics;
+use super::parser::Parsers;
 use super::responses::ResponseStore;
 use crate::engine::{EngineHandle, EngineStats};
 use crate::ingress::Runner;
+use crate::kv::name::Salt;
 use crate::model::chat::{Chat, Prompt};
 use crate::model::load::EmbeddingConfig;
 use crate::model::sampler::SamplingParams;
@@ -55,6 +59,10 @@ pub trait TextModel: Send + Sync {
     fn trusts_templates(&self) -> bool;
     /// The source of the chat template, if the model has one.
     fn template(&self) -> Option<&str>;
+    /// The output formats that override those of the chat template.
+    fn parsers(&self) -> Parsers {
+        Parsers::default()
+    }
 }
 
 /// An incremental detokenizer.
@@ -73,7 +81,7 @@ pub struct Model {
     pub text: Arc<dyn TextModel>,
     /// The name listed by `/v1/models`.
     pub name: String,
-    /// The path the model was loaded from.
+    /// The path the model was loaded from, which requests may use as its name.
     pub root: String,
     /// Other names that requests may use.
     pub aliases: Vec<String>,
@@ -90,6 +98,11 @@ pub struct Model {
 }
 
 impl Model {
+    fn is_named(&self, name: &str) -> bool {
+        let is_root = !name.is_empty() && Path::new(name) == Path::new(&self.root);
+        name == self.name || self.aliases.iter().any(|alias| alias == name) || is_root
+    }
+
     /// The purpose of tokenizing on routes that only count or list tokens.
     pub(super) fn counting(&self) -> Purpose {
         Purpose::Count { context: self.max_len }
@@ -122,6 +135,9 @@ pub struct ServerState {
     pub(super) clear_cache: Option<ClearCache>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
+    /// The source of seeds for requests that have none.
+    seeds: Option<Mutex<ChaCha8Rng>>,
+    reuses_prefixes: bool,
     draining: AtomicBool,
     is_cut_off: watch::Sender<bool>,
     inflight: watch::Sender<usize>,
@@ -148,10 +164,33 @@ impl ServerState {
             runner: None,
             clear_cache: None,
             started: unix_time(),
+            seeds: None,
+            reuses_prefixes: true,
             draining: AtomicBool::new(false),
             is_cut_off: watch::Sender::new(false),
             inflight: watch::Sender::new(0),
         }
+    }
+
+    /// Makes requests without a seed repeatable, if they arrive in the same order.
+    pub fn with_seed(mut self, seed: Option<u64>) -> Self {
+        self.seeds = seed.map(|seed| Mutex::new(ChaCha8Rng::seed_from_u64(seed)));
+        self
+    }
+
+    pub(super) fn next_seed(&self) -> Option<u64> {
+        self.seeds.as_ref().map(|seeds| seeds.lock().unwrap_or_else(PoisonError::into_inner).random())
+    }
+
+    /// Sets whether a request may use the KV that others have cached.
+    pub fn with_prefix_reuse(mut self, reuses: bool) -> Self {
+        self.reuses_prefixes = reuses;
+        self
+    }
+
+    /// The salt for the engine. Without prefix reuse, no two requests have the same.
+    pub(super) fn salt(&self, requested: Salt) -> Salt {
+        if self.reuses_prefixes { requested } else { requested.with(&rand::random::<[u8; 16]>()) }
     }
 
     /// Clients must send `key` as a bearer token.
@@ -222,7 +261,8 @@ impl ServerState {
 
     /// The names by which requests can select the model; the first is the one in responses.
     pub fn model_names(&self) -> Vec<String> {
-        self.model.iter().flat_map(|model| std::iter::once(&model.name).chain(&model.aliases)).cloned().collect()
+        let Some(model) = &self.model else { return Vec::new() };
+        std::iter::once(&model.name).chain(&model.aliases).chain([&model.root]).cloned().collect()
     }
 
     pub fn stats(&self) -> EngineStats {
@@ -279,13 +319,11 @@ impl ServerState {
         Ok(admitted)
     }
 
-    /// Returns the model, unless `requested` is neither its name nor an alias.
+    /// Returns the model, unless `requested` is not its name, an alias or its path.
     pub(super) fn model(&self, requested: Option<&str>) -> Result<&Model, ApiError> {
         let model = self.model.as_ref().ok_or_else(no_model)?;
         match requested {
-            Some(requested) if requested != model.name && !model.aliases.iter().any(|alias| alias == requested) => {
-                Err(ApiError::unknown_model(requested, &model.name))
-            }
+            Some(requested) if !model.is_named(requested) => Err(ApiError::unknown_model(requested, &model.name)),
             _ => Ok(model),
         }
     }

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::length::prompt_too_long;
+use super::parser::Parsers;
 use super::state::{TextModel, TextStream};
 use crate::model::chat::{Chat, ChatTemplate, Prompt};
 use crate::model::error::ModelError;
@@ -21,11 +22,17 @@ pub struct ModelText {
     /// Default chat template variables; a request's own take precedence.
     variables: Map<String, Value>,
     trusts_templates: bool,
+    parsers: Parsers,
 }
 
 impl ModelText {
     pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, compiler: Arc<GrammarCompiler>) -> Self {
-        Self { tokenizer, chat, compiler, variables: Map::new(), trusts_templates: false }
+        Self { tokenizer, chat, compiler, variables: Map::new(), trusts_templates: false, parsers: Parsers::default() }
+    }
+
+    pub fn with_parsers(mut self, parsers: Parsers) -> Self {
+        self.parsers = parsers;
+        self
     }
 
     /// Sets whether requests may supply their own chat template.
@@ -120,6 +127,10 @@ impl TextModel for ModelText {
 
     fn template(&self) -> Option<&str> {
         self.chat.as_ref().map(ChatTemplate::source)
+    }
+
+    fn parsers(&self) -> Parsers {
+        self.parsers
     }
 }
 

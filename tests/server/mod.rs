@@ -14,5 +14,6 @@ mod lifecycle;
 mod long_text;
 mod python;
 mod real_engine;
+mod token_details;
 mod tools;
 mod toy;

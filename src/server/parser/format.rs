@@ -4,10 +4,12 @@ use super::arguments::gemma;
 use super::sections::{DEEPSEEK, KIMI};
 
 /// The start and end markers of a reasoning block.
-type Markers = (&'static str, &'static str);
+pub(super) type Markers = (&'static str, &'static str);
 
-const GEMMA: Markers = ("<|channel>", "<channel|>");
-const MARKERS: [Markers; 3] = [("<think>", "</think>"), ("[THINK]", "[/THINK]"), GEMMA];
+pub(super) const THINK: Markers = ("<think>", "</think>");
+pub(super) const MISTRAL: Markers = ("[THINK]", "[/THINK]");
+pub(super) const GEMMA: Markers = ("<|channel>", "<channel|>");
+const MARKERS: [Markers; 3] = [THINK, MISTRAL, GEMMA];
 
 /// Whether the output starts with a reasoning block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +28,11 @@ impl ReasoningMode {
         // The template of OLMo 3 Think has only the start marker.
         let is_used =
             |(start, stop): &Markers| template.contains(stop) || template.contains(start) && end.ends_with(start);
-        let Some(markers) = MARKERS.into_iter().find(is_used) else { return Self::Never };
+        MARKERS.into_iter().find(is_used).map_or(Self::Never, |markers| Self::with_markers(markers, prompt))
+    }
+
+    pub(super) fn with_markers(markers: Markers, prompt: &str) -> Self {
+        let end = prompt.trim_end();
         if end.ends_with(markers.0) {
             Self::Open(markers)
         } else if end.ends_with(markers.1) {

@@ -1,0 +1,107 @@
+//! vLLM's `prompt_logprobs` and `return_token_ids`.
+
+use serde_json::{Map, Value, json};
+
+use super::error::ApiError;
+use super::fields::Fields;
+use super::request::logprob_json;
+use super::state::TextModel;
+use crate::model::sampler::{MAX_LOGPROBS, TokenLogprobs};
+
+/// The details that a request asks for.
+#[derive(Clone, Copy)]
+pub(super) struct DetailOptions {
+    /// The number of top logprobs per prompt token.
+    pub prompt_logprobs: Option<usize>,
+    token_ids: bool,
+}
+
+impl DetailOptions {
+    pub(super) fn read(fields: &Fields, stream: bool) -> Result<Self, ApiError> {
+        let invalid = |problem: &str| Err(ApiError::field("prompt_logprobs", format!("`prompt_logprobs` {problem}")));
+        match fields.count("prompt_logprobs")? {
+            Some(_) if stream => invalid("needs `stream` to be false"),
+            Some(count) if count > MAX_LOGPROBS as usize => invalid(&format!("must be at most {MAX_LOGPROBS}")),
+            prompt_logprobs => {
+                Ok(Self { prompt_logprobs, token_ids: fields.bool("return_token_ids")?.unwrap_or(false) })
+            }
+        }
+    }
+
+    /// For the APIs whose responses have no place for the details.
+    pub(super) fn reject(self) -> Result<(), ApiError> {
+        let asked = [("prompt_logprobs", self.prompt_logprobs.is_some()), ("return_token_ids", self.token_ids)];
+        match asked.into_iter().find(|(_, is_set)| *is_set) {
+            Some((field, _)) => Err(ApiError::unsupported(field, "only completions and chat completions return it")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Collects the details of a response, and writes them into its JSON objects.
+pub(super) struct TokenDetails {
+    options: DetailOptions,
+    /// Choices per prompt.
+    n: usize,
+    prompts: Vec<Vec<u32>>,
+    /// For each choice, the generated tokens that have not been written yet.
+    generated: Vec<Vec<u32>>,
+}
+
+impl TokenDetails {
+    pub(super) fn new(options: DetailOptions, n: usize) -> Self {
+        Self { options, n, prompts: Vec::new(), generated: Vec::new() }
+    }
+
+    pub(super) fn add_prompt(&mut self, tokens: &[u32]) {
+        if self.options.token_ids || self.options.prompt_logprobs.is_some() {
+            self.prompts.push(tokens.to_vec());
+            self.generated.resize(self.prompts.len() * self.n, Vec::new());
+        }
+    }
+
+    pub(super) fn add_generated(&mut self, choice: usize, tokens: Vec<u32>) {
+        if self.options.token_ids {
+            self.generated[choice].extend(tokens);
+        }
+    }
+
+    pub(super) fn has_token_ids(&self) -> bool {
+        self.options.token_ids
+    }
+
+    /// Writes the tokens that were generated since the last call.
+    pub(super) fn write_generated(&mut self, choice: usize, object: &mut Value) {
+        if self.options.token_ids {
+            object["token_ids"] = std::mem::take(&mut self.generated[choice]).into();
+        }
+    }
+
+    pub(super) fn write_prompt(
+        &self,
+        choice: usize,
+        logprobs: Option<&[TokenLogprobs]>,
+        text: &dyn TextModel,
+        object: &mut Value,
+    ) {
+        let Some(prompt) = self.prompts.get(choice / self.n) else { return };
+        if self.options.token_ids {
+            object["prompt_token_ids"] = prompt.as_slice().into();
+        }
+        if let (Some(count), Some(logprobs)) = (self.options.prompt_logprobs, logprobs) {
+            let positions = prompt.iter().skip(1).zip(logprobs).map(|(id, it)| position(*id, it, count, text));
+            // The first token has no context, so it has no logprobs.
+            object["prompt_logprobs"] = [Value::Null].into_iter().chain(positions).collect();
+        }
+    }
+}
+
+/// The prompt's token and the `count` most likely ones, by ID. A token that is not in `logprobs.top` has no rank.
+fn position(id: u32, logprobs: &TokenLogprobs, count: usize, text: &dyn TextModel) -> Value {
+    let entry = |(id, logprob): (u32, f32)| {
+        let rank = logprobs.top.iter().position(|(other, _)| *other == id).map(|at| at + 1);
+        (id.to_string(), json!({"logprob": logprob_json(logprob), "rank": rank, "decoded_token": text.token_text(id)}))
+    };
+    let top = logprobs.top.iter().copied().take(count);
+    [(id, logprobs.sampled)].into_iter().chain(top).map(entry).collect::<Map<_, _>>().into()
+}
