@@ -7,12 +7,19 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    let line = match distkv::cli::read() {
+        Ok(line) => line,
+        Err(code) => return code,
+    };
     // SAFETY: no other thread exists yet, so changing the environment cannot race.
     unsafe {
+        for (name, value) in &line.environment {
+            std::env::set_var(name, value);
+        }
         distkv::device::cuda::driver::set_max_connections();
         if let Some(own) = distkv::node::device::own_mig(|name| std::env::var(name).ok()) {
             std::env::set_var("CUDA_VISIBLE_DEVICES", own);
         }
     }
-    distkv::cli::main()
+    distkv::cli::main(line)
 }

@@ -26,4 +26,5 @@ mod software_gpu;
 mod speculation;
 mod terminal;
 mod tidy;
+mod vllm;
 mod without_gpu;

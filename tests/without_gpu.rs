@@ -276,6 +276,24 @@ fn no_request_waits_for_gemm_autotuning() {
 }
 
 #[test]
+fn device_auto_takes_a_usable_gpu() {
+    let folder = tempfile::tempdir().unwrap();
+    let usable = libraries(folder.path(), &[]);
+    let model = model(folder.path(), &usable);
+    let serve = |libraries: &Path, more: &[&str]| {
+        let mut command = distkv(libraries, &["serve", &model, "--listen", "127.0.0.1:0", "--kv-tokens", "256"]);
+        command.args(["--chunk-tokens", "32", "--threads", "1"]).args(more);
+        Server::start(command).kill()
+    };
+    let said = serve(&usable, &["--device", "auto"]);
+    assert!(said.contains("Fake GPU") && !said.contains("runs on the CPU"), "{said}");
+    let said = serve(&usable, &[]);
+    assert!(!said.contains("Fake GPU") && said.contains("leaves a GPU idle"), "{said}");
+    let said = serve(&libraries(folder.path(), &["cuInit"]), &["--device", "auto"]);
+    assert!(!said.contains("Fake GPU") && said.contains("no GPU is usable: "), "{said}");
+}
+
+#[test]
 fn running_out_of_gpu_memory_is_reported_with_advice() {
     let folder = tempfile::tempdir().unwrap();
     let libraries = libraries(folder.path(), &[]);

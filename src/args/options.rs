@@ -29,6 +29,9 @@ use crate::node::{ModelParts, NodeConfig, Tuning};
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use crate::self_test;
 
+pub const MAX_CHUNK_TOKENS: u32 = 32768;
+pub const MAX_SEQUENCES: u32 = 4096;
+
 /// A number of bytes: `8GiB`, `512MiB`, `1.5G`, `4096`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bytes(pub usize);
@@ -114,7 +117,8 @@ pub enum MathArg {
 /// Engine options.
 #[derive(Clone, Debug, clap::Args)]
 pub struct EngineOptions {
-    /// Device to run the model on: `cpu`, `cuda:N`, or `cuda` for the GPU of the launcher's local rank.
+    /// Device to run the model on: `cpu`, `cuda:N`, `cuda` for the GPU of the launcher's local rank, or `auto`
+    /// for that GPU if one is usable.
     #[arg(long, env = "DISTKV_DEVICE", default_value_t, display_order = 6)]
     pub device: DeviceName,
     /// Number of CPU compute threads [default: this process's share of the cores].
@@ -167,7 +171,7 @@ pub struct EngineOptions {
     #[arg(long, env = "DISTKV_MAX_MODEL_LEN", short = 'c', visible_alias = "ctx-size", display_order = 7)]
     pub max_model_len: Option<usize>,
     /// Maximum prompt tokens per step (chunked prefill) [default: 256 on CPU, 4096 on GPU].
-    #[arg(long, env = "DISTKV_CHUNK_TOKENS", value_parser = clap::value_parser!(u32).range(1..=32768))]
+    #[arg(long, env = "DISTKV_CHUNK_TOKENS", value_parser = clap::value_parser!(u32).range(1..=MAX_CHUNK_TOKENS as i64))]
     #[arg(help_heading = "Computing")]
     pub chunk_tokens: Option<u32>,
     /// Target inter-token latency in milliseconds: while requests are decoding, prefill chunks shrink to meet it, down
@@ -176,7 +180,7 @@ pub struct EngineOptions {
     #[arg(help_heading = "Computing")]
     pub max_inter_token_ms: Option<u32>,
     /// Maximum number of sequences per step [default: 64 on CPU, 256 on GPU].
-    #[arg(long, env = "DISTKV_MAX_SEQUENCES", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    #[arg(long, env = "DISTKV_MAX_SEQUENCES", value_parser = clap::value_parser!(u32).range(1..=MAX_SEQUENCES as i64))]
     #[arg(visible_alias = "max-num-seqs", display_order = 8)]
     pub max_sequences: Option<u32>,
     /// Number of nodes that store each borrowed KV block, 1 or 2. With 2, losing one needs no recomputation.
@@ -208,7 +212,7 @@ pub struct EngineOptions {
     pub speculation: SpeculationOptions,
 }
 
-fn block_tokens(text: &str) -> Result<usize, String> {
+pub fn block_tokens(text: &str) -> Result<usize, String> {
     let tokens: usize = text.parse().map_err(|_| format!("`{text}` is not a number"))?;
     if (16..=256).contains(&tokens) && tokens.is_multiple_of(16) {
         Ok(tokens)

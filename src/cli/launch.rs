@@ -53,6 +53,13 @@ pub struct Args {
     command: Vec<String>,
 }
 
+impl Args {
+    /// A job of `ranks` ranks on this host.
+    pub(super) fn local(ranks: u32, command: Vec<String>) -> Self {
+        Self { ranks: Some(ranks), hostfile: None, agent: String::new(), export: Vec::new(), output: None, command }
+    }
+}
+
 /// Time that ranks get to exit after a termination signal before they are killed.
 const GRACE: Duration = Duration::from_secs(30);
 

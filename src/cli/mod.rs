@@ -26,6 +26,7 @@ use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
 use tracing_subscriber::EnvFilter;
 
+use self::vllm::CommandLine;
 use crate::bench;
 use crate::log::{self, LogFormat};
 
@@ -75,9 +76,18 @@ enum Command {
     Doctor(Box<doctor::Args>),
 }
 
+/// Reads the command line and translates vLLM's options. A refused option is reported like any usage error.
+pub fn read() -> Result<CommandLine, ExitCode> {
+    CommandLine::translate(arguments(std::env::args_os()), &|name| std::env::var_os(name)).map_err(|reason| {
+        log::status_line(format_args!("{reason}"));
+        ExitCode::from(2)
+    })
+}
+
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
-pub fn main() -> ExitCode {
-    let cli = Cli::parse_from(arguments(std::env::args_os()));
+pub fn main(line: CommandLine) -> ExitCode {
+    let (words, notes) = line.finish(crate::node::device::check_gpu);
+    let cli = Cli::parse_from(words);
     // The cluster check stops nodes on purpose, and reports what their warnings would say.
     let is_quiet = cli.log == "warn" && matches!(&cli.command, Command::Doctor(args) if args.cluster.cluster);
     let filter = match EnvFilter::try_new(if is_quiet { "error" } else { &cli.log }) {
@@ -85,6 +95,15 @@ pub fn main() -> ExitCode {
         Err(error) => return fail(&anyhow::anyhow!("--log {}: {error}", cli.log)),
     };
     log::init(filter, cli.log_format);
+    if let Command::Serve(args) = &cli.command
+        && let Some(result) = serve::launch_instances(args).transpose()
+    {
+        return result.unwrap_or_else(|error| fail(&error));
+    }
+    // All ranks have the same options, so one speaks for them.
+    if !notes.is_empty() && serve::rank().is_ok_and(|rank| rank.is_none_or(|rank| rank.rank == 0)) {
+        notes.iter().for_each(|note| log::status_line(format_args!("{note}")));
+    }
     let result = match cli.command {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
@@ -114,22 +133,14 @@ pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Rewrites the options with one dash and two letters, which clap cannot parse: mpirun's `-np` in the arguments of
-/// `launch`, and vLLM's `-tp` and `-pp` in those of `serve`.
+/// Rewrites mpirun's `-np` in the arguments of `launch`, because clap cannot parse one dash and two letters.
 fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut all: Vec<_> = given.collect();
-    let long_forms: &[(&str, &str)] = match all.get(1).and_then(|word| word.to_str()) {
-        Some("launch") => &[("-np", "--np")],
-        _ if all.iter().take_while(|word| *word != "--").any(|word| word == "serve" || word == "batch") => {
-            &[("-tp", "--tensor-parallel-size"), ("-pp", "--pipeline-parallel-size")]
-        }
-        _ => &[],
-    };
-    for word in all.iter_mut().take_while(|word| *word != "--") {
-        let Some(text) = word.to_str() else { continue };
-        let (name, value) = text.split_at(text.find('=').unwrap_or(text.len()));
-        if let Some((_, long)) = long_forms.iter().find(|(short, _)| *short == name) {
-            *word = format!("{long}{value}").into();
+    if all.get(1).is_some_and(|word| word == "launch") {
+        for word in all.iter_mut().take_while(|word| *word != "--") {
+            if let Some(text) = word.to_str().filter(|text| text.split('=').next() == Some("-np")) {
+                *word = format!("-{text}").into();
+            }
         }
     }
     all
@@ -170,13 +181,9 @@ mod tests {
     }
 
     #[test]
-    fn the_short_options_of_mpirun_and_vllm_are_rewritten() {
+    fn the_short_option_of_mpirun_is_rewritten() {
         let read = |line: &str| arguments(line.split(' ').map(Into::into)).join(" ".as_ref());
         assert_eq!(read("distkv launch -np 2 -- serve -np"), "distkv launch --np 2 -- serve -np");
-        assert_eq!(
-            read("distkv serve -tp 2 -pp=4"),
-            "distkv serve --tensor-parallel-size 2 --pipeline-parallel-size=4"
-        );
         assert_eq!(read("distkv run -np"), "distkv run -np");
     }
 }

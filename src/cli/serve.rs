@@ -12,13 +12,14 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use clap::ArgGroup;
 
 use self::instance::ParallelOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::join::JoinOptions;
+use super::launch;
 use super::vllm::VllmOptions;
 use crate::args::model::ModelArg;
 use crate::args::options::{Bytes, EngineOptions, FabricOptions};
@@ -112,6 +113,23 @@ enum Placement {
 
 fn fraction(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|v| (0.0..=1.0).contains(v)).ok_or_else(|| format!("`{text}` is not a number from 0 to 1"))
+}
+
+/// Runs the ranks of `--data-parallel-size` on this host, each with this process's arguments. Returns `None` if this
+/// process is to serve, because there is one instance or a launcher has started the ranks.
+pub fn launch_instances(args: &Args) -> anyhow::Result<Option<ExitCode>> {
+    let instances = u32::from(args.vllm.data_parallel_size);
+    if instances == 1 {
+        return Ok(None);
+    }
+    let ranks = instances * args.parallel.layout().ranks() as u32;
+    if let Some(Rank { size: size @ 2.., .. }) = rank()? {
+        ensure!(size == ranks, "--data-parallel-size {instances} needs {ranks} ranks, but the job has {size}");
+        return Ok(None);
+    }
+    let command = std::env::args_os().skip(1).map(|word| word.into_string()).collect::<Result<_, _>>();
+    let command = command.map_err(|_| anyhow!("--data-parallel-size needs arguments in UTF-8"))?;
+    launch::run(&launch::Args::local(ranks, command)).map(Some)
 }
 
 /// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost.

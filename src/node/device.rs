@@ -5,7 +5,7 @@ use std::str::FromStr;
 use distkv_fabric::verbs::device::{Near, SYSFS, VerbsConfig};
 
 use crate::device::cpu::{CpuDevice, CpuHolder, CpuOptions};
-use crate::device::cuda::{CudaDevice, CudaOptions, Element, TierHolder, driver};
+use crate::device::cuda::{CudaDevice, CudaOptions, Element, TierHolder, driver, images, matrix_library};
 use crate::device::{Device, DeviceError, HolderKernel, LayerCopier};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvShape};
@@ -15,7 +15,7 @@ use crate::self_test;
 use super::rank::{self, Rank};
 use super::start::{ModelParts, NodeConfig, NodeError};
 
-/// A device: `cpu`, `cuda:N`, or `cuda` for this rank's GPU.
+/// A device: `cpu`, `cuda:N`, `cuda` for this rank's GPU, or `auto` for that GPU if one is usable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeviceName {
     #[default]
@@ -28,14 +28,26 @@ impl FromStr for DeviceName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let unknown = || format!("`{text}` is not a device; use `cpu`, `cuda` or `cuda:N`");
+        let unknown = || format!("`{text}` is not a device; use `auto`, `cpu`, `cuda` or `cuda:N`");
         match text.split_once(':') {
             None if text == "cpu" => Ok(Self::Cpu),
-            None if text == "cuda" => own_gpu(None).map(Self::Cuda),
+            None if text == "auto" && check_gpu().is_err() => Ok(Self::Cpu),
+            None if text == "cuda" || text == "auto" => own_gpu(None).map(Self::Cuda),
             Some(("cuda", ordinal)) => own_gpu(Some(ordinal.parse().map_err(|_| unknown())?)).map(Self::Cuda),
             _ => Err(unknown()),
         }
     }
+}
+
+/// Says why no GPU is usable. Creates no CUDA context, so it takes no GPU memory.
+pub fn check_gpu() -> Result<(), String> {
+    if driver::count().map_err(|error| error.to_string())? == 0 {
+        return Err("CUDA: the driver reports no GPUs".into());
+    }
+    if images::IMAGES.is_empty() {
+        return Err(images::WITHOUT_KERNELS.into());
+    }
+    matrix_library().map(drop).map_err(|error| error.to_string())
 }
 
 /// GPU ordinal for this process, taking the launcher's local rank into account.

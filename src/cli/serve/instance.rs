@@ -50,7 +50,7 @@ pub struct ParallelOptions {
 }
 
 impl ParallelOptions {
-    fn layout(&self) -> Layout {
+    pub fn layout(&self) -> Layout {
         Layout { tensor: self.tensor_parallel_size.into(), pipeline: self.pipeline_parallel_size.into() }
     }
 

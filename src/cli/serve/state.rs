@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 
 use super::{Args, Placement};
-use crate::args::model::default_sampling;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
@@ -31,6 +30,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     });
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
     let state = args.clients.apply_access_control(state)?.with_response_store(args.clients.response_store.0);
+    let state = state.with_seed(args.vllm.seed).with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
     state.metrics().register(|registry| {
@@ -47,10 +47,12 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
 /// Builds the served model and, unless `--place local` is set, the `Runner` that executes forwarded requests.
 fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> Result<(Model, Option<Arc<Runner>>)> {
     let (chat, variables) = args.clients.template(&files)?;
+    let parsers = args.vllm.parsers();
+    chat.iter().try_for_each(|chat| parsers.check(chat.source())).map_err(|reason| anyhow!(reason))?;
     let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();
     let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer, which the HTTP API needs"))?;
     let mut engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
-    let defaults = default_sampling(&files.generation);
+    let defaults = args.vllm.default_sampling(&files.generation);
     defaults.validate().map_err(|e| anyhow!("generation_config: {e}"))?;
     let max_len = args.engine.max_model_len(&files.config);
     let guides = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
@@ -75,7 +77,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     }
     let mut names = args.served_model_name.iter().cloned().chain([files.name]);
     let name = names.next().unwrap_or_default();
-    let text = ModelText::new(tokenizer, chat, guides).with_variables(variables);
+    let text = ModelText::new(tokenizer, chat, guides).with_variables(variables).with_parsers(parsers);
     let model = Model {
         engine,
         text: Arc::new(text.with_trusted_templates(args.clients.trust_request_chat_template)),

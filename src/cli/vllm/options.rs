@@ -1,14 +1,20 @@
-//! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice.
+//! vLLM-compatible options with no native equivalent. Each is either honored or rejected with advice. Most are hidden
+//! from `--help`, and described in `docs/vllm.md`.
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::ValueEnum;
+use serde::Deserialize;
 
+use crate::args::model::default_sampling;
 use crate::args::options::{EngineOptions, KvDtypeArg};
 use crate::device::cuda::driver;
 use crate::device::tensor::DType;
+use crate::model::hf::GenerationDefaults;
 use crate::model::load::ModelFiles;
+use crate::model::sampler::SamplingParams;
 use crate::model::weights::{LayerParam, Param};
 use crate::node::device::DeviceName;
+use crate::server::{Parsers, ReasoningParser, ToolParser};
 
 /// Data type of the weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -33,6 +39,43 @@ pub struct VllmOptions {
     /// Expected data type of the weights. This option converts nothing: a mismatch is an error.
     #[arg(long, env = "DISTKV_DTYPE", value_enum, default_value_t, help_heading = "Computing")]
     dtype: Dtype,
+    #[arg(long, hide = true, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub data_parallel_size: u16,
+    #[arg(long, hide = true, value_name = "NAME")]
+    tool_call_parser: Option<ToolParser>,
+    #[arg(long, hide = true, value_name = "NAME")]
+    reasoning_parser: Option<ReasoningParser>,
+    #[arg(long, hide = true, conflicts_with = "kv_disk")]
+    pub no_enable_prefix_caching: bool,
+    #[arg(long, hide = true)]
+    pub seed: Option<u64>,
+    /// `vllm` ignores the model's sampling defaults.
+    #[arg(long, hide = true, value_parser = ["auto", "vllm"], default_value = "auto")]
+    generation_config: String,
+    #[arg(long, hide = true, value_name = "JSON", value_parser = overrides)]
+    override_generation_config: Option<SamplingOverrides>,
+    /// Expected format of the weights. Like `--dtype`, it converts nothing.
+    #[arg(long, hide = true, value_parser = QUANTIZATIONS)]
+    quantization: Option<String>,
+}
+
+const QUANTIZATIONS: [&str; 8] =
+    ["fp8", "awq", "awq_marlin", "gptq", "gptq_marlin", "compressed-tensors", "mxfp4", "gguf"];
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SamplingOverrides {
+    temperature: Option<f32>,
+    top_p: Option<f32>,
+    /// -1 and 0 disable top-k.
+    top_k: Option<i32>,
+    min_p: Option<f32>,
+    repetition_penalty: Option<f32>,
+}
+
+fn overrides(text: &str) -> Result<SamplingOverrides, serde_json::Error> {
+    serde_json::from_str(text)
 }
 
 fn fraction(text: &str) -> Result<f64, String> {
@@ -50,8 +93,40 @@ impl VllmOptions {
         Ok(spare(driver::Context::open(ordinal)?.properties().memory, fraction))
     }
 
-    /// Rejects a `--dtype` that differs from the type of the loaded weights.
+    pub fn parsers(&self) -> Parsers {
+        Parsers { tools: self.tool_call_parser, reasoning: self.reasoning_parser }
+    }
+
+    /// The sampling parameters of requests that set none, given the `model`'s.
+    pub fn default_sampling(&self, model: &GenerationDefaults) -> SamplingParams {
+        let base = if self.generation_config == "vllm" { SamplingParams::default() } else { default_sampling(model) };
+        let given = self.override_generation_config.unwrap_or_default();
+        SamplingParams {
+            temperature: given.temperature.unwrap_or(base.temperature),
+            top_p: given.top_p.unwrap_or(base.top_p),
+            top_k: given.top_k.map_or(base.top_k, |k| k.max(0) as u32),
+            min_p: given.min_p.unwrap_or(base.min_p),
+            repetition_penalty: given.repetition_penalty.unwrap_or(base.repetition_penalty),
+            ..base
+        }
+    }
+
+    /// Rejects a `--dtype` or `--quantization` that differs from the type of the loaded weights.
     pub fn check(&self, files: &ModelFiles, engine: &EngineOptions) -> anyhow::Result<()> {
+        if let Some(method) = &self.quantization {
+            // Checkpoints leave some layers, or all but the experts, unquantized.
+            let matrices = [LayerParam::Q, LayerParam::Down, LayerParam::ExpertDown(0)];
+            let params = (0..files.config.layers).flat_map(|layer| matrices.map(|it| Param::Layer(layer, it)));
+            let is_quantized = params.filter_map(|param| files.weights.get(param)).any(|tensor| match tensor.dtype {
+                DType::F32 | DType::F16 | DType::Bf16 => false,
+                dtype => method == "compressed-tensors" || (method == "fp8") == (dtype == DType::F8E4m3),
+            });
+            ensure!(
+                is_quantized,
+                "--quantization {method}: the model's weights have another format and are not converted; omit \
+                 --quantization, or load {method} files"
+            );
+        }
         let layer = files.weights.get(Param::Layer(0, LayerParam::Q)).map(|tensor| tensor.dtype);
         check(self.dtype, layer.unwrap_or(DType::Bf16), engine)
     }
@@ -104,6 +179,8 @@ mod tests {
         kv_memory: Option<usize>,
         #[arg(long)]
         kv_tokens: Option<usize>,
+        #[arg(long)]
+        kv_disk: Option<String>,
         #[command(flatten)]
         vllm: VllmOptions,
     }

@@ -1,0 +1,130 @@
+//! What becomes of each of vLLM's options. One that is not listed is ours, or unknown. `docs/vllm.md` lists the same.
+
+use super::values::{self, Mapped};
+
+#[derive(Clone, Copy)]
+pub(super) enum Rule {
+    /// The same as this option of ours.
+    Renamed(&'static str),
+    Mapped(fn(&str) -> Mapped),
+    /// Sets an environment variable.
+    Variable(&'static str),
+    /// Has no effect and no value; also with `--no-`.
+    Switch,
+    /// Has no effect with any value.
+    Tuning,
+    /// Has no effect with these values. Others are refused for this reason.
+    Only(&'static [&'static str], &'static str),
+    Refused(&'static str),
+}
+
+const SHORT_FORMS: &[(&str, &str)] = &[
+    ("-tp", "--tensor-parallel-size"),
+    ("-pp", "--pipeline-parallel-size"),
+    ("-dp", "--data-parallel-size"),
+    ("-ep", "--enable-expert-parallel"),
+    ("-cc", "--compilation-config"),
+    ("-sc", "--speculative-config"),
+    ("-q", "--quantization"),
+    ("-O", "--optimization-level"),
+];
+
+const HF_FILES_ONLY: &str = "only Hugging Face safetensors and GGUF files are read; omit this option to use them";
+const USE_A_LAUNCHER: &str = "start the instances of several hosts with srun, mpirun or `distkv launch`, or use --join";
+const NO_PLUGINS: &str = "Python plugins cannot be loaded";
+const NO_LORA: &str = "LoRA adapters are not implemented; merge the adapter into the weights";
+const NO_CLIENT_CERTIFICATES: &str = "client certificates are not checked; use --api-key or a reverse proxy";
+const EDIT_CONFIG: &str = "the model's configuration is not overridden; edit a copy of its config.json";
+
+pub(super) const RULES: &[(&str, Rule)] = &[
+    ("--max-model-len", Rule::Mapped(values::max_model_len)),
+    ("--max-num-batched-tokens", Rule::Mapped(values::max_num_batched_tokens)),
+    ("--max-num-seqs", Rule::Mapped(values::max_num_seqs)),
+    ("--block-size", Rule::Mapped(values::block_size)),
+    ("--kv-cache-dtype", Rule::Mapped(values::kv_cache_dtype)),
+    ("--kv-cache-memory-bytes", Rule::Mapped(values::kv_cache_memory_bytes)),
+    ("--speculative-config", Rule::Mapped(values::speculative_config)),
+    ("--allowed-origins", Rule::Mapped(values::allowed_origins)),
+    ("--uds", Rule::Mapped(values::uds)),
+    ("--ssl-certfile", Rule::Renamed("--tls-cert")),
+    ("--ssl-keyfile", Rule::Renamed("--tls-key")),
+    ("--download-dir", Rule::Variable("HF_HUB_CACHE")),
+    // What happens anyway.
+    ("--enable-auto-tool-choice", Rule::Switch),
+    ("--enable-chunked-prefill", Rule::Switch),
+    ("--enable-prefix-caching", Rule::Switch),
+    ("--enable-prompt-tokens-details", Rule::Switch),
+    ("--disable-log-requests", Rule::Switch),
+    ("--disable-log-stats", Rule::Switch),
+    ("--disable-uvicorn-access-log", Rule::Switch),
+    ("--language-model-only", Rule::Switch),
+    // No code from a model's repository is ever run.
+    ("--trust-remote-code", Rule::Switch),
+    // vLLM's internals.
+    ("--async-scheduling", Rule::Switch),
+    ("--disable-cascade-attn", Rule::Switch),
+    ("--disable-custom-all-reduce", Rule::Switch),
+    ("--enable-expert-parallel", Rule::Switch),
+    ("--enable-flashinfer-autotune", Rule::Switch),
+    ("--enforce-eager", Rule::Switch),
+    ("--api-server-count", Rule::Tuning),
+    ("--attention-backend", Rule::Tuning),
+    ("--attention-config", Rule::Tuning),
+    ("--compilation-config", Rule::Tuning),
+    ("--distributed-executor-backend", Rule::Tuning),
+    ("--kernel-config", Rule::Tuning),
+    ("--linear-backend", Rule::Tuning),
+    ("--max-cudagraph-capture-size", Rule::Tuning),
+    ("--moe-backend", Rule::Tuning),
+    ("--optimization-level", Rule::Tuning),
+    ("--stream-interval", Rule::Tuning),
+    ("--swap-space", Rule::Tuning),
+    ("--uvicorn-log-level", Rule::Tuning),
+    // Requests with images, audio or video are rejected.
+    ("--allowed-local-media-path", Rule::Tuning),
+    ("--limit-mm-per-prompt", Rule::Tuning),
+    ("--media-io-kwargs", Rule::Tuning),
+    ("--mm-encoder-attn-backend", Rule::Tuning),
+    ("--mm-encoder-tp-mode", Rule::Tuning),
+    ("--mm-processor-cache-gb", Rule::Tuning),
+    ("--mm-processor-cache-type", Rule::Tuning),
+    ("--mm-processor-kwargs", Rule::Tuning),
+    ("--config-format", Rule::Only(&["auto", "hf"], HF_FILES_ONLY)),
+    (
+        "--load-format",
+        Rule::Only(&["auto", "hf", "safetensors", "fastsafetensors", "runai_streamer", "gguf"], HF_FILES_ONLY),
+    ),
+    (
+        "--tokenizer-mode",
+        Rule::Only(&["auto", "hf", "slow"], "only the model's tokenizer.json and chat template are used"),
+    ),
+    ("--mamba-ssm-cache-dtype", Rule::Only(&["auto", "float32"], "recurrent state is always float32")),
+    ("--data-parallel-address", Rule::Refused(USE_A_LAUNCHER)),
+    ("--data-parallel-rpc-port", Rule::Refused(USE_A_LAUNCHER)),
+    ("--data-parallel-size-local", Rule::Refused(USE_A_LAUNCHER)),
+    ("--headless", Rule::Refused(USE_A_LAUNCHER)),
+    ("--hf-overrides", Rule::Refused(EDIT_CONFIG)),
+    ("--rope-scaling", Rule::Refused(EDIT_CONFIG)),
+    ("--tokenizer", Rule::Refused("the model's own tokenizer is used; put tokenizer.json in its directory")),
+    ("--enable-lora", Rule::Refused(NO_LORA)),
+    ("--lora-modules", Rule::Refused(NO_LORA)),
+    ("--kv-transfer-config", Rule::Refused("KV connectors are not implemented; nodes share KV with --join")),
+    ("--cpu-offload-gb", Rule::Refused("only experts can stay in host memory; use --host-experts")),
+    ("--middleware", Rule::Refused(NO_PLUGINS)),
+    ("--reasoning-parser-plugin", Rule::Refused(NO_PLUGINS)),
+    ("--tool-parser-plugin", Rule::Refused(NO_PLUGINS)),
+    ("--tool-server", Rule::Refused("the server does not run tools; the client must run them")),
+    ("--ssl-ca-certs", Rule::Refused(NO_CLIENT_CERTIFICATES)),
+    ("--ssl-cert-reqs", Rule::Refused(NO_CLIENT_CERTIFICATES)),
+];
+
+pub(super) fn long_form(short: &str) -> Option<&'static str> {
+    SHORT_FORMS.iter().find(|(known, _)| *known == short).map(|(_, long)| *long)
+}
+
+pub(super) fn rule(name: &str) -> Option<Rule> {
+    let listed = |name: &str| RULES.iter().find(|(known, _)| *known == name).map(|(_, rule)| *rule);
+    // This negation has an effect, so it is one of our options.
+    let negated = name.strip_prefix("--no-").filter(|rest| *rest != "enable-prefix-caching");
+    listed(name).or_else(|| listed(&format!("--{}", negated?)).filter(|rule| matches!(rule, Rule::Switch)))
+}

@@ -1,0 +1,205 @@
+use std::collections::BTreeSet;
+
+use clap::Parser;
+
+use super::*;
+use crate::cli::Cli;
+
+/// The options of the serving commands in vLLM's recipes, the most used first.
+const RECIPE_OPTIONS: &str = "\
+    --tensor-parallel-size --reasoning-parser --tool-call-parser --enable-auto-tool-choice --trust-remote-code \
+    --max-model-len --gpu-memory-utilization --enable-expert-parallel --served-model-name --kv-cache-dtype \
+    --max-num-batched-tokens --port --host --speculative-config --max-num-seqs --block-size --mm-encoder-tp-mode \
+    --async-scheduling --attention-backend --moe-backend --no-enable-prefix-caching --data-parallel-size \
+    --compilation-config --enable-prefix-caching --limit-mm-per-prompt --mm-processor-cache-gb --generation-config \
+    --tokenizer-mode --speculative-config.method --speculative-config.num_speculative_tokens --chat-template \
+    --hf-overrides --language-model-only --disable-log-requests --enable-chunked-prefill --quantization --dtype \
+    --seed -tp --distributed-executor-backend -dp --config_format --load_format --tokenizer_mode \
+    --allowed-local-media-path --load-format --mm-encoder-attn-backend --mm-processor-cache-type \
+    -cc.pass_config.fuse_rope_kvcache -cc.use_inductor_graph_partition --data-parallel-address \
+    --data-parallel-rpc-port --config --reasoning-parser-plugin --disable-cascade-attn --tool-server --enforce-eager \
+    --linear-backend --mm-processor-kwargs --pipeline-parallel-size --limit-mm-per-prompt.video \
+    --kernel-config.enable_flashinfer_autotune --tensor_parallel_size --media-io-kwargs --kv-transfer-config \
+    --mamba-ssm-cache-dtype";
+
+/// Translates a line, whose leading `NAME=value` words are the environment. Returns the arguments after the subcommand,
+/// which clap must accept, and the notes.
+fn run(line: &str, has_gpu: bool) -> Result<(String, String), String> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let variables: Vec<_> = words.iter().map_while(|word| word.split_once('=')).collect();
+    let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+    let line = CommandLine::translate(words[variables.len()..].iter().map(Into::into).collect(), &env)?;
+    let (words, notes) = line.finish(|| if has_gpu { Ok(()) } else { Err("none".into()) });
+    Cli::try_parse_from(&words).map_err(|error| error.to_string())?;
+    Ok((words[2..].join(" ".as_ref()).into_string().unwrap(), notes.join("\n")))
+}
+
+fn serve(options: &str) -> Result<String, String> {
+    run(&format!("distkv serve M {options}"), false).map(|(words, _)| words[1..].trim().to_owned())
+}
+
+#[test]
+fn options_are_mapped_in_every_spelling() {
+    for (given, expected) in [
+        ("-tp 2 -pp=4 -dp 3", "--tensor-parallel-size=2 --pipeline-parallel-size=4 --data-parallel-size=3"),
+        ("--tensor_parallel_size 2 --kv_disk=a_b.c", "--tensor-parallel-size=2 --kv-disk=a_b.c"),
+        ("--max-model-len 4k", "--max-model-len=4000"),
+        ("--max_model_len=4K", "--max-model-len=4096"),
+        ("--ctx-size 25.6k", "--max-model-len=25600"),
+        ("-c1M", "--max-model-len=1048576"),
+        ("-c 8 --max-model-len auto", "--max-model-len=0"),
+        ("--max-model-len -1", "--max-model-len=0"),
+        ("--max-num-batched-tokens 64K --max-num-seqs 9000", "--chunk-tokens=32768 --max-sequences=4096"),
+        ("--block-size 32 --kv-cache-dtype fp8_e4m3", "--block-tokens=32 --kv-dtype=fp8"),
+        ("--block-size 1 --kv-cache-dtype auto -O3 -cc.a.b=True --no-async-scheduling", ""),
+        ("--ssl-certfile c --ssl-keyfile k --uds /s", "--tls-cert=c --tls-key=k --listen=unix:/s"),
+        (r#"--allowed-origins ["a","b"]"#, "--allow-origin=a --allow-origin=b"),
+        ("--served-model-name a b --join h:1 --join h:2", "--served-model-name a b --join=h:1 --join=h:2"),
+        ("--no-enable-prefix-caching", "--no-enable-prefix-caching"),
+        ("--no-enable-prefix-caching --enable-prefix-caching", ""),
+        ("-sc.method ngram --speculative_config.num_speculative_tokens=99", "--speculative-tokens=15"),
+        (r#"-sc {"model":"d"} -sc.num_speculative_tokens 3"#, "--speculative-tokens=3 --draft-model=d"),
+        (r#"-sc {"model":"org/x-Eagle3","num_speculative_tokens":3}"#, ""),
+        (
+            "--default-chat-template-kwargs.a_b.c false --chat-template-kwargs.d+ x,y",
+            r#"--chat-template-kwargs={"a_b":{"c":false},"d":["x","y"]}"#,
+        ),
+    ] {
+        assert_eq!(serve(given).as_deref(), Ok(expected), "{given}");
+    }
+    assert_eq!(run("distkv --log info serve --enforce-eager M", false).unwrap().0, "info serve M");
+    assert_eq!(run("distkv serve --port 0 -- -tp", false).unwrap().0, "--port=0 -- -tp");
+    assert_eq!(run("distkv run-batch -i a -o b -m M", false).unwrap().0, "--input=a --output=b --model=M");
+    assert_ne!(serve("-h"), serve("--help"));
+}
+
+#[test]
+fn refusals_give_their_reason() {
+    for (given, reason) in [
+        ("--hf-overrides.a 1", "--hf-overrides: the model's configuration is not overridden"),
+        ("--tokenizer_mode mistral", "--tokenizer-mode mistral: only the model's tokenizer.json"),
+        ("--kv-cache-dtype fp8_e5m2", "--kv-cache-dtype: `fp8_e5m2` is not implemented"),
+        ("--tool-call-parser minimax_m2", "this parser is not implemented"),
+        ("--reasoning-parser step3p5", "this parser is not implemented"),
+        (r#"--override-generation-config {"max_new_tokens":1}"#, "unknown field `max_new_tokens`"),
+        ("--max-model-len 1.5K", "is not a number"),
+        ("--max-model-len 99999999999T", "is not a number"),
+        ("--swap-space --port 0", "--swap-space: this option takes one value"),
+        ("--enforce-eager=1", "takes no value"),
+        ("-cc 3 -cc.a 1", "not a JSON object"),
+        ("--api-key a b", "put the others in an --api-key-file"),
+        ("--no-such-option 1", "unexpected argument '--no-such-option'"),
+        ("--config /nonexistent.yaml", "--config /nonexistent.yaml: "),
+    ] {
+        let error = serve(given).unwrap_err();
+        assert!(error.contains(reason), "{given}: {error}");
+    }
+    assert!(run("distkv batch M -i a -o b -dp 2", false).unwrap_err().contains("distkv launch"));
+}
+
+#[test]
+fn one_line_names_the_options_without_effect() {
+    let (_, notes) = run("distkv serve M --enforce-eager --block-size 1 -tp 1 -cc.a 1 -cc.b 2", false).unwrap();
+    assert_eq!(notes, "these vLLM options have no effect here: --enforce-eager, --block-size, --compilation-config");
+}
+
+#[test]
+fn the_command_line_overrides_a_config_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with = |yaml: &str, more: &str| {
+        std::fs::write(file.path(), yaml).unwrap();
+        run(&format!("distkv serve --config {}{more}", file.path().display()), false).map(|(words, _)| words)
+    };
+    let yaml = "model: A\nmax_model_len: 2k\nserved-model-name: [a, b]\nno-pin: yes\ncpu-moe: false\nrevision:\n\
+                enable-prefix-caching: false\nspeculative-config:\n  method: ngram\n  num_speculative_tokens: 2\n";
+    assert_eq!(
+        with(yaml, "").unwrap(),
+        "--model=A --max-model-len=2000 --served-model-name=a --served-model-name=b --no-pin \
+         --no-enable-prefix-caching --speculative-tokens=2"
+    );
+    assert_eq!(
+        with(yaml, " B -c 9 --served-model-name c --enable-prefix-caching --speculative-tokens 1").unwrap(),
+        "B --no-pin --max-model-len=9 --served-model-name=c --speculative-tokens=1"
+    );
+    assert_eq!(with("# empty\n", " B").unwrap(), "B");
+    for (yaml, reason) in [
+        ("api-keys: false", "`api-keys` is not an option"),
+        ("api-key: [a, b]", "`api-key` takes one value"),
+        ("enable-lora: true", "LoRA"),
+        ("- port", "invalid type"),
+    ] {
+        assert!(with(yaml, " B").unwrap_err().contains(reason), "{yaml}");
+    }
+}
+
+#[test]
+fn vllms_variables_yield_to_ours() {
+    for (line, expected) in [
+        ("VLLM_API_KEY=v VLLM_BATCH_INVARIANT=1 distkv serve M", "M --api-key=v --batch-invariant"),
+        ("VLLM_API_KEY=v DISTKV_API_KEY= distkv serve M", "M --api-key=v"),
+        ("VLLM_API_KEY=v DISTKV_API_KEY=d distkv serve M", "M"),
+        ("VLLM_API_KEY=v distkv serve M --api_key k", "M --api-key=k"),
+        ("VLLM_API_KEY= VLLM_BATCH_INVARIANT=0 distkv serve M", "M"),
+        ("VLLM_API_KEY=v distkv batch --url u -i a -o b", "--url=u --input=a --output=b"),
+    ] {
+        assert_eq!(run(line, false).unwrap().0, expected, "{line}");
+    }
+}
+
+#[test]
+fn the_link_and_its_ranks_have_vllms_defaults() {
+    let defaults = "d/M --host=0.0.0.0 --served-model-name=d/M --device=auto";
+    assert_eq!(run("bin/vllm serve d/M", true).unwrap(), (defaults.into(), String::new()));
+    let line = CommandLine::translate(["vllm", "serve", "--download-dir", "/d"].map(Into::into).into(), &|_| None);
+    assert_eq!(line.unwrap().environment, [("HF_HUB_CACHE", "/d".into()), (DEFAULTS_VARIABLE, "1".into())]);
+    assert_eq!(run(&format!("{DEFAULTS_VARIABLE}=1 distkv serve d/M"), true).unwrap().0, defaults);
+    let own = "DISTKV_DEVICE=cpu DISTKV_LISTEN=0 vllm serve M --served-model-name n";
+    assert_eq!(run(own, true).unwrap().0, "M --served-model-name=n");
+}
+
+#[test]
+fn a_model_on_the_cpu_is_explained() {
+    assert!(run("distkv serve M", true).unwrap().1.contains("leaves a GPU idle"));
+    for (line, has_gpu) in [("M", false), ("M --device cpu", true), ("--no-model", true)] {
+        assert_eq!(run(&format!("distkv serve {line}"), has_gpu).unwrap().1, "", "{line}");
+    }
+    let line = "distkv serve M --gpu-memory-utilization 0.9";
+    assert_eq!(run(line, true).unwrap(), ("M --gpu-memory-utilization=0.9 --device=auto".into(), String::new()));
+    let (words, notes) = run(line, false).unwrap();
+    assert_eq!(words, "M --device=auto");
+    assert!(notes.contains("no GPU is usable: none") && notes.ends_with("--gpu-memory-utilization"), "{notes}");
+}
+
+#[test]
+fn the_docs_list_what_becomes_of_each_option() {
+    let page = include_str!("../../../docs/vllm.md");
+    let listed = |heading: &str, column: usize| -> BTreeSet<&str> {
+        let section = page.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
+        let cells = section.lines().filter_map(|row| row.split('|').nth(column));
+        cells.flat_map(|cell| cell.split('`')).filter(|word| word.starts_with("--") && *word != "---").collect()
+    };
+    let (mapped, accepted, refused) = (listed("Mapped", 1), listed("Accepted", 2), listed("Refused", 2));
+    let with_rule = |has: fn(&Rule) -> bool| -> BTreeSet<&str> {
+        table::RULES.iter().filter(|(_, rule)| has(rule)).map(|(name, _)| *name).collect()
+    };
+    assert_eq!(accepted, with_rule(|rule| matches!(rule, Rule::Switch | Rule::Tuning | Rule::Only(..))));
+    assert_eq!(refused, with_rule(|rule| matches!(rule, Rule::Refused(_))));
+    let translated = with_rule(|rule| matches!(rule, Rule::Renamed(_) | Rule::Mapped(_) | Rule::Variable(_)));
+    assert!(mapped.is_superset(&translated));
+
+    let program = crate::cli::command();
+    let own = program.find_subcommand("serve").unwrap();
+    for name in mapped.difference(&translated) {
+        assert!(words::find(own, name).is_some() && table::rule(name).is_none(), "{name}");
+    }
+    for spelled in RECIPE_OPTIONS.split(' ').filter(|name| *name != "--config") {
+        let name = words::canonical(spelled, own).0;
+        let is_in = |list: &BTreeSet<&str>| list.contains(&*name) || list.contains(spelled);
+        assert!([&mapped, &accepted, &refused].into_iter().any(is_in), "{spelled}");
+    }
+    for option in ["--tool-call-parser", "--reasoning-parser"] {
+        let row = page.lines().find_map(|row| row.strip_prefix(&format!("| `{option}` | "))).unwrap();
+        let names = row.trim_end_matches(" |").replace('`', "");
+        assert!(serve(&format!("{option} other")).unwrap_err().contains(&format!("use {names}\n")), "{option}");
+    }
+}

@@ -1,0 +1,91 @@
+//! Maps the values of vLLM's options to options of ours.
+
+use serde::Deserialize;
+
+use crate::args::options::{MAX_CHUNK_TOKENS, MAX_SEQUENCES, block_tokens};
+use crate::engine::speculation::MAX_PROPOSED;
+
+/// Our options with their values, none if the value has no effect, or the reason why it is refused.
+pub(super) type Mapped = Result<Vec<(&'static str, String)>, String>;
+
+/// Reads a number with vLLM's suffixes: `4k` is 4000, and `4K` is 4096.
+fn number(text: &str) -> Result<u64, String> {
+    let scaled = |letters: &str, base: u64| {
+        let power = letters.chars().position(|letter| text.ends_with(letter))?;
+        Some((&text[..text.len() - 1], base.pow(power as u32 + 1)))
+    };
+    let (digits, factor) = scaled("kmgt", 1000).or_else(|| scaled("KMGT", 1024)).unwrap_or((text, 1));
+    let whole = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
+    let decimal = digits.parse::<f64>().ok().filter(|it| factor % 1000 == 0 && (0.0..1e6).contains(it));
+    let decimal = decimal.map(|number| (number * factor as f64).round() as u64);
+    whole.or(decimal).ok_or_else(|| format!("`{text}` is not a number such as 4096, 4K or 25.6k"))
+}
+
+pub(super) fn max_model_len(text: &str) -> Mapped {
+    let tokens = if text == "-1" || text.eq_ignore_ascii_case("auto") { 0 } else { number(text)? };
+    Ok(vec![("--max-model-len", tokens.to_string())])
+}
+
+pub(super) fn max_num_batched_tokens(text: &str) -> Mapped {
+    Ok(vec![("--chunk-tokens", number(text)?.min(MAX_CHUNK_TOKENS.into()).to_string())])
+}
+
+pub(super) fn max_num_seqs(text: &str) -> Mapped {
+    Ok(vec![("--max-sequences", number(text)?.min(MAX_SEQUENCES.into()).to_string())])
+}
+
+pub(super) fn kv_cache_memory_bytes(text: &str) -> Mapped {
+    Ok(vec![("--kv-memory", number(text)?.to_string())])
+}
+
+/// Sizes that our blocks cannot have, such as 1, only select one of vLLM's kernels.
+pub(super) fn block_size(text: &str) -> Mapped {
+    let tokens = number(text)?.to_string();
+    Ok(block_tokens(&tokens).map(|_| ("--block-tokens", tokens)).into_iter().collect())
+}
+
+pub(super) fn kv_cache_dtype(text: &str) -> Mapped {
+    let ours = match text {
+        "auto" => return Ok(Vec::new()),
+        "fp8" | "fp8_e4m3" => "fp8",
+        "bfloat16" => "bf16",
+        "float16" => "f16",
+        _ => return Err(format!("`{text}` is not implemented; use auto, bfloat16, float16 or fp8 (E4M3)")),
+    };
+    Ok(vec![("--kv-dtype", ours.into())])
+}
+
+pub(super) fn uds(path: &str) -> Mapped {
+    Ok(vec![("--listen", format!("unix:{path}"))])
+}
+
+pub(super) fn allowed_origins(text: &str) -> Mapped {
+    let origins: Vec<String> = serde_json::from_str(text).map_err(|error| format!("not a JSON list: {error}"))?;
+    Ok(origins.into_iter().map(|origin| ("--allow-origin", origin)).collect())
+}
+
+/// Speculation does not change the output's distribution, so a method that we lack is left out instead of refused.
+pub(super) fn speculative_config(text: &str) -> Mapped {
+    #[derive(Deserialize)]
+    struct Config {
+        method: Option<String>,
+        model: Option<String>,
+        num_speculative_tokens: Option<usize>,
+    }
+    let config: Config = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    // Without a method, the name tells a prediction head from a model that runs by itself.
+    let is_head = |model: &str| {
+        let name = model.trim_end_matches('/').rsplit('/').next().unwrap_or_default().to_lowercase();
+        ["eagle", "medusa", "mtp", "dflash", "speculator", "assistant"].iter().any(|kind| name.contains(kind))
+    };
+    let draft = match (config.method.as_deref(), config.model.as_deref()) {
+        (Some("ngram" | "ngram_gpu" | "suffix"), _) | (None, Some("ngram" | "[ngram]")) => None,
+        (Some("draft_model"), Some(model)) => Some(model),
+        (None, Some(model)) if !is_head(model) => Some(model),
+        (Some("draft_model") | None, None) => return Err("`model` is missing".into()),
+        _ => return Ok(Vec::new()),
+    };
+    let tokens = config.num_speculative_tokens.ok_or("`num_speculative_tokens` is missing")?.min(MAX_PROPOSED);
+    let draft = draft.map(|model| ("--draft-model", model.to_owned()));
+    Ok([("--speculative-tokens", tokens.to_string())].into_iter().chain(draft).collect())
+}
