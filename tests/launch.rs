@@ -222,7 +222,7 @@ fn launch_prefixes_output_with_the_rank_and_propagates_the_exit_code() {
     let text = String::from_utf8(output.stdout).unwrap();
     let mut lines: Vec<_> = text.lines().collect();
     lines.sort_unstable();
-    let version = format!("distkv {}", env!("CARGO_PKG_VERSION"));
+    let version = format!("distkv {}", env!("DISTKV_VERSION"));
     assert_eq!(lines, [0, 1, 2].map(|rank| format!("[{rank}] {version}")));
     assert_eq!(output.status.code(), Some(0));
     let files = folder.path().join("out");

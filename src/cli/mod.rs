@@ -32,7 +32,7 @@ use crate::log::{self, LogFormat};
 
 /// RDMA-first LLM serving: the KV cache of all nodes is one pool.
 #[derive(Parser)]
-#[command(name = "distkv", version, propagate_version = true)]
+#[command(name = "distkv", version = env!("DISTKV_VERSION"), propagate_version = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
