@@ -1,6 +1,7 @@
 //! Models by name, with real processes and a mock Hub.
 
 mod mock;
+mod shared;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -75,8 +76,16 @@ impl Setup {
         self.repository().join("snapshots").join(COMMIT).join(path)
     }
 
-    fn incomplete_weights(&self) -> PathBuf {
-        self.repository().join(format!("blobs/{}.incomplete", mock::id(WEIGHTS, &self.hub.state().files[WEIGHTS])))
+    fn weights_blob(&self) -> PathBuf {
+        self.repository().join("blobs").join(mock::id(WEIGHTS, &self.hub.state().files[WEIGHTS]))
+    }
+
+    /// The lengths of the partial files of the weights.
+    fn partial_weights(&self) -> Vec<u64> {
+        let prefix = format!("{}.", self.weights_blob().display());
+        let blobs = std::fs::read_dir(self.repository().join("blobs")).into_iter().flatten().flatten();
+        let partial = blobs.filter(|blob| blob.path().to_string_lossy().starts_with(&prefix));
+        partial.filter_map(|blob| Some(blob.metadata().ok()?.len())).collect()
     }
 
     fn assert_weights_are_cached(&self) {
@@ -84,10 +93,10 @@ impl Setup {
     }
 
     /// Starts a download, and returns once it has written the first `bytes` of the weights. The Hub holds back the rest.
-    fn stalled_download(&self, bytes: usize) -> Child {
+    fn stalled_download(&self, mut command: Command, bytes: usize) -> Child {
         self.hub.state().stall_at = Some(bytes);
-        let (mut child, incomplete) = (self.download().spawn().unwrap(), self.incomplete_weights());
-        while !incomplete.metadata().is_ok_and(|file| file.len() == bytes as u64) {
+        let mut child = command.spawn().unwrap();
+        while self.partial_weights() != [bytes as u64] {
             assert!(child.try_wait().unwrap().is_none(), "the download ended early");
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
@@ -132,7 +141,7 @@ fn a_model_is_downloaded_once_and_then_served_without_the_hub() {
 fn a_killed_download_resumes() {
     for supports_ranges in [true, false] {
         let setup = Setup::new(model());
-        let mut child = setup.stalled_download(5000);
+        let mut child = setup.stalled_download(setup.download(), 5000);
         child.kill().unwrap();
         child.wait().unwrap();
         assert_fails(setup.serve(NAME).env("HF_HUB_OFFLINE", "1"), "distkv model download org/tiny");
@@ -155,14 +164,42 @@ fn a_broken_connection_and_a_busy_hub_are_retried() {
 }
 
 #[test]
+fn rate_limits_are_waited_out_unless_they_last_too_long() {
+    let setup = Setup::new(model());
+    setup.hub.state().busy_responses = 8;
+    setup.hub.state().busy_headers = "ratelimit: \"api\";r=0;t=7200\r\n";
+    assert_fails(&mut setup.download(), "the rate limit lasts over 15 minutes; try again in 7201 s");
+    // More responses than the attempts that other failures get.
+    setup.hub.state().busy_headers = "retry-after: 0\r\n";
+    stdout(&mut setup.download());
+    setup.assert_weights_are_cached();
+}
+
+#[test]
+fn the_proxy_is_chosen_for_each_host_of_a_redirect() {
+    let setup = Setup::new(model());
+    // The mock refuses CONNECT.
+    let proxy = MockHub::start(Files::new());
+    let download = |no_proxy: &str| {
+        let mut command = setup.download();
+        command.env("http_proxy", &proxy.url).env("no_proxy", no_proxy);
+        command
+    };
+    assert_fails(&mut download("127.0.0.0/8"), "cannot download model.safetensors");
+    assert!(setup.cached("config.json").exists() && std::mem::take(&mut proxy.state().requests) > 0);
+    stdout(download("").env_remove("http_proxy").env("HTTPS_PROXY", &proxy.url));
+    assert_eq!(proxy.state().requests, 0);
+}
+
+#[test]
 fn corrupt_content_is_never_cached() {
     let setup = Setup::new(model());
     setup.hub.state().corrupts_weights = true;
     assert_fails(&mut setup.download(), "cannot download model.safetensors: the content does not match its hash");
-    assert!(!setup.cached(WEIGHTS).exists() && !setup.incomplete_weights().exists());
+    assert!(!setup.cached(WEIGHTS).exists() && setup.partial_weights().is_empty());
 
     setup.hub.state().corrupts_weights = false;
-    std::fs::write(setup.incomplete_weights(), [0xff; 100]).unwrap();
+    std::fs::write(setup.weights_blob().with_extension("incomplete"), [0xff; 100]).unwrap();
     stdout(&mut setup.download());
     assert_eq!(setup.hub.offsets(WEIGHTS), [0, 100, 0]);
     setup.assert_weights_are_cached();
@@ -171,7 +208,7 @@ fn corrupt_content_is_never_cached() {
 #[test]
 fn ranks_that_share_a_cache_download_once() {
     let setup = Setup::new(model());
-    let mut first = setup.stalled_download(5000);
+    let mut first = setup.stalled_download(setup.download(), 5000);
     let mut second = setup.download().spawn().unwrap();
     let mut lines = BufReader::new(second.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.contains("waiting for another process that is downloading model.safetensors")));

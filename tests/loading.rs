@@ -111,8 +111,9 @@ fn the_progress_is_reported_over_tls() {
     let [certificate, key] =
         ["cert", "key"].map(|name| format!("{}/tests/server/tls/{name}.pem", env!("CARGO_MANIFEST_DIR")));
     let node = Loading::start(folder.path(), &["--port", "0", "--tls-cert", &certificate, "--tls-key", &key]);
-    let agent = Trust { tls_ca: None, insecure: true }.agent(None).unwrap();
-    let mut response = agent.get(format!("https://{}/health", node.address.as_ref().unwrap())).call().unwrap();
+    let url = format!("https://{}", node.address.as_ref().unwrap());
+    let agent = Trust { tls_ca: None, insecure: true }.agent(&url, None).unwrap();
+    let mut response = agent.get(format!("{url}/health")).call().unwrap();
     assert_eq!(response.status(), 503);
     assert_eq!(response.body_mut().read_json::<Value>().unwrap()["status"], "loading");
 }

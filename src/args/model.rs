@@ -95,7 +95,7 @@ pub(super) fn open(given: &Path, revision: &Revision) -> anyhow::Result<ModelFil
     let opened = match revision.hub_model(given)? {
         None => load::open(given).map_err(Into::into),
         Some(model) => {
-            hub::download(&model).and_then(|path| Ok(ModelFiles { name: model.to_string(), ..load::open(&path)? }))
+            hub::locate(&model).and_then(|path| Ok(ModelFiles { name: model.to_string(), ..load::open(&path)? }))
         }
     };
     opened.with_context(|| format!("--model {}", given.display()))

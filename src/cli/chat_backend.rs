@@ -113,7 +113,7 @@ impl Server {
         model: Option<&str>,
         mut request: Value,
     ) -> anyhow::Result<Self> {
-        let mut server = Self { agent: trust.agent(None)?, base: api_base(url), api_key, request: Value::Null };
+        let mut server = Self { agent: trust.agent(url, None)?, base: api_base(url), api_key, request: Value::Null };
         let model = match model {
             Some(model) => json!(model),
             None => {

@@ -39,7 +39,7 @@ pub struct Args {
 
 /// Prints the cluster's state on stdout.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let agent = args.trust.agent(Some(REQUEST_TIMEOUT))?;
+    let agent = args.trust.agent(&args.url, Some(REQUEST_TIMEOUT))?;
     loop {
         let cluster = fetch(&agent, &args)?;
         let mut text = if args.json { format!("{cluster}\n") } else { render(&cluster) };
@@ -63,7 +63,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// Fetches `/cluster` from the node at `url`.
 pub(super) fn cluster(url: String, api_key: Option<String>, trust: Trust) -> anyhow::Result<Value> {
-    fetch(&trust.agent(Some(REQUEST_TIMEOUT))?, &Args { url, json: true, watch: false, api_key, trust })
+    fetch(&trust.agent(&url, Some(REQUEST_TIMEOUT))?, &Args { url, json: true, watch: false, api_key, trust })
 }
 
 fn fetch(agent: &ureq::Agent, args: &Args) -> anyhow::Result<Value> {

@@ -26,6 +26,8 @@ pub struct State {
     pub disconnect_at: Option<usize>,
     /// So many requests get status 429.
     pub busy_responses: usize,
+    /// Header lines of those responses.
+    pub busy_headers: &'static str,
     pub ignores_ranges: bool,
     pub corrupts_weights: bool,
     pub forged_id: Option<&'static str>,
@@ -122,7 +124,7 @@ impl State {
         self.requests += 1;
         if self.busy_responses > 0 {
             self.busy_responses -= 1;
-            error(429, "TooManyRequests")
+            (429, self.busy_headers.to_owned(), Vec::new())
         } else if let Some(revision) = target.strip_prefix("/api/models/org/tiny/revision/") {
             match ["main", "refs%2Fpr%2F1", COMMIT].contains(&revision) {
                 true => (200, String::new(), json!({"sha": self.forged_commit.unwrap_or(COMMIT)}).to_string().into()),

@@ -8,19 +8,21 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use ureq::config::RedirectAuthHeaders;
-use ureq::http::Response;
+use ureq::http::{Response, Uri};
 use ureq::{Agent, Body};
 
 use super::name::{is_hash, is_safe_path};
 use super::settings::Settings;
-use crate::args::web::Trust;
+use crate::args::web::{self, Trust};
 
 /// Applies to name resolution and to connecting, so that a node without a network fails quickly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Attempts in a row that may fail without progress. The delay between them doubles.
 const ATTEMPTS: u32 = 6;
 const FIRST_DELAY: Duration = Duration::from_millis(250);
+/// Total wait for rate limits without progress. The Hub counts requests in windows of five minutes.
+const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(15 * 60);
+const MAX_REDIRECTS: usize = 10;
 /// A page lists 1,000 files.
 const MAX_PAGES: usize = 100;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -38,6 +40,15 @@ pub(super) struct Unreachable {
 #[error("{0}")]
 pub(super) struct Transient(pub String);
 
+/// The Hub asks for a pause before the next request.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct RateLimited {
+    message: String,
+    /// `None` if the response does not say how long.
+    pause: Option<Duration>,
+}
+
 pub(super) struct Listing {
     pub commit: String,
     pub files: Vec<RemoteFile>,
@@ -48,7 +59,7 @@ pub(super) struct RemoteFile {
     pub size: u64,
     /// The content's SHA-256 for a file in LFS, else its Git object ID.
     pub id: String,
-    url: String,
+    pub commit: String,
 }
 
 #[derive(Deserialize)]
@@ -88,11 +99,10 @@ impl Client {
         ensure!(is_url, "HF_ENDPOINT={endpoint} must start with https:// or http://");
         let agent = |silence: Duration| -> Result<Agent> {
             let config = Trust::default()
-                .config()?
+                .config(&endpoint)?
                 .user_agent(concat!("distkv/", env!("CARGO_PKG_VERSION")))
                 .https_only(endpoint.starts_with("https://"))
-                // The Hub redirects to itself, and to a CDN that must not get the token.
-                .redirect_auth_headers(RedirectAuthHeaders::SameHost)
+                .max_redirects(0)
                 .timeout_resolve(Some(CONNECT_TIMEOUT))
                 .timeout_connect(Some(CONNECT_TIMEOUT))
                 .timeout_per_read(Some(silence));
@@ -130,9 +140,7 @@ impl Client {
             return Err(self.gated());
         }
         ensure!(is_hash(&id, digits), "{} returned an invalid hash for {path}", self.endpoint);
-        let escaped: Vec<String> = path.split('/').map(|part| utf8_percent_encode(part, ESCAPED).to_string()).collect();
-        let url = format!("{}/{}/resolve/{commit}/{}", self.endpoint, self.repository, escaped.join("/"));
-        Ok(RemoteFile { path, size, id, url })
+        Ok(RemoteFile { path, size, id, commit: commit.to_owned() })
     }
 
     /// Also returns the query string of the next page. The rest of that link is ignored: a mirror may pass on the Hub's.
@@ -146,7 +154,9 @@ impl Client {
     /// Reads a byte range of a file. The reader ends early if the connection does.
     pub fn read(&self, file: &RemoteFile, range: Range<u64>) -> Result<impl Read + use<>> {
         let wanted = (range != (0..file.size)).then(|| format!("bytes={}-{}", range.start, range.end - 1));
-        let response = self.get(&self.download_agent, &file.url, wanted.as_deref());
+        let path: Vec<_> = file.path.split('/').map(|part| utf8_percent_encode(part, ESCAPED).to_string()).collect();
+        let url = format!("{}/{}/resolve/{}/{}", self.endpoint, self.repository, file.commit, path.join("/"));
+        let response = self.get(&self.download_agent, &url, wanted.as_deref());
         let response = response.map_err(|error| match error.is::<Unreachable>() {
             true => Transient(error.to_string()).into(),
             false => error,
@@ -163,17 +173,34 @@ impl Client {
         Ok(body.take(range.end - range.start))
     }
 
+    /// Sends a request and follows its redirects. Each host has its own proxy, and only the Hub gets the token.
+    fn follow(&self, agent: &Agent, url: &str, range: Option<&str>) -> Result<Response<Body>> {
+        let hub: Uri = url.parse().with_context(|| format!("{url} is not a valid URL"))?;
+        let mut uri = hub.clone();
+        for _ in 0..=MAX_REDIRECTS {
+            let request = agent.get(&uri).config().proxy(web::proxy(&uri)?).build();
+            let mut request = request.header("accept-encoding", "identity");
+            if let Some(token) = self.token.as_ref().filter(|_| uri.authority() == hub.authority()) {
+                request = request.header("authorization", format!("Bearer {token}"));
+            }
+            if let Some(range) = range {
+                request = request.header("range", range);
+            }
+            let response = request.call().map_err(|cause| Unreachable { endpoint: self.endpoint.clone(), cause })?;
+            let location = header(&response, "location");
+            if !response.status().is_redirection() || location.is_empty() {
+                return Ok(response);
+            }
+            uri = resolve(&uri, location).with_context(|| format!("{} returned an invalid redirect", self.endpoint))?;
+        }
+        bail!("{} redirects too often", self.endpoint)
+    }
+
     fn get(&self, agent: &Agent, url: &str, range: Option<&str>) -> Result<Response<Body>> {
-        let mut request = agent.get(url).header("accept-encoding", "identity");
-        if let Some(token) = &self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
-        }
-        if let Some(range) = range {
-            request = request.header("range", range);
-        }
         let Self { endpoint, repository, .. } = self;
-        let response = request.call().map_err(|cause| Unreachable { endpoint: endpoint.clone(), cause })?;
+        let response = self.follow(agent, url, range)?;
         let status = response.status();
+        let pause = requested_pause(header(&response, "ratelimit"), header(&response, "retry-after"));
         Err(match (status.as_u16(), header(&response, "x-error-code")) {
             (200 | 206, _) => return Ok(response),
             (_, "GatedRepo") => self.gated(),
@@ -182,7 +209,10 @@ impl Client {
                 "{endpoint} returned {status}: {repository} does not exist, or it is private; {}",
                 self.token_advice()
             ),
-            (408 | 429 | 500.., _) => Transient(format!("{endpoint} returned {status}")).into(),
+            (code @ (429 | 503), _) if code == 429 || pause.is_some() => {
+                RateLimited { message: format!("{endpoint} returned {status}"), pause }.into()
+            }
+            (408 | 500.., _) => Transient(format!("{endpoint} returned {status}")).into(),
             _ => anyhow!("{endpoint} returned {status}"),
         })
     }
@@ -204,25 +234,91 @@ impl Client {
     }
 }
 
-/// Repeats `attempt` after [`Transient`] failures. A change of `progress` resets the count of attempts.
+/// Repeats `attempt` after [`Transient`] failures and rate limits. A change of `progress` resets the limits on both.
 pub(super) fn with_retries<T>(progress: impl Fn() -> u64, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let mut failures = 0;
+    let (mut failures, mut paused) = (0, Duration::ZERO);
     loop {
         let before = progress();
-        match attempt() {
-            Err(error) if error.is::<Transient>() => {
-                failures = if progress() == before { failures + 1 } else { 1 };
-                if failures == ATTEMPTS {
-                    return Err(error);
-                }
-                tracing::warn!("retrying a request to the Hub: {error:#}");
-                std::thread::sleep(FIRST_DELAY * (1 << (failures - 1)));
-            }
-            result => return result,
+        let error = match attempt() {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        if progress() != before {
+            (failures, paused) = (0, Duration::ZERO);
         }
+        if let Some(limit) = error.downcast_ref::<RateLimited>() {
+            // The extra second covers the server's rounding. Without advice, the delay doubles up to a minute.
+            let delay = limit.pause.unwrap_or(paused.min(Duration::from_secs(59))) + Duration::from_secs(1);
+            paused += delay;
+            let (seconds, minutes) = (delay.as_secs(), MAX_RATE_LIMIT_WAIT.as_secs() / 60);
+            ensure!(
+                paused <= MAX_RATE_LIMIT_WAIT,
+                "{error}, and the rate limit lasts over {minutes} minutes; try again in {seconds} s"
+            );
+            tracing::warn!("waiting {seconds} s for the Hub's rate limit: {error}");
+            std::thread::sleep(delay);
+            continue;
+        }
+        failures += 1;
+        if !error.is::<Transient>() || failures == ATTEMPTS {
+            return Err(error);
+        }
+        tracing::warn!("retrying a request to the Hub: {error:#}");
+        std::thread::sleep(FIRST_DELAY * (1 << (failures - 1)));
     }
+}
+
+/// Reads the headers `RateLimit`, such as `"api";r=0;t=55` for no requests left during 55 seconds, and `Retry-After`.
+fn requested_pause(rate_limit: &str, retry_after: &str) -> Option<Duration> {
+    let reset = |limit: &str| {
+        let field = |name: &str| limit.split(';').find_map(|it| it.trim().strip_prefix(name)?.parse::<u32>().ok());
+        field("t=").filter(|_| field("r=") == Some(0))
+    };
+    let seconds = rate_limit.split(',').filter_map(reset).max().or_else(|| retry_after.trim().parse().ok())?;
+    Some(Duration::from_secs(seconds.into()))
+}
+
+/// The target of a redirect from `base`.
+fn resolve(base: &Uri, location: &str) -> Option<Uri> {
+    let (scheme, authority) = (base.scheme_str()?, base.authority()?);
+    let target = match location {
+        _ if location.starts_with("https://") || location.starts_with("http://") => location.to_owned(),
+        _ if location.starts_with("//") => format!("{scheme}:{location}"),
+        _ if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
+        _ if location.starts_with('?') => format!("{scheme}://{authority}{}{location}", base.path()),
+        _ => format!("{scheme}://{authority}{}/{location}", base.path().rsplit_once('/')?.0),
+    };
+    target.parse().ok()
 }
 
 fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
     response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exhausted_rate_limit_takes_precedence_over_retry_after() {
+        let seconds = |rate_limit, retry_after| requested_pause(rate_limit, retry_after).map(|pause| pause.as_secs());
+        assert_eq!(seconds("\"api\";r=0;t=55", "3"), Some(55));
+        assert_eq!(seconds("\"api\"; r=9; t=200, \"resolvers\"; r=0; t=7", ""), Some(7));
+        assert_eq!(seconds("\"api\";r=9;t=55", "3"), Some(3));
+        assert_eq!(seconds("", "Wed, 21 Oct 2015 07:28:00 GMT"), None);
+    }
+
+    #[test]
+    fn redirects_may_be_relative() {
+        let base = Uri::from_static("https://hub:8443/a/b?c");
+        for (location, target) in [
+            ("http://cdn/x?y", "http://cdn/x?y"),
+            ("//cdn/x", "https://cdn/x"),
+            ("/x?from=https://y", "https://hub:8443/x?from=https://y"),
+            ("x", "https://hub:8443/a/x"),
+            ("?d", "https://hub:8443/a/b?d"),
+        ] {
+            assert_eq!(resolve(&base, location).unwrap(), target);
+        }
+    }
 }

@@ -20,14 +20,26 @@ const HEADER_LENGTHS: [u64; 4] = [1 << 20, 8 << 20, 32 << 20, 128 << 20];
 /// Tensors of RoPE factors are part of the configuration.
 const ROPE_PREFIX: &str = "rope_";
 const MAX_ROPE_BYTES: usize = 1 << 20;
+/// Words in the names of draft models and prediction heads.
+const DRAFT_WORDS: [&str; 5] = ["mtp", "eagle3", "dflash", "dspark", "draft"];
 
 /// False for other files, including the vision projectors and importance matrices that are stored as GGUF.
 pub(super) fn is_model(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path).to_lowercase();
     name.ends_with(".gguf")
         && !name.contains("mmproj")
+        && !name.contains("projector")
         && !name.starts_with("imatrix")
         && !name.ends_with("imatrix.gguf")
+}
+
+/// True for a file that accompanies a model for speculative decoding. A word of the repository's name does not count,
+/// unless the file starts with it: `Qwen-MTP-GGUF` holds whole models such as `Qwen-MTP-Q4_0.gguf`.
+fn is_draft(path: &str, repository: &str) -> bool {
+    let (path, repository) = (path.to_lowercase(), repository.to_lowercase());
+    let has_word = |text: &str, word: &str| text.split(['-', '_', '.', '/']).any(|part| part == word);
+    let starts_with = |word: &str| path.split('/').any(|name| name.split(['-', '_', '.']).next() == Some(word));
+    DRAFT_WORDS.iter().any(|word| starts_with(word) || (has_word(&path, word) && !has_word(&repository, word)))
 }
 
 /// Returns the parts of the only model among `files` that matches the tag.
@@ -39,11 +51,19 @@ pub(super) fn choose(files: &[&str], model: &HubModel) -> Result<Vec<String>> {
     let tag = model.tag.as_deref();
     let matching: Vec<&str> = match tag.and_then(|tag| all.get(tag)) {
         Some(exact) => vec![exact.as_str()],
-        None => all.iter().map(String::as_str).filter(|file| tag.is_none_or(|tag| has_tag(file, tag))).collect(),
+        None => {
+            let models = all.iter().map(String::as_str).filter(|file| !is_draft(file, &model.repository));
+            models.filter(|file| tag.is_none_or(|tag| has_tag(file, tag))).collect()
+        }
     };
     match matching[..] {
         [file] => Ok(parts(file).collect()),
         [] if all.is_empty() => bail!("the repository has no .gguf file; omit :{}", tag.unwrap_or_default()),
+        [] if tag.is_none() => bail!(
+            "select a model with {}:FILE; the repository has {}",
+            model.repository,
+            Vec::from_iter(all).join(", ")
+        ),
         [] => bail!(
             "no .gguf file matches {}; the repository has {}",
             tag.unwrap_or_default(),
@@ -122,6 +142,11 @@ mod tests {
             "m-UD-Q2_K.gguf",
             "Q8_0/m-Q8_0-00002-of-00002.gguf",
             "README.md",
+            "mtp-m-Q4_K_M.gguf",
+            "dflash-m-Q5_0.gguf",
+            "mtp/m-Q4_K_M.gguf",
+            "m-MTP-Q6_K.gguf",
+            "m-projector-F16.gguf",
         ];
         let choose = |name: &str| {
             let model = HubModel::parse(Path::new(name), None).unwrap().unwrap();
@@ -133,6 +158,11 @@ mod tests {
         assert_eq!(choose("a/b:Q8_0"), "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf");
         assert!(choose("a/b:Q4_K").starts_with("no .gguf file matches Q4_K; the repository has Q8_0/"));
         assert!(choose("a/b:Q2_K").ends_with("the candidates are m-Q2_K.gguf, m-UD-Q2_K.gguf"));
+        assert!(choose("a/b:Q5_0").starts_with("no .gguf file matches"));
+        assert!(choose("a/b:Q6_K").starts_with("no .gguf file matches"));
+        assert_eq!(choose("a/m-MTP-GGUF:Q6_K"), "m-MTP-Q6_K.gguf");
+        assert_eq!(choose("a/m-MTP-GGUF:Q4_K_M"), "m-Q4_K_M.gguf");
+        assert_eq!(choose("a/b:mtp-m-Q4_K_M.gguf"), "mtp-m-Q4_K_M.gguf");
         assert!(choose("a/b").starts_with("select a model with a/b:TYPE"));
     }
 }

@@ -1,6 +1,7 @@
 //! The environment variables of Hugging Face's own clients.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ pub(super) struct Settings {
 
 impl Settings {
     pub fn read(env: impl Fn(&str) -> Option<OsString>) -> Result<Self> {
+        let expand = |text: OsString| expand_variables(&text, &env);
         let env = |name: &str| env(name).filter(|value| !value.is_empty());
         let text = |name: &str| env(name).map(|value| value.to_string_lossy().trim().to_owned());
         let is_on = |name: &str| text(name).is_some_and(|on| ["1", "on", "yes", "true"].contains(&&*on.to_lowercase()));
@@ -34,10 +36,11 @@ impl Settings {
         let home = env("HOME").map(PathBuf::from);
         let path = |name: &str| {
             let path = PathBuf::from(env(name)?);
-            match (path.strip_prefix("~"), &home) {
-                (Ok(rest), Some(home)) => Some(home.join(rest)),
-                _ => Some(path),
-            }
+            let path = match (path.strip_prefix("~"), &home) {
+                (Ok(rest), Some(home)) => home.join(rest),
+                _ => path,
+            };
+            Some(PathBuf::from(expand(path.into())))
         };
         let hf_home = path("HF_HOME")
             .or_else(|| Some(path("XDG_CACHE_HOME")?.join("huggingface")))
@@ -61,6 +64,24 @@ impl Settings {
     }
 }
 
+/// Replaces `$NAME` and `${NAME}`, which a container's environment file leaves in place. As in Python's
+/// `os.path.expandvars`, a variable that is not set stays as it is.
+fn expand_variables(text: &OsStr, env: impl Fn(&str) -> Option<OsString>) -> OsString {
+    let mut pieces = text.as_bytes().split(|&byte| byte == b'$');
+    let mut expanded = pieces.next().unwrap_or_default().to_vec();
+    for piece in pieces {
+        let (name, rest) = match (piece.first(), piece.iter().position(|&byte| byte == b'}')) {
+            (Some(b'{'), Some(end)) => (&piece[1..end], &piece[end + 1..]),
+            _ => piece.split_at(piece.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count()),
+        };
+        match str::from_utf8(name).ok().filter(|name| !name.is_empty()).and_then(&env) {
+            Some(value) => expanded.extend([value.as_bytes(), rest].concat()),
+            None => expanded.extend([&b"$"[..], piece].concat()),
+        }
+    }
+    OsString::from_vec(expanded)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -75,5 +96,10 @@ mod tests {
         assert_eq!(cache(&[("HOME", "/h")]), Some("/h/.cache/huggingface/hub".into()));
         assert_eq!(cache(&[("HOME", "/h"), ("HF_HOME", "~/hf")]), Some("/h/hf/hub".into()));
         assert_eq!(cache(&[("HF_HOME", "/hf"), ("HF_HUB_CACHE", "/c")]), Some("/c".into()));
+        assert_eq!(
+            cache(&[("HF_HOME", "$WORK/${USER}_hf"), ("WORK", "/w"), ("USER", "u")]),
+            Some("/w/u_hf/hub".into())
+        );
+        assert_eq!(cache(&[("HF_HUB_CACHE", "/$A$UNSET/${A/$"), ("A", "")]), Some("/$UNSET/${A/$".into()));
     }
 }

@@ -26,7 +26,7 @@ const BUFFER_BYTES: usize = 32 << 10;
 
 pub fn run(args: &Args, url: &str, launched: bool, mut plan: Plan) -> anyhow::Result<ExitCode> {
     let concurrency = args.concurrency.map_or(DEFAULT_CONCURRENCY, |n| n as usize);
-    let config = args.trust.config()?.max_idle_connections(concurrency).max_idle_connections_per_host(concurrency);
+    let config = args.trust.config(url)?.max_idle_connections(concurrency).max_idle_connections_per_host(concurrency);
     let config = config.input_buffer_size(BUFFER_BYTES).output_buffer_size(BUFFER_BYTES).max_redirects(0);
     let timeout = Duration::from_secs(args.request_timeout.into());
     let agent = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_global(Some(timeout)).build().into();
