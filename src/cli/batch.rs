@@ -7,6 +7,7 @@
 
 mod driver;
 mod input;
+mod json;
 mod lines;
 mod local;
 mod output;
@@ -42,10 +43,10 @@ use plan::Plan;
 
 Run the same command again to resume. The exit code is 0 once every line has a result or an error record.")]
 pub struct Args {
-    /// Requests, one JSON object per line, with `custom_id`, `method`, `url` and `body`.
+    /// Requests, as JSON lines or an array, with `custom_id`, `method`, `url` and `body`; - is standard input.
     #[arg(short, long, alias = "input-file", value_name = "FILE", display_order = 0)]
     input: PathBuf,
-    /// Results, one JSON object per line. Requests that have a result in this file are not run again.
+    /// Results, one JSON object per line; - is standard output. Requests that have a result in the file are skipped.
     #[arg(short, long, alias = "output-file", value_name = "FILE", display_order = 0)]
     output: PathBuf,
     /// Send the requests to the OpenAI-compatible server at this URL; MODEL is then an optional served model name.

@@ -11,7 +11,7 @@ use axum::body::Bytes;
 use axum::http::{self, header};
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::plan::{InputLine, Plan};
@@ -28,6 +28,8 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Shortest time between two notes about retries.
 const NOTE_INTERVAL: Duration = Duration::from_secs(60);
+/// Most characters of an error page that a message quotes.
+const EXCERPT_CHARS: usize = 200;
 
 /// A server to send requests to.
 pub trait Backend: Send + Sync {
@@ -117,11 +119,15 @@ impl Driver<'_> {
     /// Sends a line's request, or records why it has none.
     fn start(&mut self, pending: InputLine) -> anyhow::Result<()> {
         let line = self.plan.input.read(pending.span, pending.digest)?;
-        let mut origin =
-            Origin { number: pending.span.number, custom_id: line.custom_id, digest: pending.record_digest() };
+        let mut origin = Origin {
+            number: pending.span.number,
+            custom_id: line.custom_id,
+            unusable_id: line.unusable_id.filter(|_| pending.duplicate_of == 0),
+            digest: pending.record_digest(),
+        };
         let (code, message) = match line.request {
             // The record has no `custom_id`, so that the earlier line's stays the only one.
-            _ if pending.duplicate_of != 0 => {
+            _ if pending.duplicate_of != 0 && origin.custom_id.is_some() => {
                 let id = origin.custom_id.take().unwrap_or_default();
                 (
                     "duplicate_custom_id",
@@ -220,33 +226,58 @@ pub struct ResponseBody {
     usage: Value,
     #[serde(default)]
     error: Value,
+    /// Gateways explain their errors in one of these.
+    #[serde(default)]
+    message: Value,
+    #[serde(default)]
+    detail: Value,
 }
 
 impl ResponseBody {
     fn message(&self) -> Option<&str> {
-        self.error["message"].as_str().or(self.error.as_str())
+        [&self.error["message"], &self.error, &self.message, &self.detail].into_iter().find_map(Value::as_str)
     }
 }
 
-/// Returns the response if it is final.
+/// Returns the response if it is final. It may come from a web server in front of the API, and then need not be JSON.
 pub fn classify(reply: Reply) -> Result<(Response, ResponseBody), Failure> {
-    let (head, body) = reply.into_parts();
-    let body = String::from_utf8(body.into()).unwrap_or_default();
-    let status = head.status.as_u16();
-    let problem = match serde_json::from_str::<ResponseBody>(&body) {
+    let (head, bytes) = reply.into_parts();
+    let text_of = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let (status, mut body) = (head.status.as_u16(), str::from_utf8(&bytes).unwrap_or_default().to_owned());
+    let mut parsed = serde_json::from_str::<ResponseBody>(&body);
+    let page = || format!("the server returned {} without a JSON object{}", head.status, excerpt(&bytes));
+    // Of a web server's errors, only this one is certain to be about the request.
+    if status == 413 && parsed.is_err() {
+        body = json!({"error": {"code": "request_too_large", "message": page()}}).to_string();
+        parsed = serde_json::from_str(&body);
+    }
+    let problem = match parsed {
         Ok(parsed) if matches!(status, 200 | 400 | 404 | 413 | 422) => {
-            let request_id = head.headers.get("x-request-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
-            return Ok((Response { status, request_id, body }, parsed));
+            return Ok((Response { status, request_id: text_of("x-request-id").map(str::to_owned), body }, parsed));
         }
         Ok(parsed) => format!("the server returned {}: {}", head.status, parsed.message().unwrap_or("no message")),
-        Err(_) => format!("the server returned {} without a JSON object", head.status),
+        Err(_) => page(),
     };
     Err(match status {
         429 => Failure::Busy,
+        300..=399 => {
+            let target = text_of("location").unwrap_or("another address");
+            Failure::Fatal(format!("the server returned {} and redirects to {target}; check --url", head.status))
+        }
         401 | 403 => Failure::Fatal(format!("{problem}; check --api-key")),
-        408 | 502..=504 | 529 => Failure::Unavailable(problem),
+        // Cloudflare reports a server that it cannot reach with 520 to 524.
+        408 | 502..=504 | 520..=524 | 529 => Failure::Unavailable(problem),
         _ => Failure::Error(problem),
     })
+}
+
+/// A colon and the start of a page's text, without HTML tags; empty if the page has no text.
+fn excerpt(page: &[u8]) -> String {
+    let page = String::from_utf8_lossy(page);
+    let texts = page.split('<').map(|piece| piece.split_once('>').map_or(piece, |(_, text)| text));
+    let words = texts.flat_map(str::split_whitespace).flat_map(|word| " ".chars().chain(word.chars()));
+    let text: String = words.filter(|c| !c.is_control()).take(EXCERPT_CHARS).collect();
+    if text.is_empty() { text } else { format!(":{text}") }
 }
 
 fn retry_after(reply: &Reply) -> Option<Duration> {

@@ -9,9 +9,10 @@ use anyhow::{Context, bail, ensure};
 use encoding_rs::{DecoderResult, Encoding, UTF_8};
 use serde_json::{Map, Value};
 
+use super::json;
 use super::lines::{Lines, Span, content};
 
-/// The routes that a line's `url` may name.
+/// The routes that a line's `url` may name. Files for Azure OpenAI omit `/v1`.
 const ROUTES: [&str; 5] =
     ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/embeddings"];
 /// Twice the server's limit for a body, since escaped characters shrink when the body is serialized again.
@@ -26,6 +27,8 @@ pub struct Input {
 /// A parsed line.
 pub struct Line {
     pub custom_id: Option<String>,
+    /// What can be read of the `custom_id` if that is `None`: a number, or the string in a line that is not valid JSON.
+    pub unusable_id: Option<Value>,
     /// Changes with the request, but not with its whitespace or, if it is valid, its position in the file.
     pub digest: u64,
     pub request: Result<Request, Invalid>,
@@ -45,7 +48,7 @@ pub struct Invalid {
 }
 
 impl Input {
-    /// A pipe or a file in UTF-16 is first copied to a scratch file in the directory `scratch`.
+    /// A pipe, UTF-16 or a JSON array is first converted to a scratch file in the directory `scratch`.
     pub fn new(path: &Path, mut file: File, scratch: &Path) -> anyhow::Result<Self> {
         if !file.metadata()?.is_file() {
             let mut copy = tempfile::tempfile_in(scratch)?;
@@ -58,7 +61,7 @@ impl Input {
         if let Some((encoding, _)) = Encoding::for_bom(&start).filter(|(encoding, _)| *encoding != UTF_8) {
             file = transcode(file, encoding, scratch)?;
         }
-        Ok(Self { path: path.into(), file })
+        Ok(Self { path: path.into(), file: json::to_lines(&file, scratch)?.unwrap_or(file) })
     }
 
     /// Calls `each` with every line that is not blank.
@@ -105,8 +108,13 @@ fn transcode(mut file: File, encoding: &'static Encoding, scratch: &Path) -> any
 
 impl Line {
     fn parse(span: Span, bytes: &[u8]) -> Self {
+        let object = object(span, bytes);
+        let unusable_id = match &object {
+            Ok(fields) => fields.get("custom_id").filter(|id| id.is_number()).cloned(),
+            Err(_) => json::find_custom_id(bytes).map(Value::from),
+        };
         let mut custom_id = None;
-        let request = object(span, bytes).and_then(|mut fields| {
+        let request = object.and_then(|mut fields| {
             custom_id = match fields.swap_remove("custom_id") {
                 Some(Value::String(id)) if !id.is_empty() => Some(id),
                 _ => return invalid("invalid_custom_id", "`custom_id` must be a non-empty string".into()),
@@ -119,7 +127,7 @@ impl Line {
             }
             Err(_) => digest(&[&span.number.to_le_bytes(), content(bytes)]),
         };
-        Self { custom_id, digest, request }
+        Self { custom_id, unusable_id, digest, request }
     }
 }
 
@@ -143,7 +151,9 @@ impl Request {
         if !fields.get("method").is_none_or(is_post) {
             return invalid("invalid_method", "`method` must be POST".into());
         }
-        let Some(url) = ROUTES.into_iter().find(|route| fields.get("url").is_some_and(|url| url == route)) else {
+        let given = fields.get("url").and_then(Value::as_str).unwrap_or_default().trim_matches('/');
+        let given = given.strip_prefix("v1/").unwrap_or(given);
+        let Some(url) = ROUTES.into_iter().find(|route| route.strip_prefix("/v1/") == Some(given)) else {
             return invalid("invalid_url", format!("`url` must be one of {}", ROUTES.join(", ")));
         };
         let Some(Value::Object(mut body)) = fields.swap_remove("body") else {

@@ -5,6 +5,9 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 
 use bytemuck::{Pod, Zeroable};
 
+/// The byte order mark of UTF-8.
+pub const BOM: &[u8] = b"\xef\xbb\xbf";
+
 /// The position of a line in its file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
@@ -52,7 +55,7 @@ impl<'a> Lines<'a> {
 
 /// A line without surrounding whitespace and byte order mark; concatenated files have one on later lines too.
 pub fn content(line: &[u8]) -> &[u8] {
-    line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(line).trim_ascii()
+    line.strip_prefix(BOM).unwrap_or(line).trim_ascii()
 }
 
 #[cfg(test)]

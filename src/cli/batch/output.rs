@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ const MAX_RECORD_BYTES: u64 = 1 << 30;
 pub struct Output {
     path: PathBuf,
     file: File,
-    /// False for a pipe or a device, which is only written to.
+    /// False for a pipe, a device or a job's log, which is only written to.
     is_regular: bool,
     /// Bytes up to the end of the last complete record.
     len: u64,
@@ -31,12 +32,23 @@ impl Output {
     /// Opens or creates the file and locks it. Nothing in it changes before [`repair`](Self::repair).
     pub fn open(path: &Path, input: &Metadata, wait_limit: Duration) -> anyhow::Result<Self> {
         let context = || format!("--output {}", path.display());
-        let existing = fs::metadata(path).ok();
-        if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
-            let file = File::options().append(true).open(path).with_context(context)?;
-            return Ok(Self { path: path.into(), file, is_regular: false, len: 0 });
+        let stream = |file| Self { path: path.into(), file, is_regular: false, len: 0 };
+        let duplicate = |descriptor: BorrowedFd<'_>| descriptor.try_clone_to_owned().map(File::from);
+        let (stdout, stderr) = (duplicate(io::stdout().as_fd())?, duplicate(io::stderr().as_fd())?);
+        let is_dash = path == Path::new("-");
+        if let Ok(existing) = if is_dash { stdout.metadata() } else { fs::metadata(path) } {
+            ensure!(!existing.is_file() || !is_same_file(&existing, input), "--input and --output are the same file");
+            let is_output = |file: &File| file.metadata().is_ok_and(|it| is_same_file(&it, &existing));
+            // A log is written through the inherited descriptor, whose position the job's other commands share.
+            // `-o /dev/stdout >> out.jsonl` is not a log, and resumes.
+            if is_dash || (is_output(&stdout) && !(existing.is_file() && has_only_records(path))) {
+                return Ok(stream(stdout));
+            } else if is_output(&stderr) {
+                return Ok(stream(stderr));
+            } else if !existing.is_file() {
+                return Ok(stream(File::options().append(true).open(path).with_context(context)?));
+            }
         }
-        ensure!(!existing.is_some_and(|it| is_same_file(&it, input)), "--input and --output are the same file");
         let deadline = Instant::now() + LOCK_WAIT.min(wait_limit);
         loop {
             let file = File::options().read(true).append(true).create(true).open(path).with_context(context)?;
@@ -127,8 +139,10 @@ impl Output {
     /// Writes a record through to the operating system, where it survives the death of this process.
     pub fn append(&mut self, record: &str) -> anyhow::Result<()> {
         if let Err(error) = self.file.write_all(record.as_bytes()) {
-            // If this fails too, the next run removes the partial record.
-            let _ = self.file.set_len(self.len);
+            if self.is_regular {
+                // If this fails too, the next run removes the partial record.
+                let _ = self.file.set_len(self.len);
+            }
             return Err(error).with_context(|| format!("cannot write to {}", self.path.display()));
         }
         self.len += record.len() as u64;
@@ -153,6 +167,22 @@ fn lock(file: &File, path: &Path) -> bool {
             true
         }
     }
+}
+
+/// True if the file has records and nothing else.
+fn has_only_records(path: &Path) -> bool {
+    let scan = || -> io::Result<bool> {
+        let file = File::open(path)?;
+        let (mut lines, mut has_records) = (Lines::new(&file, MAX_RECORD_BYTES)?, false);
+        while let Some((_, line)) = lines.next()? {
+            if Stored::parse(content(line)).is_err() && !is_torn(line) {
+                return Ok(false);
+            }
+            has_records = true;
+        }
+        Ok(has_records)
+    };
+    scan().unwrap_or(false)
 }
 
 fn is_same_file(a: &Metadata, b: &Metadata) -> bool {

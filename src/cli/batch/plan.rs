@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ pub struct Plan {
 pub struct InputLine {
     pub span: Span,
     pub digest: u64,
-    /// The number of an earlier line with the same `custom_id`, or 0.
+    /// The number of the line that owns this line's `custom_id`, or 0.
     pub duplicate_of: u64,
 }
 
@@ -73,7 +74,11 @@ impl Plan {
     /// Reads both files, and leaves the output ready for appending. After an error the output has lost nothing.
     pub fn new(options: &Options) -> anyhow::Result<Self> {
         let context = || format!("--input {}", options.input.display());
-        let file = File::open(&options.input).with_context(context)?;
+        let file = match options.input == Path::new("-") {
+            true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            false => File::open(&options.input),
+        };
+        let file = file.with_context(context)?;
         let metadata = file.metadata().with_context(context)?;
         let mut output = Output::open(&options.output, &metadata, options.wait_limit)?;
         if metadata.len() > LARGE_INPUT_BYTES {
@@ -98,9 +103,16 @@ impl Plan {
             let value = InputLine { span, digest: line.digest, duplicate_of: 0 };
             let request = line.request.as_ref().inspect(|request| models.add(request));
             let prefix = request.map(|request| prefix::key(&request.body)).unwrap_or_default();
-            match &line.custom_id {
-                Some(id) => lines_by_id.push(entry(record::key_of_custom_id(id), value, prefix)),
-                None => lines_by_number.push(entry(record::key_of_line(span.number), value, prefix)),
+            match (&line.custom_id, &line.unusable_id) {
+                (Some(id), _) => lines_by_id.push(entry(record::key_of_custom_id(id), value, prefix)),
+                (None, Some(id)) => {
+                    let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
+                    let mut entry = entry(record::key_of_custom_id(&id), value, prefix);
+                    // The longer key sorts after the lines that can use this ID.
+                    entry.key.push(0);
+                    lines_by_id.push(entry)
+                }
+                (None, None) => lines_by_number.push(entry(record::key_of_line(span.number), value, prefix)),
             }
         })?;
 
@@ -174,7 +186,22 @@ impl<'a> Join<'a> {
         mut records: Sorted<OutputLine>,
         duplicates: &mut Sorter<InputLine>,
     ) -> anyhow::Result<()> {
+        // The last ID that a line had, and the number of that line.
+        let mut owner: Option<(Vec<u8>, u64)> = None;
         while let Some(key) = next_key(&lines, &records) {
+            // A line with an unusable ID is matched by number. Its record shows the ID unless another line has it.
+            if key.len() > size_of::<Key>() {
+                let id = &key[..size_of::<Key>()];
+                while let Some(Entry { value, .. }) = lines.next_with(&key)? {
+                    let duplicate_of = owner.as_ref().filter(|owner| owner.0 == id).map_or(0, |owner| owner.1);
+                    if duplicate_of == 0 {
+                        owner = Some((id.to_vec(), value.span.number));
+                    }
+                    let line = InputLine { duplicate_of, ..value };
+                    duplicates.push(entry(record::key_of_line(value.span.number), line, Vec::new()))?;
+                }
+                continue;
+            }
             let record = records.next_with(&key)?.map(|record| record.value);
             if let (Some(first), Some(second)) = (record, records.next_with(&key)?) {
                 let (first, second, path) =
@@ -189,6 +216,7 @@ impl<'a> Join<'a> {
                 let duplicate = InputLine { duplicate_of: line.value.span.number, ..value };
                 duplicates.push(entry(record::key_of_line(value.span.number), duplicate, Vec::new()))?;
             }
+            owner = Some((key, line.value.span.number));
             self.resolve(line, record)?;
         }
         Ok(())

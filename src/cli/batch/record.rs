@@ -1,7 +1,6 @@
 //! The lines of the output file: OpenAI's batch request output objects.
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 const ID_PREFIX: &str = "batch_req_";
@@ -13,7 +12,7 @@ pub fn key_of_custom_id(custom_id: &str) -> Key {
     key(b'i', custom_id.as_bytes())
 }
 
-/// The key of a line whose `custom_id` is missing or belongs to an earlier line.
+/// The key of a line whose `custom_id` is missing, unusable or belongs to an earlier line.
 pub fn key_of_line(number: u64) -> Key {
     key(b'n', &number.to_le_bytes())
 }
@@ -28,6 +27,8 @@ fn key(kind: u8, bytes: &[u8]) -> Key {
 pub struct Origin {
     pub number: u64,
     pub custom_id: Option<String>,
+    /// Shown in place of a missing `custom_id`, but not used to match the record with its line.
+    pub unusable_id: Option<Value>,
     pub digest: u64,
 }
 
@@ -50,12 +51,13 @@ impl Origin {
             let body = body.trim().replace(['\n', '\r'], "");
             format!(r#"{{"status_code":{status},"request_id":{request_id},"body":{body}}}"#)
         });
-        let Self { number, custom_id, digest } = self;
+        let Self { number, custom_id, unusable_id, digest } = self;
         let error = error.map_or(
             Value::Null,
             |(code, message)| json!({"code": code, "message": format!("line {number}: {message}"), "line": number}),
         );
-        let (id, custom_id) = (format!("{ID_PREFIX}{key:032x}{digest:016x}"), json!(custom_id));
+        let id = format!("{ID_PREFIX}{key:032x}{digest:016x}");
+        let custom_id = custom_id.as_ref().map_or_else(|| json!(unusable_id), |id| json!(id));
         format!("{{\"id\":\"{id}\",\"custom_id\":{custom_id},\"response\":{response},\"error\":{error}}}\n")
     }
 }
@@ -74,9 +76,9 @@ pub struct Stored {
 #[derive(Deserialize)]
 struct Fields {
     id: Option<String>,
-    custom_id: Option<String>,
+    custom_id: Option<Value>,
     response: Option<Status>,
-    error: Option<IgnoredAny>,
+    error: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -97,6 +99,13 @@ impl Stored {
             let (key, digest) = id.strip_prefix(ID_PREFIX).filter(|hex| hex.len() == 48)?.split_at_checked(32)?;
             Some((Key::from_str_radix(key, 16).ok()?, u64::from_str_radix(digest, 16).ok()?))
         });
+        let line_key = error.as_ref().and_then(|error| error["line"].as_u64()).map(key_of_line);
+        let custom_id = match custom_id {
+            _ if encoded.is_some_and(|(key, _)| Some(key) == line_key) => None,
+            Some(Value::String(id)) => Some(id),
+            Some(_) => return Err("its `custom_id` is not a string".into()),
+            None => None,
+        };
         let key = custom_id.as_deref().map(key_of_custom_id).or(encoded.map(|(key, _)| key));
         Ok(Self {
             has_custom_id: custom_id.is_some(),
