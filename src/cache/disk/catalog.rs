@@ -46,11 +46,21 @@ impl Catalog {
             return Ok(());
         }
         self.next_scan = Instant::now() + self.shared.tuning.scan_interval;
+        self.restore()?;
         self.publish_uses()?;
         if self.scanned_version != Some(self.shared.directory.modified()?) {
             self.scan()?;
         }
         Ok(())
+    }
+
+    /// Creates the directory again if it was deleted, and returns whether it did.
+    pub fn restore(&mut self) -> io::Result<bool> {
+        let restored = self.shared.directory.restore()?;
+        if restored {
+            self.forget_all();
+        }
+        Ok(restored)
     }
 
     pub fn scan(&mut self) -> io::Result<()> {

@@ -5,19 +5,21 @@ use std::fs::{DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::DiskError;
 use super::format::FileName;
+use super::{DiskError, lock};
 
 /// Created inside the configured directory, whose own permissions and files are left alone.
 pub const SUBDIRECTORY: &str = "distkv-cache";
 
 pub struct Directory {
-    handle: File,
+    path: PathBuf,
+    handle: Mutex<Arc<File>>,
     owner: u32,
 }
 
@@ -49,17 +51,37 @@ impl Directory {
         if handle.metadata().map_err(|cause| failed(&inner, cause))?.mode() & 0o077 != 0 {
             handle.set_permissions(Permissions::from_mode(0o700)).map_err(|cause| failed(&inner, cause))?;
         }
-        Ok(Self { handle, owner })
+        Ok(Self { path, handle: Mutex::new(Arc::new(handle)), owner })
+    }
+
+    fn handle(&self) -> Arc<File> {
+        lock(&self.handle).clone()
+    }
+
+    /// Opens or creates the directory again if it was deleted or moved, with the checks of [`open`](Self::open).
+    /// Returns whether it did.
+    pub fn restore(&self) -> io::Result<bool> {
+        let identity = |metadata| unless_gone(metadata).map(|it| it.map(|it: Metadata| (it.dev(), it.ino())));
+        let current = identity(self.path.join(SUBDIRECTORY).symlink_metadata())?;
+        if current.is_some() && current == identity(self.handle().metadata())? {
+            return Ok(false);
+        }
+        // The first attempt fails if `rm -r` removes the outer directory meanwhile.
+        let open = || Self::open(&self.path, self.owner);
+        let handle = open().or_else(|_| open()).map_err(io::Error::other)?.handle();
+        *lock(&self.handle) = handle;
+        tracing::warn!(dir = %self.path.display(), "the disk cache was deleted; it starts again empty");
+        Ok(true)
     }
 
     pub fn free_bytes(&self) -> io::Result<u64> {
-        let system = rustix::fs::fstatvfs(&self.handle)?;
+        let system = rustix::fs::fstatvfs(self.handle())?;
         Ok(system.f_bavail.saturating_mul(system.f_frsize))
     }
 
     /// When a file was last created, renamed or deleted.
     pub fn modified(&self) -> io::Result<SystemTime> {
-        self.handle.metadata()?.modified()
+        self.handle().metadata()?.modified()
     }
 
     /// Includes every file that exists throughout the call, under one of its names.
@@ -67,7 +89,7 @@ impl Directory {
         let mut names = HashSet::new();
         // A pass can miss both names of a file that is renamed meanwhile, but no file is renamed twice.
         for _ in 0..2 {
-            for entry in Dir::read_from(&self.handle)? {
+            for entry in Dir::read_from(self.handle())? {
                 names.extend(entry?.file_name().to_str().ok().and_then(FileName::parse));
             }
         }
@@ -79,7 +101,7 @@ impl Directory {
     pub fn open_file(&self, name: FileName) -> io::Result<Option<(File, Metadata)>> {
         // `O_NONBLOCK` keeps a FIFO from blocking the call.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = match rustix::fs::openat(&self.handle, name.to_string(), flags, Mode::empty()) {
+        let file = match rustix::fs::openat(self.handle(), name.to_string(), flags, Mode::empty()) {
             Ok(file) => File::from(file),
             Err(Errno::NOENT | Errno::STALE | Errno::LOOP | Errno::ACCESS | Errno::NXIO) => return Ok(None),
             Err(error) => return Err(error.into()),
@@ -90,16 +112,16 @@ impl Directory {
 
     pub fn create(&self, name: FileName) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        Ok(rustix::fs::openat(&self.handle, name.to_string(), flags, Mode::RUSR | Mode::WUSR)?.into())
+        Ok(rustix::fs::openat(self.handle(), name.to_string(), flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
     pub fn rename(&self, from: FileName, to: FileName) -> io::Result<()> {
-        Ok(rustix::fs::renameat(&self.handle, from.to_string(), &self.handle, to.to_string())?)
+        Ok(rustix::fs::renameat(self.handle(), from.to_string(), self.handle(), to.to_string())?)
     }
 
     /// Succeeds if the file is already gone.
     pub fn remove(&self, name: FileName) -> io::Result<()> {
-        match rustix::fs::unlinkat(&self.handle, name.to_string(), AtFlags::empty()) {
+        match rustix::fs::unlinkat(self.handle(), name.to_string(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT | Errno::STALE | Errno::ISDIR) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -107,6 +129,7 @@ impl Directory {
 
     /// Records a clear and deletes all packs, including those that other processes are writing.
     pub fn clear(&self, cleared_at: u64) -> io::Result<()> {
+        self.restore()?;
         let record = || match self.create(FileName::Cleared(cleared_at)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(()),
@@ -125,7 +148,7 @@ impl Directory {
         }
         // A disk that was full has space for the record now.
         recorded.or_else(|_| record())?;
-        removed.and(self.handle.sync_all())
+        removed.and(self.handle().sync_all())
     }
 }
 

@@ -422,16 +422,35 @@ fn a_full_or_failing_disk_turns_the_tier_off() {
 }
 
 #[test]
-fn a_deleted_directory_or_a_limit_below_one_block_turns_the_tier_off() {
-    for limit in [PAGE, 1 << 30] {
-        let dir = tempdir().unwrap();
-        let rank = Rank::with(dir.path(), limit, tuning());
-        if limit > PAGE {
-            fs::remove_dir(dir.path().join(SUBDIRECTORY)).unwrap();
-        }
-        rank.store(&names("model", 1));
-        assert!(!rank.tier.stats().enabled);
+fn a_limit_below_one_block_turns_the_tier_off() {
+    let dir = tempdir().unwrap();
+    let rank = Rank::with(dir.path(), PAGE, tuning());
+    rank.store(&names("model", 1));
+    assert!(!rank.tier.stats().enabled);
+}
+
+#[test]
+fn a_deleted_directory_is_created_again_with_the_same_checks() {
+    let (parent, [old, new]) = (tempdir().unwrap(), ["old", "new"].map(|model| names(model, 2)));
+    let dir = parent.path().join("kv");
+    // Without periodic scans, the writer does not race with the deletions.
+    let start = || Rank::with(&dir, 1 << 30, Tuning { scan_interval: 100 * PATIENCE, ..tuning() });
+    for deleted in [dir.join(SUBDIRECTORY), dir.clone()] {
+        let rank = start();
+        rank.store(&old);
+        fs::remove_dir_all(&deleted).unwrap();
+        rank.store(&new);
+        assert_eq!((rank.tier.contains(&old), rank.load(&new)), (vec![false; 2], vec![true; 2]));
+        assert_eq!(rank.tier.stats().used_bytes, bytes_in(&dir));
+        fs::remove_dir_all(&deleted).unwrap();
+        rank.tier.clear(1);
+        assert!(rank.tier.stats().enabled);
     }
+    let rank = start();
+    fs::remove_dir_all(&dir).unwrap();
+    symlink(parent.path(), &dir).unwrap();
+    rank.store(&new);
+    assert!(!rank.tier.stats().enabled && !parent.path().join(SUBDIRECTORY).exists());
 }
 
 #[test]

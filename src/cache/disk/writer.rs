@@ -83,6 +83,8 @@ impl Writer {
                 Err(RecvTimeoutError::Timeout) => {}
             }
             let stepped = if self.shared.is_enabled() { self.step() } else { Ok(false) };
+            // Any operation may fail if the directory is deleted during the step.
+            let stepped = stepped.or_else(|error| if self.catalog.restore()? { Ok(true) } else { Err(error) });
             busy = self.shared.check(stepped).unwrap_or(false);
             if !busy {
                 for done in self.flushes.drain(..) {
@@ -205,6 +207,7 @@ impl Writer {
         let header = Header { cleared_at: self.cleared_at, shape: batch.shape, entries };
         let (id, bytes) = (rand::random(), header.offset(batch.blocks.len()));
         let (partial, pack) = (FileName::Partial { id, bytes }, FileName::Pack(id));
+        self.catalog.restore()?;
         let file = self.shared.directory.create(partial)?;
         // Another process may delete the partial file at any time, to clear or to evict.
         let published = unless_gone(self.catalog.reserve(partial, bytes).and_then(|()| {
