@@ -17,6 +17,8 @@ pub struct GgufConfig {
     pub params: OptionalParams,
     /// RoPE scaling method, for display only; `model.rope` already includes it.
     pub scaling: RopeScaling,
+    /// The model's output is the hidden state of the last token.
+    pub is_embedding: bool,
 }
 
 /// Keys under the architecture's prefix that are parsed or do not affect inference.
@@ -49,6 +51,7 @@ const KNOWN: &[&str] = &[
     "tensor_data_layout",
     "attention.sliding_window_pattern",
     "rope.freq_base_swa",
+    "pooling_type",
 ];
 
 /// End-of-turn tokens of the supported chat formats. All are treated as EOS, because a GGUF lists only one.
@@ -80,8 +83,9 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     if let Some(kind) = text("general.type").filter(|kind| *kind != "model") {
         return Err(ModelError::field(gguf.file, "general.type", format!("\"{kind}\" is not a model")));
     }
+    let is_embedding = is_embedding(&metadata)?;
     reject_unknown(&metadata)?;
-    let config = (metadata.architecture.describe)(&metadata)?;
+    let config = GgufConfig { is_embedding, ..(metadata.architecture.describe)(&metadata)? };
     for (name, is_used, why) in [
         ("expert_count", config.model.mixture.is_some(), "this architecture has no experts"),
         (
@@ -95,6 +99,20 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
         }
     }
     Ok(config)
+}
+
+/// Reads llama.cpp's `pooling_type`.
+fn is_embedding(metadata: &Metadata<'_, '_>) -> Result<bool> {
+    let Some(value) = metadata.raw("pooling_type") else { return Ok(false) };
+    let kind = match value.as_u64() {
+        Some(0) => return Ok(false),
+        Some(3) => return Ok(true),
+        Some(1) => "mean pooling".into(),
+        Some(2) => "CLS pooling".into(),
+        Some(4) => "reranking".into(),
+        _ => show(value),
+    };
+    Err(metadata.error("pooling_type", format!("{kind} is not supported; an embedding model must pool the last token")))
 }
 
 fn reject_unknown(metadata: &Metadata<'_, '_>) -> Result<()> {

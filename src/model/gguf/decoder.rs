@@ -54,6 +54,7 @@ impl Metadata<'_, '_> {
                 kv_scales: Vec::new(),
             },
             scaling,
+            is_embedding: false,
         })
     }
 

@@ -78,6 +78,20 @@ fn a_small_model_is_read() {
 }
 
 #[test]
+fn last_token_pooling_makes_an_embedding_model() {
+    let with_pooling = |kind| [fields("llama"), vec![("llama.pooling_type".to_owned(), Field::U32(kind))]].concat();
+    for (fields, is_embedding) in [(fields("llama"), false), (with_pooling(0), false), (with_pooling(3), true)] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes(&fields, &tensors())).unwrap();
+        assert_eq!(crate::model::load::open(file.path()).unwrap().embedding.is_some(), is_embedding);
+    }
+    for (kind, name) in [(1, "mean pooling"), (2, "CLS pooling"), (4, "reranking"), (9, "9")] {
+        let error = open_error(&with_pooling(kind), &tensors());
+        assert!(error.contains(&format!("{name} is not supported; an embedding model")), "{error}");
+    }
+}
+
+#[test]
 fn qwen_needs_biases_or_qk_norms_and_has_half_split_rope() {
     let error = open_error(&fields("qwen2"), &tensors());
     assert!(error.contains("blk.0.attn_q.bias") && error.contains("missing"), "{error}");

@@ -234,7 +234,7 @@ fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
         chat,
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
-        embedding: None,
+        embedding: config.is_embedding.then(EmbeddingConfig::default),
     })
 }
 
