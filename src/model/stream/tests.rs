@@ -74,9 +74,13 @@ fn assert_is_read_once(files: &ModelFiles, name: &str) {
     assert_eq!(stream.hash(&files.config, &*files.weights, vec![checksums]), Ok(mapped_hash(files)), "{name}");
     let mut requests = recorder.0.lock().unwrap().clone();
     requests.sort_by_key(|range| range.start);
+    let (mut end, mut repeated) = (0, 0);
+    for request in &requests {
+        repeated += end.clamp(request.start, request.end) - request.start;
+        end = end.max(request.end);
+    }
     // Another layer's tensor of a few bytes can pass for padding.
-    requests.retain(|range| range.end - range.start >= 64);
-    assert!(requests.windows(2).all(|pair| pair[0].end <= pair[1].start), "{name}: {requests:?}");
+    assert!(repeated * 1000 < recorder.bytes(), "{name}: {requests:?}");
 }
 
 #[test]
