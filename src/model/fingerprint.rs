@@ -53,7 +53,7 @@ pub(super) fn digest(crcs: &[u32]) -> blake3::Hash {
     blake3::hash(&crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect::<Vec<_>>())
 }
 
-/// `digests` returns those of a parameter's repack inputs or of its tensor, or `None` if it is in memory.
+/// For a parameter, `digests` returns one digest per repack input, or else its tensor's; `None` if it is in memory.
 pub(super) fn hash_digests(
     config: &ModelConfig,
     weights: &dyn WeightSource,

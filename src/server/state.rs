@@ -59,7 +59,7 @@ pub trait TextModel: Send + Sync {
     fn trusts_templates(&self) -> bool;
     /// The source of the chat template, if the model has one.
     fn template(&self) -> Option<&str>;
-    /// The output formats that override those of the chat template.
+    /// Output formats that override what the chat template implies.
     fn parsers(&self) -> Parsers {
         Parsers::default()
     }

@@ -1,4 +1,4 @@
-//! Translates vLLM's command lines into those of `serve` and `batch`, before clap parses them.
+//! Translates vLLM's options into the options of `serve` and `batch`, before clap parses them.
 //!
 //! `words` splits a line into options, and `config` reads more from a file. `table` then maps, accepts or refuses each
 //! of vLLM's. Those that need the model, or have no equivalent among ours, are parsed as `options`.

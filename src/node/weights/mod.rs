@@ -52,7 +52,7 @@ pub struct Loaders {
 }
 
 impl Loaders {
-    /// `transports` are those of [`listen`]. `None` if `rank` is not among `all`, or no other host is.
+    /// `transports` come from [`listen`]. Returns `None` unless `all` has this `rank` and a rank of another host.
     pub fn new(transports: Transports, all: Vec<Loader>, rank: u32) -> Option<Self> {
         let own = all.iter().position(|loader| loader.rank == rank)?;
         let transport = transports.into_iter().find(|transport| transport.address().0 == all[own].address)?;
