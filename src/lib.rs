@@ -1,6 +1,7 @@
 //! DistKV: an LLM serving engine whose KV cache is one pool across all nodes.
 //!
-//! See docs/architecture.md for an overview. The distributed KV cache is in `kv`, `lane`, `attention` and `control`.
+//! See docs/internals/architecture.md for an overview. The distributed KV cache is in `kv`, `lane`, `attention` and
+//! `control`.
 
 pub mod args;
 pub mod attention;

@@ -7,12 +7,25 @@ use std::path::{Path, PathBuf};
 
 use clap::Command;
 
+/// The files with this extension in `folder` and its subfolders. Paths are relative to the repository root.
+fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap().map(Result::unwrap) {
+        let path = folder.join(entry.file_name());
+        if entry.path().is_dir() {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|kind| kind == extension) {
+            found.push(path);
+        }
+    }
+    found
+}
+
 /// Returns the path (relative to the repository root) and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| Path::new("docs").join(entry.unwrap().file_name()));
-    let pages = docs.chain(["README.md", "cuda/README.md", "tests/golden/README.md"].map(PathBuf::from));
-    let mut pages: Vec<_> = pages.filter(|page| page.extension().is_some_and(|kind| kind == "md")).collect();
+    let mut pages = files(Path::new("docs"), "md");
+    pages.extend(["README.md", "cuda/README.md", "tests/golden/README.md"].map(PathBuf::from));
     pages.sort();
     assert!(pages.len() > 10, "too few documentation pages were found");
     pages.into_iter().map(|page| (page.clone(), fs::read_to_string(root.join(page)).unwrap())).collect()
