@@ -7,7 +7,7 @@ writes are committed, so that only a change of the models here needs it again.
 
   models/<name>.json  transformers' logits and greedy tokens (float32, CPU) for a
                       small seeded model of every family and option. The weights
-                      are not stored: src/model/synth computes the same from the
+                      are not stored: model/src/synth computes the same from the
                       seed.
   chat.json           transformers' renderings of chat templates.
   smollm2.json        llama.cpp's tokens for varied texts, and its greedy tokens,
@@ -47,7 +47,7 @@ def enter_environment():
 
 
 def splitmix64(x):
-    """Of a uint64 or an array of them; src/model/synth has the same."""
+    """Of a uint64 or an array of them; model/src/synth has the same."""
     import numpy as np
 
     with np.errstate(over="ignore"):
@@ -65,7 +65,7 @@ def fnv1a64(text):
 
 
 def weights(name, shape, seed):
-    """The float32 tensor `name`; see src/model/synth for the definition."""
+    """The float32 tensor `name`; see model/src/synth for the definition."""
     import numpy as np
 
     key = splitmix64(seed ^ fnv1a64(name))

@@ -1,22 +1,14 @@
-//! DistKV: an LLM serving engine whose KV cache is one pool across all nodes.
+//! The `distkv` program: its command line, benchmarks and GPU checks, on top of the other crates.
 //!
-//! See docs/internals/architecture.md for an overview. The distributed KV cache is in `kv`, `lane`, `attention` and
-//! `control`.
+//! See docs/internals/architecture.md for an overview.
 
 pub mod args;
-pub mod attention;
 pub mod bench;
-pub mod cache;
 pub mod cli;
-pub mod engine;
-pub mod ingress;
-pub mod log;
-pub mod model;
-pub mod node;
-pub mod parallel;
-pub mod qualify;
 pub mod self_test;
-pub mod server;
 
 pub use distkv_cluster::{codec, control, lane, prefix, schedule, sim};
 pub use distkv_compute::{device, e4m3, kv};
+pub use distkv_engine::{attention, cache, engine, log, node, parallel, qualify};
+pub use distkv_model as model;
+pub use distkv_server::{self as server, ingress};

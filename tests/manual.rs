@@ -162,7 +162,7 @@ fn first_names(file: &str, table: &str) -> Vec<String> {
 #[test]
 fn every_model_family_is_documented() {
     let (_, page) = pages().into_iter().find(|(path, _)| path.ends_with("models.md")).unwrap();
-    let mut names = first_names("src/model/gguf/family.rs", "ARCHITECTURES");
+    let mut names = first_names("model/src/gguf/family.rs", "ARCHITECTURES");
     names.extend(distkv::model::hf::supported().map(|(model_type, _)| model_type.to_string()));
     report(names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).collect());
 }

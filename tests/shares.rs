@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use distkv::attention::LocalOnly;
 use distkv::device::cpu::{Buffer, CpuDevice, CpuOptions};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{StepInput, Storage};
@@ -13,6 +12,7 @@ use distkv::kv::groups::LocalGroups;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::config::{KvScales, Mixer, ModelConfig};
+use distkv::model::hook::LocalOnly;
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::share::{Collectives, Layout, Partition, Share, layouts_that_fit, max_stages, tensor_sizes};
 use distkv::model::synth::{Scaling, synth_fp8_to, synth_int4_to, synth_to};

@@ -100,13 +100,13 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/attention/shared_prefixes.rs", // kernel launches with raw pointers
     "compute/src/device/mailbox.rs",                      // slots and flag words shared with a peer
     "compute/src/device/nvtx.rs",                         // NVTX, loaded at run time
-    "src/cache/disk/staging.rs",                          // io_uring transfers to and from a staging buffer
+    "engine/src/cache/disk/staging.rs",                   // io_uring transfers to and from a staging buffer
     "src/cli/pmi.rs",                                     // adopts the launcher's socket by file descriptor
     "src/main.rs",                                        // sets a CUDA environment variable before threads start
-    "src/model/mapping.rs",                               // memory-maps weight files
-    "src/model/share/nccl.rs",                            // passes activation buffers to NCCL
-    "src/model/share/nccl/check.rs",                      // passes a test buffer to NCCL
-    "src/model/share/nccl/teams.rs",                      // selects the communicator of an operation
+    "model/src/mapping.rs",                               // memory-maps weight files
+    "model/src/share/nccl.rs",                            // passes activation buffers to NCCL
+    "model/src/share/nccl/check.rs",                      // passes a test buffer to NCCL
+    "model/src/share/nccl/teams.rs",                      // selects the communicator of an operation
     "tests/gpu/check.rs",                                 // sets a CUDA environment variable before threads start
     "tests/gpu/copies.rs",                                // borrows pinned memory for a bare copy
     "tests/gpu/exchange.rs",                              // blocks a stream until a word is written
@@ -129,8 +129,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("sim", &["kv", "planted", "control", "schedule", "lane", "prefix"]),
     ("cache", &["codec", "kv", "control", "schedule", "prefix", "device", "attention"]),
     ("device", &["e4m3", "kv"]),
-    ("attention", &["codec", "kv", "control", "schedule", "lane", "device"]),
-    ("model", &["e4m3", "kv", "device", "attention"]),
+    ("attention", &["codec", "kv", "control", "schedule", "lane", "device", "model"]),
+    ("model", &["e4m3", "kv", "device"]),
     ("qualify", &["log", "kv", "device", "model", "parallel"]),
     ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model"]),
     ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel"]),
@@ -254,9 +254,8 @@ struct File {
 fn tree() -> Vec<File> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::new();
-    for folder in
-        ["src", "cluster", "compute", "fabric/src", "fabric/tests", "kv", "tests", "benches", "fuzz/fuzz_targets"]
-    {
+    let crates = ["src", "cluster", "compute", "engine", "fabric/src", "kv", "model", "server"];
+    for folder in crates.into_iter().chain(["fabric/tests", "tests", "benches", "fuzz/fuzz_targets"]) {
         collect(&root.join(folder), &mut paths);
     }
     paths.sort();
@@ -286,14 +285,15 @@ fn without_comments(text: &str) -> String {
     text.lines().map(code).collect()
 }
 
-/// The module a file of `src/`, `cluster/src/`, `compute/src/` or `kv/src/` belongs to.
+/// The entry of [`IMPORTS`] that a source file belongs to. Some crates are a single entry.
 fn module(path: &str) -> Option<&str> {
-    if path.starts_with("kv/src/") {
-        return Some("kv");
+    let (above, rest) = path.split_once("src/")?;
+    match (above, rest.split(['/', '.']).next()?) {
+        (_, "main" | "lib") => None,
+        ("" | "cluster/" | "compute/" | "engine/", name) | ("server/", name @ "ingress") => Some(name),
+        ("kv/" | "model/" | "server/", _) => above.strip_suffix('/'),
+        _ => None,
     }
-    let rest = path.split_once("src/").filter(|(above, _)| ["", "cluster/", "compute/"].contains(above))?.1;
-    let name = rest.split(['/', '.']).next()?;
-    (!["main", "lib"].contains(&name)).then_some(name)
 }
 
 /// Returns true if `text` contains `word` other than as part of a longer identifier.
@@ -359,7 +359,9 @@ fn modules_import_downwards_only() {
             };
             for name in imported(&file.code) {
                 let known = IMPORTS.iter().any(|(module, _)| *module == name);
-                if known && name != module && !allowed.contains(&name.as_str()) {
+                // Inside a crate that is a single entry, `crate::cache` is that crate's own module.
+                let is_own = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("{module}/src/{name}.rs")).exists();
+                if known && !is_own && name != module && !allowed.contains(&name.as_str()) {
                     violations.push(format!("{}: {module} imports {name}, which is not in a lower layer", file.path));
                 }
             }

@@ -24,7 +24,6 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
-use tracing_subscriber::EnvFilter;
 
 use self::vllm::CommandLine;
 use crate::bench;
@@ -91,9 +90,10 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 pub fn main(line: CommandLine) -> ExitCode {
     let (words, notes) = line.finish(crate::node::device::check_gpu);
     let cli = Cli::parse_from(words);
+    crate::qualify::set_build(env!("DISTKV_VERSION"));
     // The cluster check stops nodes on purpose, and reports what their warnings would say.
     let is_quiet = cli.log == "warn" && matches!(&cli.command, Command::Doctor(args) if args.cluster.cluster);
-    let filter = match EnvFilter::try_new(if is_quiet { "error" } else { &cli.log }) {
+    let filter = match crate::log::filter(if is_quiet { "error" } else { &cli.log }) {
         Ok(filter) => filter,
         Err(error) => return fail(&anyhow::anyhow!("--log {}: {error}", cli.log)),
     };

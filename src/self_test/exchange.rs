@@ -6,7 +6,6 @@ use std::sync::Arc;
 use super::probe::{Probe, Probed, Shared};
 use super::step::{BLOCK_TOKENS, Step};
 use super::system;
-use crate::attention::LayerHook;
 use crate::device::Exchange as _;
 use crate::device::cuda::CudaDevice;
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
@@ -15,6 +14,7 @@ use crate::kv::exchange::SLOTS;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvRun};
 use crate::model::config::ModelConfig;
+use crate::model::hook::LayerHook;
 use crate::model::transformer::Transformer;
 
 const CREDITORS: usize = 2;
@@ -129,7 +129,7 @@ impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
         probe.check_attention(o);
     }
 
-    fn given(&mut self, _: bool) {}
+    fn launched(&mut self, _: bool) {}
 }
 
 /// Runs `steps`, each with whether `creditors` hold part of its KV. The reference runs them without creditors.

@@ -12,10 +12,10 @@ use super::probe::encode;
 use super::step::{BLOCK_TOKENS, Step};
 use super::weights::noise;
 use super::{Rig, load_failed};
-use crate::attention::LocalOnly;
 use crate::device::cuda::{CudaDevice, CudaOptions};
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
+use crate::model::hook::LocalOnly;
 use crate::model::transformer::Transformer;
 
 /// The pool repeats this many random elements. A prime, so that its rBlocks differ.

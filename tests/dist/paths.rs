@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv::attention::LayerHook;
 use distkv::attention::debtor::{Debtor, DebtorConfig};
 use distkv::attention::exchange::ExchangeStats;
 use distkv::attention::paths::PathEntry;
@@ -20,6 +19,7 @@ use distkv::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 use distkv::lane::debtor::{BlockMove, LaneState, RemotePart};
 use distkv::lane::iteration::Lanes;
 use distkv::lane::wire::{LaneHello, LaneMessage, LoanView, Placement, PlanEntry};
+use distkv::model::hook::LayerHook;
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
 use distkv_fabric::{Access, Address, Event, Memory, Transport};

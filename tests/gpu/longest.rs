@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use distkv::attention::LocalOnly;
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element};
 use distkv::device::tensor::DType;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
+use distkv::model::hook::LocalOnly;
 use distkv::model::load::ModelFiles;
 use distkv::model::transformer::Transformer;
 use distkv::node::Node;

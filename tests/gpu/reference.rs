@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
-use distkv::attention::LocalOnly;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::engine::{FinishReason, Output, Request, Stream};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::config::ModelConfig;
+use distkv::model::hook::LocalOnly;
 use distkv::model::load::ModelFiles;
 use distkv::model::sampler::SamplingParams;
 use distkv::model::transformer::Transformer;

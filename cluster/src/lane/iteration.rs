@@ -165,7 +165,7 @@ impl Iteration {
         let mut ready = Vec::new();
         for action in self.actions.drain(..).chain(self.scheduler.drain_actions()) {
             let (action, after) = match action {
-                Action::Load(_) | Action::Pipeline(_) => {
+                Action::Load(_) | Action::Ring(_) => {
                     ready.push(action);
                     continue;
                 }
@@ -339,7 +339,7 @@ impl Iteration {
 ///
 /// # Panics
 ///
-/// For [`Action::Load`], [`Action::Pipeline`] and [`Action::Fail`], which do not concern the control plane.
+/// For [`Action::Load`], [`Action::Ring`] and [`Action::Fail`], which do not concern the control plane.
 pub fn with_control_input(action: Action, feed: impl FnOnce(Input<'_>)) {
     match action {
         Action::Borrow { seq, blocks, avoid, only, host_tiers } => {
@@ -350,7 +350,7 @@ pub fn with_control_input(action: Action, feed: impl FnOnce(Input<'_>)) {
         Action::Repay { creditor, loan } => feed(Input::RepayLoan { creditor, loan }),
         Action::Claim(claim) => feed(Input::Claim(claim)),
         Action::RequestReport => feed(Input::RepeatSlack),
-        Action::Load(_) | Action::Pipeline(_) | Action::Fail { .. } => {
+        Action::Load(_) | Action::Ring(_) | Action::Fail { .. } => {
             panic!("{action:?} is not for the control plane")
         }
     }

@@ -1,12 +1,12 @@
-//! The choice of helpers for a [pipelined prefill](crate::schedule::pipeline), by the [cost model](super::cost).
+//! The choice of helpers for a [cooperative prefill](crate::schedule::cooperative), by the [cost model](super::cost).
 
 use super::cost::{Prices, Work, expected_steps};
 use crate::control::message::{Role, Service};
 use crate::control::row::{Row, Tier};
 use crate::kv::rblock::InstanceId;
 use crate::kv::tiers::CacheTier;
+use crate::schedule::cooperative::wire::MAX_MEMBERS;
 use crate::schedule::locate::{Team, TeamQuery};
-use crate::schedule::pipeline::wire::MAX_MEMBERS;
 
 /// A helper evicts cached blocks to make room for the context, so each member must get at least this much work.
 const MIN_WORK_NS: f64 = 500e6;
@@ -57,7 +57,7 @@ fn candidates(prices: &Prices<'_>, runner: &Row, query: &TeamQuery<'_>) -> Vec<I
     };
     let is_available = |row: &Row| {
         let is_idle = row.running == 0 && row.waiting == 0 && row.lent() == 0 && row.service == Service::Serving;
-        // Without requests, a backlog is another runner's pipeline.
+        // Without requests, a backlog is another runner's ring.
         let has_room = row.backlog.prefill_rows == 0 && row.free() as usize >= blocks;
         let is_willing = row.lend_cap() > 0 && !row.profile.cache.is_empty() && !query.avoid.contains(&row.instance);
         is_idle && is_willing && (has_room || query.members.contains(&row.instance))

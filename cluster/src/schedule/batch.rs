@@ -9,11 +9,11 @@
 use std::ops::Range;
 
 use super::chunk::Chunk;
+use super::cooperative::Turn;
 use super::fairness::Flow;
 use super::halves::Half;
 use super::interface::SchedulerConfig;
 use super::memory::Memory;
-use super::pipeline::Turn;
 use super::queue::Queue;
 use super::sequence::{SeqId, Sequence};
 use super::speculation::{self, Room};
@@ -37,7 +37,7 @@ pub struct BatchItem {
     pub fills_gap: bool,
     /// The rows had been computed before their KV was lost.
     pub repeats: bool,
-    /// Tokens before the rows whose KV arrives from a pipeline's predecessor during the step.
+    /// Tokens before the rows whose KV arrives from a ring's predecessor during the step.
     pub received: u32,
     /// The tokens of the last rows, which follow the sequence's newest if they are accepted. All rows have logits.
     pub proposal: Vec<u32>,
@@ -85,7 +85,7 @@ pub struct Batch {
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
     pub writes: Vec<BlockWrite>,
-    /// Set if one of the items is a turn in a pipeline.
+    /// Set if one of the items is a turn in a ring.
     pub turn: Option<Turn>,
     /// Set if the step is split.
     pub halves: Option<[Half; 2]>,
@@ -158,7 +158,7 @@ pub(super) struct Batcher {
     next_tenant: u64,
     /// The last step's limit on prefill rows.
     pub prefill_rows: usize,
-    /// The last step had no room for a pipeline's turn, so that goes first in the next.
+    /// The last step had no room for a ring's turn, so that goes first in the next.
     turn_is_overdue: bool,
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_room: usize,

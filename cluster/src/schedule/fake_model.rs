@@ -189,7 +189,7 @@ impl World {
                 // These creditors cache nothing; the simulator tests pins under faults.
                 Action::Pin { seq, .. } => self.scheduler.granted(seq, Vec::new()),
                 Action::Claim(_) | Action::RequestReport => {}
-                Action::Load(_) | Action::Pipeline(_) => unreachable!("there are no other tiers or engines"),
+                Action::Load(_) | Action::Ring(_) => unreachable!("there are no other tiers or engines"),
                 Action::Repay { creditor, loan } => {
                     let loan = self.loans.get_mut(&(creditor, loan)).unwrap();
                     assert!(!std::mem::replace(&mut loan.repaid, true), "repaid twice");

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::cooperative::Order;
 pub use super::halves::SplitSteps;
-use super::pipeline::Order;
 use super::sequence::SeqId;
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
@@ -34,7 +34,7 @@ pub struct SchedulerConfig {
     pub split_steps: SplitSteps,
 }
 
-/// Which prompts are computed by a [pipeline](super::pipeline) of idle instances.
+/// Which prompts are computed by a [cooperative prefill](super::cooperative) of idle instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharePrompts {
     Off,
@@ -93,7 +93,7 @@ pub enum Action {
     RequestReport,
     /// Results in [`loaded`](super::scheduler::Scheduler::loaded).
     Load(Load),
-    Pipeline(Order),
+    Ring(Order),
     /// A sequence was removed for lack of memory. `message` is for the client.
     Fail {
         seq: SeqId,

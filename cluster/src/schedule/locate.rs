@@ -35,7 +35,7 @@ pub struct Locations {
     pub load: Vec<(Source, Vec<Range<usize>>)>,
 }
 
-/// A long prompt that a [pipeline](super::pipeline) could compute.
+/// A long prompt that a [cooperative prefill](super::cooperative) could compute.
 #[derive(Clone, Debug)]
 pub struct TeamQuery<'a> {
     /// The positions that are left to compute.

@@ -14,7 +14,7 @@
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
 //! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `chunk`, [`halves`] | the step, its prefill budget, and its split |
-//! | [`pipeline`] | a long prompt that several instances compute together |
+//! | [`cooperative`] | a long prompt that several instances compute together |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
 //! `borrowing`, [`claims`], [`fairness`], `oversized`, `sharing` and `recovery` are policies over that state.
@@ -27,6 +27,7 @@ pub mod capacity;
 mod checkpoints;
 mod chunk;
 pub mod claims;
+pub mod cooperative;
 pub mod fairness;
 mod flight;
 pub mod gaps;
@@ -39,7 +40,6 @@ mod memory;
 pub mod migration;
 mod oversized;
 mod pace;
-pub mod pipeline;
 mod queue;
 mod recovery;
 pub mod scheduler;

@@ -16,14 +16,14 @@ use super::admission::{self, Admission};
 use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
 use super::block_table::HeldLoan;
 use super::claims::{self, Verdict};
+use super::cooperative::helper::{HELPED, Helper};
+use super::cooperative::runner::Runner;
+use super::cooperative::wire::{Body, Message};
 use super::interface::{Action, Claim, Counters, Lendable, SchedulerConfig, SharePrompts};
 use super::loads::Loads;
 use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
-use super::pipeline::helper::{HELPED, Helper};
-use super::pipeline::runner::Runner;
-use super::pipeline::wire::{Body, Message};
 use super::queue::Queue;
 use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
 use super::{borrowing, halves, recovery, sharing, speculation};
@@ -48,7 +48,7 @@ pub struct Scheduler {
     loads: Loads,
     batcher: Batcher,
     migrations: Migrations,
-    /// This instance's two possible roles in a pipeline.
+    /// This instance's two possible roles in a ring.
     runner: Runner,
     helper: Helper,
     counters: Counters,
@@ -553,17 +553,17 @@ impl Scheduler {
         self.admitted.iter_mut().for_each(|s| migration::return_unused(s, creditor, &mut self.memory));
     }
 
-    // ---- pipelines ------------------------------------------------------------------
+    // ---- rings ------------------------------------------------------------------
 
     /// Takes effect with the next batch. The driver must have checked that any tokens are in the vocabulary.
-    pub fn on_pipeline_message(&mut self, message: Message) {
+    pub fn on_ring_message(&mut self, message: Message) {
         match message.body {
-            Body::Reply { candidate, max_rows } => self.runner.on_reply(message.pipeline, candidate, max_rows),
+            Body::Reply { candidate, max_rows } => self.runner.on_reply(message.ring, candidate, max_rows),
             _ => self.helper.on_message(message, &mut self.memory),
         }
     }
 
-    /// Invalidates the rows of `seq` in the step in progress, and ends its pipeline, if it has one.
+    /// Invalidates the rows of `seq` in the step in progress, and ends its ring, if it has one.
     pub fn turn_failed(&mut self, seq: SeqId) {
         if seq == HELPED {
             return self.helper.fail();

@@ -102,12 +102,12 @@ pub struct Sequence {
     pub(super) hits: Option<Box<CacheStats>>,
     /// Tokens expected to be found in the cache, while the sequence is queued.
     pub(super) expected_hits: usize,
-    /// In a [pipeline](super::pipeline): the tokens of this instance's next turn. The KV from `scheduled` up to them
+    /// In a [cooperative prefill](super::cooperative): the tokens of this instance's next turn. The KV from `scheduled` up to them
     /// arrives during that step.
     pub(super) chunk: Option<Range<usize>>,
     /// Prefill starts once the invited helpers have replied, or the invitation has timed out.
     pub(super) awaits_helpers: bool,
-    /// The blocks that each helper of a pipeline has kept, and that are not pinned yet.
+    /// The blocks that each helper of a ring has kept, and that are not pinned yet.
     pub(super) helper_shares: Vec<(InstanceId, Range<usize>)>,
     /// A lost loan has left the sequence with less memory than it needs.
     pub(super) short: bool,
@@ -250,7 +250,7 @@ impl Sequence {
         (self.remaining() == 1 || replays) && self.scheduled >= self.prompt_len
     }
 
-    /// The consecutive tokens to compute next: its turn in a pipeline, the first gap, or else the new tokens.
+    /// The consecutive tokens to compute next: its turn in a ring, the first gap, or else the new tokens.
     pub fn next(&self) -> Range<usize> {
         self.chunk.clone().or(self.gaps.first()).unwrap_or(self.scheduled..self.tokens.len())
     }

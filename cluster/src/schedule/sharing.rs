@@ -1,4 +1,4 @@
-//! Parallel attention during decode, after a [pipeline](super::pipeline) has computed the prompt.
+//! Parallel attention during decode, after a [cooperative prefill](super::cooperative) has computed the prompt.
 //!
 //! Each helper still has its share of the KV, which the sequence pins there. The local copies stay, so a helper can be
 //! dropped between any two steps, and losing one costs only the step in progress.

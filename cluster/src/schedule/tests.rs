@@ -159,7 +159,7 @@ impl World {
                 // Each test decides when the next report comes.
                 Action::Claim(_) | Action::RequestReport => {}
                 Action::Repay { loan, .. } => self.lendable += self.loans.insert(loan, 0).unwrap(),
-                Action::Shrink { .. } | Action::Pipeline(_) => unreachable!("nothing was planned"),
+                Action::Shrink { .. } | Action::Ring(_) => unreachable!("nothing was planned"),
                 Action::Fail { seq, message } => {
                     self.failed.insert(seq, message);
                 }

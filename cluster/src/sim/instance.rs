@@ -3,7 +3,7 @@
 //! those of the others, which have their own links.
 
 mod compute;
-pub mod pipeline;
+pub mod cooperative;
 pub mod requests;
 pub mod stages;
 
@@ -141,7 +141,7 @@ pub enum Wake {
     /// The timeout of a lane (connection to a creditor) or a poll is due.
     Lanes,
     Cache(Timer),
-    /// The step with this number times out waiting for its predecessor in a pipeline.
+    /// The step with this number times out waiting for its predecessor in a ring.
     Turn(u64),
     /// A step has passed the last stage.
     Returned,
@@ -196,7 +196,7 @@ pub struct Instance {
     debtor: Debtor,
     lender: Lender,
     host_lender: Option<Lender>,
-    member: pipeline::Member,
+    member: cooperative::Member,
     running: BTreeMap<SeqId, Running>,
     next_seq: SeqId,
     inbox: Vec<EngineEvent>,
@@ -263,7 +263,7 @@ impl Instance {
             debtor: Debtor::new(id, life, shape, cost),
             lender,
             host_lender,
-            member: pipeline::Member::default(),
+            member: cooperative::Member::default(),
             setup,
             running: BTreeMap::new(),
             next_seq: 1,
@@ -335,7 +335,7 @@ impl Instance {
 
     pub fn on_cache_message(&mut self, now: Duration, from: InstanceId, message: Message) {
         match message {
-            Message::Pipeline(message) => self.on_pipeline_message(now, from, message),
+            Message::Ring(message) => self.on_ring_message(now, from, message),
             message => self.service.on_message(now, from, message),
         }
         self.work(now);
@@ -543,7 +543,7 @@ impl Instance {
         for action in self.iteration.actions(now, &mut self.debtor) {
             match action {
                 Action::Load(load) => self.service.load(now, load),
-                Action::Pipeline(order) => self.execute_order(order),
+                Action::Ring(order) => self.execute_order(order),
                 Action::Fail { seq, message } => self.give_up(seq, message),
                 action => with_control_input(action, |input| self.control.feed(now, input)),
             }

@@ -41,7 +41,7 @@ pub mod workload;
 pub mod world;
 
 #[cfg(test)]
-mod pipeline_tests;
+mod cooperative_tests;
 #[cfg(test)]
 mod serving_tests;
 #[cfg(test)]

@@ -103,7 +103,7 @@ pub struct Report {
     pub recoveries: u64,
     /// Tokens recomputed by those recoveries.
     pub recomputed: u64,
-    /// Prompt tokens that helpers computed, including turns that a broken pipeline wasted.
+    /// Prompt tokens that helpers computed, including turns that a broken ring wasted.
     pub helped: u64,
     /// Pipeline stages that were killed or hung.
     pub stage_faults: u64,

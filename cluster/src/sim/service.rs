@@ -1,5 +1,5 @@
 //! The simulated cache service: moves toy KV between a node's tiers and between nodes, for the scheduler's loads and
-//! the product's write-back policy. A real node does this in `src/cache/`.
+//! the product's write-back policy. A real node does this in `engine/src/cache/`.
 //!
 //! A transfer proceeds in pieces, one at a time, so concurrent transfers share the host bus, the disk and the link.
 //! Sources are read without references, at the end of a piece's time, and validated afterwards.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::cost::CostModel;
 use super::disk::Disk;
-use super::instance::{Effect, Wake, pipeline};
+use super::instance::{Effect, Wake, cooperative};
 use super::toy::{Block, Memory};
 use crate::control::directory::Directory;
 use crate::kv::name::BlockName;
@@ -54,7 +54,7 @@ pub enum Message {
     /// From the host of a process that has died: nothing listens on its port.
     Reset,
     /// For the instance's engine.
-    Pipeline(pipeline::Message),
+    Ring(cooperative::Message),
 }
 
 impl fmt::Display for Message {
@@ -65,7 +65,7 @@ impl fmt::Display for Message {
             Self::Offer { id, names, .. } => write!(f, "offer {id} of {} blocks", names.len()),
             Self::Stored { id, stored } => write!(f, "stored {stored:?} of offer {id}"),
             Self::Reset => f.write_str("connection reset"),
-            Self::Pipeline(message) => write!(f, "{:.200}", format!("{message:?}")),
+            Self::Ring(message) => write!(f, "{:.200}", format!("{message:?}")),
         }
     }
 }
@@ -296,7 +296,7 @@ impl Service {
         match message {
             Message::Fetch { id, names } => self.read(now, Some(peer), id, names, Self::locate),
             Message::Reset => self.abandon(now, |other, _| other.owner() == peer),
-            Message::Pipeline(_) => unreachable!("the instance handles these"),
+            Message::Ring(_) => unreachable!("the instance handles these"),
             Message::Blocks { id, since, blocks } => self.receive(now, id, since, blocks),
             Message::Offer { id, names, draining } => {
                 let contents = self.directory.read();

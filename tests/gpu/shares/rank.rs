@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use distkv::attention::LocalOnly;
 use distkv::device::cuda::driver::launch_log::{self, LaunchLog};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv::device::{DeviceError, SampleRequest, SampledToken, Sampling, StepInput};
@@ -12,6 +11,7 @@ use distkv::engine::by_hand::ByHand;
 use distkv::kv::groups::LocalGroups;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::KvDtype;
+use distkv::model::hook::LocalOnly;
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::sampler::{Sampler, SamplingParams};
 use distkv::model::share::{Layout, Nccl, NcclHandle, Partition, Share, check_nccl};

@@ -1,0 +1,207 @@
+//! An idle instance's part in another instance's ring. It leaves as soon as it has a request of its own.
+
+use std::time::Duration;
+
+use super::plan::Plan;
+use super::wire::{Body, Invitation, MAX_TOKENS, Message};
+use super::{Order, RingId, Turn, assign_chunk, order, send};
+use crate::kv::groups::LocalGroups;
+use crate::kv::name::{BlockHash, Chain};
+use crate::kv::rblock::InstanceId;
+use crate::schedule::interface::Outstanding;
+use crate::schedule::memory::Memory;
+use crate::schedule::sequence::{NewSequence, SeqId, Sequence, Stage};
+
+/// The id of the sequence that an instance computes as a helper.
+pub const HELPED: SeqId = SeqId::MAX;
+/// How long a helper waits for the runner's next message.
+const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A helper reports this many chunks as its backlog, so that routing prefers other instances to breaking the ring.
+const BACKLOG_CHUNKS: u64 = 4;
+
+struct Membership {
+    ring: RingId,
+    sequence: Sequence,
+    /// `None` until the ring starts.
+    assignment: Option<Assignment>,
+    /// Set while there is no chunk to compute.
+    deadline: Option<Duration>,
+    /// Set if the helper must leave; true if the runner has completed the plan.
+    ended: Option<bool>,
+}
+
+struct Assignment {
+    plan: Plan,
+    position: usize,
+    predecessor: InstanceId,
+}
+
+pub(in crate::schedule) struct Helper {
+    fingerprint: Vec<u8>,
+    chunk_rows: usize,
+    /// The parts of a prompt whose invitation has yet to arrive.
+    prompt: Option<(RingId, Vec<u32>)>,
+    /// The last invitation that has not been answered.
+    invitation: Option<(RingId, Invitation)>,
+    membership: Option<Membership>,
+}
+
+impl Helper {
+    pub fn new(fingerprint: &[u8], chunk_rows: usize) -> Self {
+        Self { fingerprint: fingerprint.to_vec(), chunk_rows, prompt: None, invitation: None, membership: None }
+    }
+
+    pub fn sequence(&self) -> Option<&Sequence> {
+        self.membership.as_ref().map(|membership| &membership.sequence)
+    }
+
+    pub fn sequence_mut(&mut self) -> Option<&mut Sequence> {
+        self.membership.as_mut().map(|membership| &mut membership.sequence)
+    }
+
+    pub fn on_message(&mut self, Message { ring, body }: Message, memory: &mut Memory) {
+        let membership = self.membership.as_mut().filter(|membership| membership.ring == ring);
+        match (body, membership) {
+            (Body::Tokens(part), _) if self.invitation.is_none() => {
+                self.prompt.take_if(|(of, _)| *of != ring);
+                let (_, tokens) = self.prompt.get_or_insert((ring, Vec::new()));
+                tokens.extend(part.iter().take(MAX_TOKENS - tokens.len()));
+            }
+            (Body::Invite(invitation), _) if self.invitation.is_none() => self.invitation = Some((ring, invitation)),
+            (Body::Invite(Invitation { candidate, .. }), _) => {
+                send(memory, ring.runner, ring, Body::Reply { candidate, max_rows: 0 });
+            }
+            (Body::Start { plan, position, predecessor }, Some(membership)) if membership.assignment.is_none() => {
+                let s = &membership.sequence;
+                let tokens = |blocks: usize| blocks.saturating_mul(s.table.block_tokens());
+                let fits = plan.rounds.iter().all(|&size| tokens(size as usize) <= self.chunk_rows);
+                if fits && s.scheduled <= tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len() {
+                    membership.assignment = Some(Assignment { plan, position: position as usize, predecessor });
+                } else {
+                    self.fail();
+                }
+            }
+            (Body::End { completed }, Some(membership)) => membership.ended = Some(completed),
+            (Body::End { .. }, None) => drop(self.invitation.take_if(|(of, _)| *of == ring)),
+            _ => {}
+        }
+    }
+
+    /// The turn in progress has failed, and the device has finished with it.
+    pub fn fail(&mut self) {
+        if let Some(membership) = &mut self.membership {
+            membership.sequence.undo_step();
+            membership.sequence.flight.pop();
+            membership.ended = Some(false);
+        }
+    }
+
+    /// Joins or leaves a ring. Returns the sequence if it has a chunk to compute now.
+    pub fn advance(&mut self, now: Duration, is_idle: bool, memory: &mut Memory) -> Option<&mut Sequence> {
+        if self.sequence().is_some_and(|s| !s.flight.is_empty()) {
+            return None;
+        }
+        let is_available = is_idle && memory.hold() == 0;
+        let must_leave = |membership: &mut Membership| !is_available || !membership.assign(now, memory);
+        if let Some(membership) = self.membership.take_if(must_leave) {
+            membership.leave(memory);
+        }
+        if let Some((ring, invitation)) = self.invitation.take() {
+            let tokens = self.prompt.take().filter(|(of, _)| *of == ring).map(|(_, tokens)| tokens);
+            let tokens = tokens.filter(|_| is_available && self.membership.is_none());
+            let mut max_rows = 0;
+            if let Some(sequence) = tokens.and_then(|tokens| self.admit(&invitation, tokens, memory)) {
+                let deadline = Some(now + RUNNER_TIMEOUT);
+                self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
+                order(memory, Order::Open(ring));
+                max_rows = self.chunk_rows as u32;
+            }
+            send(memory, ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
+        }
+        self.sequence_mut().filter(|s| s.chunk.is_some())
+    }
+
+    /// Creates the sequence, with its leading cached blocks, if this instance can compute it.
+    fn admit(&self, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
+        let (size, len) = (memory.pool.shape().block_tokens as usize, prompt.len());
+        let is_valid = invitation.fingerprint == self.fingerprint && len == invitation.tokens as usize && len > 0;
+        // A debtor's queries would wait for each turn.
+        if !is_valid
+            || len.div_ceil(size) > memory.pool.obtainable()
+            || memory.pool.lent() > 0
+            || self.chunk_rows < size
+        {
+            return None;
+        }
+        let new = NewSequence { id: HELPED, prompt, limit: len, salt: invitation.salt, ..NewSequence::default() };
+        let chain = Chain::new(BlockHash::root(&self.fingerprint, invitation.salt), size);
+        let mut s = Sequence::new(new, chain, size, LocalGroups::default());
+        let mut cache = memory.pool.cache();
+        for (index, name) in s.chain.names().iter().take(invitation.computed as usize / size).enumerate() {
+            let Some(block) = cache.pin(&name.hash) else { break };
+            s.table.add_local(index, block);
+        }
+        (s.stage, s.scheduled, s.hits) = (Stage::Running, s.table.local() * size, None);
+        Some(s)
+    }
+
+    pub fn turn(&self) -> Option<Turn> {
+        let Membership { ring, sequence, assignment, .. } = self.membership.as_ref()?;
+        Turn::of(sequence, *ring, assignment.as_ref()?.predecessor)
+    }
+
+    /// The device has finished a turn. Names the helper's share early, so that the runner finds it when it pins it.
+    pub fn commit(&mut self, memory: &Memory) {
+        let Some(Membership { sequence: s, assignment: Some(assignment), .. }) = &mut self.membership else { return };
+        let (share, end) = (assignment.plan.share(assignment.position), s.scheduled / s.table.block_tokens());
+        name_copies(s, share.start.max(s.committed)..share.end.min(end), memory);
+        s.committed = end;
+        s.flight.pop();
+    }
+
+    pub fn outstanding(&self) -> Outstanding {
+        let Some(Membership { sequence, assignment, .. }) = &self.membership else { return Outstanding::default() };
+        let (size, position) = (sequence.table.block_tokens(), sequence.scheduled);
+        let chunk = assignment.as_ref().and_then(|a| a.plan.chunk(a.position, position / size));
+        let prefill_rows = BACKLOG_CHUNKS * chunk.map_or(size, |blocks| blocks.len() * size) as u64;
+        Outstanding { prefill_rows, prefill_pairs: prefill_rows * position as u64, keys: 0 }
+    }
+}
+
+impl Membership {
+    /// Assigns the next chunk, if there is one. Returns false if the helper must leave.
+    fn assign(&mut self, now: Duration, memory: &Memory) -> bool {
+        if self.ended.is_some() {
+            return false;
+        }
+        let (s, size) = (&mut self.sequence, memory.pool.shape().block_tokens as usize);
+        match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.scheduled / size)) {
+            Some(blocks) => {
+                self.deadline = None;
+                assign_chunk(s, blocks.start * size..blocks.end * size, memory)
+            }
+            // The successor may still be pulling.
+            None => now < *self.deadline.get_or_insert(now + RUNNER_TIMEOUT),
+        }
+    }
+
+    fn leave(mut self, memory: &mut Memory) {
+        let s = &mut self.sequence;
+        if self.ended != Some(true) {
+            name_copies(s, 0..s.scheduled / s.table.block_tokens(), memory);
+        }
+        // The runner has all these blocks too.
+        let mut cache = memory.pool.cache();
+        s.table.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
+        drop(cache);
+        order(memory, Order::Close);
+    }
+}
+
+/// Offers blocks to the prefix cache, but not to the disk tier.
+fn name_copies(s: &Sequence, indices: std::ops::Range<usize>, memory: &Memory) {
+    let mut cache = memory.pool.cache();
+    for (index, block) in indices.filter_map(|index| Some((index, s.table.local_block(index)?))) {
+        cache.insert_transient(s.chain.names()[index], block);
+    }
+}

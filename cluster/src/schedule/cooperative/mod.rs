@@ -1,0 +1,92 @@
+//! Cooperative prefill: idle instances of the same model compute a long prompt together with its runner.
+//!
+//! The members form a ring and take turns by chunk, following a [`Plan`](plan::Plan). A chunk's layer needs only that
+//! layer's KV of the earlier chunks, so all members compute at once, each at most a layer behind its predecessor. During
+//! a [`Turn`], a member pulls the KV that it lacks from its predecessor, layer by layer. KV travels instead of queries
+//! because every key meets all later queries, and is sent only once per member.
+//!
+//! Every member thus has the whole context up to its last turn, and no member depends on another afterwards. If a helper
+//! leaves or dies, its successor's turn fails, and so on around the ring. The runner loses one turn and forms a new ring.
+//!
+//! [`runner`] and [`helper`] are the two roles, and [`wire`] their messages. An instance is in one ring at most.
+
+pub mod helper;
+pub mod plan;
+pub(super) mod runner;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+use std::ops::Range;
+
+use super::interface::Action;
+use super::memory::Memory;
+use super::sequence::{SeqId, Sequence};
+use crate::kv::rblock::InstanceId;
+use crate::kv::table::BlockRef;
+use wire::{Body, Message};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RingId {
+    pub runner: InstanceId,
+    pub serial: u64,
+}
+
+/// Work for the driver of a ring's member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Order {
+    /// The message may be lost. On arrival it goes to [`Scheduler::on_ring_message`](super::scheduler::Scheduler).
+    Send { to: InstanceId, message: Message },
+    /// From now on, a successor's pulls for this ring wait until a turn provides their blocks.
+    Open(RingId),
+    /// Refuse all pulls.
+    Close,
+}
+
+/// What a step does for a ring, besides computing its chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Turn {
+    pub ring: RingId,
+    pub seq: SeqId,
+    pub predecessor: InstanceId,
+    /// The sequence's blocks up to the end of the chunk. The successor may pull each layer of them once the step has
+    /// received and computed that layer.
+    pub blocks: Vec<BlockRef>,
+    /// The indices of the blocks to pull. Each layer must have arrived before the step attends to it.
+    pub receive: Range<usize>,
+}
+
+/// The I/O of a ring's member on a real node. All layer counts are pool layers.
+pub trait RingLink: Send {
+    /// After [`Order::Close`], nothing more is written to the pool.
+    fn execute(&mut self, order: Order);
+    /// Starts pulling the turn's blocks.
+    fn begin(&mut self, turn: &Turn);
+    /// Waits until the first `layers` layers have arrived. Gives up if `is_cancelled` becomes true meanwhile.
+    fn receive(&mut self, layers: usize, is_cancelled: &dyn Fn() -> bool) -> Result<(), String>;
+    /// The first `layers` layers of all the turn's blocks are complete.
+    fn provide(&mut self, layers: usize);
+}
+
+impl Turn {
+    /// The turn in which `s` computes its [`chunk`](Sequence::chunk), if the step in progress includes that.
+    fn of(s: &Sequence, ring: RingId, predecessor: InstanceId) -> Option<Self> {
+        let (chunk, size) = (s.chunk.as_ref().filter(|_| !s.step.is_empty())?, s.table.block_tokens());
+        let blocks = s.table.local_blocks().take(chunk.end / size).collect();
+        Some(Self { ring, seq: s.id, predecessor, blocks, receive: s.scheduled / size..chunk.start / size })
+    }
+}
+
+/// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. Returns false if there is none.
+fn assign_chunk(s: &mut Sequence, chunk: Range<usize>, memory: &Memory) -> bool {
+    s.chunk = (memory.allocate(s, s.scheduled..chunk.end) == chunk.end).then_some(chunk);
+    s.chunk.is_some()
+}
+
+fn order(memory: &mut Memory, order: Order) {
+    memory.actions.push(Action::Ring(order));
+}
+
+fn send(memory: &mut Memory, to: InstanceId, ring: RingId, body: Body) {
+    order(memory, Order::Send { to, message: Message { ring, body } });
+}

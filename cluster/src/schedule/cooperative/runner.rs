@@ -1,0 +1,257 @@
+//! The runner's part in a ring: finds helpers for a long prompt, plans their turns, and replaces a broken ring.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::plan::{Plan, Sizing};
+use super::wire::{Body, Invitation, MAX_LIST, MAX_TOKENS};
+use super::{Order, RingId, Turn, assign_chunk, order, send};
+use crate::kv::rblock::InstanceId;
+use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::locate::{Locator, Team, TeamQuery};
+use crate::schedule::memory::Memory;
+use crate::schedule::sequence::{SeqId, Sequence};
+
+/// Duration of a turn. It bounds the work that a failure loses, and the wait of a request that arrives at a helper.
+const TURN_TIME: Duration = Duration::from_millis(250);
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// The wait for replies to an invitation. Only a dead helper or a lost message uses it up.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// An instance that has declined, or not replied, is not invited for this long.
+const DECLINE_PENALTY: Duration = Duration::from_secs(10);
+/// The wait before the next attempt doubles up to this often while rings fail in their first round.
+const MAX_DOUBLINGS: u32 = 9;
+/// The cost model is not asked about fewer chunks than this.
+const MIN_CHUNKS: usize = 4;
+
+struct Ring {
+    id: RingId,
+    seq: SeqId,
+    /// Once the plan is made, only the helpers that have accepted, in the order of their turns.
+    team: Team,
+    phase: Phase,
+    failed: bool,
+}
+
+enum Phase {
+    /// For each candidate that has replied, its largest chunk.
+    Inviting {
+        max_rows: Vec<Option<usize>>,
+        deadline: Duration,
+    },
+    Running(Plan),
+}
+
+pub(in crate::schedule) struct Runner {
+    config: SchedulerConfig,
+    fingerprint: Vec<u8>,
+    ring: Option<Ring>,
+    serial: u64,
+    next_search: Duration,
+    /// Consecutive rings that failed in their first round.
+    failures: u32,
+    /// The sequence and helpers of the last broken ring. They have the prefix, although the ledger shows them busy.
+    former: Option<(SeqId, Vec<InstanceId>)>,
+    /// Until when each instance is not invited.
+    declined: BTreeMap<InstanceId, Duration>,
+}
+
+/// True if all KV of `s` is local and will stay so, and only its last token needs logits.
+fn is_shareable(s: &Sequence) -> bool {
+    let is_local = s.table.loans().is_empty() && s.pending.is_none() && s.gaps.is_empty() && !s.short;
+    s.is_runnable() && is_local && !s.prompt_logits && s.local.groups() == 0 && s.shortfall() == 0
+}
+
+/// The blocks of `s` that a ring may cover.
+fn coverable_blocks(s: &Sequence) -> usize {
+    (s.tokens.len() - 1).min(MAX_TOKENS) / s.table.block_tokens()
+}
+
+impl Runner {
+    pub fn new(config: SchedulerConfig, fingerprint: &[u8]) -> Self {
+        let (fingerprint, next_search, declined) = (fingerprint.to_vec(), Duration::ZERO, BTreeMap::new());
+        Self { config, fingerprint, ring: None, serial: 0, next_search, failures: 0, former: None, declined }
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.ring.is_some()
+    }
+
+    pub fn on_reply(&mut self, id: RingId, candidate: u32, rows: u32) {
+        if let Some(Ring { phase: Phase::Inviting { max_rows, .. }, .. }) =
+            self.ring.as_mut().filter(|ring| ring.id == id)
+            && let Some(reply) = max_rows.get_mut(candidate as usize)
+        {
+            *reply = Some(rows as usize);
+        }
+    }
+
+    /// A turn of `seq` has failed, or `seq` has lost its blocks.
+    pub fn fail(&mut self, seq: SeqId) {
+        self.ring.iter_mut().for_each(|ring| ring.failed |= ring.seq == seq);
+    }
+
+    pub fn turn(&self, admitted: &[Sequence]) -> Option<Turn> {
+        let ring = self.ring.as_ref()?;
+        Turn::of(admitted.iter().find(|s| s.id == ring.seq)?, ring.id, *ring.team.helpers.last()?)
+    }
+
+    /// Forms, continues or ends a ring, and assigns the runner's next chunk. The batcher allows `step_rows` rows now.
+    pub fn advance(
+        &mut self,
+        now: Duration,
+        step_rows: usize,
+        admitted: &mut [Sequence],
+        locator: &dyn Locator,
+        memory: &mut Memory,
+    ) {
+        // With a hold, another instance needs everyone's memory.
+        let is_allowed = memory.hold() == 0 && !memory.batch_invariant;
+        if let Some(mut ring) = self.ring.take() {
+            admitted.iter_mut().for_each(|s| (s.chunk, s.awaits_helpers) = (None, false));
+            match admitted.iter_mut().find(|s| s.id == ring.seq && is_allowed && is_shareable(s)) {
+                Some(s) => {
+                    self.start(now, step_rows, &mut ring, s, memory);
+                    self.ring = self.proceed(now, ring, s, memory);
+                }
+                None => ring.end(false, memory),
+            }
+        }
+        if is_allowed && now >= self.next_search {
+            self.search(now, admitted, locator, memory);
+        }
+        // The cost model selects prompts that outlast an invitation, so the runner computes alone meanwhile. A prompt
+        // that is shared for its length could be finished before the first reply, so it waits unless it has begun.
+        if let Some(Ring { seq, phase: Phase::Inviting { .. }, .. }) = self.ring
+            && self.config.share_prompts != SharePrompts::Auto
+            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq)
+        {
+            s.awaits_helpers = s.hits.is_some();
+        }
+    }
+
+    /// Makes the plan, once all candidates have replied or the time is up.
+    fn start(&mut self, now: Duration, step_rows: usize, ring: &mut Ring, s: &Sequence, memory: &mut Memory) {
+        let Phase::Inviting { max_rows: replies, deadline } = &ring.phase else { return };
+        if replies.contains(&None) && now < *deadline || ring.failed {
+            return;
+        }
+        let (block_tokens, mut max_rows) = (s.table.block_tokens(), step_rows);
+        for (helper, reply) in std::mem::take(&mut ring.team.helpers).into_iter().zip(replies) {
+            if let Some(rows) = reply.filter(|rows| *rows >= block_tokens) {
+                ring.team.helpers.push(helper);
+                max_rows = max_rows.min(rows);
+            } else {
+                self.declined.insert(helper, now + DECLINE_PENALTY);
+                send(memory, helper, ring.id, Body::End { completed: false });
+            }
+        }
+        let turn_time = self.config.longest_step.map_or(TURN_TIME, |limit| limit.min(TURN_TIME));
+        let sizing = Sizing { row_ns: ring.team.row_ns, pair_ns: ring.team.pair_ns, turn_time, max_rows, block_tokens };
+        // The runner's first turn only completes a block. Its purpose is to provide the prefix.
+        let (start, helpers) = (s.scheduled / block_tokens + 1, &ring.team.helpers);
+        let end = if helpers.is_empty() { start } else { coverable_blocks(s) };
+        let mut plan = Plan::new(helpers.len() + 1, start..end, &sizing);
+        plan.rounds.truncate(MAX_LIST);
+        if !plan.rounds.is_empty() {
+            tracing::info!(seq = s.id, helpers = helpers.len(), from = s.scheduled, "helpers compute a long prompt");
+            let predecessors = std::iter::once(&ring.id.runner).chain(helpers);
+            for (position, (&helper, &predecessor)) in (0..).zip(helpers.iter().zip(predecessors)) {
+                send(memory, helper, ring.id, Body::Start { plan: plan.clone(), position, predecessor });
+            }
+        }
+        ring.phase = Phase::Running(plan);
+    }
+
+    /// Assigns the next chunk to `s`. Returns the ring unless it has ended.
+    fn proceed(&mut self, now: Duration, ring: Ring, s: &mut Sequence, memory: &mut Memory) -> Option<Ring> {
+        let size = s.table.block_tokens();
+        let plan = match &ring.phase {
+            Phase::Inviting { .. } if !ring.failed => return Some(ring),
+            Phase::Running(plan) if !plan.rounds.is_empty() => plan,
+            _ => {
+                ring.end(false, memory);
+                return None;
+            }
+        };
+        let start = plan.start as usize * size;
+        let in_plan = || plan.chunk(ring.team.helpers.len(), s.scheduled / size).map(|b| b.start * size..b.end * size);
+        let Some(chunk) = (s.scheduled < start).then_some(s.scheduled..start).or_else(in_plan) else {
+            let shares = ring.team.helpers.iter().enumerate().map(|(position, &helper)| (helper, plan.share(position)));
+            s.helper_shares = shares.filter(|_| ring.team.shares_decode).collect();
+            self.failures = 0;
+            ring.end(true, memory);
+            return None;
+        };
+        if !ring.failed && assign_chunk(s, chunk, memory) {
+            return Some(ring);
+        }
+        tracing::info!(seq = s.id, at = s.scheduled, "a long prompt's helpers were interrupted");
+        self.failures = if s.scheduled > start { 0 } else { self.failures + 1 };
+        self.next_search = now + SEARCH_INTERVAL * ((1 << self.failures.min(MAX_DOUBLINGS)) - 1);
+        self.former = Some((ring.seq, ring.team.helpers.clone()));
+        ring.end(false, memory);
+        None
+    }
+
+    /// Invites helpers for the shortest prompt that is worth it, or replaces the ring with a much faster one.
+    fn search(&mut self, now: Duration, admitted: &mut [Sequence], locator: &dyn Locator, memory: &mut Memory) {
+        let (min_tokens, min_remaining) = match self.config.share_prompts {
+            SharePrompts::Off => return,
+            SharePrompts::Auto => (0, MIN_CHUNKS * self.config.chunk_rows),
+            SharePrompts::From(tokens) => (tokens, tokens / 4),
+        };
+        let is_eligible = |s: &&mut Sequence| {
+            let may_change = |ring: &Ring| ring.seq == s.id && matches!(ring.phase, Phase::Running(_));
+            let is_long =
+                s.tokens.len() >= min_tokens && s.remaining() >= min_remaining.max(2 * s.table.block_tokens());
+            is_long && is_shareable(s) && self.ring.as_ref().is_none_or(may_change)
+        };
+        let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
+        if prompts.is_empty() || self.config.chunk_rows < memory.pool.shape().block_tokens as usize {
+            return;
+        }
+        prompts.sort_by_key(|s| s.remaining());
+        self.next_search = now + SEARCH_INTERVAL;
+        self.declined.retain(|_, until| now < *until);
+        let (avoid, former) = (self.declined.keys().copied().collect::<Vec<_>>(), self.former.take());
+        for s in prompts {
+            let former = former.as_ref().filter(|(seq, _)| *seq == s.id).map_or(&[][..], |(_, helpers)| helpers);
+            let query = TeamQuery {
+                tokens: s.scheduled..coverable_blocks(s) * s.table.block_tokens(),
+                max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
+                members: self.ring.as_ref().map_or(former, |ring| &ring.team.helpers),
+                is_running: self.ring.is_some(),
+                avoid: &avoid,
+                forced: self.config.share_prompts != SharePrompts::Auto,
+            };
+            if let Some(team) = locator.team(&query) {
+                self.ring.take().into_iter().for_each(|ring| ring.end(false, memory));
+                s.chunk = None;
+                return self.invite(now, s, team, memory);
+            }
+        }
+    }
+
+    fn invite(&mut self, now: Duration, s: &Sequence, team: Team, memory: &mut Memory) {
+        self.serial += 1;
+        let ring = RingId { runner: team.runner, serial: self.serial };
+        let prompt = &s.tokens[..coverable_blocks(s) * s.table.block_tokens()];
+        order(memory, Order::Open(ring));
+        for (candidate, &helper) in (0..).zip(&team.helpers) {
+            prompt.chunks(MAX_LIST).for_each(|part| send(memory, helper, ring, Body::Tokens(part.to_vec())));
+            let (fingerprint, tokens, computed) = (self.fingerprint.clone(), prompt.len() as u32, s.scheduled as u32);
+            let invitation = Invitation { candidate, fingerprint, salt: s.salt, tokens, computed };
+            send(memory, helper, ring, Body::Invite(invitation));
+        }
+        let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };
+        self.ring = Some(Ring { id: ring, seq: s.id, team, phase, failed: false });
+    }
+}
+
+impl Ring {
+    fn end(self, completed: bool, memory: &mut Memory) {
+        order(memory, Order::Close);
+        self.team.helpers.iter().for_each(|&helper| send(memory, helper, self.id, Body::End { completed }));
+    }
+}

@@ -1,0 +1,134 @@
+//! Tests of plans, messages and a helper's checks. `sim::cooperative_tests` runs whole rings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::helper::Helper;
+use super::plan::{Plan, Sizing};
+use super::wire::{Body, Invitation, Message};
+use super::{Order, RingId};
+use crate::codec::Reader;
+use crate::kv::name::Salt;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
+use crate::schedule::interface::Action;
+use crate::schedule::memory::Memory;
+
+const RING: RingId = RingId { runner: InstanceId(7), serial: 1 };
+/// An 8B model on an H200.
+const SIZING: Sizing =
+    Sizing { row_ns: 29e3, pair_ns: 0.95, turn_time: Duration::from_millis(250), max_rows: 4096, block_tokens: 16 };
+
+proptest! {
+    #[test]
+    fn the_members_chunks_tile_the_prompt(members in 2..=16usize, start in 1..5000usize, len in 0..50_000usize) {
+        let plan = Plan::new(members, start..start + len, &SIZING);
+        let (mut at, mut position) = (start, 0);
+        let mut reached = vec![0; members];
+        while let Some(chunk) = plan.chunk(position, at) {
+            prop_assert!(chunk.start == at && (1..=256).contains(&chunk.len()));
+            (at, reached[position]) = (chunk.end, chunk.end);
+            position = (position + 1) % members;
+        }
+        prop_assert!(position == 0 && at == plan.end() && start + len - at < members);
+        prop_assert!(plan.rounds.is_empty() || (0..members).all(|position| plan.share(position).end <= reached[position]));
+    }
+}
+
+#[test]
+fn chunks_shrink_so_that_turns_take_equally_long() {
+    let plan = Plan::new(8, 1..50_000, &SIZING);
+    let turn_ms =
+        |keys: usize| plan.chunk(0, keys / 16).unwrap().len() as f64 * 16.0 * (29e3 + 0.95 * keys as f64) / 1e6;
+    assert_eq!(plan.rounds[0], 256);
+    assert!([100_000, 400_000, 790_000].map(turn_ms).iter().all(|ms| (220.0..=260.0).contains(ms)));
+}
+
+fn invitation() -> Invitation {
+    Invitation { candidate: 3, fingerprint: b"model".to_vec(), salt: Salt([9; 16]), tokens: 160, computed: 0 }
+}
+
+fn start(start: u32, rounds: &[u32], position: u32) -> Body {
+    Body::Start { plan: Plan { members: 2, start, rounds: rounds.to_vec() }, position, predecessor: RING.runner }
+}
+
+#[test]
+fn messages_round_trip_and_invalid_plans_do_not_decode() {
+    let round_trip = |body: Body| {
+        let (message, mut bytes) = (Message { ring: RING, body }, Vec::new());
+        message.encode(&mut bytes);
+        assert!((0..bytes.len()).all(|len| Message::decode(&mut Reader::new(&bytes[..len])).is_err()));
+        Message::decode(&mut Reader::new(&bytes)).map(|decoded| assert_eq!(decoded, message)).is_ok()
+    };
+    let reply = Body::Reply { candidate: 1, max_rows: 64 };
+    let valid =
+        [Body::Tokens(vec![1, 2]), Body::Invite(invitation()), reply, start(1, &[4], 0), Body::End { completed: true }];
+    assert_eq!(valid.map(round_trip), [true; 5]);
+    assert_eq!([start(1, &[4], 1), start(1, &[4, 0], 0)].map(round_trip), [false; 2]);
+}
+
+/// An idle helper with chunks of up to 64 tokens.
+struct Rig {
+    helper: Helper,
+    memory: Memory,
+}
+
+impl Rig {
+    /// Also returns whether the helper has accepted the invitation to a prompt of 10 blocks.
+    fn invited(invitation: Invitation, blocks: u32, is_idle: bool) -> (Self, bool) {
+        let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
+        let memory = Memory::new(Arc::new(KvPool::new(shape, blocks).unwrap()), 64);
+        let mut rig = Self { helper: Helper::new(b"model", 64), memory };
+        for body in [Body::Tokens(vec![5; 100]), Body::Tokens(vec![6; 60]), Body::Invite(invitation)] {
+            rig.tell(body);
+        }
+        rig.helper.advance(Duration::ZERO, is_idle, &mut rig.memory);
+        let Some(Action::Ring(Order::Send { message, .. })) = rig.memory.actions.pop() else { panic!("no reply") };
+        (rig, message.body == Body::Reply { candidate: 3, max_rows: 64 })
+    }
+
+    fn tell(&mut self, body: Body) {
+        self.helper.on_message(Message { ring: RING, body }, &mut self.memory);
+    }
+
+    fn chunk_at(&mut self, seconds: u64, is_idle: bool) -> Option<std::ops::Range<usize>> {
+        self.helper.advance(Duration::from_secs(seconds), is_idle, &mut self.memory)?.chunk.clone()
+    }
+
+    fn has_left(&self) -> bool {
+        let is_closed = self.memory.actions.last() == Some(&Action::Ring(Order::Close));
+        is_closed && self.helper.sequence().is_none() && self.memory.pool.table().counts().used == 0
+    }
+}
+
+#[test]
+fn a_helper_declines_what_it_cannot_compute() {
+    assert!(Rig::invited(invitation(), 10, true).1);
+    assert!(!Rig::invited(invitation(), 9, true).1);
+    assert!(!Rig::invited(invitation(), 10, false).1);
+    assert!(!Rig::invited(Invitation { tokens: 176, ..invitation() }, 20, true).1);
+    assert!(!Rig::invited(Invitation { fingerprint: b"other".to_vec(), ..invitation() }, 10, true).1);
+}
+
+#[test]
+fn a_helper_leaves_if_the_plan_exceeds_its_prompt_or_its_steps() {
+    for plan in [start(3, &[4], 0), start(0, &[5], 0), start(u32::MAX, &[1], 0)] {
+        let (mut rig, _) = Rig::invited(invitation(), 10, true);
+        rig.tell(plan);
+        assert!(rig.chunk_at(0, true).is_none() && rig.has_left());
+    }
+}
+
+#[test]
+fn a_helper_leaves_for_a_request_of_its_own_and_when_the_runner_is_silent() {
+    let (mut rig, _) = Rig::invited(invitation(), 10, true);
+    rig.tell(start(2, &[4], 0));
+    assert_eq!(rig.chunk_at(0, true), Some(32..96));
+    assert!(rig.chunk_at(0, false).is_none() && rig.has_left());
+
+    let (mut rig, _) = Rig::invited(invitation(), 10, true);
+    assert!(rig.chunk_at(9, true).is_none() && !rig.has_left());
+    assert!(rig.chunk_at(10, true).is_none() && rig.has_left());
+}

@@ -1,0 +1,142 @@
+//! Steps built without the scheduler, for benchmarks and warmup.
+
+use std::time::{Duration, Instant};
+
+use crate::device::nvtx::range;
+use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, SampledToken, StepInput};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvRun;
+use crate::model::hook::LocalOnly;
+use crate::model::sampler::{Sampler, SamplingParams};
+use crate::model::transformer::Transformer;
+
+/// Runs steps of sequences whose rBlocks are consecutive in an otherwise unused pool of
+/// [this size](crate::kv::groups::LocalGroups::pool_blocks).
+pub struct ByHand<'a, D: Device> {
+    pub device: &'a mut D,
+    pub model: &'a mut Transformer<D>,
+    pool: &'a KvPool,
+    blocks_a_sequence: usize,
+    logits: Vec<f32>,
+    chosen: Vec<SampledToken>,
+    finite: bool,
+}
+
+impl<'a, D: Device> ByHand<'a, D> {
+    /// For up to `batch` sequences with the given number of rBlocks each.
+    pub fn new(
+        device: &'a mut D,
+        model: &'a mut Transformer<D>,
+        pool: &'a KvPool,
+        batch: usize,
+        blocks_a_sequence: usize,
+    ) -> Self {
+        let logits = vec![0.0; batch * model.config().vocab];
+        Self { device, model, pool, blocks_a_sequence, logits, chosen: Vec::new(), finite: true }
+    }
+
+    /// True if the last step's logits were finite.
+    pub fn is_finite(&self) -> bool {
+        self.finite
+    }
+
+    fn slot(&self, sequence: usize, position: usize) -> RowSlot {
+        let size = self.pool.shape().block_tokens as usize;
+        // A lone prompt may be longer than the sequences of a batch.
+        let block = (sequence * self.blocks_a_sequence + position / size) as u32;
+        RowSlot { position: position as u32, block, offset: (position % size) as u32 }
+    }
+
+    fn runs(&self, sequence: usize, tokens: usize, runs: &mut Vec<KvRun>) -> (u32, u32) {
+        let size = self.pool.shape().block_tokens as usize;
+        let first = runs.len() as u32;
+        for start in (0..tokens).step_by(size) {
+            let RowSlot { block, position, .. } = self.slot(sequence, start);
+            runs.push(KvRun { block, position, tokens: (tokens - start).min(size) as u32 });
+        }
+        (first, runs.len() as u32 - first)
+    }
+
+    /// Prefills a prompt of the given length and returns the time taken.
+    pub fn prompt(&mut self, tokens: usize) -> Result<Duration> {
+        let vocab = self.model.config().vocab;
+        let ids: Vec<u32> = (0..tokens).map(|i| (i * 7919 % vocab) as u32).collect();
+        let slots: Vec<_> = (0..tokens).map(|p| self.slot(0, p)).collect();
+        let mut runs = Vec::new();
+        let (run, count) = self.runs(0, tokens, &mut runs);
+        let seqs = [AttnSeq { row: 0, rows: tokens as u32, position: 0, run, runs: count }];
+        let last = tokens as u32 - 1;
+        self.step(&StepInput {
+            tokens: &ids,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &runs,
+            decoding: 0,
+            eager: false,
+            logit_rows: &[last],
+            local_groups: &[],
+        })
+    }
+
+    /// Decodes one token at context length `depth` for each sequence and returns the time taken.
+    pub fn decode(&mut self, batch: usize, depth: usize) -> Result<Duration> {
+        self.verify(batch, 1, depth)
+    }
+
+    /// Like [`decode`](Self::decode), for `rows` rows in sequences of `seq_rows`, as when proposed tokens are verified.
+    /// The last sequence may have fewer.
+    pub fn verify(&mut self, rows: usize, seq_rows: usize, depth: usize) -> Result<Duration> {
+        let vocab = self.model.config().vocab;
+        let ids: Vec<u32> = (0..rows).map(|i| ((i * 7919 + depth * 31) % vocab) as u32).collect();
+        let slots: Vec<_> = (0..rows).map(|row| self.slot(row / seq_rows, depth + row % seq_rows)).collect();
+        let mut runs = Vec::new();
+        let seq = |row: usize| {
+            let own = seq_rows.min(rows - row);
+            let (run, count) = self.runs(row / seq_rows, depth + own, &mut runs);
+            AttnSeq { row: row as u32, rows: own as u32, position: depth as u32, run, runs: count }
+        };
+        let seqs: Vec<_> = (0..rows).step_by(seq_rows).map(seq).collect();
+        let wanted: Vec<u32> = (0..rows as u32).collect();
+        let decoding = if seq_rows == 1 { rows as u32 } else { 0 };
+        self.step(&StepInput {
+            tokens: &ids,
+            slots: &slots,
+            seqs: &seqs,
+            runs: &runs,
+            decoding,
+            eager: false,
+            logit_rows: &wanted,
+            local_groups: &[],
+        })
+    }
+
+    /// Runs a step with greedy sampling, or up to the logits if the device leaves sampling to the host.
+    fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
+        let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
+        let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
+        let likeliest = sampler.device_params(0, vocab);
+        let choices: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..likeliest }).collect();
+        let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
+        let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
+        let input = &StepInput { local_groups, ..*input };
+        let started = Instant::now();
+        let _step = range(c"step");
+        let pass = range(if input.decoding > 0 { c"decode" } else { c"prefill" });
+        self.model.forward(self.device, self.pool, input, &mut LocalOnly)?;
+        drop(pass);
+        let _choose = range(c"choose");
+        let there = self.model.sample(self.device, &choices)?;
+        chosen.clear();
+        if there {
+            self.device.read_sampled(chosen)?;
+        } else {
+            self.model.logits(self.device, rows, logits)?;
+        }
+        let took = started.elapsed();
+        self.finite = match there {
+            true => chosen.len() == rows && chosen.iter().all(|c| c.token.is_some()),
+            false => logits.iter().all(|l| l.is_finite()),
+        };
+        Ok(took)
+    }
+}

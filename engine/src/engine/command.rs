@@ -1,0 +1,152 @@
+//! The interface between an engine and the rest of its node.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use distkv_fabric::Address;
+use tokio::sync::mpsc;
+
+use super::handle::{Output, Request};
+use crate::kv::migration::{Held, Migration};
+use crate::kv::rblock::{InstanceId, LoanId};
+use crate::kv::tiers::Loaded;
+pub use crate::lane::iteration::Failure;
+use crate::schedule::block_table::HeldLoan;
+use crate::schedule::cooperative;
+use crate::schedule::interface::Action;
+use crate::schedule::interface::Lendable;
+use crate::schedule::sequence::SeqId;
+
+/// Ends the error message of a request that fails because its node stops. Clients match it to retry on another node.
+pub const NODE_ENDS: &str = "this node ends: send the request again";
+
+/// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.
+pub trait ControlPlane: Send {
+    /// Executes an action that concerns loans. The engine handles the others itself.
+    fn execute(&mut self, action: Action);
+    /// Input for the migration planner: what the running sequences hold, and how many rBlocks the waiting ones need.
+    /// Results in [`Command::Moves`] if anything should move.
+    fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>);
+    fn creditor_failed(&mut self, failure: Failure);
+}
+
+/// A loan with the addresses of its creditor's lanes.
+#[derive(Clone, Debug)]
+pub struct GrantedLoan {
+    pub loan: HeldLoan,
+    pub addresses: Vec<Address>,
+    pub same_host: bool,
+}
+
+/// The summary of the cluster's memory that the engine has yet to read. A newer one replaces it, so that a long step
+/// cannot fill the engine's inbox, which would block the control plane.
+#[derive(Clone, Default)]
+pub struct LatestSlack(Arc<Mutex<Option<Lendable>>>);
+
+impl LatestSlack {
+    /// Returns the command to send, unless one is still in the inbox.
+    pub fn update(&self, slack: Lendable) -> Option<Command> {
+        let unread = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(slack);
+        unread.is_none().then(|| Command::Slack(self.clone()))
+    }
+
+    pub(super) fn take(&self) -> Option<Lendable> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+pub enum Command {
+    Submit {
+        request: Request,
+        outputs: mpsc::UnboundedSender<Output>,
+        /// Set when the client has disconnected.
+        cancelled: Arc<AtomicBool>,
+    },
+    Granted {
+        seq: SeqId,
+        loans: Vec<GrantedLoan>,
+    },
+    Refused {
+        seq: SeqId,
+        reason: String,
+    },
+    /// A load from the disk or a peer has finished.
+    Loaded(Loaded),
+    /// A creditor is gone, and its KV with it.
+    CreditorLost {
+        creditor: InstanceId,
+        reason: String,
+    },
+    /// Loans ended without being repaid, and their KV is gone.
+    LoansLost {
+        loans: Vec<(InstanceId, LoanId)>,
+    },
+    Slack(LatestSlack),
+    /// A creditor's loans are valid at least until this time.
+    LeaseUntil {
+        creditor: InstanceId,
+        until: Instant,
+    },
+    /// A creditor is draining.
+    CreditorLeaves(InstanceId),
+    /// A migration plan, which replaces the previous one.
+    Moves(Vec<Migration>),
+    /// A debtor has returned memory of this instance's pool.
+    MemoryReturned,
+    Ring(cooperative::wire::Message),
+    /// Fails all requests and ends the engine.
+    Stop,
+}
+
+/// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. Loans that it requested may still be
+/// granted, and nothing else would repay them.
+pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dyn ControlPlane>)) {
+    for command in inbox.iter().take_while(|command| !matches!(command, Command::Stop)) {
+        let Command::Granted { loans, .. } = command else { continue };
+        for GrantedLoan { loan, .. } in loans {
+            control.execute(Action::Repay { creditor: loan.creditor, loan: loan.loan });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use super::*;
+
+    impl ControlPlane for Sender<Action> {
+        fn execute(&mut self, action: Action) {
+            self.send(action).unwrap();
+        }
+
+        fn report(&mut self, _: Vec<Held>, _: Vec<u32>) {}
+
+        fn creditor_failed(&mut self, _: Failure) {}
+    }
+
+    #[test]
+    fn summaries_that_the_engine_has_not_read_take_one_place_in_its_inbox() {
+        let (latest, with_free) = (LatestSlack::default(), |free| Lendable { free, ..Lendable::default() });
+        assert_eq!((0..100).filter_map(|free| latest.update(with_free(free))).count(), 1);
+        assert_eq!(latest.take(), Some(with_free(99)));
+        assert!(latest.update(with_free(99)).is_some());
+    }
+
+    #[test]
+    fn loans_that_arrive_after_the_device_is_lost_are_repaid() {
+        let grant = |creditor, loan| {
+            let loan = HeldLoan::new(InstanceId(creditor), LoanId(loan), 0, Vec::new(), Vec::new());
+            GrantedLoan { loan, addresses: Vec::new(), same_host: true }
+        };
+        let ((commands, inbox), (control, actions)) = (channel(), channel());
+        commands.send(Command::MemoryReturned).unwrap();
+        commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
+        commands.send(Command::Stop).unwrap();
+        repay_late_grants((inbox, Box::new(control)));
+        let repay = |creditor, loan| Action::Repay { creditor: InstanceId(creditor), loan: LoanId(loan) };
+        assert_eq!(actions.iter().collect::<Vec<_>>(), [repay(2, 7), repay(3, 8)]);
+    }
+}

@@ -1,0 +1,126 @@
+//! A step that is a turn in a [cooperative prefill](crate::schedule::cooperative): each layer waits for the predecessor's KV, and
+//! provides its own to the successor.
+
+use std::time::{Duration, Instant};
+
+use crate::attention::debtor::Debtor;
+use crate::device::{self, Device, LaneRows, LayerAttention};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvShape;
+use crate::model::hook::LayerHook;
+use crate::schedule::batch::Batch;
+use crate::schedule::cooperative::{Order, RingLink, Turn};
+
+/// For each layer of the model, the pool layers that it needs and that are complete after it has appended its KV. They
+/// differ from its index if layers are packed or share their KV.
+pub(super) struct LayerMap(Vec<(usize, usize)>);
+
+impl LayerMap {
+    pub fn new(layers: impl Iterator<Item = LayerAttention>, shape: &KvShape) -> Self {
+        let locate = |layer: LayerAttention| shape.locate(&layer.heads, layer.kv).expect("the pool holds each layer");
+        let places: Vec<(usize, usize)> = layers.map(locate).collect();
+        let entry = |index: usize| {
+            let later_writes = places[index + 1..].iter().filter(|place| !places[..=index].contains(place));
+            (places[index].0 + 1, later_writes.map(|place| place.0).min().unwrap_or(shape.layers as usize))
+        };
+        Self((0..places.len()).map(entry).collect())
+    }
+}
+
+/// Adds a turn to the debtor's part in a step.
+pub(super) struct TurnHook<'a> {
+    debtor: &'a mut Debtor,
+    link: &'a mut dyn RingLink,
+    pool: &'a KvPool,
+    layers: &'a LayerMap,
+    is_cancelled: &'a dyn Fn() -> bool,
+    /// False for a step of single rows, which a GPU may launch as one graph or with fused kernels.
+    by_layer: bool,
+    /// Pool layers that have arrived.
+    received: usize,
+    waited: Duration,
+    failure: Option<String>,
+}
+
+impl<'a> TurnHook<'a> {
+    /// Starts the turn of `batch`, and returns when the step may begin.
+    pub fn start(
+        batch: &Batch,
+        turn: &Turn,
+        (debtor, link): (&'a mut Debtor, &'a mut dyn RingLink),
+        (pool, layers): (&'a KvPool, &'a LayerMap),
+        is_cancelled: &'a dyn Fn() -> bool,
+    ) -> Self {
+        link.begin(turn);
+        let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
+        let mut hook = Self { debtor, link, pool, layers, is_cancelled, by_layer, received: 0, waited, failure: None };
+        // The step starts after the predecessor's, because engines that share a GPU enqueue one step at a time.
+        hook.receive(if by_layer { 1 } else { pool.shape().layers as usize });
+        hook
+    }
+
+    fn receive(&mut self, layers: usize) {
+        if self.failure.is_none() && layers > self.received {
+            let started = Instant::now();
+            let received = self.link.receive(layers, self.is_cancelled);
+            (self.received, self.waited) = (layers, self.waited + started.elapsed());
+            self.check(received);
+        }
+    }
+
+    fn provide(&mut self, layers: usize) {
+        self.receive(layers);
+        if self.failure.is_none() {
+            self.check(self.pool.settle().map_err(|error| error.to_string()));
+        }
+        if self.failure.is_none() {
+            self.link.provide(layers);
+        }
+    }
+
+    fn check(&mut self, result: Result<(), String>) {
+        if let Err(reason) = result {
+            // At once, so that the successor need not wait for the rest of this step.
+            self.link.execute(Order::Close);
+            self.failure = Some(reason);
+        }
+    }
+
+    /// Ends the turn, after the step was given to the device or has `failed`. Returns the time spent waiting.
+    pub fn finish<D: Device>(mut self, device: &mut D, failed: bool) -> Result<Duration, String> {
+        // The device cannot finish before the creditors of other sequences have replied.
+        self.debtor.finish(device);
+        if failed {
+            self.check(Err("the step failed".into()));
+        }
+        self.provide(self.pool.shape().layers as usize);
+        match self.failure {
+            None => Ok(self.waited),
+            // The turn's blocks may be released next.
+            Some(reason) => Err(self.pool.settle().map_or_else(|error| error.to_string(), |()| reason)),
+        }
+    }
+}
+
+impl<D: Device> LayerHook<D> for TurnHook<'_> {
+    fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>> {
+        self.debtor.begin(device)
+    }
+
+    fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
+        self.debtor.queries_ready(layer, device, qkv);
+        if self.by_layer {
+            let (needed, complete) = self.layers.0[layer];
+            self.receive(needed);
+            self.provide(complete.min(self.received));
+        }
+    }
+
+    fn local_done(&mut self, layer: usize, device: &mut D, o: &mut D::Buffer, lse: &mut D::Buffer) {
+        self.debtor.local_done(layer, device, o, lse);
+    }
+
+    fn launched(&mut self, whole: bool) {
+        LayerHook::<D>::launched(self.debtor, whole);
+    }
+}

@@ -1,0 +1,570 @@
+//! A node's configuration, and how engine and lender nodes start.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::time::Duration;
+
+use distkv_fabric::secure::Security;
+use distkv_fabric::select::Options;
+use distkv_fabric::verbs::device::VerbsConfig;
+use distkv_fabric::{Memory, ofi};
+
+use super::Node;
+use super::assembly::Assembly;
+use super::cache::Cache;
+use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
+use super::identity::{derive, fingerprint, new_instance};
+use super::sockets::Sockets;
+use super::transports::{FabricChoice, Ports, security};
+use crate::attention::debtor::{Debtor, DebtorConfig};
+use crate::attention::exchange::ExchangeStats;
+use crate::cache::cooperative;
+use crate::cache::disk::{DiskConfig, DiskError};
+use crate::control::controller::ConfigError;
+use crate::control::message::Role;
+use crate::control::rmanager::{PoolSource, RankPools};
+use crate::control::row::{RankLayout, Tier};
+use crate::control::seal::KEY_BYTES;
+use crate::device::cpu::{CpuDevice, Math};
+use crate::device::cuda::{CudaDevice, Features, LendingOptions};
+use crate::device::{DeviceError, nvtx};
+use crate::engine::speculation::{Drafter, SpeculationConfig};
+use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
+use crate::kv::groups::LocalGroups;
+use crate::kv::leases::Leases;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
+use crate::kv::tiers::{Load, Tiers};
+use crate::lane::wire::BlockPart;
+use crate::model::config::ModelConfig;
+use crate::model::share::{Layout, LayoutError, Share};
+use crate::model::stream::{ChunkSource, WeightStream};
+use crate::model::transformer::{LoadError, Transformer};
+use crate::model::weights::WeightSource;
+use crate::parallel::{Ending, Leader};
+use crate::prefix::cost::{ClusterLocator, Sizes};
+use crate::qualify::{self, Qualified};
+use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+
+/// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
+const GPU_SPIN: Duration = Duration::from_millis(1);
+
+/// Timing parameters that rarely need changing.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// A loan of KV memory expires if it is not renewed within this time.
+    pub lease: Duration,
+    /// Time between heartbeats.
+    pub heartbeat: Duration,
+    /// A connection to a creditor that is silent for this long is closed.
+    pub lost_after: Duration,
+    /// Time that a member suspected of failure has to prove that it is alive.
+    pub suspicion: Duration,
+    /// A node holding borrowed KV blocks counts as lost if it does not reply to an attention query within this time.
+    pub deadline: Duration,
+    /// How long a thread spins for a reply before it sleeps.
+    pub spin: Duration,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            lease: Duration::from_secs(10),
+            heartbeat: Duration::from_millis(200),
+            lost_after: Duration::from_secs(2),
+            suspicion: Duration::from_secs(1),
+            deadline: Duration::from_secs(5),
+            spin: Duration::from_micros(50),
+        }
+    }
+}
+
+/// A launched job whose ranks locate rank 0 by scanning a port range on its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Job {
+    /// Only join requests with this job ID are accepted.
+    pub id: u64,
+    /// Size of the port range starting at [`NodeConfig::fabric_listen`]; rank 0 binds the first free port.
+    pub ports: u16,
+}
+
+/// How the host tier serves loans, if the node has one ([`ModelParts::host_kv_bytes`]).
+#[derive(Clone, Copy, Debug)]
+pub struct HostTierConfig {
+    /// Fraction that may be lent, to this node's engine and to others, from 0 to 1. With 0 it is only a cache.
+    pub lend: f64,
+    /// Number of threads that compute attention over the lent part.
+    pub threads: usize,
+    /// The user has not asked for the tier. It is then only a cache, and the node goes without if it cannot have one.
+    pub is_optional: bool,
+}
+
+impl Default for HostTierConfig {
+    fn default() -> Self {
+        Self { lend: 1.0, threads: 1, is_optional: false }
+    }
+}
+
+/// Configuration common to engine and lender nodes.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// Cluster name; nodes with a different name are ignored.
+    pub cluster: String,
+    /// Cluster key; nodes with a different key are ignored. `None` derives it from the name, which is not secret.
+    pub key: Option<[u8; KEY_BYTES]>,
+    /// Disables encryption and authentication of fabric connections. Must be the same on all nodes.
+    pub insecure_fabric: bool,
+    /// RDMA ports to use.
+    pub rdma: VerbsConfig,
+    /// libfabric provider and domain selection.
+    pub ofi: ofi::Selection,
+    /// Fail at startup if RDMA is unavailable.
+    pub require_rdma: bool,
+    /// Rank under a launcher.
+    pub rank: u32,
+    /// Control addresses (`tcp://ip:port`) to join at.
+    pub join: Vec<String>,
+    /// Set if this node is a rank of a launched job, whose port range other jobs may share.
+    pub job: Option<Job>,
+    /// Listen address of the control plane and of TCP connections for remote attention.
+    pub fabric_listen: SocketAddr,
+    /// Port range for listeners without an explicit port; `None` allows any port.
+    pub ports: Option<Ports>,
+    /// `host:port` of the HTTP server, for display in the cluster status.
+    pub http: String,
+    /// Address at which this node accepts requests forwarded by other nodes, if it does.
+    pub peers: Option<SocketAddr>,
+    /// Transports that carry remote attention and KV transfers.
+    pub fabric: FabricChoice,
+    /// Fraction of the KV cache pool that may be lent to other nodes, from 0 to 1.
+    pub lend: f64,
+    /// Number of threads that compute attention over lent memory.
+    pub creditor_threads: usize,
+    pub host_tier: HostTierConfig,
+    /// Whether cached blocks are copied to and from other nodes.
+    pub shares_cache: bool,
+    /// The cluster's nodes only meet, so their departures are not logged.
+    pub is_transient: bool,
+    pub disk: Option<DiskConfig>,
+    /// Pin threads to cores.
+    pub pin: bool,
+    pub tuning: Tuning,
+}
+
+impl NodeConfig {
+    /// The cluster's ID and key.
+    pub(super) fn credentials(&self) -> ([u8; 16], [u8; KEY_BYTES]) {
+        let key = self.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &self.cluster));
+        (derive("distkv cluster id v1", &self.cluster), key)
+    }
+
+    pub fn security(&self) -> Security {
+        let (cluster, key) = self.credentials();
+        security(&key, &cluster, self.insecure_fabric)
+    }
+
+    pub fn fabric_options(&self, security: Security) -> Options {
+        Options { security, rdma: self.rdma.clone(), ofi: self.ofi.clone() }
+    }
+}
+
+/// The model and engine settings of a node that runs a model.
+pub struct ModelParts {
+    pub config: ModelConfig,
+    pub weights: Arc<dyn WeightSource>,
+    /// Set if the ranks of a job [divide the reading](super::weights) of the weights.
+    pub chunk_source: Option<Arc<dyn ChunkSource>>,
+    pub kv_dtype: KvDtype,
+    /// Tokens per rBlock.
+    pub block_tokens: usize,
+    pub device: DeviceName,
+    /// Bytes of local KV cache memory; `None` takes all remaining GPU memory.
+    pub kv_bytes: Option<usize>,
+    /// Bytes of the host tier, a second pool in host memory; 0 for none.
+    pub host_kv_bytes: usize,
+    /// Number of leading layers whose expert weights stay in host memory.
+    pub host_experts: usize,
+    /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
+    pub spare_bytes: usize,
+    /// Number of CPU compute threads.
+    pub threads: usize,
+    /// Precision of activations in matrix multiplications.
+    pub math: Math,
+    /// Makes logits independent of the rest of the batch.
+    pub batch_invariant: bool,
+    /// The GPU features to use. The other settings assume that all of them pass their checks.
+    pub gpu_request: qualify::Request,
+    /// Set by [`qualify`](Self::qualify).
+    pub gpu: Qualified,
+    /// Capture the CUDA graphs of local steps at startup, instead of when a step first needs one.
+    pub captures_graphs: bool,
+    pub gpu_lending: LendingOptions,
+    pub schedule: SchedulerConfig,
+    pub speculation: SpeculationConfig,
+    /// A smaller model that proposes tokens.
+    pub draft: Option<Box<ModelParts>>,
+    /// Maximum context length, in tokens.
+    pub max_model_len: usize,
+    /// Maximum number of queued requests.
+    pub max_waiting: usize,
+    /// Optional callback that observes all logits.
+    pub tap: Option<LogitTap>,
+    /// Called with the bytes of weights loaded so far.
+    pub progress: Box<dyn FnMut(u64) + Send>,
+}
+
+/// Why a node failed to start.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    Fabric(#[from] distkv_fabric::Error),
+    #[error("--require-gpudirect: {0}")]
+    GpuDirect(distkv_fabric::Error),
+    #[error("cannot initialize the device: {0}")]
+    Device(#[from] DeviceError),
+    #[error(transparent)]
+    Qualify(#[from] qualify::Error),
+    #[error("cannot load the model: {0}")]
+    Model(#[from] LoadError),
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    #[error("{cause}; {advice}")]
+    TooLarge { cause: String, advice: String },
+    /// Another rank of the instance has failed.
+    #[error(transparent)]
+    Ranks(#[from] Ending),
+    /// The control plane could not bind a port.
+    #[error(
+        "cannot listen on {address}{}: {cause}; the port must be free for both TCP and UDP (--fabric-listen)",
+        match ports { 1 => String::new(), _ => format!(" or the {} ports after it", ports - 1) }
+    )]
+    Listen {
+        address: SocketAddr,
+        /// Number of ports tried.
+        ports: u16,
+        /// The error from the first port.
+        cause: String,
+    },
+    /// A malformed join address.
+    #[error("`{0}` is not an address of the form tcp://ip:port")]
+    Address(String),
+    /// The control plane rejected its configuration.
+    #[error("cannot start the control plane: {0}")]
+    Control(#[from] ConfigError),
+    #[error("--kv-disk: {0}")]
+    Disk(#[from] DiskError),
+    #[error("cannot start a thread: {0}")]
+    Thread(#[from] std::io::Error),
+    /// The KV cache memory is too small.
+    #[error("{given} bytes of KV memory hold {blocks} rBlocks of {block} bytes; at least {minimum} bytes are required")]
+    Memory {
+        given: usize,
+        blocks: usize,
+        /// Bytes per block.
+        block: usize,
+        /// Minimum usable size, in bytes.
+        minimum: usize,
+    },
+}
+
+impl ModelParts {
+    /// Settings for a small test model that runs one request at a time, in steps of up to `chunk_rows` prompt tokens. The
+    /// caller sizes the pool.
+    pub fn small(
+        config: ModelConfig,
+        weights: Arc<dyn WeightSource>,
+        device: DeviceName,
+        kv_dtype: KvDtype,
+        chunk_rows: usize,
+    ) -> Self {
+        let schedule = SchedulerConfig {
+            max_rows: chunk_rows + 1,
+            chunk_rows,
+            longest_step: None,
+            free_rows: chunk_rows,
+            light_rows: None,
+            max_logits: 1,
+            max_sequences: 1,
+            replicas: 1,
+            move_blocks: 0,
+            share_prompts: SharePrompts::Off,
+            split_steps: SplitSteps::Never,
+        };
+        Self {
+            max_model_len: config.max_positions,
+            config,
+            weights,
+            chunk_source: None,
+            kv_dtype,
+            block_tokens: 16,
+            device,
+            kv_bytes: None,
+            host_kv_bytes: 0,
+            host_experts: 0,
+            spare_bytes: 0,
+            threads: 1,
+            math: Math::Exact,
+            batch_invariant: false,
+            gpu_request: qualify::Request::unchecked(Features::BASIC),
+            gpu: Qualified::default(),
+            captures_graphs: false,
+            gpu_lending: LendingOptions::default(),
+            schedule,
+            speculation: SpeculationConfig::default(),
+            draft: None,
+            max_waiting: 1,
+            tap: None,
+            progress: Box::new(drop),
+        }
+    }
+
+    pub fn kv_shape(&self) -> KvShape {
+        self.config.kv_shape(self.block_tokens, self.kv_dtype)
+    }
+
+    /// Loads `share`, whose progress counts `scale` times. The caller finishes the stream.
+    pub(super) fn load<D: EngineDevice>(
+        &mut self,
+        device: &mut D,
+        share: &Share,
+        local_groups: Option<LocalGroups>,
+        scale: f64,
+    ) -> Result<(Transformer<D>, WeightStream), NodeError> {
+        let Self { weights, chunk_source, schedule, progress, .. } = self;
+        let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
+        let (rows, logits) = (schedule.max_rows, schedule.max_logits);
+        let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
+        let loaded =
+            Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
+        Ok((loaded.map_err(|error| super::parallel::with_advice(error, self))?, stream))
+    }
+
+    /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
+    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
+        let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
+        if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
+            let (bytes, row) = (shape.layer_bytes(), delta.value_dim * size_of::<f32>());
+            let problem = format!(
+                "a layer of an rBlock has {bytes} bytes, not a multiple of the recurrent state's rows of {row}; change --block-tokens"
+            );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
+        match self.device {
+            DeviceName::Cpu => blocks(&shape, bytes.unwrap_or(0)).map(drop),
+            DeviceName::Cuda(_) => Ok(()),
+        }
+    }
+
+    /// `kv_bytes`, raised if necessary to hold one sliding window or recurrent state, which cannot be borrowed.
+    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
+        let given = self.kv_bytes?;
+        let local = groups.min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
+        let minimum = (local + MIN_BLOCKS) * shape.block_bytes();
+        if local == 0 || given >= minimum {
+            return Some(given);
+        }
+        tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window or recurrent state");
+        Some(minimum)
+    }
+}
+
+/// A model or the first share of one, ready for steps.
+pub(super) struct Loaded<D: EngineDevice> {
+    pub device: D,
+    pub transformer: Transformer<D>,
+    pub pool: Arc<KvPool>,
+    pub fingerprint: [u8; 32],
+    pub instance: InstanceId,
+    /// See [`block_fingerprint`](super::identity::block_fingerprint).
+    pub block_fingerprint: [u8; 32],
+    /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
+    pub whole: Arc<KvPool>,
+    pub drafter: Option<Box<dyn Drafter>>,
+    pub leader: Option<Leader<D>>,
+    /// If several ranks lend and borrow: the pools of all, and the leader's part of a block.
+    pub pools: Option<(RankPools, BlockPart)>,
+}
+
+impl Node {
+    /// Starts a node that runs a model: loads the weights, allocates the KV pool and starts all threads.
+    pub fn engine(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+        let mut config = config.clone();
+        model.device.locate(&mut config.rdma);
+        model.require_features(&config);
+        model.qualify(Layout::SINGLE)?;
+        model.apply_features(&mut config)?;
+        match model.device {
+            DeviceName::Cpu => Self::engine_on::<CpuDevice>(&config, model),
+            DeviceName::Cuda(_) => Self::engine_on::<CudaDevice>(&config, model),
+        }
+    }
+
+    /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
+    pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
+        let shape = model.kv_shape();
+        model.check_pool(&model.config, model.kv_bytes)?;
+        let sockets = Sockets::open(config, model.lends_host_tier(config))?;
+        nvtx::open();
+        let mut device = D::create(config.pin, &model)?;
+        let whole_model = Share::whole(&model.config);
+        let (mut transformer, mut stream) = model.load(&mut device, &whole_model, None, 1.0)?;
+        let checksums = stream.finish().map_err(LoadError::Stream)?;
+        let weights = stream.hash(&model.config, &*model.weights, vec![checksums]).map_err(LoadError::Stream)?;
+        let fingerprint = fingerprint(&model, weights);
+        drop(stream);
+        if model.schedule.split_steps != SplitSteps::Never {
+            transformer.reserve_halves(&mut device)?;
+        }
+        let drafter = super::draft::load::<D>(config.pin, &mut model)?;
+        let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape));
+        let pool = Arc::new(device.warm_pool(&mut transformer, &model, shape, bytes)?);
+        let (instance, block_fingerprint, whole) = (new_instance(), fingerprint, pool.clone());
+        let loaded = Loaded {
+            device,
+            transformer,
+            pool,
+            fingerprint,
+            instance,
+            block_fingerprint,
+            whole,
+            drafter,
+            leader: None,
+            pools: None,
+        };
+        Self::start_engine(config, model, sockets, loaded)
+    }
+
+    pub(super) fn start_engine<D: EngineDevice>(
+        config: &NodeConfig,
+        model: ModelParts,
+        mut sockets: Sockets,
+        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, drafter, leader, pools }: Loaded<D>,
+    ) -> Result<Self, NodeError> {
+        let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
+        if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
+            super::gpudirect::verify(&mut sockets.creditors, &pool, &*buffers)?;
+        }
+        let pages = pool.on_host().map(|memory| memory.pages().clone());
+        let source = PoolSource::Pool(pool.clone());
+        let mut assembly = Assembly::new(config, sockets, source, (instance, Role::Engine))?;
+        let (pools, part) = pools.unzip();
+        let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);
+        pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
+        if let Some(leader) = &leader {
+            leader.rank.group.answer_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
+        }
+        let shape = *whole.shape();
+        assembly.creditor_spin = spin::<D>(config);
+        assembly.config.profile.model = Some(fingerprint);
+        if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
+            assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
+        }
+        assembly.config.shape = Some(shape);
+        if pool.on_host().is_none() {
+            assembly.config.tier = Tier::Device;
+        }
+        let exchange = Arc::new(ExchangeStats::default());
+        let debtor = debtor_config(config, (&device, &transformer), instance, assembly.link.leases.clone())?;
+        let transports = assembly.transports(config)?;
+        let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, exchange.clone())?;
+        // The cache pins its memory last, because it can do without.
+        let engine = leader.is_none().then_some(instance);
+        assembly.host_tier = super::host_tier::create::<D>(config, &model, (&pool, shape), engine, host_listeners)?;
+        let host_pool = assembly.host_tier.as_ref().map(|host| host.pool.clone());
+        let cache = Cache::start(config, &mut assembly, Some(whole.clone()), cache_listeners)?;
+
+        let inbox = Engine::<D>::inbox();
+        let engine_config = EngineConfig {
+            schedule: model.schedule,
+            max_model_len: model.max_model_len,
+            max_waiting: model.max_waiting,
+            batch_invariant: model.batch_invariant,
+            speculation: model.speculation,
+            fingerprint: block_fingerprint,
+        };
+        let describe = device.describe();
+        let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
+        let sizes = Sizes::of(&shape, &transformer.config().layer_attention(0).heads);
+        let parts = Parts {
+            device,
+            model: transformer,
+            ring: cache.service.ring_link(pool.clone(), ring_listener(inbox.0.clone())),
+            pool,
+            tiers: Tiers { main: whole.clone(), host: host_pool.clone(), disk: cache.disk_index() },
+            locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
+            load: loader(cache.clone(), inbox.0.clone()),
+            debtor,
+            exchange: exchange.clone(),
+            control: Box::new(assembly.link.clone()),
+            tap: model.tap,
+            drafter,
+            leader,
+        };
+        let running = Engine::start(engine_config, parts, inbox)?;
+        let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
+        let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
+        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, ..node })
+    }
+
+    /// Starts a node that only lends `bytes` of memory.
+    pub fn lender(config: &NodeConfig, bytes: usize) -> Result<Self, NodeError> {
+        let mut sockets = Sockets::open(config, false)?;
+        let cache_listeners = std::mem::take(&mut sockets.cache);
+        // Allocate now rather than at the first loan: missing huge pages show at startup, and the control thread never
+        // blocks on allocation.
+        let memory = Memory::new(bytes)?;
+        let pages = memory.pages().clone();
+        let mut assembly =
+            Assembly::new(config, sockets, PoolSource::Memory(memory, bytes), (new_instance(), Role::Lender))?;
+        let cache = Cache::start(config, &mut assembly, None, cache_listeners)?;
+        let describe = format!("memory lender, {} threads", config.creditor_threads);
+        let holders = assembly.creditors.iter().map(|_| cpu_holder(config)).collect::<Result<_, _>>()?;
+        Ok(Self { pages: Some(pages), ..assembly.finish(config, None, cache, holders, Arc::default(), describe)? })
+    }
+}
+
+pub(super) fn spin<D: EngineDevice>(config: &NodeConfig) -> Duration {
+    if D::IS_ASYNC { GPU_SPIN } else { config.tuning.spin }
+}
+
+pub(super) fn debtor_config<D: EngineDevice>(
+    config: &NodeConfig,
+    (device, model): (&D, &Transformer<D>),
+    instance: InstanceId,
+    leases: Leases,
+) -> Result<DebtorConfig, DeviceError> {
+    Ok(DebtorConfig {
+        instance,
+        part: None,
+        layers: model.groups().pooled().collect(),
+        max_rows: model.max_rows(),
+        queries: device.query_dtype(),
+        ahead: device.exchanges_directly(),
+        inboxes: device.inbox_allocator(),
+        layer_copier: device.layer_copier()?,
+        deadline: config.tuning.deadline,
+        spin: spin::<D>(config),
+        leases,
+        strict: config.require_rdma || config.fabric != FabricChoice::Auto,
+    })
+}
+
+/// Returns the function with which an engine starts loads; their results go to its command queue.
+fn loader(cache: Cache, commands: SyncSender<Command>) -> Box<dyn FnMut(Load) + Send> {
+    Box::new(move |load| {
+        let commands = commands.clone();
+        let report = move |loaded| {
+            // The callback may run on the engine's own thread, and must not block if the queue is full.
+            if let Err(TrySendError::Full(command)) = commands.try_send(Command::Loaded(loaded)) {
+                std::thread::spawn(move || drop(commands.send(command)));
+            }
+        };
+        cache.service.load(load, Box::new(report));
+    })
+}
+
+/// Passes ring messages to an engine. One that finds the queue full is lost, which the protocol tolerates.
+fn ring_listener(commands: SyncSender<Command>) -> cooperative::Listener {
+    Box::new(move |message| drop(commands.try_send(Command::Ring(message))))
+}

@@ -1,0 +1,115 @@
+//! Typed access to the fields of a JSON object, with errors that name the field and show its value.
+
+use serde_json::{Map, Value};
+
+use crate::error::{ModelError, Result};
+
+/// A JSON object, with its file name and its path in that file for error messages.
+pub(crate) struct Fields<'a> {
+    file: &'a str,
+    prefix: String,
+    map: &'a Map<String, Value>,
+}
+
+/// Formats a value for an error message, truncated to 80 characters.
+pub(crate) fn show(value: &Value) -> String {
+    let text = value.to_string();
+    match text.char_indices().nth(80) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}
+
+/// Reads a non-negative integer. Accepts `32.0` too, because some tools write every number as a float.
+fn as_integer(value: &Value) -> Option<u64> {
+    let float = || value.as_f64().filter(|x| x.fract() == 0.0 && (0.0..9e15).contains(x)).map(|x| x as u64);
+    value.as_u64().or_else(float)
+}
+
+impl<'a> Fields<'a> {
+    pub fn new(file: &'a str, value: &'a Value) -> Result<Self> {
+        let map = value.as_object().ok_or_else(|| ModelError::file(file, "the file is not a JSON object"))?;
+        Ok(Self { file, prefix: String::new(), map })
+    }
+
+    /// Returns a nested object, or `None` if the field is absent or null.
+    pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>> {
+        match self.raw(name) {
+            None => Ok(None),
+            Some(Value::Object(map)) => {
+                Ok(Some(Fields { file: self.file, prefix: format!("{}{name}.", self.prefix), map }))
+            }
+            Some(other) => Err(self.error(name, format!("expected an object, found {}", show(other)))),
+        }
+    }
+
+    pub fn error(&self, name: &str, problem: impl Into<String>) -> ModelError {
+        ModelError::field(self.file, format!("{}{name}", self.prefix), problem)
+    }
+
+    /// Returns the untyped value, or `None` if the field is absent or null.
+    pub fn raw(&self, name: &str) -> Option<&'a Value> {
+        self.map.get(name).filter(|v| !v.is_null())
+    }
+
+    /// Returns true if the field is present, even if it is null.
+    pub fn has(&self, name: &str) -> bool {
+        self.map.contains_key(name)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
+        self.map.iter().map(|(name, value)| (name.as_str(), value))
+    }
+
+    pub fn string(&self, name: &str) -> Result<Option<&'a str>> {
+        self.typed(name, "a string", Value::as_str)
+    }
+
+    pub fn bool(&self, name: &str) -> Result<Option<bool>> {
+        self.typed(name, "true or false", Value::as_bool)
+    }
+
+    /// Reads a finite number.
+    pub fn number(&self, name: &str) -> Result<Option<f64>> {
+        self.typed(name, "a finite number", |v| v.as_f64().filter(|x| x.is_finite()))
+    }
+
+    /// Reads a finite number above 0.
+    pub fn positive(&self, name: &str) -> Result<Option<f64>> {
+        self.typed(name, "a number above 0", |v| v.as_f64().filter(|x| x.is_finite() && *x > 0.0))
+    }
+
+    /// Reads an integer in `1..=limit`.
+    pub fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
+        let expected = format!("an integer from 1 to {limit}");
+        self.typed(name, &expected, |v| usize::try_from(as_integer(v)?).ok().filter(|n| (1..=limit).contains(n)))
+    }
+
+    /// Reads an integer in `0..=limit`.
+    pub fn count_or_zero(&self, name: &str, limit: usize) -> Result<Option<usize>> {
+        if self.raw(name).and_then(as_integer) == Some(0) { Ok(Some(0)) } else { self.count(name, limit) }
+    }
+
+    pub fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
+        value.ok_or_else(|| self.error(name, "the field is missing"))
+    }
+
+    /// Reads one token id or a list of token ids.
+    pub fn tokens(&self, name: &str) -> Result<Option<Vec<u32>>> {
+        let id = |v: &Value| as_integer(v).and_then(|n| u32::try_from(n).ok());
+        self.typed(name, "a token id or a list of token ids", |v| match v {
+            Value::Array(list) => list.iter().map(id).collect(),
+            one => Some(vec![id(one)?]),
+        })
+    }
+
+    fn typed<T>(&self, name: &str, expected: &str, read: impl FnOnce(&'a Value) -> Option<T>) -> Result<Option<T>> {
+        match self.raw(name) {
+            None => Ok(None),
+            Some(value) => match read(value) {
+                Some(read) => Ok(Some(read)),
+                None => Err(self.error(name, format!("expected {expected}, found {}", show(value)))),
+            },
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The operations of a forward pass. They know the loaded layers, and nothing of the model's family or configuration.
+
+use crate::device::nvtx::range;
+use crate::device::{self, Device, PositionEncoding};
+use crate::hook::LayerHook;
+use crate::kv::pool::KvPool;
+
+use super::buffers::{Buffers, Plan};
+use super::layer::{Input, Layer, Stream, all_reduce};
+use super::loader::{LoadError, Loader, NormWeights};
+use super::mixer::MixerPass;
+use super::per_layer_inputs::PerLayerInputs;
+use super::share::{Collectives, GatheredLogits, StageRanks};
+use super::weights::Param;
+
+/// The weights of a model, or of a rank's share of it, on a device.
+pub(super) struct Weights<D: Device> {
+    pub positions: PositionEncoding,
+    /// See [`StageRanks`]; `None` without tensor parallelism.
+    tensor_rank: Option<usize>,
+    /// Only the first stage has it.
+    embedding: Option<D::Matrix>,
+    /// The token of the embedding's first row.
+    first_token: usize,
+    embedding_scale: f32,
+    inputs: Option<PerLayerInputs<D>>,
+    pub layers: Vec<Layer<D>>,
+    /// Only the last stage has it.
+    final_norm: Option<NormWeights<D>>,
+    /// The last stage has it, unless `embedding` serves.
+    lm_head: Option<D::Matrix>,
+    logit_cap: Option<f32>,
+}
+
+impl<D: Device> Weights<D> {
+    pub fn load(loader: &mut Loader<'_, D>) -> Result<Self, LoadError> {
+        let (config, (positions, ropes)) = (loader.config, loader.config.position_encoding());
+        let share = loader.share;
+        let (is_first, is_last) = (share.is_first_stage(), share.is_last_stage());
+        let head = if config.tied_embeddings { (!is_first).then_some(Param::Embedding) } else { Some(Param::LmHead) };
+        // The largest tensors come first, while little else is loaded: during loading a tensor is in memory twice, as
+        // it was read and in the device's layout.
+        Ok(Self {
+            positions,
+            tensor_rank: share.tensor_rank(),
+            embedding: is_first.then(|| loader.matrix(&[Param::Embedding])).transpose()?,
+            first_token: share.vocab.start,
+            embedding_scale: config.extras.embedding_scale,
+            lm_head: head.filter(|_| is_last).map(|head| loader.matrix(&[head])).transpose()?,
+            layers: (0..config.layers)
+                .map(|layer| Layer::load(loader, layer, ropes[layer]))
+                .collect::<Result<_, _>>()?,
+            final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
+            inputs: PerLayerInputs::load(loader)?,
+            logit_cap: config.extras.logit_cap,
+        })
+    }
+
+    /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
+    /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A stage
+    /// that is not the last passes on all rows.
+    pub fn gathers_early(&self, rows: usize, logits: usize) -> bool {
+        logits < rows && self.inputs.is_none() && self.is_last_stage()
+    }
+
+    pub fn is_first_stage(&self) -> bool {
+        self.embedding.is_some()
+    }
+
+    pub fn is_last_stage(&self) -> bool {
+        self.final_norm.is_some()
+    }
+
+    fn stage_ranks<'a>(&self, collectives: &'a mut Option<&mut dyn Collectives<D>>) -> Option<StageRanks<'a, D>> {
+        let tensor_rank = self.tensor_rank?;
+        Some(StageRanks { collectives: expect_collectives(collectives), tensor_rank })
+    }
+}
+
+pub(super) fn expect_collectives<'a, D: Device>(
+    collectives: &'a mut Option<&mut dyn Collectives<D>>,
+) -> &'a mut dyn Collectives<D> {
+    &mut **collectives.as_mut().expect("a share of a model runs with collectives")
+}
+
+/// Activations that are not needed while a layer waits for creditors, so the halves of a split step share them.
+pub(super) struct Scratch<D: Device> {
+    pub normed: D::Buffer,
+    pub layers: Buffers<D>,
+    /// The residual stream of the rows that produce logits.
+    pub selected: D::Buffer,
+    pub logits: D::Buffer,
+    /// With tensor parallelism, if the device samples.
+    pub all_logits: Option<GatheredLogits<D>>,
+}
+
+/// The activations that a step's rows keep while a layer waits for creditors.
+pub(super) struct RowState<D: Device> {
+    pub residual: D::Buffer,
+    layers: Buffers<D>,
+}
+
+impl<D: Device> RowState<D> {
+    pub fn new(device: &mut D, plan: &Plan, hidden: usize, rows: usize) -> device::Result<Self> {
+        Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, hidden)? })
+    }
+}
+
+/// A forward pass in progress.
+pub(super) struct Forward<'a, D: Device> {
+    pub weights: &'a Weights<D>,
+    pub device: &'a mut D,
+    pub pool: &'a KvPool,
+    pub scratch: &'a mut Scratch<D>,
+    /// `None` for a whole model.
+    pub collectives: Option<&'a mut dyn Collectives<D>>,
+    /// No row has keys on a creditor.
+    pub is_local: bool,
+    /// See [`Weights::gathers_early`].
+    pub gathers_early: bool,
+}
+
+impl<D: Device> Forward<'_, D> {
+    /// Everything before the first layer's mixer. A later stage has already received its residual stream.
+    pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
+        let Self { weights, device, scratch, collectives, .. } = self;
+        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
+        let Some(embedding) = &weights.embedding else {
+            return weights.layers[0].mixer_input().read(*device, stream);
+        };
+        match weights.tensor_rank {
+            None => device.embed(embedding, stream.residual),
+            Some(_) => device.embed_part(embedding, weights.first_token, stream.residual),
+        }
+        all_reduce(&mut weights.stage_ranks(collectives), device, stream.residual, rows);
+        if weights.embedding_scale != 1.0 {
+            device.scale(stream.residual, rows, weights.embedding_scale);
+        }
+        if let Some(inputs) = &weights.inputs {
+            inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
+        }
+        weights.layers[0].mixer_input().read(*device, stream);
+    }
+
+    /// Runs a layer until it needs the creditors' partials.
+    pub fn start_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
+        let Self { weights, device, pool, scratch, is_local, .. } = self;
+        let pass = &mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local };
+        weights.layers[index].mixer.start(pass, &scratch.normed, &mut scratch.layers, &mut state.layers);
+    }
+
+    /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
+    pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
+        let Self { weights, device, pool, scratch, is_local, collectives, .. } = self;
+        let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
+        let mut ranks = weights.stage_ranks(collectives);
+        let pass = &mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local };
+        let mixed = layer.mixer.finish(pass, ranks.as_mut(), &mut state.layers);
+        let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
+        layer.output.add(*device, mixed, stream, Some(layer.feed_forward_input()));
+        if next.is_some() || !self.gathers_early {
+            feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], next);
+        }
+    }
+
+    /// Everything after the last layer: the last stage computes the logits of `logit_rows`, whose number the device
+    /// may have padded to `count`.
+    pub fn finish(&mut self, logit_rows: &[u32], count: usize, state: &mut RowState<D>) {
+        let Self { weights, device, scratch, collectives, .. } = self;
+        let Some(final_norm) = weights.final_norm.as_ref().filter(|_| count > 0) else { return };
+        let (_head, ranks) = (range(c"logits"), weights.stage_ranks(collectives));
+        let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed, ranks };
+        device.gather(&state.residual, logit_rows, stream.residual);
+        if let Some(layer) = weights.layers.last().filter(|_| self.gathers_early) {
+            layer.feed_forward_input().read(*device, stream);
+            feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], None);
+        }
+        device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
+        let head = weights.lm_head.as_ref().or(weights.embedding.as_ref()).expect("the last stage has an LM head");
+        device.linear(stream.normed, count, head, None, &mut scratch.logits);
+        if let Some(limit) = weights.logit_cap {
+            device.softcap(&mut scratch.logits, count, limit);
+        }
+        if let Some(gathered) = &mut scratch.all_logits {
+            expect_collectives(collectives).gather_logits(device, &scratch.logits, count, gathered);
+        }
+    }
+}
+
+/// Runs the rest of a layer from its feed-forward block on, and reads the residual stream for the `next` layer.
+fn feed_forward<D: Device>(
+    device: &mut D,
+    layer: &Layer<D>,
+    stream: &mut Stream<'_, D>,
+    [scratch, kept]: [&mut Buffers<D>; 2],
+    next: Option<Input<'_, D>>,
+) {
+    if layer.per_layer_input.is_none() && layer.scale.is_none() {
+        return layer.feed_forward.run(device, stream, scratch, next);
+    }
+    layer.feed_forward.run(device, stream, scratch, None);
+    if let Some(per_layer) = &layer.per_layer_input {
+        per_layer.run(device, stream, scratch, kept);
+    }
+    if let Some(scale) = layer.scale {
+        device.scale(stream.residual, stream.rows, scale);
+    }
+    next.into_iter().for_each(|next| next.read(device, stream));
+}

@@ -1,0 +1,143 @@
+//! A [`WeightSource`] backed by GGUF tensors.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::config::ModelConfig;
+use crate::device::tensor::{DType, RawTensor};
+use crate::error::{ModelError, Result};
+use crate::gguf::family;
+use crate::gguf::names::{Location, Locator};
+use crate::gguf::nvfp4;
+use crate::gguf::parse::{Gguf, Tensor};
+use crate::mapping::Mapping;
+use crate::params::{Extent, OptionalParams};
+use crate::weights::{Param, RepackInput, WeightSource};
+
+/// A model's weights in one or more memory-mapped GGUF files.
+pub struct GgufWeights {
+    files: Vec<Arc<Mapping>>,
+    located: Located,
+}
+
+/// The validated locations of all parameters.
+pub(crate) struct Located {
+    tensors: Extents,
+    /// The NVFP4 parameters, which are repacked when they are loaded.
+    nvfp4: HashMap<Param, nvfp4::Matrix>,
+    total: u64,
+}
+
+/// Each parameter's file index, and its dtype, shape and byte range in that file.
+type Extents = HashMap<Param, (usize, Extent)>;
+
+impl GgufWeights {
+    /// Checks every tensor of `gguf`, which was parsed from `files`, against the configuration.
+    pub fn new(
+        files: Vec<Arc<Mapping>>,
+        gguf: &Gguf<'_>,
+        config: &ModelConfig,
+        params: OptionalParams,
+    ) -> Result<Self> {
+        Ok(Self { files, located: check_all(gguf, config, params)? })
+    }
+}
+
+impl WeightSource for GgufWeights {
+    fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+        let (file, extent) = self.located.tensors.get(&param)?;
+        extent.view(self.files.get(*file)?)
+    }
+
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let matrix = nvfp4::Matrix { rows: rows.len(), ..*self.located.nvfp4.get(&param)? };
+        Some(nvfp4::repack(matrix, RawTensor { bytes: inputs[0], ..self.get(param)? }.row_range(rows).bytes))
+    }
+
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let input = |matrix: &nvfp4::Matrix| {
+            let tensor = self.get(param)?;
+            let encoding = format!("gguf nvfp4 {:08x}", matrix.global_scale.to_bits());
+            Some(RepackInput { stored: tensor.stored?, bytes: tensor.bytes, encoding })
+        };
+        self.located.nvfp4.get(&param).and_then(input).into_iter().collect()
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.located.total
+    }
+}
+
+/// Locates and validates every parameter. Rejects unused tensors if ignoring them would change the model's output.
+pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Located> {
+    let (mut tensors, mut nvfp4) = (HashMap::new(), HashMap::new());
+    let (mut packed, mut companions) = (Vec::new(), HashSet::new());
+    let mut total = 0u64;
+    let mut used: HashSet<&str> =
+        HashSet::from(["rope_freqs.weight", "rope_factors_long.weight", "rope_factors_short.weight"]);
+    let arch = gguf.get("general.architecture").and_then(|name| name.as_str()).unwrap_or_default();
+    let naming = family::detect(gguf, arch)?.naming;
+    let locator = Locator { naming, config, params: &params, has_tensor: &|name| gguf.tensor(name).is_some() };
+    for (param, shape) in params.all(config) {
+        let Location { tensor: name, first, rows } = locator.locate(param, shape.0);
+        let Some(tensor) = gguf.tensor(&name) else {
+            return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
+        };
+        let all = check(gguf.file, tensor, (rows, shape.1), param.is_linear())?;
+        let row = all.len / rows;
+        let extent = Extent { rows: shape.0, start: all.start + first * row, len: shape.0 * row, ..all };
+        total += extent.len as u64;
+        used.insert(tensor.name);
+        if tensor.kind == nvfp4::KIND {
+            packed.push((param, tensor, first, shape));
+        }
+        tensors.insert(param, (tensor.file, extent));
+    }
+    for (param, tensor, first, (rows, cols)) in packed {
+        let factor = nvfp4::global_scale(gguf, tensor, first, |name| used.contains(name))?;
+        nvfp4.insert(param, nvfp4::Matrix { rows, cols, global_scale: factor });
+        companions.extend(nvfp4::companion_names(tensor.name));
+    }
+    // The trailing blocks for multi-token prediction (MTP) are skipped.
+    let blocks = gguf.get(&format!("{arch}.block_count")).and_then(|count| count.as_u64()).unwrap_or(0) as usize;
+    for tensor in &gguf.tensors {
+        if used.contains(tensor.name) || companions.contains(tensor.name) {
+            continue;
+        }
+        let layer = tensor.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
+        if layer.is_some_and(|layer| (config.layers..blocks).contains(&layer)) {
+            continue;
+        }
+        if layer.is_some() || tensor.name.ends_with(".bias") || tensor.name.contains("norm") {
+            let problem = "the tensor is unexpected: the model described by the metadata has no such tensor";
+            return Err(ModelError::tensor(gguf.file, tensor.name, problem));
+        }
+        tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
+    }
+    Ok(Located { tensors, nvfp4, total })
+}
+
+fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linear: bool) -> Result<Extent> {
+    let repacked = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
+    let (Some(dtype), Some(len)) = (repacked.or(tensor.dtype()), tensor.len) else {
+        let problem = format!(
+            "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \
+             TQ1_0, TQ2_0, IQ1_S to IQ4_XS and, for linear layers only, NVFP4",
+            tensor.kind_name()
+        );
+        return Err(ModelError::tensor(file, tensor.name, problem));
+    };
+    let fits = match *tensor.dims.as_slice() {
+        [c] => rows == 1 && c == cols,
+        [c, r] => r == rows && c == cols,
+        [c, r, experts] => r.checked_mul(experts) == Some(rows) && c == cols,
+        _ => false,
+    };
+    if !fits {
+        let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{cols}, {rows}]") };
+        let problem = format!("found shape {:?}, but the metadata requires {expected} (innermost first)", tensor.dims);
+        return Err(ModelError::tensor(file, tensor.name, problem));
+    }
+    Ok(Extent { dtype, rows, cols, start: tensor.start, len })
+}

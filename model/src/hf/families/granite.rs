@@ -1,0 +1,133 @@
+//! Granite 3 and 4: Llama with multipliers. Granite 4's architecture also allows Mamba layers and experts.
+
+use serde_json::Value;
+
+use super::*;
+use crate::config::Extras;
+use crate::fields::{Fields, show};
+
+const MULTIPLIERS: &[&str] = &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"];
+
+pub const GRANITE: Description = Description {
+    family: Family::Granite,
+    names: &[("granite", "GraniteForCausalLM")],
+    fields: &[MULTIPLIERS],
+    describe: granite,
+    ..LLAMA
+};
+
+pub const GRANITE4: Description = Description {
+    family: Family::Granite4,
+    names: &[("granitemoehybrid", "GraniteMoeHybridForCausalLM")],
+    fields: &[MULTIPLIERS, HYBRID_FIELDS],
+    defaults: &[("intermediate_size", 11008.0)],
+    naming: Naming {
+        renamed: &[(P::Down, "shared_mlp.output_linear.weight")],
+        fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up])],
+        ..Naming::LLAMA
+    },
+    describe: |reader| {
+        let (ffn, mut config) = (dense_ffn(reader.fields)?, granite(reader)?);
+        config.model.ffn = ffn;
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+fn granite(reader: &Reader<'_>) -> Result<HfConfig> {
+    reader.reject_windows()?;
+    let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
+    let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
+    let (extras, eps) =
+        Extras::granite(embedding, residual, factor("logits_scaling")?, reader.positive("rms_norm_eps", 1e-6)?);
+    config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
+    (config.model.norm_eps, config.model.attention.scale) = (eps, factor("attention_multiplier")? as f32);
+    Ok(config)
+}
+
+const HYBRID_FIELDS: &[&str] = &[
+    "shared_intermediate_size",
+    "num_local_experts",
+    // No effect without experts and Mamba layers.
+    "num_experts_per_tok",
+    "mamba_chunk_size",
+    "mamba_conv_bias",
+    "mamba_d_conv",
+    "mamba_d_head",
+    "mamba_d_state",
+    "mamba_expand",
+    "mamba_n_groups",
+    "mamba_n_heads",
+    "mamba_proj_bias",
+];
+
+/// Rejects the variants that cannot run, and returns the intermediate size of the MLP.
+fn dense_ffn(fields: &Fields<'_>) -> Result<usize> {
+    let unsupported = |name: &str, what: &str, why: &str| {
+        Err(fields.error(name, format!("unsupported: Granite 4 {what}, because {why}")))
+    };
+    // Without `layer_types`, transformers makes every layer a Mamba layer.
+    let is_mamba = |kind: &Value| kind == "mamba" || kind == "linear_attention";
+    if fields.raw("layer_types").is_none_or(|types| types.as_array().is_some_and(|types| types.iter().any(is_mamba))) {
+        return unsupported(
+            "layer_types",
+            "with Mamba layers",
+            "the only recurrent layer implemented is the gated delta net",
+        );
+    }
+    // An absent field means 8 experts.
+    if fields.number("num_local_experts")? != Some(0.0) {
+        return unsupported("num_local_experts", "with experts", "only its dense MLP is implemented; expected 0");
+    }
+    if fields.string("position_embedding_type")? != Some("rope") {
+        return unsupported("position_embedding_type", "without RoPE", "only its variant with RoPE is implemented");
+    }
+    if let Some(norm) = fields.raw("normalization_function").filter(|norm| *norm != "rmsnorm") {
+        return unsupported("normalization_function", &format!("with {}", show(norm)), "only RMSNorm is implemented");
+    }
+    Ok(fields.count("shared_intermediate_size", MAX_DIM)?.unwrap_or(1024))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::hf::parse;
+
+    fn dense() -> Value {
+        json!({
+            "architectures": ["GraniteMoeHybridForCausalLM"], "model_type": "granitemoehybrid", "hidden_size": 64,
+            "intermediate_size": 32, "shared_intermediate_size": 96, "num_hidden_layers": 2, "num_attention_heads": 4,
+            "vocab_size": 320, "max_position_embeddings": 256, "layer_types": ["attention", "full_attention"],
+            "num_local_experts": 0, "num_experts_per_tok": 0, "position_embedding_type": "rope", "mamba_d_conv": 4
+        })
+    }
+
+    #[test]
+    fn the_mlp_has_the_shared_size() {
+        let model = parse(&dense(), None).unwrap().model;
+        assert_eq!((model.ffn, model.mixture), (96, None));
+    }
+
+    #[test]
+    fn hybrid_variants_are_refused_with_the_reason() {
+        for (field, value, what) in [
+            ("layer_types", json!(["attention", "mamba"]), "with Mamba layers"),
+            ("layer_types", json!(["linear_attention", "full_attention"]), "with Mamba layers"),
+            ("layer_types", Value::Null, "with Mamba layers"),
+            ("num_local_experts", json!(64), "with experts"),
+            ("num_local_experts", Value::Null, "with experts"),
+            ("position_embedding_type", json!("nope"), "without RoPE"),
+            ("normalization_function", json!("layernorm"), "with \"layernorm\""),
+        ] {
+            let mut config = dense();
+            config[field] = value;
+            let error = parse(&config, None).unwrap_err().to_string();
+            assert!(
+                error.contains(field) && error.contains(&format!("unsupported: Granite 4 {what}, because ")),
+                "{error}"
+            );
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Mistral, Ministral 3 and Mixtral. Mistral Small 4 is in [`deepseek`](super::deepseek).
+
+use super::*;
+use crate::hf::rope::QUERY_SCALING_FIELDS;
+
+pub const MISTRAL: Description = Description {
+    family: Family::Mistral,
+    names: &[("mistral", "MistralForCausalLM")],
+    defaults: &[("num_key_value_heads", 8.0), ("sliding_window", 4096.0)],
+    describe: mistral,
+    ..LLAMA
+};
+
+pub const MINISTRAL3: Description = Description {
+    family: Family::Ministral3,
+    names: &[("ministral3", "Ministral3ForCausalLM")],
+    rope_fields: QUERY_SCALING_FIELDS,
+    defaults: &[("num_key_value_heads", 8.0), ("head_dim", 128.0), ("rms_norm_eps", 1e-5)],
+    describe: |reader| {
+        let mut config = mistral(reader)?;
+        config.model.extras.query_scaling = Some(reader.query_scaling()?);
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+pub const MIXTRAL: Description = Description {
+    family: Family::Mixtral,
+    names: &[("mixtral", "MixtralForCausalLM")],
+    fields: &[&["num_local_experts", "num_experts_per_tok"]],
+    defaults: &[
+        ("num_key_value_heads", 8.0),
+        ("rms_norm_eps", 1e-5),
+        ("rope_theta", 1e6),
+        ("num_local_experts", 8.0),
+        ("num_experts_per_tok", 2.0),
+    ],
+    naming: Naming {
+        renamed: &[(P::Router, "block_sparse_moe.gate.weight")],
+        experts: ExpertTensors::Separate("block_sparse_moe.experts", ["w1", "w3", "w2"]),
+        ..Naming::LLAMA
+    },
+    describe: |reader| {
+        let mut config = mistral(reader)?;
+        config.model.mixture = Some(reader.experts(["num_local_experts", "num_experts_per_tok"], config.model.ffn)?);
+        Ok(config)
+    },
+    ..LLAMA
+};
+
+fn mistral(reader: &Reader<'_>) -> Result<HfConfig> {
+    reader.require("attention_bias", false)?;
+    reader.with_one_window()
+}

@@ -1,0 +1,101 @@
+//! What a model family's description consists of, and which one a `config.json` selects.
+
+use serde_json::Value;
+
+use super::HfConfig;
+use super::families::ALL;
+use super::reader::Reader;
+use crate::config::Family;
+use crate::error::Result;
+use crate::fields::{Fields, show};
+use crate::safetensors::Naming;
+
+/// A model family, as its differences from [Llama](super::families::LLAMA).
+pub struct Description {
+    pub family: Family,
+    /// Each `model_type`, with its causal LM class (`architectures`).
+    pub names: &'static [(&'static str, &'static str)],
+    /// The fields that it has besides the common ones.
+    pub fields: &'static [&'static [&'static str]],
+    /// The same, within the RoPE parameters.
+    pub rope_fields: &'static [&'static str],
+    /// `rope_parameters` has an entry for each layer type.
+    pub rope_by_layer_type: bool,
+    /// What transformers assumes for absent fields; 1 is true.
+    pub defaults: &'static [(&'static str, f64)],
+    pub bos: Option<u32>,
+    pub eos: &'static [u32],
+    /// The field that names the activation function, and the accepted names.
+    pub activation: (&'static str, &'static [&'static str]),
+    pub naming: Naming,
+    /// Builds the list of layers, usually by editing the result of [`Reader::llama`].
+    pub describe: fn(&Reader<'_>) -> Result<HfConfig>,
+}
+
+/// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
+const MULTIMODAL: &[(&str, &str)] = &[
+    ("mistral3", "Mistral3ForConditionalGeneration"),
+    ("gemma3", "Gemma3ForConditionalGeneration"),
+    ("gemma4", "Gemma4ForConditionalGeneration"),
+    ("gemma4_unified", "Gemma4UnifiedForConditionalGeneration"),
+    ("qwen3_5", "Qwen3_5ForConditionalGeneration"),
+    ("qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration"),
+    ("kimi_k25", "KimiK25ForConditionalGeneration"),
+];
+
+/// Every supported `model_type`, with its class.
+pub fn supported() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+    ALL.iter().flat_map(|family| family.names).chain(MULTIMODAL)
+}
+
+/// Returns the family and, for a multimodal model, its `text_config`.
+pub fn read<'a>(root: &Fields<'a>) -> Result<(&'static Description, Option<Fields<'a>>)> {
+    let class = architecture(root)?;
+    let kind = root.string("model_type")?;
+    let Some((kind, _)) =
+        MULTIMODAL.iter().find(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of))
+    else {
+        return Ok((family(root, class)?, None));
+    };
+    let text = root.required("text_config", root.object("text_config")?)?;
+    tracing::info!("{kind} is multimodal; serving only its language model");
+    Ok((family(&text, None)?, Some(text)))
+}
+
+fn architecture<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
+    match fields.raw("architectures") {
+        None => Ok(None),
+        Some(Value::Array(list)) if list.len() == 1 && list[0].is_string() => Ok(list[0].as_str()),
+        Some(other) => {
+            let problem = format!("expected a list of one architecture, found {}", show(other));
+            Err(fields.error("architectures", problem))
+        }
+    }
+}
+
+fn family(fields: &Fields<'_>, class: Option<&str>) -> Result<&'static Description> {
+    type Pick = fn(&(&'static str, &'static str)) -> &'static str;
+    let find = |field: &str, given: &str, name: &str, pick: Pick| {
+        ALL.iter().find(|family| family.names.iter().any(|names| pick(names) == name)).ok_or_else(|| {
+            let mut supported: Vec<_> = supported().map(pick).collect();
+            supported.dedup();
+            fields.error(field, format!("\"{given}\" is not supported; supported: {}", supported.join(", ")))
+        })
+    };
+    let by_class = class.map(|name| {
+        // An embedding model is saved without its LM head, as `LlamaModel` or `Gemma3TextModel`.
+        let headless = name.strip_suffix("Model").map(|stem| format!("{}ForCausalLM", stem.trim_end_matches("Text")));
+        find("architectures", name, headless.as_deref().unwrap_or(name), |names| names.1)
+    });
+    let by_class = by_class.transpose()?;
+    let Some(kind) = fields.string("model_type")? else {
+        return fields.required("model_type", by_class);
+    };
+    let found = find("model_type", kind, kind, |names| names.0)?;
+    match class.filter(|_| by_class.is_some_and(|other| other.family != found.family)) {
+        Some(class) => {
+            Err(fields.error("architectures", format!("[\"{class}\"] does not match model_type \"{kind}\"")))
+        }
+        None => Ok(found),
+    }
+}

@@ -1,0 +1,238 @@
+//! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
+
+mod families;
+mod family;
+mod moe;
+mod quantization;
+mod reader;
+mod rope;
+
+pub use family::supported;
+use serde_json::Value;
+
+use crate::config::ModelConfig;
+use crate::error::Result;
+use crate::fields::{Fields, show};
+use crate::params::OptionalParams;
+use crate::rope::RopeScaling;
+use crate::safetensors::Packing;
+use family::Description;
+use reader::Reader;
+
+pub(crate) use moe::MAX_EXPERTS;
+pub use quantization::check_modelopt;
+
+/// Sanity limit on the number of layers.
+pub(crate) const MAX_LAYERS: usize = 4096;
+/// Sanity limit on any width, vocabulary size or context length, so that a matrix's size in bytes fits in a u64.
+pub(crate) const MAX_DIM: usize = 1 << 28;
+/// Sanity limit on the head dimension.
+pub(crate) const MAX_HEAD_DIM: usize = 8192;
+
+/// Sampling defaults recommended by the model's author.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GenerationDefaults {
+    /// `false` means greedy decoding.
+    pub do_sample: Option<bool>,
+    pub temperature: Option<f32>,
+    pub top_p: Option<f32>,
+    /// 0 disables top-k.
+    pub top_k: Option<u32>,
+    pub min_p: Option<f32>,
+    pub repetition_penalty: Option<f32>,
+    /// Tokens that must never be sampled.
+    pub suppress_tokens: Vec<u32>,
+}
+
+/// The parsed `config.json`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct HfConfig {
+    pub model: ModelConfig,
+    /// Optional parameters that the checkpoint must contain.
+    pub params: OptionalParams,
+    /// RoPE scaling method, for display only; `model.rope` already includes it.
+    pub scaling: RopeScaling,
+}
+
+/// Fields that are parsed below or do not affect inference.
+const KNOWN: &[&str] = &[
+    // Parsed.
+    "architectures",
+    "model_type",
+    "hidden_act",
+    "hidden_size",
+    "intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "head_dim",
+    "vocab_size",
+    "rms_norm_eps",
+    "max_position_embeddings",
+    "tie_word_embeddings",
+    "rope_theta",
+    "rope_scaling",
+    "rope_parameters",
+    "original_max_position_embeddings",
+    "partial_rotary_factor",
+    "attention_bias",
+    "mlp_bias",
+    "sliding_window",
+    "use_sliding_window",
+    "max_window_layers",
+    "layer_types",
+    "bos_token_id",
+    "eos_token_id",
+    "quantization_config",
+    // No effect on inference.
+    "pad_token_id",
+    "attention_dropout",
+    "hidden_dropout",
+    "initializer_range",
+    "use_cache",
+    "torch_dtype",
+    "dtype",
+    "transformers_version",
+    "pretraining_tp",
+    "output_attentions",
+    "output_hidden_states",
+    "return_dict",
+    "_name_or_path",
+    "_attn_implementation",
+    "_attn_implementation_autoset",
+    "is_llama_config",
+    "output_router_logits",
+    "router_aux_loss_coef",
+    "router_jitter_noise",
+    "num_nextn_predict_layers",
+    "scale_embeddings_init",
+];
+
+/// Substrings of field names that suggest a change to the computation. An unknown field that contains one is rejected
+/// instead of ignored, unless it is null, false or empty.
+const SUSPECT: &[&str] = &[
+    "expert",
+    "moe",
+    "softcap",
+    "rope",
+    "rotary",
+    "alibi",
+    "clip_qkv",
+    "qk_norm",
+    "qk_layernorm",
+    "norm_type",
+    "multiplier",
+    "scaling",
+    "scale_",
+    "_scale",
+    "sliding",
+    "window",
+    "bias",
+    "quant",
+    "parallel",
+    "mamba",
+    "linear_attn",
+    "kv_lora",
+    "cross_attention",
+    "bidirectional",
+    "altup",
+    "num_kv_shared",
+];
+
+/// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
+pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
+    let root = Fields::new("config.json", config)?;
+    let (family, text) = family::read(&root)?;
+    let packing = match quantization::read(&root)? {
+        Packing::None => text.as_ref().map_or(Ok(Packing::None), quantization::read)?,
+        packing => packing,
+    };
+    let fields = text.as_ref().unwrap_or(&root);
+    reject_unknown(fields, family)?;
+    let mut parsed = (family.describe)(&Reader { fields, family })?;
+    parsed.model.eos = eos([text.as_ref(), Some(&root)], generation, family, parsed.model.vocab)?;
+    parsed.model.bos = bos(fields, family, parsed.model.vocab)?;
+    parsed.params.packing = packing;
+    Ok(parsed)
+}
+
+/// Parses `generation_config.json`.
+pub fn parse_generation(generation: &Value) -> Result<GenerationDefaults> {
+    let fields = Fields::new("generation_config.json", generation)?;
+    let number = |name: &str| fields.number(name).map(|x| x.map(|x| x as f32));
+    let top_k = match fields.raw("top_k").and_then(Value::as_i64) {
+        Some(k) if k <= 0 => Some(0),
+        _ => fields.count("top_k", u32::MAX as usize)?.map(|k| k as u32),
+    };
+    Ok(GenerationDefaults {
+        do_sample: fields.bool("do_sample")?,
+        temperature: number("temperature")?,
+        top_p: number("top_p")?,
+        top_k,
+        min_p: number("min_p")?,
+        repetition_penalty: number("repetition_penalty")?,
+        suppress_tokens: fields.tokens("suppress_tokens")?.unwrap_or_default(),
+    })
+}
+
+fn reject_unknown(fields: &Fields<'_>, family: &Description) -> Result<()> {
+    for (name, value) in fields.iter() {
+        let off = match value {
+            Value::Null | Value::Bool(false) => true,
+            Value::Array(list) => list.is_empty(),
+            Value::Object(map) => map.is_empty(),
+            _ => false,
+        };
+        if off || KNOWN.contains(&name) || family.fields.iter().any(|fields| fields.contains(&name)) {
+            continue;
+        }
+        if SUSPECT.iter().any(|part| name.contains(part)) {
+            let problem = format!("{} is not supported: this unknown field may change the model's output", show(value));
+            return Err(fields.error(name, problem));
+        }
+        tracing::debug!(field = name, value = %show(value), "config.json: unknown field ignored");
+    }
+    Ok(())
+}
+
+/// Collects the EOS tokens of `config.json` (top level and `text_config`) and `generation_config.json`. A chat model's
+/// end-of-turn token is often listed in only one of them.
+fn eos(
+    configured: [Option<&Fields<'_>>; 2],
+    generation: Option<&Value>,
+    family: &Description,
+    vocab: usize,
+) -> Result<Vec<u32>> {
+    let generation = generation.map(|g| Fields::new("generation_config.json", g)).transpose()?;
+    let mut eos_tokens = Vec::new();
+    let configured = configured.into_iter().flatten();
+    for source in generation.iter().chain(configured.clone()) {
+        if let Some(ids) = source.tokens("eos_token_id")? {
+            if let Some(id) = ids.iter().find(|id| **id as usize >= vocab) {
+                return Err(source.error("eos_token_id", format!("{id} is out of range for vocab_size {vocab}")));
+            }
+            eos_tokens.extend(ids);
+        }
+    }
+    if eos_tokens.is_empty() {
+        let default = family.eos.iter().filter(|id| (**id as usize) < vocab);
+        let unspecified = !configured.clone().any(|fields| fields.has("eos_token_id"));
+        eos_tokens.extend(default.filter(|_| unspecified));
+    }
+    eos_tokens.sort_unstable();
+    eos_tokens.dedup();
+    Ok(eos_tokens)
+}
+
+fn bos(fields: &Fields<'_>, family: &Description, vocab: usize) -> Result<Option<u32>> {
+    match fields.tokens("bos_token_id")?.as_deref() {
+        None => Ok(family.bos.filter(|id| !fields.has("bos_token_id") && (*id as usize) < vocab)),
+        Some(&[id]) if (id as usize) < vocab => Ok(Some(id)),
+        Some(ids) => {
+            Err(fields.error("bos_token_id", format!("{ids:?} is not a single token id below vocab_size {vocab}")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

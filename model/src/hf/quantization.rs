@@ -1,0 +1,219 @@
+//! Validates `quantization_config` in `config.json`. The FP8, INT8 and 4-bit formats of the common quantization tools
+//! are accepted; everything else is rejected.
+//!
+//! | `quant_method` | written by | FP8 weight scales |
+//! |---|---|---|
+//! | `fp8` | DeepSeek-V3, Qwen3-*-FP8; transformers (fine-grained FP8) | `weight_scale_inv`, per 128 × 128 or tensor |
+//! | `fp8` | AutoFP8 | `weight_scale`, per tensor |
+//! | `fbgemm_fp8` | transformers with FBGEMM (Llama-3.1-405B-Instruct-FP8) | `weight_scale`, per channel |
+//! | `compressed-tensors` | llm-compressor (RedHatAI) | `weight_scale`, per tensor, channel or 128 × 128 |
+//! | `modelopt` | NVIDIA Model Optimizer | `weight_scale`, per tensor, channel or 128 × 128 |
+//!
+//! INT4 (`gptq`, `awq`, `compressed-tensors` with `pack-quantized`) is read by `safetensors/int4.rs`, INT8 by
+//! `safetensors/int8.rs`, FP4 by `safetensors/fp4.rs`, and gpt-oss's `mxfp4` by `safetensors/fused_experts.rs`.
+//!
+//! Power-of-two scales (`scale_fmt` of DeepSeek-V3.1) need no special handling.
+//!
+//! In every FP8 format a weight is `fp8 · scale`, also with `weight_scale_inv`. Unquantized layers are recognized by
+//! their dtype, so `ignore` and `modules_to_not_convert` are not read. Settings for quantizing activations
+//! (`activation_scheme`, `input_activations`, `input_scale`) and the KV cache (`kv_cache_scheme`, `k_scale`) are
+//! ignored too: they only round values to FP8, and the result is more accurate without them.
+
+use serde_json::Value;
+
+use crate::error::Result;
+use crate::fields::{Fields, show};
+use crate::safetensors::Packing;
+
+/// Rows and columns per FP8 scale block.
+const BLOCK: u64 = 128;
+
+/// Checks that the quantization format is supported, and returns how INT4 weights are packed.
+pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
+    let Some(config) = fields.object("quantization_config")? else { return Ok(Packing::None) };
+    let unpacked = |checked: Result<()>| checked.map(|()| Packing::None);
+    match config.required("quant_method", config.string("quant_method")?)? {
+        "fp8" => unpacked(check_fp8(&config)),
+        "fbgemm_fp8" | "mxfp4" => Ok(Packing::None),
+        "compressed-tensors" => compressed_tensors(&config),
+        "modelopt" => unpacked(check_quant_algo(&config)),
+        "gptq" => {
+            require_4_bits(&config, "bits")?;
+            let is_v2 = config.string("checkpoint_format")? == Some("gptq_v2");
+            Ok(if is_v2 { Packing::GptqV2 } else { Packing::Gptq })
+        }
+        "awq" => {
+            require_4_bits(&config, if config.has("bits") { "bits" } else { "w_bit" })?;
+            match config.string("version")? {
+                Some(version) if !version.eq_ignore_ascii_case("gemm") => {
+                    Err(config.error("version", format!("\"{version}\" is not supported; expected \"gemm\"")))
+                }
+                _ => Ok(Packing::Awq),
+            }
+        }
+        other => {
+            let problem = format!(
+                "\"{other}\" is not supported; expected fp8, fbgemm_fp8, mxfp4, compressed-tensors, modelopt, gptq or \
+                 awq (more quantization types are available as GGUF)"
+            );
+            Err(config.error("quant_method", problem))
+        }
+    }
+}
+
+/// Validates `hf_quant_config.json`, which older versions of NVIDIA Model Optimizer write instead of
+/// `quantization_config`.
+pub fn check_modelopt(file: &Value) -> Result<()> {
+    let fields = Fields::new("hf_quant_config.json", file)?;
+    match fields.object("quantization")? {
+        Some(inner) => check_quant_algo(&inner),
+        None => Err(fields.error("quantization", "the field is missing")),
+    }
+}
+
+fn require_4_bits(config: &Fields<'_>, name: &str) -> Result<()> {
+    match config.required(name, config.count(name, 64)?)? {
+        4 => Ok(()),
+        bits => Err(config.error(name, format!("{bits} is not supported; expected 4"))),
+    }
+}
+
+fn check_fp8(config: &Fields<'_>) -> Result<()> {
+    if let Some(format) = config.string("fmt")?.filter(|f| !f.contains("e4m3")) {
+        return Err(config.error("fmt", format!("\"{format}\" is not supported; expected \"e4m3\"")));
+    }
+    if let Some(format) = config.string("scale_fmt")?.filter(|format| !matches!(*format, "float" | "ue8m0")) {
+        return Err(config.error("scale_fmt", format!("\"{format}\" is not supported; expected float or ue8m0")));
+    }
+    check_block_size(config, "weight_block_size")
+}
+
+/// Supported compressed-tensors formats.
+const FORMATS: [&str; 7] = [
+    "float-quantized",
+    "naive-quantized",
+    "pack-quantized",
+    "nvfp4-pack-quantized",
+    "mxfp4-pack-quantized",
+    "mxfp8-quantized",
+    "int-quantized",
+];
+
+/// Returns the `format` of the whole model or of one config group; `None` if it is absent or `mixed-precision`.
+fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
+    match fields.string("format")? {
+        None | Some("mixed-precision") => Ok(None),
+        Some(known) if FORMATS.contains(&known) => Ok(Some(known)),
+        Some(other) => Err(fields.error("format", format!("\"{other}\" is not supported; use {}", FORMATS.join(", ")))),
+    }
+}
+
+fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
+    reject_transforms(config)?;
+    let default_format = compressed_format(config)?;
+    let Some(groups) = config.object("config_groups")? else {
+        return Err(config.error("config_groups", "the field is missing"));
+    };
+    let mut packing = Packing::None;
+    for (name, _) in groups.iter() {
+        let Some(group) = groups.object(name)? else { continue };
+        let format = compressed_format(&group)?.or(default_format);
+        let Some(weights) = group.object("weights")? else { continue };
+        match format {
+            Some("pack-quantized") => {
+                match weights.required("num_bits", weights.count("num_bits", 64)?)? {
+                    4 => check_4bit_weights(&weights, "int")?,
+                    8 => check_int8_weights(&weights)?,
+                    bits => return Err(weights.error("num_bits", format!("{bits} is not supported; expected 4 or 8"))),
+                }
+                packing = Packing::Compressed;
+            }
+            Some("nvfp4-pack-quantized" | "mxfp4-pack-quantized") => check_4bit_weights(&weights, "float")?,
+            Some("int-quantized") => check_int8_weights(&weights)?,
+            _ => check_fp8_weights(&weights)?,
+        }
+    }
+    Ok(packing)
+}
+
+/// Requires 4-bit weights of type `kind`.
+fn check_4bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
+    require_4_bits(weights, "num_bits")?;
+    match weights.string("type")?.filter(|other| *other != kind) {
+        Some(other) => Err(weights.error("type", format!("\"{other}\" conflicts with `format`; expected \"{kind}\""))),
+        None => Ok(()),
+    }
+}
+
+/// Requires symmetric INT8 weights. Activations are not quantized.
+fn check_int8_weights(weights: &Fields<'_>) -> Result<()> {
+    let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
+    if (kind, bits) != (Some("int"), Some(8)) {
+        let problem = format!("{bits:?} bits of type {kind:?} do not match the format; expected 8-bit int");
+        return Err(weights.error("num_bits", problem));
+    }
+    match weights.bool("symmetric")? {
+        Some(false) => Err(weights.error("symmetric", "false is not supported: INT8 weights cannot have a zero point")),
+        _ => Ok(()),
+    }
+}
+
+/// Requires symmetric FP8 weights with a supported scale granularity.
+fn check_fp8_weights(weights: &Fields<'_>) -> Result<()> {
+    let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
+    if (kind, bits) != (Some("float"), Some(8)) {
+        let problem = format!("{bits:?} bits of type {kind:?} are not supported; expected 8-bit float");
+        return Err(weights.error("num_bits", problem));
+    }
+    if weights.bool("symmetric")? == Some(false) {
+        return Err(weights.error("symmetric", "false is not supported: FP8 weights cannot have a zero point"));
+    }
+    match weights.string("strategy")? {
+        Some("tensor" | "channel") => Ok(()),
+        Some("block") => check_block_size(weights, "block_structure"),
+        // MXFP8.
+        Some("group") if weights.count("group_size", 1 << 20)? == Some(32) => Ok(()),
+        other => {
+            let problem = format!("{other:?} is not supported; expected tensor, channel, block or group (size 32)");
+            Err(weights.error("strategy", problem))
+        }
+    }
+}
+
+/// Rejects transforms (rotations of weights and activations) and sparse weights.
+fn reject_transforms(config: &Fields<'_>) -> Result<()> {
+    for name in ["transform_config", "sparsity_config"] {
+        let inert = match config.object(name)? {
+            None => true,
+            Some(inner) => inner.iter().next().is_none() || inner.string("format").is_ok_and(|f| f == Some("dense")),
+        };
+        if !inert {
+            return Err(config.error(name, "transformed or sparse weights are not supported"));
+        }
+    }
+    Ok(())
+}
+
+fn check_quant_algo(config: &Fields<'_>) -> Result<()> {
+    let name = config.required("quant_algo", config.string("quant_algo")?)?;
+    match name.to_ascii_uppercase().as_str() {
+        "FP8" | "FP8_PER_CHANNEL_PER_TOKEN" | "FP8_PB_WO" | "NVFP4" => Ok(()),
+        "MIXED_PRECISION" => {
+            let layers = config.required("quantized_layers", config.object("quantized_layers")?)?;
+            layers.iter().try_for_each(|(name, _)| layers.object(name)?.as_ref().map_or(Ok(()), check_quant_algo))
+        }
+        _ => {
+            let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4 or MIXED_PRECISION";
+            Err(config.error("quant_algo", format!("\"{name}\" is not supported; expected {known}")))
+        }
+    }
+}
+
+/// Requires the block size to be 128 × 128 or absent.
+fn check_block_size(config: &Fields<'_>, name: &str) -> Result<()> {
+    match config.raw(name) {
+        None => Ok(()),
+        Some(Value::Array(sides)) if sides.len() == 2 && sides.iter().all(|s| s.as_u64() == Some(BLOCK)) => Ok(()),
+        Some(other) => Err(config.error(name, format!("{} is not supported; use [{BLOCK}, {BLOCK}]", show(other)))),
+    }
+}

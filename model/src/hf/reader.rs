@@ -1,0 +1,189 @@
+//! The building blocks of a family's description: fields with the family's defaults, and a Llama-like decoder.
+
+use serde_json::Value;
+
+use super::family::Description;
+use super::rope::Rotary;
+use super::{HfConfig, MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
+use crate::config::{Extras, Mixer, ModelConfig};
+use crate::device::AttentionShape;
+use crate::error::Result;
+use crate::fields::{Fields, show};
+use crate::params::OptionalParams;
+use crate::rope::{self, RopeScaling};
+
+pub struct Reader<'a> {
+    pub fields: &'a Fields<'a>,
+    pub family: &'static Description,
+}
+
+impl Reader<'_> {
+    pub fn default(&self, name: &str) -> Option<f64> {
+        self.family.defaults.iter().find(|(of, _)| *of == name).map(|(_, value)| *value)
+    }
+
+    /// An integer in `1..=limit`, which is required unless the family has a default.
+    pub fn count(&self, name: &str, limit: usize) -> Result<usize> {
+        self.fields.required(name, self.fields.count(name, limit)?.or(self.default(name).map(|n| n as usize)))
+    }
+
+    /// An integer in `0..=limit`, by default 0.
+    pub fn count_or_zero(&self, name: &str, limit: usize) -> Result<usize> {
+        Ok(self.fields.count_or_zero(name, limit)?.unwrap_or(self.default(name).map_or(0, |n| n as usize)))
+    }
+
+    /// An integer in `1..=limit` for which null means none. The default applies only if the field is absent.
+    pub fn nullable(&self, name: &str, limit: usize) -> Result<Option<usize>> {
+        if self.fields.has(name) { self.fields.count(name, limit) } else { Ok(self.default(name).map(|n| n as usize)) }
+    }
+
+    /// A number above 0; `otherwise` if the family has no default either.
+    pub fn positive(&self, name: &str, otherwise: f64) -> Result<f64> {
+        Ok(self.fields.positive(name)?.or(self.default(name)).unwrap_or(otherwise))
+    }
+
+    pub fn flag(&self, name: &str) -> Result<bool> {
+        Ok(self.fields.bool(name)?.unwrap_or(self.default(name) == Some(1.0)))
+    }
+
+    /// Rejects any value but `only`. The field may be absent.
+    pub fn require(&self, name: &str, only: impl Into<Value>) -> Result<()> {
+        let only = only.into();
+        let differs = |value: &&Value| **value != only && (only.as_f64().is_none() || value.as_f64() != only.as_f64());
+        match self.fields.raw(name).filter(differs) {
+            Some(value) => Err(self
+                .fields
+                .error(name, format!("{} is not supported for this model_type; expected {only}", show(value)))),
+            None => Ok(()),
+        }
+    }
+
+    /// A decoder with GQA and RoPE in every layer, pre-norms, and dense SwiGLU MLPs.
+    pub fn llama(&self) -> Result<HfConfig> {
+        let heads = self.heads()?;
+        self.decoder(heads, self.rotary(self.rotary_dims(heads.head_dim)?)?)
+    }
+
+    /// Like [`llama`](Self::llama), for a family with other heads or another RoPE.
+    pub fn decoder(&self, attention: AttentionShape, Rotary { theta, dims, scaling }: Rotary) -> Result<HfConfig> {
+        let (name, known) = self.family.activation;
+        if let Some(other) = self.fields.string(name)?.filter(|function| !known.contains(function)) {
+            return Err(self.fields.error(name, format!("\"{other}\" is not supported; expected \"{}\"", known[0])));
+        }
+        if self.default("mlp_bias").is_none() {
+            self.require("mlp_bias", false)?;
+        }
+        let (layers, bias) = (self.count("num_hidden_layers", MAX_LAYERS)?, self.flag("attention_bias")?);
+        let mut max_positions = self.count("max_position_embeddings", MAX_DIM)?;
+        if let RopeScaling::Yarn { factor, original, .. } = scaling {
+            max_positions = max_positions.max((factor * original).clamp(1.0, MAX_DIM as f64) as usize);
+        }
+        let model = ModelConfig {
+            family: self.family.family,
+            layers,
+            mixers: vec![Mixer::ATTENTION; layers],
+            hidden: self.count("hidden_size", MAX_DIM)?,
+            attention,
+            ffn: self.count("intermediate_size", MAX_DIM)?,
+            mixture: None,
+            vocab: self.count("vocab_size", MAX_DIM)?,
+            norm_eps: self.positive("rms_norm_eps", 1e-6)? as f32,
+            rope: rope::resolve(theta, dims, &scaling, false),
+            max_positions,
+            tied_embeddings: self.flag("tie_word_embeddings")?,
+            windows: Vec::new(),
+            eos: Vec::new(),
+            bos: None,
+            extras: Extras { short_rope: rope::resolve_short(theta, dims, &scaling), ..Extras::default() },
+            kv_scales: Vec::new(),
+        };
+        let (mlp_bias, naming) = (self.flag("mlp_bias")?, self.family.naming);
+        let params = OptionalParams { qkv_bias: bias, o_bias: bias, mlp_bias, naming, ..OptionalParams::default() };
+        Ok(HfConfig { model, params, scaling })
+    }
+
+    pub fn heads(&self) -> Result<AttentionShape> {
+        let (fields, hidden) = (self.fields, self.count("hidden_size", MAX_DIM)?);
+        let heads = self.count("num_attention_heads", MAX_DIM)?;
+        let kv_heads = self.nullable("num_key_value_heads", MAX_DIM)?.unwrap_or(heads);
+        if heads % kv_heads != 0 {
+            let problem = format!("{kv_heads} does not divide num_attention_heads ({heads})");
+            return Err(fields.error("num_key_value_heads", problem));
+        }
+        let head_dim = match fields.count("head_dim", MAX_HEAD_DIM)?.or(self.default("head_dim").map(|n| n as usize)) {
+            Some(dim) => dim,
+            None if hidden.is_multiple_of(heads) => hidden / heads,
+            None => {
+                let problem = format!("{heads} does not divide hidden_size ({hidden}) and there is no head_dim");
+                return Err(fields.error("num_attention_heads", problem));
+            }
+        };
+        if head_dim > MAX_HEAD_DIM || head_dim % 2 != 0 {
+            let problem =
+                format!("{head_dim} is not an even number from 2 to {MAX_HEAD_DIM}: RoPE rotates pairs of dimensions");
+            return Err(fields.error("head_dim", problem));
+        }
+        if heads * head_dim > MAX_DIM {
+            return Err(fields.error("num_attention_heads", format!("{heads} heads of size {head_dim} are too large")));
+        }
+        Ok(AttentionShape { heads, kv_heads, head_dim, scale: (head_dim as f64).powf(-0.5) as f32, latent: None })
+    }
+
+    /// Parses `layer_types`: true for each layer of type `other`, false for full attention.
+    pub fn layer_types(&self, other: &str) -> Result<Option<Vec<bool>>> {
+        let is_other = |kind: &Value| match kind.as_str()? {
+            "full_attention" | "attention" => Some(false),
+            kind => (kind == other).then_some(true),
+        };
+        self.per_layer("layer_types", is_other)
+    }
+
+    /// A list with an entry for each layer.
+    pub fn per_layer<T>(&self, name: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<Vec<T>>> {
+        let (error, layers) =
+            (|problem| self.fields.error(name, problem), self.count("num_hidden_layers", MAX_LAYERS)?);
+        let list = match self.fields.raw(name) {
+            None => return Ok(None),
+            Some(Value::Array(list)) if list.len() == layers => list,
+            Some(Value::Array(list)) => {
+                return Err(error(format!("the list has {} entries for {layers} layers", list.len())));
+            }
+            Some(other) => return Err(error(format!("expected a list, found {}", show(other)))),
+        };
+        let entry = |value| read(value).ok_or_else(|| error(format!("{} is not supported", show(value))));
+        list.iter().map(entry).collect::<Result<_>>().map(Some)
+    }
+
+    pub fn window(&self) -> Result<Option<u32>> {
+        Ok(self.nullable("sliding_window", u32::MAX as usize)?.map(|window| window as u32))
+    }
+
+    /// Each layer's sliding window. Without `layer_types`, one layer in `period` has full attention.
+    pub fn periodic_windows(&self, period: usize) -> Result<Vec<Option<u32>>> {
+        let (window, layers) = (self.window()?, self.count("num_hidden_layers", MAX_LAYERS)?);
+        let types =
+            self.layer_types("sliding_attention")?.unwrap_or_else(|| (1..=layers).map(|n| n % period != 0).collect());
+        Ok(types.into_iter().map(|is_sliding| window.filter(|_| is_sliding)).collect())
+    }
+
+    /// [`llama`](Self::llama) with the same sliding window in all layers, if there is one.
+    pub fn with_one_window(&self) -> Result<HfConfig> {
+        let (mut config, window) = (self.llama()?, self.window()?);
+        if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&window.is_none())) {
+            return Err(self.fields.error("layer_types", "mixed layer types are not supported for this model_type"));
+        }
+        config.model.windows = window.map_or(Vec::new(), |window| vec![Some(window); config.model.layers]);
+        Ok(config)
+    }
+
+    /// For a family that has no sliding windows.
+    pub fn reject_windows(&self) -> Result<()> {
+        if self.window()?.is_some() {
+            return Err(self.fields.error("sliding_window", "sliding windows are not supported for this model_type"));
+        }
+        if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&true)) {
+            return Err(self.fields.error("layer_types", "sliding attention is not supported for this model_type"));
+        }
+        Ok(())
+    }
+}

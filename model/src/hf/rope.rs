@@ -1,0 +1,198 @@
+//! Parses the RoPE parameters of `config.json`.
+
+use serde_json::Value;
+
+use super::MAX_DIM;
+use super::reader::Reader;
+use crate::config::Family;
+use crate::device::{QueryScaling, Rope};
+use crate::error::Result;
+use crate::fields::{Fields, show};
+use crate::rope::{self, RopeScaling};
+
+/// The RoPE of the full-attention layers.
+pub struct Rotary {
+    pub theta: f64,
+    /// Rotated elements per head.
+    pub dims: usize,
+    pub scaling: RopeScaling,
+}
+
+impl<'a> Reader<'a> {
+    /// The RoPE parameters of the full-attention layers.
+    pub fn rope_fields(&self) -> Result<Option<Fields<'a>>> {
+        match self.fields.object("rope_scaling")? {
+            Some(inner) => Ok(Some(inner)),
+            None if self.family.rope_by_layer_type => self.rope_fields_of("full_attention"),
+            None => self.fields.object("rope_parameters"),
+        }
+    }
+
+    fn rope_fields_of(&self, layer_type: &str) -> Result<Option<Fields<'a>>> {
+        self.fields.object("rope_parameters")?.map_or(Ok(None), |all| all.object(layer_type))
+    }
+
+    /// RoPE on `dims` elements of each head.
+    pub fn rotary(&self, dims: usize) -> Result<Rotary> {
+        let inner = self.rope_fields()?;
+        let theta = match inner.as_ref().map_or(Ok(None), |inner| inner.positive("rope_theta"))? {
+            Some(theta) => theta,
+            None => self.positive("rope_theta", 10_000.0)?,
+        };
+        if theta <= 1.0 {
+            return Err(self.fields.error("rope_theta", format!("expected a number above 1, found {theta}")));
+        }
+        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| scaling(self, &inner))?;
+        if let RopeScaling::LongRope { long, short, .. } = &scaling
+            && [long, short].iter().any(|factors| factors.len() != dims / 2)
+        {
+            let problem =
+                format!("found {} long and {} short factors; expected {} each", long.len(), short.len(), dims / 2);
+            return Err(self.fields.error("rope_scaling", problem));
+        }
+        Ok(Rotary { theta, dims, scaling })
+    }
+
+    /// The number of rotated elements of a head. Only a family with a default `partial_rotary_factor` has partial RoPE.
+    pub fn rotary_dims(&self, head_dim: usize) -> Result<usize> {
+        let (default, inner) = (self.default("partial_rotary_factor"), self.rope_fields()?);
+        let mut fraction = default.unwrap_or(1.0);
+        for fields in std::iter::once(self.fields).chain(&inner) {
+            let Some(given) = fields.number("partial_rotary_factor")? else { continue };
+            let dims = given * head_dim as f64;
+            if given != 1.0 && default.is_none() {
+                let problem = format!("the value is {given}, but partial RoPE is not supported for this model_type");
+                return Err(fields.error("partial_rotary_factor", problem));
+            }
+            if !(2.0..=head_dim as f64).contains(&dims) || !(dims as usize).is_multiple_of(2) {
+                let problem = format!("{given} x head_dim is not an even number from 2 to {head_dim}");
+                return Err(fields.error("partial_rotary_factor", problem));
+            }
+            fraction = given;
+        }
+        Ok((fraction * head_dim as f64) as usize)
+    }
+
+    /// The RoPE of the sliding-window layers, to which `rope_scaling` does not apply.
+    pub fn sliding_rope(&self, dims: usize, default_theta: f64) -> Result<Rope> {
+        let inner = self.rope_fields_of("sliding_attention")?;
+        let theta = inner.as_ref().map_or(Ok(None), |inner| inner.positive("rope_theta"))?.unwrap_or(default_theta);
+        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| scaling(self, &inner))?;
+        Ok(rope::resolve(theta, dims, &scaling, false))
+    }
+
+    /// Llama 4's query scaling, whose fields are [`QUERY_SCALING_FIELDS`].
+    pub fn query_scaling(&self) -> Result<QueryScaling> {
+        let rope = self.fields.required("rope_parameters", self.rope_fields()?)?;
+        let beta = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;
+        let interval = rope.count("original_max_position_embeddings", MAX_DIM)?;
+        Ok(QueryScaling { beta, interval: rope.required("original_max_position_embeddings", interval)? as u32 })
+    }
+}
+
+pub const QUERY_SCALING_FIELDS: &[&str] = &["llama_4_scaling_beta", "max_position_embeddings"];
+
+fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
+    let (Reader { fields, family }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
+    let kind = match inner.string("rope_type")? {
+        Some(kind) => kind,
+        None => inner.string("type")?.unwrap_or("default"),
+    };
+    let used: &[&str] = match kind {
+        "default" => &[],
+        "linear" => &["factor"],
+        "proportional" if family.family == Family::Gemma4 => &["factor"],
+        "llama3" => &["factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings"],
+        "yarn" => &[
+            "factor",
+            "original_max_position_embeddings",
+            "attention_factor",
+            "mscale",
+            "mscale_all_dim",
+            "beta_fast",
+            "beta_slow",
+            "truncate",
+        ],
+        "longrope" | "su" => {
+            &["factor", "long_factor", "short_factor", "attention_factor", "original_max_position_embeddings"]
+        }
+        other => {
+            let problem = format!("\"{other}\" is not supported; expected default, linear, llama3, yarn or longrope");
+            return Err(inner.error(if inner.has("rope_type") { "rope_type" } else { "type" }, problem));
+        }
+    };
+    const ALWAYS: &[&str] = &["rope_type", "type", "rope_theta", "partial_rotary_factor", "finetuned"];
+    let known = [ALWAYS, used, family.rope_fields].concat();
+    for (name, value) in inner.iter().filter(|(_, v)| !v.is_null()) {
+        if name == "attn_factor" {
+            // DeepSeek-R1-0528-Qwen3-8B has this field; transformers ignores it too.
+            tracing::warn!("config.json: rope_scaling.attn_factor is ignored; did you mean attention_factor?");
+        } else if !known.contains(&name) {
+            return Err(inner.error(name, format!("{} is not valid for rope type \"{kind}\"", show(value))));
+        }
+    }
+    let positive = |name: &str| inner.required(name, inner.positive(name)?);
+    // The context length before scaling. The top-level field takes precedence over the nested one.
+    let original = || -> Result<f64> {
+        let outer = fields.count("original_max_position_embeddings", MAX_DIM)?;
+        let inner = inner.count("original_max_position_embeddings", MAX_DIM)?;
+        Ok(outer.or(inner).unwrap_or(max_positions) as f64)
+    };
+    Ok(match kind {
+        "linear" => RopeScaling::Linear { factor: positive("factor")? },
+        "proportional" => {
+            let fraction = inner.number("partial_rotary_factor")?.unwrap_or(1.0);
+            if !(0.0..=1.0).contains(&fraction) {
+                return Err(inner.error("partial_rotary_factor", format!("{fraction} is not between 0 and 1")));
+            }
+            RopeScaling::Proportional { factor: inner.positive("factor")?.unwrap_or(1.0), fraction }
+        }
+        "llama3" => {
+            let (low, high) = (positive("low_freq_factor")?, positive("high_freq_factor")?);
+            if high <= low {
+                return Err(inner.error("high_freq_factor", format!("{high} is not above low_freq_factor ({low})")));
+            }
+            RopeScaling::Llama3 { factor: positive("factor")?, low, high, original: original()? }
+        }
+        "yarn" => {
+            let original = original()?;
+            let factor = inner.positive("factor")?.unwrap_or(max_positions as f64 / original);
+            let nonzero = |name: &str| inner.number(name).map(|x| x.filter(|x| *x != 0.0));
+            let attention_factor = match inner.positive("attention_factor")? {
+                Some(given) => given,
+                None => match (nonzero("mscale")?, nonzero("mscale_all_dim")?) {
+                    (Some(mscale), Some(all)) => rope::yarn_mscale(factor, mscale) / rope::yarn_mscale(factor, all),
+                    _ => rope::yarn_mscale(factor, 1.0),
+                },
+            };
+            RopeScaling::Yarn {
+                factor,
+                attention_factor,
+                beta_fast: nonzero("beta_fast")?.unwrap_or(32.0),
+                beta_slow: nonzero("beta_slow")?.unwrap_or(1.0),
+                original,
+                truncate: inner.bool("truncate")?.unwrap_or(true),
+            }
+        }
+        "longrope" | "su" => {
+            let original = original()?;
+            let factor = inner.positive("factor")?.unwrap_or(max_positions as f64 / original);
+            let attention_factor = inner.positive("attention_factor")?;
+            RopeScaling::LongRope {
+                long: factors(inner, "long_factor")?,
+                short: factors(inner, "short_factor")?,
+                attention_factor: attention_factor.unwrap_or_else(|| rope::longrope_attention_factor(factor, original)),
+                original: original as usize,
+            }
+        }
+        _ => RopeScaling::Default,
+    })
+}
+
+/// Reads a list of RoPE frequency divisors.
+fn factors(fields: &Fields<'_>, name: &str) -> Result<Vec<f32>> {
+    let list = fields.required(name, fields.raw(name))?;
+    let factor = |value: &Value| value.as_f64().map(|x| x as f32).filter(|x| x.is_finite() && *x > 0.0);
+    let factors = list.as_array().and_then(|list| list.iter().map(factor).collect::<Option<Vec<f32>>>());
+    factors.ok_or_else(|| fields.error(name, format!("expected numbers above 0, found {}", show(list))))
+}

@@ -1,0 +1,125 @@
+//! Attention with keys and values per head: MHA and GQA, over the whole context or a sliding window.
+
+use super::MixerPass;
+use crate::buffers::{Buffers, Slot};
+use crate::config::AttentionKind;
+use crate::device::nvtx::range;
+use crate::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention};
+use crate::hook::LayerHook;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::owned::OwnedTensor;
+use crate::weights::{LayerParam as P, Param};
+
+pub struct Attention<D: Device> {
+    heads: AttentionShape,
+    /// Layout of the fused QKV row. A KV-sharing layer has no KV heads.
+    row: AttentionShape,
+    window: Option<u32>,
+    rope: usize,
+    kv: KvLayer,
+    pooled: Option<usize>,
+    qkv: D::Matrix,
+    qkv_bias: Option<D::Vector>,
+    q_norm: Option<NormWeights<D>>,
+    k_norm: Option<NormWeights<D>>,
+    v_norm: Option<D::Vector>,
+    /// Attention sinks: per head, the score of an extra key whose value is zero.
+    sinks: Option<D::Vector>,
+    /// A sigmoid gate on the output, and its buffer.
+    gate: Option<(D::Matrix, Slot)>,
+    qkv_slot: Slot,
+    /// The output and its log-sum-exp.
+    partial: [Slot; 2],
+}
+
+impl<D: Device> Attention<D> {
+    pub(super) fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        kind: AttentionKind,
+        rope: usize,
+    ) -> Result<Self, LoadError> {
+        let (config, at) = (loader.config, |param| Param::Layer(layer, param));
+        let (LayerAttention { heads, window, .. }, has_kv) =
+            (config.layer_attention(layer), layer < config.kv_layers());
+        let (row, parts) = if has_kv { (heads, 3) } else { (AttentionShape { kv_heads: 0, ..heads }, 1) };
+        let (qkv, gate) = loader.load(&[P::Q, P::K, P::V].map(at)[..parts], |device, parts| {
+            if !kind.gated {
+                return Ok((device.load_matrix(parts)?, None));
+            }
+            // Each head's query rows are followed by its gate rows.
+            let [q, gate] = [0, 1].map(|half| {
+                let rows = |head: usize| (2 * head + half) * heads.head_dim..(2 * head + half + 1) * heads.head_dim;
+                OwnedTensor::gather(&parts[0], &(0..heads.heads).map(rows).collect::<Vec<_>>())
+            });
+            Ok((device.load_matrix(&[&[q.view()], &parts[1..]].concat())?, Some(device.load_matrix(&[gate.view()])?)))
+        })?;
+        let ones = OwnedTensor::vector(&vec![1.0; heads.head_dim]);
+        let v_norm = (has_kv && config.extras.normed_values).then(|| loader.device.load_vector(&[ones.view()]));
+        Ok(Self {
+            heads,
+            row,
+            window,
+            rope,
+            kv: loader.groups.kv(layer),
+            pooled: loader.groups.pooled_index(layer),
+            qkv,
+            qkv_bias: loader.optional(&[P::QBias, P::KBias, P::VBias].map(at)[..parts])?,
+            q_norm: loader.optional_norm(at(P::QNorm))?,
+            k_norm: loader.optional_norm(at(P::KNorm))?,
+            v_norm: v_norm.transpose()?,
+            sinks: loader.optional(&[at(P::Sinks)])?,
+            gate: gate.map(|gate| (gate, loader.kept.buffer("attention gate", heads.q_width()))),
+            qkv_slot: loader.scratch.buffer("QKV", row.qkv_width()),
+            partial: [loader.kept.buffer("attention", heads.q_width()), loader.kept.buffer_f32("lse", heads.heads)],
+        })
+    }
+
+    pub(super) fn is_gated(&self) -> bool {
+        self.gate.is_some()
+    }
+
+    fn norms(&self) -> Option<HeadNorms<'_, D::Vector>> {
+        let q = self.q_norm.as_ref()?;
+        Some(HeadNorms {
+            q: &q.weight,
+            k: &self.k_norm.as_ref().unwrap_or(q).weight,
+            v: self.v_norm.as_ref(),
+            eps: q.eps,
+        })
+    }
+
+    pub(super) fn start(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
+    ) {
+        let [qkv] = scratch.get([self.qkv_slot]);
+        pass.device.linear(x, pass.rows, &self.qkv, self.qkv_bias.as_ref(), qkv);
+        if let Some((weight, slot)) = &self.gate {
+            let [gate] = kept.get([*slot]);
+            pass.device.linear(x, pass.rows, weight, None, gate);
+        }
+        // A KV-sharing layer appends nothing.
+        let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };
+        pass.device.rope_append(&self.row, self.rope, self.norms(), appended, pass.pool, qkv);
+        pass.send(self.pooled, qkv);
+        let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
+        pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
+    }
+
+    pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {
+        let [o, lse] = kept.get(self.partial);
+        pass.merge(self.pooled, o, lse);
+        if let Some(sinks) = &self.sinks {
+            pass.device.apply_sinks(pass.rows, sinks, lse, o);
+        }
+        if let Some((_, slot)) = &self.gate {
+            let [gate, o] = kept.get([*slot, self.partial[0]]);
+            pass.device.sigmoid_gate(gate, pass.rows, o);
+        }
+        self.partial[0]
+    }
+}

@@ -1,0 +1,102 @@
+//! The gated delta net, a recurrent mixer; see [`DeltaNet`].
+
+use std::ops::Range;
+
+use super::MixerPass;
+use crate::buffers::{Buffers, Slot};
+use crate::device::nvtx::range;
+use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer};
+use crate::hook::LayerHook;
+use crate::loader::{LoadError, Loader};
+use crate::owned::OwnedTensor;
+use crate::weights::{LayerParam as P, Param};
+
+pub struct GatedDelta<D: Device> {
+    /// Index among the recurrent layers, and the size of a sequence's state in all of them.
+    index: usize,
+    state_bytes: usize,
+    /// The blocks of a state in a step, if another stage may need more than this one.
+    state_blocks: Option<usize>,
+    qkvz: D::Matrix,
+    /// Apart from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
+    gates: D::Matrix,
+    net: DeltaNet<D::Vector>,
+    /// The outputs of `qkvz`, of `gates` and of the convolution.
+    slots: [Slot; 3],
+    pub(super) out: Slot,
+}
+
+impl<D: Device> GatedDelta<D> {
+    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: DeltaShape) -> Result<Self, LoadError> {
+        let at = |param| Param::Layer(layer, param);
+        let (DeltaShape { key_heads, key_dim, .. }, ratio) = (shape, shape.value_heads / shape.key_heads);
+        let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
+            if !loader.has(at(grouped)) {
+                return loader.matrix(&separate.map(at));
+            }
+            let rows = ungroup(key_heads, sizes);
+            loader.load(&[at(grouped)], |device, parts| {
+                device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
+            })
+        };
+        let values = ratio * shape.value_dim;
+        let qkvz = projection(P::DeltaQkvz, &[key_dim, key_dim, values, values], [P::DeltaQkv, P::DeltaZ])?;
+        let gates = projection(P::DeltaBa, &[ratio, ratio], [P::DeltaB, P::DeltaA])?;
+        let by_tap = |weights: Vec<f32>| {
+            (0..shape.taps).flat_map(|tap| weights[tap..].iter().step_by(shape.taps)).copied().collect()
+        };
+        let net = DeltaNet {
+            shape,
+            conv: loader.derived(at(P::DeltaConv), by_tap)?,
+            rate: match loader.optional(&[at(P::DeltaRate)])? {
+                Some(rate) => rate,
+                None => loader.derived(at(P::DeltaLogRate), |logs| logs.iter().map(|log| -log.exp()).collect())?,
+            },
+            time_bias: loader.vector(&[at(P::DeltaTimeBias)])?,
+            norm: loader.vector(&[at(P::DeltaNorm)])?,
+            eps: loader.config.norm_eps,
+        };
+        loader.device.reserve_delta(loader.rows, &shape)?;
+        let slots = [
+            loader.scratch.buffer("QKVZ", shape.channels() + shape.value_width()),
+            loader.scratch.buffer_f32("delta gates", 2 * shape.value_heads),
+            loader.scratch.buffer("convolved", shape.channels()),
+        ];
+        let (index, state_bytes) = (loader.groups.kv(layer).index, loader.groups.state_bytes());
+        Ok(Self {
+            index,
+            state_bytes,
+            state_blocks: loader.local_groups.map(|groups| groups.count()),
+            qkvz,
+            gates,
+            net,
+            slots,
+            out: loader.kept.buffer("attention", shape.value_width()),
+        })
+    }
+
+    pub(super) fn run(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
+    ) {
+        let ([qkvz, gates, convolved], [out]) = (scratch.get(self.slots), kept.get([self.out]));
+        pass.device.linear(x, pass.rows, &self.qkvz, None, qkvz);
+        pass.device.linear(x, pass.rows, &self.gates, None, gates);
+        let _recurrence = range(c"recurrence");
+        let blocks = self.state_blocks.unwrap_or_else(|| self.state_bytes.div_ceil(pass.pool.shape().block_bytes()));
+        let layer = StateLayer { index: self.index, blocks };
+        pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
+    }
+}
+
+/// For a matrix of `groups` groups, each with parts of these `sizes`: its rows in the order of the parts.
+fn ungroup(groups: usize, sizes: &[usize]) -> Vec<Range<usize>> {
+    let rows = |part: usize, group: usize| {
+        let first = group * sizes.iter().sum::<usize>() + sizes[..part].iter().sum::<usize>();
+        first..first + sizes[part]
+    };
+    (0..sizes.len()).flat_map(|part| (0..groups).map(move |group| rows(part, group))).collect()
+}

@@ -1,0 +1,184 @@
+//! Multi-head latent attention (MLA); see [`LatentShape`].
+//!
+//! Creditors have no weights, so a step with remote keys uses the absorbed form: its queries are projected into the
+//! latent space before they leave, and the merged partials are projected back. In a local step the device chooses.
+//!
+//! Tensor-parallel ranks divide the latents by tokens. Each attends with all heads to its own, and they merge their
+//! partials after the projection to values, which has a quarter of the elements of the latent space.
+
+use super::MixerPass;
+use crate::buffers::{Buffers, Slot};
+use crate::device::cpu::reference::dequantize;
+use crate::device::nvtx::range;
+use crate::device::tensor::RawTensor;
+use crate::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
+use crate::hook::LayerHook;
+use crate::kv::step::TokenPart;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::owned::OwnedTensor;
+use crate::share::StageRanks;
+use crate::weights::{LayerParam as P, Param};
+
+/// The norms of both bottlenecks have this epsilon, whatever the model's other norms have.
+const BOTTLENECK_EPS: f32 = 1e-6;
+
+pub struct LatentAttention<D: Device> {
+    rope: usize,
+    kv: KvLayer,
+    pooled: Option<usize>,
+    /// The queries' bottleneck, its norm, and the outputs of both.
+    q_down: Option<(D::Matrix, NormWeights<D>, [Slot; 2])>,
+    q: D::Matrix,
+    kv_down: D::Matrix,
+    latent: LatentOf<D>,
+    /// The queries, the latent with the rotated key, and the absorbed queries.
+    inputs: [Slot; 3],
+    /// The output in the latent space, its log-sum-exp, and the values.
+    outputs: [Slot; 3],
+    /// With several ranks: their number, the log-sum-exps of all, and the values of this rank's heads.
+    divided: Option<(usize, [Slot; 2])>,
+}
+
+impl<D: Device> LatentAttention<D> {
+    pub(super) fn load(
+        loader: &mut Loader<'_, D>,
+        layer: usize,
+        shape: LatentShape,
+        query_rank: Option<usize>,
+        rope: usize,
+    ) -> Result<Self, LoadError> {
+        let (at, heads, absorbed) = (|param| Param::Layer(layer, param), shape.heads, shape.absorbed());
+        let q_down = query_rank.map(|rank| {
+            let slots = [loader.scratch.buffer_f32("query latent", rank), loader.scratch.buffer("query latent", rank)];
+            let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps: BOTTLENECK_EPS };
+            Ok::<_, LoadError>((loader.matrix(&[at(P::QDown)])?, norm, slots))
+        });
+        let norm = loader.vector(&[at(P::KvDownNorm)])?;
+        let up: &[Param] = if loader.has(at(P::KvUp)) { &[at(P::KvUp)] } else { &[at(P::KeyUp), at(P::ValueUp)] };
+        let latent = loader.load(up, |device, parts| {
+            let joined = parts.get(1).map(|values| join_heads(&parts[0], values, &shape));
+            let expand = joined.as_ref().map_or(parts[0], OwnedTensor::view);
+            let [absorb, project] = split_heads(&expand, &shape);
+            let (absorb, project) =
+                (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
+            Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(&[expand])?, absorb, project })
+        })?;
+        loader.device.reserve_latent(loader.rows, &latent)?;
+        let ranks = loader.share.token_part().count as usize;
+        let Loader { scratch, kept, .. } = loader;
+        Ok(Self {
+            divided: (ranks > 1).then(|| {
+                (
+                    ranks,
+                    [
+                        kept.buffer_f32("lse of ranks", ranks * heads),
+                        kept.buffer("own values", heads / ranks * shape.value_dim),
+                    ],
+                )
+            }),
+            inputs: [
+                scratch.buffer("queries", heads * shape.qk_dim()),
+                scratch.buffer("latent", absorbed.head_dim),
+                scratch.buffer("absorbed queries", absorbed.q_width()),
+            ],
+            outputs: [
+                kept.buffer("attention", absorbed.q_width()),
+                kept.buffer_f32("lse", heads),
+                kept.buffer("values", heads * shape.value_dim),
+            ],
+            rope,
+            kv: loader.groups.kv(layer),
+            pooled: loader.groups.pooled_index(layer),
+            q_down: q_down.transpose()?,
+            q: loader.matrix(&[at(P::Q)])?,
+            kv_down: loader.matrix(&[at(P::KvDown)])?,
+            latent,
+        })
+    }
+
+    pub(super) fn start(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
+    ) {
+        let (rows, pool) = (pass.rows, pass.pool);
+        let [q, kv] = scratch.get([self.inputs[0], self.inputs[1]]);
+        pass.device.linear(x, rows, &self.kv_down, None, kv);
+        if let Some((weight, norm, [down, normed])) = &self.q_down {
+            let [down, normed, q] = scratch.get([*down, *normed, self.inputs[0]]);
+            pass.device.linear(x, rows, weight, None, down);
+            pass.device.rms_norm(down, rows, norm.view(), normed);
+            pass.device.linear(normed, rows, &self.q, None, q);
+        } else {
+            pass.device.linear(x, rows, &self.q, None, q);
+        }
+        let ([q, kv, absorbed], [o, lse, values]) = (scratch.get(self.inputs), kept.get(self.outputs));
+        pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
+        if !pass.is_local {
+            pass.device.absorb_queries(&self.latent, q, rows, absorbed);
+        }
+        // A local step sends no queries, but may send KV.
+        pass.send(self.pooled, absorbed);
+        let _attention = range(c"attention");
+        if pass.is_local {
+            pass.device.latent_attention(
+                &self.latent,
+                self.kv,
+                pool,
+                q,
+                rows,
+                LatentBuffers { absorbed, o, lse, values },
+            );
+        } else {
+            pass.device.attention(&self.latent.shape.absorbed(), None, self.kv, pool, absorbed, o, lse);
+        }
+    }
+
+    pub(super) fn finish(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        kept: &mut Buffers<D>,
+    ) -> Slot {
+        let [o, lse, values] = kept.get(self.outputs);
+        pass.merge(self.pooled, o, lse);
+        if !pass.is_local {
+            pass.device.project_values(&self.latent, o, pass.rows, values);
+        }
+        let Some(((count, [all_lse, own_values]), ranks)) = self.divided.zip(ranks) else { return self.outputs[2] };
+        let [lse, values, all_lse, own] = kept.get([self.outputs[1], self.outputs[2], all_lse, own_values]);
+        let (device, rows, rank) = (&mut *pass.device, pass.rows, ranks.tensor_rank);
+        let LatentShape { heads, value_dim, .. } = self.latent.shape;
+        device.copy_slice(lse, rows, rank * heads, all_lse);
+        ranks.collectives.all_reduce(device, all_lse, rows, Some(count * heads));
+        device.weigh_partial(all_lse, rows, TokenPart { index: rank as u32, count: count as u32 }, values);
+        ranks.collectives.all_reduce(device, values, rows, Some(heads * value_dim));
+        device.copy_slice(values, rows, rank * heads / count * value_dim, own);
+        own_values
+    }
+}
+
+/// Derives [`Latent::expand`] from [`KeyUp`](P::KeyUp) and [`ValueUp`](P::ValueUp).
+fn join_heads(keys: &RawTensor<'_>, values: &RawTensor<'_>, shape: &LatentShape) -> OwnedTensor {
+    let LatentShape { rank, nope_dim, value_dim, .. } = *shape;
+    let mut expand = Vec::new();
+    for (keys, values) in dequantize(keys).chunks(rank * nope_dim).zip(dequantize(values).chunks(value_dim * rank)) {
+        expand.extend((0..nope_dim).flat_map(|row| keys[row..].iter().step_by(nope_dim)));
+        expand.extend_from_slice(values);
+    }
+    OwnedTensor::dense(keys.dtype, rank, &expand)
+}
+
+/// Derives [`Latent::absorb`] and [`Latent::project`] from [`Latent::expand`].
+fn split_heads(expand: &RawTensor<'_>, shape: &LatentShape) -> [OwnedTensor; 2] {
+    let LatentShape { rank, nope_dim, value_dim, .. } = *shape;
+    let (mut absorb, mut project) = (Vec::new(), Vec::new());
+    for head in dequantize(expand).chunks_exact((nope_dim + value_dim) * rank) {
+        let (keys, values) = head.split_at(nope_dim * rank);
+        absorb.extend((0..rank).flat_map(|column| keys[column..].iter().step_by(rank)));
+        project.extend_from_slice(values);
+    }
+    [OwnedTensor::dense(expand.dtype, nope_dim, &absorb), OwnedTensor::dense(expand.dtype, rank, &project)]
+}

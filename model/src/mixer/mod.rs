@@ -1,0 +1,99 @@
+//! The part of a layer that mixes tokens. It runs in two phases, between which its queries are at creditors.
+
+mod attention;
+mod delta;
+mod latent;
+
+use crate::device::Device;
+use crate::device::nvtx::range;
+use crate::hook::LayerHook;
+use crate::kv::pool::KvPool;
+
+use super::buffers::Buffers;
+use super::config;
+use super::loader::{LoadError, Loader};
+use super::share::StageRanks;
+use attention::Attention;
+use delta::GatedDelta;
+use latent::LatentAttention;
+
+pub(super) enum Mixer<D: Device> {
+    Attention(Attention<D>),
+    Latent(LatentAttention<D>),
+    GatedDelta(GatedDelta<D>),
+}
+
+/// What a mixer works with during a step.
+pub(super) struct MixerPass<'a, D: Device, H> {
+    pub device: &'a mut D,
+    pub pool: &'a KvPool,
+    pub hook: &'a mut H,
+    pub rows: usize,
+    /// No row has keys on a creditor.
+    pub is_local: bool,
+}
+
+impl<D: Device, H: LayerHook<D>> MixerPass<'_, D, H> {
+    /// Call this once a layer's KV is in the pool. `pooled` is its index among the layers whose KV can be lent.
+    fn send(&mut self, pooled: Option<usize>, queries: &D::Buffer) {
+        if let Some(pooled) = pooled {
+            let _sending = (!self.is_local).then(|| range(c"exchange"));
+            self.hook.queries_ready(pooled, self.device, queries);
+        }
+    }
+
+    fn merge(&mut self, pooled: Option<usize>, o: &mut D::Buffer, lse: &mut D::Buffer) {
+        if let Some(pooled) = pooled {
+            let _merging = (!self.is_local).then(|| range(c"exchange"));
+            self.hook.local_done(pooled, self.device, o, lse);
+        }
+    }
+}
+
+impl<D: Device> Mixer<D> {
+    pub fn load(loader: &mut Loader<'_, D>, layer: usize, rope: usize) -> Result<Self, LoadError> {
+        Ok(match loader.config.mixers[layer] {
+            config::Mixer::Attention(kind) => Self::Attention(Attention::load(loader, layer, kind, rope)?),
+            config::Mixer::Latent { shape, query_rank } => {
+                Self::Latent(LatentAttention::load(loader, layer, shape, query_rank, rope)?)
+            }
+            config::Mixer::GatedDelta(shape) => Self::GatedDelta(GatedDelta::load(loader, layer, shape)?),
+        })
+    }
+
+    /// True if a single linear layer reads the mixer's input, and can therefore finish a fused norm.
+    pub fn accepts_fused_norm(&self) -> bool {
+        matches!(self, Self::Attention(attention) if !attention.is_gated())
+    }
+
+    /// Projects `x`, updates the pool, sends the queries to creditors, and attends to the local keys.
+    pub fn start(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        x: &D::Buffer,
+        scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
+    ) {
+        match self {
+            Self::Attention(attention) => attention.start(pass, x, scratch, kept),
+            Self::Latent(latent) => latent.start(pass, x, scratch, kept),
+            Self::GatedDelta(delta) => delta.run(pass, x, scratch, kept),
+        }
+    }
+
+    /// Merges the creditors' partials, and returns the input of the output projection.
+    pub fn finish<'a>(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        kept: &'a mut Buffers<D>,
+    ) -> &'a D::Buffer {
+        let output = match self {
+            Self::Attention(attention) => attention.finish(pass, kept),
+            Self::Latent(latent) => latent.finish(pass, ranks, kept),
+            Self::GatedDelta(delta) => delta.out,
+        };
+        let [output] = kept.get([output]);
+        output
+    }
+}

@@ -1,0 +1,255 @@
+//! The parameters that a model must have, and their shapes. Weight files are checked against these when opened.
+
+use crate::config::{AttentionKind, Mixer, ModelConfig};
+use crate::device::disk::Stored;
+use crate::device::tensor::RawTensor;
+use crate::mapping::Mapping;
+use crate::safetensors::{Naming, Packing};
+use crate::weights::{LayerParam, Param};
+
+/// Describes which optional parameters a model has, and how its checkpoint names and packs them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OptionalParams {
+    /// Biases of the Q, K and V projections.
+    pub qkv_bias: bool,
+    /// Bias of the attention output projection.
+    pub o_bias: bool,
+    /// Biases of the gate, up and down projections.
+    pub mlp_bias: bool,
+    /// RMSNorm of each Q and K head.
+    pub qk_norm: bool,
+    /// RMSNorm of the attention and MLP outputs.
+    pub post_norms: bool,
+    /// The mixer and the MLP read the residual stream without a norm (OLMo).
+    pub no_pre_norms: bool,
+    /// A sigmoid gate on the shared expert.
+    pub shared_gate: bool,
+    /// A delta net has [`LayerParam::DeltaQkvz`] and [`LayerParam::DeltaBa`] instead of four projections.
+    pub grouped_delta_inputs: bool,
+    /// A delta net has [`LayerParam::DeltaBa`] even without `grouped_delta_inputs`.
+    pub grouped_delta_gates: bool,
+    /// A delta net has [`LayerParam::DeltaRate`] instead of [`LayerParam::DeltaLogRate`].
+    pub delta_rates: bool,
+    /// Latent attention has [`LayerParam::KeyUp`] and [`LayerParam::ValueUp`] instead of [`LayerParam::KvUp`].
+    pub split_kv_up: bool,
+    /// Bias on the router scores, used only to select experts (`e_score_correction_bias`).
+    pub router_correction: bool,
+    /// Biases of the router and the experts.
+    pub expert_bias: bool,
+    /// Attention sinks.
+    pub sinks: bool,
+    /// A multiplier of each layer's output.
+    pub scaled_layers: bool,
+    /// Tensor naming scheme of a Hugging Face checkpoint.
+    pub naming: Naming,
+    /// Packing format of INT4 weights.
+    pub packing: Packing,
+}
+
+/// A layer's parameters in the first release, except the per-expert ones.
+const LAYER_PARAMS: [LayerParam; 33] = [
+    LayerParam::AttentionNorm,
+    LayerParam::Q,
+    LayerParam::K,
+    LayerParam::V,
+    LayerParam::QBias,
+    LayerParam::KBias,
+    LayerParam::VBias,
+    LayerParam::QNorm,
+    LayerParam::KNorm,
+    LayerParam::O,
+    LayerParam::OBias,
+    LayerParam::AttentionPostNorm,
+    LayerParam::MlpNorm,
+    LayerParam::Gate,
+    LayerParam::Up,
+    LayerParam::Down,
+    LayerParam::GateBias,
+    LayerParam::UpBias,
+    LayerParam::DownBias,
+    LayerParam::MlpPostNorm,
+    LayerParam::Router,
+    LayerParam::RouterCorrection,
+    LayerParam::RouterBias,
+    LayerParam::Sinks,
+    LayerParam::Scale,
+    LayerParam::PlainPostNorm,
+    LayerParam::ExpertsNorm,
+    LayerParam::ExpertsPostNorm,
+    LayerParam::RouterNorm,
+    LayerParam::ExpertScales,
+    LayerParam::InputGate,
+    LayerParam::InputProjection,
+    LayerParam::InputPostNorm,
+];
+
+/// The parameters that were added since. Append new ones.
+const LATER_PARAMS: &[LayerParam] = &[
+    LayerParam::SharedGate,
+    LayerParam::QDown,
+    LayerParam::QDownNorm,
+    LayerParam::KvDown,
+    LayerParam::KvDownNorm,
+    LayerParam::KvUp,
+    LayerParam::DeltaQkv,
+    LayerParam::DeltaZ,
+    LayerParam::DeltaB,
+    LayerParam::DeltaA,
+    LayerParam::DeltaQkvz,
+    LayerParam::DeltaBa,
+    LayerParam::DeltaConv,
+    LayerParam::DeltaLogRate,
+    LayerParam::DeltaTimeBias,
+    LayerParam::DeltaNorm,
+    LayerParam::DeltaOut,
+    LayerParam::KeyUp,
+    LayerParam::ValueUp,
+    LayerParam::DeltaRate,
+];
+
+fn expert_params(expert: u32) -> [LayerParam; 6] {
+    use LayerParam as P;
+    [P::ExpertGate, P::ExpertUp, P::ExpertDown, P::ExpertGateBias, P::ExpertUpBias, P::ExpertDownBias]
+        .map(|param| param(expert))
+}
+
+/// Every parameter that a model with this configuration may have. The order is part of the model fingerprint.
+pub fn possible_params(config: &ModelConfig) -> impl Iterator<Item = Param> + '_ {
+    let experts = |layer| {
+        let count = config.experts(layer).map_or(0, |mixture| mixture.experts as u32);
+        (0..count).flat_map(expert_params)
+    };
+    let layer_params = move |layer| LAYER_PARAMS.into_iter().chain(experts(layer));
+    let layers = (0..config.layers).flat_map(move |layer| layer_params(layer).map(move |p| Param::Layer(layer, p)));
+    [Param::TokenInputs, Param::Embedding, Param::LmHead, Param::FinalNorm, Param::ContextInputs, Param::InputsNorm]
+        .into_iter()
+        .chain(layers)
+        .chain(LATER_PARAMS.iter().flat_map(|&p| (0..config.layers).map(move |layer| Param::Layer(layer, p))))
+}
+
+impl OptionalParams {
+    /// Returns `(rows, cols)` of `param`, or `None` if the model has no such parameter. A vector has one row.
+    pub fn shape(&self, config: &ModelConfig, param: Param) -> Option<(usize, usize)> {
+        let hidden = config.hidden;
+        let inputs = config.extras.token_inputs;
+        let (layer, param) = match param {
+            Param::Embedding => return Some((config.vocab, hidden)),
+            Param::FinalNorm => return Some((1, hidden)),
+            Param::LmHead => return (!config.tied_embeddings).then_some((config.vocab, hidden)),
+            Param::TokenInputs => return inputs.map(|inputs| (inputs.vocab, config.layers * inputs.width)),
+            Param::ContextInputs => return inputs.map(|inputs| (config.layers * inputs.width, hidden)),
+            Param::InputsNorm => return inputs.map(|inputs| (1, inputs.width)),
+            Param::Layer(layer, param) => (layer, param),
+        };
+        if layer >= config.layers {
+            return None;
+        }
+        let ffn = config.dense_ffn(layer);
+        let experts = config.experts(layer);
+        match param {
+            LayerParam::AttentionNorm | LayerParam::MlpNorm => (!self.no_pre_norms).then_some((1, hidden)),
+            LayerParam::AttentionPostNorm | LayerParam::MlpPostNorm => self.post_norms.then_some((1, hidden)),
+            LayerParam::Gate | LayerParam::Up => (ffn > 0).then_some((ffn, hidden)),
+            LayerParam::Down => (ffn > 0).then_some((hidden, ffn)),
+            LayerParam::GateBias | LayerParam::UpBias => self.mlp_bias.then_some((1, ffn)),
+            LayerParam::DownBias => self.mlp_bias.then_some((1, hidden)),
+            LayerParam::Router => experts.map(|mixture| (mixture.experts, hidden)),
+            LayerParam::RouterCorrection => {
+                experts.filter(|_| self.router_correction).map(|mixture| (1, mixture.experts))
+            }
+            LayerParam::RouterBias => experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.experts)),
+            LayerParam::ExpertGate(_) | LayerParam::ExpertUp(_) => experts.map(|mixture| (mixture.ffn, hidden)),
+            LayerParam::ExpertDown(_) => experts.map(|mixture| (hidden, mixture.ffn)),
+            LayerParam::ExpertGateBias(_) | LayerParam::ExpertUpBias(_) => {
+                experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.ffn))
+            }
+            LayerParam::ExpertDownBias(_) => experts.filter(|_| self.expert_bias).map(|_| (1, hidden)),
+            LayerParam::SharedGate => experts.filter(|_| self.shared_gate).map(|_| (1, hidden)),
+            LayerParam::Scale => self.scaled_layers.then_some((1, 1)),
+            LayerParam::PlainPostNorm
+            | LayerParam::ExpertsNorm
+            | LayerParam::ExpertsPostNorm
+            | LayerParam::RouterNorm => experts.filter(|mixture| mixture.parallel).map(|_| (1, hidden)),
+            LayerParam::ExpertScales => experts.filter(|mixture| mixture.parallel).map(|mixture| (1, mixture.experts)),
+            LayerParam::InputGate => inputs.map(|inputs| (inputs.width, hidden)),
+            LayerParam::InputProjection => inputs.map(|inputs| (hidden, inputs.width)),
+            LayerParam::InputPostNorm => inputs.map(|_| (1, hidden)),
+            _ => self.mixer_shape(config, layer, param),
+        }
+    }
+
+    fn mixer_shape(&self, config: &ModelConfig, layer: usize, param: LayerParam) -> Option<(usize, usize)> {
+        use LayerParam as P;
+        let hidden = config.hidden;
+        match config.mixers[layer] {
+            Mixer::Attention(AttentionKind { gated, norm_spans_heads, .. }) => {
+                let heads = config.layer_attention(layer).heads;
+                let (q, kv, has_kv) = (heads.q_width(), heads.kv_width(), layer < config.kv_layers());
+                let norm = |width| self.qk_norm.then_some((1, if norm_spans_heads { width } else { heads.head_dim }));
+                match param {
+                    P::Q => Some((if gated { 2 * q } else { q }, hidden)),
+                    P::K | P::V if has_kv => Some((kv, hidden)),
+                    P::QBias if self.qkv_bias => Some((1, q)),
+                    P::KBias | P::VBias if self.qkv_bias && has_kv => Some((1, kv)),
+                    P::QNorm => norm(q),
+                    P::KNorm if has_kv => norm(kv),
+                    P::O => Some((hidden, q)),
+                    P::OBias if self.o_bias => Some((1, hidden)),
+                    P::Sinks if self.sinks => Some((1, heads.heads)),
+                    _ => None,
+                }
+            }
+            Mixer::Latent { shape, query_rank } => match param {
+                P::QDown => query_rank.map(|rank| (rank, hidden)),
+                P::QDownNorm => query_rank.map(|rank| (1, rank)),
+                P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),
+                P::KvDown => Some((shape.rank + shape.rope_dim, hidden)),
+                P::KvDownNorm => Some((1, shape.rank)),
+                P::KvUp if !self.split_kv_up => Some((shape.heads * (shape.nope_dim + shape.value_dim), shape.rank)),
+                P::KeyUp if self.split_kv_up => Some((shape.heads * shape.rank, shape.nope_dim)),
+                P::ValueUp if self.split_kv_up => Some((shape.heads * shape.value_dim, shape.rank)),
+                P::O => Some((hidden, shape.heads * shape.value_dim)),
+                _ => None,
+            },
+            Mixer::GatedDelta(shape) => match (param, self.grouped_delta_inputs) {
+                (P::DeltaQkv, false) => Some((shape.channels(), hidden)),
+                (P::DeltaZ, false) => Some((shape.value_width(), hidden)),
+                (P::DeltaB | P::DeltaA, false) if !self.grouped_delta_gates => Some((shape.value_heads, hidden)),
+                (P::DeltaQkvz, true) => Some((shape.channels() + shape.value_width(), hidden)),
+                (P::DeltaBa, grouped) if grouped || self.grouped_delta_gates => Some((2 * shape.value_heads, hidden)),
+                (P::DeltaConv, _) => Some((shape.channels(), shape.taps)),
+                (P::DeltaLogRate, _) if !self.delta_rates => Some((1, shape.value_heads)),
+                (P::DeltaRate, _) if self.delta_rates => Some((1, shape.value_heads)),
+                (P::DeltaTimeBias, _) => Some((1, shape.value_heads)),
+                (P::DeltaNorm, _) => Some((1, shape.value_dim)),
+                (P::DeltaOut, _) => Some((hidden, shape.value_width())),
+                _ => None,
+            },
+        }
+    }
+
+    /// Lists the model's parameters with their shapes, in load order. The largest come first, while little else is
+    /// loaded, because a tensor is in memory twice during loading: in the file mapping and in the device's layout.
+    pub fn all<'a>(&'a self, config: &'a ModelConfig) -> impl Iterator<Item = (Param, (usize, usize))> + 'a {
+        possible_params(config).filter_map(|param| Some((param, self.shape(config, param)?)))
+    }
+}
+
+/// Dtype, shape and byte range of a validated tensor in its file's mapping.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
+    pub dtype: crate::device::tensor::DType,
+    pub rows: usize,
+    pub cols: usize,
+    pub start: usize,
+    pub len: usize,
+}
+
+impl Extent {
+    /// Returns the tensor. `mapping` must be the one that the extent was validated against.
+    pub fn view<'a>(&self, mapping: &'a Mapping) -> Option<RawTensor<'a>> {
+        let bytes = mapping.bytes().get(self.start..self.start.checked_add(self.len)?)?;
+        let stored = Some(Stored { file: mapping.file(), offset: self.start as u64 });
+        Some(RawTensor { dtype: self.dtype, rows: self.rows, cols: self.cols, bytes, stored, scales: None })
+    }
+}

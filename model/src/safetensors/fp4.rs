@@ -1,0 +1,119 @@
+//! FP4 (E2M1) weights, with two adjacent elements per byte.
+//!
+//! | | FP4 values `[out, in / 2]` | `weight_scale` | per-tensor scale |
+//! |---|---|---|---|
+//! | NVFP4, llm-compressor | `weight_packed` | E4M3 per 16 input features | `weight_global_scale`, a divisor |
+//! | NVFP4, Model Optimizer | `weight` | E4M3 per 16 input features | `weight_scale_2`, a multiplier |
+//! | MXFP4, llm-compressor | `weight_packed` | a power of two per 32 input features | none |
+//!
+//! FP4 layers are recognized by their dtype: no other weights are U8.
+
+use std::ops::Range;
+
+use safetensors::Dtype;
+
+use super::names::Location;
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use crate::device::tensor::DType;
+use crate::e4m3;
+use crate::error::{ModelError, Result};
+use crate::weights::par_fill_rows;
+
+/// Elements per block in the device layout.
+const BLOCK: usize = 32;
+
+#[derive(Clone, Copy, Debug)]
+enum ScaleKind {
+    /// One FP8 scale per 16 elements, multiplied by this per-tensor scale.
+    Multiplied(f32),
+    /// One FP8 scale per 16 elements, divided by this per-tensor scale.
+    Divided(f32),
+    /// One power-of-two scale per 32 elements, stored as its exponent (MXFP4).
+    Exponents,
+}
+
+/// The source tensors of an FP4 parameter.
+#[derive(Clone, Debug)]
+pub(super) struct Fp4Weight {
+    /// The parameter's first output feature in the tensor.
+    first: usize,
+    rows: usize,
+    in_features: usize,
+    codes: TensorRef,
+    scales: TensorRef,
+    scale_kind: ScaleKind,
+}
+
+pub(super) fn find(
+    tensors: &Tensors<'_>,
+    location: &Location,
+    (rows, in_features): (usize, usize),
+) -> Result<Option<RepackPlan>> {
+    let name = |end: &str| format!("{}{end}", location.tensor);
+    let is = |name: &str, dtypes: &[Dtype]| tensors.found.get(name).is_some_and(|t| dtypes.contains(&t.dtype));
+    let (packed, plain, scales) = (name("_packed"), name(""), name("_scale"));
+    let by_compressor = is(&packed, &[Dtype::U8]);
+    if !by_compressor && !is(&plain, &[Dtype::U8]) {
+        return Ok(None);
+    }
+    let (codes, out_features) = (if by_compressor { packed } else { plain }, location.rows);
+    let code_ref = tensors.required(&codes, &[Dtype::U8], &[out_features, in_features / 2])?;
+    if !in_features.is_multiple_of(BLOCK) {
+        let file = tensors.found.get(&codes).map_or("", |tensor| tensors.files[tensor.file].0);
+        let problem = format!("shape [{out_features}, {in_features}]: FP4 needs a multiple of {BLOCK} input features");
+        return Err(ModelError::tensor(file, codes, problem));
+    }
+    const EXPONENTS: [Dtype; 2] = [Dtype::U8, Dtype::F8_E8M0];
+    let (scale_kind, scale_ref, used) = if by_compressor && is(&scales, &EXPONENTS) {
+        (
+            ScaleKind::Exponents,
+            tensors.required(&scales, &EXPONENTS, &[out_features, in_features / 32])?,
+            vec![codes, scales],
+        )
+    } else {
+        let piece = tensors.required(&scales, &[Dtype::F8_E4M3], &[out_features, in_features / 16])?;
+        let global = name(if by_compressor { "_global_scale" } else { "_scale_2" });
+        let scale_kind =
+            if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(tensors.scalar(&global)?);
+        (scale_kind, piece, vec![codes, scales, global])
+    };
+    let weight = Fp4Weight { first: location.first, rows, in_features, codes: code_ref, scales: scale_ref, scale_kind };
+    let part = location.first * in_features / 2..(location.first + rows) * in_features / 2;
+    let (file, extent) = code_ref.extent(weight.dtype(), (rows, in_features), part);
+    Ok(Some(RepackPlan { repack: Repack::Fp4(weight), file, extent, used }))
+}
+
+impl Fp4Weight {
+    pub fn row_range(&self, rows: Range<usize>) -> Self {
+        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
+    }
+
+    fn dtype(&self) -> DType {
+        if matches!(self.scale_kind, ScaleKind::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
+    }
+
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+        let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
+        let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
+        // Writes the f32 scales of a block's two 16-element halves.
+        let halves = |block: usize, header: &mut [u8], value: &dyn Fn(f32) -> f32| {
+            for (i, scale) in header.chunks_exact_mut(4).enumerate() {
+                let stored = e4m3::to_f32(scales.bytes[2 * block + i]);
+                scale.copy_from_slice(&value(stored).to_le_bytes());
+            }
+        };
+        let rows = par_fill_rows(self.rows, blocks * size, &|row, bytes| {
+            for (block, bytes) in bytes.chunks_exact_mut(size).enumerate() {
+                let at = (self.first + row) * blocks + block;
+                let (header, nibbles) = bytes.split_at_mut(size - BLOCK / 2);
+                deinterleave_nibbles(&codes.at(at), nibbles);
+                match self.scale_kind {
+                    ScaleKind::Multiplied(global) => halves(at, header, &|scale| scale * global),
+                    ScaleKind::Divided(global) => halves(at, header, &|scale| scale / global),
+                    ScaleKind::Exponents => header[0] = scales.bytes[at],
+                }
+            }
+        });
+        (self.dtype(), rows)
+    }
+}

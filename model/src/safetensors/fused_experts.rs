@@ -1,0 +1,134 @@
+//! Fused expert tensors of gpt-oss. One tensor holds all experts of a layer, with gate and up features interleaved.
+//! Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are 16 bytes in `…_blocks` (two
+//! adjacent elements per byte) and one exponent in `…_scales`.
+
+use safetensors::Dtype;
+
+use super::names::{ExpertTensors, Naming};
+use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use crate::config::ModelConfig;
+use crate::device::tensor::DType;
+use crate::error::Result;
+use crate::weights::{LayerParam, Param, par_fill_rows};
+
+const BLOCK: usize = 32;
+
+/// One expert's parameter within a fused tensor.
+#[derive(Clone, Debug)]
+pub(super) struct ExpertSlice {
+    expert: usize,
+    /// Output features per expert in the fused tensor. The parameter consists of features `first`, `first + step`, ...
+    outs: usize,
+    first: usize,
+    step: usize,
+    rows: usize,
+    ins: usize,
+    values: TensorRef,
+    /// The exponents of the block scales; present only for MXFP4.
+    exponents: Option<TensorRef>,
+}
+
+/// Returns the name and shape of the unquantized fused tensor (gpt-oss, Gemma 4) if `param` is its first parameter,
+/// `Some(None)` for its other parameters, and `None` if `param` is not in such a tensor.
+pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Option<Option<(String, Vec<usize>)>> {
+    use LayerParam as P;
+    let Param::Layer(layer, param) = param else { return None };
+    let (prefix, transposed) = match naming.experts {
+        ExpertTensors::Interleaved => ("mlp.experts", true),
+        ExpertTensors::Stacked(module) => (module, false),
+        ExpertTensors::Separate(..) => return None,
+    };
+    let mixture = config.experts(layer)?;
+    let (experts, ffn, hidden) = (mixture.experts, mixture.ffn, config.hidden);
+    let (name, shape) = match param {
+        P::ExpertGate(0) if !transposed => ("gate_up_proj", vec![experts, 2 * ffn, hidden]),
+        P::ExpertDown(0) if !transposed => ("down_proj", vec![experts, hidden, ffn]),
+        P::ExpertGate(0) => ("gate_up_proj", vec![experts, hidden, 2 * ffn]),
+        P::ExpertDown(0) => ("down_proj", vec![experts, ffn, hidden]),
+        P::ExpertGateBias(0) => ("gate_up_proj_bias", vec![experts, 2 * ffn]),
+        P::ExpertDownBias(0) => ("down_proj_bias", vec![experts, hidden]),
+        P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_) => return Some(None),
+        P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) => return Some(None),
+        _ => return None,
+    };
+    Some(Some((format!("model.layers.{layer}.{prefix}.{name}"), shape)))
+}
+
+pub(super) fn find(
+    tensors: &Tensors<'_>,
+    config: &ModelConfig,
+    param: Param,
+    (rows, ins): (usize, usize),
+) -> Result<Option<RepackPlan>> {
+    use LayerParam as P;
+    let Param::Layer(layer, param) = param else { return Ok(None) };
+    let (expert, tensor, first, step, bias) = match param {
+        P::ExpertGate(e) => (e, "gate_up_proj", 0, 2, false),
+        P::ExpertUp(e) => (e, "gate_up_proj", 1, 2, false),
+        P::ExpertDown(e) => (e, "down_proj", 0, 1, false),
+        P::ExpertGateBias(e) => (e, "gate_up_proj", 0, 2, true),
+        P::ExpertUpBias(e) => (e, "gate_up_proj", 1, 2, true),
+        P::ExpertDownBias(e) => (e, "down_proj", 0, 1, true),
+        _ => return Ok(None),
+    };
+    let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
+    let name = |end: &str| format!("model.layers.{layer}.mlp.experts.{tensor}{end}");
+    const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
+    // Treat a bias as a matrix with one column.
+    let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
+    let outs = rows * step;
+    let (values, exponents, used) = if bias {
+        (tensors.required(&name("_bias"), &FLOATS, &[experts, outs])?, None, vec![name("_bias")])
+    } else if let Some(values) = tensors.optional(&name(""), &FLOATS, &[experts, ins, outs])? {
+        (values, None, vec![name("")])
+    } else {
+        let blocks = ins / BLOCK;
+        let values = tensors.required(&name("_blocks"), &[Dtype::U8], &[experts, outs, blocks, 16])?;
+        let exponents = tensors.required(&name("_scales"), &[Dtype::U8], &[experts, outs, blocks])?;
+        (values, Some(exponents), vec![name("_blocks"), name("_scales")])
+    };
+    let expert = expert as usize;
+    let slice = ExpertSlice { expert, outs, first, step, rows, ins, values, exponents };
+    // Gate and up features are interleaved, so the parameter has no contiguous byte range. Assign it an equal share of
+    // the expert's bytes.
+    let (expert_len, len) = (values.len() / experts, values.len() / experts / step);
+    let start = expert * expert_len + first * len;
+    let shape = if bias { (1, rows) } else { (rows, ins) };
+    let (file, extent) = values.extent(slice.dtype(), shape, start..start + len);
+    Ok(Some(RepackPlan { repack: Repack::FusedExpert(slice), file, extent, used }))
+}
+
+impl ExpertSlice {
+    fn dtype(&self) -> DType {
+        match self.exponents {
+            Some(_) => DType::Mxfp4,
+            None if self.values.is(Dtype::BF16) => DType::Bf16,
+            None if self.values.is(Dtype::F16) => DType::F16,
+            None => DType::F32,
+        }
+    }
+
+    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+        let (values, dtype) = (self.values.data(inputs), self.dtype());
+        let feature = |row: usize| self.first + row * self.step;
+        let Some(exponents) = self.exponents.map(|exponents| exponents.data(inputs)) else {
+            let size = dtype.block_bytes();
+            let bytes = par_fill_rows(self.rows, self.ins * size, &|row, bytes| {
+                for (i, value) in bytes.chunks_exact_mut(size).enumerate() {
+                    let at = (self.expert * self.ins + i) * self.outs + feature(row);
+                    value.copy_from_slice(&values.bytes[at * size..][..size]);
+                }
+            });
+            return (dtype, bytes);
+        };
+        let blocks = self.ins / BLOCK;
+        let bytes = par_fill_rows(self.rows, blocks * dtype.block_bytes(), &|row, bytes| {
+            for (block, bytes) in bytes.chunks_exact_mut(dtype.block_bytes()).enumerate() {
+                let at = (self.expert * self.outs + feature(row)) * blocks + block;
+                bytes[0] = exponents.bytes[at];
+                deinterleave_nibbles(&values.at(at), &mut bytes[1..]);
+            }
+        });
+        (dtype, bytes)
+    }
+}

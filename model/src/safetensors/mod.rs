@@ -1,0 +1,338 @@
+//! Weights in Hugging Face safetensors format, in one file or sharded.
+
+mod fp4;
+mod fused_experts;
+mod int4;
+mod int8;
+mod names;
+mod repack;
+mod scales;
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use safetensors::{Dtype, SafeTensors};
+
+use crate::config::{KvScales, ModelConfig};
+use crate::device::disk::Stored;
+use crate::device::tensor::{DType, RawTensor};
+use crate::error::{ModelError, Result};
+use crate::mapping::Mapping;
+use crate::params::{Extent, OptionalParams};
+use crate::weights::{Param, RepackInput, WeightSource};
+pub use fused_experts::fused_tensor as tensor_of_experts;
+pub use int4::Packing;
+pub use names::{ExpertTensors, Location, Naming, locate, tensor_name};
+use repack::{Inputs, Repack, RepackPlan, Tensors};
+use scales::OwnedScales;
+
+/// A model's weights in memory-mapped safetensors files.
+pub struct SafetensorsWeights {
+    files: Vec<Mapping>,
+    tensors: Extents,
+    /// Scales of the FP8 parameters.
+    scales: HashMap<Param, OwnedScales>,
+    /// Parameters that must be repacked when they are loaded.
+    repacks: HashMap<Param, (Repack, Vec<Source>)>,
+    /// By layer.
+    kv_scales: Vec<Option<KvScales>>,
+    total: u64,
+}
+
+/// Each parameter's file index, and its dtype, shape and byte range in that file.
+type Extents = HashMap<Param, (usize, Extent)>;
+
+/// A file's name and bytes.
+type File<'a> = (&'a str, &'a [u8]);
+
+/// The result of matching parameters to tensors. `total` is the bytes of all parameters, excluding scales.
+#[derive(Default)]
+struct Assigned {
+    tensors: Extents,
+    scales: HashMap<Param, OwnedScales>,
+    repacks: HashMap<Param, (Repack, Vec<Source>)>,
+    /// By layer.
+    kv_scales: Vec<Option<KvScales>>,
+    total: u64,
+}
+
+/// A tensor's entry in a file header: dtype, shape and byte range.
+struct TensorInfo {
+    file: usize,
+    dtype: Dtype,
+    shape: Vec<usize>,
+    start: usize,
+    len: usize,
+}
+
+/// The owned form of a [`RepackInput`].
+struct Source {
+    file: usize,
+    start: usize,
+    len: usize,
+    encoding: String,
+}
+
+impl Source {
+    fn new(name: &str, tensor: &TensorInfo, packing: Packing) -> Self {
+        let packing = match packing {
+            Packing::None => "none",
+            Packing::Gptq => "gptq",
+            Packing::GptqV2 => "gptq_v2",
+            Packing::Awq => "awq",
+            Packing::Compressed => "compressed-tensors",
+        };
+        let encoding = serde_json::json!([name, tensor.dtype, tensor.shape, packing]).to_string();
+        Self { file: tensor.file, start: tensor.start, len: tensor.len, encoding }
+    }
+}
+
+impl SafetensorsWeights {
+    /// Opens `model.safetensors` in `dir`, or the shards listed in `model.safetensors.index.json`, and checks every
+    /// tensor against the configuration.
+    pub fn open(dir: &Path, config: &ModelConfig, params: OptionalParams) -> Result<Self> {
+        let mut files = Vec::new();
+        let mut found = HashMap::new();
+        for path in weight_files(dir)? {
+            let mapping = Mapping::open(&path)?;
+            read_header(&mapping, files.len(), &mut found)?;
+            files.push(mapping);
+        }
+        let all: Vec<File<'_>> = files.iter().map(|f| (f.name(), f.bytes())).collect();
+        let Assigned { tensors, scales, repacks, kv_scales, total } = assign(&all, found, config, params)?;
+        Ok(Self { files, tensors, scales, repacks, kv_scales, total })
+    }
+}
+
+impl WeightSource for SafetensorsWeights {
+    fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+        let (file, extent) = self.tensors.get(&param)?;
+        let tensor = extent.view(self.files.get(*file)?)?;
+        Some(RawTensor { scales: self.scales.get(&param).map(OwnedScales::view), ..tensor })
+    }
+
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let (repack, sources) = self.repacks.get(&param)?;
+        Some(repack.repack_rows(&Inputs { sources, bytes: inputs }, self.tensors.get(&param)?.1.rows, rows))
+    }
+
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let input = |source: &Source| {
+            let mapping = &self.files[source.file];
+            let stored = Stored { file: mapping.file(), offset: source.start as u64 };
+            RepackInput {
+                stored,
+                bytes: &mapping.bytes()[source.start..][..source.len],
+                encoding: source.encoding.clone(),
+            }
+        };
+        self.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
+    }
+
+    fn kv_scales(&self, layer: usize) -> Option<KvScales> {
+        *self.kv_scales.get(layer)?
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.total
+    }
+}
+
+/// Returns true if the checkpoint contains an `lm_head` tensor.
+pub fn has_lm_head(dir: &Path) -> Result<bool> {
+    let mut found = HashMap::new();
+    for path in weight_files(dir)? {
+        read_header(&Mapping::open(&path)?, 0, &mut found)?;
+    }
+    Ok(found.keys().any(|name| name.contains("lm_head.")))
+}
+
+/// Lists the checkpoint's files, without duplicates.
+pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let single = dir.join("model.safetensors");
+    if single.exists() {
+        return Ok(vec![single]);
+    }
+    let index = dir.join("model.safetensors.index.json");
+    let name = index.display().to_string();
+    let text = match std::fs::read(&index) {
+        Ok(text) => text,
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            let problem = "the directory has neither model.safetensors nor model.safetensors.index.json";
+            return Err(ModelError::file(&dir.display().to_string(), problem));
+        }
+        Err(e) => return Err(ModelError::io(&index, e)),
+    };
+    let json: serde_json::Value = serde_json::from_slice(&text)
+        .map_err(|e| ModelError::file(&name, format!("the file is not valid JSON: {e}")))?;
+    let map = json.get("weight_map").and_then(|m| m.as_object());
+    let map = map.ok_or_else(|| ModelError::field(&name, "weight_map", "the field is missing or not an object"))?;
+    let mut shards = BTreeSet::new();
+    for (tensor, shard) in map {
+        let shard = shard.as_str().filter(|s| !s.is_empty() && !s.contains('/') && !s.contains('\\') && *s != "..");
+        let Some(shard) = shard else {
+            return Err(ModelError::tensor(&name, tensor, "its shard is not a plain file name"));
+        };
+        shards.insert(shard);
+    }
+    if shards.is_empty() {
+        return Err(ModelError::field(&name, "weight_map", "the map is empty"));
+    }
+    Ok(shards.into_iter().map(|shard| dir.join(shard)).collect())
+}
+
+/// Adds the tensors in a file's header to `found`.
+fn read_header(mapping: &Mapping, file: usize, found: &mut HashMap<String, TensorInfo>) -> Result<()> {
+    for (name, tensor) in parse_header(mapping.name(), mapping.bytes())? {
+        let duplicate = found.contains_key(&name);
+        if duplicate {
+            return Err(ModelError::tensor(mapping.name(), name, "the tensor is in more than one shard"));
+        }
+        found.insert(name, TensorInfo { file, ..tensor });
+    }
+    Ok(())
+}
+
+fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, TensorInfo)>> {
+    let parsed = SafeTensors::deserialize(bytes)
+        .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
+    let base = bytes.as_ptr() as usize;
+    let tensors = parsed.iter().map(|(name, view)| {
+        let start = view.data().as_ptr() as usize - base;
+        let found =
+            TensorInfo { file: 0, dtype: view.dtype(), shape: view.shape().to_vec(), start, len: view.data().len() };
+        (name.to_owned(), found)
+    });
+    Ok(tensors.collect())
+}
+
+/// Validates one file's bytes against a configuration, as opening it does, and returns the total bytes of all
+/// parameters. Never panics, whatever the input.
+pub fn check_file(file: &str, bytes: &[u8], config: &ModelConfig, params: OptionalParams) -> Result<u64> {
+    let found = parse_header(file, bytes)?.into_iter().collect();
+    Ok(assign(&[(file, bytes)], found, config, params)?.total)
+}
+
+/// Matches each parameter to a tensor in `found`, and reads the scales of FP8 parameters.
+fn assign(
+    files: &[File<'_>],
+    mut found: HashMap<String, TensorInfo>,
+    config: &ModelConfig,
+    mut params: OptionalParams,
+) -> Result<Assigned> {
+    let mut assigned = Assigned::default();
+    if found.keys().any(|name| name.starts_with("language_model.") || name.starts_with("model.language_model.")) {
+        found =
+            found.into_iter().filter_map(|(name, tensor)| Some((names::language_model_name(&name)?, tensor))).collect();
+    }
+    if found.contains_key("embed_tokens.weight") {
+        // Embedding models are saved without the causal LM wrapper and its `model.` prefix.
+        found = found.into_iter().map(|(name, tensor)| (format!("model.{name}"), tensor)).collect();
+    }
+    if let ExpertTensors::Separate(module, _) = params.naming.experts
+        && found.contains_key(&format!("model.layers.{}.{module}.gate_up_proj", config.layers - 1))
+    {
+        // This is how transformers holds the experts of every family, and how some checkpoints store them.
+        params.naming.experts = ExpertTensors::Stacked(module);
+    }
+    let kv_scales = |layer| scales::of_kv(files, &found, layer);
+    assigned.kv_scales = (0..config.layers).map(kv_scales).collect();
+    // Several parameters may share one tensor, so tensors are removed from `found` only at the end.
+    let mut used = BTreeSet::new();
+    for (param, shape) in params.all(config) {
+        let location = locate(&params, config, param, shape.0);
+        let tensors = Tensors { files, found: &found };
+        if let Some(RepackPlan { repack, file, extent, used: sources }) =
+            repack::find(&tensors, &params, config, param, &location, shape)?
+        {
+            let source = |name: &String| Some(Source::new(name, found.get(name)?, params.packing));
+            assigned.repacks.insert(param, (repack, sources.iter().filter_map(source).collect()));
+            used.extend(sources);
+            assigned.total += extent.len as u64;
+            assigned.tensors.insert(param, (file, extent));
+            continue;
+        }
+        let Location { tensor: name, first, rows } = location;
+        let Some(tensor) = found.get(&name) else {
+            let at = files.first().map_or("model.safetensors", |(name, _)| name);
+            return Err(ModelError::tensor(at, name, "the tensor is missing"));
+        };
+        let (file, full_shape) = (tensor.file, (rows, shape.1));
+        let mut extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?;
+        if rows != shape.0 {
+            let row = extent.len / rows;
+            extent = Extent { rows: shape.0, start: extent.start + first * row, len: shape.0 * row, ..extent };
+        }
+        if extent.dtype == DType::F8E4m3 {
+            let (scale, scales) = scales::load(files, &found, &name, file, full_shape)?;
+            let Some(scales) = scales.slice_rows(first, shape.0) else {
+                let problem = format!("row {first}, where a fused parameter starts, is inside a scale block");
+                return Err(ModelError::tensor(files[file].0, scale, problem));
+            };
+            used.insert(scale);
+            assigned.scales.insert(param, scales);
+        }
+        used.insert(name);
+        assigned.total += extent.len as u64;
+        assigned.tensors.insert(param, (file, extent));
+    }
+    found.retain(|name, _| !used.contains(name));
+    for (name, tensor) in found.iter().filter(|(name, _)| !names::is_mtp_tensor(params.naming, config, name)) {
+        reject_unexpected(files[tensor.file].0, name, config)?;
+        scales::reject_unused(files[tensor.file].0, name, &found)?;
+    }
+    Ok(assigned)
+}
+
+fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usize), linear: bool) -> Result<Extent> {
+    let dtype = match tensor.dtype {
+        Dtype::F32 => DType::F32,
+        Dtype::F16 => DType::F16,
+        Dtype::BF16 => DType::Bf16,
+        Dtype::F8_E4M3 if linear => DType::F8E4m3,
+        other => {
+            let fp8 = if linear { ", or F8_E4M3 with scales" } else { "" };
+            let problem = format!("dtype {other:?} is not supported for this tensor; expected F32, F16 or BF16{fp8}");
+            return Err(ModelError::tensor(file, name, problem));
+        }
+    };
+    let fits = match *tensor.shape.as_slice() {
+        [n] => rows == 1 && n == cols,
+        [r, c] => r == rows && c == cols,
+        [n, r, c] => n.checked_mul(r) == Some(rows) && c == cols,
+        _ => false,
+    };
+    if !fits {
+        let expected = if rows == 1 { format!("[{cols}]") } else { format!("[{rows}, {cols}]") };
+        let problem = format!("found shape {:?}, but the configuration requires {expected}", tensor.shape);
+        return Err(ModelError::tensor(file, name, problem));
+    }
+    if rows.checked_mul(cols).and_then(|n| dtype.bytes(n)) != Some(tensor.len) {
+        return Err(ModelError::tensor(file, name, format!("{} bytes do not match its shape", tensor.len)));
+    }
+    Ok(Extent { dtype, rows, cols, start: tensor.start, len: tensor.len })
+}
+
+/// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
+fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
+    let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
+    if layer.is_some_and(|layer| layer >= config.layers) {
+        let problem = format!("the configuration has only {} layers (num_hidden_layers)", config.layers);
+        return Err(ModelError::tensor(file, name, problem));
+    }
+    if name.ends_with(".bias") || name.contains("norm") {
+        return Err(ModelError::tensor(
+            file,
+            name,
+            "the tensor is unexpected: the configured model has no such tensor",
+        ));
+    }
+    tracing::debug!(file, tensor = name, "ignoring unused tensor");
+    Ok(())
+}
+
+#[cfg(test)]
+mod repack_tests;
+#[cfg(test)]
+mod tests;

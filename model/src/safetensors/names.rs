@@ -1,0 +1,189 @@
+//! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
+
+use crate::config::ModelConfig;
+use crate::params::OptionalParams;
+use crate::weights::{LayerParam as P, Param};
+
+/// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Naming {
+    pub renamed: &'static [(P, &'static str)],
+    /// Tensors that stack several parameters, in this order.
+    pub fused: &'static [(&'static str, &'static [P])],
+    /// The module of the dense MLP in a layer that also has experts.
+    pub shared_expert: &'static str,
+    pub experts: ExpertTensors,
+    /// Layers after the last are for multi-token prediction (MTP), and are skipped.
+    pub has_mtp_layers: bool,
+}
+
+/// How a layer's experts are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpertTensors {
+    /// A module per expert below this one, with these names for its gate, up and down projections.
+    Separate(&'static str, [&'static str; 3]),
+    /// `gate_up_proj [experts, 2 · ffn, hidden]` and `down_proj [experts, hidden, ffn]` in this module.
+    Stacked(&'static str),
+    /// Transposed, with gate and up features interleaved (gpt-oss).
+    Interleaved,
+}
+
+impl Naming {
+    pub const LLAMA: Self = Self {
+        renamed: &[],
+        fused: &[],
+        shared_expert: "mlp.shared_experts",
+        experts: ExpertTensors::Separate("mlp.experts", ["gate_proj", "up_proj", "down_proj"]),
+        has_mtp_layers: false,
+    };
+}
+
+impl Default for Naming {
+    fn default() -> Self {
+        Self::LLAMA
+    }
+}
+
+/// The location of a parameter in a possibly fused tensor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub tensor: String,
+    /// The parameter's first row in the tensor.
+    pub first: usize,
+    /// Rows of the whole tensor.
+    pub rows: usize,
+}
+
+/// Returns the tensor name of a parameter that is not fused with others.
+pub fn tensor_name(naming: Naming, param: Param) -> String {
+    let (layer, param) = match param {
+        Param::Embedding => return "model.embed_tokens.weight".into(),
+        Param::FinalNorm => return "model.norm.weight".into(),
+        Param::LmHead => return "lm_head.weight".into(),
+        Param::TokenInputs => return "model.embed_tokens_per_layer.weight".into(),
+        Param::ContextInputs => return "model.per_layer_model_projection.weight".into(),
+        Param::InputsNorm => return "model.per_layer_projection_norm.weight".into(),
+        Param::Layer(layer, param) => (layer, param),
+    };
+    if let Some((_, name)) = naming.renamed.iter().find(|(of, _)| *of == param) {
+        return format!("model.layers.{layer}.{name}");
+    }
+    let name = match param {
+        P::AttentionNorm => "input_layernorm.weight",
+        P::Q => "self_attn.q_proj.weight",
+        P::K => "self_attn.k_proj.weight",
+        P::V => "self_attn.v_proj.weight",
+        P::QBias => "self_attn.q_proj.bias",
+        P::KBias => "self_attn.k_proj.bias",
+        P::VBias => "self_attn.v_proj.bias",
+        P::QNorm => "self_attn.q_norm.weight",
+        P::KNorm => "self_attn.k_norm.weight",
+        P::O => "self_attn.o_proj.weight",
+        P::OBias => "self_attn.o_proj.bias",
+        P::AttentionPostNorm => "post_self_attn_layernorm.weight",
+        P::MlpNorm => "post_attention_layernorm.weight",
+        P::Gate => "mlp.gate_proj.weight",
+        P::Up => "mlp.up_proj.weight",
+        P::Down => "mlp.down_proj.weight",
+        P::GateBias => "mlp.gate_proj.bias",
+        P::UpBias => "mlp.up_proj.bias",
+        P::DownBias => "mlp.down_proj.bias",
+        P::MlpPostNorm => "post_mlp_layernorm.weight",
+        P::Router => "mlp.gate.weight",
+        P::RouterBias => "mlp.router.bias",
+        P::Sinks => "self_attn.sinks",
+        P::RouterCorrection => "mlp.gate.e_score_correction_bias",
+        P::ExpertGate(e) => return expert_name(naming, layer, e, 0),
+        P::ExpertUp(e) => return expert_name(naming, layer, e, 1),
+        P::ExpertDown(e) => return expert_name(naming, layer, e, 2),
+        P::ExpertGateBias(_) | P::ExpertUpBias(_) => "mlp.experts.gate_up_proj_bias",
+        P::ExpertDownBias(_) => "mlp.experts.down_proj_bias",
+        P::SharedGate => "mlp.shared_expert_gate.weight",
+        P::QDown => "self_attn.q_a_proj.weight",
+        P::QDownNorm => "self_attn.q_a_layernorm.weight",
+        P::KvDown => "self_attn.kv_a_proj_with_mqa.weight",
+        P::KvDownNorm => "self_attn.kv_a_layernorm.weight",
+        P::KvUp | P::KeyUp | P::ValueUp => "self_attn.kv_b_proj.weight",
+        P::DeltaQkv => "linear_attn.in_proj_qkv.weight",
+        P::DeltaZ => "linear_attn.in_proj_z.weight",
+        P::DeltaB => "linear_attn.in_proj_b.weight",
+        P::DeltaA => "linear_attn.in_proj_a.weight",
+        P::DeltaQkvz => "linear_attn.in_proj_qkvz.weight",
+        P::DeltaBa => "linear_attn.in_proj_ba.weight",
+        P::DeltaConv => "linear_attn.conv1d.weight",
+        P::DeltaLogRate | P::DeltaRate => "linear_attn.A_log",
+        P::DeltaTimeBias => "linear_attn.dt_bias",
+        P::DeltaNorm => "linear_attn.norm.weight",
+        P::DeltaOut => "linear_attn.out_proj.weight",
+        P::Scale => "layer_scalar",
+        P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
+        P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
+        P::ExpertsPostNorm => "post_feedforward_layernorm_2.weight",
+        P::RouterNorm => "router.scale",
+        P::ExpertScales => "router.per_expert_scale",
+        P::InputGate => "per_layer_input_gate.weight",
+        P::InputProjection => "per_layer_projection.weight",
+        P::InputPostNorm => "post_per_layer_input_norm.weight",
+    };
+    format!("model.layers.{layer}.{name}")
+}
+
+/// Returns the tensor with an expert's gate (0), up (1) or down (2) projection.
+fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> String {
+    let stacked = if projection == 2 { "down_proj" } else { "gate_up_proj" };
+    match naming.experts {
+        ExpertTensors::Separate(module, names) => {
+            format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
+        }
+        ExpertTensors::Stacked(module) => format!("model.layers.{layer}.{module}.{stacked}"),
+        ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
+    }
+}
+
+/// Locates `param`, which has `rows` rows.
+pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Location {
+    let (naming, name) = (params.naming, |param| tensor_name(params.naming, param));
+    let whole = |tensor| Location { tensor, first: 0, rows };
+    let Param::Layer(layer, of) = param else { return whole(name(param)) };
+    if let Some((tensor, parts)) = naming.fused.iter().find(|(_, parts)| parts.contains(&of)) {
+        let rows_of = |part: &P| params.shape(config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
+        let first = parts.iter().take_while(|part| **part != of).map(rows_of).sum();
+        return Location {
+            tensor: format!("model.layers.{layer}.{tensor}"),
+            first,
+            rows: parts.iter().map(rows_of).sum(),
+        };
+    }
+    let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
+    let stacked = |expert: u32, part: usize, parts: usize| Location {
+        tensor: name(param),
+        first: (expert as usize * parts + part) * rows,
+        rows: experts * parts * rows,
+    };
+    match (of, naming.experts) {
+        (P::ExpertGate(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 2),
+        (P::ExpertUp(e), ExpertTensors::Stacked(_)) => stacked(e, 1, 2),
+        (P::ExpertDown(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 1),
+        (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(param).replace("mlp", naming.shared_expert)),
+        (P::V, _) if config.values_are_keys(layer) => whole(name(Param::Layer(layer, P::K))),
+        (P::Q, _) if params.shape(config, Param::Layer(layer, P::QDown)).is_some() => {
+            whole(name(param).replace("q_proj", "q_b_proj"))
+        }
+        _ => whole(name(param)),
+    }
+}
+
+/// Maps a tensor name in a multimodal checkpoint to its name in a text-only one. Returns `None` for tensors outside the
+/// language model, such as the vision tower.
+pub fn language_model_name(name: &str) -> Option<String> {
+    if let Some(rest) = name.strip_prefix("model.language_model.") {
+        return Some(format!("model.{rest}"));
+    }
+    name.strip_prefix("language_model.").or((name == "lm_head.weight").then_some(name)).map(str::to_owned)
+}
+
+/// Returns true for the tensors of multi-token prediction (MTP).
+pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
+    let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
+    name.starts_with("mtp.") || naming.has_mtp_layers && layer.is_some_and(|layer| layer >= config.layers)
+}

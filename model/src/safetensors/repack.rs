@@ -1,0 +1,194 @@
+//! Parameters whose checkpoint layout no device supports. Each is repacked when it is loaded.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use half::{bf16, f16};
+use safetensors::Dtype;
+
+use super::{File, Source, TensorInfo};
+use crate::config::ModelConfig;
+use crate::device::tensor::DType;
+use crate::error::{ModelError, Result};
+use crate::params::{Extent, OptionalParams};
+use crate::weights::Param;
+
+use super::names::{ExpertTensors, Location};
+use super::{fp4, fused_experts, int4, int8};
+
+/// A tensor's file, byte range and dtype.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TensorRef {
+    file: usize,
+    start: usize,
+    len: usize,
+    dtype: Dtype,
+}
+
+/// A tensor's bytes, with typed element access.
+#[derive(Clone, Copy)]
+pub(super) struct TensorData<'a> {
+    pub bytes: &'a [u8],
+    dtype: Dtype,
+}
+
+/// The tensors that a parameter is repacked from, and the bytes of each.
+pub(super) struct Inputs<'a> {
+    pub sources: &'a [Source],
+    pub bytes: &'a [&'a [u8]],
+}
+
+impl TensorRef {
+    pub fn data<'a>(&self, inputs: &Inputs<'a>) -> TensorData<'a> {
+        let is_own = |source: &Source| (source.file, source.start, source.len) == (self.file, self.start, self.len);
+        let index = inputs.sources.iter().position(is_own).expect("a repack plan lists the tensors that it uses");
+        TensorData { bytes: inputs.bytes[index], dtype: self.dtype }
+    }
+}
+
+impl TensorData<'_> {
+    /// Reads element `index` of an F32, F16 or BF16 tensor.
+    pub fn float(&self, index: usize) -> f32 {
+        match self.dtype {
+            Dtype::F32 => f32::from_le_bytes(self.at(index)),
+            Dtype::F16 => f16::from_le_bytes(self.at(index)).to_f32(),
+            _ => bf16::from_le_bytes(self.at(index)).to_f32(),
+        }
+    }
+
+    /// Reads element `index` of a 32-bit integer tensor.
+    pub fn word(&self, index: usize) -> u32 {
+        u32::from_le_bytes(self.at(index))
+    }
+
+    /// Reads element `index` as `N` bytes.
+    pub fn at<const N: usize>(&self, index: usize) -> [u8; N] {
+        self.bytes.as_chunks().0[index]
+    }
+}
+
+/// The source format and tensors of a parameter that needs repacking.
+#[derive(Clone, Debug)]
+pub(super) enum Repack {
+    Int4(int4::Int4Weight),
+    Int8(int8::Int8Weight),
+    Fp4(fp4::Fp4Weight),
+    /// A slice of a gpt-oss tensor that holds all experts.
+    FusedExpert(fused_experts::ExpertSlice),
+}
+
+impl Repack {
+    /// Repacks `rows` of the parameter's `total` rows.
+    pub fn repack_rows(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
+        match self {
+            Self::Int4(packed) => packed.row_range(rows).repack(inputs),
+            Self::Int8(bytes) => bytes.row_range(rows).repack(inputs),
+            Self::Fp4(floats) => floats.row_range(rows).repack(inputs),
+            Self::FusedExpert(part) => {
+                let (dtype, bytes) = part.repack(inputs);
+                let row = bytes.len() / total;
+                (dtype, bytes[rows.start * row..rows.end * row].to_vec())
+            }
+        }
+    }
+}
+
+/// How to repack a parameter, the file and byte range attributed to it, and the names of its source tensors.
+pub(super) struct RepackPlan {
+    pub repack: Repack,
+    pub file: usize,
+    pub extent: Extent,
+    pub used: Vec<String>,
+}
+
+/// The tensors of a checkpoint.
+pub(super) struct Tensors<'a> {
+    pub files: &'a [File<'a>],
+    pub found: &'a HashMap<String, TensorInfo>,
+}
+
+impl Tensors<'_> {
+    /// Returns the tensor `name` if it exists. Fails unless it has one of `dtypes` and this `shape`.
+    pub fn optional(&self, name: &str, dtypes: &[Dtype], shape: &[usize]) -> Result<Option<TensorRef>> {
+        let Some(tensor) = self.found.get(name) else { return Ok(None) };
+        let error = |problem| Err(ModelError::tensor(self.files[tensor.file].0, name, problem));
+        if !dtypes.contains(&tensor.dtype) {
+            return error(format!("found dtype {:?}; expected one of {dtypes:?}", tensor.dtype));
+        }
+        if tensor.shape != shape {
+            return error(format!("found shape {:?}, but the configuration requires {shape:?}", tensor.shape));
+        }
+        Ok(Some(TensorRef { file: tensor.file, start: tensor.start, len: tensor.len, dtype: tensor.dtype }))
+    }
+
+    /// Like [`optional`](Self::optional), but fails if the tensor is missing.
+    pub fn required(&self, name: &str, dtypes: &[Dtype], shape: &[usize]) -> Result<TensorRef> {
+        let missing =
+            || ModelError::tensor(self.files.first().map_or("", |(name, _)| name), name, "the tensor is missing");
+        self.optional(name, dtypes, shape)?.ok_or_else(missing)
+    }
+
+    /// Reads a per-tensor scale: a single positive f32.
+    pub fn scalar(&self, name: &str) -> Result<f32> {
+        let is_rank_0 = self.found.get(name).is_some_and(|tensor| tensor.shape.is_empty());
+        let shape: &[usize] = if is_rank_0 { &[] } else { &[1] };
+        let tensor = self.required(name, &[Dtype::F32], shape)?;
+        let (file, bytes) = self.files[tensor.file];
+        let value = bytes.get(tensor.start..).and_then(|bytes| bytes.first_chunk()).map(|b| f32::from_le_bytes(*b));
+        let value = value.filter(|value| value.is_finite() && *value > 0.0);
+        value.ok_or_else(|| ModelError::tensor(file, name, "the scale is not a finite number above 0"))
+    }
+}
+
+/// Returns the plan for repacking `param`, or `None` if it can be loaded as stored.
+pub(super) fn find(
+    tensors: &Tensors<'_>,
+    params: &OptionalParams,
+    config: &ModelConfig,
+    param: Param,
+    location: &Location,
+    shape: (usize, usize),
+) -> Result<Option<RepackPlan>> {
+    if params.naming.experts == ExpertTensors::Interleaved
+        && let Some(plan) = fused_experts::find(tensors, config, param, shape)?
+    {
+        return Ok(Some(plan));
+    }
+    if !param.is_linear() {
+        return Ok(None);
+    }
+    if let Some(plan) = fp4::find(tensors, location, shape)? {
+        return Ok(Some(plan));
+    }
+    if let Some(plan) = int8::find(tensors, location, shape)? {
+        return Ok(Some(plan));
+    }
+    if tensors.found.contains_key(&location.tensor) {
+        return Ok(None);
+    }
+    int4::find(tensors, params.packing, location, shape)
+}
+
+impl TensorRef {
+    /// Returns the file index and [`Extent`] of a parameter that is repacked from the byte range `part` of this tensor.
+    pub fn extent(&self, dtype: DType, (rows, cols): (usize, usize), part: Range<usize>) -> (usize, Extent) {
+        (self.file, Extent { dtype, rows, cols, start: self.start + part.start, len: part.len() })
+    }
+
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is(&self, dtype: Dtype) -> bool {
+        self.dtype == dtype
+    }
+}
+
+/// Reorders 32 4-bit values from adjacent pairs per byte to the device layout: values 0 to 15 in the low nibbles,
+/// values 16 to 31 in the high nibbles.
+pub(super) fn deinterleave_nibbles(codes: &[u8; 16], out: &mut [u8]) {
+    let code = |i: usize| codes[i / 2] >> (4 * (i % 2)) & 15;
+    for (i, byte) in out.iter_mut().enumerate() {
+        *byte = code(i) | code(i + 16) << 4;
+    }
+}

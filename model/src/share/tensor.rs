@@ -1,0 +1,147 @@
+//! Tensor parallelism: the heads, feed-forward columns, experts and vocabulary of each rank of a stage.
+
+use std::ops::Range;
+
+use super::cut::block_len;
+use crate::config::{AttentionKind, Mixer, ModelConfig};
+use crate::device::AttentionShape;
+use crate::weights::{LayerParam as P, Param, WeightSource};
+
+/// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
+const TILE: usize = 32;
+
+/// The tensor-parallel sizes that the model allows, ascending.
+pub fn tensor_sizes(config: &ModelConfig, weights: &dyn WeightSource) -> Vec<usize> {
+    (1..=config.attention.heads).filter(|&ranks| TensorSplit::new(config, weights, ranks).is_ok()).collect()
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TensorSplit {
+    pub ranks: usize,
+    /// The columns of the dense MLPs, and of the shared experts, are divided at multiples of these.
+    dense_unit: usize,
+    shared_unit: usize,
+}
+
+impl TensorSplit {
+    pub const NONE: Self = Self { ranks: 1, dense_unit: 1, shared_unit: 1 };
+
+    /// The error says why the model cannot be divided among this many ranks.
+    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, String> {
+        match ranks {
+            0 => return Err("a stage needs at least one rank".into()),
+            1 => return Ok(Self::NONE),
+            _ => {}
+        }
+        (0..config.layers).try_for_each(|layer| check_layer(config, layer, ranks))?;
+        at_least(config.vocab, "tokens in its vocabulary", ranks)?;
+        // Narrower layers are packed into the pool layers of the widest.
+        let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, ranks).kv_width());
+        let widest = widths().max().unwrap_or(0);
+        if let Some(width) = widths().find(|width| !widest.is_multiple_of(*width)) {
+            return Err(format!("a rank's layers would have keys of {width} and {widest} elements in one KV pool"));
+        }
+        let unit = |width: usize, is_moe: bool| {
+            let layers = (0..config.layers).filter(|&layer| config.experts(layer).is_some() == is_moe);
+            let downs = layers.filter_map(|layer| weights.get(Param::Layer(layer, P::Down)));
+            let blocks = downs.map(|down| {
+                let scaled = down.scales.map(|scales| scales.block.1).filter(|block| *block < down.cols);
+                scaled.unwrap_or(block_len(down.dtype))
+            });
+            unit(width, blocks.max().unwrap_or(1), ranks)
+        };
+        let shared = config.mixture.as_ref().map_or(0, |mixture| mixture.shared);
+        Ok(Self { ranks, dense_unit: unit(config.ffn, false), shared_unit: unit(shared, true) })
+    }
+
+    /// Reduces `config` to the heads and feed-forward columns of `rank`.
+    pub fn narrow(&self, mut config: ModelConfig, rank: usize) -> ModelConfig {
+        let ranks = self.ranks;
+        config.attention = narrow_heads(config.attention, ranks);
+        config.extras.full_heads = config.extras.full_heads.map(|heads| narrow_heads(heads, ranks));
+        for mixer in &mut config.mixers {
+            match mixer {
+                Mixer::Attention(_) | Mixer::Latent { .. } => {}
+                Mixer::GatedDelta(shape) => {
+                    shape.key_heads /= ranks;
+                    shape.value_heads /= ranks;
+                }
+            }
+        }
+        config.ffn = self.part(config.ffn, self.dense_unit, rank).len();
+        if let Some(mixture) = &mut config.mixture {
+            mixture.shared = self.part(mixture.shared, self.shared_unit, rank).len();
+        }
+        config
+    }
+
+    pub fn vocab(&self, model: &ModelConfig, rank: usize) -> Range<usize> {
+        self.part(model.vocab, unit(model.vocab, TILE, self.ranks), rank)
+    }
+
+    pub fn experts(&self, model: &ModelConfig, rank: usize) -> Range<usize> {
+        self.part(model.mixture.as_ref().map_or(0, |mixture| mixture.experts), 1, rank)
+    }
+
+    /// The columns of the dense MLP or shared expert of `layer`.
+    pub fn ffn(&self, model: &ModelConfig, layer: usize, rank: usize) -> Range<usize> {
+        if let Some(mixture) = model.experts(layer) {
+            return self.part(mixture.shared, self.shared_unit, rank);
+        }
+        // KV-sharing layers may have a wider MLP.
+        let (part, factor) = (self.part(model.ffn, self.dense_unit, rank), model.dense_ffn(layer) / model.ffn);
+        part.start * factor..part.end * factor
+    }
+
+    /// Divides `0..len` at multiples of `unit`. The first ranks get the larger parts, and the last one the remainder.
+    fn part(&self, len: usize, unit: usize, rank: usize) -> Range<usize> {
+        let start = |rank: usize| (len / unit * rank).div_ceil(self.ranks) * unit;
+        start(rank)..if rank + 1 == self.ranks { len } else { start(rank + 1) }
+    }
+}
+
+/// The unit in which `len` elements are divided: whole quantization blocks and tiles, if each rank gets at least one.
+fn unit(len: usize, block: usize, ranks: usize) -> usize {
+    [block.max(TILE), TILE, 8].into_iter().find(|unit| len / unit >= ranks).unwrap_or(1)
+}
+
+/// KV heads are replicated if there are fewer than ranks. Latents are divided by tokens, so each rank has all heads.
+fn narrow_heads(heads: AttentionShape, ranks: usize) -> AttentionShape {
+    if heads.latent.is_some() {
+        return heads;
+    }
+    AttentionShape { heads: heads.heads / ranks, kv_heads: heads.kv_heads.div_ceil(ranks), ..heads }
+}
+
+fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), String> {
+    let divides = |count: usize, what: &str| match count.is_multiple_of(ranks) {
+        true => Ok(()),
+        false => Err(format!("it does not divide the model's {count} {what}")),
+    };
+    match config.mixers[layer] {
+        Mixer::Attention(AttentionKind { norm_spans_heads: true, .. }) => {
+            return Err("the model's QK-norm spans all heads".into());
+        }
+        Mixer::GatedDelta(shape) => divides(shape.key_heads, "delta net key heads")?,
+        Mixer::Attention(_) | Mixer::Latent { .. } => {
+            let shape @ AttentionShape { heads, kv_heads, latent, .. } = config.layer_attention(layer).heads;
+            divides(heads, "attention heads")?;
+            // See `KvShape::joined`.
+            latent.map_or(Ok(()), |_| divides(shape.stored_head_dim(), "pairs of elements per latent"))?;
+            if !kv_heads.is_multiple_of(ranks) && !ranks.is_multiple_of(kv_heads) {
+                return Err(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"));
+            }
+        }
+    }
+    match config.experts(layer) {
+        None => at_least(config.ffn, "feed-forward columns", ranks),
+        Some(mixture) if mixture.shared == 0 => at_least(mixture.experts, "experts", ranks),
+        Some(mixture) => {
+            at_least(mixture.experts, "experts", ranks).and(at_least(mixture.shared, "shared expert columns", ranks))
+        }
+    }
+}
+
+fn at_least(count: usize, what: &str, ranks: usize) -> Result<(), String> {
+    if count >= ranks { Ok(()) } else { Err(format!("the model has only {count} {what}")) }
+}

@@ -1,0 +1,408 @@
+//! Models with random weights, for tests and benchmarks. The same configuration, seed and dtype give the same bytes on
+//! every machine.
+//!
+//! Each weight depends only on the seed, its tensor's name and its index. For the Hugging Face tensor name `t`, `key =
+//! splitmix64(seed ^ fnv1a64(t))`, and element `i` (row-major) has `u = (splitmix64(key + i) >> 40) · 2⁻²³ − 1`,
+//! uniform in [−1, 1). Its value, computed in f32 and then rounded to the dtype, is
+//! - `1 + 0.5·u` for norm weights and scale factors,
+//! - `−3 + 2·u` for the logarithms of decay rates, so that a recurrent state lasts from a few tokens to hundreds,
+//! - `0.2·u` for biases (names that end with `bias`),
+//! - `0.5·u` for the token embedding and attention sinks,
+//! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
+//!   and K, to make attention selective, and 1 otherwise, including for fused QKV tensors.
+//!
+//! `scripts/goldens.py` implements the same generator in numpy.
+//!
+//! In FP8 models the layers' matrices are quantized and everything else is bf16. Scale `j` is `a/448` times 1, 1.25,
+//! 1.5 or 1.75, selected by the top bits of `splitmix64(key ^ j)` and rounded up to bf16, so no value overflows and
+//! adjacent scales can differ. Weights are rounded from `value / scale`. INT4 models have one scale per 32 elements
+//! of a row, based on `a/7`.
+
+mod fp8;
+mod int4;
+mod memory;
+mod shapes;
+mod text;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use half::bf16;
+use serde_json::{Map, Value, json};
+
+use crate::device::tensor::DType;
+use crate::error::{ModelError, Result};
+use crate::hf;
+use crate::safetensors::{Location, locate, tensor_of_experts};
+use crate::weights::{LayerParam, Param};
+
+pub use fp8::Scaling;
+pub use memory::synth_in_memory;
+pub use shapes::{SHAPES, shape};
+pub use text::{TOY_SPECIALS, write_tokenizer};
+
+/// Maximum tensor bytes per shard.
+const SHARD_BYTES: u64 = 4_000_000_000;
+/// Elements that a thread generates and writes at a time.
+const CHUNK: usize = 1 << 19;
+
+/// One step of splitmix64 from the state `x`.
+fn splitmix64(x: u64) -> u64 {
+    let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
+
+fn fnv1a64(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
+/// Name suffixes of tensors that hold scale factors.
+const FACTORS: [&str; 2] = ["scale", "layer_scalar"];
+
+/// Generates `base + amplitude · u` for each element of one tensor.
+#[derive(Clone, Copy, Debug)]
+struct Generator {
+    key: u64,
+    base: f32,
+    amplitude: f32,
+}
+
+impl Generator {
+    fn new(seed: u64, tensor: &str, cols: usize) -> Self {
+        let (base, amplitude) = match tensor {
+            _ if tensor.contains("norm") || FACTORS.iter().any(|name| tensor.ends_with(name)) => (1.0, 0.5),
+            _ if tensor.ends_with("A_log") => (-3.0, 2.0),
+            _ if tensor.ends_with("bias") => (0.0, 0.2),
+            _ if tensor.contains("embed_tokens") || tensor.ends_with("sinks") => (0.0, 0.5),
+            _ if [".q_proj.", ".k_proj."].iter().any(|part| tensor.contains(part)) => (0.0, spread(4.0, cols)),
+            _ => (0.0, spread(1.0, cols)),
+        };
+        Self { key: splitmix64(seed ^ fnv1a64(tensor)), base, amplitude }
+    }
+
+    fn at(&self, index: u64) -> f32 {
+        let bits = splitmix64(self.key.wrapping_add(index)) >> 40;
+        let u = bits as f32 * (1.0 / 8_388_608.0) - 1.0;
+        self.base + self.amplitude * u
+    }
+
+    /// Returns the quantization scale with index `number`, for quantized values of magnitude up to `largest`.
+    fn scale(&self, largest: f32, number: u64) -> bf16 {
+        let quarters = (splitmix64(self.key ^ number) >> 62) as f32;
+        let min_scale = self.amplitude / largest * (1.0 + 0.25 * quarters);
+        let nearest = bf16::from_f32(min_scale);
+        if nearest.to_f32() < min_scale { bf16::from_bits(nearest.to_bits() + 1) } else { nearest }
+    }
+
+    /// Fills `out` with little-endian elements, starting at element `first`.
+    fn fill(&self, dtype: DType, first: u64, out: &mut [u8]) {
+        match dtype {
+            DType::F16 => self.fill_as(first, out, |x| half::f16::from_f32(x).to_le_bytes()),
+            DType::Bf16 => self.fill_as(first, out, |x| half::bf16::from_f32(x).to_le_bytes()),
+            _ => self.fill_as(first, out, f32::to_le_bytes),
+        }
+    }
+
+    fn fill_as<const N: usize>(&self, first: u64, out: &mut [u8], bytes: impl Fn(f32) -> [u8; N]) {
+        for (element, index) in out.as_chunks_mut::<N>().0.iter_mut().zip(first..) {
+            *element = bytes(self.at(index));
+        }
+    }
+}
+
+/// Half-width of a uniform distribution with variance `gain / cols`.
+fn spread(gain: f64, cols: usize) -> f32 {
+    (3.0 * gain / cols as f64).sqrt() as f32
+}
+
+/// The source of a tensor's elements.
+enum Content {
+    Plain(DType, Generator),
+    Codes(fp8::Codes),
+    Scales(fp8::Codes),
+    Packed(int4::Packed, int4::Part),
+}
+
+impl Content {
+    /// Returns the safetensors dtype name and the bytes per element.
+    fn stored(&self) -> (&'static str, usize) {
+        match self {
+            Self::Plain(DType::F16, _) => ("F16", 2),
+            Self::Plain(DType::Bf16, _) => ("BF16", 2),
+            Self::Plain(..) => ("F32", 4),
+            Self::Codes(_) => ("F8_E4M3", 1),
+            Self::Scales(codes) => codes.scales_stored(),
+            Self::Packed(_, part) => int4::Packed::stored(*part),
+        }
+    }
+
+    /// Fills `out` with little-endian elements, starting at element `first`.
+    fn fill(&self, first: u64, out: &mut [u8]) {
+        match self {
+            Self::Plain(dtype, generator) => generator.fill(*dtype, first, out),
+            Self::Codes(codes) => codes.fill(first, out),
+            Self::Scales(codes) => codes.fill_scales(first, out),
+            Self::Packed(matrix, part) => matrix.fill(*part, first, out),
+        }
+    }
+}
+
+/// A tensor to be written.
+struct Planned {
+    name: String,
+    shape: Vec<usize>,
+    content: Content,
+}
+
+impl Planned {
+    fn elements(&self) -> u64 {
+        self.shape.iter().map(|n| *n as u64).product()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.elements() * self.content.stored().1 as u64
+    }
+}
+
+/// Summary of a written model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Synthesized {
+    pub parameters: u64,
+    /// Bytes of weights, excluding scales.
+    pub bytes: u64,
+    /// Number of safetensors files.
+    pub files: usize,
+}
+
+/// Writes a model with random weights to `dir`, creating it if needed: `config.json` without its `quantization_config`,
+/// and the weights, sharded if large. `dtype` must be f32, bf16 or f16.
+pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Result<Synthesized> {
+    if !matches!(dtype, DType::F32 | DType::F16 | DType::Bf16) {
+        return Err(ModelError::file(
+            &dir.display().to_string(),
+            format!("cannot write {dtype}; use f32, bf16 or f16"),
+        ));
+    }
+    write_model(dir, config_json, seed, dtype, None)
+}
+
+/// Like [`synth_to`], with FP8 linear layers and the matching `quantization_config`.
+pub fn synth_fp8_to(dir: &Path, config_json: &Value, seed: u64, scaling: Scaling) -> Result<Synthesized> {
+    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Fp8(scaling)))
+}
+
+/// Like [`synth_to`], with INT4 linear layers and the matching `quantization_config`.
+pub fn synth_int4_to(dir: &Path, config_json: &Value, seed: u64) -> Result<Synthesized> {
+    write_model(dir, config_json, seed, DType::Bf16, Some(Quantization::Int4))
+}
+
+/// Quantization format of the linear layers.
+#[derive(Clone, Copy)]
+enum Quantization {
+    Fp8(Scaling),
+    Int4,
+}
+
+impl Quantization {
+    fn config(self) -> Value {
+        match self {
+            Self::Fp8(scaling) => scaling.config(),
+            Self::Int4 => int4::config(),
+        }
+    }
+
+    /// Returns the tensors that store one quantized matrix.
+    fn tensors(self, name: &str, generator: Generator, rows: usize, cols: usize) -> Vec<Planned> {
+        match self {
+            Self::Fp8(scaling) => {
+                let codes = fp8::Codes::new(generator, scaling, rows, cols);
+                let scales = Planned {
+                    name: format!("{name}{}", codes.scales_name()),
+                    shape: codes.scales_shape(),
+                    content: Content::Scales(codes.clone()),
+                };
+                vec![Planned { name: name.to_owned(), shape: vec![rows, cols], content: Content::Codes(codes) }, scales]
+            }
+            Self::Int4 => {
+                let matrix = int4::Packed { generator, rows, cols };
+                let part = |part| Planned {
+                    name: format!("{name}{}", int4::Packed::name(part)),
+                    shape: matrix.shape(part),
+                    content: Content::Packed(matrix, part),
+                };
+                int4::Part::ALL.map(part).into()
+            }
+        }
+    }
+}
+
+fn write_model(
+    dir: &Path,
+    config_json: &Value,
+    seed: u64,
+    dtype: DType,
+    quantization: Option<Quantization>,
+) -> Result<Synthesized> {
+    let mut config_json = config_json.clone();
+    if let Some(fields) = config_json.as_object_mut() {
+        fields.remove("quantization_config");
+        fields.extend(quantization.map(|format| ("quantization_config".to_owned(), format.config())));
+    }
+    let config = hf::parse(&config_json, None)?;
+    std::fs::create_dir_all(dir).map_err(|e| ModelError::io(dir, e))?;
+    let mut shards: Vec<Vec<Planned>> = vec![Vec::new()];
+    let (mut filled, mut total) = (0u64, 0u64);
+    let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
+    let mut names = BTreeSet::new();
+    for (param, (rows, cols)) in config.params.all(&config.model) {
+        let (name, shape) = match tensor_of_experts(config.params.naming, &config.model, param) {
+            Some(Some(fused)) => fused,
+            // A fused expert tensor is planned once, with the first parameter that it holds.
+            Some(None) => continue,
+            None => {
+                let Location { tensor, first, rows } = locate(&config.params, &config.model, param, rows);
+                // Skip parameters that share a tensor which is already planned.
+                if first > 0 || !names.insert(tensor.clone()) {
+                    continue;
+                }
+                (tensor, stored_shape(param, rows, cols))
+            }
+        };
+        let generator = Generator::new(seed, &name, shape.get(1).copied().unwrap_or(cols));
+        written.parameters += shape.iter().map(|n| *n as u64).product::<u64>();
+        // Like most quantized checkpoints, leave the LM head unquantized.
+        let tensors = match quantization.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
+            None => vec![Planned { name, shape, content: Content::Plain(dtype, generator) }],
+            Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
+                let problem =
+                    format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");
+                return Err(ModelError::file(&dir.display().to_string(), problem));
+            }
+            Some(format) => format.tensors(&name, generator, shape[0], cols),
+        };
+        written.bytes += tensors[0].bytes();
+        for tensor in tensors {
+            if filled > 0 && filled + tensor.bytes() > SHARD_BYTES {
+                shards.push(Vec::new());
+                filled = 0;
+            }
+            filled += tensor.bytes();
+            total += tensor.bytes();
+            if let Some(shard) = shards.last_mut() {
+                shard.push(tensor);
+            }
+        }
+    }
+
+    write_json(&dir.join("config.json"), &config_json)?;
+    let file = |i| match shards.len() {
+        1 => "model.safetensors".to_owned(),
+        n => format!("model-{:05}-of-{n:05}.safetensors", i + 1),
+    };
+    let mut weight_map = Map::new();
+    for (i, shard) in shards.iter().enumerate() {
+        weight_map.extend(shard.iter().map(|t| (t.name.clone(), Value::String(file(i)))));
+    }
+    let files: Vec<PathBuf> = (0..shards.len()).map(|i| dir.join(file(i))).collect();
+    write_shards(&files, &shards)?;
+    if shards.len() > 1 {
+        let index = json!({"metadata": {"total_size": total}, "weight_map": weight_map});
+        write_json(&dir.join("model.safetensors.index.json"), &index)?;
+    }
+    Ok(Synthesized { files: shards.len(), ..written })
+}
+
+fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
+    match param {
+        Param::Layer(_, LayerParam::DeltaConv) => vec![rows, 1, cols],
+        Param::Embedding | Param::TokenInputs | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate) => {
+            vec![rows, cols]
+        }
+        _ if param.is_linear() => vec![rows, cols],
+        _ => vec![cols],
+    }
+}
+
+fn write_json(path: &Path, value: &Value) -> Result<()> {
+    std::fs::write(path, format!("{value:#}\n")).map_err(|e| ModelError::io(path, e))
+}
+
+/// A range of one tensor's elements, and its position in a file.
+struct Chunk<'a> {
+    content: &'a Content,
+    first: u64,
+    elements: usize,
+    file: &'a File,
+    at: u64,
+}
+
+/// Writes all shards in parallel. Tensors are contiguous within a shard.
+fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
+    let mut files = Vec::new();
+    for (path, tensors) in paths.iter().zip(shards) {
+        files.push(begin_shard(path, tensors).map_err(|e| ModelError::io(path, e))?);
+    }
+    let mut chunks = Vec::new();
+    for (shard, (tensors, (file, begin))) in shards.iter().zip(&files).enumerate() {
+        let (mut at, mut position) = (*begin, 0usize);
+        for tensor in tensors {
+            let size = tensor.content.stored().1 as u64;
+            for first in (0..tensor.elements()).step_by(CHUNK) {
+                let elements = (tensor.elements() - first).min(CHUNK as u64) as usize;
+                chunks.push((position, shard, Chunk { content: &tensor.content, first, elements, file, at }));
+                at += elements as u64 * size;
+                position += 1;
+            }
+        }
+    }
+    // File systems serialize writes to one file, so spread consecutive work items over the shards.
+    chunks.sort_unstable_by_key(|(position, shard, _)| (*position, *shard));
+    let next = AtomicUsize::new(0);
+    let write = || {
+        let mut bytes = Vec::new();
+        while let Some((_, shard, chunk)) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
+            bytes.resize(chunk.elements * chunk.content.stored().1, 0u8);
+            chunk.content.fill(chunk.first, &mut bytes);
+            chunk.file.write_all_at(&bytes, chunk.at).map_err(|e| ModelError::io(&paths[*shard], e))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let others = std::thread::available_parallelism().map_or(1, usize::from) - 1;
+        let others: Vec<_> = (0..others).map(|_| scope.spawn(write)).collect();
+        let own = write();
+        others
+            .into_iter()
+            .map(|thread| thread.join().expect("shard writer threads do not panic"))
+            .fold(own, Result::and)
+    })
+}
+
+/// Creates a shard and writes its header. Returns the file and the offset of the tensor data.
+fn begin_shard(path: &Path, tensors: &[Planned]) -> std::io::Result<(File, u64)> {
+    let mut header = Map::new();
+    header.insert("__metadata__".into(), json!({"format": "pt"}));
+    let mut offset = 0u64;
+    for tensor in tensors {
+        let end = offset + tensor.bytes();
+        let entry = json!({"dtype": tensor.content.stored().0, "shape": tensor.shape, "data_offsets": [offset, end]});
+        header.insert(tensor.name.clone(), entry);
+        offset = end;
+    }
+    // Pad the header so that the data is 8-byte aligned.
+    let mut header = Value::Object(header).to_string().into_bytes();
+    header.resize(header.len().next_multiple_of(8), b' ');
+    let mut file = File::create(path)?;
+    file.write_all(&(header.len() as u64).to_le_bytes())?;
+    file.write_all(&header)?;
+    Ok((file, 8 + header.len() as u64))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,210 @@
+//! Builds a tokenizer from GGUF metadata: byte-level BPE ("gpt2") with the pre-tokenizer named by `tokenizer.ggml.pre`,
+//! or SentencePiece BPE ("llama", "gemma4").
+
+use tokenizers::decoders::DecoderWrapper;
+use tokenizers::decoders::byte_fallback::ByteFallback;
+use tokenizers::decoders::fuse::Fuse;
+use tokenizers::decoders::sequence::Sequence as Decoders;
+use tokenizers::decoders::strip::Strip;
+use tokenizers::models::bpe::{BPE, BpeBuilder};
+use tokenizers::normalizers::{NormalizerWrapper, Prepend, Replace, Sequence as Normalizers};
+use tokenizers::{AddedToken, Tokenizer as Inner};
+
+use super::bpe;
+use super::patterns::{
+    DEEPSEEK_V2, DEEPSEEK_V3, DIGIT, DIGITS, FALCON_PUNCTUATION, GPT2, GPT4O, KIMI, LLAMA3, PUNCTUATION, QWEN2, QWEN35,
+    TEKKEN, THREE_DIGITS,
+};
+use crate::error::{ModelError, Result};
+use crate::gguf::{Array, Gguf};
+use crate::tokenizer::Tokenizer;
+
+const TOKENS: &str = "tokenizer.ggml.tokens";
+/// Gemma 4's tokenizer model: SentencePiece with explicit merges instead of scores.
+const GEMMA4: &str = "gemma4";
+
+/// GGUF's token types.
+mod kind {
+    pub const UNKNOWN: u64 = 2;
+    pub const CONTROL: u64 = 3;
+    pub const USER_DEFINED: u64 = 4;
+}
+
+/// How text is split before byte-level BPE.
+struct PreTokenizer {
+    /// Regular expressions, each applied to the pieces that the previous one produced.
+    splits: &'static [&'static str],
+    /// A pre-tokenized piece of text that is in the vocabulary becomes that token directly, without BPE merges.
+    ignore_merges: bool,
+    /// Default of `tokenizer.ggml.add_bos_token`.
+    add_bos: bool,
+}
+
+fn pre_tokenizer(name: &str) -> Option<PreTokenizer> {
+    let plain = |splits| PreTokenizer { splits, ignore_merges: false, add_bos: false };
+    Some(match name {
+        "default" => plain(&[PUNCTUATION, GPT2, DIGITS, THREE_DIGITS]),
+        "gpt-2" | "gpt2" | "phi-2" | "mpt" | "olmo" | "jais" | "trillion" | "granite-docling" => plain(&[GPT2]),
+        "smollm" | "starcoder" | "refact" | "command-r" | "codeshell" | "exaone" | "minerva-7b" => {
+            plain(&[DIGIT, GPT2])
+        }
+        "falcon" => plain(&[FALCON_PUNCTUATION, GPT2, THREE_DIGITS]),
+        "qwen35" => plain(&[QWEN35]),
+        "deepseek-llm" => plain(&DEEPSEEK_V2),
+        "deepseek-v3" => plain(&DEEPSEEK_V3),
+        "kimi-k2" => PreTokenizer { splits: &[KIMI], ignore_merges: true, add_bos: false },
+        "gpt-4o" | "llama4" => plain(&[GPT4O]),
+        "qwen2" | "deepseek-r1-qwen" | "stablelm2" => plain(&[QWEN2]),
+        "llama3" | "llama-v3" | "llama-bpe" | "falcon3" | "falcon-h1" | "pixtral" | "lfm2" => {
+            PreTokenizer { splits: &[LLAMA3], ignore_merges: true, add_bos: true }
+        }
+        "smaug-bpe" | "dbrx" | "chatglm-bpe" | "glm4" => plain(&[LLAMA3]),
+        "tekken" => PreTokenizer { splits: &[TEKKEN], ignore_merges: true, add_bos: false },
+        _ => return None,
+    })
+}
+
+/// Builds the tokenizer. Returns `None` if the file has none.
+pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
+    let Some(model) = gguf.get("tokenizer.ggml.model") else { return Ok(None) };
+    let field = |name: &str, problem: String| ModelError::field(gguf.file, name, problem);
+    let tokens = array(gguf, TOKENS)?.ok_or_else(|| field(TOKENS, "the key is missing".into()))?;
+    let tokens: Vec<&str> = match tokens.strings() {
+        Some(strings) => strings.collect(),
+        None => return Err(field(TOKENS, "the value is not an array of strings".into())),
+    };
+    let kinds: Vec<u64> = match array(gguf, "tokenizer.ggml.token_type")? {
+        Some(kinds) => kinds.iter().map(|v| v.as_u64().unwrap_or(0)).collect(),
+        None => vec![1; tokens.len()],
+    };
+    if kinds.len() != tokens.len() {
+        let problem = format!("the array has {} entries for {} tokens", kinds.len(), tokens.len());
+        return Err(field("tokenizer.ggml.token_type", problem));
+    }
+
+    let (mut inner, add_bos) = match model.as_str() {
+        Some("gpt2") => byte_level(gguf, &tokens)?,
+        Some("llama" | GEMMA4) => sentence_piece(gguf, &tokens, &kinds)?,
+        _ => {
+            let known = format!("\"gpt2\", \"llama\" or \"{GEMMA4}\"");
+            let problem = format!("{:?} is not supported; expected {known}", model.as_str().unwrap_or("?"));
+            return Err(field("tokenizer.ggml.model", problem));
+        }
+    };
+    let is_gemma4 = model.as_str() == Some(GEMMA4);
+    for (text, kind) in tokens.iter().zip(&kinds).filter(|(text, _)| !text.is_empty()) {
+        let token = |special| AddedToken::from((*text).to_owned(), special).normalized(false);
+        // Gemma 4's reasoning and tool call markers are typed as user-defined, but are special tokens.
+        let is_marker = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
+        match *kind {
+            kind::USER_DEFINED if is_marker => inner.add_special_tokens(&[token(true)]),
+            kind::CONTROL | kind::UNKNOWN => inner.add_special_tokens(&[token(true)]),
+            kind::USER_DEFINED => inner.add_tokens(&[token(false)]),
+            _ => 0,
+        };
+    }
+    let id = |name: &str| crate::gguf::token_id(gguf, name, tokens.len());
+    let (bos, eos) = (id("bos")?, id("eos")?);
+    let prefix = bos.filter(|_| flag(gguf, "tokenizer.ggml.add_bos_token").unwrap_or(add_bos));
+    let suffix = eos.filter(|_| flag(gguf, "tokenizer.ggml.add_eos_token").unwrap_or(false));
+    Tokenizer::new(gguf.file, inner, prefix, suffix, bos, eos).map(Some)
+}
+
+fn array<'a>(gguf: &Gguf<'a>, name: &str) -> Result<Option<Array<'a>>> {
+    match gguf.get(name) {
+        None => Ok(None),
+        Some(value) => {
+            value.as_array().map(Some).ok_or_else(|| ModelError::field(gguf.file, name, "the value is not an array"))
+        }
+    }
+}
+
+fn flag(gguf: &Gguf<'_>, name: &str) -> Option<bool> {
+    gguf.get(name)?.as_bool()
+}
+
+fn model(gguf: &Gguf<'_>, builder: BpeBuilder) -> Result<BPE> {
+    builder.build().map_err(|e| ModelError::field(gguf.file, "tokenizer.ggml.merges", e.to_string()))
+}
+
+/// Reads the BPE merges, highest priority first.
+fn merges(gguf: &Gguf<'_>) -> Result<Vec<(String, String)>> {
+    let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.merges", problem);
+    let list = array(gguf, "tokenizer.ggml.merges")?.and_then(|a| a.strings());
+    let mut merges = Vec::new();
+    for merge in list.ok_or_else(|| error("the key is missing or not an array of strings".into()))? {
+        // Tokens encode spaces as Ġ or ▁, so the first space after the first character is the separator.
+        let pair = merge.char_indices().nth(1).and_then(|(from, _)| {
+            let at = from + merge[from..].find(' ')?;
+            Some((merge[..at].to_owned(), merge[at + 1..].to_owned()))
+        });
+        merges.push(pair.ok_or_else(|| error(format!("merge {merge:?} is not a pair of tokens")))?);
+    }
+    Ok(merges)
+}
+
+fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
+    let name = gguf.get("tokenizer.ggml.pre").and_then(|v| v.as_str()).unwrap_or_else(|| {
+        tracing::warn!(
+            "{}: `tokenizer.ggml.pre` is missing: using the default pre-tokenizer, which may degrade output; \
+             convert the model again",
+            gguf.file
+        );
+        "default"
+    });
+    let pre = pre_tokenizer(name)
+        .ok_or_else(|| ModelError::field(gguf.file, "tokenizer.ggml.pre", format!("\"{name}\" is not supported")))?;
+    let builder = BPE::builder().vocab_and_merges(bpe::vocab(tokens), merges(gguf)?).ignore_merges(pre.ignore_merges);
+    Ok((bpe::byte_level(model(gguf, builder)?, pre.splits)?, pre.add_bos))
+}
+
+fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Inner, bool)> {
+    let unknown = crate::gguf::token_id(gguf, "unknown", tokens.len())?;
+    let unknown = unknown.map(|id| tokens[id as usize]).or_else(|| {
+        let at = kinds.iter().position(|kind| *kind == kind::UNKNOWN)?;
+        Some(tokens[at])
+    });
+    if let Some(token) = tokens.iter().find(|token| token.len() > bpe::MAX_TOKEN_BYTES) {
+        return Err(ModelError::field(gguf.file, TOKENS, format!("a token is too long ({} bytes)", token.len())));
+    }
+    let vocab = bpe::vocab(tokens);
+    let merges = match gguf.get("tokenizer.ggml.model").and_then(|model| model.as_str()) {
+        Some(GEMMA4) => merges(gguf)?,
+        _ => {
+            let scores = scores(gguf, tokens.len())?;
+            let score = |id: usize| (!matches!(kinds[id], kind::CONTROL | kind::UNKNOWN)).then(|| scores[id]);
+            bpe::merges_by_score(tokens, &vocab, score)
+        }
+    };
+    let mut builder = BPE::builder().vocab_and_merges(vocab, merges).byte_fallback(true).fuse_unk(true);
+    if let Some(unknown) = unknown {
+        builder = builder.unk_token(unknown.to_owned());
+    }
+    let mut inner = Inner::new(model(gguf, builder)?);
+    let prepend = flag(gguf, "tokenizer.ggml.add_space_prefix").unwrap_or(true);
+    let error = |e: tokenizers::Error| ModelError::Tokenizer(e.to_string());
+    let mut normal: Vec<NormalizerWrapper> = Vec::new();
+    if prepend {
+        normal.push(Prepend::new("▁".into()).into());
+    }
+    normal.push(Replace::new(" ", "▁").map_err(error)?.into());
+    inner.with_normalizer(Some(Normalizers::new(normal)));
+    let mut decoders: Vec<DecoderWrapper> =
+        vec![Replace::new("▁", " ").map_err(error)?.into(), ByteFallback::new().into(), Fuse::new().into()];
+    if prepend {
+        decoders.push(Strip::new(' ', 1, 0).into());
+    }
+    inner.with_decoder(Some(Decoders::new(decoders)));
+    Ok((inner, true))
+}
+
+fn scores(gguf: &Gguf<'_>, tokens: usize) -> Result<Vec<f64>> {
+    let error = |problem: String| ModelError::field(gguf.file, "tokenizer.ggml.scores", problem);
+    let scores = array(gguf, "tokenizer.ggml.scores")?.ok_or_else(|| error("the key is missing".into()))?;
+    let scores: Vec<f64> = scores.iter().map_while(|v| v.as_f64().filter(|x| !x.is_nan())).collect();
+    if scores.len() == tokens {
+        Ok(scores)
+    } else {
+        Err(error(format!("found {} scores for {tokens} tokens", scores.len())))
+    }
+}

@@ -1,0 +1,192 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::gguf;
+use crate::gguf::testing::{Field, write};
+
+/// A small SentencePiece tokenizer. `prefix` sets `add_space_prefix`.
+fn pieces(prefix: bool) -> Tokenizer {
+    let mut tokens: Vec<(String, f32, i32)> =
+        vec![("<unk>".into(), 0.0, 2), ("<s>".into(), 0.0, 3), ("</s>".into(), 0.0, 3)];
+    tokens.extend((0..=255u8).map(|b| (format!("<0x{b:02X}>"), 0.0, 6)));
+    for (i, text) in ["▁t", "he", "▁the", "in", "▁", "t", "h", "e", "i", "n", "▁in", "er", "r"].into_iter().enumerate()
+    {
+        tokens.push((text.into(), -(i as f32), 1));
+    }
+    let bytes = write(
+        &[
+            ("tokenizer.ggml.model", Field::Str("llama")),
+            ("tokenizer.ggml.tokens", Field::Strs(tokens.iter().map(|t| t.0.as_str()).collect())),
+            ("tokenizer.ggml.scores", Field::F32s(tokens.iter().map(|t| t.1).collect())),
+            ("tokenizer.ggml.token_type", Field::I32s(tokens.iter().map(|t| t.2).collect())),
+            ("tokenizer.ggml.bos_token_id", Field::U32(1)),
+            ("tokenizer.ggml.eos_token_id", Field::U32(2)),
+            ("tokenizer.ggml.add_space_prefix", Field::Bool(prefix)),
+        ],
+        &[],
+    );
+    let parsed = gguf::parse("test.gguf", &bytes).unwrap();
+    Tokenizer::from_gguf(&parsed).unwrap().unwrap()
+}
+
+fn texts(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<String> {
+    ids.iter().map(|id| tokenizer.token_text(*id)).collect()
+}
+
+#[test]
+fn sentencepiece_merges_by_score() {
+    let tokenizer = pieces(true);
+    let ids = tokenizer.encode("the inner", false).unwrap();
+    // "▁t" outscores "he", which outscores "▁the".
+    assert_eq!(texts(&tokenizer, &ids), [" the", " in", "n", "er"]);
+    assert_eq!(tokenizer.decode(&ids, true).unwrap(), "the inner");
+    assert_eq!(tokenizer.encode("", true).unwrap(), [1]);
+    assert_eq!(tokenizer.encode("in", true).unwrap()[0], 1);
+    assert_eq!((tokenizer.bos(), tokenizer.eos()), (Some(1), Some(2)));
+}
+
+#[test]
+fn unknown_pieces_use_byte_fallback() {
+    let tokenizer = pieces(false);
+    let ids = tokenizer.encode("é", false).unwrap();
+    assert_eq!(ids, [3 + 0xc3, 3 + 0xa9]);
+    assert_eq!(tokenizer.token_bytes(ids[0]), [0xc3]);
+    assert_eq!(tokenizer.decode(&ids, true).unwrap(), "é");
+    assert_eq!(tokenizer.decode(&ids[..1], true).unwrap(), "\u{fffd}");
+}
+
+#[test]
+fn special_tokens_are_parsed_and_can_be_skipped() {
+    let tokenizer = pieces(false);
+    let ids = tokenizer.encode("in</s>the<s>", false).unwrap();
+    assert_eq!(ids.iter().filter(|id| **id < 3).count(), 2);
+    assert_eq!(tokenizer.decode(&ids, true).unwrap(), "inthe");
+    assert_eq!(tokenizer.decode(&ids, false).unwrap(), "in</s>the<s>");
+}
+
+#[test]
+fn ids_outside_the_vocabulary_decode_to_nothing() {
+    let tokenizer = pieces(false);
+    assert_eq!(tokenizer.token_text(1 << 20), "");
+    assert_eq!(tokenizer.decode(&[u32::MAX], false).unwrap(), "");
+}
+
+#[test]
+fn streaming_never_splits_a_character() {
+    let tokenizer = pieces(true);
+    let text = " the é😀 in";
+    let ids = tokenizer.encode(text, true).unwrap();
+    let mut stream = tokenizer.stream();
+    let mut parts = Vec::new();
+    for id in &ids {
+        parts.extend(stream.push(*id).unwrap());
+    }
+    assert!(parts.iter().all(|part| !part.contains('\u{fffd}')));
+    // A stream decodes a continuation, so it keeps the space that the encoder prepends.
+    assert_eq!(parts.concat() + &stream.finish(), format!(" {text}"));
+
+    let mut stream = tokenizer.stream();
+    assert_eq!(stream.push(3 + 0xf0).unwrap(), None);
+    assert_eq!(stream.push(3 + 0x9f).unwrap(), None);
+    assert_eq!(stream.finish(), "\u{fffd}");
+}
+
+#[test]
+fn byte_level_alphabet_round_trips() {
+    for byte in 0..=255u8 {
+        assert_eq!(byte_of(char_of(byte)), Some(byte));
+    }
+    assert_eq!((char_of(b' '), char_of(b'\n'), char_of(b'!')), ('Ġ', 'Ċ', '!'));
+    assert_eq!(byte_of('€'), None);
+}
+
+fn build_error(fields: &[(&str, Field<'_>)]) -> String {
+    let bytes = write(fields, &[]);
+    let parsed = gguf::parse("test.gguf", &bytes).unwrap();
+    Tokenizer::from_gguf(&parsed).err().expect("building must fail").to_string()
+}
+
+#[test]
+fn invalid_metadata_names_the_key() {
+    let tokens = || ("tokenizer.ggml.tokens", Field::Strs(vec!["a", "b"]));
+    let gpt2 = || ("tokenizer.ggml.model", Field::Str("gpt2"));
+    let error = build_error(&[("tokenizer.ggml.model", Field::Str("wordpiece")), tokens()]);
+    assert!(error.contains("tokenizer.ggml.model") && error.contains("wordpiece"), "{error}");
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("mystery"))]);
+    assert!(error.contains("tokenizer.ggml.pre") && error.contains("mystery"), "{error}");
+    // The pre-tokenizer has a default, so the first error is the missing merges.
+    let error = build_error(&[gpt2(), tokens()]);
+    assert!(error.contains("tokenizer.ggml.merges"), "{error}");
+    let error = build_error(&[gpt2()]);
+    assert!(error.contains("tokenizer.ggml.tokens"), "{error}");
+    let merges = ("tokenizer.ggml.merges", Field::Strs(vec!["a c"]));
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.pre", Field::Str("smollm")), merges]);
+    assert!(error.contains("tokenizer.ggml.merges"), "{error}");
+    let error = build_error(&[("tokenizer.ggml.model", Field::Str("llama")), tokens()]);
+    assert!(error.contains("tokenizer.ggml.scores"), "{error}");
+    let error = build_error(&[gpt2(), tokens(), ("tokenizer.ggml.token_type", Field::I32s(vec![1]))]);
+    assert!(error.contains("tokenizer.ggml.token_type"), "{error}");
+}
+
+#[test]
+fn unsupported_decoders_are_rejected() {
+    let mapping = |decoder: Value| ByteMapping::from_decoder(&decoder);
+    assert_eq!(mapping(json!({"type": "ByteLevel"})), Some(ByteMapping::ByteLevel));
+    assert_eq!(mapping(json!({"type": "WordPiece"})), None);
+    assert_eq!(mapping(Value::Null), None);
+    let metaspace = json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": "always"});
+    assert_eq!(mapping(metaspace), Some(ByteMapping::SentencePiece { strip: 1 }));
+    let error = Tokenizer::from_json("tokenizer.json", b"{}", None).err().unwrap().to_string();
+    assert!(error.starts_with("tokenizer.json: cannot parse the tokenizer"), "{error}");
+}
+
+#[test]
+fn deepseek_and_kimi_split_text_their_own_way() {
+    use tokenizers::{OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer};
+    let text = "It's 12345 camelCase中文かな.py\n";
+    for (name, expected) in [
+        ("deepseek-llm", "It|'|s| |12345| camelCase|中文かな|.|py|\n"),
+        ("deepseek-v3", "It|'s| |123|45| camelCase|中文かな|.py|\n"),
+        ("kimi-k2", "It's| |123|45| camel|Case|中文|かな|.py|\n"),
+    ] {
+        let fields = [
+            ("tokenizer.ggml.model", Field::Str("gpt2")),
+            ("tokenizer.ggml.pre", Field::Str(name)),
+            ("tokenizer.ggml.tokens", Field::Strs(vec!["a"])),
+            ("tokenizer.ggml.merges", Field::Strs(vec![])),
+        ];
+        let bytes = write(&fields, &[]);
+        let tokenizer = Tokenizer::from_gguf(&gguf::parse("test.gguf", &bytes).unwrap()).unwrap().unwrap();
+        let mut split = PreTokenizedString::from(text);
+        tokenizer.shared.inner.get_pre_tokenizer().unwrap().pre_tokenize(&mut split).unwrap();
+        let words = split.get_splits(OffsetReferential::Original, OffsetType::Byte);
+        let words: Vec<&str> = words.iter().map(|(_, (start, end), _)| &text[*start..*end]).collect();
+        assert_eq!(words.join("|"), expected, "{name}");
+    }
+}
+
+#[test]
+fn tiktoken_merges_by_rank() {
+    use base64::Engine;
+    let dir = tempfile::tempdir().unwrap();
+    let open = |ranks: &str, class: &str| {
+        let added = json!({"260": {"content": "[EOS]", "special": true}, "262": {"content": "<t>", "special": false}});
+        let config =
+            json!({"auto_map": {"AutoTokenizer": [class, null]}, "added_tokens_decoder": added, "eos_token": "[EOS]"});
+        std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
+        std::fs::write(dir.path().join("tiktoken.model"), ranks).unwrap();
+        Tokenizer::open(dir.path()).map_err(|error| error.to_string())
+    };
+    let tokens = (0..=255u8).map(|byte| vec![byte]).chain(["bc", "ab", "bcd", "xyz"].map(Vec::from));
+    let line = |(rank, token)| format!("{} {rank}\n", base64::engine::general_purpose::STANDARD.encode(token));
+    let (ranks, kimi) = (tokens.enumerate().map(line).collect::<String>(), "tokenization_kimi.TikTokenTokenizer");
+    let tokenizer = open(&ranks, kimi).unwrap().unwrap();
+    // No merge leads to `xyz`, so it is found only as a whole word.
+    let ids = tokenizer.encode("abcd<t>xyz[EOS]xyzz", true).unwrap();
+    assert_eq!(ids, [97, 258, 262, 259, 260, 120, 121, 122, 122]);
+    assert_eq!(tokenizer.decode(&ids, true).unwrap(), "abcd<t>xyzxyzz");
+    assert_eq!((tokenizer.eos(), tokenizer.vocab_size(), tokenizer.is_special(261)), (Some(260), 516, true));
+    assert!(open(&ranks, "other.Tokenizer").err().unwrap().contains("\"other.Tokenizer\" is not supported"));
+    assert!(open("YQ== 0\nYg== 5\n", kimi).err().unwrap().contains("rank 1"));
+    assert!(open("YQ== 0\n", kimi).err().unwrap().contains("a byte has no token"));
+}

@@ -1,0 +1,394 @@
+//! A model on a device, and the order in which a step runs through its layers.
+
+use std::ops::Range;
+
+use crate::device::nvtx::range;
+use crate::device::{self, Device, Pass, SampleRequest, StepInput};
+use crate::hook::{LayerHook, SplitHook};
+use crate::kv::groups::{LayerGroups, LocalGroups};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvShape;
+use crate::kv::step::CHOSEN;
+use crate::kv::step::{GroupInput, TokenPart};
+
+use super::buffers::Plan;
+use super::config::ModelConfig;
+use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
+pub use super::loader::LoadError;
+use super::loader::Loader;
+use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share};
+use super::stream::WeightStream;
+use super::weights::WeightSource;
+
+/// A model, or one rank's share of it, loaded on a device.
+pub struct Transformer<D: Device> {
+    config: ModelConfig,
+    groups: LayerGroups,
+    /// For a share: the local groups of the instance.
+    local_groups: Option<LocalGroups>,
+    /// See [`Share::vocab`].
+    vocab: Range<usize>,
+    /// See [`alone`](Self::alone).
+    is_alone: bool,
+    /// See [`together`](Self::together).
+    lockstep: Option<Lockstep<D>>,
+    token_part: TokenPart,
+    /// Scratch space for that part of a step.
+    own_tokens: GroupInput,
+    weights: Weights<D>,
+    scratch: Scratch<D>,
+    /// Of a whole step, or of the first half of a split one.
+    state: RowState<D>,
+    second_half: Option<RowState<D>>,
+    /// The buffers of a [`RowState`].
+    kept: Plan,
+    max_rows: usize,
+    max_logits: usize,
+}
+
+impl<D: Device> Transformer<D> {
+    /// Loads all weights, then allocates activations for steps of up to `max_rows` rows and `max_logits` rows of
+    /// logits. `progress` is called with the bytes loaded so far.
+    pub fn load(
+        device: &mut D,
+        config: &ModelConfig,
+        source: &dyn WeightSource,
+        max_rows: usize,
+        max_logits: usize,
+        progress: impl FnMut(u64),
+    ) -> Result<Self, LoadError> {
+        let share = Share::whole(config);
+        let mut stream = WeightStream::new(source, &share, None).map_err(LoadError::Stream)?;
+        Self::load_from(device, &share, (source, &mut stream), None, max_rows, max_logits, progress)
+    }
+
+    /// Like [`load`](Self::load), for one rank's `share` of the model in `source`. `local_groups` are the
+    /// [instance's](super::share::Partition::local_groups). `progress` counts up to [`Share::weight_bytes`].
+    pub fn load_share(
+        device: &mut D,
+        share: &Share,
+        source: &dyn WeightSource,
+        local_groups: LocalGroups,
+        max_rows: usize,
+        max_logits: usize,
+        progress: impl FnMut(u64),
+    ) -> Result<Self, LoadError> {
+        let mut stream = WeightStream::new(source, share, None).map_err(LoadError::Stream)?;
+        Self::load_from(device, share, (source, &mut stream), Some(local_groups), max_rows, max_logits, progress)
+    }
+
+    /// Like [`load`](Self::load) or [`load_share`](Self::load_share), from a stream of `share` that the caller finishes.
+    pub fn load_from(
+        device: &mut D,
+        share: &Share,
+        (source, stream): (&dyn WeightSource, &mut WeightStream),
+        local_groups: Option<LocalGroups>,
+        max_rows: usize,
+        max_logits: usize,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Self, LoadError> {
+        if let matrices @ 1.. = share.dequantized_matrices(source) {
+            tracing::warn!(matrices, "dequantizing matrices to f16: the tensor-parallel size splits their blocks");
+        }
+        Self::new(Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress), max_logits)
+    }
+
+    fn new(mut loader: Loader<'_, D>, max_logits: usize) -> Result<Self, LoadError> {
+        let _load = range(c"load");
+        let weights = Weights::load(&mut loader)?;
+        let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, .. } = loader;
+        let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
+        let scratch = Scratch {
+            normed: device.buffer(max_rows, config.hidden)?,
+            layers: scratch.allocate(device, max_rows)?,
+            selected: device.buffer_f32(logit_rows, config.hidden)?,
+            logits: device.buffer_f32(logit_rows, share.vocab.len())?,
+            all_logits: match D::SAMPLES_ON_DEVICE && share.is_last_stage() && share.tensor_rank().is_some() {
+                true => Some(GatheredLogits::new(device, share, logit_rows)?),
+                false => None,
+            },
+        };
+        let (state, config) = (RowState::new(device, &kept, config.hidden, max_rows)?, config.clone());
+        Ok(Self {
+            config,
+            groups,
+            local_groups,
+            vocab: share.vocab.clone(),
+            is_alone: false,
+            lockstep: None,
+            token_part: share.token_part(),
+            own_tokens: GroupInput::default(),
+            weights,
+            scratch,
+            state,
+            second_half: None,
+            kept,
+            max_rows,
+            max_logits,
+        })
+    }
+
+    /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
+    pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
+        self.second_half = Some(RowState::new(device, &self.kept, self.config.hidden, self.max_rows.div_ceil(2))?);
+        Ok(())
+    }
+
+    pub fn config(&self) -> &ModelConfig {
+        &self.config
+    }
+
+    pub fn groups(&self) -> &LayerGroups {
+        &self.groups
+    }
+
+    /// The local groups that steps must have on a pool of `shape`: for a share, the instance's.
+    pub fn local_groups(&self, shape: &KvShape) -> LocalGroups {
+        self.local_groups.unwrap_or_else(|| self.groups.local(shape))
+    }
+
+    /// Maximum rows (tokens) per step.
+    pub fn max_rows(&self) -> usize {
+        self.max_rows
+    }
+
+    /// The number of this rank's [logits](Self::logits) per row.
+    pub fn logit_columns(&self) -> usize {
+        self.vocab.len()
+    }
+
+    /// Maximum rows of logits per step.
+    pub fn max_logits(&self) -> usize {
+        self.max_logits
+    }
+
+    /// Runs one step: appends the KV of every row to `pool`, and leaves the logits of `step.logit_rows` on the device
+    /// for [`logits`](Self::logits) or [`sample`](Self::sample). May return before the device has finished.
+    pub fn forward(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+    ) -> device::Result<()> {
+        let result = match self.is_alone {
+            true => self.enqueue_alone(device, pool, step, hook),
+            false if self.lockstep.is_some() => self.enqueue_together(device, pool, step, hook),
+            false => self.enqueue(device, pool, step, hook, None),
+        };
+        hook.launched(result.is_ok());
+        result
+    }
+
+    /// Calls `run`, during which [`forward`](Self::forward) runs a share without the other ranks, on steps with the
+    /// share's own local groups. This is for benchmarks and checks: the results are meaningless. CUDA graphs are
+    /// discarded before and after, so either all ranks of a stage call this between the same two steps, or none.
+    pub fn alone<T>(&mut self, device: &mut D, run: impl FnOnce(&mut D, &mut Self) -> T) -> device::Result<T> {
+        device.forget_graphs()?;
+        let local_groups = self.local_groups.take();
+        self.is_alone = true;
+        let result = run(device, self);
+        (self.local_groups, self.is_alone) = (local_groups, false);
+        device.forget_graphs().map(|()| result)
+    }
+
+    /// Calls `run`, during which [`forward`](Self::forward) runs a share together with the other ranks, on steps whose
+    /// blocks are the rank's own. This is for warm-up: the results are meaningless, but the CUDA graphs serve real steps.
+    /// All ranks must run the same steps, so any decision that depends on time or memory goes through
+    /// [`least`](Self::least). Also returns `lockstep`.
+    pub fn together<T>(&mut self, lockstep: Lockstep<D>, run: impl FnOnce(&mut Self) -> T) -> (T, Lockstep<D>) {
+        self.lockstep = Some(lockstep);
+        (run(self), self.lockstep.take().expect("steps put it back"))
+    }
+
+    /// The least `own` of the ranks that run [`together`](Self::together), which must all call this; otherwise `own`.
+    pub fn least(&mut self, own: usize) -> device::Result<usize> {
+        self.lockstep.as_mut().map_or(Ok(own), |lockstep| lockstep.peers.least(own))
+    }
+
+    /// Like [`forward`](Self::forward), for a [share](Self::load_share). All ranks of the instance must run the same
+    /// `step`. Only the last stage has logits afterwards, each rank its columns of them. The step's blocks have the
+    /// tokens of all ranks; see [`Share::token_part`].
+    pub fn forward_share(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+        collectives: &mut dyn Collectives<D>,
+    ) -> device::Result<()> {
+        // No rank would embed such a token.
+        let is_known = |token: &u32| (*token as usize) < self.config.vocab || token & CHOSEN != 0;
+        assert!(step.tokens.iter().all(is_known), "a token is outside the vocabulary");
+        let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
+        if self.token_part != TokenPart::ALL {
+            self.token_part.select(&step, pool.shape().block_tokens, &mut own);
+            step = StepInput { slots: &own.slots, seqs: &own.seqs, runs: &own.runs, ..step };
+        }
+        let result = self.enqueue(device, pool, &step, hook, Some(collectives));
+        self.own_tokens = own;
+        hook.launched(result.is_ok());
+        result
+    }
+
+    /// Like [`forward`](Self::forward) for a step that is split into `halves`. They take turns
+    /// by layer, each until its queries have left.
+    ///
+    /// # Panics
+    ///
+    /// Without [`reserve_halves`](Self::reserve_halves), if the second half is the larger one, or for a share.
+    pub fn forward_in_halves(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        halves: &[StepInput<'_>; 2],
+        hook: &mut impl SplitHook<D>,
+    ) -> device::Result<()> {
+        let result = self.enqueue_halves(device, pool, step, halves, hook);
+        hook.launched(result.is_ok());
+        result
+    }
+
+    fn check(&self, step: &StepInput<'_>, pool: &KvPool) {
+        let fits = step.tokens.len() <= self.max_rows && step.logit_rows.len() <= self.max_logits;
+        assert!(fits, "step exceeds the row limits");
+        let (needed, local) = (self.groups.local(pool.shape()), self.local_groups(pool.shape()));
+        assert!(needed.count() <= local.count(), "the instance's local groups cover those of each stage");
+        assert_eq!(step.local_groups.len(), local.inputs(), "a step has an input for each layer group");
+    }
+
+    fn enqueue_alone(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+    ) -> device::Result<()> {
+        // Other ranks' tokens would be embedded as zeros.
+        let own = |&token: &u32| (self.vocab.start + token as usize % self.vocab.len()) as u32;
+        let (tokens, mut alone) = (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.config.hidden));
+        self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
+        alone.failure.map_or(Ok(()), Err)
+    }
+
+    fn enqueue_together(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+    ) -> device::Result<()> {
+        let mut lockstep = self.lockstep.take().expect("the ranks run together");
+        let collectives = lockstep.collectives.as_deref_mut().map(|collectives| collectives as _);
+        let result = lockstep.peers.begin_step().and_then(|()| self.enqueue(device, pool, step, hook, collectives));
+        self.lockstep = Some(lockstep);
+        result
+    }
+
+    /// Enqueues the operations of a step on the device. Hidden states arrive and leave outside its CUDA graph.
+    fn enqueue(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+        mut collectives: Option<&mut dyn Collectives<D>>,
+    ) -> device::Result<()> {
+        self.check(step, pool);
+        if !self.weights.is_first_stage() {
+            expect_collectives(&mut collectives).receive_hidden(device, &mut self.state.residual, step.tokens.len());
+        }
+        self.enqueue_layers(device, pool, step, hook, collectives.as_mut().map(|c| &mut **c as _))?;
+        if !self.weights.is_last_stage() {
+            expect_collectives(&mut collectives).send_hidden(device, &self.state.residual, step.tokens.len());
+        }
+        Ok(())
+    }
+
+    fn enqueue_layers(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        hook: &mut impl LayerHook<D>,
+        collectives: Option<&mut dyn Collectives<D>>,
+    ) -> device::Result<()> {
+        let Self { weights, scratch, state, .. } = self;
+        let lanes = hook.begin(device)?;
+        let is_local = lanes.is_empty();
+        let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
+            return Ok(());
+        };
+        let (gathers_early, collectives) = (weights.gathers_early(rows, logits), collectives.map(|c| c as _));
+        let mut pass = Forward { weights, device, pool, scratch, collectives, is_local, gathers_early };
+        pass.embed(rows, state);
+        for index in 0..weights.layers.len() {
+            let _layer = range(c"layer");
+            pass.start_layer(index, rows, state, hook);
+            pass.finish_layer(index, rows, state, hook);
+        }
+        pass.finish(step.logit_rows, logits, state);
+        device.end_step()
+    }
+
+    fn enqueue_halves(
+        &mut self,
+        device: &mut D,
+        pool: &KvPool,
+        step: &StepInput<'_>,
+        halves: &[StepInput<'_>; 2],
+        hook: &mut impl SplitHook<D>,
+    ) -> device::Result<()> {
+        self.check(step, pool);
+        assert!(self.weights.is_first_stage() && self.weights.is_last_stage(), "a stage's steps are not split");
+        assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
+        let Self { weights, scratch, state, second_half, .. } = self;
+        let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
+        let (layers, logits) = (weights.layers.len(), step.logit_rows.len());
+        hook.select_half(0);
+        let lanes = hook.begin(device)?;
+        device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
+        let gathers_early = weights.gathers_early(step.tokens.len(), logits);
+        let mut pass = Forward { weights, device, pool, scratch, collectives: None, is_local: false, gathers_early };
+        for index in 0..=layers {
+            for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
+                let (_layer, rows) = (range(c"layer"), half.tokens.len());
+                pass.device.switch_half(number, half, pool, &hook.select_half(number))?;
+                match index.checked_sub(1) {
+                    None => pass.embed(rows, state),
+                    Some(previous) => pass.finish_layer(previous, rows, state, hook),
+                }
+                if index < layers {
+                    pass.start_layer(index, rows, state, hook);
+                }
+            }
+        }
+        let [first, second] = states;
+        pass.device.join_halves(step, pool, &second.residual, &mut first.residual)?;
+        pass.finish(step.logit_rows, logits, first);
+        device.end_step()
+    }
+
+    /// Copies the first `rows` rows of the last step's logits to `logits`, `[rows, vocab]`. A share has
+    /// only its [columns](Share::vocab).
+    pub fn logits(&mut self, device: &mut D, rows: usize, logits: &mut [f32]) -> device::Result<()> {
+        device.download(&self.scratch.logits, rows, logits)
+    }
+
+    /// Copies the final hidden states of the last step's first `rows` logit rows to `to`, `[rows, hidden]`.
+    pub fn hidden(&mut self, device: &mut D, rows: usize, to: &mut [f32]) -> device::Result<()> {
+        device.download(&self.scratch.normed, rows, to)
+    }
+
+    /// Samples tokens from the last step's logits on the device; [`Sampling::read_sampled`] returns them. Returns false
+    /// if the device leaves sampling to the host. Any rank of the last stage can sample. An earlier stage, which only
+    /// warms up this way, waits for the step and has no tokens.
+    pub fn sample(&mut self, device: &mut D, params: &[SampleRequest<'_>]) -> device::Result<bool> {
+        let Scratch { logits, all_logits, .. } = &mut self.scratch;
+        if !self.weights.is_last_stage() {
+            return device.download(logits, 0, &mut []).map(|()| true);
+        }
+        device.sample(all_logits.as_mut().map_or(logits, |gathered| &mut gathered.all), params)
+    }
+}

@@ -1,0 +1,207 @@
+//! Format-independent access to weights: a [`WeightSource`] maps each [`Param`] to a tensor in its files.
+
+use std::ops::Range;
+
+use rayon::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::config::KvScales;
+use crate::device::disk::Stored;
+use crate::device::tensor::{DType, RawTensor};
+
+/// A parameter of the transformer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Param {
+    /// Token embedding `[vocab, hidden]`.
+    Embedding,
+    /// Final RMSNorm `[hidden]`.
+    FinalNorm,
+    /// LM head `[vocab, hidden]`; absent if tied to the embedding.
+    LmHead,
+    /// Per-layer input embedding table `[vocab, layers · width]` (Gemma 4).
+    TokenInputs,
+    /// Projection from the token embedding to the per-layer inputs `[layers · width, hidden]` (Gemma 4).
+    ContextInputs,
+    /// RMSNorm of the `ContextInputs` projection, applied to each layer's slice `[width]` (Gemma 4).
+    InputsNorm,
+    /// A parameter of the layer with this index.
+    Layer(usize, LayerParam),
+}
+
+/// A layer's parameters. Matrices are `[out, in]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub enum LayerParam {
+    AttentionNorm,
+    Q,
+    K,
+    V,
+    QBias,
+    KBias,
+    VBias,
+    /// RMSNorm of each query head `[head_dim]` (Qwen3).
+    QNorm,
+    /// RMSNorm of each key head `[head_dim]` (Qwen3).
+    KNorm,
+    O,
+    OBias,
+    /// RMSNorm of the attention output (Gemma 3, GLM-4).
+    AttentionPostNorm,
+    MlpNorm,
+    /// `Gate`, `Up` and `Down` belong to the dense MLP or, in a MoE layer, to the shared expert.
+    Gate,
+    Up,
+    Down,
+    GateBias,
+    UpBias,
+    DownBias,
+    /// RMSNorm of the MLP output (Gemma 3, GLM-4).
+    MlpPostNorm,
+    /// MoE router `[experts, hidden]`.
+    Router,
+    /// Added to the router scores for expert selection (GLM-4.5).
+    RouterCorrection,
+    /// Bias of the router's linear layer (gpt-oss).
+    RouterBias,
+    /// Per-expert matrices and biases, by expert index. Only gpt-oss has the biases.
+    ExpertGate(u32),
+    ExpertUp(u32),
+    ExpertDown(u32),
+    ExpertGateBias(u32),
+    ExpertUpBias(u32),
+    ExpertDownBias(u32),
+    /// Attention sinks: per head, the score of an extra key whose value is zero (gpt-oss).
+    Sinks,
+    /// Gate of the shared expert's output `[1, hidden]`.
+    SharedGate,
+    /// Latent attention: the bottleneck before `Q` `[query_rank, hidden]`, and its RMSNorm.
+    QDown,
+    QDownNorm,
+    /// Latent attention: the latent and the rotated key `[rank + rope_dim, hidden]`, and the latent's RMSNorm.
+    KvDown,
+    KvDownNorm,
+    /// See [`Latent::expand`](crate::device::Latent::expand).
+    KvUp,
+    /// `KvUp` as GGUF splits it: the key rows transposed, `[rank, nope_dim]` per head, and the value rows.
+    KeyUp,
+    ValueUp,
+    /// Projections of a [gated delta net](crate::device::DeltaNet), with all heads of one input before the next.
+    DeltaQkv,
+    DeltaZ,
+    DeltaB,
+    DeltaA,
+    /// The same projections in two matrices, with all inputs of one key head before the next (Qwen3-Next).
+    DeltaQkvz,
+    DeltaBa,
+    /// `[channels, taps]`.
+    DeltaConv,
+    /// The logarithm of the negated decay rate `[value_heads]`.
+    DeltaLogRate,
+    /// The decay rate itself, which GGUF stores instead.
+    DeltaRate,
+    DeltaTimeBias,
+    DeltaNorm,
+    DeltaOut,
+    /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
+    Scale,
+    /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
+    PlainPostNorm,
+    /// RMSNorms before and after the experts.
+    ExpertsNorm,
+    ExpertsPostNorm,
+    /// RMSNorm before the router. The stored weights exclude the factor 1/√hidden.
+    RouterNorm,
+    /// Multiplier of each expert's output `[experts]`.
+    ExpertScales,
+    /// Gate of the per-layer input `[width, hidden]`.
+    InputGate,
+    /// Projection from the gated per-layer input to the residual stream `[hidden, width]`.
+    InputProjection,
+    /// RMSNorm of the output of `InputProjection`.
+    InputPostNorm,
+}
+
+impl LayerParam {
+    /// The routed expert that the parameter belongs to.
+    pub fn expert(self) -> Option<usize> {
+        match self {
+            Self::ExpertGate(e) | Self::ExpertUp(e) | Self::ExpertDown(e) => Some(e as usize),
+            Self::ExpertGateBias(e) | Self::ExpertUpBias(e) | Self::ExpertDownBias(e) => Some(e as usize),
+            _ => None,
+        }
+    }
+}
+
+impl Param {
+    /// Returns true for the weight matrix of a linear layer. Embeddings (tied or not) and routers do not count.
+    pub fn is_linear(self) -> bool {
+        use LayerParam as P;
+        match self {
+            Self::LmHead | Self::ContextInputs => true,
+            Self::Embedding | Self::FinalNorm | Self::TokenInputs | Self::InputsNorm => false,
+            Self::Layer(_, param) => {
+                matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
+                    || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
+                    || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
+                    || matches!(param, P::InputGate | P::InputProjection)
+                    || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
+            }
+        }
+    }
+}
+
+/// A stored tensor from which a parameter is repacked.
+pub struct RepackInput<'a> {
+    pub stored: Stored<'a>,
+    /// Memory-mapped.
+    pub bytes: &'a [u8],
+    /// Everything besides the bytes that determines their meaning. Part of the model fingerprint.
+    pub encoding: String,
+}
+
+/// A set of weights. Those in files are mapped for inspection, and [streamed](super::stream) for loading.
+pub trait WeightSource: Send + Sync {
+    /// Returns the parameter as stored, or `None` if the model lacks it (a bias, a tied LM head). Shapes were checked
+    /// against the configuration when the source was opened.
+    fn get(&self, param: Param) -> Option<RawTensor<'_>>;
+
+    /// Everything that [`repack`](Self::repack) reads, such as separately stored scales and zero points. Empty if the
+    /// parameter is not repacked.
+    fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
+        let _ = param;
+        Vec::new()
+    }
+
+    /// Converts `rows` of the parameter to a dtype and layout that devices support, or returns `None` if the stored bytes
+    /// can be used as they are. `inputs` are the bytes of its [`repack_inputs`](Self::repack_inputs).
+    fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let _ = (param, inputs, rows);
+        None
+    }
+
+    /// Like [`repack`](Self::repack), from the mapped inputs.
+    fn repacked_rows(&self, param: Param, rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
+        let inputs: Vec<_> = self.repack_inputs(param).iter().map(|input| input.bytes).collect();
+        self.repack(param, &inputs, rows)
+    }
+
+    fn repacked(&self, param: Param) -> Option<(DType, Vec<u8>)> {
+        self.repacked_rows(param, 0..self.get(param)?.rows)
+    }
+
+    /// The scales of a layer's keys and values that the checkpoint was calibrated with, for an FP8 KV cache.
+    fn kv_scales(&self, layer: usize) -> Option<KvScales> {
+        let _ = layer;
+        None
+    }
+
+    /// Total bytes of all parameters, excluding quantization scales.
+    fn total_bytes(&self) -> u64;
+}
+
+/// Builds `rows` rows of `row_bytes` bytes in parallel, calling `fill` with each row's index and bytes.
+pub(crate) fn par_fill_rows(rows: usize, row_bytes: usize, fill: &(dyn Fn(usize, &mut [u8]) + Sync)) -> Vec<u8> {
+    let mut bytes = vec![0; rows * row_bytes];
+    bytes.par_chunks_exact_mut(row_bytes.max(1)).enumerate().for_each(|(i, row)| fill(i, row));
+    bytes
+}

@@ -1,0 +1,84 @@
+//! Normalizes chat messages, whatever the template: content is a string, reasoning is `reasoning_content`, and the
+//! arguments of tool calls are objects.
+
+use serde_json::{Map, Value, json};
+
+use super::content::{self, Media};
+use crate::error::ApiError;
+use crate::fields::type_error;
+
+/// The fields in which clients send reasoning, and in which templates look for it.
+pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
+/// Claude Code starts its system prompt with this line. It changes between requests and means nothing to the model.
+const BILLING_LINE: &str = "x-anthropic-billing-header:";
+
+pub(super) fn normalize(messages: &[Value]) -> Result<Vec<Value>, ApiError> {
+    let last_turn = messages.iter().rposition(|message| message["role"] == "user" || message["role"] == "assistant");
+    let one = |(index, message): (usize, &Value)| {
+        let is_newest = last_turn == Some(index) && message["role"] == "user";
+        self::message(index, message, if is_newest { Media::Refuse } else { Media::Replace })
+    };
+    messages.iter().enumerate().map(one).collect()
+}
+
+fn message(index: usize, value: &Value, media: Media) -> Result<Value, ApiError> {
+    let field = |name: &str| format!("messages[{index}]{name}");
+    let Value::Object(given) = value else { return Err(type_error(&field(""), "an object", value)) };
+    let role = match value["role"].as_str() {
+        // Chat templates expect the older name.
+        Some("developer") => "system",
+        Some(role) => role,
+        None => return Err(type_error(&field(".role"), "a string", &value["role"])),
+    };
+    let mut reasoning = REASONING_FIELDS.iter().find_map(|name| value[name].as_str()).unwrap_or_default().to_owned();
+    let is_reasoning = |part: &Value| part["type"] == "thinking" || part["type"] == "redacted_thinking";
+    let mut text = match &value["content"] {
+        Value::Array(parts) if parts.iter().any(is_reasoning) => {
+            let (thoughts, parts): (Vec<_>, Vec<_>) = parts.iter().cloned().partition(is_reasoning);
+            for thought in thoughts {
+                reasoning += &content::text(&field(".content"), &thought["thinking"], Media::Replace)?;
+            }
+            content::text(&field(".content"), &parts.into(), media)?
+        }
+        content => content::text(&field(".content"), content, media)?,
+    };
+    if role == "system" && text.starts_with(BILLING_LINE) {
+        text = text.split_once('\n').map_or("", |(_, rest)| rest).to_owned();
+    }
+    let mut message = Map::from_iter([("role".to_owned(), role.into()), ("content".to_owned(), text.into())]);
+    for (name, value) in given {
+        // Clients echo back nulls and empty lists. Drop them, because templates test whether a key is present.
+        let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
+        if !is_empty && !message.contains_key(name) && !REASONING_FIELDS.contains(&name.as_str()) {
+            message.insert(name.clone(), value.clone());
+        }
+    }
+    if !reasoning.is_empty() {
+        message.insert("reasoning_content".into(), reasoning.into());
+    }
+    if let Some(calls) = message.get_mut("tool_calls") {
+        if !calls.as_array().is_some_and(|calls| calls.iter().all(Value::is_object)) {
+            return Err(type_error(&field(".tool_calls"), "an array of objects", calls));
+        }
+        let functions = calls.as_array_mut().into_iter().flatten().filter_map(|call| call.get_mut("function"));
+        for function in functions.filter(|function| function.is_object()) {
+            function["arguments"] = arguments(function["arguments"].take());
+        }
+    }
+    Ok(message.into())
+}
+
+/// Clients send arguments as a JSON string, but templates expect an object. Invalid JSON, as in a truncated call, is
+/// wrapped and shown to the model unchanged.
+fn arguments(given: Value) -> Value {
+    match given {
+        Value::Object(_) => given,
+        Value::Null => json!({}),
+        Value::String(text) if text.trim().is_empty() => json!({}),
+        Value::String(text) => match serde_json::from_str(&text) {
+            Ok(parsed) => arguments(parsed),
+            Err(_) => json!({"invalid_arguments": text}),
+        },
+        other => json!({"invalid_arguments": other}),
+    }
+}

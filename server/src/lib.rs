@@ -1,0 +1,250 @@
+//! The HTTP server: the OpenAI and Anthropic APIs on top of an [`EngineHandle`](crate::engine::EngineHandle), plus the
+//! health, metrics and cluster endpoints.
+//!
+//! Life of a request: the body is parsed by hand so that every error names its field (`fields`, `request`), the prompt
+//! is tokenized (`completions`, `chat`), one engine request per choice is submitted (`job`), output tokens are
+//! detokenized and checked for stop strings (`generation`, `stop`), and the endpoint's `ResponseFormatter` writes the
+//! JSON. A client disconnect drops the engine streams, which cancels the requests.
+
+mod accept;
+mod access_log;
+mod blocks;
+mod cache;
+mod chat;
+mod completions;
+mod constraint;
+mod conversation;
+mod cors;
+mod embeddings;
+mod error;
+mod fields;
+mod generation;
+mod health;
+pub mod ingress;
+mod job;
+mod keys;
+mod length;
+mod lifecycle;
+mod loading;
+mod messages;
+mod metrics;
+mod page;
+mod parsed;
+mod parser;
+mod peer;
+mod prometheus;
+mod request;
+mod responses;
+mod state;
+mod stop;
+mod text;
+mod tls;
+mod token_details;
+mod token_names;
+mod tools;
+mod vllm_metrics;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{get, post};
+use tower_http::decompression::RequestDecompressionLayer;
+
+use distkv_engine::{codec, control, engine, kv, model, node, prefix, schedule};
+use keys::{ApiKeys, Caller};
+
+pub use accept::Listener;
+pub use error::ApiError;
+pub use lifecycle::{Server, serve};
+pub use loading::LoadProgress;
+pub use metrics::{Latency, Metrics};
+pub use parser::{Parsers, ReasoningParser, ToolParser};
+pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
+pub use text::ModelText;
+pub use tls::acceptor as tls_acceptor;
+
+/// The routes that need the API key.
+fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
+    let guarded = Router::new()
+        .route("/cluster", get(health::cluster))
+        .route("/cache/clear", post(cache::clear))
+        // vLLM's name for it.
+        .route("/reset_prefix_cache", post(cache::clear))
+        .route("/v1/models", get(health::models));
+    if state.model.is_some() {
+        guarded
+            .route("/v1/models/{*id}", get(health::model))
+            .route("/v1/completions", post(completions))
+            .route("/v1/chat/completions", post(chat_completions))
+            .route("/v1/responses", post(responses))
+            .route("/v1/responses/{id}", get(responses::get).delete(responses::delete))
+            .route("/v1/messages", post(messages))
+            .route("/v1/messages/count_tokens", post(count_tokens))
+            .route("/v1/embeddings", post(embeddings))
+            .route("/tokenizer_info", get(health::tokenizer_info))
+            .route("/tokenize", post(tokenize))
+            .route("/detokenize", post(detokenize))
+    } else {
+        guarded
+    }
+}
+
+fn router(state: Arc<ServerState>) -> Router {
+    guarded_routes(&state)
+        .layer(middleware::from_fn_with_state(state.clone(), unless_cut_off))
+        .layer(middleware::from_fn_with_state(state.clone(), authorize))
+        // No API key: probes and scrapers send none, and these routes expose nothing private.
+        .route("/", get(page::page))
+        .route("/health", get(health::health))
+        .route("/ready", get(health::ready))
+        .route("/version", get(health::version))
+        .route("/metrics", get(health::metrics))
+        .merge(peer_routes(&state))
+        .fallback(unknown_path)
+        .method_not_allowed_fallback(wrong_method)
+        .layer(DefaultBodyLimit::max(state.max_body_bytes))
+        .layer(RequestDecompressionLayer::new())
+        .layer(middleware::from_fn(messages::envelope))
+        .layer(cors::layer(state.origins.clone()))
+        .layer(middleware::from_fn(access_log::log))
+        .with_state(state)
+}
+
+/// The API for callers inside this process, which need no API key.
+pub fn local_router(state: Arc<ServerState>) -> Router {
+    let as_operator = async |mut request: Request| {
+        if let Some(caller) = ApiKeys::default().caller(&HeaderMap::new()) {
+            request.extensions_mut().insert(caller);
+        }
+        request
+    };
+    guarded_routes(&state)
+        .layer(middleware::map_request(as_operator))
+        .layer(DefaultBodyLimit::max(state.max_body_bytes))
+        .layer(middleware::from_fn(messages::envelope))
+        .layer(middleware::from_fn(access_log::log))
+        .with_state(state)
+}
+
+/// Node-to-node routes.
+fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
+    match &state.runner {
+        Some(runner) => {
+            let limit = DefaultBodyLimit::max(runner.max_request_bytes());
+            Router::new().route(ingress::PATH, post(peer_request).layer(limit))
+        }
+        None => Router::new(),
+    }
+}
+
+/// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
+fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
+    peer_routes(&state)
+        .fallback(async move || ApiError::invalid(refusal))
+        .layer(middleware::from_fn(access_log::log))
+        .with_state(state)
+}
+
+type Body = Result<Bytes, BytesRejection>;
+type HandlerResult = Result<Response, ApiError>;
+
+fn read_body(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
+    body.map_err(|rejection| match rejection.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
+        _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
+    })
+}
+
+async fn completions(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    completions::completions(state, caller, body).await
+}
+
+async fn chat_completions(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    chat::chat_completions(state, caller, body).await
+}
+
+async fn responses(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    responses::responses(state, caller, body).await
+}
+
+async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    messages::count_tokens(state, body).await
+}
+
+async fn embeddings(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    embeddings::embeddings(state, caller, body).await
+}
+
+async fn messages(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    messages::messages(state, caller, body).await
+}
+
+async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    health::tokenize(state, body).await
+}
+
+async fn detokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    health::detokenize(state, body).await
+}
+
+async fn peer_request(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
+    let body = read_body(&state, body)?;
+    peer::run(state, body).await
+}
+
+async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
+    let caller = state.api_keys.caller(request.headers()).ok_or_else(ApiError::unauthorized)?;
+    request.extensions_mut().insert(caller);
+    Ok(next.run(request).await)
+}
+
+/// Covers a request until its response begins. A stream reports the cut-off itself, as an event.
+async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request, next: Next) -> HandlerResult {
+    state.unless_cut_off(next.run(request)).await
+}
+
+async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiError {
+    if state.model.is_none() && (uri.path().starts_with("/v1/") || uri.path().ends_with("tokenize")) {
+        return state::no_model();
+    }
+    ApiError::not_found(format!("unknown path {}", uri.path()))
+}
+
+async fn wrong_method(request: Request) -> ApiError {
+    let message = format!("{} does not support method {}", request.uri().path(), request.method());
+    ApiError { status: StatusCode::METHOD_NOT_ALLOWED, ..ApiError::not_found(message) }
+}

@@ -1,0 +1,158 @@
+//! Writes the output as the content blocks and events of the Messages API.
+
+use serde_json::{Value, json};
+
+use super::error_body;
+use crate::blocks::{Block, Blocks, Change, Kind};
+use crate::chat::call_id;
+use crate::error::ApiError;
+use crate::generation::{Finish, OutputToken};
+use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use crate::model::sampler::TokenLogprobs;
+use crate::parser::{OutputParser, ParserConfig, Part};
+use crate::state::Model;
+
+pub(super) struct MessagesFormatter {
+    id: String,
+    model: String,
+    parser: OutputParser,
+    parser_config: ParserConfig,
+    blocks: Blocks,
+    /// Tool call ID of each block; empty for other kinds of block.
+    ids: Vec<String>,
+    /// The request's limit, which the context window may undercut.
+    max_tokens: Option<usize>,
+    /// The usage before the first token.
+    prompt_usage: Usage,
+    end: Finish,
+}
+
+impl MessagesFormatter {
+    pub(super) fn new(model: &Model, parser_config: &ParserConfig, max_tokens: Option<usize>) -> Self {
+        Self {
+            id: item_id("msg"),
+            model: model.name.clone(),
+            parser: OutputParser::new(parser_config),
+            parser_config: parser_config.clone(),
+            blocks: Blocks::default(),
+            ids: Vec::new(),
+            max_tokens,
+            prompt_usage: Usage::default(),
+            end: Finish::default(),
+        }
+    }
+
+    fn body(&self, content: Vec<Value>, reason: Option<&str>, usage: &Usage) -> Value {
+        json!({
+            "id": self.id, "type": "message", "role": "assistant", "model": self.model, "content": content,
+            "stop_reason": reason, "stop_sequence": self.end.stop,
+            "usage": {
+                "input_tokens": usage.prompt_tokens - usage.cached_tokens,
+                "cache_read_input_tokens": usage.cached_tokens, "cache_creation_input_tokens": 0,
+                "output_tokens": usage.completion_tokens,
+                "output_tokens_details": {"thinking_tokens": usage.reasoning_tokens},
+            },
+        })
+    }
+
+    fn parts(&mut self, parts: Vec<Part>, end: bool) -> Vec<SseEvent> {
+        let mut frames = Vec::new();
+        let (ids, format) = (&mut self.ids, self.parser_config.call_format);
+        let mut on_change = |change: Change, index: usize, block: &Block| {
+            let event = match change {
+                Change::Start => {
+                    ids.push(if matches!(block.kind, Kind::ToolCall(_)) { call_id(format) } else { String::new() });
+                    json!({"type": "content_block_start", "index": index, "content_block": content(block, &ids[index], true)})
+                }
+                Change::Delta(more) => {
+                    let delta = match block.kind {
+                        Kind::Text => json!({"type": "text_delta", "text": more}),
+                        Kind::Reasoning => json!({"type": "thinking_delta", "thinking": more}),
+                        Kind::ToolCall(_) => json!({"type": "input_json_delta", "partial_json": more}),
+                    };
+                    json!({"type": "content_block_delta", "index": index, "delta": delta})
+                }
+                Change::Stop => json!({"type": "content_block_stop", "index": index}),
+            };
+            frames.push(SseEvent::named(&event));
+        };
+        self.blocks.push(parts, &mut on_change);
+        if end {
+            self.blocks.end(&mut on_change);
+        }
+        frames
+    }
+
+    fn reason(&self, usage: &Usage) -> &'static str {
+        match self.end.reason {
+            "length" if self.max_tokens.is_none_or(|limit| usage.completion_tokens < limit) => {
+                "model_context_window_exceeded"
+            }
+            "length" => "max_tokens",
+            _ if self.end.stop.is_some() => "stop_sequence",
+            _ if self.blocks.has_call() => "tool_use",
+            _ => "end_turn",
+        }
+    }
+}
+
+/// Converts a block to a content block, left empty if `is_start` (for `content_block_start`).
+fn content(block: &Block, id: &str, is_start: bool) -> Value {
+    let text = if is_start { "" } else { &block.content };
+    match &block.kind {
+        Kind::Text => json!({"type": "text", "text": text}),
+        Kind::Reasoning => json!({"type": "thinking", "thinking": text, "signature": ""}),
+        Kind::ToolCall(name) => {
+            let input = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+            json!({"type": "tool_use", "id": id, "name": name, "input": input})
+        }
+    }
+}
+
+impl ResponseFormatter for MessagesFormatter {
+    fn on_prompt_usage(&mut self, usage: &Usage) {
+        self.prompt_usage = *usage;
+    }
+
+    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
+        let message = self.body(Vec::new(), None, &self.prompt_usage);
+        vec![SseEvent::named(&json!({"type": "message_start", "message": message}))]
+    }
+
+    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken]) -> Vec<SseEvent> {
+        let parts = self.parser.push(text);
+        self.parts(parts, false)
+    }
+
+    fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
+        let parts = self.parser.finish();
+        let frames = self.parts(parts, true);
+        self.end = end.clone();
+        frames
+    }
+
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
+        let delta = json!({"stop_reason": self.reason(usage), "stop_sequence": self.end.stop});
+        let usage = self.body(Vec::new(), None, usage)["usage"].take();
+        vec![
+            SseEvent::named(&json!({"type": "message_delta", "delta": delta, "usage": usage})),
+            SseEvent::named(&json!({"type": "message_stop"})),
+        ]
+    }
+
+    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
+        vec![SseEvent::named(&error_body(error))]
+    }
+
+    fn on_idle(&mut self) -> Vec<SseEvent> {
+        vec![SseEvent::named(&json!({"type": "ping"}))]
+    }
+
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
+        let Some(choice) = choices.first() else { return Value::Null };
+        drop(self.on_text(0, &choice.text, &[]));
+        drop(self.on_finish(0, &choice.end));
+        let content = self.blocks.all.iter().zip(&self.ids).map(|(block, id)| content(block, id, false)).collect();
+        self.body(content, Some(self.reason(usage)), usage)
+    }
+}

@@ -1,0 +1,290 @@
+//! Writes the output as the items and events of the Responses API.
+
+use serde_json::{Map, Value, json};
+
+use super::store::PendingEntry;
+use super::tools::{Declared, ToolKind, Toolbox, custom_input};
+use crate::blocks::{Block, Blocks, Change, Kind};
+use crate::chat::call_id;
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::generation::{Finish, OutputToken};
+use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use crate::model::sampler::TokenLogprobs;
+use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
+use crate::state::{Model, unix_time};
+
+/// The request fields that the response echoes, with their defaults.
+pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Map<String, Value> {
+    let defaults = [
+        ("instructions", Value::Null),
+        ("max_output_tokens", Value::Null),
+        ("metadata", json!({})),
+        ("parallel_tool_calls", true.into()),
+        ("previous_response_id", Value::Null),
+        ("reasoning", json!({"effort": null, "summary": null})),
+        ("temperature", 1.0.into()),
+        ("text", json!({"format": {"type": "text"}})),
+        ("tool_choice", "auto".into()),
+        ("tools", json!([])),
+        ("top_p", 1.0.into()),
+        ("truncation", "disabled".into()),
+    ];
+    let echoed =
+        defaults.into_iter().map(|(name, value)| (name.to_owned(), fields.get(name).cloned().unwrap_or(value)));
+    echoed.chain([("store".to_owned(), is_stored.into())]).collect()
+}
+
+pub(super) struct ResponsesFormatter {
+    id: String,
+    created: u64,
+    model: String,
+    echoed_fields: Map<String, Value>,
+    parser: OutputParser,
+    blocks: Blocks,
+    events: Events,
+    /// `None` if the response is not to be stored.
+    entry: Option<PendingEntry>,
+}
+
+/// Turns the changes of output blocks into events.
+struct Events {
+    toolbox: Toolbox,
+    call_format: Option<ToolCallFormat>,
+    /// One for each block.
+    items: Vec<Item>,
+    /// Number of events sent, which is the next `sequence_number`.
+    sent: u64,
+    /// The output was cut off by the token limit.
+    truncated: bool,
+}
+
+/// What an output item has in addition to its block.
+struct Item {
+    id: String,
+    /// The call ID and the tool of a tool call.
+    call: Option<(String, Declared)>,
+    status: &'static str,
+}
+
+impl Item {
+    fn tool_kind(&self) -> Option<ToolKind> {
+        self.call.as_ref().map(|(_, tool)| tool.kind)
+    }
+
+    fn json(&self, block: &Block) -> Value {
+        let (id, status, text) = (&self.id, self.status, &block.content);
+        let content = |part: Value| if status == "in_progress" { json!([]) } else { json!([part]) };
+        let Some((call_id, tool)) = &self.call else {
+            return if block.kind == Kind::Reasoning {
+                let content = content(json!({"type": "reasoning_text", "text": text}));
+                json!({"type": "reasoning", "id": id, "summary": [], "content": content, "status": status})
+            } else {
+                let content = content(text_part(text));
+                json!({"type": "message", "id": id, "status": status, "role": "assistant", "content": content})
+            };
+        };
+        let mut item = match tool.kind {
+            ToolKind::Function => json!({"type": "function_call", "name": tool.name, "arguments": text}),
+            ToolKind::Custom => json!({"type": "custom_tool_call", "name": tool.name, "input": custom_input(text)}),
+            ToolKind::Search => {
+                let arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+                json!({"type": "tool_search_call", "execution": "client", "arguments": arguments})
+            }
+        };
+        (item["id"], item["call_id"], item["status"]) = (id.as_str().into(), call_id.as_str().into(), status.into());
+        if let Some(namespace) = &tool.namespace {
+            item["namespace"] = namespace.as_str().into();
+        }
+        item
+    }
+}
+
+fn text_part(text: &str) -> Value {
+    json!({"type": "output_text", "text": text, "annotations": [], "logprobs": []})
+}
+
+impl Events {
+    fn frame(&mut self, kind: &str, mut event: Value) -> SseEvent {
+        event["type"] = format!("response.{kind}").into();
+        event["sequence_number"] = self.sent.into();
+        self.sent += 1;
+        SseEvent::named(&event)
+    }
+
+    fn start(&mut self, block: &Block) {
+        let tool = if let Kind::ToolCall(name) = &block.kind { Some(self.toolbox.resolve(name)) } else { None };
+        let prefix = match tool.as_ref().map(|tool| tool.kind) {
+            Some(ToolKind::Function) => "fc",
+            Some(ToolKind::Custom) => "ctc",
+            Some(ToolKind::Search) => "tsc",
+            None if block.kind == Kind::Reasoning => "rs",
+            None => "msg",
+        };
+        let call = tool.map(|tool| (call_id(self.call_format), tool));
+        self.items.push(Item { id: item_id(prefix), call, status: "in_progress" });
+    }
+
+    fn change(&mut self, change: &Change, index: usize, block: &Block) -> Vec<SseEvent> {
+        match change {
+            Change::Start => self.start(block),
+            Change::Delta(_) => {}
+            Change::Stop => self.items[index].status = if self.truncated { "incomplete" } else { "completed" },
+        }
+        let item = &self.items[index];
+        let whole = |kind| (kind, json!({"output_index": index, "item": item.json(block)}));
+        let inner = content_events(change, item, block).into_iter().map(|(kind, mut event)| {
+            (event["item_id"], event["output_index"]) = (item.id.as_str().into(), index.into());
+            (kind, event)
+        });
+        let added = (*change == Change::Start).then(|| whole("output_item.added"));
+        let done = (*change == Change::Stop).then(|| whole("output_item.done"));
+        let events: Vec<_> = added.into_iter().chain(inner).chain(done).collect();
+        events.into_iter().map(|(kind, event)| self.frame(kind, event)).collect()
+    }
+}
+
+/// The events about what is inside an item, each with its type.
+fn content_events(change: &Change, item: &Item, block: &Block) -> Vec<(&'static str, Value)> {
+    let text = block.content.as_str();
+    let part = |kind| (kind, json!({"content_index": 0, "part": text_part(text)}));
+    let with = |kind, field: &str, text: &str| (kind, json!({"content_index": 0, field: text, "logprobs": []}));
+    match (&block.kind, item.tool_kind(), change) {
+        (Kind::Text, _, Change::Start) => vec![part("content_part.added")],
+        (Kind::Text, _, Change::Delta(more)) => vec![with("output_text.delta", "delta", more)],
+        (Kind::Text, _, Change::Stop) => vec![with("output_text.done", "text", text), part("content_part.done")],
+        (Kind::Reasoning, _, Change::Delta(more)) => vec![with("reasoning_text.delta", "delta", more)],
+        (Kind::Reasoning, _, Change::Stop) => vec![with("reasoning_text.done", "text", text)],
+        (_, Some(ToolKind::Function), Change::Delta(more)) => {
+            vec![("function_call_arguments.delta", json!({"delta": more}))]
+        }
+        (_, Some(ToolKind::Function), Change::Stop) => {
+            let name = item.call.as_ref().map(|(_, tool)| &tool.name);
+            vec![("function_call_arguments.done", json!({"name": name, "arguments": text}))]
+        }
+        // The input can be extracted only from complete arguments.
+        (_, Some(ToolKind::Custom), Change::Stop) => {
+            let input = custom_input(text);
+            vec![
+                ("custom_tool_call_input.delta", json!({"delta": input})),
+                ("custom_tool_call_input.done", json!({"input": input})),
+            ]
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl ResponsesFormatter {
+    pub(super) fn new(
+        model: &Model,
+        parser_config: &ParserConfig,
+        toolbox: Toolbox,
+        echoed_fields: Map<String, Value>,
+        entry: Option<PendingEntry>,
+    ) -> Self {
+        let call_format = parser_config.call_format;
+        Self {
+            id: item_id("resp"),
+            created: unix_time(),
+            model: model.name.clone(),
+            echoed_fields,
+            parser: OutputParser::new(parser_config),
+            blocks: Blocks::default(),
+            events: Events { toolbox, call_format, items: Vec::new(), sent: 0, truncated: false },
+            entry,
+        }
+    }
+
+    fn body(&self, status: &str, usage: Option<&Usage>) -> Value {
+        let output: Value =
+            self.events.items.iter().zip(&self.blocks.all).map(|(item, block)| item.json(block)).collect();
+        let mut body = json!({
+            "id": self.id, "object": "response", "created_at": self.created, "status": status, "error": null,
+            "incomplete_details": self.events.truncated.then(|| json!({"reason": "max_output_tokens"})),
+            "model": self.model, "output": output,
+            "usage": usage.map(|usage| json!({
+                "input_tokens": usage.prompt_tokens,
+                "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},
+                "output_tokens": usage.completion_tokens,
+                "output_tokens_details": {"reasoning_tokens": usage.reasoning_tokens},
+                "total_tokens": usage.prompt_tokens + usage.completion_tokens,
+            })),
+        });
+        if let Value::Object(body) = &mut body {
+            body.extend(self.echoed_fields.clone());
+        }
+        body
+    }
+
+    /// The finished response. It is stored before the client can learn that it has finished.
+    fn complete(&mut self, usage: &Usage) -> (&'static str, Value) {
+        let status = if self.events.truncated { "incomplete" } else { "completed" };
+        let response = self.body(status, Some(usage));
+        if let Some(entry) = self.entry.take() {
+            entry.complete(&response);
+        }
+        (status, response)
+    }
+
+    fn push(&mut self, parts: Vec<Part>) -> Vec<SseEvent> {
+        let mut frames = Vec::new();
+        self.blocks.push(parts, |change, index, block| frames.extend(self.events.change(&change, index, block)));
+        frames
+    }
+
+    /// The events that begin the stream, unless they have been sent.
+    fn opening(&mut self) -> Vec<SseEvent> {
+        if self.events.sent > 0 {
+            return Vec::new();
+        }
+        let response = self.body("in_progress", None);
+        ["created", "in_progress"].map(|kind| self.events.frame(kind, json!({"response": response}))).into()
+    }
+}
+
+impl ResponseFormatter for ResponsesFormatter {
+    fn on_start(&mut self, _: usize, _: Option<&[TokenLogprobs]>) -> Vec<SseEvent> {
+        self.opening()
+    }
+
+    fn on_text(&mut self, _: usize, text: &str, _: &[OutputToken]) -> Vec<SseEvent> {
+        let parts = self.parser.push(text);
+        self.push(parts)
+    }
+
+    fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
+        let parts = self.parser.finish();
+        let mut frames = self.push(parts);
+        self.events.truncated = end.reason == "length";
+        self.blocks.end(&mut |change, index, block| frames.extend(self.events.change(&change, index, block)));
+        frames
+    }
+
+    fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
+        let (status, response) = self.complete(usage);
+        vec![self.events.frame(status, json!({"response": response}))]
+    }
+
+    fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
+        let (mut frames, mut response) = (self.opening(), self.body("failed", None));
+        response["error"] = json!({"code": error.code.unwrap_or("server_error"), "message": error.message});
+        frames.push(self.events.frame("failed", json!({"response": response})));
+        frames
+    }
+
+    /// Codex gives up on a stream without events, and a comment is none.
+    fn on_idle(&mut self) -> Vec<SseEvent> {
+        if self.events.sent == 0 {
+            return self.opening();
+        }
+        let response = self.body("in_progress", None);
+        vec![self.events.frame("in_progress", json!({"response": response}))]
+    }
+
+    fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
+        let Some(choice) = choices.first() else { return Value::Null };
+        drop(self.on_text(0, &choice.text, &[]));
+        drop(self.on_finish(0, &choice.end));
+        self.complete(usage).1
+    }
+}
