@@ -1,11 +1,39 @@
-//! Checks the documentation against the program: links resolve, example commands use existing options, and every option
-//! is documented.
+//! Checks the documentation against the program: links resolve, the options, defaults and metrics that it lists are
+//! exactly those that exist, and it stays short.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use clap::Command;
+use clap::{Arg, Command};
+use distkv::engine::EngineStats;
+use distkv::server::Metrics;
+use serde_json::json;
+
+use crate::ingress::cluster::{self, Node};
+
+/// Limits in words, as `wc -w` counts them: for the README, and for all pages under `docs/` together.
+const README_WORDS: usize = 600;
+const DOCS_WORDS: usize = 25_000;
+
+/// Options of scripts and other programs that the pages mention without their command.
+const FOREIGN_OPTIONS: &[&str] = &[
+    "gpus-per-node",
+    "gpus-per-task",
+    "gres-flags",
+    "ingress",
+    "load-format",
+    "netns",
+    "random-weights",
+    "split",
+    "tokens",
+    "utilization",
+];
+
+fn read(file: impl AsRef<Path>) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
+}
 
 /// The files with this extension in `folder` and its subfolders. Paths are relative to the repository root.
 fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
@@ -23,12 +51,11 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Returns the path (relative to the repository root) and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pages = files(Path::new("docs"), "md");
     pages.extend(["README.md", "cuda/README.md", "tests/golden/README.md"].map(PathBuf::from));
     pages.sort();
     assert!(pages.len() > 10, "too few documentation pages were found");
-    pages.into_iter().map(|page| (page.clone(), fs::read_to_string(root.join(page)).unwrap())).collect()
+    pages.into_iter().map(|page| (page.clone(), read(page))).collect()
 }
 
 /// The Markdown anchor of a heading.
@@ -44,6 +71,33 @@ fn has_heading(page: &str, name: &str) -> bool {
 
 fn report(errors: Vec<String>) {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
+}
+
+/// The parts of `text` between backticks.
+fn code_spans(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// The cells of every table row in `text`, without the rules under the headers.
+fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
+    let lines = text.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix('|'));
+    lines.map(|line| line.split('|').map(str::trim).collect())
+}
+
+/// Fails unless `page` lists exactly what the program has.
+fn report_differences(page: &str, documented: &BTreeSet<String>, existing: &BTreeSet<String>) {
+    let missing = existing.difference(documented).map(|item| format!("{page} lacks {item}"));
+    let stale = documented.difference(existing).map(|item| format!("{page} has {item}, but the program does not"));
+    report(missing.chain(stale).collect());
+}
+
+#[test]
+fn pages_stay_short() {
+    let words = |page: &PathBuf| read(page).split_whitespace().count();
+    let readme = words(&PathBuf::from("README.md"));
+    assert!(readme <= README_WORDS, "README.md has {readme} words, the limit is {README_WORDS}");
+    let docs: usize = files(Path::new("docs"), "md").iter().map(words).sum();
+    assert!(docs <= DOCS_WORDS, "docs/ has {docs} words, the limit is {DOCS_WORDS}");
 }
 
 #[test]
@@ -77,7 +131,7 @@ fn subcommand<'a>(program: &'a Command, words: &[&str]) -> Option<&'a Command> {
 }
 
 fn accepts_option(command: &Command, program: &Command, option: &str) -> bool {
-    let known = |argument: &clap::Arg| {
+    let known = |argument: &Arg| {
         let others = argument.get_all_aliases().unwrap_or_default();
         argument.get_long() == Some(option) || others.contains(&option)
     };
@@ -89,7 +143,8 @@ fn example_commands_use_existing_options() {
     let program = distkv::cli::command();
     let (mut errors, mut seen) = (Vec::new(), 0);
     for (path, text) in pages() {
-        for line in text.lines().filter(|line| line.starts_with("    ")) {
+        let inline = code_spans(&text).filter(|span| span.starts_with("distkv "));
+        for line in text.lines().filter(|line| line.starts_with("    ")).chain(inline) {
             let typed = line.split(" # ").next().unwrap();
             let words: Vec<&str> = typed.split_whitespace().collect();
             let Some(at) = words.iter().position(|word| *word == "distkv" || word.ends_with("/distkv")) else {
@@ -132,25 +187,138 @@ fn mentioned_scripts_exist() {
     report(errors.into_iter().collect());
 }
 
-#[test]
-fn every_option_is_documented() {
-    fn options(command: &Command, into: &mut BTreeSet<String>) {
-        let shown = command.get_arguments().filter(|argument| !argument.is_hide_set());
-        into.extend(shown.filter_map(|argument| argument.get_long().map(|name| format!("--{name}"))));
-        command.get_subcommands().filter(|command| !command.is_hide_set()).for_each(|command| options(command, into));
+/// The subcommands that `--help` shows, by their full names, such as `bench model`.
+fn commands(program: &Command) -> BTreeMap<String, &Command> {
+    let mut all = BTreeMap::new();
+    for command in program.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = command.get_name();
+        all.insert(name.to_owned(), command);
+        all.extend(commands(command).into_iter().map(|(inner, command)| (format!("{name} {inner}"), command)));
     }
-    let mut all = BTreeSet::new();
-    options(&distkv::cli::command(), &mut all);
-    assert!(all.len() > 50, "{all:?}");
-    let manual: String = pages().into_iter().map(|(_, text)| text).collect();
-    let part = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let documented: BTreeSet<&str> = manual.split(|c| !part(c)).collect();
-    report(all.iter().filter(|option| !documented.contains(option.as_str())).cloned().collect());
+    all
+}
+
+/// The options that `--help` shows for `command` itself, by their names with the dashes.
+fn options(command: &Command) -> BTreeMap<String, &Arg> {
+    let shown = command.get_arguments().filter(|argument| !argument.is_hide_set());
+    shown.filter_map(|argument| Some((format!("--{}", argument.get_long()?), argument))).collect()
+}
+
+/// The options of `serve`, including the global ones.
+fn serve_options(program: &Command) -> BTreeMap<String, &Arg> {
+    options(program).into_iter().chain(options(program.find_subcommand("serve").unwrap())).collect()
+}
+
+/// The default as `--help` shows it: a value, or the help text's own `[default: …]` if it depends on other things.
+fn shown_default(option: &Arg) -> String {
+    if let Some(value) = option.get_default_values().first().filter(|_| option.get_action().takes_values()) {
+        return value.to_string_lossy().into_owned();
+    }
+    let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
+    let described = help.split_once("[default: ").and_then(|(_, rest)| rest.split_once(']'));
+    described.map_or("", |(value, _)| value).to_owned()
+}
+
+/// The two parts of the options' reference: the tables for `serve`, and the table for the other commands.
+fn option_reference() -> (String, String) {
+    let page = read("docs/options.md");
+    let (serve, others) = page.split_once("\n## Other commands\n").unwrap();
+    (serve.to_owned(), others.to_owned())
+}
+
+#[test]
+fn reference_has_the_options_and_defaults_of_serve() {
+    let entry = |option: &str, value: &str| format!("{option} with the default {value:?}");
+    let mut documented = BTreeSet::new();
+    for cells in rows(&option_reference().0) {
+        documented.extend(code_spans(cells[0]).map(|option| entry(option, cells[1])));
+    }
+    let program = distkv::cli::command();
+    let serve = serve_options(&program);
+    let existing: BTreeSet<String> = serve.iter().map(|(name, option)| entry(name, &shown_default(option))).collect();
+    report_differences("docs/options.md", &documented, &existing);
+}
+
+#[test]
+fn reference_has_the_options_of_the_other_commands() {
+    let mut documented = BTreeSet::new();
+    for cells in rows(&option_reference().1) {
+        documented.extend(code_spans(cells[1]).map(|option| format!("{} {option}", cells[0].trim_matches('`'))));
+    }
+    let program = distkv::cli::command();
+    let shared = serve_options(&program);
+    let mut existing = BTreeSet::new();
+    for (name, command) in commands(&program) {
+        let own = options(command).into_keys().filter(|option| !shared.contains_key(option));
+        existing.extend(own.map(|option| format!("{name} {option}")));
+    }
+    report_differences("docs/options.md", &documented, &existing);
+}
+
+#[test]
+fn mentioned_options_exist() {
+    let program = distkv::cli::command();
+    let commands = commands(&program);
+    let exists = |option: &str| commands.values().any(|command| accepts_option(command, &program, option));
+    let mut errors = Vec::new();
+    // `cli::vllm` has its own test of the page that lists vLLM's options.
+    for path in files(Path::new("docs"), "md").into_iter().filter(|path| !path.ends_with("vllm.md")) {
+        let text = read(&path);
+        let words = code_spans(&text).filter(|span| span.starts_with("--")).flat_map(str::split_whitespace);
+        for option in words.filter_map(|word| word.strip_prefix("--")?.split('=').next()) {
+            if !exists(option) && !FOREIGN_OPTIONS.contains(&option) {
+                errors.push(format!("{}: no command has --{option}", path.display()));
+            }
+        }
+    }
+    report(errors);
+}
+
+/// The metrics that have samples in Prometheus or OpenMetrics `text`, written as in the reference: `name{label,label}`.
+fn exported_metrics(text: &str) -> BTreeSet<String> {
+    let mut metrics = BTreeSet::new();
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (series, _value) = line.rsplit_once(' ').unwrap();
+        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+        // A histogram is represented by its buckets.
+        if name.ends_with("_sum") || name.ends_with("_count") {
+            continue;
+        }
+        let labels = labels.split(',').filter_map(|label| label.split_once('=')).map(|(label, _)| label);
+        let labels: Vec<&str> = labels.filter(|label| !["le", "model_name"].contains(label)).collect();
+        let name = name.trim_end_matches("_bucket");
+        metrics.insert(if labels.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", labels.join(",")) });
+    }
+    metrics
+}
+
+#[test]
+fn reference_has_the_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    cluster::model(dir.path());
+    // Some metrics appear only with several ranks, or after a request.
+    let node = Node::start(dir.path(), &cluster::name(), 256, None, &["-tp", "2"]);
+    assert_eq!(node.post(&json!({"prompt": [1, 2, 3], "max_tokens": 2})).0, 200);
+    cluster::until("the request to be counted", || node.get("/metrics").contains("request_success_total{"));
+    let mut existing = exported_metrics(&node.get("/metrics"));
+    // Others appear only once a GPU has computed.
+    let on_gpu = Metrics::new(Arc::new(|| EngineStats { device_ns: (1, 1), ..Default::default() }));
+    existing.extend(exported_metrics(&on_gpu.encode().unwrap()));
+    // This one has no sample before a failover.
+    if read("server/src/ingress/stats.rs").contains("register(\"requests_continued\"") {
+        existing.insert("requests_continued_total{reason}".into());
+    }
+
+    let page = read("docs/metrics.md");
+    let documented: BTreeSet<String> = rows(&page).flat_map(|cells| code_spans(cells[1])).map(str::to_owned).collect();
+    // The page does not repeat a metric under its vLLM name.
+    existing.retain(|metric| metric.strip_prefix("vllm:").is_none_or(|own| !documented.contains(own)));
+    report_differences("docs/metrics.md", &documented, &existing);
 }
 
 /// Returns the first string of each row, such as `("llama", …`, of the constant `table` in a source file.
 fn first_names(file: &str, table: &str) -> Vec<String> {
-    let source = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
+    let source = read(file);
     let (_, rest) = source.split_once(&format!("const {table}: ")).expect(table);
     let (rows, _) = rest.split_once("];\n").unwrap();
     let names = rows.split("(\"").skip(1).map(|row| row.split('"').next().unwrap().to_owned());
