@@ -1,6 +1,8 @@
 //! What the scheduler and the control plane tell each other about the cluster's memory: a summary of what can be
 //! borrowed, and the claims of requests that wait for it.
 
+use serde::{Deserialize, Serialize};
+
 use crate::kv::rblock::InstanceId;
 
 /// What other instances can lend, in rBlocks.
@@ -46,7 +48,7 @@ pub struct Contention {
 /// A request's place in the one order that decides all conflicts over memory between instances. Smaller is earlier.
 ///
 /// Clocks that disagree make the order less fair, but every instance still sees the same one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seniority {
     /// Arrival at the ingress, in µs since the Unix epoch.
     pub arrived_us: u64,
@@ -54,7 +56,7 @@ pub struct Seniority {
 }
 
 /// Published in an instance's ledger row while one of its requests waits for the memory of other instances.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub seniority: Seniority,
     /// rBlocks that other instances should keep free for the request, including those that it has borrowed. 0 while it

@@ -13,7 +13,6 @@
 mod borrowing;
 mod caching;
 mod claims;
-mod codec;
 mod config;
 pub mod controller;
 pub mod debts;

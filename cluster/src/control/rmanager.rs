@@ -8,6 +8,7 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 
 pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart};
+pub use super::message::Pinned;
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::{Debt, Tier, TierRow};
 use crate::kv::name::BlockHash;
@@ -41,15 +42,6 @@ pub struct Grant {
     /// Epoch (generation number) of the creditor's KV pool.
     pub epoch: u32,
     pub blocks: Vec<BlockRange>,
-}
-
-/// A loan of cached blocks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pinned {
-    pub loan: LoanId,
-    pub epoch: u32,
-    /// `(index in the sequence, block in the pool)`, in the order of the request; never empty.
-    pub blocks: Vec<(u32, BlockIndex)>,
 }
 
 /// Grants, renews and ends the loans of one instance's memory.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{Role, Service};
 use super::perf::PerfModel;
+use crate::codec::{self, at_most, ensure};
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lendable::Claim;
 use crate::planted::{Bug, planted};
@@ -71,11 +72,12 @@ pub struct LinkRow {
 }
 
 /// How an instance is divided among its ranks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankLayout {
     pub tensor: u32,
     pub pipeline: u32,
     /// The layers of an rBlock at which the pool of another rank begins, ascending.
+    #[serde(deserialize_with = "at_most::<MAX_RANKS, _, _>")]
     pub cuts: Vec<u32>,
 }
 
@@ -93,7 +95,7 @@ impl RankLayout {
 }
 
 /// The part of a ledger row that is constant for the lifetime of an instance.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     pub role: Role,
     /// Model fingerprint; `None` for an instance that only lends memory.
@@ -104,10 +106,13 @@ pub struct Profile {
     pub rank: u32,
     pub layout: RankLayout,
     /// Control-plane addresses, in order of preference.
+    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub control: Vec<String>,
     /// Addresses at which debtors open lanes (data connections), in order of preference.
+    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub creditor: Vec<String>,
     /// Addresses of the cache service, in order of preference; empty if the instance shares no cached blocks.
+    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub cache: Vec<String>,
     /// `host:port` of the HTTP server; empty if there is none.
     pub http: String,
@@ -117,11 +122,13 @@ pub struct Profile {
 }
 
 /// The host memory behind an instance's GPU.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HostTier {
     pub usage: TierRow,
     /// Addresses at which debtors open lanes to this pool.
+    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub creditor: Vec<String>,
+    #[serde(deserialize_with = "at_most::<MAX_DEBTORS, _, _>")]
     pub debts: Vec<Debt>,
     /// Measured attention time per key in ns, over all layers.
     pub key_ns: Option<f32>,
@@ -130,7 +137,7 @@ pub struct HostTier {
 }
 
 /// The work that an engine has accepted, for routing.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Backlog {
     /// Prompt tokens still to be computed, of running and waiting requests.
     pub prefill_rows: u64,
@@ -151,7 +158,7 @@ pub struct Stamp {
     pub version: u32,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Row {
     pub instance: InstanceId,
     pub stamp: Stamp,
@@ -162,8 +169,10 @@ pub struct Row {
     /// Lendable bytes that can still be divided into rBlocks of any KV shape. Nonzero only for an instance without a
     /// model and without active loans.
     pub shapeable_bytes: u64,
+    #[serde(deserialize_with = "at_most::<MAX_TIERS, _, _>")]
     pub tiers: Vec<TierRow>,
     /// Memory lent to each debtor, largest first.
+    #[serde(deserialize_with = "at_most::<MAX_DEBTORS, _, _>")]
     pub debts: Vec<Debt>,
     /// rBlocks that this instance has borrowed.
     pub borrowed: u32,
@@ -177,6 +186,7 @@ pub struct Row {
     /// Fitted step-time model; `None` until enough steps have run.
     pub perf: Option<PerfModel>,
     /// Measured links to peers, at most [`MAX_LINKS`].
+    #[serde(deserialize_with = "at_most::<MAX_LINKS, _, _>")]
     pub links: Vec<LinkRow>,
     pub host_tier: Option<HostTier>,
     pub backlog: Backlog,
@@ -262,7 +272,22 @@ impl Row {
 
     /// Size of this ledger row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
-        super::codec::row_len(self)
+        codec::encoded_len(self)
+    }
+
+    /// Checks the values of a received row.
+    pub(super) fn check(&self) -> codec::Result<()> {
+        self.shape.iter().try_for_each(codec::check_shape)?;
+        let Profile { control, creditor, cache, http, peers, .. } = &self.profile;
+        let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
+        let mut addresses = lists.flatten().chain([http]).chain(peers);
+        ensure(addresses.all(|address| address.len() <= MAX_ADDRESS), "an address in a ledger row is too long")?;
+        let models = self.perf.iter().chain(&self.backlog.prefill);
+        let times = models.flat_map(|perf| [perf.fixed_ns, perf.row_ns, perf.key_ns]);
+        let mut times = times.chain(self.host_tier.as_ref().and_then(|host| host.key_ns));
+        // The upper bound keeps sums of these times finite.
+        let is_valid = times.all(|ns| (0.0..=f32::MAX / 4.0).contains(&ns));
+        ensure(is_valid, "a time in a performance model is negative or not finite")
     }
 
     /// Location of the instance's KV pool: GPU or host memory.

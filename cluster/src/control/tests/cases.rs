@@ -155,7 +155,7 @@ fn replica_is_not_borrowed_from_the_creditor_of_the_original() {
 fn malformed_message_only_closes_its_connection() {
     let mut world = cluster(1, &[32, 32]);
     let before_hello = bytes(&Message::HeartbeatAck { sent_us: 1 });
-    let truncated = bytes(&hello(9))[..20].to_vec();
+    let truncated = bytes(&hello(9))[..19].to_vec();
     let host_tier = bytes(&hello(InstanceId(9).host_tier().0));
     let future = vec![99, 1, 2, 3];
     for message in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), Vec::new(), before_hello, truncated, future, host_tier] {
@@ -626,7 +626,7 @@ proptest! {
     /// No sequence of peer messages causes a panic or leaks a block.
     #[test]
     fn no_message_breaks_a_controller(
-        messages in prop::collection::vec((0usize..3, crate::control::codec::tests::message(), 0u64..400), 1..60)
+        messages in prop::collection::vec((0usize..3, crate::control::message::tests::message(), 0u64..400), 1..60)
     ) {
         let mut world = World::new(7);
         let node = world.start(NodeSpec { host_blocks: 8, ..NodeSpec::new("node-0", &[], 16) });

@@ -4,6 +4,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::control::perf::PerfModel;
+use crate::control::row::*;
 use crate::kv::rblock::{KvDtype, KvShape};
 use crate::lendable::{Claim, Seniority};
 
@@ -205,15 +207,10 @@ proptest! {
         let mut bytes = Vec::new();
         packet.encode(&mut bytes);
         if let Packet::Rows(rows) = &packet {
-            prop_assert_eq!(rows.iter().map(Row::encoded_len).sum::<usize>() + 6, bytes.len());
+            prop_assert_eq!(rows.iter().map(Row::encoded_len).sum::<usize>() + 3, bytes.len());
         }
-        let least = match packet {
-            Packet::Swim(_) => 2,
-            Packet::Join { .. } => 10,
-            _ => bytes.len(),
-        };
         prop_assert_eq!(Packet::decode(&bytes), Ok(packet));
-        for end in 0..least {
+        for end in 0..bytes.len() {
             prop_assert!(Packet::decode(&bytes[..end]).is_err());
         }
         for (at, value) in damage {
@@ -247,30 +244,90 @@ proptest! {
         let _ = Message::decode(&bytes);
         if bytes.len() > 1 {
             bytes[..2].copy_from_slice(&[VERSION, kind]);
-            let _ = Message::decode(&bytes);
             let _ = Packet::decode(&bytes);
+            bytes.insert(1, kind % 2);
+            let _ = Message::decode(&bytes);
         }
     }
 }
 
+fn recode(message: &Message) -> Result<Message, DecodeError> {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    Message::decode(&bytes)
+}
+
+/// The variant index of [`Message::Heartbeat`].
+const HEARTBEAT: u8 = 1;
+
 #[test]
 fn oversized_list_is_rejected_before_reading() {
-    let mut bytes = vec![VERSION, HEARTBEAT];
-    bytes.extend_from_slice(&1u64.to_le_bytes());
-    bytes.extend_from_slice(&u32::MAX.to_le_bytes());
-    let refused = DecodeError::TooMany { what: "loans", count: u32::MAX as usize, limit: MAX_RENEWALS };
-    assert_eq!(Message::decode(&bytes), Err(refused));
-    let unknown = DecodeError::Invalid("unknown control message type");
-    assert_eq!(Message::decode(&[VERSION, 99]), Err(unknown));
+    let heartbeat = |count: usize, elements: &[u8]| {
+        let mut bytes = Vec::new();
+        PROTOCOL.encode(&(false, HEARTBEAT, 1u64, count), &mut bytes);
+        Message::decode(&[&bytes, elements].concat())
+    };
+    assert!(heartbeat(MAX_RENEWALS, &[0; 3 * MAX_RENEWALS]).is_ok());
+    // These elements are malformed, so reading one would give another error.
+    let too_many = heartbeat(MAX_RENEWALS + 1, &[0xff; 4096]);
+    assert!(matches!(too_many, Err(DecodeError::TooMany { count: 1025, limit: MAX_RENEWALS, .. })), "{too_many:?}");
+    assert_eq!(heartbeat(u32::MAX as usize, &[0xff; 4096]), Err(DecodeError::Truncated));
+    assert!(matches!(Message::decode(&[VERSION, 0, 99]), Err(DecodeError::Invalid(_))));
 }
 
 #[test]
 fn a_host_tier_message_contains_only_a_loan_message() {
-    let hello = Message::Hello { cluster: [1; 16], instance: InstanceId(1) };
-    for inner in [hello, Message::HeartbeatAck { sent_us: 1 }.for_pool(true)] {
+    assert!(recode(&Message::Hello { cluster: [1; 16], instance: InstanceId(1) }.for_pool(true)).is_err());
+    // 11 would be the variant index of a nested `HostTier`.
+    assert!(Message::decode(&[VERSION, 1, 2, 1]).is_ok() && Message::decode(&[VERSION, 1, 11, 2, 1]).is_err());
+}
+
+#[test]
+fn invalid_grants_and_shapes_are_rejected() {
+    for ranges in [&[(0, 0)][..], &[(5, 2), (6, 1)], &[(5, 1), (1, 1)], &[(u32::MAX, 1)]] {
+        let blocks = ranges.iter().map(|&(start, count)| BlockRange { start, count }).collect();
+        assert!(recode(&Message::Granted { ticket: 1, loan: LoanId(1), epoch: 1, lease_ms: 1, blocks }).is_err());
+    }
+    for block_tokens in [0, KvShape::MAX_BLOCK_TOKENS + 1] {
+        let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 1, block_tokens, dtype: KvDtype::F16 };
+        assert!(recode(&Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 1, shape }).is_err());
+        assert!(recode(&Message::Pin { ticket: 1, request: 1, shape, wanted: Vec::new() }.for_pool(true)).is_err());
+    }
+}
+
+#[test]
+fn the_largest_digest_fits_in_a_datagram() {
+    let (last, stamp) = (InstanceId(u64::MAX), Stamp { incarnation: u32::MAX, version: u32::MAX });
+    let digest = Digest { from: last, until: Some(last), stamps: vec![(last, stamp); MAX_STAMPS], is_reply: true };
+    let mut bytes = Vec::new();
+    Packet::Digest(digest).encode(&mut bytes);
+    assert!(bytes.len() + crate::control::seal::OVERHEAD <= 1400, "{} bytes", bytes.len());
+}
+
+proptest! {
+    #[test]
+    fn rows_with_invalid_values_are_rejected(mut row in row(), field in 0..8) {
+        let (long, perf) = ("a".repeat(MAX_ADDRESS + 1), crate::control::perf::NOMINAL);
+        let host = HostTier {
+            usage: TierRow { tier: Tier::Host, total: 1, free: 1, cached: 0, lent: 0, lend_cap: 1 },
+            creditor: Vec::new(),
+            debts: Vec::new(),
+            key_ns: None,
+            spare: 0,
+        };
+        match field {
+            0 => row.perf = Some(PerfModel { row_ns: f32::NAN, ..perf }),
+            1 => row.backlog.prefill = Some(PerfModel { fixed_ns: -1.0, ..perf }),
+            2 => row.host_tier = Some(HostTier { key_ns: Some(f32::INFINITY), ..host }),
+            3 => row.host_tier = Some(HostTier { creditor: vec![long], ..host }),
+            4 => row.profile.peers = Some(long),
+            5 => row.profile.control = vec![String::new(); MAX_ADDRESSES + 1],
+            6 => row.tiers = vec![host.usage; MAX_TIERS + 1],
+            _ => row.shape = Some(KvShape { layers: 0, kv_heads: 1, head_dim: 1, block_tokens: 1, dtype: KvDtype::F16 }),
+        }
         let mut bytes = Vec::new();
-        inner.for_pool(true).encode(&mut bytes);
-        assert!(Message::decode(&bytes).is_err());
+        Packet::Rows(vec![row]).encode(&mut bytes);
+        prop_assert!(Packet::decode(&bytes).is_err());
     }
 }
 
@@ -286,7 +343,7 @@ fn hints_outside_the_table_or_with_reversed_versions_are_rejected() {
 
 #[test]
 fn version_mismatch_error_says_what_to_do() {
-    let refused = Message::decode(&[VERSION + 1, HELLO]).unwrap_err().to_string();
+    let refused = Message::decode(&[VERSION + 1, 0]).unwrap_err().to_string();
     let expected = format!("version {} of the control protocol, this node speaks {VERSION}: run the same", VERSION + 1);
     assert!(refused.contains(&expected), "{refused}");
 }
