@@ -34,20 +34,20 @@ impl Controller {
                 }
             }
             Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
-                if let Some(ask) = self.debts.asked(from, ticket) {
-                    self.begin_lease(from, lease_ms, ask.until);
+                if let Some(pending) = self.debts.pending_request(from, ticket) {
+                    self.begin_lease(from, lease_ms, pending.until);
                 }
                 let held = self.debts.holds(from, loan);
                 let progress = self.debts.granted(from, ticket, loan, epoch, &blocks);
                 match self.debts.get(from, loan) {
                     _ if held => {}
-                    Some(loan) => self.note_borrowed(from, loan.blocks.len() as u32),
+                    Some(loan) => self.correct_after_loan(from, loan.blocks.len() as u32),
                     None => self.send_to_creditor(now, from, Message::Repay { loan, epoch }),
                 }
                 self.progress(now, progress);
             }
             Message::Refused { ticket, reason, free } => {
-                self.correct(from, |tier, _| tier.free = tier.free.min(free));
+                self.correct_row(from, |tier, _| tier.free = tier.free.min(free));
                 self.planning.refused(now, from);
                 self.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
                 self.refused(now, from, ticket);
@@ -92,7 +92,7 @@ impl Controller {
 
     /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid, for as long
     /// as its next row takes to arrive. `change` gets the pool's usage and this instance's debt to it.
-    fn correct(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow, &mut u32)) {
+    fn correct_row(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow, &mut u32)) {
         let owner = creditor.owner();
         if owner == self.config.instance {
             return;
@@ -106,14 +106,14 @@ impl Controller {
         if let Some((usage, debts)) = pool {
             let debt = debts.iter_mut().find(|debt| debt.debtor == self.config.instance);
             change(usage, debt.map_or(&mut 0, |debt| &mut debt.blocks));
-            self.share_row(owner);
+            self.copy_row_to_directory(owner);
         }
     }
 
     /// Call after recording a loan of `blocks` blocks.
-    pub(super) fn note_borrowed(&mut self, creditor: InstanceId, blocks: u32) {
+    pub(super) fn correct_after_loan(&mut self, creditor: InstanceId, blocks: u32) {
         let held = self.debts.renewals(creditor).iter().map(|loan| loan.blocks).sum::<u32>();
-        self.correct(creditor, |tier, debt| {
+        self.correct_row(creditor, |tier, debt| {
             // A row that counts the loan already may have overtaken the grant.
             let blocks = blocks.min(held.saturating_sub(*debt));
             tier.free = tier.free.saturating_sub(blocks);
@@ -157,7 +157,7 @@ impl Controller {
         if blocks == 0 {
             return self.outputs.push_back(Output::Granted { request, loans: Vec::new() });
         }
-        let asks = match self.config.shape {
+        let loan_requests = match self.config.shape {
             None => Err(BorrowError::NoShape),
             Some(_) => {
                 let others = self.announced.keys().filter(|creditor| only.is_some_and(|only| only != **creditor));
@@ -166,24 +166,24 @@ impl Controller {
                 self.debts.borrow(now + self.config.ask_timeout, request, blocks, &self.lendable(), &avoid, host_tiers)
             }
         };
-        match asks {
-            Ok(asks) => self.send_loan_requests(now, &asks),
+        match loan_requests {
+            Ok(loan_requests) => self.send_loan_requests(now, &loan_requests),
             Err(reason) => self.outputs.push_back(Output::Refused { request, reason }),
         }
     }
 
-    fn send_loan_requests(&mut self, now: Duration, asks: &[LoanRequest]) {
+    fn send_loan_requests(&mut self, now: Duration, loan_requests: &[LoanRequest]) {
         let Some(shape) = self.config.shape else { return };
-        for ask in asks {
-            let (ticket, request, blocks) = (ask.ticket, ask.request, ask.blocks);
-            self.send_to_creditor(now, ask.creditor, Message::TryMoveKvCache { ticket, request, blocks, shape });
+        for pending in loan_requests {
+            let (ticket, request, blocks) = (pending.ticket, pending.request, pending.blocks);
+            self.send_to_creditor(now, pending.creditor, Message::TryMoveKvCache { ticket, request, blocks, shape });
         }
     }
 
     pub(super) fn refused(&mut self, now: Duration, creditor: InstanceId, ticket: u64) {
         let lendable = self.lendable();
-        let (progress, asks) = self.debts.refused(now + self.config.ask_timeout, creditor, ticket, &lendable);
-        self.send_loan_requests(now, &asks);
+        let (progress, loan_requests) = self.debts.refused(now + self.config.ask_timeout, creditor, ticket, &lendable);
+        self.send_loan_requests(now, &loan_requests);
         self.progress(now, progress);
     }
 
@@ -211,7 +211,7 @@ impl Controller {
     /// Notifies the creditor that a loan is no longer held. If the message is lost, the lease expires instead.
     pub(super) fn repay(&mut self, now: Duration, loan: Loan) {
         let blocks = loan.blocks.len() as u32;
-        self.correct(loan.creditor, |tier, debt| {
+        self.correct_row(loan.creditor, |tier, debt| {
             *debt = debt.saturating_sub(blocks);
             tier.free = tier.free.saturating_add(blocks).min(tier.total);
             tier.lent = tier.lent.saturating_sub(blocks);
@@ -233,7 +233,8 @@ impl Controller {
     pub(super) fn lost(&mut self, now: Duration, mut loans: Vec<Loan>) {
         self.stats.lost += loans.len() as u64;
         loans.retain(|loan| !self.pins.forget_loan(loan));
-        let (unfinished, reported): (Vec<_>, Vec<_>) = loans.into_iter().partition(|l| self.debts.was_for_borrowing(l));
+        let (unfinished, reported): (Vec<_>, Vec<_>) =
+            loans.into_iter().partition(|l| self.debts.is_in_pending_borrow(l));
         for loan in unfinished {
             let request = loan.request;
             let wanted = self.debts.wanted(request).unwrap_or(0);

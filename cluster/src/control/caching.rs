@@ -24,7 +24,7 @@ impl Controller {
         self.clear_requested
     }
 
-    /// Brings the own hints up to date, and sends peers what the budget allows.
+    /// Updates this instance's hints, and sends peers as many changes as the traffic budget allows.
     pub(super) fn advertise(&mut self, now: Duration) {
         self.collect_hints();
         self.send_hints(now);

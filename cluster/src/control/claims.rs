@@ -1,5 +1,5 @@
 //! The controller's part in conflicts over memory: publishes this instance's [`Claim`], and finds the claim of another
-//! instance that goes first. [`schedule::claims`](crate::schedule::claims) explains the protocol.
+//! instance that has precedence. [`schedule::claims`](crate::schedule::claims) explains the protocol.
 
 use super::controller::Controller;
 use super::message::{Packet, Role};
@@ -7,7 +7,7 @@ use super::row::Row;
 use crate::kv::rblock::InstanceId;
 use crate::lendable::Claim;
 
-/// Most engines that are sent an urgent claim directly. The others learn of it by gossip.
+/// Maximum number of engines that are sent an urgent claim directly. The others learn of it by gossip.
 const CLAIM_FANOUT: usize = 64;
 
 /// Urgent claims go first, then earlier ones.
@@ -16,7 +16,7 @@ pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy 
 }
 
 impl Controller {
-    /// A request stands still until its urgent claim is met, and others hold back until it is withdrawn, so neither
+    /// A request is blocked until its urgent claim is met, and other requests until the claim is withdrawn, so neither
     /// change waits for the next gossip round.
     pub(super) fn set_claim(&mut self, claim: Option<Claim>) {
         let before = std::mem::replace(&mut self.claim, claim);
@@ -54,7 +54,7 @@ impl Controller {
     }
 }
 
-/// The claim among `rows` that goes first.
+/// The claim among `rows` that has precedence.
 pub(super) fn first_claim<'a>(rows: impl Iterator<Item = &'a Row>) -> Option<(&'a Row, Claim)> {
     rows.filter_map(|row| Some((row, row.claim?))).min_by_key(|(row, claim)| precedence(row.instance, *claim))
 }

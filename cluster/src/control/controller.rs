@@ -26,8 +26,8 @@ use super::gossip::{Gossip, publish_interval};
 use super::hints::Advertiser;
 use super::ledger::Ledger;
 use super::lending::HostPool;
-use super::links::{Links, Route};
-use super::message::{Message, Packet, Role, Service};
+use super::links::Links;
+use super::message::{DecodeError, Message, Packet, Role, Service};
 use super::pinning::Pins;
 use super::planning::Planning;
 use super::rmanager::RManager;
@@ -57,7 +57,7 @@ pub struct Controller {
     pub(super) debts: Debts,
     pub(super) pins: Pins,
     /// Messages between this instance as a debtor and its own host tier. Empty between calls to `handle`.
-    loopback: VecDeque<Message>,
+    pub(super) loopback: VecDeque<Message>,
     pub(super) advertiser: Advertiser,
     /// The [version](super::rmanager::LentPool::version) of the main pool that the hints describe.
     pub(super) advertised_pool: u64,
@@ -83,7 +83,7 @@ pub struct Controller {
     pub(super) row_updated: BTreeMap<InstanceId, Duration>,
     /// Hosts whose datagrams were rejected, with the time at which that was logged.
     reject_logged: BTreeMap<IpAddr, Duration>,
-    /// Creditors reported to the engine (alive, with a known ledger row), mapped to their SWIM incarnation number.
+    /// Creditors reported to the engine (alive, with a known ledger row), mapped to their incarnation.
     pub(super) announced: BTreeMap<InstanceId, u32>,
     /// Announced creditors to which the engine could not open a lane, with the end of their backoff.
     pub(super) out_of_reach: BTreeMap<InstanceId, Duration>,
@@ -104,7 +104,7 @@ impl Controller {
         config.check()?;
         let suspicion = config.suspicion;
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let me = Member { address: config.gossip, instance: config.instance, life: 0 };
+        let me = Member { address: config.gossip, instance: config.instance, incarnation: 0 };
         Ok(Self {
             seal: Seal::new(&config.key, config.cluster),
             clear_requested: config.cleared_at,
@@ -162,18 +162,23 @@ impl Controller {
 
     /// Processes one input. `now` is monotonic time since an arbitrary origin.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
+        debug_assert!(now >= self.last, "time went backwards from {:?} to {now:?}", self.last);
         self.compensate_for_pause(now);
         self.out_of_reach.retain(|_, until| now < *until);
-        self.gossip.ledger_mut().expire_corrections(now).into_iter().for_each(|instance| self.share_row(instance));
+        self.gossip
+            .ledger_mut()
+            .expire_corrections(now)
+            .into_iter()
+            .for_each(|instance| self.copy_row_to_directory(instance));
         match input {
-            Input::Datagram { from, bytes } => self.datagram(now, from, bytes),
+            Input::Datagram { from, bytes } => self.handle_datagram(now, from, bytes),
             Input::PeerConnected { conn, address } => {
                 self.links.connected(now, conn, address);
                 self.send_hello(conn);
             }
             Input::ConnectFailed { address } => self.links.failed(now, address),
             Input::PeerAccepted { conn } => self.links.accepted(now, conn),
-            Input::PeerMessage { conn, bytes } => self.message(now, conn, bytes),
+            Input::PeerMessage { conn, bytes } => self.handle_message(now, conn, bytes),
             Input::PeerClosed { conn } => self.links.closed(conn),
             Input::LaneMeasured(row) if self.gossip.ledger().pool(row.peer).is_none() => {}
             Input::LaneMeasured(row) => self.links.lane_measured(row),
@@ -217,6 +222,20 @@ impl Controller {
         self.deliver_loopback(now);
         self.maintain(now);
         self.deliver_loopback(now);
+        if cfg!(debug_assertions) {
+            self.assert_invariants();
+        }
+    }
+
+    /// What holds between inputs, whatever peers send.
+    fn assert_invariants(&self) {
+        assert!(self.loopback.is_empty(), "a message to the own host tier is undelivered");
+        assert!(self.debts.creditors().all(|creditor| self.leases.contains_key(&creditor)), "a loan has no lease");
+        assert!(self.out_of_reach.keys().all(|id| self.announced.contains_key(id)), "a backoff outlived its creditor");
+        assert!(self.cleared_at <= self.clear_requested, "the cache was cleared without a request");
+        assert!(self.draining || !(self.drained || self.left), "the instance stopped without draining");
+        self.debts.assert_invariants();
+        self.pins.assert_invariants();
     }
 
     /// Returns the next action for the driver, or `None` if there is none pending.
@@ -230,12 +249,12 @@ impl Controller {
             return None;
         }
         let fixed = [self.row_next, self.announce_next, self.gossip.deadline()];
-        let beat = self.debts.creditors().next().map(|_| self.next_heartbeat);
+        let heartbeat = self.debts.creditors().next().map(|_| self.next_heartbeat);
         let links = self
             .links
             .deadline(self.config.hello_timeout, self.config.lost_after, |peer| self.debts.owes_instance(peer));
         let expiry = self.rmanagers().filter_map(|(_, rmanager)| rmanager.next_expiry()).min();
-        let rest = [beat, links, self.swim.deadline(), expiry, self.debts.next_overdue(), self.pins.deadline()];
+        let rest = [heartbeat, links, self.swim.deadline(), expiry, self.debts.next_overdue(), self.pins.deadline()];
         fixed.into_iter().chain(rest.into_iter().flatten()).min()
     }
 
@@ -286,7 +305,7 @@ impl Controller {
 
     // ---- datagrams --------------------------------------------------------------
 
-    fn datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
+    fn handle_datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) {
         let Some(plain) = self.seal.open(bytes) else {
             self.stats.unsealed += 1;
             if self.log_rejected(now, from, "decryption failed: the sender uses a different cluster name or key".into())
@@ -317,7 +336,10 @@ impl Controller {
             Ok(Packet::HintsMissing { instance, version }) => self.advertiser.rewind(instance, version),
             Err(error) => {
                 self.stats.garbage += 1;
-                self.log_rejected(now, from, error.to_string());
+                if self.log_rejected(now, from, error.to_string()) && matches!(error, DecodeError::Version { .. }) {
+                    // The reply carries this node's version, so the mismatch is logged on both nodes.
+                    self.send_datagram(from, &Packet::Rows(Vec::new()));
+                }
             }
         }
     }
@@ -328,7 +350,7 @@ impl Controller {
         let new = self.reject_logged.len() < MAX_REJECT_LOG_HOSTS && !self.reject_logged.contains_key(&from.ip());
         if new {
             self.reject_logged.insert(from.ip(), now);
-            self.outputs.push_back(Output::Note(Note::Unheard { from, reason }));
+            self.outputs.push_back(Output::Note(Note::DatagramsRejected { from, reason }));
         }
         new
     }
@@ -343,15 +365,15 @@ impl Controller {
         };
         let mismatch = mismatch.filter(|_| is_same_model && self.gossip.ledger().get(instance).is_none());
         // Ledger rows of dead members keep circulating by gossip for a short time; ignore those rows.
-        let Some(life) = self.swim.up().get(&instance).map(|member| member.life) else { return };
+        let Some(incarnation) = self.swim.up().get(&instance).map(|member| member.incarnation) else { return };
         if instance.is_host_tier() || !self.gossip.learn(row) {
             return;
         }
         self.outputs.extend(mismatch.map(Output::Note));
         self.row_updated.insert(instance, now);
-        self.share_row(instance);
-        self.announce_creditor(instance, life);
-        self.announce_creditor(instance.host_tier(), life);
+        self.copy_row_to_directory(instance);
+        self.announce_creditor(instance, incarnation);
+        self.announce_creditor(instance.host_tier(), incarnation);
         self.request_clear(cleared_at);
         // A node without a model needs a pool before peers can offer it cached blocks.
         if let Some(shape) = engine_shape.filter(|_| self.config.shape.is_none()) {
@@ -360,16 +382,16 @@ impl Controller {
     }
 
     /// Copies a ledger row to the directory.
-    pub(super) fn share_row(&self, instance: InstanceId) {
+    pub(super) fn copy_row_to_directory(&self, instance: InstanceId) {
         self.config.directory.write().ledger.copy_row(self.gossip.ledger(), instance);
     }
 
-    /// Reports a creditor with compatible memory to the engine, once for each incarnation (`life`) of its instance.
-    fn announce_creditor(&mut self, instance: InstanceId, life: u32) {
-        if self.announced.get(&instance) != Some(&life)
+    /// Reports a creditor with compatible memory to the engine, once for each incarnation of its instance.
+    fn announce_creditor(&mut self, instance: InstanceId, incarnation: u32) {
+        if self.announced.get(&instance) != Some(&incarnation)
             && let Some((host, endpoints)) = self.creditor(instance)
         {
-            self.announced.insert(instance, life);
+            self.announced.insert(instance, incarnation);
             self.out_of_reach.remove(&instance);
             self.outputs.push_back(Output::CreditorUp { instance, host, endpoints });
         }
@@ -383,96 +405,6 @@ impl Controller {
         self.stats.datagrams += 1;
         self.stats.datagram_bytes += bytes.len() as u64;
         self.outputs.push_back(Output::Datagram { to, bytes });
-    }
-
-    // ---- messages -------------------------------------------------------------
-
-    fn send_hello(&mut self, conn: u64) {
-        let (cluster, instance) = (self.config.cluster, self.config.instance);
-        self.send(conn, &Message::Hello { cluster, instance });
-    }
-
-    fn message(&mut self, now: Duration, conn: u64, bytes: &[u8]) {
-        let Some(link) = self.links.get(conn) else { return };
-        let known = link.instance;
-        let message = match Message::decode(bytes) {
-            Ok(message) => message,
-            Err(error) => return self.reject_malformed(conn, error.to_string()),
-        };
-        match (known, message) {
-            (None, Message::Hello { cluster, instance }) => self.hello(now, conn, cluster, instance),
-            (None, _) => self.reject_malformed(conn, "received a message before the Hello handshake".into()),
-            (Some(_), Message::Hello { .. }) => {
-                self.reject_malformed(conn, "received a second Hello on the same connection".into())
-            }
-            (Some(from), message) => {
-                self.links.mark_received(now, conn);
-                for reply in self.dispatch(now, from, message) {
-                    self.send(conn, &reply);
-                }
-            }
-        }
-    }
-
-    fn hello(&mut self, now: Duration, conn: u64, cluster: [u8; 16], instance: InstanceId) {
-        let accepted = self.links.get(conn).is_some_and(|link| link.dialed.is_none());
-        if cluster != self.config.cluster {
-            self.stats.foreign += 1;
-            return self.drop_link(conn, "the peer belongs to a different cluster".into());
-        }
-        if instance == self.config.instance {
-            return self.drop_link(conn, "the peer is this instance itself".into());
-        }
-        if instance.is_host_tier() {
-            return self.reject_malformed(conn, "the peer's id is that of a host tier".into());
-        }
-        if accepted {
-            self.send_hello(conn);
-        }
-        match self.links.hello(now, conn, instance) {
-            Ok(waiting) => {
-                waiting.into_iter().for_each(|bytes| self.outputs.push_back(Output::Send { conn, bytes }));
-            }
-            Err(reason) => self.drop_link(conn, reason.into()),
-        }
-    }
-
-    /// Handles a message about loans from the instance `from`, which may be this one. Returns the replies.
-    fn dispatch(&mut self, now: Duration, from: InstanceId, message: Message) -> Vec<Message> {
-        let (host_tier, message) = match message {
-            Message::HostTier(message) => (true, *message),
-            message => (false, message),
-        };
-        match message {
-            Message::Heartbeat { .. }
-            | Message::TryMoveKvCache { .. }
-            | Message::Pin { .. }
-            | Message::Repay { .. } => {
-                self.serve(now, from, host_tier, message).into_iter().map(|reply| reply.for_pool(host_tier)).collect()
-            }
-            _ => {
-                self.creditor_replied(now, if host_tier { from.host_tier() } else { from }, message);
-                Vec::new()
-            }
-        }
-    }
-
-    fn deliver_loopback(&mut self, now: Duration) {
-        while let Some(message) = self.loopback.pop_front() {
-            let replies = self.dispatch(now, self.config.instance, message);
-            self.loopback.extend(replies);
-        }
-    }
-
-    fn reject_malformed(&mut self, conn: u64, reason: String) {
-        self.stats.garbage += 1;
-        self.drop_link(conn, reason);
-    }
-
-    fn drop_link(&mut self, conn: u64, reason: String) {
-        self.outputs.push_back(Output::Note(Note::Dropped { conn, reason }));
-        self.outputs.push_back(Output::Disconnect { conn });
-        self.links.closed(conn);
     }
 
     /// Returns the host id and lane endpoints of `instance` if its memory is compatible with this instance.
@@ -510,8 +442,8 @@ impl Controller {
         }
         self.expire_loans(now);
         self.expire_pins(now);
-        for ask in self.debts.overdue(now) {
-            self.refused(now, ask.creditor, ask.ticket);
+        for pending in self.debts.overdue(now) {
+            self.refused(now, pending.creditor, pending.ticket);
         }
         if self.next_heartbeat <= now {
             self.next_heartbeat = now + self.config.heartbeat;
@@ -559,7 +491,7 @@ impl Controller {
         self.stamp.version = self.stamp.version.saturating_add(1);
         row.stamp = self.stamp;
         self.gossip.learn(row);
-        self.share_row(self.config.instance);
+        self.copy_row_to_directory(self.config.instance);
         self.inform_claimant();
     }
 
@@ -604,32 +536,5 @@ impl Controller {
             backlog: self.local.backlog,
             cleared_at: self.cleared_at,
         }
-    }
-
-    /// Sends a message to `instance`, connecting first if necessary. Undeliverable messages are dropped, which is safe:
-    /// loan requests time out, leases expire and heartbeats repeat.
-    pub(super) fn send_to(&mut self, now: Duration, instance: InstanceId, message: Message) {
-        if instance == self.config.instance {
-            return self.loopback.push_back(message);
-        }
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        let row = self.gossip.ledger().get(instance);
-        let address = row.and_then(|row| row.profile.control.first()).cloned();
-        match self.links.route(now, instance, address.as_deref(), &bytes) {
-            Route::Send(conn) => self.outputs.push_back(Output::Send { conn, bytes }),
-            Route::Connect => {
-                if let Some(address) = address {
-                    self.outputs.push_back(Output::Connect { address });
-                }
-            }
-            Route::Wait | Route::Unreachable => {}
-        }
-    }
-
-    fn send(&mut self, conn: u64, message: &Message) {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        self.outputs.push_back(Output::Send { conn, bytes });
     }
 }

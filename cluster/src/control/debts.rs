@@ -142,12 +142,12 @@ impl Debts {
 
     /// Total blocks in the pending loan requests to `creditor`.
     pub fn outstanding(&self, creditor: InstanceId) -> u32 {
-        self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.blocks).sum()
+        self.tickets.values().filter(|pending| pending.creditor == creditor).map(|pending| pending.blocks).sum()
     }
 
     /// Looks up a pending loan request.
-    pub fn asked(&self, creditor: InstanceId, ticket: u64) -> Option<&LoanRequest> {
-        self.tickets.get(&ticket).filter(|ask| ask.creditor == creditor)
+    pub fn pending_request(&self, creditor: InstanceId, ticket: u64) -> Option<&LoanRequest> {
+        self.tickets.get(&ticket).filter(|pending| pending.creditor == creditor)
     }
 
     /// Returns true if no loan is held or requested.
@@ -187,24 +187,24 @@ impl Debts {
         epoch: u32,
         ranges: &[BlockRange],
     ) -> Progress {
-        let Some(ask) = self.take_pending(creditor, ticket) else { return Progress::Unknown };
-        let mut blocks = Vec::with_capacity(ask.blocks as usize);
+        let Some(pending) = self.take_pending(creditor, ticket) else { return Progress::Unknown };
+        let mut blocks = Vec::with_capacity(pending.blocks as usize);
         let granted: u64 = ranges.iter().map(|r| u64::from(r.count)).sum();
         let key = (creditor, loan);
         // A grant of the wrong size, or of a loan that is already held, is a creditor bug. Treat it as a refusal.
-        if granted != u64::from(ask.blocks) || self.loans.contains_key(&key) {
-            return self.refuse(ask.until, ask, &BTreeMap::new()).0;
+        if granted != u64::from(pending.blocks) || self.loans.contains_key(&key) {
+            return self.refuse(pending.until, pending, &BTreeMap::new()).0;
         }
         ranges.iter().for_each(|r| blocks.extend(r.start..r.start + r.count));
-        self.loans.insert(key, Loan { creditor, loan, epoch, request: ask.request, blocks, pinned_at: Vec::new() });
-        let Some(borrowing) = self.borrowings.get_mut(&ask.request) else { return Progress::Unknown };
+        self.loans.insert(key, Loan { creditor, loan, epoch, request: pending.request, blocks, pinned_at: Vec::new() });
+        let borrowing = self.borrowings.get_mut(&pending.request).expect("a loan request belongs to a borrow");
         borrowing.granted.push(key);
         if !borrowing.outstanding.is_empty() {
             return Progress::Waiting;
         }
-        let granted = self.borrowings.remove(&ask.request).map(|b| b.granted).unwrap_or_default();
+        let granted = self.borrowings.remove(&pending.request).map(|b| b.granted).unwrap_or_default();
         let loans = granted.iter().filter_map(|key| self.loans.get(key).cloned()).collect();
-        Progress::Done { request: ask.request, loans }
+        Progress::Done { request: pending.request, loans }
     }
 
     /// Records a refusal or timeout, and requests the missing blocks from the creditors in `lendable` that have not
@@ -217,7 +217,7 @@ impl Debts {
         lendable: &Lenders,
     ) -> (Progress, Vec<LoanRequest>) {
         match self.take_pending(creditor, ticket) {
-            Some(ask) => self.refuse(until, ask, lendable),
+            Some(pending) => self.refuse(until, pending, lendable),
             None => (Progress::Unknown, Vec::new()),
         }
     }
@@ -266,12 +266,21 @@ impl Debts {
     /// replied to.
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
         let lost = self.remove_where(|loan| loan.creditor == creditor);
-        (lost, self.tickets.values().filter(|ask| ask.creditor == creditor).map(|ask| ask.ticket).collect())
+        (
+            lost,
+            self.tickets
+                .values()
+                .filter(|pending| pending.creditor == creditor)
+                .map(|pending| pending.ticket)
+                .collect(),
+        )
     }
 
     /// Records a loan of pinned blocks.
     pub(super) fn insert(&mut self, loan: Loan) {
-        self.loans.insert((loan.creditor, loan.loan), loan);
+        assert_eq!(loan.pinned_at.len(), loan.blocks.len(), "each pinned block has a position");
+        let replaced = self.loans.insert((loan.creditor, loan.loan), loan);
+        assert!(replaced.is_none(), "a loan is recorded twice");
     }
 
     pub fn get(&self, creditor: InstanceId, loan: LoanId) -> Option<&Loan> {
@@ -283,7 +292,7 @@ impl Debts {
     }
 
     /// Returns true if the lost `loan` belongs to a borrow in progress, which the caller must then cancel.
-    pub fn was_for_borrowing(&self, loan: &Loan) -> bool {
+    pub fn is_in_pending_borrow(&self, loan: &Loan) -> bool {
         let key = (loan.creditor, loan.loan);
         self.borrowings.get(&loan.request).is_some_and(|b| b.granted.contains(&key))
     }
@@ -295,36 +304,45 @@ impl Debts {
 
     /// Loan requests that have timed out.
     pub fn overdue(&self, now: Duration) -> Vec<LoanRequest> {
-        self.tickets.values().filter(|ask| ask.until <= now).copied().collect()
+        self.tickets.values().filter(|pending| pending.until <= now).copied().collect()
     }
 
     /// The earliest reply deadline.
     pub fn next_overdue(&self) -> Option<Duration> {
-        self.tickets.values().map(|ask| ask.until).min()
+        self.tickets.values().map(|pending| pending.until).min()
+    }
+
+    /// Every pending loan request belongs to a borrow, and every borrow waits for at least one, so it has a deadline.
+    pub(super) fn assert_invariants(&self) {
+        for (request, borrowing) in &self.borrowings {
+            assert!(!borrowing.outstanding.is_empty(), "the borrow of request {request} waits for nothing");
+            let is_pending = |ticket| self.tickets.get(ticket).is_some_and(|pending| pending.request == *request);
+            assert!(borrowing.outstanding.iter().all(is_pending), "request {request} waits for an unknown ticket");
+        }
+        let awaited: usize = self.borrowings.values().map(|borrowing| borrowing.outstanding.len()).sum();
+        assert_eq!(awaited, self.tickets.len(), "a loan request belongs to no borrow");
     }
 
     fn take_pending(&mut self, creditor: InstanceId, ticket: u64) -> Option<LoanRequest> {
-        let ask = *self.tickets.get(&ticket).filter(|ask| ask.creditor == creditor)?;
+        let pending = *self.pending_request(creditor, ticket)?;
         self.tickets.remove(&ticket);
-        if let Some(borrowing) = self.borrowings.get_mut(&ask.request) {
+        if let Some(borrowing) = self.borrowings.get_mut(&pending.request) {
             borrowing.outstanding.remove(&ticket);
         }
-        Some(ask)
+        Some(pending)
     }
 
-    fn refuse(&mut self, until: Duration, ask: LoanRequest, lendable: &Lenders) -> (Progress, Vec<LoanRequest>) {
-        let Some(borrowing) = self.borrowings.get_mut(&ask.request) else {
-            return (Progress::Unknown, Vec::new());
-        };
-        borrowing.refused.insert(ask.creditor);
+    fn refuse(&mut self, until: Duration, pending: LoanRequest, lendable: &Lenders) -> (Progress, Vec<LoanRequest>) {
+        let borrowing = self.borrowings.get_mut(&pending.request).expect("a loan request belongs to a borrow");
+        borrowing.refused.insert(pending.creditor);
         let others = borrowing.others(lendable);
-        match select_creditors(ask.blocks, &others) {
-            Ok(shares) => (Progress::Waiting, self.create_loan_requests(until, ask.request, shares)),
+        match select_creditors(pending.blocks, &others) {
+            Ok(shares) => (Progress::Waiting, self.create_loan_requests(until, pending.request, shares)),
             Err(lendable) => {
                 let wanted = borrowing.wanted;
-                let repay = self.cancel(ask.request).unwrap_or_default();
+                let repay = self.cancel(pending.request).unwrap_or_default();
                 let error = BorrowError::Short { wanted, lendable };
-                (Progress::Failed { request: ask.request, error, repay }, Vec::new())
+                (Progress::Failed { request: pending.request, error, repay }, Vec::new())
             }
         }
     }
@@ -335,17 +353,17 @@ impl Debts {
         request: u64,
         shares: Vec<(InstanceId, u32)>,
     ) -> Vec<LoanRequest> {
-        let mut asks = Vec::with_capacity(shares.len());
+        let mut loan_requests = Vec::with_capacity(shares.len());
         for (creditor, blocks) in shares {
             self.next_ticket += 1;
-            let ask = LoanRequest { ticket: self.next_ticket, creditor, request, blocks, until };
-            self.tickets.insert(ask.ticket, ask);
+            let pending = LoanRequest { ticket: self.next_ticket, creditor, request, blocks, until };
+            self.tickets.insert(pending.ticket, pending);
             if let Some(borrowing) = self.borrowings.get_mut(&request) {
-                borrowing.outstanding.insert(ask.ticket);
+                borrowing.outstanding.insert(pending.ticket);
             }
-            asks.push(ask);
+            loan_requests.push(pending);
         }
-        asks
+        loan_requests
     }
 
     fn remove_where(&mut self, predicate: impl Fn(&Loan) -> bool) -> Vec<Loan> {
@@ -426,15 +444,15 @@ mod tests {
     fn avoided_creditor_is_not_used_even_after_a_refusal() {
         let lendable = [(1, 50), (2, 20), (3, 10)].map(|(i, n)| (InstanceId(i), lender(n, false))).into();
         let (until, mut debts) = (Duration::from_secs(1), Debts::default());
-        let asks = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)], false).unwrap();
-        assert_eq!(asks.iter().map(|a| (a.creditor.0, a.blocks)).collect::<Vec<_>>(), [(2, 15)]);
-        let (progress, asks) = debts.refused(until, InstanceId(2), asks[0].ticket, &lendable);
+        let loan_requests = debts.borrow(until, 7, 15, &lendable, &[InstanceId(1)], false).unwrap();
+        assert_eq!(loan_requests.iter().map(|a| (a.creditor.0, a.blocks)).collect::<Vec<_>>(), [(2, 15)]);
+        let (progress, loan_requests) = debts.refused(until, InstanceId(2), loan_requests[0].ticket, &lendable);
         let error = BorrowError::Short { wanted: 15, lendable: 10 };
         assert_eq!(progress, Progress::Failed { request: 7, error, repay: Vec::new() });
-        assert!(asks.is_empty());
+        assert!(loan_requests.is_empty());
         // The failed borrow leaves no state behind, so the next one may use any creditor.
-        let asks = debts.borrow(until, 7, 15, &lendable, &[], false).unwrap();
-        assert_eq!(asks[0].creditor, InstanceId(1));
+        let loan_requests = debts.borrow(until, 7, 15, &lendable, &[], false).unwrap();
+        assert_eq!(loan_requests[0].creditor, InstanceId(1));
         let short = BorrowError::Short { wanted: 31, lendable: 30 };
         assert_eq!(debts.borrow(until, 8, 31, &lendable, &[InstanceId(1)], false), Err(short));
     }

@@ -22,7 +22,7 @@ pub struct Hint {
 /// The segments that an engine's long prefills will produce, each with its number of blocks.
 pub type Prefills = BTreeMap<Segment, u32>;
 
-/// Written by the controller, except for the own engine's [`Prefills`]. Clones share the state.
+/// Written by the controller, except for the local engine's [`Prefills`]. Clones share the state.
 #[derive(Clone)]
 pub struct Directory(Arc<RwLock<Contents>>);
 
@@ -31,7 +31,7 @@ pub struct Contents {
     /// A copy of the controller's ledger. This instance's row is at most one gossip round old.
     pub ledger: Ledger,
     hints: BTreeMap<InstanceId, Replica>,
-    /// The own engine's report, until the controller takes it.
+    /// The local engine's latest report, until the controller takes it.
     pub(super) new_prefills: Option<Prefills>,
 }
 
@@ -57,7 +57,7 @@ impl Directory {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the controller advertise these prefills of the own engine in place of the previous ones.
+    /// Replaces the local engine's prefills that the controller advertises.
     pub fn report_prefills(&self, prefills: Prefills) {
         self.write().new_prefills = Some(prefills);
     }

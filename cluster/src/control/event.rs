@@ -196,9 +196,9 @@ pub enum Note {
     /// A member left after draining.
     Left(InstanceId),
     /// This instance was wrongly declared dead and rejoined with the given incarnation.
-    Renewed(u32),
+    Rejoined(u32),
     /// Datagrams from a host are being rejected.
-    Unheard {
+    DatagramsRejected {
         /// Source of the first rejected datagram.
         from: SocketAddr,
         reason: String,

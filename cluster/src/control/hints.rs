@@ -114,13 +114,13 @@ impl HintTable {
 #[derive(Clone, Copy)]
 struct Slot {
     entry: Entry,
-    /// The exact count, which decides what a full bucket gives up.
+    /// The exact number of blocks, which decides which hint a full bucket evicts.
     blocks: u32,
     /// Version of the last change; 0 if there was none.
     version: u64,
 }
 
-/// The original of an instance's [`HintTable`], and the state of its replication.
+/// The primary copy of an instance's [`HintTable`], and the state of its replication.
 #[derive(Default)]
 pub(super) struct Advertiser {
     slots: Vec<Slot>,
@@ -136,12 +136,12 @@ pub(super) struct Advertiser {
     last_probed: Option<InstanceId>,
     next_probe: Duration,
     probes_since_change: usize,
-    /// The time by which the budget has paid for everything sent so far.
-    paid_at: Duration,
+    /// The time at which the rate limit will have covered all bytes sent so far.
+    budget_spent_until: Duration,
 }
 
 impl Advertiser {
-    /// Records that `tier` now has `blocks` blocks of `segment`. A full bucket gives up its smallest hint. Returns the
+    /// Records that `tier` now has `blocks` blocks of `segment`. A full bucket evicts its smallest hint. Returns the
     /// slot and its new value if that changed.
     pub(super) fn record(&mut self, tier: CacheTier, segment: Segment, blocks: u32) -> Option<(u16, u32)> {
         self.set(Some(tier), segment, blocks)
@@ -202,7 +202,7 @@ impl Advertiser {
 
     /// True if at least half of the burst allowance is unused.
     pub(super) fn is_idle(&self, now: Duration) -> bool {
-        self.paid_at <= now + duration_of(BURST_BYTES / 2)
+        self.budget_spent_until <= now + duration_of(BURST_BYTES / 2)
     }
 
     /// The datagrams that are due and within the budget.
@@ -213,7 +213,7 @@ impl Advertiser {
         up: &BTreeMap<InstanceId, Member>,
     ) -> Vec<(SocketAddr, HintDelta)> {
         let mut deltas = Vec::new();
-        self.paid_at = self.paid_at.max(now);
+        self.budget_spent_until = self.budget_spent_until.max(now);
         let probing = self.version > 0 && (self.used > 0 || self.probes_since_change < FINAL_PROBES * up.len());
         if self.behind {
             self.serve_peers(now, own, up, &mut deltas);
@@ -237,7 +237,7 @@ impl Advertiser {
         deltas: &mut Vec<(SocketAddr, HintDelta)>,
     ) {
         let is_behind = |this: &Self, peer: &Member| this.cursors.get(&peer.instance) != Some(&this.version);
-        let has_budget = |this: &Self| this.paid_at < now + duration_of(BURST_BYTES);
+        let has_budget = |this: &Self| this.budget_spent_until < now + duration_of(BURST_BYTES);
         self.behind = false;
         for peer in rotation(up, self.last_served) {
             if !has_budget(self) {
@@ -263,12 +263,12 @@ impl Advertiser {
             slots.push((*at, self.slots[usize::from(*at)].entry.0));
             *cursor = *version;
         }
-        self.paid_at += duration_of(DATAGRAM_BYTES + SLOT_BYTES * slots.len() as u64);
+        self.budget_spent_until += duration_of(DATAGRAM_BYTES + SLOT_BYTES * slots.len() as u64);
         HintDelta { instance: own, after, version: *cursor, slots }
     }
 }
 
-/// The time in which the budget earns `bytes`.
+/// The time that sending `bytes` takes at the sustained rate.
 fn duration_of(bytes: u64) -> Duration {
     Duration::from_nanos(bytes * 1_000_000_000 / BUDGET_BYTES_S)
 }

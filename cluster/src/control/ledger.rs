@@ -73,8 +73,8 @@ impl Ledger {
     }
 
     /// Gives access to an instance's row, to apply what a reply has revealed before the next row arrives. That row may
-    /// never come, because an instance does not publish a state that was over too soon. So the corrections are undone
-    /// `until` the given time; further ones do not extend it.
+    /// never come, because an instance does not publish a short-lived state. The corrections are therefore undone at
+    /// `until`; further corrections do not extend that time.
     pub fn correct(&mut self, instance: InstanceId, until: Duration) -> Option<&mut Row> {
         let row = self.rows.get_mut(&instance)?;
         self.originals.entry(instance).or_insert_with(|| (row.clone(), until));

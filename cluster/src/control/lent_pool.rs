@@ -57,7 +57,7 @@ pub type Placed = (LoanId, BlockIndex, BlockName);
 /// Calls [`LentPool::place_part`] on the leader, and waits for it.
 pub type ReportPart = Box<dyn Fn(Range<u32>, &[Placed]) + Send + Sync>;
 
-/// What a rank other than the leader keeps instead of its pool's table.
+/// The state that a follower keeps instead of an rBlock table, because only the leader allocates.
 struct Mirror {
     /// The loan that may write to each block.
     writers: RwLock<Vec<Option<LoanId>>>,
@@ -102,7 +102,7 @@ impl LentPool {
     ///
     /// # Panics
     ///
-    /// If this is no mirror, or a block is outside the pool.
+    /// If this is not a mirror, or a block is outside the pool.
     pub fn apply(&self, loan: LoanId, record: Option<LoanRecord>) {
         let mirror = self.mirror.as_ref().expect("a mirror");
         let Some(before) = self.loan(loan) else {

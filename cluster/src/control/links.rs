@@ -201,18 +201,18 @@ impl Links {
     }
 
     /// Returns the connections to close: those without a `Hello` after `hello_timeout`, those that carry heartbeats
-    /// (`beating`) but have received nothing for `lost_after`, and idle ones.
+    /// (`sends_heartbeats`) but have received nothing for `lost_after`, and idle ones.
     pub fn stale(
         &self,
         now: Duration,
         hello_timeout: Duration,
         lost_after: Duration,
-        beating: impl Fn(InstanceId) -> bool,
+        sends_heartbeats: impl Fn(InstanceId) -> bool,
     ) -> Vec<u64> {
         self.links
             .keys()
             .copied()
-            .filter(|conn| now >= self.expiry(*conn, hello_timeout, lost_after, &beating))
+            .filter(|conn| now >= self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats))
             .collect()
     }
 
@@ -221,9 +221,9 @@ impl Links {
         &self,
         hello_timeout: Duration,
         lost_after: Duration,
-        beating: impl Fn(InstanceId) -> bool,
+        sends_heartbeats: impl Fn(InstanceId) -> bool,
     ) -> Option<Duration> {
-        self.links.keys().map(|conn| self.expiry(*conn, hello_timeout, lost_after, &beating)).min()
+        self.links.keys().map(|conn| self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats)).min()
     }
 
     fn expiry(
@@ -231,11 +231,12 @@ impl Links {
         conn: u64,
         hello_timeout: Duration,
         lost_after: Duration,
-        beating: &impl Fn(InstanceId) -> bool,
+        sends_heartbeats: &impl Fn(InstanceId) -> bool,
     ) -> Duration {
         let link = &self.links[&conn];
         // Instances that have dialed each other have two connections. The other one may be about to carry a request.
-        let carries_heartbeats = |instance| beating(instance) && self.by_instance.get(&instance) == Some(&conn);
+        let carries_heartbeats =
+            |instance| sends_heartbeats(instance) && self.by_instance.get(&instance) == Some(&conn);
         match link.instance {
             None => link.opened + hello_timeout,
             Some(instance) if carries_heartbeats(instance) => link.last_received + lost_after,

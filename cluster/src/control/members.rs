@@ -37,9 +37,9 @@ impl Controller {
                     self.down(now, member.instance);
                 }
                 Change::Replaced(member) => self.replaced(now, member.instance),
-                Change::Renewed { me, was_declared_dead } => {
-                    self.stamp = Stamp { incarnation: me.life, version: 0 };
-                    self.outputs.extend(was_declared_dead.then_some(Output::Note(Note::Renewed(me.life))));
+                Change::Rejoined { me, was_declared_dead } => {
+                    self.stamp = Stamp { incarnation: me.incarnation, version: 0 };
+                    self.outputs.extend(was_declared_dead.then_some(Output::Note(Note::Rejoined(me.incarnation))));
                     self.row_next = now;
                 }
             }

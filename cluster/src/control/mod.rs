@@ -14,6 +14,7 @@ mod borrowing;
 mod caching;
 mod claims;
 mod config;
+mod connections;
 pub mod controller;
 pub mod debts;
 pub mod directory;

@@ -20,7 +20,7 @@ struct Pinning {
     request: u64,
     /// `(index in the sequence, hash)`, ascending.
     wanted: Vec<(u32, BlockHash)>,
-    /// Parallel to `wanted`.
+    /// For each block of `wanted`, true if a creditor has pinned it.
     pinned: Vec<bool>,
     /// The creditor that is being asked, then those still to ask.
     creditors: VecDeque<InstanceId>,
@@ -42,7 +42,7 @@ impl Pinning {
     }
 
     /// The next missing blocks that the first creditor has not been asked for.
-    fn next_part(&mut self) -> Vec<(u32, BlockHash)> {
+    fn next_batch(&mut self) -> Vec<(u32, BlockHash)> {
         let (start, mut end) = (self.asked.end, self.asked.end);
         let missing = (start..self.wanted.len()).filter(|at| !self.pinned[*at]).take(MAX_PINS);
         let part = missing.inspect(|at| end = at + 1).map(|at| self.wanted[at]).collect();
@@ -69,7 +69,7 @@ impl Pinning {
     }
 }
 
-/// The pins in progress, by the ticket of their unanswered message.
+/// The pins in progress, by the ticket of the message that awaits a reply.
 #[derive(Default)]
 pub(super) struct Pins {
     pending: BTreeMap<u64, Pinning>,
@@ -83,6 +83,11 @@ impl Pins {
 
     pub(super) fn deadline(&self) -> Option<Duration> {
         self.pending.values().map(|pinning| pinning.until).min()
+    }
+
+    pub(super) fn assert_invariants(&self) {
+        let awaits_reply = |pinning: &Pinning| !pinning.creditors.is_empty() && !pinning.asked.is_empty();
+        assert!(self.pending.values().all(awaits_reply), "a pin in progress waits for nothing");
     }
 
     /// If a lost loan belongs to a pin in progress, counts its blocks as missing again and returns true.
@@ -130,7 +135,7 @@ impl Controller {
             let usable = self.announced.contains_key(&creditor)
                 && !self.out_of_reach.contains_key(&creditor)
                 && self.pool_row(creditor).is_some_and(|pool| !pool.draining);
-            let wanted = if usable { pinning.next_part() } else { Vec::new() };
+            let wanted = if usable { pinning.next_batch() } else { Vec::new() };
             if wanted.is_empty() {
                 pinning.skip_creditor();
                 continue;
@@ -166,7 +171,7 @@ impl Controller {
                 pinning.granted.push((creditor, loan.loan));
                 let count = loan.blocks.len() as u32;
                 self.debts.insert(loan);
-                self.note_borrowed(creditor, count);
+                self.correct_after_loan(creditor, count);
             }
             (Some(Pinned { loan, epoch, .. }), pinning) => {
                 if !self.debts.holds(creditor, loan) {

@@ -47,6 +47,7 @@ pub struct Grant {
 /// Grants, renews and ends the loans of one instance's memory.
 pub struct RManager {
     source: PoolSource,
+    /// The fraction of the pool that may be lent.
     lend: f64,
     lease: Duration,
     shared: Arc<LentPool>,
@@ -112,12 +113,12 @@ impl RManager {
 
     /// Maximum number of blocks of the current pool that may be lent.
     pub fn lend_cap(&self) -> u32 {
-        self.pool().map_or(0, |pool| self.share(pool.blocks()))
+        self.pool().map_or(0, |pool| self.limit_for(pool.blocks()))
     }
 
     /// Number of blocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
     pub fn free(&self) -> u32 {
-        self.pool().map_or(0, |pool| unpromised(&pool))
+        self.pool().map_or(0, |pool| available(&pool))
     }
 
     /// Number of rBlocks of `shape` that could be lent now.
@@ -132,7 +133,7 @@ impl RManager {
     pub fn usage(&self, tier: Tier) -> TierRow {
         let counts = self.pool().map(|pool| pool.table().counts()).unwrap_or_default();
         let (total, free) = (counts.total, self.free());
-        TierRow { tier, total, free, cached: counts.cached.min(free), lent: self.lent, lend_cap: self.share(total) }
+        TierRow { tier, total, free, cached: counts.cached.min(free), lent: self.lent, lend_cap: self.limit_for(total) }
     }
 
     /// Lendable bytes that can still be divided into rBlocks of any KV shape.
@@ -174,10 +175,10 @@ impl RManager {
             return Err(Refusal::Invalid);
         }
         let pool = self.pool_of(shape)?;
-        if self.lent.checked_add(blocks).is_none_or(|lent| lent > self.share(pool.blocks())) {
+        if self.lent.checked_add(blocks).is_none_or(|lent| lent > self.limit_for(pool.blocks())) {
             return Err(Refusal::LendCap);
         }
-        if blocks > unpromised(&pool) {
+        if blocks > available(&pool) {
             return Err(Refusal::NoRoom);
         }
         let loan = self.next_loan_id()?;
@@ -192,7 +193,7 @@ impl RManager {
         if planted(Bug::Reservation) {
             release(&record.pool, &record.blocks);
         }
-        self.begin(now, record);
+        self.record_loan(now, record);
         Ok(Grant { loan, epoch: self.epoch, blocks: ranges })
     }
 
@@ -208,7 +209,7 @@ impl RManager {
     ) -> Option<Pinned> {
         let pool = self.pool().filter(|_| self.shape() == Some(*shape) && !self.draining)?;
         let loan = self.next_loan_id().ok()?;
-        let mut allowed = self.share(pool.blocks()).saturating_sub(self.lent);
+        let mut allowed = self.limit_for(pool.blocks()).saturating_sub(self.lent);
         let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());
         let mut cache = pool.cache();
         for (index, hash) in wanted.iter().filter(|(index, _)| *index < u32::MAX / shape.block_tokens) {
@@ -225,7 +226,7 @@ impl RManager {
             return None;
         }
         let granted = pinned_at.iter().zip(&blocks).map(|(index, block)| (*index, block.index)).collect();
-        self.begin(now, LoanRecord { loan, epoch: self.epoch, debtor, request, blocks, pinned_at, pool });
+        self.record_loan(now, LoanRecord { loan, epoch: self.epoch, debtor, request, blocks, pinned_at, pool });
         Some(Pinned { loan, epoch: self.epoch, blocks: granted })
     }
 
@@ -243,22 +244,31 @@ impl RManager {
         Ok(loan)
     }
 
-    fn begin(&mut self, now: Duration, record: LoanRecord) {
+    fn record_loan(&mut self, now: Duration, record: LoanRecord) {
+        assert!(!record.blocks.is_empty(), "a loan has at least one block");
+        assert!([0, record.blocks.len()].contains(&record.pinned_at.len()), "a loan is either reserved or pinned");
+        assert_eq!(record.epoch, self.epoch, "a loan is granted from the current pool");
+        let may_share = !record.pinned_at.is_empty() || planted(Bug::Reservation) || planted(Bug::EvictPinned);
         for block in &record.blocks {
             let loans = &mut self.loans_of[block.index as usize];
+            assert!(may_share || *loans == 0, "block {} was reserved while it is lent", block.index);
             self.lent += u32::from(*loans == 0);
             *loans += 1;
         }
+        assert!(self.lent <= self.limit_for(record.pool.blocks()), "{} lent blocks exceed the limit", self.lent);
         record.pool.set_lent(self.lent);
         let record = Arc::new(record);
         self.shared.insert(record.clone());
-        self.loans.insert(record.loan, Lent { record, until: now + self.lease });
+        let replaced = self.loans.insert(record.loan, Lent { record, until: now + self.lease });
+        assert!(replaced.is_none(), "loan ids are never reused");
     }
 
     /// Drops a loan's references to its blocks from `first` on. Named blocks stay as cache.
     fn take_back(&mut self, record: &LoanRecord, first: usize) {
+        assert_eq!(record.epoch, self.epoch, "a loan never outlives its pool");
         for block in &record.blocks[first..] {
             let loans = &mut self.loans_of[block.index as usize];
+            assert!(*loans > 0, "block {} is taken back but is not lent", block.index);
             *loans -= 1;
             self.lent -= u32::from(*loans == 0);
         }
@@ -319,7 +329,8 @@ impl RManager {
         self.loans.values().map(|lent| lent.until).min()
     }
 
-    fn share(&self, blocks: u32) -> u32 {
+    /// The lending limit for a pool of `blocks` rBlocks.
+    fn limit_for(&self, blocks: u32) -> u32 {
         (f64::from(blocks) * self.lend) as u32
     }
 
@@ -344,6 +355,7 @@ impl RManager {
         if current.as_ref().is_some_and(|pool| !pool.cache().retire()) {
             return Err(Refusal::Shape);
         }
+        assert_eq!(self.lent, 0, "memory is reformatted only while nothing is lent");
         // Release the old pool before allocating the new one.
         self.shared.set_current(None);
         drop(current);
@@ -368,13 +380,14 @@ impl RManager {
         let Some(lent) = self.loans.remove(&loan) else { return };
         self.shared.remove(loan);
         self.take_back(&lent.record, 0);
+        assert_eq!(self.loans.is_empty(), self.lent == 0, "blocks are lent exactly while there are loans");
     }
 }
 
 /// The free and cached blocks that the pool's own engine has not set aside for the prompts that it is computing.
-fn unpromised(pool: &KvPool) -> u32 {
-    let promised = pool.cache().demand();
-    pool.obtainable().saturating_sub(promised) as u32
+fn available(pool: &KvPool) -> u32 {
+    let set_aside = pool.cache().demand();
+    pool.obtainable().saturating_sub(set_aside) as u32
 }
 
 /// Releases blocks from the last to the first, so that the end of a context is evicted before its start.

@@ -76,7 +76,7 @@ pub struct LinkRow {
 pub struct RankLayout {
     pub tensor: u32,
     pub pipeline: u32,
-    /// The layers of an rBlock at which the pool of another rank begins, ascending.
+    /// The rBlock layers at which another rank's pool begins, ascending.
     #[serde(deserialize_with = "at_most::<MAX_RANKS, _, _>")]
     pub cuts: Vec<u32>,
 }
@@ -208,7 +208,7 @@ pub struct PoolRow<'a> {
 }
 
 impl PoolRow<'_> {
-    /// The pool is on a GPU with requests of its own, whose kernels a debtor's queries wait for.
+    /// True if the pool is on a GPU that has requests of its own, so that a debtor's queries wait for their kernels.
     pub fn is_busy(&self) -> bool {
         self.usage.tier == Tier::Device && (self.owner.running > 0 || self.owner.waiting > 0)
     }

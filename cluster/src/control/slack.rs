@@ -12,10 +12,11 @@ use crate::lendable::{Contention, Lendable, Rival};
 
 /// A cluster is loaded if it has this many requests per engine.
 const LOADED_REQUESTS: u32 = 4;
-/// If one in this many GPUs is busy, all count as busy, because routing will soon give the others work too.
+/// Once at least 1 in `BUSY_GPUS` GPUs runs requests, the idle ones are treated as busy too: the cluster is under load,
+/// so routing will send them requests before a new loan has ended.
 const BUSY_GPUS: usize = 3;
 
-/// What the engine was last told.
+/// The summary that was last reported to the engine.
 #[derive(Default)]
 pub(super) struct Reported {
     slack: Lendable,
@@ -23,14 +24,14 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// Asking again before newer rows can have arrived would only yield the same refusal.
+    /// Repeats the summary after one gossip round. A retry before newer rows have arrived would be refused again.
     pub(super) fn repeat(&mut self, now: Duration) {
         self.repeat_at.get_or_insert(now + ROUND);
     }
 }
 
 impl Controller {
-    /// The [`slack`](Self::slack), if the engine must be told it. Call this at least after every tick.
+    /// The [`slack`](Self::slack), if it has changed or is due to be repeated. Call this at least after every tick.
     pub fn poll_slack(&mut self, now: Duration) -> Option<Lendable> {
         let slack = self.slack();
         let is_due = self.reported.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.reported.slack;

@@ -2,7 +2,7 @@
 //!
 //! Every [`PROBE_PERIOD`] each member probes another, first directly and then through other members. A member that does
 //! not reply becomes suspect, and is declared down unless it refutes that in time. A member that was
-//! wrongly declared down learns of it and rejoins with a new incarnation (`life`).
+//! wrongly declared down learns of it and rejoins with a new incarnation.
 //!
 //! **An isolated member must not declare others down.** All peers look dead to it, and spreading that after the
 //! partition heals would evict healthy members. A suspicion is therefore broadcast twice, the second time only when
@@ -48,14 +48,14 @@ pub struct Member {
     pub instance: InstanceId,
     /// Incarnation number. Incremented when the member rejoins after being declared dead, and when a process learns of
     /// a predecessor at its address. The live process therefore wins an address conflict, without relying on clocks.
-    pub life: u32,
+    pub incarnation: u32,
 }
 
 impl Identity for Member {
     type Addr = SocketAddr;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { life: self.life.checked_add(1)?, ..self.clone() })
+        Some(Self { incarnation: self.incarnation.checked_add(1)?, ..self.clone() })
     }
 
     fn addr(&self) -> SocketAddr {
@@ -63,7 +63,7 @@ impl Identity for Member {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        (self.life, self.instance) > (adversary.life, adversary.instance)
+        (self.incarnation, self.instance) > (adversary.incarnation, adversary.instance)
     }
 }
 
@@ -76,7 +76,7 @@ pub enum Change {
     Replaced(Member),
     /// This instance has a new incarnation, because it was declared dead or because a predecessor at its address
     /// outranked it.
-    Renewed {
+    Rejoined {
         me: Member,
         was_declared_dead: bool,
     },
@@ -91,7 +91,7 @@ pub struct Swim {
     up: BTreeMap<InstanceId, Member>,
     suspects: BTreeMap<InstanceId, Suspect>,
     /// Members dropped locally while this instance was isolated.
-    out_of_reach: VecDeque<Member>,
+    dropped: VecDeque<Member>,
     /// Time of the last message from any member.
     last_received: Duration,
     /// When another member first treated this process as alive.
@@ -124,7 +124,7 @@ enum MemberEvent {
     Up(Member),
     Down(Member),
     Rename(Member, Member),
-    Renewed(Member),
+    Rejoined(Member),
 }
 
 impl Runtime<Member> for &mut Io {
@@ -133,7 +133,7 @@ impl Runtime<Member> for &mut Io {
             Notification::MemberUp(member) => MemberEvent::Up(member.clone()),
             Notification::MemberDown(member) => MemberEvent::Down(member.clone()),
             Notification::Rename(before, after) => MemberEvent::Rename(before.clone(), after.clone()),
-            Notification::Rejoin(me) => MemberEvent::Renewed(me.clone()),
+            Notification::Rejoin(me) => MemberEvent::Rejoined(me.clone()),
             // These notifications add nothing to the member count and the `Rejoin` notification.
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         });
@@ -160,7 +160,7 @@ impl Swim {
             io: Io::default(),
             up: BTreeMap::new(),
             suspects: BTreeMap::new(),
-            out_of_reach: VecDeque::new(),
+            dropped: VecDeque::new(),
             last_received: Duration::ZERO,
             accepted_at: None,
             size: 2,
@@ -187,7 +187,7 @@ impl Swim {
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
         self.io.now = now;
         // The seed node's instance id is unknown; the receiver accepts a join request by its address alone.
-        let seed = Member { address, instance: InstanceId(0), life: 0 };
+        let seed = Member { address, instance: InstanceId(0), incarnation: 0 };
         if address != self.me().address {
             let done = self.foca.announce(seed, &mut self.io);
             self.count(done);
@@ -196,9 +196,9 @@ impl Swim {
 
     /// Sends join requests to up to three of the members dropped during isolation, in rotation.
     pub fn announce_to_lost(&mut self, now: Duration) {
-        let count = self.out_of_reach.len().min(3);
-        self.out_of_reach.rotate_left(count);
-        let lost: Vec<_> = self.out_of_reach.iter().take(count).map(|member| member.address).collect();
+        let count = self.dropped.len().min(3);
+        self.dropped.rotate_left(count);
+        let lost: Vec<_> = self.dropped.iter().take(count).map(|member| member.address).collect();
         lost.into_iter().for_each(|address| self.announce(now, address));
     }
 
@@ -298,7 +298,7 @@ impl Swim {
         self.io.timers.retain(|_, timer| !forget(timer));
         let done = self.foca.handle_timer(Timer::RemoveDown(member.clone()), &mut self.io);
         self.count(done);
-        self.out_of_reach.push_back(member);
+        self.dropped.push_back(member);
     }
 
     /// Announces that this instance is leaving the cluster.
@@ -336,8 +336,8 @@ impl Swim {
         for notification in self.io.notifications.drain(..) {
             match notification {
                 MemberEvent::Up(member) => {
-                    let before = self.out_of_reach.iter().position(|before| before.address == member.address);
-                    let before = before.and_then(|at| self.out_of_reach.remove(at));
+                    let before = self.dropped.iter().position(|before| before.address == member.address);
+                    let before = before.and_then(|at| self.dropped.remove(at));
                     changes.extend(before.filter(|b| b.instance != member.instance).map(Change::Replaced));
                     self.up.insert(member.instance, member.clone());
                     changes.push(Change::Up(member));
@@ -362,10 +362,10 @@ impl Swim {
                         changes.push(Change::Up(after));
                     }
                 }
-                MemberEvent::Renewed(me) => {
-                    // A verdict follows a suspicion, so an earlier one is about a predecessor at this address.
+                MemberEvent::Rejoined(me) => {
+                    // A member is declared down only after a suspicion, so an earlier declaration is about a predecessor.
                     let was_declared_dead = self.accepted_at.is_some_and(|at| at + self.half_suspicion <= self.io.now);
-                    changes.push(Change::Renewed { me, was_declared_dead });
+                    changes.push(Change::Rejoined { me, was_declared_dead });
                 }
             }
         }
@@ -428,7 +428,7 @@ mod tests {
             let member = |i: u16| Member {
                 address: SocketAddr::from(([10, 0, 0, 1], 1000 + i)),
                 instance: InstanceId(u64::from(i) + 1),
-                life: 0,
+                incarnation: 0,
             };
             let mut members: Vec<_> = (0..n).map(|i| Swim::new(member(i), suspicion, u64::from(i))).collect();
             let seed = members[0].me().address;
@@ -502,8 +502,8 @@ mod tests {
         world.dead[2] = false;
         world.run(ms(6000));
         assert!(world.members.iter().all(|m| m.up().len() == 4), "the partitioned member must rejoin");
-        assert!(world.members[2].me().life > 0);
-        assert!(world.changes[2].iter().any(|(_, c)| matches!(c, Change::Renewed { was_declared_dead: true, .. })));
+        assert!(world.members[2].me().incarnation > 0);
+        assert!(world.changes[2].iter().any(|(_, c)| matches!(c, Change::Rejoined { was_declared_dead: true, .. })));
     }
 
     #[test]

@@ -137,7 +137,7 @@ impl Controller {
         view.instances.push(InstanceEntry {
             id: id(me),
             me: true,
-            life: self.swim.me().life,
+            life: self.swim.me().incarnation,
             row: Some(RowEntry::from(&own)),
             row_age_ms: 0,
         });
@@ -147,7 +147,7 @@ impl Controller {
             view.instances.push(InstanceEntry {
                 id: id(member.instance),
                 me: false,
-                life: member.life,
+                life: member.incarnation,
                 row: row.map(RowEntry::from),
                 row_age_ms: self.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
             });

@@ -271,7 +271,7 @@ impl World {
         while let Some(output) = node.controller.poll_output() {
             match output {
                 Output::Datagram { to, bytes } => posts.push((to, bytes)),
-                Output::Note(crate::control::controller::Note::Renewed(_)) => self.results.false_positives += 1,
+                Output::Note(crate::control::controller::Note::Rejoined(_)) => self.results.false_positives += 1,
                 _ => {}
             }
         }

@@ -478,7 +478,7 @@ impl Instance {
             });
         }
         for note in self.control.take_notes() {
-            self.effects.extend(matches!(note, Note::Down(_) | Note::Renewed(_)).then_some(Effect::MemberDown));
+            self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
             self.effects.push(Effect::Log(format!("{note:?}")));
         }
         self.effects.extend(self.service.take_effects());

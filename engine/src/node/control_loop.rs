@@ -439,8 +439,10 @@ fn log(note: &Note) {
              span several of the creditor's; compare --pipeline-parallel-size"
         ),
         Note::Left(instance) => tracing::info!(%instance, "a member has left"),
-        Note::Renewed(life) => tracing::warn!(life, "this node was declared dead and has rejoined"),
-        Note::Unheard { from, reason } => tracing::warn!(%from, reason, "ignoring datagrams from another node"),
+        Note::Rejoined(incarnation) => tracing::warn!(incarnation, "this node was declared dead and has rejoined"),
+        Note::DatagramsRejected { from, reason } => {
+            tracing::warn!(%from, reason, "ignoring datagrams from another node")
+        }
         Note::Dropped { conn, reason } => tracing::warn!(conn, reason, "closed a control connection"),
         Note::CreditorRefused(instance, reason) => tracing::debug!(%instance, ?reason, "a creditor refused a loan"),
         Note::Lapsed { debtor, loan, blocks } => {

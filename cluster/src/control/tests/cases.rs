@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::network::{LEASE, NodeSpec, World, gossip, ms};
 use super::shape;
-use crate::control::controller::{BorrowError, Config, ConfigError, Controller, Input, Note};
-use crate::control::message::{BlockRange, Digest, Message, Packet, Refusal, Renewal, Role, Service};
+use crate::control::controller::{BorrowError, Config, ConfigError, Controller, Input, Note, Output};
+use crate::control::message::{BlockRange, Digest, Message, Packet, Refusal, Renewal, Role, Service, VERSION};
 use crate::control::plan::{Held, Place, Reason};
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::{MAX_ADDRESS, Profile, Row, Stamp, Tier, TierRow};
@@ -116,6 +116,27 @@ fn node_of_another_cluster_is_rejected() {
 }
 
 #[test]
+fn node_of_the_previous_release_is_refused_and_told_the_version() {
+    let mut world = cluster(1, &[8]);
+    // A join request in version 6 of the protocol: the version, the type, then the SWIM message.
+    let old = Seal::new(&[0; 32], [1; 16]).seal([3; 24], &[6, 1, 0, 127, 0, 0, 1]);
+    let (control, from) = (&mut world.nodes[0].control, gossip("node-9"));
+    let mut outputs = Vec::new();
+    for _ in 0..2 {
+        control.handle(world.now, Input::Datagram { from, bytes: &old });
+        outputs.extend(std::iter::from_fn(|| control.poll_output()));
+    }
+    let [Output::Note(Note::DatagramsRejected { reason, .. }), Output::Datagram { to, bytes }] = &outputs[..] else {
+        panic!("expected one log entry and one reply: {outputs:?}");
+    };
+    assert!(reason.contains("the peer speaks version 6 of the control protocol"), "{reason}");
+    // Every release decrypts the reply in the same way, and reads the version from its first byte.
+    let reply = Seal::new(&[0; 32], [1; 16]).open(bytes).unwrap();
+    assert_eq!((*to, bytes[0], reply[0]), (from, 1, VERSION));
+    assert_eq!(control.members(), 0);
+}
+
+#[test]
 fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
     let mut world = cluster(1, &[8, 40, 40, 40, 40]);
     world.input(0, Input::Borrow { request: 1, blocks: 20, avoid: &[], only: None, host_tiers: false });
@@ -131,7 +152,7 @@ fn partitioned_creditor_is_down_within_two_seconds_and_rejoins() {
     world.cut.clear();
     world.run_for(ms(6000));
     world.check_quiet();
-    assert!(world.nodes[creditor].notes.iter().any(|note| matches!(note, Note::Renewed(_))));
+    assert!(world.nodes[creditor].notes.iter().any(|note| matches!(note, Note::Rejoined(_))));
     world.input(0, Input::Borrow { request: 2, blocks: 60, avoid: &[], only: None, host_tiers: false });
     world.run_for(ms(500));
     assert!(world.nodes[0].loans[&2].iter().any(|l| l.creditor == world.nodes[creditor].instance), "must lend again");
@@ -377,7 +398,7 @@ impl MockPeer {
     pub(super) fn new() -> Self {
         let mut world = World::new(1);
         world.start(NodeSpec::new("node-0", &[], 16));
-        let me = Member { address: gossip(PEER), instance: PEER_ID, life: 0 };
+        let me = Member { address: gossip(PEER), instance: PEER_ID, incarnation: 0 };
         let mut swim = Swim::new(me, ms(1000), 1);
         swim.announce(ms(0), gossip("node-0"));
         let conn = world.raw_connection(0);

@@ -162,7 +162,8 @@ fn a_full_table_keeps_the_large_segments_and_the_newest() {
 }
 
 fn members(count: u16) -> BTreeMap<InstanceId, Member> {
-    let member = |i| Member { address: SocketAddr::from(([10, 0, 0, 1], i)), instance: InstanceId(i.into()), life: 0 };
+    let member =
+        |i| Member { address: SocketAddr::from(([10, 0, 0, 1], i)), instance: InstanceId(i.into()), incarnation: 0 };
     (1..=count).map(member).map(|member| (member.instance, member)).collect()
 }
 

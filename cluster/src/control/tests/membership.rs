@@ -27,7 +27,7 @@ fn reported_down(world: &World, node: usize) -> Vec<usize> {
 }
 
 fn was_declared_dead(world: &World, node: usize) -> bool {
-    world.nodes[node].notes.iter().any(|note| matches!(note, Note::Renewed(_)))
+    world.nodes[node].notes.iter().any(|note| matches!(note, Note::Rejoined(_)))
 }
 
 /// The live nodes whose ledger lacks the row of another live node.
