@@ -17,7 +17,8 @@
 //! All fields are little-endian. The zero fields are checked, so a desynchronized stream is detected at the next
 //! header.
 
-use crate::key::Token;
+use crate::Write;
+use crate::key::{Issuer, Key, Token};
 use crate::{MAX_SEND, Notify};
 
 const MESSAGE: u8 = 1;
@@ -47,6 +48,22 @@ pub struct WriteFrame {
     pub(crate) offset: u64,
     pub(crate) len: u64,
     pub(crate) notify: Option<Notify>,
+}
+
+impl WriteFrame {
+    /// Decodes the key of a write, and checks that the write is within its region.
+    #[inline]
+    pub(crate) fn new(write: &Write<'_>, issuer: Issuer) -> crate::Result<Self> {
+        let key = Key::decode(&write.remote.0, issuer)?;
+        key.check(write.remote_offset, write.len)?;
+        Ok(Self {
+            region: key.region,
+            token: key.token,
+            offset: write.remote_offset,
+            len: write.len,
+            notify: write.notify,
+        })
+    }
 }
 
 pub fn message_header(len: usize) -> [u8; MESSAGE_HEADER] {

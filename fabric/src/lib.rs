@@ -11,6 +11,7 @@
 //! Every transport passes the same test suite, `tests/suite.rs`.
 
 pub mod adapters;
+mod connections;
 mod error;
 mod fields;
 #[doc(hidden)]
@@ -20,13 +21,13 @@ mod inbox;
 mod key;
 #[doc(hidden)]
 pub mod link;
-mod listener;
 pub mod loopback;
 mod memory;
 pub mod nccl;
 pub mod ofi;
 mod pages;
 mod peers;
+mod poller;
 mod queue;
 mod regions;
 pub mod secure;
@@ -35,7 +36,6 @@ pub mod shm;
 mod stats;
 pub mod tcp;
 pub mod verbs;
-mod wait;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

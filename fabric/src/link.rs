@@ -133,27 +133,15 @@ impl<W: ControlMessage> Link<W> {
             let at = self.sealed.len();
             self.sealed.resize(at + READ_SIZE, 0);
             let got = rustix::net::recv(&self.socket, &mut self.sealed[at..], RecvFlags::DONTWAIT);
+            self.sealed.truncate(at + got.map_or(0, |(got, _)| got));
             let got = match got {
                 Ok((got, _)) => got,
-                Err(Errno::INTR) => {
-                    self.sealed.truncate(at);
-                    continue;
-                }
-                Err(Errno::AGAIN) => {
-                    self.sealed.truncate(at);
-                    return Ok(false);
-                }
+                Err(Errno::INTR) => continue,
+                Err(Errno::AGAIN) => return Ok(false),
                 // The connect is still in progress.
-                Err(Errno::NOTCONN) if self.target.is_some() => {
-                    self.sealed.truncate(at);
-                    return Ok(false);
-                }
-                Err(e) => {
-                    self.sealed.truncate(at);
-                    return Err(self.socket_error(e));
-                }
+                Err(Errno::NOTCONN) if self.target.is_some() => return Ok(false),
+                Err(e) => return Err(self.socket_error(e)),
             };
-            self.sealed.truncate(at + got);
             self.open(into)?;
             if got == 0 {
                 return Err(Error::PeerGone);

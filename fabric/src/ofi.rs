@@ -23,38 +23,28 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll::EventFlags;
 
+use crate::connections::{Connection as _, Connections, Driver, Lingering, Phase, Sink, State};
 use crate::frame::{self, MESSAGE_HEADER, WRITE_HEADER, WriteFrame};
-use crate::key::{Issuer, Key};
+use crate::key::Issuer;
 use crate::link::Link;
-use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
-use crate::peers::Peers;
 use crate::queue::Outgoing;
 use crate::regions::Regions;
 use crate::secure::Secret;
-use crate::stats::{Incidents, Stats};
+use crate::stats::Stats;
 use crate::verbs::device::{Near, SYSFS};
 use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
-use connection::{Connection, Phase};
+use connection::Connection;
 pub use discovery::Interface;
 use endpoint::Endpoint;
 use slots::{Completion, Slots};
 use sys::Lib;
-use wire::{Control, Header};
+use wire::Header;
 
-const SCHEME: &str = "ofi://";
-
-/// The epoll flags of a connection's control socket.
-const READ_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 /// The epoll token of the endpoint's completion queue.
 const COMPLETIONS: u64 = 4 << 61;
 /// Maximum reads of the completion queue per poll.
 const CQ_READS_PER_POLL: usize = 16;
-
-/// The time that a disconnected connection gets to finish sending its last messages.
-const LINGER: Duration = Duration::from_secs(2);
-/// The time that all connections together get to finish sending when the transport is dropped.
-const DROP_LINGER: Duration = Duration::from_millis(500);
 
 /// If the provider has no wait object, as with EFA, nothing can wake a sleeping thread. So `wait` only yields for `SPIN`
 /// after a completion, which spans the gap between two layers' queries. It then sleeps for `MIN_SLEEP` and, while idle,
@@ -141,28 +131,16 @@ pub fn interfaces(config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
 
 /// A transport over libfabric.
 pub struct OfiTransport {
-    listener: Listener,
-    config: Config,
+    connections: Connections<Connection>,
     secret: Secret,
     slots: Slots,
     regions: Regions,
-    peers: Peers<Box<Connection>>,
-    /// Locally disconnected connections whose last messages are still in flight, with their deadlines.
-    draining: Vec<(PeerId, Connection, Instant)>,
-    polls: u32,
-    last_check: Instant,
-    /// Forces the next poll to check the handshake and drain deadlines.
-    check_deadlines: bool,
     /// The number of `wait` calls since the last libfabric completion; drives the sleep backoff.
     idle_waits: u32,
     /// The time of the first of those calls.
     idle_since: Instant,
-    /// Connections with pending work.
-    active: Vec<PeerId>,
-    /// Scratch vectors, kept to reuse their allocations.
-    work: Vec<PeerId>,
+    /// Scratch vector, kept to reuse its allocation.
     completions: Vec<Completion>,
-    incidents: Incidents,
 }
 
 impl OfiTransport {
@@ -171,58 +149,17 @@ impl OfiTransport {
         let lib = Lib::get().map_err(|reason| unavailable(reason.into()))?;
         let offer = discovery::discover(lib, &config, address.ip())?.swap_remove(0);
         let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
-        let limits = (config.max_half_open, config.handshake_timeout);
-        let listener = Listener::open(SCHEME, address, None, limits)?;
+        let connections = Connections::listen(address, None, config.max_half_open, config.handshake_timeout)?;
         if let Some(signal) = endpoint.wait_fd() {
-            listener.watch(signal, COMPLETIONS, EventFlags::IN)?;
+            connections.poller.watch(signal, COMPLETIONS, EventFlags::IN)?;
         }
-        let (regions, peers, draining, active, work, completions, incidents) = Default::default();
-        Ok(Self {
-            listener,
-            config,
-            secret,
-            slots: Slots::new(endpoint),
-            regions,
-            peers,
-            draining,
-            polls: 0,
-            last_check: Instant::now(),
-            check_deadlines: false,
-            idle_waits: 0,
-            idle_since: Instant::now(),
-            active,
-            work,
-            completions,
-            incidents,
-        })
+        let (slots, regions, completions) = (Slots::new(endpoint), Regions::default(), Vec::new());
+        Ok(Self { connections, secret, slots, regions, idle_waits: 0, idle_since: Instant::now(), completions })
     }
 
     /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
-        self.incidents.stats
-    }
-
-    fn add(&mut self, connection: Connection) -> Result<PeerId> {
-        let peer = self.peers.insert(Box::new(connection))?;
-        let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
-            self.peers.remove(peer);
-            return Err(e);
-        }
-        self.active.push(peer);
-        Ok(peer)
-    }
-
-    /// Waits up to `timeout` for epoll events and marks the ready connections active.
-    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.poll_ready(timeout)?;
-        for (token, _) in &self.listener.ready {
-            if let Ok(connection) = self.peers.get_mut(PeerId(*token)) {
-                connection.ready = true;
-                mark_active(&mut self.active, PeerId(*token), connection);
-            }
-        }
-        Ok(())
+        self.connections.incidents.stats
     }
 
     /// Processes receive and send completions.
@@ -248,9 +185,12 @@ impl OfiTransport {
     fn receive(&mut self, slot: u32, len: usize, sink: &mut dyn FnMut(Event<'_>)) {
         let header = Header::decode(self.slots.endpoint.bytes(slot, len)).map(|(header, _)| header);
         let connection = header.and_then(|header| {
-            let connection =
-                self.peers.get_mut(PeerId(header.name)).map_err(|_| "message names an unknown connection")?;
-            let genuine = connection.token.matches(&header.token) && connection.broken.is_none();
+            let connection = self
+                .connections
+                .peers
+                .get_mut(PeerId(header.name))
+                .map_err(|_| "message names an unknown connection")?;
+            let genuine = connection.token.matches(&header.token) && connection.state.broken.is_none();
             if genuine { Ok((header, connection)) } else { Err("message has a wrong token") }
         });
         // Drop messages for closed connections and messages from unauthenticated senders.
@@ -258,136 +198,83 @@ impl OfiTransport {
         let peer = PeerId(header.name);
         let taken = connection.receive(peer, &header, (slot, len), (&mut self.slots, &self.regions), sink);
         if let Err(reason) = taken {
-            connection.broken = Some(reason);
+            connection.state.broken = Some(reason);
         }
-        if connection.needs_attention() || matches!(connection.phase, Phase::Draining { .. }) {
-            mark_active(&mut self.active, peer, connection);
+        if connection.needs_attention() || matches!(connection.state.phase, Phase::Draining { .. }) {
+            connection.state.mark_active(peer, &mut self.connections.active);
         }
     }
 
     fn on_send_completion(&mut self, peer: PeerId, outcome: std::result::Result<(), String>) {
-        if let Ok(connection) = self.peers.get_mut(peer) {
+        if let Ok(connection) = self.connections.peers.get_mut(peer) {
             connection.in_flight -= 1;
             if let Err(reason) = outcome {
-                connection.broken.get_or_insert(Error::Lost(reason));
-                mark_active(&mut self.active, peer, connection);
+                connection.state.broken.get_or_insert(Error::Lost(reason));
+                connection.state.mark_active(peer, &mut self.connections.active);
             }
-        } else if let Some((_, connection, _)) = self.draining.iter_mut().find(|(of, ..)| *of == peer) {
+        } else if let Some((_, connection, _)) = self.connections.lingering.iter_mut().find(|(of, ..)| *of == peer) {
             connection.in_flight -= 1;
         }
-    }
-
-    /// Services the active connections.
-    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        let mut work = std::mem::take(&mut self.work);
-        std::mem::swap(&mut work, &mut self.active);
-        for peer in work.drain(..) {
-            let Some(mut connection) = self.peers.take(peer) else { continue };
-            match connection.advance(peer, &mut self.slots, sink) {
-                Ok(()) => {
-                    if !matches!(connection.phase, Phase::Handshake { .. }) {
-                        self.listener.finish_handshake(peer);
-                    }
-                    connection.active = connection.needs_attention();
-                    if connection.active {
-                        self.active.push(peer);
-                    }
-                    self.peers.put(peer, connection);
-                }
-                Err(reason) => {
-                    self.peers.release(peer);
-                    let reason = connection.close_reason(reason);
-                    self.end(peer, &mut connection, reason, sink);
-                }
-            }
-        }
-        self.work = work;
-    }
-
-    /// Drops disconnected connections that have sent their last messages or timed out.
-    fn reap_draining(&mut self, now: Instant) {
-        let slots = &mut self.slots;
-        self.draining.retain_mut(|(peer, connection, until)| {
-            let stays = *until > now && connection.is_draining(*peer, slots);
-            if !stays {
-                connection.release(slots);
-            }
-            stays
-        });
     }
 
     /// Sends a newly queued message or write at once if flow-control credits and the endpoint's send queue allow.
     fn send_queued(&mut self, peer: PeerId) -> Result<()> {
-        let connection = self.peers.get_mut(peer)?;
-        if connection.phase == Phase::Open
-            && connection.broken.is_none()
+        let connection = self.connections.peers.get_mut(peer)?;
+        if connection.state.phase == Phase::Open
+            && connection.state.broken.is_none()
             && let Err(reason) = connection.post(peer, &mut self.slots)
         {
-            connection.broken = Some(reason);
+            connection.state.broken = Some(reason);
         }
         if connection.needs_attention() {
-            mark_active(&mut self.active, peer, connection);
+            connection.state.mark_active(peer, &mut self.connections.active);
         }
         Ok(())
     }
 
     /// Fails with [`Error::Full`] if `cost` more bytes would exceed the queue limit.
     fn reserve(&mut self, peer: PeerId, cost: usize) -> Result<()> {
-        match self.peers.get_mut(peer)?.queue.bytes() {
+        match self.connections.peers.get_mut(peer)?.queue.bytes() {
             queued if queued > 0 && queued + cost > QUEUE_LIMIT => Err(Error::Full { peer, queued }),
             _ => Ok(()),
         }
     }
 }
 
-impl Acceptor for OfiTransport {
+impl Driver for OfiTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
+    fn connections(&mut self) -> &mut Connections<Connection> {
+        &mut self.connections
     }
 
-    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
-        match connection.phase {
-            Phase::Handshake { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
-            Phase::Open => None,
-            Phase::Draining { until, .. } => Some(Deadline::Drain(until)),
-        }
+    fn accepted(&mut self, socket: OwnedFd, state: State) -> Result<Connection> {
+        Connection::new(Link::accept(socket, &self.secret), state)
     }
 
-    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
-        self.add(Connection::new(Link::accept(socket, &self.secret), None, until)?)
+    fn advance(&mut self, peer: PeerId, connection: &mut Connection, sink: &mut Sink<'_>) -> Result<()> {
+        let outcome = connection.advance(peer, &mut self.slots, sink);
+        outcome.map_err(|reason| connection.state.close_reason(reason, connection.link.early_close_reason()))
     }
 
-    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("ofi", &reason, self.listener.finish_handshake(peer));
+    fn release(&mut self, connection: &mut Connection, _: Option<&Error>) {
         connection.release(&mut self.slots);
-        if connection.is_known() {
-            sink(Event::Closed { peer, reason });
-        }
     }
 }
 
-/// Adds a connection to the active list unless it is already there.
-fn mark_active(active: &mut Vec<PeerId>, peer: PeerId, connection: &mut Connection) {
-    if !std::mem::replace(&mut connection.active, true) {
-        active.push(peer);
+impl Lingering for OfiTransport {
+    fn send_bye(connection: &mut Connection) {
+        connection.send_bye();
+    }
+
+    fn is_delivering(&mut self, peer: PeerId, connection: &mut Connection) -> bool {
+        connection.is_delivering(peer, &mut self.slots)
     }
 }
 
 impl Drop for OfiTransport {
     fn drop(&mut self) {
-        for slot in 0..self.peers.slots() {
-            if let Some((peer, _)) = self.peers.at(slot) {
-                self.disconnect(peer);
-            }
-        }
-        let until = Instant::now() + DROP_LINGER;
-        self.draining.iter_mut().for_each(|(.., deadline)| *deadline = until.min(*deadline));
-        while !self.draining.is_empty() && self.process_completions(&mut |_| {}).is_ok() {
-            self.reap_draining(Instant::now());
-            std::thread::yield_now();
-        }
+        self.close_all(|transport| transport.process_completions(&mut |_| {}).is_ok());
     }
 }
 
@@ -397,7 +284,7 @@ impl Transport for OfiTransport {
     }
 
     fn address(&self) -> Address {
-        self.listener.address.clone()
+        self.connections.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -413,28 +300,17 @@ impl Transport for OfiTransport {
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
-        if hello.len() > MAX_SEND {
-            return Err(Error::TooLong(hello.len()));
-        }
-        let to = listener::resolve(address, SCHEME, "expected ofi://host:port")?;
-        let link = Link::<Control>::connect(listener::dial(address, to)?, address.clone(), &self.secret)?;
-        let until = Instant::now() + self.config.handshake_timeout;
-        let peer = self.add(Connection::new(link, Some(address.clone()), until)?)?;
-        let offered = self.peers.get_mut(peer)?.offer(peer, &self.slots, hello);
+        let (socket, state) = self.connections.dial(address, self.connections.resolve(address, hello)?)?;
+        let peer =
+            self.connections.add(Connection::new(Link::connect(socket, address.clone(), &self.secret)?, state)?)?;
+        let offered = self.connections.peers.get_mut(peer)?.offer(peer, &self.slots, hello);
         // The caller never learns this id, so no `Closed` event is needed.
-        offered.inspect_err(|_| drop(self.peers.remove(peer)))?;
+        offered.inspect_err(|_| drop(self.connections.peers.remove(peer)))?;
         Ok(peer)
     }
 
     fn disconnect(&mut self, peer: PeerId) {
-        let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.listener.finish_handshake(peer);
-        if connection.phase == Phase::Open && connection.broken.is_none() {
-            connection.send_bye();
-            self.draining.push((peer, *connection, Instant::now() + LINGER));
-        } else {
-            connection.release(&mut self.slots);
-        }
+        self.begin_linger(peer);
     }
 
     fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
@@ -442,30 +318,22 @@ impl Transport for OfiTransport {
             return Err(Error::TooLong(payload.len()));
         }
         self.reserve(peer, MESSAGE_HEADER + payload.len())?;
-        self.peers.get_mut(peer)?.queue.push_message(payload, 0);
+        self.connections.peers.get_mut(peer)?.queue.push_message(payload, 0);
         self.send_queued(peer)
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
-        self.peers.get_mut(peer)?;
-        let key = Key::decode(&write.remote.0, Issuer::Ofi)?;
-        key.check(write.remote_offset, write.len)?;
+        self.connections.peers.get_mut(peer)?;
+        let header = frame::write_header(&WriteFrame::new(&write, Issuer::Ofi)?);
         let memory = self.regions.source(write.local, write.local_offset, write.len)?.clone();
         self.reserve(peer, WRITE_HEADER)?;
-        let header = frame::write_header(&WriteFrame {
-            region: key.region,
-            token: key.token,
-            offset: write.remote_offset,
-            len: write.len,
-            notify: write.notify,
-        });
         let (offset, len) = (write.local_offset as usize, write.len as usize);
-        self.peers.get_mut(peer)?.queue.push_write(Outgoing { header, memory, offset, len }, 0);
+        self.connections.peers.get_mut(peer)?.queue.push_write(Outgoing { header, memory, offset, len }, 0);
         self.send_queued(peer)
     }
 
     fn pending(&self, peer: PeerId) -> usize {
-        self.peers.get(peer).map_or(0, |connection| connection.queue.writes())
+        self.connections.peers.get(peer).map_or(0, |connection| connection.queue.writes())
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<usize> {
@@ -474,48 +342,24 @@ impl Transport for OfiTransport {
             events += 1;
             sink(event);
         };
-        self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
-        if due || self.check_deadlines {
-            self.check_deadlines = false;
-            self.last_check = Instant::now();
-            self.poll_ready(Duration::ZERO)?;
-            self.expire(self.last_check, &mut sink);
-            if !self.draining.is_empty() {
-                self.reap_draining(self.last_check);
-            }
+        if self.connections.poller.tick() || self.connections.poller.must_check {
+            self.connections.poll_ready(Duration::ZERO, drop)?;
+            self.expire(&mut sink);
+            self.reap_lingering();
         }
         self.process_completions(&mut sink)?;
-        if std::mem::take(&mut self.listener.may_accept) {
-            self.accept(&mut sink)?;
-        }
-        if !self.active.is_empty() {
+        self.accept(&mut sink)?;
+        if !self.connections.active.is_empty() {
             self.service_active(&mut sink);
         }
         Ok(events)
     }
 
-    fn wait(&mut self, mut timeout: Duration) -> Result<()> {
-        for slot in 0..self.peers.slots() {
-            let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if connection.has_work() {
-                return Ok(());
-            }
-            if connection.phase != Phase::Open {
-                timeout = timeout.min(self.listener.max_sleep());
-                self.check_deadlines = true;
-            }
-            let writable = connection.link.has_output();
-            if writable != connection.watches_writable {
-                let flags = if writable { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
-                self.listener.modify_watch(connection.link.socket(), peer.0, flags)?;
-                connection.watches_writable = writable;
-            }
+    fn wait(&mut self, timeout: Duration) -> Result<()> {
+        if self.connections.peers.iter_mut().any(|(_, connection)| connection.has_work()) {
+            return Ok(());
         }
-        if !self.draining.is_empty() {
-            timeout = timeout.min(CHECK_INTERVAL);
-            self.check_deadlines = true;
-        }
+        let mut timeout = self.connections.prepare_to_sleep(timeout)?;
         if self.slots.endpoint.wait_fd().is_none() {
             if self.idle_waits == 0 {
                 (self.idle_waits, self.idle_since) = (1, Instant::now());
@@ -530,11 +374,11 @@ impl Transport for OfiTransport {
         } else if self.slots.has_work() || !self.slots.endpoint.may_sleep() {
             return Ok(());
         }
-        self.poll_ready(timeout)
+        self.connections.poll_ready(timeout, drop)
     }
 
     fn waker(&self) -> Waker {
-        self.listener.waker()
+        self.connections.poller.waker()
     }
 }
 

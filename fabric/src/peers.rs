@@ -50,11 +50,11 @@ impl<C> Peers<C> {
 
     pub fn remove(&mut self, id: PeerId) -> Option<C> {
         let connection = self.take(id)?;
-        self.release(id);
+        self.free.push(slot(id));
         Some(connection)
     }
 
-    /// Takes a connection out but keeps its table entry reserved until [`put`](Self::put) or `release`.
+    /// Takes a connection out but keeps its table entry reserved until [`put`](Self::put).
     pub fn take(&mut self, id: PeerId) -> Option<C> {
         self.get(id)?;
         self.slots[slot(id)].take().map(|(_, connection)| connection)
@@ -63,11 +63,6 @@ impl<C> Peers<C> {
     /// Puts back a connection that was removed with [`take`](Self::take).
     pub fn put(&mut self, id: PeerId, connection: C) {
         self.slots[slot(id)] = Some((id, connection));
-    }
-
-    /// Frees the table entry of a connection that was removed with [`take`](Self::take).
-    pub fn release(&mut self, id: PeerId) {
-        self.free.push(slot(id));
     }
 
     /// The number of table entries, occupied or not: the index bound for [`at`](Self::at).

@@ -24,16 +24,17 @@ mod ring;
 pub mod socket;
 mod socket_path;
 
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::event::{EventfdFlags, epoll, eventfd};
+use rustix::event::epoll::EventFlags;
 
+use crate::connections::GRACE;
 use crate::key::{Issuer, Key};
 use crate::peers::Peers;
+use crate::poller::{LISTENER, Poller};
 use crate::regions::Regions;
 use crate::stats::{Incidents, Stats};
 use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result, Transport};
@@ -44,19 +45,8 @@ use socket::{Packet, Received};
 
 const SCHEME: &str = "shm://";
 
-/// The epoll tokens that do not belong to a connection.
-const WAKER: u64 = u64::MAX;
-const LISTENER: u64 = u64::MAX - 1;
 /// Set in the epoll tokens of pending handshakes.
 const HANDSHAKE: u64 = 1 << 63;
-
-/// A busy-polling thread reads the clock once per this many polls, and checks the sockets (for dead and new peers) once
-/// per `CHECK_INTERVAL`.
-const POLLS_PER_CLOCK_READ: u32 = 16;
-const CHECK_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The fraction of the handshake timeout during which a pending handshake cannot be evicted.
-const GRACE: f64 = 0.02;
 
 /// Limits on the handshakes of an shm transport.
 #[derive(Clone, Debug)]
@@ -83,14 +73,9 @@ pub struct ShmTransport {
     /// Accepted sockets whose peer has not sent the connection's shared memory yet, oldest first.
     handshakes: Vec<PendingHandshake>,
     handshake_serial: u64,
-    epoll: OwnedFd,
-    wake: Arc<OwnedFd>,
+    poller: Poller,
     /// The epoll tokens of ready sockets that no poll has handled yet.
     ready: Vec<u64>,
-    polls: u32,
-    last_check: Instant,
-    /// Forces the next poll to check the handshake deadlines.
-    check_deadlines: bool,
     incidents: Incidents,
 }
 
@@ -105,13 +90,8 @@ impl ShmTransport {
     pub fn bind(config: ShmConfig) -> Result<Self> {
         let path = socket_path::generate()?;
         let listener = socket::listen(&path)?;
-        let epoll =
-            epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|e| Error::os("creating an epoll instance", e))?;
-        let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
-        let wake = Arc::new(eventfd(0, flags).map_err(|e| Error::os("creating an eventfd", e))?);
-        watch(&epoll, &wake, WAKER)?;
-        watch(&epoll, &listener, LISTENER)?;
         Ok(Self {
+            poller: Poller::new(&listener)?,
             listener,
             path,
             config,
@@ -119,12 +99,7 @@ impl ShmTransport {
             peers: Peers::default(),
             handshakes: Vec::new(),
             handshake_serial: 0,
-            epoll,
-            wake,
             ready: Vec::with_capacity(64),
-            polls: 0,
-            last_check: Instant::now(),
-            check_deadlines: false,
             incidents: Incidents::default(),
         })
     }
@@ -136,22 +111,11 @@ impl ShmTransport {
 
     /// Waits up to `timeout` for epoll events and records their tokens.
     fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
-        let timeout = crate::wait::epoll_timeout(&self.epoll, timeout)?;
-        let mut events = [MaybeUninit::<epoll::Event>::uninit(); 128];
-        let events = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
-            Ok((events, _)) => events,
-            Err(rustix::io::Errno::INTR) => return Ok(()),
-            Err(e) => return Err(Error::os("waiting for sockets", e)),
-        };
-        for token in events.iter().map(|event| event.data.u64()) {
-            if token == WAKER {
-                let mut count = [0; 8];
-                let _ = rustix::io::read(&*self.wake, &mut count);
-            } else if !self.ready.contains(&token) {
+        self.poller.wait(timeout, |token, _| {
+            if !self.ready.contains(&token) {
                 self.ready.push(token);
             }
-        }
-        Ok(())
+        })
     }
 
     /// Services the ready sockets and drops handshakes that have timed out.
@@ -170,8 +134,7 @@ impl ShmTransport {
                 }
             }
         }
-        self.last_check = Instant::now();
-        let now = self.last_check;
+        let now = self.poller.begin_check();
         let before = self.handshakes.len();
         self.handshakes.retain(|s| s.until > now);
         self.incidents.stats.half_open_dropped += (before - self.handshakes.len()) as u64;
@@ -207,7 +170,7 @@ impl ShmTransport {
             };
             self.handshake_serial += 1;
             let token = HANDSHAKE | self.handshake_serial;
-            if watch(&self.epoll, &socket, token).is_ok() {
+            if self.poller.watch(&socket, token, EventFlags::IN).is_ok() {
                 let until = now + self.config.handshake_timeout;
                 self.handshakes.push(PendingHandshake { socket, token, until });
                 // The peer's first packet has usually arrived already.
@@ -242,16 +205,8 @@ impl ShmTransport {
     fn add(&mut self, connection: Connection, watched: bool) -> Result<PeerId> {
         let peer = self.peers.insert(connection)?;
         let socket = &self.peers.get_mut(peer)?.socket;
-        let (data, flags) = (epoll::EventData::new_u64(peer.0), epoll::EventFlags::IN);
-        let result = if watched {
-            epoll::modify(&self.epoll, socket, data, flags)
-        } else {
-            epoll::add(&self.epoll, socket, data, flags)
-        };
-        if let Err(e) = result {
-            self.peers.remove(peer);
-            return Err(Error::os("registering a socket with epoll", e));
-        }
+        let watch = if watched { Poller::modify_watch } else { Poller::watch };
+        watch(&self.poller, socket, peer.0, EventFlags::IN).inspect_err(|_| drop(self.peers.remove(peer)))?;
         Ok(peer)
     }
 
@@ -267,11 +222,6 @@ impl ShmTransport {
             self.incidents.stats.half_open_dropped += 1;
         }
     }
-}
-
-fn watch(epoll: &OwnedFd, fd: &OwnedFd, token: u64) -> Result<()> {
-    epoll::add(epoll, fd.as_fd(), epoll::EventData::new_u64(token), epoll::EventFlags::IN)
-        .map_err(|e| Error::os("registering a socket with epoll", e))
 }
 
 impl Transport for ShmTransport {
@@ -384,13 +334,11 @@ impl Transport for ShmTransport {
             events += 1;
             sink(event);
         };
-        self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
+        let due = self.poller.tick();
         if due {
             self.poll_ready(Duration::ZERO)?;
         }
-        if due || self.check_deadlines || !self.ready.is_empty() {
-            self.check_deadlines = false;
+        if due || self.poller.must_check || !self.ready.is_empty() {
             self.service_ready(&mut sink);
         }
         for slot in 0..self.peers.slots() {
@@ -418,7 +366,7 @@ impl Transport for ShmTransport {
         } else {
             if in_handshake {
                 timeout = timeout.min(self.config.handshake_timeout);
-                self.check_deadlines = true;
+                self.poller.must_check = true;
             }
             self.poll_ready(timeout)
         };
@@ -429,11 +377,7 @@ impl Transport for ShmTransport {
     }
 
     fn waker(&self) -> Waker {
-        let wake = Arc::clone(&self.wake);
-        Waker::new(move || {
-            // The write fails only if the counter is full, in which case a wake-up is already pending.
-            let _ = rustix::io::write(&*wake, &1u64.to_ne_bytes());
-        })
+        self.poller.waker()
     }
 }
 

@@ -37,31 +37,19 @@ mod sealing;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::event::epoll;
-
+use crate::connections::{Connection as _, Connections, Driver, Sink, State};
 use crate::frame::WriteFrame;
-use crate::key::{Issuer, Key, Token};
-use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
-use crate::peers::Peers;
+use crate::key::{Issuer, Token};
 use crate::regions::Regions;
-use crate::stats::{Incidents, Stats};
+use crate::stats::Stats;
 use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result, Transport};
 use crate::{Waker, Write};
 use batch::Batch;
 pub use config::TcpConfig;
-use connection::{Connection, Phase};
+use connection::Connection;
 use handshaker::Handshaker;
-
-const SCHEME: &str = "tcp://";
-
-/// The epoll flags of a connection. Edge-triggered, so idle connections add no cost to `epoll_wait`.
-const READ_EVENTS: epoll::EventFlags =
-    epoll::EventFlags::IN.union(epoll::EventFlags::RDHUP).union(epoll::EventFlags::ET);
-/// The epoll flags that signal the end of a connection.
-const CLOSE_EVENTS: epoll::EventFlags =
-    epoll::EventFlags::RDHUP.union(epoll::EventFlags::HUP).union(epoll::EventFlags::ERR);
 
 /// Up to this many connections, a poll calls `recv` on each; with more, it asks epoll which are ready.
 const DIRECT_POLL_LIMIT: usize = 4;
@@ -73,21 +61,13 @@ pub fn supports_io_uring() -> bool {
 
 /// A transport over TCP sockets.
 pub struct TcpTransport {
-    listener: Listener,
+    connections: Connections<Connection>,
     config: TcpConfig,
     /// A random id that distinguishes this transport from earlier ones at the same address.
     incarnation: u64,
     regions: Regions,
-    peers: Peers<Box<Connection>>,
-    polls: u32,
-    last_check: Instant,
-    /// Forces the next poll to check the handshake deadlines.
-    check_deadlines: bool,
-    incidents: Incidents,
     /// `None` if io_uring is disabled or unavailable.
     batch: Option<Batch>,
-    /// Connections with pending work; serviced when there are more than `DIRECT_POLL_LIMIT` connections.
-    active: Vec<PeerId>,
     /// Scratch vectors, kept to reuse their allocations.
     work: Vec<(PeerId, Box<Connection>)>,
     received: Vec<std::io::Result<usize>>,
@@ -96,138 +76,62 @@ pub struct TcpTransport {
 impl TcpTransport {
     /// Listens at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
-        let limits = (config.max_half_open, config.handshake_timeout);
-        let listener = Listener::open(SCHEME, address, config.advertise.as_deref(), limits)?;
+        let advertise = config.advertise.as_deref();
+        let connections = Connections::listen(address, advertise, config.max_half_open, config.handshake_timeout)?;
         let batch = if config.io_uring { Batch::new() } else { None };
         Ok(Self {
             incarnation: Token::random()?.low(),
-            listener,
+            connections,
             config,
             regions: Regions::default(),
-            peers: Peers::default(),
-            polls: 0,
-            last_check: Instant::now(),
-            check_deadlines: false,
-            incidents: Incidents::default(),
             batch,
             received: Vec::new(),
-            active: Vec::new(),
             work: Vec::new(),
         })
     }
 
     /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
-        self.incidents.stats
+        self.connections.incidents.stats
     }
 
-    fn add(&mut self, connection: Connection) -> Result<PeerId> {
-        let peer = self.peers.insert(Box::new(connection))?;
-        let socket = &self.peers.get_mut(peer)?.socket;
-        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
-            self.peers.remove(peer);
-            return Err(e);
-        }
-        self.active.push(peer);
-        Ok(peer)
-    }
-
-    /// Waits up to `timeout` for epoll events and marks the ready connections active.
-    fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.poll_ready(timeout)?;
-        for (peer, flags) in &self.listener.ready {
-            if let Ok(connection) = self.peers.get_mut(PeerId(*peer)) {
-                connection.ready = true;
-                connection.ending |= flags.intersects(CLOSE_EVENTS);
-                if connection.mark_active() {
-                    self.active.push(PeerId(*peer));
-                }
+    /// If enough of the active connections are readable, receives for all of them in one io_uring system call.
+    fn receive_in_batch(&mut self) {
+        let Connections { peers, active, .. } = &mut self.connections;
+        let Some(batch) = self.batch.as_mut().filter(|_| active.len() >= batch::MIN_BATCH) else { return };
+        for &peer in &*active {
+            if peers.get(peer).is_some_and(|connection| connection.state.ready && connection.can_batch()) {
+                self.work.extend(peers.take(peer).map(|connection| (peer, connection)));
             }
         }
-        Ok(())
-    }
-
-    /// Services the active connections. If enough of them are readable, io_uring receives for all in one system call.
-    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        for peer in self.active.drain(..) {
-            self.work.extend(self.peers.take(peer).map(|connection| (peer, connection)));
-        }
-        fn ready(work: &mut [(PeerId, Box<Connection>)]) -> impl Iterator<Item = &mut Box<Connection>> {
-            work.iter_mut().map(|(_, connection)| connection).filter(|c| c.ready && c.can_batch())
-        }
-        if let Some(batch) = &mut self.batch
-            && ready(&mut self.work).nth(batch::MIN_BATCH - 1).is_some()
+        if self.work.len() >= batch::MIN_BATCH
+            && let Err(e) = batch.receive(self.work.iter_mut().map(|(_, c)| c.window()), &mut self.received)
         {
-            let outcome = batch.receive(ready(&mut self.work).map(|c| c.window()), &mut self.received);
-            for (connection, result) in ready(&mut self.work).zip(self.received.drain(..)) {
-                connection.received = Some(result);
-            }
-            if let Err(e) = outcome {
-                tracing::warn!(error = %e, "io_uring failed; falling back to one system call per receive");
-                self.batch = None;
-            }
+            tracing::warn!(error = %e, "io_uring failed; falling back to one system call per receive");
+            self.batch = None;
         }
-        let mut work = std::mem::take(&mut self.work);
-        for (peer, mut connection) in work.drain(..) {
-            match advance(peer, &mut connection, &self.regions, &mut self.listener, sink) {
-                Ok(()) => {
-                    if connection.stays_active() {
-                        self.active.push(peer);
-                    }
-                    self.peers.put(peer, connection);
-                }
-                Err(reason) => {
-                    self.peers.release(peer);
-                    self.end(peer, &mut connection, reason, sink);
-                }
-            }
+        let mut results = self.received.drain(..);
+        for (peer, mut connection) in self.work.drain(..) {
+            connection.received = results.next();
+            peers.put(peer, connection);
         }
-        self.work = work;
     }
 }
 
-impl Acceptor for TcpTransport {
+impl Driver for TcpTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
+    fn connections(&mut self) -> &mut Connections<Connection> {
+        &mut self.connections
     }
 
-    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
-        let Phase::Handshake { until } = connection.phase else { return None };
-        Some(Deadline::Handshake(until, connection.target.as_ref()))
+    fn accepted(&mut self, socket: OwnedFd, state: State) -> Result<Connection> {
+        Ok(Connection::new(socket, state, Handshaker::accept(&self.config.security, self.incarnation), Vec::new()))
     }
 
-    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
-        let handshaker = Handshaker::accept(&self.config.security, self.incarnation);
-        self.add(Connection::new(socket, None, handshaker, Vec::new(), until))
+    fn advance(&mut self, peer: PeerId, connection: &mut Connection, sink: &mut Sink<'_>) -> Result<()> {
+        connection.advance(peer, &self.regions, sink)
     }
-
-    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("tcp", &reason, self.listener.finish_handshake(peer));
-        if connection.is_known() {
-            sink(Event::Closed { peer, reason });
-        }
-    }
-}
-
-/// Flushes and receives on one connection. An error is the reason to close it.
-fn advance(
-    peer: PeerId,
-    connection: &mut Connection,
-    regions: &Regions,
-    listener: &mut Listener,
-    sink: &mut dyn FnMut(Event<'_>),
-) -> Result<()> {
-    if connection.has_output() {
-        connection.flush();
-    }
-    let was = connection.phase;
-    let received = connection.receive(peer, regions, sink);
-    if was != connection.phase {
-        listener.finish_handshake(peer);
-    }
-    received
 }
 
 impl Transport for TcpTransport {
@@ -236,7 +140,7 @@ impl Transport for TcpTransport {
     }
 
     fn address(&self) -> Address {
-        self.listener.address.clone()
+        self.connections.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -252,54 +156,41 @@ impl Transport for TcpTransport {
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
-        if hello.len() > MAX_SEND {
-            return Err(Error::TooLong(hello.len()));
-        }
-        let to = listener::resolve(address, SCHEME, "expected tcp://host:port")?;
+        let to = self.connections.resolve(address, hello)?;
         let mut greeting = Vec::new();
         let handshaker = Handshaker::connect(&self.config.security, self.incarnation, hello, &mut greeting);
         let handshaker = handshaker.map_err(Error::Refused)?;
-        let socket = listener::dial(address, to)?;
-        let until = Instant::now() + self.config.handshake_timeout;
-        self.add(Connection::new(socket, Some(address.clone()), handshaker, greeting, until))
+        let (socket, state) = self.connections.dial(address, to)?;
+        self.connections.add(Connection::new(socket, state, handshaker, greeting))
     }
 
     fn disconnect(&mut self, peer: PeerId) {
-        self.peers.remove(peer);
+        self.connections.peers.remove(peer);
     }
 
     fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         if payload.len() > MAX_SEND {
             return Err(Error::TooLong(payload.len()));
         }
-        let connection = self.peers.get_mut(peer)?;
+        let connection = self.connections.peers.get_mut(peer)?;
         connection.send(peer, payload)?;
-        if connection.needs_attention() && connection.mark_active() {
-            self.active.push(peer);
+        if connection.needs_attention() {
+            connection.state.mark_active(peer, &mut self.connections.active);
         }
         Ok(())
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
-        let connection = self.peers.get_mut(peer)?;
-        let key = Key::decode(&write.remote.0, Issuer::Tcp)?;
-        key.check(write.remote_offset, write.len)?;
-        let frame = WriteFrame {
-            region: key.region,
-            token: key.token,
-            offset: write.remote_offset,
-            len: write.len,
-            notify: write.notify,
-        };
-        connection.write(peer, &self.regions, &write, &frame)?;
-        if connection.needs_attention() && connection.mark_active() {
-            self.active.push(peer);
+        let connection = self.connections.peers.get_mut(peer)?;
+        connection.write(peer, &self.regions, &write, &WriteFrame::new(&write, Issuer::Tcp)?)?;
+        if connection.needs_attention() {
+            connection.state.mark_active(peer, &mut self.connections.active);
         }
         Ok(())
     }
 
     fn pending(&self, peer: PeerId) -> usize {
-        self.peers.get(peer).map_or(0, |c| c.outbox.writes())
+        self.connections.peers.get(peer).map_or(0, |c| c.outbox.writes())
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<usize> {
@@ -308,56 +199,46 @@ impl Transport for TcpTransport {
             events += 1;
             sink(event);
         };
-        self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
-        let few = self.peers.len() <= DIRECT_POLL_LIMIT;
+        let due = self.connections.poller.tick();
+        let few = self.connections.peers.len() <= DIRECT_POLL_LIMIT;
         if due || !few {
-            self.poll_ready(Duration::ZERO)?;
+            self.connections.poll_ready(Duration::ZERO, drop)?;
         }
-        if due || self.check_deadlines {
-            self.check_deadlines = false;
-            self.last_check = Instant::now();
-            self.active.retain(|peer| self.peers.get(*peer).is_some());
-            self.expire(self.last_check, &mut sink);
+        if due || self.connections.poller.must_check {
+            // With few connections nothing else takes the closed ones off the list.
+            self.connections.active.retain(|peer| self.connections.peers.get(*peer).is_some());
+            self.expire(&mut sink);
         }
-        if std::mem::take(&mut self.listener.may_accept) {
-            self.accept(&mut sink)?;
-        }
+        self.accept(&mut sink)?;
         if !few {
+            self.receive_in_batch();
             self.service_active(&mut sink);
             return Ok(events);
         }
-        for slot in 0..self.peers.slots() {
-            let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if let Err(reason) = advance(peer, connection, &self.regions, &mut self.listener, &mut sink) {
+        for slot in 0..self.connections.peers.slots() {
+            let Some((peer, connection)) = self.connections.peers.at(slot) else { continue };
+            let was_handshaking = connection.state.is_handshaking();
+            let outcome = connection.advance(peer, &self.regions, &mut sink);
+            if was_handshaking && !connection.state.is_handshaking() {
+                self.connections.finish_handshake(peer);
+            }
+            if let Err(reason) = outcome {
                 self.close(peer, reason, &mut sink);
             }
         }
         Ok(events)
     }
 
-    fn wait(&mut self, mut timeout: Duration) -> Result<()> {
-        let mut greeting = false;
-        for (peer, connection) in self.peers.iter_mut() {
-            if connection.ready || connection.is_unfinished() {
-                return Ok(());
-            }
-            greeting |= connection.phase != Phase::Open;
-            let writable = connection.has_output();
-            if writable != connection.watches_writable {
-                let flags = if writable { READ_EVENTS | epoll::EventFlags::OUT } else { READ_EVENTS };
-                self.listener.modify_watch(&connection.socket, peer.0, flags)?;
-                connection.watches_writable = writable;
-            }
+    fn wait(&mut self, timeout: Duration) -> Result<()> {
+        if self.connections.peers.iter_mut().any(|(_, connection)| connection.state.ready || connection.is_unfinished())
+        {
+            return Ok(());
         }
-        if greeting {
-            timeout = timeout.min(self.listener.max_sleep());
-            self.check_deadlines = true;
-        }
-        self.poll_ready(timeout)
+        let timeout = self.connections.prepare_to_sleep(timeout)?;
+        self.connections.poll_ready(timeout, drop)
     }
 
     fn waker(&self) -> Waker {
-        self.listener.waker()
+        self.connections.poller.waker()
     }
 }

@@ -42,33 +42,28 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arrayvec::ArrayVec;
 use rustix::event::epoll::EventFlags;
 
+use crate::connections::{Connection as _, Connections, Driver, Lingering, Sink, State};
 use crate::key::{Issuer, Key, Token};
 use crate::link::Link;
-use crate::listener::{self, Acceptor, CHECK_INTERVAL, Deadline, Listener, POLLS_PER_CLOCK_READ};
-use crate::peers::Peers;
+use crate::poller::Poller;
 use crate::regions::{Bytes, Regions};
 use crate::secure::Secret;
-use crate::stats::{Incidents, Stats};
+use crate::stats::Stats;
 use crate::{Access, Address, Error, Event, GpuRange, MAX_SEND, Memory, PeerId, RegionId, RemoteKey, Result};
 use crate::{Transport, Waker, Write};
 pub use config::Config;
-use connection::{Connection, Phase, select_rail};
+use connection::{Connection, select_rail};
 use objects::AsyncEvent;
 use rail::Rail;
 use receives::BUFFER;
 use sender::Outgoing;
 use standby::StandbyPort;
 use sys::{Lib, ibv_wc};
-
-const SCHEME: &str = "verbs://";
-
-/// The epoll flags of a connection's control socket.
-const READ_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 
 /// The epoll tokens for a rail's completion channel, its device's async events, and the async events of ports that are
 /// not up yet. The low bits hold the index in `rails` or `standby_ports`.
@@ -82,39 +77,24 @@ const POLL_BATCH: usize = 16;
 /// Maximum receive completions processed per rail (RDMA port) in one `poll` call.
 const BUDGET: usize = 256;
 
-/// Time limit for a locally closed connection to complete its in-flight work requests.
-const LINGER: Duration = Duration::from_secs(2);
-/// Time limit for all connections to complete their in-flight work requests when the transport is dropped.
-const DROP_LINGER: Duration = Duration::from_millis(500);
-
 /// A transport over RDMA devices.
 pub struct VerbsTransport {
     lib: &'static Lib,
     /// A random id that distinguishes this transport from earlier ones at the same address.
     incarnation: u64,
-    listener: Listener,
+    connections: Connections<Connection>,
     config: Config,
     secret: Secret,
     rails: Vec<Rail>,
     /// RDMA ports that are not up yet. Each is added to `rails` when it comes up, until `max_rails` is reached.
     standby_ports: Vec<Option<StandbyPort>>,
     regions: Regions,
-    peers: Peers<Box<Connection>>,
-    /// Locally closed connections whose work requests are still in flight, with their deadlines.
-    draining: Vec<(Connection, Instant)>,
     /// Per address: the peer's incarnation id, which changes when it restarts, and the number of failed or lost
     /// connections, which selects the next RDMA port to try. A new incarnation resets the count.
     attempts: HashMap<Address, (Option<u64>, u32)>,
-    polls: u32,
-    last_check: Instant,
-    /// Forces the next poll to check the handshake and drain deadlines.
-    check_deadlines: bool,
-    /// Connections with pending work.
-    active: Vec<PeerId>,
-    /// Scratch copy of `active` for `service_active`, kept to reuse its allocation.
-    work: Vec<PeerId>,
+    /// Scratch vector of `poll_ready`, kept to reuse its allocation.
+    tokens: Vec<u64>,
     buffer: Box<[u8; BUFFER]>,
-    incidents: Incidents,
 }
 
 impl VerbsTransport {
@@ -129,34 +109,31 @@ impl VerbsTransport {
     #[doc(hidden)]
     pub fn with_library(lib: &'static Lib, address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
         let incarnation = Token::random()?.low();
-        let (rails, later) = config::open_rails(lib, &config, incarnation)?;
-        let limits = (config.max_half_open, config.handshake_timeout);
-        let listener = Listener::open(SCHEME, address, config.advertise.as_deref(), limits)?;
+        let (rails, standby) = config::open_rails(lib, &config, incarnation)?;
+        let advertise = config.advertise.as_deref();
+        let connections = Connections::listen(address, advertise, config.max_half_open, config.handshake_timeout)?;
         for (i, rail) in rails.iter().enumerate() {
-            watch(&listener, rail, i)?;
+            watch(&connections.poller, rail, i)?;
         }
-        for (i, later) in later.iter().enumerate() {
-            listener.watch(objects::nonblocking_async_fd(&later.context)?, STANDBY_PORTS | i as u64, EventFlags::IN)?;
+        for (i, standby) in standby.iter().enumerate() {
+            connections.poller.watch(
+                objects::nonblocking_async_fd(&standby.context)?,
+                STANDBY_PORTS | i as u64,
+                EventFlags::IN,
+            )?;
         }
         let mut transport = Self {
             lib,
             incarnation,
-            listener,
+            connections,
             config,
             secret,
             rails,
-            standby_ports: later.into_iter().map(Some).collect(),
+            standby_ports: standby.into_iter().map(Some).collect(),
             regions: Regions::default(),
-            peers: Peers::default(),
-            draining: Vec::new(),
             attempts: HashMap::new(),
-            polls: 0,
-            last_check: Instant::now(),
-            check_deadlines: false,
-            active: Vec::new(),
-            work: Vec::new(),
+            tokens: Vec::with_capacity(16),
             buffer: Box::new([0; BUFFER]),
-            incidents: Incidents::default(),
         };
         // A port that came up after device discovery, but before the epoll registration, produced no event.
         for at in 0..transport.standby_ports.len() {
@@ -167,7 +144,7 @@ impl VerbsTransport {
 
     /// Counters since the transport was created.
     pub fn stats(&self) -> Stats {
-        self.incidents.stats
+        self.connections.incidents.stats
     }
 
     /// The device ports in use, best first, as `device:port`.
@@ -178,58 +155,37 @@ impl VerbsTransport {
     /// For tests: moves a connection's queue pair to the error state, as a device does on a fatal error.
     #[doc(hidden)]
     pub fn break_queue_pair(&mut self, peer: PeerId) -> Result<()> {
-        let connection = self.peers.get_mut(peer)?;
+        let connection = self.connections.peers.get_mut(peer)?;
         connection.sender(peer)?.queue.fail()
     }
 
     /// For tests: the number of a connection's queue pair.
     #[doc(hidden)]
     pub fn queue_pair(&mut self, peer: PeerId) -> Result<u32> {
-        Ok(self.peers.get_mut(peer)?.sender(peer)?.queue.number())
+        Ok(self.connections.peers.get_mut(peer)?.sender(peer)?.queue.number())
     }
 
-    fn add(&mut self, connection: Connection) -> Result<PeerId> {
-        let peer = self.peers.insert(Box::new(connection))?;
-        let socket = self.peers.get_mut(peer)?.link.socket();
-        if let Err(e) = self.listener.watch(socket, peer.0, READ_EVENTS) {
-            self.peers.remove(peer);
-            return Err(e);
-        }
-        self.active.push(peer);
-        Ok(peer)
-    }
-
-    /// Adds a connection to the active list unless it is already there.
     fn mark_active(&mut self, peer: PeerId) {
-        if let Ok(connection) = self.peers.get_mut(peer)
-            && !std::mem::replace(&mut connection.active, true)
-        {
-            self.active.push(peer);
+        if let Ok(connection) = self.connections.peers.get_mut(peer) {
+            connection.state.mark_active(peer, &mut self.connections.active);
         }
     }
 
     /// Waits up to `timeout` for epoll events and dispatches them.
     fn poll_ready(&mut self, timeout: Duration) -> Result<()> {
-        self.listener.poll_ready(timeout)?;
-        for i in 0..self.listener.ready.len() {
-            match self.listener.ready[i].0 {
-                token if token & STANDBY_PORTS == STANDBY_PORTS => {
-                    self.check_standby_port((token & RAIL_BITS) as usize)
-                }
-                token if token & ASYNC_EVENTS == ASYNC_EVENTS => self.handle_async_events((token & RAIL_BITS) as usize),
-                token if token & COMPLETIONS != 0 => {
-                    if let Some(rail) = self.rails.get((token & RAIL_BITS) as usize) {
-                        rail.channel.drain();
-                    }
-                }
-                peer => {
-                    if let Ok(connection) = self.peers.get_mut(PeerId(peer)) {
-                        connection.ready = true;
-                        self.mark_active(PeerId(peer));
-                    }
-                }
+        let mut tokens = std::mem::take(&mut self.tokens);
+        self.connections.poll_ready(timeout, |token| tokens.push(token))?;
+        for token in tokens.drain(..) {
+            let at = (token & RAIL_BITS) as usize;
+            match token & !RAIL_BITS {
+                STANDBY_PORTS => self.check_standby_port(at),
+                ASYNC_EVENTS => self.handle_async_events(at),
+                COMPLETIONS => self.rails.get(at).iter().for_each(|rail| rail.channel.drain()),
+                // The token of a connection that is closed or lingering.
+                _ => {}
             }
         }
+        self.tokens = tokens;
         Ok(())
     }
 
@@ -264,10 +220,10 @@ impl VerbsTransport {
             broken.extend(rail.peers.values().map(|peer| (*peer, Error::Lost(format!("{name}: {ended}")))));
         }
         for (peer, reason) in broken {
-            if let Ok(connection) = self.peers.get_mut(peer) {
+            if let Ok(connection) = self.connections.peers.get_mut(peer) {
                 // A failed work request gives a more specific close reason than the device's async event.
                 let failed = connection.service_send_queue(&self.rails[at]).err();
-                connection.broken.get_or_insert(match reason {
+                connection.state.broken.get_or_insert(match reason {
                     Error::Lost(_) => failed.unwrap_or(reason),
                     reason => reason,
                 });
@@ -278,9 +234,9 @@ impl VerbsTransport {
 
     /// Starts using the standby RDMA port at index `at` if it has come up.
     fn check_standby_port(&mut self, at: usize) {
-        let Some(later) = self.standby_ports.get_mut(at) else { return };
-        let Some(port) = later.as_ref().and_then(|later| later.check(&self.config.ports)) else { return };
-        *later = None;
+        let Some(standby) = self.standby_ports.get_mut(at) else { return };
+        let Some(port) = standby.as_ref().and_then(|standby| standby.check(&self.config.ports)) else { return };
+        *standby = None;
         let name = format!("{}:{}", port.device, port.port);
         match self.add_rail(port) {
             Ok(()) => tracing::info!(rail = name, "an RDMA port came up and is now in use"),
@@ -300,7 +256,7 @@ impl VerbsTransport {
 
     fn add_rail(&mut self, port: device::Rail) -> Result<()> {
         let mut rail = Rail::open(self.lib, port, &self.config, self.incarnation)?;
-        watch(&self.listener, &rail, self.rails.len())?;
+        watch(&self.connections.poller, &rail, self.rails.len())?;
         rail.catch_up(&self.regions)?;
         self.rails.push(rail);
         Ok(())
@@ -310,14 +266,16 @@ impl VerbsTransport {
     fn receive(&mut self, at: usize, completion: &ibv_wc, sink: &mut dyn FnMut(Event<'_>)) {
         let rail = &mut self.rails[at];
         let peer = rail.peer_of(completion.qp_num);
-        let handled = match peer.and_then(|peer| self.peers.get_mut(peer).ok().map(|connection| (peer, connection))) {
+        let handled = match peer
+            .and_then(|peer| self.connections.peers.get_mut(peer).ok().map(|connection| (peer, connection)))
+        {
             Some((peer, connection)) => {
                 // Ignore everything that a broken connection still delivers.
-                if connection.broken.is_none()
+                if connection.state.broken.is_none()
                     && let Err(reason) =
                         connection.receive(peer, completion, rail, &self.regions, &mut self.buffer, sink)
                 {
-                    connection.broken = Some(reason);
+                    connection.state.broken = Some(reason);
                 }
                 connection.needs_attention().then_some(peer)
             }
@@ -333,11 +291,9 @@ impl VerbsTransport {
     /// Marks connections with outstanding work requests active, so that failures are noticed even if the caller is not
     /// waiting for them.
     fn mark_busy_active(&mut self) {
-        for slot in 0..self.peers.slots() {
-            if let Some((peer, connection)) = self.peers.at(slot)
-                && connection.sender.as_ref().is_some_and(|sender| sender.queue.busy())
-            {
-                self.mark_active(peer);
+        for (peer, connection) in self.connections.peers.iter_mut() {
+            if connection.sender.as_ref().is_some_and(|sender| sender.queue.busy()) {
+                connection.state.mark_active(peer, &mut self.connections.active);
             }
         }
     }
@@ -362,75 +318,34 @@ impl VerbsTransport {
         }
         Ok(())
     }
-
-    /// Advances each connection that has pending work, and closes the connections that failed.
-    fn service_active(&mut self, sink: &mut dyn FnMut(Event<'_>)) {
-        let mut work = std::mem::take(&mut self.work);
-        std::mem::swap(&mut work, &mut self.active);
-        for peer in work.drain(..) {
-            let Some(mut connection) = self.peers.take(peer) else { continue };
-            match connection.advance(peer, &mut self.rails, &self.regions, sink) {
-                Ok(()) => {
-                    if !matches!(connection.phase, Phase::Handshake { .. }) {
-                        self.listener.finish_handshake(peer);
-                    }
-                    connection.active = connection.needs_attention();
-                    if connection.active {
-                        self.active.push(peer);
-                    }
-                    self.peers.put(peer, connection);
-                }
-                Err(reason) => {
-                    self.peers.release(peer);
-                    let reason = connection.close_reason(reason);
-                    self.end(peer, &mut connection, reason, sink);
-                }
-            }
-        }
-        self.work = work;
-    }
-
-    /// Drops locally closed connections whose work requests have completed or timed out.
-    fn reap_draining(&mut self, now: Instant) {
-        let rails = &mut self.rails;
-        self.draining.retain_mut(|(connection, until)| {
-            let stays = *until > now && connection.is_draining();
-            if !stays {
-                connection.release(&mut rails[connection.rail]);
-            }
-            stays
-        });
-    }
 }
 
-impl Acceptor for VerbsTransport {
+impl Driver for VerbsTransport {
     type Connection = Connection;
 
-    fn parts(&mut self) -> (&mut Listener, &mut Peers<Box<Connection>>, &mut Stats) {
-        (&mut self.listener, &mut self.peers, &mut self.incidents.stats)
-    }
-
-    fn deadline(connection: &Connection) -> Option<Deadline<'_>> {
-        match connection.phase {
-            Phase::Handshake { until } => Some(Deadline::Handshake(until, connection.target.as_ref())),
-            Phase::Open => None,
-            Phase::Draining { until, .. } => Some(Deadline::Drain(until)),
-        }
+    fn connections(&mut self) -> &mut Connections<Connection> {
+        &mut self.connections
     }
 
     fn is_accepting(&self) -> bool {
         !self.rails.is_empty()
     }
 
-    fn admit(&mut self, socket: OwnedFd, until: Instant) -> Result<PeerId> {
-        self.add(Connection::new(Link::accept(socket, &self.secret), None, 0, until))
+    fn accepted(&mut self, socket: OwnedFd, state: State) -> Result<Connection> {
+        Ok(Connection::new(Link::accept(socket, &self.secret), state, 0))
     }
 
-    fn end(&mut self, peer: PeerId, connection: &mut Connection, reason: Error, sink: &mut dyn FnMut(Event<'_>)) {
-        self.incidents.ended("verbs", &reason, self.listener.finish_handshake(peer));
+    fn advance(&mut self, peer: PeerId, connection: &mut Connection, sink: &mut Sink<'_>) -> Result<()> {
+        connection.advance(peer, &mut self.rails, &self.regions, sink).map_err(|reason| {
+            let closed_early = format!("{} (it also needs an active RDMA port)", connection.link.early_close_reason());
+            connection.state.close_reason(reason, &closed_early)
+        })
+    }
+
+    fn release(&mut self, connection: &mut Connection, reason: Option<&Error>) {
         // Count the failure, so that the next connection attempt uses another RDMA port.
-        if let Some(target) = &connection.target
-            && matches!(reason, Error::Lost(_) | Error::Unreachable(..))
+        if let Some(target) = &connection.state.target
+            && matches!(reason, Some(Error::Lost(_) | Error::Unreachable(..)))
         {
             let (incarnation, attempts) = self.attempts.entry(target.clone()).or_default();
             if connection.incarnation.is_some() && connection.incarnation != *incarnation {
@@ -441,37 +356,30 @@ impl Acceptor for VerbsTransport {
         if let Some(rail) = self.rails.get_mut(connection.rail) {
             connection.release(rail);
         }
-        if connection.is_known() {
-            sink(Event::Closed { peer, reason });
-        }
+    }
+}
+
+impl Lingering for VerbsTransport {
+    fn send_bye(connection: &mut Connection) {
+        connection.send_bye();
+    }
+
+    fn is_delivering(&mut self, _: PeerId, connection: &mut Connection) -> bool {
+        connection.is_delivering()
     }
 }
 
 /// Registers a rail's completion channel and async event descriptor with epoll.
-fn watch(listener: &Listener, rail: &Rail, at: usize) -> Result<()> {
-    listener.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
-    listener.watch(objects::nonblocking_async_fd(&rail.context)?, ASYNC_EVENTS | at as u64, EventFlags::IN)
+fn watch(poller: &Poller, rail: &Rail, at: usize) -> Result<()> {
+    poller.watch(rail.channel.fd(), COMPLETIONS | at as u64, EventFlags::IN)?;
+    poller.watch(objects::nonblocking_async_fd(&rail.context)?, ASYNC_EVENTS | at as u64, EventFlags::IN)
 }
 
 impl Drop for VerbsTransport {
     fn drop(&mut self) {
-        for slot in 0..self.peers.slots() {
-            if let Some((peer, _)) = self.peers.at(slot) {
-                self.disconnect(peer);
-            }
-        }
-        let until = Instant::now() + DROP_LINGER;
-        loop {
-            // Timed-out connections also go through `reap_draining`, which first releases the resources that would
-            // block the destruction of the queue pair.
-            let now = Instant::now();
-            self.draining.iter_mut().for_each(|(_, deadline)| *deadline = until.min(*deadline));
-            self.reap_draining(now);
-            if self.draining.is_empty() {
-                return;
-            }
-            std::thread::yield_now();
-        }
+        // Connections that time out are released too, because their memory windows would block the destruction of
+        // their queue pairs.
+        self.close_all(|_| true);
     }
 }
 
@@ -481,7 +389,7 @@ impl Transport for VerbsTransport {
     }
 
     fn address(&self) -> Address {
-        self.listener.address.clone()
+        self.connections.address.clone()
     }
 
     fn register(&mut self, memory: &Arc<Memory>, access: Access) -> Result<RegionId> {
@@ -510,10 +418,10 @@ impl Transport for VerbsTransport {
 
     fn deregister(&mut self, region: RegionId) -> Result<()> {
         self.regions.deregister(region)?;
-        for (_, connection) in self.peers.iter_mut() {
+        for (_, connection) in self.connections.peers.iter_mut() {
             connection.receiver.revoke(region.0);
         }
-        for (connection, _) in &mut self.draining {
+        for (_, connection, _) in &mut self.connections.lingering {
             connection.receiver.revoke(region.0);
         }
         for rail in &mut self.rails {
@@ -527,10 +435,7 @@ impl Transport for VerbsTransport {
     }
 
     fn connect(&mut self, address: &Address, hello: &[u8]) -> Result<PeerId> {
-        if hello.len() > MAX_SEND {
-            return Err(Error::TooLong(hello.len()));
-        }
-        let to = listener::resolve(address, SCHEME, "expected verbs://host:port")?;
+        let to = self.connections.resolve(address, hello)?;
         let attempt = self.attempts.get(address).map_or(0, |(_, attempts)| *attempts);
         // Process pending port events first, so that the handshake sends the port's current attributes.
         for at in 0..self.rails.len() {
@@ -541,43 +446,29 @@ impl Transport for VerbsTransport {
             self.check_standby_port(at);
         }
         let rail = select_rail(&mut self.rails, attempt).map_err(|why| Error::os("connecting to a peer", why))?;
-        let socket = listener::dial(address, to)?;
-        let until = Instant::now() + self.config.handshake_timeout;
+        let (socket, state) = self.connections.dial(address, to)?;
         let link = Link::connect(socket, address.clone(), &self.secret)?;
-        let peer = self.add(Connection::new(link, Some(address.clone()), rail, until))?;
-        let offered = self.peers.get_mut(peer)?.offer(peer, &mut self.rails[rail], attempt, hello);
-        if let Err(e) = offered {
-            if let Some(mut connection) = self.peers.remove(peer) {
-                connection.release(&mut self.rails[rail]);
-            }
-            return Err(e);
-        }
-        Ok(peer)
+        let peer = self.connections.add(Connection::new(link, state, rail))?;
+        let offered = self.connections.peers.get_mut(peer)?.offer(peer, &mut self.rails[rail], attempt, hello);
+        offered.map(|()| peer).inspect_err(|_| self.disconnect(peer))
     }
 
     fn disconnect(&mut self, peer: PeerId) {
-        let Some(mut connection) = self.peers.remove(peer) else { return };
-        self.listener.finish_handshake(peer);
-        if connection.phase == Phase::Open && connection.broken.is_none() {
-            connection.send_bye();
-            self.draining.push((*connection, Instant::now() + LINGER));
-        } else if let Some(rail) = self.rails.get_mut(connection.rail) {
-            connection.release(rail);
-        }
+        self.begin_linger(peer);
     }
 
     fn send(&mut self, peer: PeerId, payload: &[u8]) -> Result<()> {
         if payload.len() > MAX_SEND {
             return Err(Error::TooLong(payload.len()));
         }
-        let Self { peers, active, .. } = self;
+        let Connections { peers, active, .. } = &mut self.connections;
         let connection = peers.get_mut(peer)?;
         let posted = connection.sender(peer)?.send(peer, payload);
         connection.after_post(peer, posted, active)
     }
 
     fn write(&mut self, peer: PeerId, write: Write<'_>) -> Result<()> {
-        let Self { peers, rails, active, .. } = self;
+        let Self { connections: Connections { peers, active, .. }, rails, .. } = self;
         let connection = peers.get_mut(peer)?;
         let source = rails[connection.rail].source(write.local, write.local_offset, write.len)?;
         match connection.sender(peer)?.try_write_fast(source, &write) {
@@ -601,7 +492,7 @@ impl Transport for VerbsTransport {
     }
 
     fn pending(&self, peer: PeerId) -> usize {
-        self.peers.get(peer).and_then(|c| c.sender.as_ref()).map_or(0, |sender| sender.pending())
+        self.connections.peers.get(peer).and_then(|c| c.sender.as_ref()).map_or(0, |sender| sender.pending())
     }
 
     fn poll(&mut self, sink: &mut dyn FnMut(Event<'_>)) -> Result<usize> {
@@ -610,30 +501,22 @@ impl Transport for VerbsTransport {
             events += 1;
             sink(event);
         };
-        self.polls = self.polls.wrapping_add(1);
-        let due = self.polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.last_check.elapsed() >= CHECK_INTERVAL;
         // Control sockets are only marked readable here, and read after `receive_all`, so they do not overtake data.
-        if due || self.check_deadlines {
-            self.check_deadlines = false;
-            self.last_check = Instant::now();
+        if self.connections.poller.tick() || self.connections.poller.must_check {
             self.poll_ready(Duration::ZERO)?;
-            self.expire(self.last_check, &mut sink);
+            self.expire(&mut sink);
             self.mark_busy_active();
-            if !self.draining.is_empty() {
-                self.reap_draining(self.last_check);
-            }
+            self.reap_lingering();
         }
         self.receive_all(&mut sink)?;
-        if std::mem::take(&mut self.listener.may_accept) {
-            self.accept(&mut sink)?;
-        }
-        if !self.active.is_empty() {
+        self.accept(&mut sink)?;
+        if !self.connections.active.is_empty() {
             self.service_active(&mut sink);
         }
         Ok(events)
     }
 
-    fn wait(&mut self, mut timeout: Duration) -> Result<()> {
+    fn wait(&mut self, timeout: Duration) -> Result<()> {
         if self.rails.iter().any(Rail::has_backlog) {
             return Ok(());
         }
@@ -646,33 +529,16 @@ impl Transport for VerbsTransport {
                 return Ok(());
             }
         }
-        for slot in 0..self.peers.slots() {
-            let Some((peer, connection)) = self.peers.at(slot) else { continue };
-            if connection.ready || connection.broken.is_some() || connection.has_work() {
-                return Ok(());
-            }
-            if !matches!(connection.phase, Phase::Open) {
-                timeout = timeout.min(self.listener.max_sleep());
-                self.check_deadlines = true;
-            }
-            let writable = connection.link.has_output();
-            if writable != connection.watches_writable {
-                let flags = if writable { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
-                self.listener.modify_watch(connection.link.socket(), peer.0, flags)?;
-                connection.watches_writable = writable;
-            }
-            if connection.arm_completions()? {
+        for (_, connection) in self.connections.peers.iter_mut() {
+            if connection.has_work() || connection.arm_completions()? {
                 return Ok(());
             }
         }
-        if !self.draining.is_empty() {
-            timeout = timeout.min(CHECK_INTERVAL);
-            self.check_deadlines = true;
-        }
+        let timeout = self.connections.prepare_to_sleep(timeout)?;
         self.poll_ready(timeout)
     }
 
     fn waker(&self) -> Waker {
-        self.listener.waker()
+        self.connections.poller.waker()
     }
 }

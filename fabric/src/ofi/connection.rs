@@ -9,31 +9,20 @@
 //! the peer's receive buffers. Messages carry sequence numbers, because short ones may overtake long ones.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::os::fd::BorrowedFd;
 
 use super::slots::Slots;
 use super::wire::{Control, EndpointInfo, HEADER, Header, WINDOW};
+use crate::connections::{self, Phase, State};
 use crate::inbox::Inbox;
 use crate::key::Token;
 use crate::link::Link;
 use crate::queue::{Queue, SendBuffer};
 use crate::regions::Regions;
-use crate::{Address, Error, Event, PeerId, Result};
+use crate::{Error, Event, PeerId, Result};
 
-/// The time to wait for a peer's last messages after its `Bye`.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Once this many flow-control credits are owed to the peer, a message is sent just to return them.
 const CREDIT_RETURN_THRESHOLD: u16 = WINDOW / 2;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// The handshake is in progress and times out at `until`.
-    Handshake { until: Instant },
-    /// The handshake is complete.
-    Open,
-    /// The peer disconnected after sending `messages` messages, which must arrive before `until`.
-    Draining { messages: u64, until: Instant },
-}
 
 /// The remote end of the connection.
 struct Remote {
@@ -45,9 +34,7 @@ struct Remote {
 
 pub struct Connection {
     pub link: Link<Control>,
-    pub phase: Phase,
-    /// The address of an outgoing connection; `None` for an incoming one.
-    pub target: Option<Address>,
+    pub state: State,
     /// The secret token that incoming data messages must carry to be accepted.
     pub token: Token,
     remote: Option<Remote>,
@@ -64,23 +51,31 @@ pub struct Connection {
     taken: u64,
     credits_owed: u16,
     out_of_order: BTreeMap<u64, (u32, usize)>,
-    /// The connection is on the transport's active list.
-    pub active: bool,
-    /// The control socket may be readable.
-    pub ready: bool,
-    /// An error that the next [`advance`](Self::advance) reports as the close reason.
-    pub broken: Option<Error>,
-    /// The control socket is registered with epoll for writability.
-    pub watches_writable: bool,
+}
+
+impl connections::Connection for Connection {
+    const TRANSPORT: &str = "ofi";
+    const EXPECTED_ADDRESS: &str = "expected ofi://host:port";
+
+    fn parts(&mut self) -> (&mut State, BorrowedFd<'_>) {
+        (&mut self.state, self.link.socket())
+    }
+
+    fn has_output(&self) -> bool {
+        self.link.has_output()
+    }
+
+    #[inline]
+    fn needs_attention(&self) -> bool {
+        self.has_work() || self.link.has_output()
+    }
 }
 
 impl Connection {
-    /// Creates a connection in the handshake phase. `target` is set for an outgoing connection.
-    pub fn new(link: Link<Control>, target: Option<Address>, until: Instant) -> Result<Self> {
+    pub fn new(link: Link<Control>, state: State) -> Result<Self> {
         Ok(Self {
             link,
-            phase: Phase::Handshake { until },
-            target,
+            state,
             token: Token::random()?,
             remote: None,
             queue: Queue::default(),
@@ -92,16 +87,7 @@ impl Connection {
             taken: 0,
             credits_owed: 0,
             out_of_order: BTreeMap::new(),
-            active: true,
-            ready: true,
-            broken: None,
-            watches_writable: false,
         })
-    }
-
-    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
-    pub fn is_known(&self) -> bool {
-        self.target.is_some() || !matches!(self.phase, Phase::Handshake { .. })
     }
 
     /// Describes the local endpoint for the handshake.
@@ -124,28 +110,23 @@ impl Connection {
 
     /// Returns true if a poll could make progress right now.
     pub fn has_work(&self) -> bool {
-        let open = self.phase == Phase::Open;
+        let open = self.state.phase == Phase::Open;
         let posts = self.unsent.is_some()
             || self.credits_owed >= CREDIT_RETURN_THRESHOLD
             || (self.credits > 0 && !self.queue.is_empty());
-        self.ready || self.broken.is_some() || (open && posts)
-    }
-
-    /// Returns true if there is work to do even without new input.
-    pub fn needs_attention(&self) -> bool {
-        self.has_work() || self.link.has_output()
+        self.state.ready || self.state.broken.is_some() || (open && posts)
     }
 
     /// Handles control messages and sends queued frames. An error is the reason to close the connection.
     pub fn advance(&mut self, peer: PeerId, slots: &mut Slots, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        if let Some(broken) = self.broken.take() {
+        if let Some(broken) = self.state.broken.take() {
             return Err(broken);
         }
-        if std::mem::take(&mut self.ready) {
+        if std::mem::take(&mut self.state.ready) {
             self.read_control(peer, slots, sink)?;
         }
-        match self.phase {
-            Phase::Draining { messages, .. } if self.taken >= messages => return Err(Error::PeerGone),
+        match self.state.phase {
+            Phase::Draining { posts, .. } if self.taken >= posts => return Err(Error::PeerGone),
             Phase::Open => self.post(peer, slots)?,
             // The peer is no longer, or not yet, receiving.
             Phase::Draining { .. } | Phase::Handshake { .. } => {}
@@ -205,9 +186,9 @@ impl Connection {
                 return Err(Error::Protocol("message has an invalid sequence number or credit count".into()));
             }
         };
-        if matches!(self.phase, Phase::Handshake { .. }) {
+        if self.state.is_handshaking() {
             // Data may overtake `Ready` on an incoming connection; any other early data is a protocol violation.
-            if self.target.is_some() || self.remote.is_none() {
+            if self.state.target.is_some() || self.remote.is_none() {
                 slots.repost(slot);
                 return Err(Error::Protocol("data message arrived before the handshake ended".into()));
             }
@@ -234,8 +215,8 @@ impl Connection {
 
     /// Completes the handshake and emits `Connected` or `Accepted`.
     fn start(&mut self, peer: PeerId, sink: &mut dyn FnMut(Event<'_>)) {
-        self.phase = Phase::Open;
-        match &self.target {
+        self.state.phase = Phase::Open;
+        match &self.state.target {
             Some(_) => sink(Event::Connected { peer }),
             None => sink(Event::Accepted { peer, hello: &self.inbox.hello }),
         }
@@ -248,15 +229,7 @@ impl Connection {
         for message in messages {
             self.handle_control(peer, message, slots, sink)?;
         }
-        match ended {
-            Ok(more) => {
-                self.ready = more;
-                Ok(())
-            }
-            // After `Bye`, the control channel may close while the last messages are still in flight.
-            Err(_) if matches!(self.phase, Phase::Draining { .. }) => Ok(()),
-            Err(e) => Err(e),
-        }
+        self.state.finish_read(ended)
     }
 
     fn handle_control(
@@ -266,10 +239,10 @@ impl Connection {
         slots: &mut Slots,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        let greeting = matches!(self.phase, Phase::Handshake { .. });
-        let connecting = self.target.is_some();
+        let in_handshake = self.state.is_handshaking();
+        let connecting = self.state.target.is_some();
         match message {
-            Control::Offer { end, hello } if greeting && !connecting && self.remote.is_none() => {
+            Control::Offer { end, hello } if in_handshake && !connecting && self.remote.is_none() => {
                 if let Err(reason) = self.add_remote(&end, slots) {
                     self.link.send(&Control::Refuse(reason.clone()))?;
                     self.link.flush()?;
@@ -279,21 +252,21 @@ impl Connection {
                 let end = self.local_endpoint(peer, slots)?;
                 self.link.send(&Control::Reply(end))
             }
-            Control::Reply(end) if greeting && connecting => {
+            Control::Reply(end) if in_handshake && connecting => {
                 self.add_remote(&end, slots).map_err(Error::Lost)?;
                 self.link.send(&Control::Ready)?;
                 self.start(peer, sink);
                 Ok(())
             }
-            Control::Refuse(reason) if greeting && connecting => Err(Error::Lost(reason)),
+            Control::Refuse(reason) if in_handshake && connecting => Err(Error::Lost(reason)),
             Control::Ready if !connecting && self.remote.is_some() => {
-                if greeting {
+                if in_handshake {
                     self.start(peer, sink);
                 }
                 Ok(())
             }
-            Control::Bye { messages } if self.phase == Phase::Open => {
-                self.phase = Phase::Draining { messages, until: Instant::now() + DRAIN_TIMEOUT };
+            Control::Bye { messages } if self.state.phase == Phase::Open => {
+                self.state.begin_draining(messages);
                 Ok(())
             }
             _ => Err(Error::Protocol("unexpected control message".into())),
@@ -313,17 +286,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Converts an error to the close reason: a failure during an outgoing handshake becomes `Unreachable`.
-    pub fn close_reason(&self, reason: Error) -> Error {
-        let (Some(address), Phase::Handshake { .. }) = (&self.target, self.phase) else { return reason };
-        match reason {
-            Error::Protocol(_) | Error::Refused(_) | Error::Os { .. } | Error::Unreachable(..) => reason,
-            Error::PeerGone => Error::Unreachable(address.clone(), self.link.early_close_reason().into()),
-            Error::Lost(because) => Error::Unreachable(address.clone(), because),
-            _ => Error::Unreachable(address.clone(), reason.to_string()),
-        }
-    }
-
     /// Drops the queued frames and sends the `Bye` control message with the number of data messages sent.
     pub fn send_bye(&mut self) {
         self.queue = Queue::default();
@@ -333,7 +295,7 @@ impl Connection {
     }
 
     /// Advances a disconnected connection. Returns true while output is still in flight to a live peer.
-    pub fn is_draining(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
+    pub fn is_delivering(&mut self, peer: PeerId, slots: &mut Slots) -> bool {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages).is_err();
         if ended || messages.iter().any(|message| matches!(message, Control::Bye { .. })) {

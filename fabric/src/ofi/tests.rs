@@ -39,9 +39,9 @@ fn receive_one(a: &mut OfiTransport, b: &mut OfiTransport) -> Result<Vec<u8>> {
 #[test]
 fn message_with_wrong_token_is_ignored() {
     let (mut a, mut b, to_b) = pair();
-    let token = a.peers.get_mut(to_b).unwrap().replace_token(Token([0; 16]));
+    let token = a.connections.peers.get_mut(to_b).unwrap().replace_token(Token([0; 16]));
     a.send(to_b, b"forged").unwrap();
-    let connection = a.peers.get_mut(to_b).unwrap();
+    let connection = a.connections.peers.get_mut(to_b).unwrap();
     connection.replace_token(token);
     connection.reset_sequence();
     a.send(to_b, b"genuine").unwrap();
@@ -52,7 +52,7 @@ fn message_with_wrong_token_is_ignored() {
 fn message_outside_the_window_closes_the_connection() {
     for corrupt in [Connection::skip_a_window, Connection::return_too_much] {
         let (mut a, mut b, to_b) = pair();
-        corrupt(a.peers.get_mut(to_b).unwrap());
+        corrupt(a.connections.peers.get_mut(to_b).unwrap());
         a.send(to_b, b"bent").unwrap();
         assert!(matches!(receive_one(&mut a, &mut b), Err(Error::Protocol(_))));
     }

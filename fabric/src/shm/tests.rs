@@ -1,5 +1,6 @@
 //! Tests with misbehaving peers: invalid data in shared memory or on the socket must close only that peer's connection.
 
+use std::os::fd::AsFd;
 use std::sync::atomic::Ordering::Release;
 
 use proptest::prelude::*;

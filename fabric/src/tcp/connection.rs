@@ -2,19 +2,19 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::time::Instant;
 
 use super::handshaker::Handshaker;
 use super::io::receive;
 use super::outbox::Outbox;
 use super::sealing::{ALIGN, align_offset};
+use crate::connections::{self, Connection as _, Phase, State};
 use crate::frame::{self, WRITE_HEADER, WriteFrame};
 use crate::inbox::Inbox;
 use crate::queue::Outgoing;
 use crate::regions::Regions;
 use crate::secure::record::HEADER;
 use crate::secure::{Kind, Opener, Refused};
-use crate::{Address, Error, Event, PeerId, QUEUE_LIMIT, Result, Write};
+use crate::{Error, Event, PeerId, QUEUE_LIMIT, Result, Write};
 
 /// Size of the receive buffer. It holds a 64 KiB write with its header, because copying that much is cheaper than a
 /// second system call that receives directly into the region.
@@ -28,27 +28,14 @@ const LONG_RECORD: usize = 16 << 10;
 /// Maximum bytes received from one connection per poll, so that it cannot starve the others.
 const BUDGET: usize = 4 << 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// The handshake is in progress and times out at `until`.
-    Handshake { until: Instant },
-    /// The handshake is complete.
-    Open,
-}
-
 pub(crate) struct Connection {
-    pub socket: OwnedFd,
-    pub phase: Phase,
-    /// The address of an outgoing connection; `None` for an incoming one.
-    pub target: Option<Address>,
-    /// The socket is registered with epoll for writability.
-    pub watches_writable: bool,
+    socket: OwnedFd,
+    /// A send error in `broken` is reported only after the socket's remaining input has been read.
+    pub state: State,
     handshaker: Handshaker,
     /// Handshake bytes not yet written to the socket.
     greeting: Vec<u8>,
     pub outbox: Outbox,
-    /// A send error. It is reported only after the socket's remaining input has been read.
-    broken: Option<Error>,
     buffer: Vec<u8>,
     /// `buffer[start..end]` is received but not yet consumed.
     start: usize,
@@ -59,82 +46,60 @@ pub(crate) struct Connection {
     /// Decrypts records; `None` on an insecure connection.
     opener: Option<Opener>,
     inbox: Inbox,
-    /// The socket may be readable: epoll reported it, or the last receive did not drain it.
-    pub ready: bool,
-    /// epoll reported a hang-up, so the socket stays ready until the end of stream is read.
-    pub ending: bool,
-    /// The connection is on the transport's active list.
-    active: bool,
     /// The result of a batched io_uring receive into [`window`](Self::window), not yet processed.
     pub received: Option<io::Result<usize>>,
 }
 
+impl connections::Connection for Connection {
+    const TRANSPORT: &str = "tcp";
+    const EXPECTED_ADDRESS: &str = "expected tcp://host:port";
+
+    fn parts(&mut self) -> (&mut State, BorrowedFd<'_>) {
+        (&mut self.state, self.socket.as_fd())
+    }
+
+    fn has_output(&self) -> bool {
+        self.state.broken.is_none()
+            && (!self.greeting.is_empty() || (self.state.phase == Phase::Open && !self.outbox.is_empty()))
+    }
+
+    #[inline]
+    fn needs_attention(&self) -> bool {
+        self.state.broken.is_some() || self.has_output()
+    }
+}
+
 impl Connection {
-    /// Creates a connection that first sends `greeting`. `target` is set for an outgoing connection.
-    pub fn new(
-        socket: OwnedFd,
-        target: Option<Address>,
-        handshaker: Handshaker,
-        greeting: Vec<u8>,
-        until: Instant,
-    ) -> Self {
+    /// Creates a connection that first sends `greeting`.
+    pub fn new(socket: OwnedFd, state: State, handshaker: Handshaker, greeting: Vec<u8>) -> Self {
         let buffer = vec![0; BUFFER + ALIGN];
         let lead = align_offset(&buffer, WRITE_HEADER);
         Self {
             socket,
-            phase: Phase::Handshake { until },
-            target,
-            watches_writable: false,
+            state,
             handshaker,
             greeting,
             outbox: Outbox::default(),
-            broken: None,
             buffer,
             start: lead,
             end: lead,
             align_offset: lead,
             opener: None,
             inbox: Inbox::default(),
-            ready: false,
-            ending: false,
-            active: true,
             received: None,
         }
     }
 
-    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
-    pub fn is_known(&self) -> bool {
-        self.target.is_some() || self.phase == Phase::Open
-    }
-
-    /// Returns true if bytes are ready to be written to the socket.
-    pub fn has_output(&self) -> bool {
-        self.broken.is_none() && (!self.greeting.is_empty() || (self.phase == Phase::Open && !self.outbox.is_empty()))
-    }
-
     /// Returns true if a send failed, or the last flush stopped before the socket was full.
     pub fn is_unfinished(&self) -> bool {
-        self.broken.is_some() || self.outbox.is_unfinished()
-    }
-
-    /// Returns true if there is work to do even without new input.
-    pub fn needs_attention(&self) -> bool {
-        self.broken.is_some() || self.has_output()
-    }
-
-    /// Marks the connection active. Returns true if the caller must add it to the active list.
-    pub fn mark_active(&mut self) -> bool {
-        !std::mem::replace(&mut self.active, true)
-    }
-
-    /// Called after servicing. Returns true if the connection stays on the active list.
-    pub fn stays_active(&mut self) -> bool {
-        self.active = self.ready || self.needs_attention();
-        self.active
+        self.state.broken.is_some() || self.outbox.is_unfinished()
     }
 
     fn direct(&self) -> bool {
-        self.phase == Phase::Open && self.greeting.is_empty() && self.outbox.is_empty() && self.broken.is_none()
+        self.state.phase == Phase::Open
+            && self.greeting.is_empty()
+            && self.outbox.is_empty()
+            && self.state.broken.is_none()
     }
 
     /// Fails with [`Error::Full`] if `cost` more bytes would exceed the queue limit even after a flush.
@@ -156,7 +121,7 @@ impl Connection {
             return Ok(());
         }
         self.reserve(peer, frame::MESSAGE_HEADER + payload.len())?;
-        if self.broken.is_none() {
+        if self.state.broken.is_none() {
             self.outbox.push_message(payload);
         }
         Ok(())
@@ -172,14 +137,14 @@ impl Connection {
             return Ok(());
         }
         self.reserve(peer, frame::WRITE_HEADER)?;
-        if self.broken.is_none() {
+        if self.state.broken.is_none() {
             self.outbox.push_write(Outgoing { header, memory: memory.clone(), offset, len }, 0);
         }
         Ok(())
     }
 
     /// Writes as much queued output as the socket accepts.
-    pub fn flush(&mut self) {
+    fn flush(&mut self) {
         let sent = self.try_flush();
         self.record_send_result(sent);
     }
@@ -192,7 +157,7 @@ impl Connection {
                 Err(e) => return Err(e),
             }
         }
-        if self.greeting.is_empty() && self.phase == Phase::Open {
+        if self.greeting.is_empty() && self.state.phase == Phase::Open {
             self.outbox.flush(self.socket.as_fd())?;
         }
         Ok(())
@@ -202,13 +167,13 @@ impl Connection {
         if let Err(e) = sent {
             self.outbox.clear();
             self.greeting.clear();
-            self.broken = Some(self.socket_error(&e));
+            self.state.broken = Some(self.socket_error(&e));
         }
     }
 
     /// Converts a socket error to a close reason.
     fn socket_error(&self, error: &dyn std::fmt::Display) -> Error {
-        match (&self.target, self.phase) {
+        match (&self.state.target, self.state.phase) {
             (Some(address), Phase::Handshake { .. }) => Error::Unreachable(address.clone(), error.to_string()),
             _ => Error::PeerGone,
         }
@@ -238,10 +203,14 @@ impl Connection {
         (self.start, self.end) = (self.align_offset, self.align_offset + self.end - self.start);
     }
 
-    /// Receives the available input and passes events to `sink`. An error is the reason to close the connection.
-    pub fn receive(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+    /// Flushes the output, receives the available input and passes events to `sink`. An error is the reason to close
+    /// the connection.
+    pub fn advance(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
+        if self.has_output() {
+            self.flush();
+        }
         let mut budget = BUDGET;
-        self.ready = true;
+        self.state.ready = true;
         loop {
             // The rest of a partly received write goes directly into its region.
             let target = match self.direct_target() {
@@ -263,10 +232,10 @@ impl Connection {
                 Ok(0) => return Err(self.socket_error(&self.handshaker.early_close_reason())),
                 Ok(got) => got,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                    self.ready = false;
-                    return self.broken.clone().map_or(Ok(()), Err);
+                    self.state.ready = false;
+                    return self.state.broken.clone().map_or(Ok(()), Err);
                 }
-                Err(e) => return Err(self.broken.take().unwrap_or_else(|| self.socket_error(&e))),
+                Err(e) => return Err(self.state.broken.take().unwrap_or_else(|| self.socket_error(&e))),
             };
             self.end += got - got.min(direct_len);
             if direct_len > 0 {
@@ -275,7 +244,7 @@ impl Connection {
             self.consume(peer, regions, sink)?;
             budget = budget.saturating_sub(got);
             // A short read has drained the socket, so another call is needed only to read a pending end of stream.
-            self.ready = got >= capacity || self.ending;
+            self.state.ready = got >= capacity || self.state.hung_up;
             if got < capacity || budget == 0 {
                 return Ok(());
             }
@@ -284,10 +253,10 @@ impl Connection {
 
     /// Processes the buffered input, up to an incomplete header or record.
     fn consume(&mut self, peer: PeerId, regions: &Regions, sink: &mut dyn FnMut(Event<'_>)) -> Result<()> {
-        if let Phase::Handshake { .. } = self.phase {
+        if let Phase::Handshake { .. } = self.state.phase {
             self.advance_handshake(peer, sink)?;
         }
-        if self.phase != Phase::Open {
+        if self.state.phase != Phase::Open {
             return Ok(());
         }
         let Some(opener) = &mut self.opener else {
@@ -325,13 +294,13 @@ impl Connection {
         };
         self.start += taken;
         if let Some(established) = established {
-            self.phase = Phase::Open;
+            self.state.phase = Phase::Open;
             if let Some((sealer, opener)) = established.keys {
                 self.outbox.seal_with(sealer);
                 self.opener = Some(opener);
                 self.align_offset = align_offset(&self.buffer, HEADER + WRITE_HEADER);
             }
-            if self.target.is_some() {
+            if self.state.target.is_some() {
                 sink(Event::Connected { peer });
             } else {
                 sink(Event::Accepted { peer, hello: &established.hello });

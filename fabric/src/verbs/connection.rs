@@ -8,7 +8,7 @@
 //! A connection ends with a *bye* (which carries the number of posts sent, so that the last ones are still delivered),
 //! the end of the control channel, a failed work request, or an async event from the device.
 
-use std::time::{Duration, Instant};
+use std::os::fd::BorrowedFd;
 
 use super::queue::{Failed, is_flush};
 use super::rail::Rail;
@@ -20,36 +20,19 @@ use super::sys::{
     IBV_WC_WITH_IMM, ibv_wc,
 };
 use super::wire::{Control, Endpoint, SendImmediate, WriteImmediate};
+use crate::connections::{self, Phase, State};
 use crate::key::Token;
 use crate::link::Link;
 use crate::regions::Regions;
-use crate::{Address, Error, Event, PeerId, RegionId, Result};
-
-/// How long to wait for a peer's in-flight messages and writes after its `Bye` control message.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::{Error, Event, PeerId, RegionId, Result};
 
 /// The error text for a peer's RDMA operation that moved the local queue pair to the error state.
 const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// The handshake is in progress, with a deadline.
-    Handshake {
-        until: Instant,
-    },
-    Open,
-    /// The peer has sent `Bye`. Waits until `posts` SENDs and WRITEs WITH IMMEDIATE have arrived, or until `until`.
-    Draining {
-        posts: u64,
-        until: Instant,
-    },
-}
-
 pub struct Connection {
     pub link: Link<Control>,
-    pub phase: Phase,
-    /// The address of an outgoing connection; `None` for an incoming one.
-    pub target: Option<Address>,
+    /// While draining, `posts` counts SENDs and WRITEs WITH IMMEDIATE.
+    pub state: State,
     /// Index of the connection's RDMA port in the transport's `rails`.
     pub rail: usize,
     /// Declared before `sender` so that memory windows are dropped before the queue pair they are bound to. Destroying
@@ -67,30 +50,32 @@ pub struct Connection {
     hello: Vec<u8>,
     /// The peer's `ReadyAck`, the last handshake message, has been received.
     acknowledged: bool,
-    /// The connection is on the transport's list of connections with pending work.
-    pub active: bool,
-    /// The control channel may be readable.
-    pub ready: bool,
-    /// A failure found where no event could be emitted; reported by the next `advance`.
-    pub broken: Option<Error>,
-    /// The socket is registered for `EPOLLOUT`.
-    pub watches_writable: bool,
 }
 
-/// The state change that a control message caused.
-enum Transition {
-    Unchanged,
-    Accepted,
-    Connected,
+impl connections::Connection for Connection {
+    const TRANSPORT: &str = "verbs";
+    const EXPECTED_ADDRESS: &str = "expected verbs://host:port";
+
+    fn parts(&mut self) -> (&mut State, BorrowedFd<'_>) {
+        (&mut self.state, self.link.socket())
+    }
+
+    fn has_output(&self) -> bool {
+        self.link.has_output()
+    }
+
+    #[inline]
+    fn needs_attention(&self) -> bool {
+        let posts = self.sender.as_ref().is_some_and(Sender::needs_attention);
+        posts || self.state.ready || self.state.broken.is_some() || self.receiver.is_opening() || self.link.has_output()
+    }
 }
 
 impl Connection {
-    /// `target` is set for an outgoing connection; `until` is the handshake deadline.
-    pub fn new(link: Link<Control>, target: Option<Address>, rail: usize, until: Instant) -> Self {
+    pub fn new(link: Link<Control>, state: State, rail: usize) -> Self {
         Self {
             link,
-            phase: Phase::Handshake { until },
-            target,
+            state,
             rail,
             sender: None,
             receiver: Receiver::default(),
@@ -99,16 +84,7 @@ impl Connection {
             incarnation: None,
             hello: Vec::new(),
             acknowledged: false,
-            active: true,
-            ready: true,
-            broken: None,
-            watches_writable: false,
         }
-    }
-
-    /// Returns true if the transport's caller knows this connection: it is outgoing, or its handshake is complete.
-    pub fn is_known(&self) -> bool {
-        self.target.is_some() || !matches!(self.phase, Phase::Handshake { .. })
     }
 
     /// Creates the queue pair and queues `Offer`, the first handshake message.
@@ -150,20 +126,13 @@ impl Connection {
         match outcome {
             Ok(()) => {}
             Err(e @ (Error::Full { .. } | Error::UnknownPeer(_))) => return Err(e),
-            Err(e) => drop(self.broken.get_or_insert(e)),
+            Err(e) => drop(self.state.broken.get_or_insert(e)),
         }
-        let needs_service = self.broken.is_some() || self.sender.as_ref().is_some_and(Sender::needs_attention);
-        if needs_service && !std::mem::replace(&mut self.active, true) {
-            active_list.push(peer);
+        let needs_service = self.state.broken.is_some() || self.sender.as_ref().is_some_and(Sender::needs_attention);
+        if needs_service {
+            self.state.mark_active(peer, active_list);
         }
         Ok(())
-    }
-
-    /// Returns true if the connection must be serviced even if nothing arrives.
-    #[inline]
-    pub fn needs_attention(&self) -> bool {
-        let posts = self.sender.as_ref().is_some_and(Sender::needs_attention);
-        posts || self.ready || self.broken.is_some() || self.receiver.is_opening() || self.link.has_output()
     }
 
     /// Returns true if a poll would make progress immediately, so the transport must not sleep.
@@ -172,7 +141,7 @@ impl Connection {
             .sender
             .as_ref()
             .is_some_and(|s| !s.open_requests.is_empty() || !s.bound.is_empty() || s.owed.is_deferred());
-        posts || self.ready || self.broken.is_some()
+        posts || self.state.ready || self.state.broken.is_some()
     }
 
     /// Arms the send completion queue if work requests are in flight. Returns true if completions have already arrived.
@@ -232,14 +201,14 @@ impl Connection {
         regions: &Regions,
         sink: &mut dyn FnMut(Event<'_>),
     ) -> Result<()> {
-        if let Some(broken) = self.broken.take() {
+        if let Some(broken) = self.state.broken.take() {
             return Err(broken);
         }
-        if self.ready {
-            self.ready = false;
+        if self.state.ready {
+            self.state.ready = false;
             self.read_control(peer, rails, regions, sink)?;
         }
-        match self.phase {
+        match self.state.phase {
             Phase::Draining { posts, .. } if self.receiver.posts >= posts => Err(Error::PeerGone),
             // The peer is closing and accepts no more messages or writes.
             Phase::Draining { .. } => Ok(()),
@@ -281,49 +250,19 @@ impl Connection {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages);
         for message in messages {
-            match self.handle_control(peer, message, rails, regions)? {
-                Transition::Unchanged => {}
-                Transition::Accepted => sink(Event::Accepted { peer, hello: &self.hello }),
-                Transition::Connected => sink(Event::Connected { peer }),
-            }
+            self.handle_control(peer, message, rails, regions, sink)?;
         }
-        match ended {
-            Ok(more) => {
-                self.ready = more;
-                Ok(())
-            }
-            // The control channel is expected to close after `Bye`; keep waiting for the data sent earlier.
-            Err(_) if matches!(self.phase, Phase::Draining { .. }) => Ok(()),
+        match self.state.finish_read(ended) {
             Err(Error::PeerGone) if self.is_broken_by_peer() => Err(Error::Protocol(DENIED.into())),
-            Err(e) => Err(self.close_reason(e)),
+            outcome => outcome,
         }
     }
 
     /// Returns true if a request from the peer moved the queue pair to the error state. Not every device raises an
     /// async event for this (rxe does not).
     fn is_broken_by_peer(&mut self) -> bool {
-        let Some(sender) = self.sender.as_mut().filter(|_| self.phase == Phase::Open) else { return false };
+        let Some(sender) = self.sender.as_mut().filter(|_| self.state.phase == Phase::Open) else { return false };
         matches!(sender.reap(), Ok(Ok(()))) && sender.queue.was_broken_by_peer()
-    }
-
-    /// Converts a failure into the close reason for the caller: a network failure during an outgoing handshake becomes
-    /// `Unreachable`.
-    pub fn close_reason(&self, reason: Error) -> Error {
-        match (&self.target, self.phase) {
-            (Some(address), Phase::Handshake { .. })
-                if !matches!(reason, Error::Protocol(_) | Error::Refused(_) | Error::Os { .. }) =>
-            {
-                match reason {
-                    Error::Unreachable(..) => reason,
-                    Error::PeerGone => {
-                        let closed = self.link.early_close_reason();
-                        Error::Unreachable(address.clone(), format!("{closed} (it also needs an active RDMA port)"))
-                    }
-                    _ => Error::Unreachable(address.clone(), reason.to_string()),
-                }
-            }
-            _ => reason,
-        }
     }
 
     fn handle_control(
@@ -332,9 +271,10 @@ impl Connection {
         message: Control,
         rails: &mut [Rail],
         regions: &Regions,
-    ) -> Result<Transition> {
-        let in_handshake = matches!(self.phase, Phase::Handshake { .. });
-        let connecting = self.target.is_some();
+        sink: &mut dyn FnMut(Event<'_>),
+    ) -> Result<()> {
+        let in_handshake = self.state.is_handshaking();
+        let connecting = self.state.target.is_some();
         match message {
             Control::Offer { endpoint, attempt, hello } if in_handshake && !connecting && self.sender.is_none() => {
                 self.rail = select_rail(rails, attempt).map_err(|why| Error::os("accepting a peer", why))?;
@@ -346,7 +286,6 @@ impl Connection {
                 self.hello = hello;
                 self.incarnation = Some(endpoint.incarnation);
                 self.link.send(&Control::Reply(local))?;
-                Ok(Transition::Unchanged)
             }
             Control::Reply(endpoint) if in_handshake && connecting => {
                 let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
@@ -357,44 +296,40 @@ impl Connection {
                 rail.connect(sender, &endpoint, self.first_psn)?;
                 self.incarnation = Some(endpoint.incarnation);
                 self.link.send(&Control::Ready)?;
-                Ok(Transition::Unchanged)
             }
             Control::Ready if in_handshake && !connecting && self.sender.is_some() => {
                 self.link.send(&Control::ReadyAck)?;
                 self.start()?;
-                Ok(Transition::Accepted)
+                sink(Event::Accepted { peer, hello: &self.hello });
             }
             Control::ReadyAck if connecting && !self.acknowledged => {
                 self.acknowledged = true;
-                if !in_handshake {
-                    return Ok(Transition::Unchanged);
+                if in_handshake {
+                    self.start()?;
+                    sink(Event::Connected { peer });
                 }
-                self.start()?;
-                Ok(Transition::Connected)
             }
             Control::Open { region, token } if !in_handshake => {
                 let rail = &rails[self.rail];
                 let registered = rail.registered(RegionId(region));
                 let device = (regions, &rail.pd, rail.windows);
                 self.receiver.open(region, Token(token), device, registered)?;
-                Ok(Transition::Unchanged)
             }
             Control::Opened { region, target } if !in_handshake => {
                 let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
                 sender.opened(region, target).map_err(|what| Error::Protocol(what.into()))?;
-                Ok(Transition::Unchanged)
             }
-            Control::Bye { posts } if self.phase == Phase::Open => {
-                self.phase = Phase::Draining { posts, until: Instant::now() + DRAIN_TIMEOUT };
-                Ok(Transition::Unchanged)
+            Control::Bye { posts } if self.state.phase == Phase::Open => {
+                self.state.begin_draining(posts);
             }
-            _ => Err(unexpected_message()),
+            _ => return Err(unexpected_message()),
         }
+        Ok(())
     }
 
     /// Ends the handshake and allows messages and writes to be posted.
     fn start(&mut self) -> Result<()> {
-        self.phase = Phase::Open;
+        self.state.phase = Phase::Open;
         self.sender.as_mut().ok_or_else(unexpected_message)?.open = true;
         Ok(())
     }
@@ -403,7 +338,7 @@ impl Connection {
     /// true in that case. This is safe because the peer sends data only after receiving `Ready`.
     #[inline]
     pub fn open_on_early_post(&mut self) -> Result<bool> {
-        if !matches!(self.phase, Phase::Handshake { .. }) || self.target.is_none() {
+        if !self.state.is_handshaking() || self.state.target.is_none() {
             return Ok(false);
         }
         self.start()?;
@@ -422,7 +357,7 @@ impl Connection {
     }
 
     /// Returns true if output is still in flight and the peer is still connected.
-    pub fn is_draining(&mut self) -> bool {
+    pub fn is_delivering(&mut self) -> bool {
         let mut messages = Vec::new();
         let ended = self.link.receive(&mut messages).is_err();
         if ended || messages.iter().any(|message| matches!(message, Control::Bye { .. })) {
