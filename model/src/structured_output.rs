@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::tokenizer::Tokenizer;
 use solidus::{Aliases, ends_in_escape};
@@ -48,6 +49,19 @@ impl Constraint {
         // The matcher keeps any error, and the next `next_token_mask` call reports it.
         let _ = generated.iter().try_for_each(|token| matcher.accept(*token));
         Some(matcher)
+    }
+}
+
+/// Only the text is serialized; the receiver compiles it again.
+impl Serialize for Constraint {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.grammar)
+    }
+}
+
+impl<'de> Deserialize<'de> for Constraint {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(|grammar| Self::from_text(&grammar))
     }
 }
 

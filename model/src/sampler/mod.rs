@@ -8,6 +8,7 @@ use std::cell::RefCell;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
+use serde::{Deserialize, Serialize};
 
 use crate::device::{SampleRequest, SampledToken};
 use crate::structured_output::Constraint;
@@ -23,7 +24,7 @@ const GREEDY_BELOW: f32 = 1e-5;
 const WORDS_PER_DRAW: u128 = 2;
 
 /// Sampling parameters of a request. The defaults are OpenAI's.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
     /// 0 is greedy.
     pub temperature: f32,
@@ -71,7 +72,7 @@ impl Default for SamplingParams {
 }
 
 /// Natural-log probabilities at one position, before temperature and truncation (as OpenAI reports them).
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenLogprobs {
     /// Logprob of the sampled token.
     pub sampled: f32,

@@ -4,6 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::model::structured_output::Constraint;
 
 fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
     let sampling = (
@@ -115,6 +116,22 @@ proptest! {
     }
 
     #[test]
+    fn a_request_outside_the_limits_is_rejected(mut forwarded in forwarded_request(), field in 0..6) {
+        let request = &mut forwarded.request;
+        match field {
+            0 => request.prompt.clear(),
+            1 => request.max_tokens = request.resume.len(),
+            2 => request.stop_tokens = vec![0; MAX_STOP_TOKENS + 1],
+            3 => request.sampling.temperature = f32::NAN,
+            4 => request.sampling.logprobs = Some(MAX_LOGPROBS + 1),
+            _ => request.sampling.constraint = Some(Constraint::from_text(&"a".repeat(MAX_GRAMMAR + 1))),
+        }
+        let mut bytes = Vec::new();
+        forwarded.encode(&mut bytes);
+        prop_assert!(ForwardedRequest::decode(&bytes).is_err());
+    }
+
+    #[test]
     fn a_frame_round_trips(frame in frame(), damage in damage()) {
         let mut bytes = Vec::new();
         frame.encode(&mut bytes);
@@ -137,8 +154,14 @@ proptest! {
 }
 
 #[test]
+fn a_request_of_the_previous_release_is_refused_by_its_version() {
+    let error = ForwardedRequest::decode(&[5; 200]).unwrap_err().to_string();
+    assert!(error.contains("version 5 of the protocol between ingress and runner"), "{error}");
+}
+
+#[test]
 fn the_largest_frames_fit_the_size_limit() {
-    let position = TokenLogprobs { sampled: 0.0, top: vec![(0, 0.0); MAX_LOGPROBS as usize] };
+    let position = TokenLogprobs { sampled: 0.0, top: vec![(u32::MAX, 0.0); MAX_LOGPROBS as usize] };
     let all = vec![position; 2 * MAX_POSITIONS + 1];
     let events = Event::from_output(Output::PromptLogprobs(all.clone()), 0);
     assert_eq!(events.len(), 3);
