@@ -316,21 +316,10 @@ fn reference_has_the_metrics() {
     report_differences("docs/metrics.md", &documented, &existing);
 }
 
-/// Returns the first string of each row, such as `("llama", …`, of the constant `table` in a source file.
-fn first_names(file: &str, table: &str) -> Vec<String> {
-    let source = read(file);
-    let (_, rest) = source.split_once(&format!("const {table}: ")).expect(table);
-    let (rows, _) = rest.split_once("];\n").unwrap();
-    let names = rows.split("(\"").skip(1).map(|row| row.split('"').next().unwrap().to_owned());
-    let names: Vec<String> = names.collect();
-    assert!(names.len() > 1, "cannot parse the table {table}");
-    names
-}
-
 #[test]
 fn every_model_family_is_documented() {
     let (_, page) = pages().into_iter().find(|(path, _)| path.ends_with("models.md")).unwrap();
-    let mut names = first_names("model/src/gguf/family.rs", "ARCHITECTURES");
-    names.extend(distkv::model::hf::supported().map(|(model_type, _)| model_type.to_string()));
-    report(names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).collect());
+    let mut names = distkv::model::gguf::supported();
+    names.extend(distkv::model::hf::supported().map(|(model_type, _)| *model_type));
+    report(names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).map(String::from).collect());
 }

@@ -4,11 +4,12 @@
 
 use std::sync::LazyLock;
 
-use distkv::model::hf::{self, HfConfig};
+use distkv::model::families::ParsedConfig;
+use distkv::model::hf;
 use libfuzzer_sys::fuzz_target;
 
 /// A model small enough for the fuzzer to generate its tensors.
-static CONFIG: LazyLock<HfConfig> = LazyLock::new(|| {
+static CONFIG: LazyLock<ParsedConfig> = LazyLock::new(|| {
     let config = serde_json::json!({
         "model_type": "llama", "hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1,
         "num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 4, "vocab_size": 4,

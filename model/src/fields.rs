@@ -1,15 +1,21 @@
-//! Typed access to the fields of a JSON object, with errors that name the field and show its value.
+//! Typed access to the fields of a JSON object or of GGUF metadata, with errors that name the field as the file has it.
 
 use serde_json::{Map, Value};
 
 use crate::error::{ModelError, Result};
 
 /// A JSON object, with its file name and its path in that file for error messages.
+#[derive(Clone)]
 pub(crate) struct Fields<'a> {
     file: &'a str,
     prefix: String,
     map: &'a Map<String, Value>,
+    /// Set for GGUF metadata.
+    keys: Option<&'a [GgufKey]>,
 }
+
+/// A field of `config.json`, and the GGUF key with the same meaning. The field is `""` if there is none.
+pub(crate) type GgufKey = (&'static str, &'static str);
 
 /// Formats a value for an error message, truncated to 80 characters.
 pub(crate) fn show(value: &Value) -> String {
@@ -29,32 +35,49 @@ fn as_integer(value: &Value) -> Option<u64> {
 impl<'a> Fields<'a> {
     pub fn new(file: &'a str, value: &'a Value) -> Result<Self> {
         let map = value.as_object().ok_or_else(|| ModelError::file(file, "the file is not a JSON object"))?;
-        Ok(Self { file, prefix: String::new(), map })
+        Ok(Self { file, prefix: String::new(), map, keys: None })
+    }
+
+    /// GGUF metadata, in which a field is found under its name in `config.json` or under its key. `map` has the file's
+    /// values under their full keys, which begin with `prefix`, and derived values under their field names.
+    pub fn gguf(file: &'a str, prefix: &str, map: &'a Map<String, Value>, keys: &'a [GgufKey]) -> Self {
+        Self { file, prefix: prefix.into(), map, keys: Some(keys) }
+    }
+
+    /// The name that a field has in the file.
+    pub fn name<'n>(&self, name: &'n str) -> &'n str {
+        self.keys.into_iter().flatten().find(|(field, _)| *field == name).map_or(name, |(_, key)| key)
+    }
+
+    fn get(&self, name: &str) -> Option<&'a Value> {
+        self.map.get(name).or_else(|| self.keys.and_then(|_| self.map.get(&self.path(name))))
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}{}", self.prefix, self.name(name))
     }
 
     /// Returns a nested object, or `None` if the field is absent or null.
     pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>> {
         match self.raw(name) {
             None => Ok(None),
-            Some(Value::Object(map)) => {
-                Ok(Some(Fields { file: self.file, prefix: format!("{}{name}.", self.prefix), map }))
-            }
+            Some(Value::Object(map)) => Ok(Some(Fields { prefix: self.path(name) + ".", map, ..*self })),
             Some(other) => Err(self.error(name, format!("expected an object, found {}", show(other)))),
         }
     }
 
     pub fn error(&self, name: &str, problem: impl Into<String>) -> ModelError {
-        ModelError::field(self.file, format!("{}{name}", self.prefix), problem)
+        ModelError::field(self.file, self.path(name), problem)
     }
 
     /// Returns the untyped value, or `None` if the field is absent or null.
     pub fn raw(&self, name: &str) -> Option<&'a Value> {
-        self.map.get(name).filter(|v| !v.is_null())
+        self.get(name).filter(|v| !v.is_null())
     }
 
     /// Returns true if the field is present, even if it is null.
     pub fn has(&self, name: &str) -> bool {
-        self.map.contains_key(name)
+        self.get(name).is_some()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
@@ -81,17 +104,27 @@ impl<'a> Fields<'a> {
 
     /// Reads an integer in `1..=limit`.
     pub fn count(&self, name: &str, limit: usize) -> Result<Option<usize>> {
-        let expected = format!("an integer from 1 to {limit}");
-        self.typed(name, &expected, |v| usize::try_from(as_integer(v)?).ok().filter(|n| (1..=limit).contains(n)))
+        let is_gguf = self.keys.is_some();
+        // GGUF may store a value as an array with an entry for each layer.
+        let by_layer = self.raw(name).and_then(Value::as_array).filter(|_| is_gguf);
+        if by_layer.is_some_and(|values| values.iter().any(|value| *value != values[0])) {
+            return Err(self.error(name, "the value differs between layers, which is not supported"));
+        }
+        self.typed(name, &format!("an integer from 1 to {limit}"), |value| {
+            let count = if is_gguf { value.get(0).unwrap_or(value).as_u64() } else { as_integer(value) };
+            usize::try_from(count?).ok().filter(|n| (1..=limit).contains(n))
+        })
     }
 
     /// Reads an integer in `0..=limit`.
     pub fn count_or_zero(&self, name: &str, limit: usize) -> Result<Option<usize>> {
-        if self.raw(name).and_then(as_integer) == Some(0) { Ok(Some(0)) } else { self.count(name, limit) }
+        let read = if self.keys.is_some() { Value::as_u64 } else { as_integer };
+        if self.raw(name).and_then(read) == Some(0) { Ok(Some(0)) } else { self.count(name, limit) }
     }
 
     pub fn required<T>(&self, name: &str, value: Option<T>) -> Result<T> {
-        value.ok_or_else(|| self.error(name, "the field is missing"))
+        let problem = if self.keys.is_some() { "the key is missing" } else { "the field is missing" };
+        value.ok_or_else(|| self.error(name, problem))
     }
 
     /// Reads one token id or a list of token ids.

@@ -4,6 +4,7 @@ mod buffers;
 pub mod chat;
 pub mod config;
 pub mod error;
+pub mod families;
 mod feed_forward;
 mod fields;
 pub mod fingerprint;

@@ -1,10 +1,13 @@
 //! Reads the model configuration from GGUF metadata.
 
-use super::family;
+use std::collections::BTreeSet;
+
 use super::metadata::{Metadata, show};
-use super::parse::{Gguf, Value};
+use super::parse::Gguf;
 use crate::config::ModelConfig;
 use crate::error::{ModelError, Result};
+use crate::families::{ALL, ParsedConfig, Reader};
+use crate::fields::{self, Fields};
 use crate::hf::GenerationDefaults;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
@@ -20,39 +23,6 @@ pub struct GgufConfig {
     /// The model's output is the hidden state of the last token.
     pub is_embedding: bool,
 }
-
-/// Keys under the architecture's prefix that are parsed or do not affect inference.
-const KNOWN: &[&str] = &[
-    "block_count",
-    "context_length",
-    "embedding_length",
-    "feed_forward_length",
-    "vocab_size",
-    "attention.head_count",
-    "attention.head_count_kv",
-    "attention.layer_norm_rms_epsilon",
-    "attention.key_length",
-    "attention.value_length",
-    "attention.sliding_window",
-    "attention.causal",
-    "rope.dimension_count",
-    "rope.freq_base",
-    "rope.scale_linear",
-    "rope.scaling.type",
-    "rope.scaling.factor",
-    "rope.scaling.attn_factor",
-    "rope.scaling.original_context_length",
-    "rope.scaling.finetuned",
-    "rope.scaling.yarn_beta_fast",
-    "rope.scaling.yarn_beta_slow",
-    "expert_count",
-    "expert_used_count",
-    "expert_feed_forward_length",
-    "tensor_data_layout",
-    "attention.sliding_window_pattern",
-    "rope.freq_base_swa",
-    "pooling_type",
-];
 
 /// End-of-turn tokens of the supported chat formats. All are treated as EOS, because a GGUF lists only one.
 const END_OF_TURN_TOKENS: &[&str] = &[
@@ -79,62 +49,73 @@ pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let text = |name: &str| gguf.get(name).and_then(|v| v.as_str());
     let name = text("general.architecture")
         .ok_or_else(|| ModelError::field(gguf.file, "general.architecture", "the key is missing or not a string"))?;
-    let metadata = Metadata { gguf, name, architecture: family::detect(gguf, name)? };
     if let Some(kind) = text("general.type").filter(|kind| *kind != "model") {
         return Err(ModelError::field(gguf.file, "general.type", format!("\"{kind}\" is not a model")));
     }
-    let is_embedding = is_embedding(&metadata)?;
-    reject_unknown(&metadata)?;
-    let config = GgufConfig { is_embedding, ..(metadata.architecture.describe)(&metadata)? };
-    for (name, is_used, why) in [
-        ("expert_count", config.model.mixture.is_some(), "this architecture has no experts"),
-        (
-            "attention.sliding_window",
-            !config.model.windows.is_empty(),
-            "sliding windows are not supported with this architecture",
-        ),
-    ] {
-        if let Some(value) = metadata.raw(name).filter(|_| metadata.is_set(name) && !is_used) {
-            return Err(metadata.error(name, format!("the value is {}, but {why}", show(value))));
+    let mut metadata = detect(gguf, name)?;
+    let is_embedding = metadata.read(|reader| is_embedding(reader.fields))?;
+    metadata.reject_unknown()?;
+    metadata.derive(|reader| (reader.family.gguf_fields)(reader))?;
+    let ParsedConfig { mut model, params, scaling } = metadata.read(describe)?;
+    (model.eos, model.bos) = (eos(gguf, model.vocab)?, id(gguf, "bos", model.vocab)?);
+    Ok(GgufConfig { model, params, scaling, is_embedding })
+}
+
+/// The supported values of `general.architecture`.
+pub fn supported() -> BTreeSet<&'static str> {
+    ALL.iter().flat_map(|family| family.gguf_names).copied().collect()
+}
+
+fn detect<'a>(gguf: &'a Gguf<'a>, name: &str) -> Result<Metadata<'a>> {
+    for family in ALL.iter().rev().filter(|family| family.gguf_names.contains(&name)) {
+        let metadata = Metadata::new(gguf, name, family)?;
+        if metadata.read(family.gguf_matches) {
+            return Ok(metadata);
         }
     }
+    let problem = format!("\"{name}\" is not supported; supported: {}", Vec::from_iter(supported()).join(", "));
+    Err(ModelError::field(gguf.file, "general.architecture", problem))
+}
+
+/// The family's description, adjusted for what llama.cpp's converter does to the weights.
+fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
+    let (fields, mut config) = (reader.fields, (reader.family.describe)(reader)?);
+    if fields.raw("attention.causal").is_some_and(|value| *value != true) {
+        return Err(fields.error("attention.causal", "only causal models are supported"));
+    }
+    let ParsedConfig { model, params, .. } = &mut config;
+    let no_windows = "sliding windows are not supported with this architecture";
+    for (name, is_used, why) in [
+        ("expert_count", model.mixture.is_some(), "this architecture has no experts"),
+        ("attention.sliding_window", !model.windows.is_empty(), no_windows),
+    ] {
+        if let Some(value) = fields.raw(name).filter(|_| reader.is_set(name) && !is_used) {
+            return Err(fields.error(name, format!("the value is {}, but {why}", fields::show(value))));
+        }
+    }
+    model.rope.interleaved |= reader.family.gguf_interleaves_rope;
+    // The converter adds the offset to the RMSNorm weights.
+    model.extras.norm_offset = 0.0;
+    params.qkv_bias |= reader.has_tensor(0, "attn_q.bias");
+    params.o_bias = reader.has_tensor(0, "attn_output.bias");
+    params.mlp_bias = reader.has_tensor(0, "ffn_gate.bias");
+    params.scaled_layers = reader.has_tensor(0, "layer_output_scale.weight");
+    params.naming = Default::default();
     Ok(config)
 }
 
 /// Reads llama.cpp's `pooling_type`.
-fn is_embedding(metadata: &Metadata<'_, '_>) -> Result<bool> {
-    let Some(value) = metadata.raw("pooling_type") else { return Ok(false) };
+fn is_embedding(fields: &Fields<'_>) -> Result<bool> {
+    let Some(value) = fields.raw("pooling_type") else { return Ok(false) };
     let kind = match value.as_u64() {
         Some(0) => return Ok(false),
         Some(3) => return Ok(true),
         Some(1) => "mean pooling".into(),
         Some(2) => "CLS pooling".into(),
         Some(4) => "reranking".into(),
-        _ => show(value),
+        _ => fields::show(value),
     };
-    Err(metadata.error("pooling_type", format!("{kind} is not supported; an embedding model must pool the last token")))
-}
-
-fn reject_unknown(metadata: &Metadata<'_, '_>) -> Result<()> {
-    let prefix = metadata.key("");
-    for (name, value) in &metadata.gguf.fields {
-        if name.starts_with("prism.hadamard.") {
-            let problem = "weights with a Hadamard transform folded in are not supported";
-            return Err(ModelError::field(metadata.gguf.file, *name, problem));
-        }
-        if let Some(name) = name.strip_prefix(&prefix)
-            && !KNOWN.contains(&name)
-            && !metadata.architecture.keys.iter().any(|keys| keys.contains(&name))
-            && *value != Value::Bool(false)
-        {
-            let problem = format!("{} is not supported: this unknown key may change the model's output", show(*value));
-            return Err(metadata.error(name, problem));
-        }
-    }
-    if metadata.raw("attention.causal").is_some_and(|v| v.as_bool() != Some(true)) {
-        return Err(metadata.error("attention.causal", "only causal models are supported"));
-    }
-    Ok(())
+    Err(fields.error("pooling_type", format!("{kind} is not supported; an embedding model must pool the last token")))
 }
 
 /// Reads `tokenizer.ggml.<name>_token_id`.
@@ -172,7 +153,7 @@ pub fn read_sampling(gguf: &Gguf<'_>) -> Result<GenerationDefaults> {
     })
 }
 
-pub(super) fn eos(gguf: &Gguf<'_>, vocab: usize) -> Result<Vec<u32>> {
+fn eos(gguf: &Gguf<'_>, vocab: usize) -> Result<Vec<u32>> {
     let mut eos_tokens = Vec::new();
     for name in ["eos", "eot", "eom"] {
         eos_tokens.extend(id(gguf, name, vocab)?);

@@ -1,19 +1,15 @@
 //! GGUF support: a parser for untrusted bytes, and the model configuration and weights built on it.
 
 mod config;
-mod decoder;
-mod families;
-mod family;
 #[cfg(test)]
 mod family_tests;
 mod metadata;
-mod moe;
-mod names;
+pub(crate) mod names;
 mod nvfp4;
 #[cfg(test)]
 mod output_tests;
 mod parse;
-mod rope;
+pub(crate) mod rope;
 mod source;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -21,7 +17,7 @@ pub(crate) mod testing;
 mod tests;
 
 pub(crate) use config::id as token_id;
-pub use config::{GgufConfig, read_config, read_sampling};
+pub use config::{GgufConfig, read_config, read_sampling, supported};
 pub use parse::{Array, Gguf, Tensor, Value, parse};
 pub use source::GgufWeights;
 

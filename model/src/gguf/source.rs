@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::config::ModelConfig;
 use crate::device::tensor::{DType, RawTensor};
 use crate::error::{ModelError, Result};
-use crate::gguf::family;
+use crate::families;
 use crate::gguf::names::{Location, Locator};
 use crate::gguf::nvfp4;
 use crate::gguf::parse::{Gguf, Tensor};
@@ -76,8 +76,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
     let mut total = 0u64;
     let mut used: HashSet<&str> =
         HashSet::from(["rope_freqs.weight", "rope_factors_long.weight", "rope_factors_short.weight"]);
-    let arch = gguf.get("general.architecture").and_then(|name| name.as_str()).unwrap_or_default();
-    let naming = family::detect(gguf, arch)?.naming;
+    let naming = families::of(config.family).gguf_naming;
     let locator = Locator { naming, config, params: &params, has_tensor: &|name| gguf.tensor(name).is_some() };
     for (param, shape) in params.all(config) {
         let Location { tensor: name, first, rows } = locator.locate(param, shape.0);
@@ -100,6 +99,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         companions.extend(nvfp4::companion_names(tensor.name));
     }
     // The trailing blocks for multi-token prediction (MTP) are skipped.
+    let arch = gguf.get("general.architecture").and_then(|name| name.as_str()).unwrap_or_default();
     let blocks = gguf.get(&format!("{arch}.block_count")).and_then(|count| count.as_u64()).unwrap_or(0) as usize;
     for tensor in &gguf.tensors {
         if used.contains(tensor.name) || companions.contains(tensor.name) {

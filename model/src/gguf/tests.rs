@@ -222,7 +222,7 @@ fn invalid_moe_metadata_names_the_key() {
         ("nextn_predict_layers", Field::U32(1), "1 >= block_count (1)"),
         ("expert_gating_func", Field::U32(1), "1 is not supported; expected 2"),
         ("expert_group_count", Field::F32(8.0), "an integer"),
-        ("expert_weights_norm", Field::U32(1), "not true or false"),
+        ("expert_weights_norm", Field::U32(1), "expected true or false, found 1"),
         ("leading_dense_block_count", Field::F32(1.0), "an integer"),
         ("expert_shared_count", Field::Str("one"), "an integer"),
     ] {

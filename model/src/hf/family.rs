@@ -1,36 +1,10 @@
-//! What a model family's description consists of, and which one a `config.json` selects.
+//! Finds the model family that a `config.json` selects.
 
 use serde_json::Value;
 
-use super::HfConfig;
-use super::families::ALL;
-use super::reader::Reader;
-use crate::config::Family;
 use crate::error::Result;
+use crate::families::{ALL, Description};
 use crate::fields::{Fields, show};
-use crate::safetensors::Naming;
-
-/// A model family, as its differences from [Llama](super::families::LLAMA).
-pub struct Description {
-    pub family: Family,
-    /// Each `model_type`, with its causal LM class (`architectures`).
-    pub names: &'static [(&'static str, &'static str)],
-    /// The fields that it has besides the common ones.
-    pub fields: &'static [&'static [&'static str]],
-    /// The same, within the RoPE parameters.
-    pub rope_fields: &'static [&'static str],
-    /// `rope_parameters` has an entry for each layer type.
-    pub rope_by_layer_type: bool,
-    /// What transformers assumes for absent fields; 1 is true.
-    pub defaults: &'static [(&'static str, f64)],
-    pub bos: Option<u32>,
-    pub eos: &'static [u32],
-    /// The field that names the activation function, and the accepted names.
-    pub activation: (&'static str, &'static [&'static str]),
-    pub naming: Naming,
-    /// Builds the list of layers, usually by editing the result of [`Reader::llama`].
-    pub describe: fn(&Reader<'_>) -> Result<HfConfig>,
-}
 
 /// `model_type` and class of multimodal models, whose language model is configured in `text_config`.
 const MULTIMODAL: &[(&str, &str)] = &[

@@ -1,33 +1,18 @@
 //! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
-mod families;
 mod family;
-mod moe;
 mod quantization;
-mod reader;
-mod rope;
+pub(crate) mod rope;
 
 pub use family::supported;
 use serde_json::Value;
 
-use crate::config::ModelConfig;
 use crate::error::Result;
+use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::{Fields, show};
-use crate::params::OptionalParams;
-use crate::rope::RopeScaling;
 use crate::safetensors::Packing;
-use family::Description;
-use reader::Reader;
 
-pub(crate) use moe::MAX_EXPERTS;
 pub use quantization::check_modelopt;
-
-/// Sanity limit on the number of layers.
-pub(crate) const MAX_LAYERS: usize = 4096;
-/// Sanity limit on any width, vocabulary size or context length, so that a matrix's size in bytes fits in a u64.
-pub(crate) const MAX_DIM: usize = 1 << 28;
-/// Sanity limit on the head dimension.
-pub(crate) const MAX_HEAD_DIM: usize = 8192;
 
 /// Sampling defaults recommended by the model's author.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -42,16 +27,6 @@ pub struct GenerationDefaults {
     pub repetition_penalty: Option<f32>,
     /// Tokens that must never be sampled.
     pub suppress_tokens: Vec<u32>,
-}
-
-/// The parsed `config.json`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct HfConfig {
-    pub model: ModelConfig,
-    /// Optional parameters that the checkpoint must contain.
-    pub params: OptionalParams,
-    /// RoPE scaling method, for display only; `model.rope` already includes it.
-    pub scaling: RopeScaling,
 }
 
 /// Fields that are parsed below or do not affect inference.
@@ -140,7 +115,7 @@ const SUSPECT: &[&str] = &[
 ];
 
 /// Parses `config.json`. The EOS tokens of `generation_config.json`, if given, are added to its own.
-pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
+pub fn parse(config: &Value, generation: Option<&Value>) -> Result<ParsedConfig> {
     let root = Fields::new("config.json", config)?;
     let (family, text) = family::read(&root)?;
     let packing = match quantization::read(&root)? {
@@ -149,7 +124,7 @@ pub fn parse(config: &Value, generation: Option<&Value>) -> Result<HfConfig> {
     };
     let fields = text.as_ref().unwrap_or(&root);
     reject_unknown(fields, family)?;
-    let mut parsed = (family.describe)(&Reader { fields, family })?;
+    let mut parsed = (family.describe)(&Reader { fields, family, gguf: None })?;
     parsed.model.eos = eos([text.as_ref(), Some(&root)], generation, family, parsed.model.vocab)?;
     parsed.model.bos = bos(fields, family, parsed.model.vocab)?;
     parsed.params.packing = packing;

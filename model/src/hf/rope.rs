@@ -1,99 +1,15 @@
-//! Parses the RoPE parameters of `config.json`.
+//! Parses the RoPE scaling parameters of `config.json`.
 
 use serde_json::Value;
 
-use super::MAX_DIM;
-use super::reader::Reader;
 use crate::config::Family;
-use crate::device::{QueryScaling, Rope};
 use crate::error::Result;
+use crate::families::{MAX_DIM, Reader};
 use crate::fields::{Fields, show};
 use crate::rope::{self, RopeScaling};
 
-/// The RoPE of the full-attention layers.
-pub struct Rotary {
-    pub theta: f64,
-    /// Rotated elements per head.
-    pub dims: usize,
-    pub scaling: RopeScaling,
-}
-
-impl<'a> Reader<'a> {
-    /// The RoPE parameters of the full-attention layers.
-    pub fn rope_fields(&self) -> Result<Option<Fields<'a>>> {
-        match self.fields.object("rope_scaling")? {
-            Some(inner) => Ok(Some(inner)),
-            None if self.family.rope_by_layer_type => self.rope_fields_of("full_attention"),
-            None => self.fields.object("rope_parameters"),
-        }
-    }
-
-    fn rope_fields_of(&self, layer_type: &str) -> Result<Option<Fields<'a>>> {
-        self.fields.object("rope_parameters")?.map_or(Ok(None), |all| all.object(layer_type))
-    }
-
-    /// RoPE on `dims` elements of each head.
-    pub fn rotary(&self, dims: usize) -> Result<Rotary> {
-        let inner = self.rope_fields()?;
-        let theta = match inner.as_ref().map_or(Ok(None), |inner| inner.positive("rope_theta"))? {
-            Some(theta) => theta,
-            None => self.positive("rope_theta", 10_000.0)?,
-        };
-        if theta <= 1.0 {
-            return Err(self.fields.error("rope_theta", format!("expected a number above 1, found {theta}")));
-        }
-        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| scaling(self, &inner))?;
-        if let RopeScaling::LongRope { long, short, .. } = &scaling
-            && [long, short].iter().any(|factors| factors.len() != dims / 2)
-        {
-            let problem =
-                format!("found {} long and {} short factors; expected {} each", long.len(), short.len(), dims / 2);
-            return Err(self.fields.error("rope_scaling", problem));
-        }
-        Ok(Rotary { theta, dims, scaling })
-    }
-
-    /// The number of rotated elements of a head. Only a family with a default `partial_rotary_factor` has partial RoPE.
-    pub fn rotary_dims(&self, head_dim: usize) -> Result<usize> {
-        let (default, inner) = (self.default("partial_rotary_factor"), self.rope_fields()?);
-        let mut fraction = default.unwrap_or(1.0);
-        for fields in std::iter::once(self.fields).chain(&inner) {
-            let Some(given) = fields.number("partial_rotary_factor")? else { continue };
-            let dims = given * head_dim as f64;
-            if given != 1.0 && default.is_none() {
-                let problem = format!("the value is {given}, but partial RoPE is not supported for this model_type");
-                return Err(fields.error("partial_rotary_factor", problem));
-            }
-            if !(2.0..=head_dim as f64).contains(&dims) || !(dims as usize).is_multiple_of(2) {
-                let problem = format!("{given} x head_dim is not an even number from 2 to {head_dim}");
-                return Err(fields.error("partial_rotary_factor", problem));
-            }
-            fraction = given;
-        }
-        Ok((fraction * head_dim as f64) as usize)
-    }
-
-    /// The RoPE of the sliding-window layers, to which `rope_scaling` does not apply.
-    pub fn sliding_rope(&self, dims: usize, default_theta: f64) -> Result<Rope> {
-        let inner = self.rope_fields_of("sliding_attention")?;
-        let theta = inner.as_ref().map_or(Ok(None), |inner| inner.positive("rope_theta"))?.unwrap_or(default_theta);
-        let scaling = inner.map_or(Ok(RopeScaling::Default), |inner| scaling(self, &inner))?;
-        Ok(rope::resolve(theta, dims, &scaling, false))
-    }
-
-    /// Llama 4's query scaling, whose fields are [`QUERY_SCALING_FIELDS`].
-    pub fn query_scaling(&self) -> Result<QueryScaling> {
-        let rope = self.fields.required("rope_parameters", self.rope_fields()?)?;
-        let beta = rope.required("llama_4_scaling_beta", rope.positive("llama_4_scaling_beta")?)? as f32;
-        let interval = rope.count("original_max_position_embeddings", MAX_DIM)?;
-        Ok(QueryScaling { beta, interval: rope.required("original_max_position_embeddings", interval)? as u32 })
-    }
-}
-
-pub const QUERY_SCALING_FIELDS: &[&str] = &["llama_4_scaling_beta", "max_position_embeddings"];
-
-fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
-    let (Reader { fields, family }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
+pub fn scaling(reader: &Reader<'_>, inner: &Fields<'_>) -> Result<RopeScaling> {
+    let (Reader { fields, family, .. }, max_positions) = (reader, reader.count("max_position_embeddings", MAX_DIM)?);
     let kind = match inner.string("rope_type")? {
         Some(kind) => kind,
         None => inner.string("type")?.unwrap_or("default"),

@@ -4,6 +4,8 @@ use serde_json::{Map, json};
 use super::*;
 use crate::config::Family;
 use crate::kv::rblock::KvDtype;
+use crate::params::OptionalParams;
+use crate::rope::RopeScaling;
 
 /// A small config with `model_type` `kind` and `changes` applied. The value `"absent"` removes a field.
 fn config(kind: &str, changes: Value) -> Value {
@@ -23,7 +25,7 @@ fn config(kind: &str, changes: Value) -> Value {
     config
 }
 
-fn read(kind: &str, changes: Value) -> HfConfig {
+fn read(kind: &str, changes: Value) -> ParsedConfig {
     parse(&config(kind, changes), None).unwrap()
 }
 
@@ -292,7 +294,7 @@ proptest! {
     }
 }
 
-fn quantized(quantization: Value) -> std::result::Result<HfConfig, String> {
+fn quantized(quantization: Value) -> std::result::Result<ParsedConfig, String> {
     let file = config("llama", json!({"quantization_config": quantization}));
     parse(&file, None).map_err(|e| e.to_string())
 }
@@ -473,7 +475,7 @@ fn gemma_3_defaults_are_applied() {
         "architectures": ["Gemma3ForConditionalGeneration"], "model_type": "gemma3", "eos_token_id": [1, 106],
         "text_config": text, "vision_config": {}
     });
-    let HfConfig { model, params, .. } = parse(&multimodal, None).unwrap();
+    let ParsedConfig { model, params, .. } = parse(&multimodal, None).unwrap();
     assert_eq!((model.vocab, model.max_positions, model.tied_embeddings), (262_208, 131_072, true));
     assert_eq!((model.attention.heads, model.attention.kv_heads, model.attention.head_dim), (8, 4, 256));
     assert_eq!((model.attention.scale, model.norm_eps), (1.0 / 16.0, 1e-6));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub const OLMO2: Description = Description {
+pub(super) const OLMO2: Description = Description {
     family: Family::Olmo2,
     names: &[("olmo2", "Olmo2ForCausalLM")],
     defaults: &[("rms_norm_eps", 1e-5)],
@@ -15,21 +15,24 @@ pub const OLMO2: Description = Description {
         ],
         ..Naming::LLAMA
     },
+    gguf_names: &["olmo2"],
+    gguf_keys: &[WINDOW_KEY, &[("attention_factor", "rope.scaling.yarn_attn_factor")]],
     describe: |reader| {
         reader.reject_windows()?;
         olmo(reader)
     },
-    ..LLAMA
+    ..BASE
 };
 
-pub const OLMO3: Description = Description {
+pub(super) const OLMO3: Description = Description {
     family: Family::Olmo3,
     names: &[("olmo3", "Olmo3ForCausalLM")],
     rope_by_layer_type: true,
     defaults: &[("rms_norm_eps", 1e-5), ("rope_theta", 500_000.0), ("sliding_window", 4096.0)],
+    gguf_matches: |reader| reader.is_set("sliding_window"),
     describe: |reader| {
         let mut config = olmo(reader)?;
-        let (model, theta) = (&mut config.model, reader.positive("rope_theta", 500_000.0)?);
+        let (model, theta) = (&mut config.model, reader.positive("rope_theta", 10_000.0)?);
         model.windows = reader.periodic_windows(4)?;
         model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
         Ok(config)
@@ -37,7 +40,7 @@ pub const OLMO3: Description = Description {
     ..OLMO2
 };
 
-fn olmo(reader: &Reader<'_>) -> Result<HfConfig> {
+fn olmo(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let mut config = reader.llama()?;
     config.model.mixers.fill(Mixer::Attention(AttentionKind { norm_spans_heads: true, ..AttentionKind::PLAIN }));
     (config.params.no_pre_norms, config.params.post_norms, config.params.qk_norm) = (true, true, true);

@@ -3,14 +3,17 @@
 use super::*;
 use crate::config::Mixture;
 use crate::device::LatentShape;
-use crate::hf::rope::QUERY_SCALING_FIELDS;
-use crate::rope::{RopeScaling, yarn_mscale};
+use crate::rope::yarn_mscale;
 
-pub const V2: Description = Description {
+pub(super) const V2: Description = Description {
     family: Family::DeepseekV2,
     names: &[("deepseek_v2", "DeepseekV2ForCausalLM")],
     fields: &[moe::DEEPSEEK_FIELDS, &["kv_lora_rank", "qk_rope_head_dim", "rope_interleave"]],
     defaults: &[("q_lora_rank", 1536.0), ("n_shared_experts", 2.0), ("rope_interleave", 1.0)],
+    gguf_names: &["deepseek2"],
+    gguf_keys: &[KEYS, moe::DEEPSEEK_KEYS],
+    gguf_fields,
+    gguf_interleaves_rope: true,
     describe: |reader| {
         reader.require("scoring_func", "softmax")?;
         // transformers and DeepSeek's own code disagree on what true means.
@@ -22,10 +25,10 @@ pub const V2: Description = Description {
         reader.require("topk_method", "greedy")?;
         latent(reader, reader.deepseek_experts()?)
     },
-    ..LLAMA
+    ..BASE
 };
 
-pub const V3: Description = Description {
+pub(super) const V3: Description = Description {
     family: Family::DeepseekV3,
     names: &[("deepseek_v3", "DeepseekV3ForCausalLM"), ("kimi_k2", "DeepseekV3ForCausalLM")],
     defaults: &[
@@ -41,32 +44,77 @@ pub const V3: Description = Description {
     bos: Some(0),
     eos: &[1],
     naming: Naming { has_mtp_layers: true, ..Naming::LLAMA },
+    gguf_matches: |reader| reader.has_sigmoid_router(has_correction(reader)).unwrap_or(true),
     describe: |reader| {
         reader.require("scoring_func", "sigmoid")?;
         reader.require("topk_method", "noaux_tc")?;
         let mut mixture = reader.with_groups(reader.deepseek_experts()?, true)?;
         mixture.routing.logistic = true;
         let mut config = latent(reader, mixture)?;
-        config.params.router_correction = true;
+        config.params.router_correction |= !reader.is_gguf();
         Ok(config)
     },
     ..V2
 };
 
-pub const MISTRAL4: Description = Description {
+pub(super) const MISTRAL4: Description = Description {
     family: Family::Mistral4,
     names: &[("mistral4", "Mistral4ForCausalLM")],
     rope_fields: QUERY_SCALING_FIELDS,
     defaults: &[("q_lora_rank", 1024.0), ("n_shared_experts", 1.0), ("rope_interleave", 1.0), ("norm_topk_prob", 1.0)],
+    gguf_names: &["mistral4", "deepseek2"],
+    // A file that was converted from Mistral's own checkpoint format has DeepSeek's architecture.
+    gguf_matches: |reader| {
+        reader.fields.raw("model_type").is_some_and(|name| name == "mistral4")
+            || reader.positive_or_zero("attention.temperature_scale").ok() != Some(0.0)
+    },
     describe: |reader| {
         let mut config = latent(reader, reader.with_groups(reader.deepseek_experts()?, true)?)?;
-        config.model.extras.query_scaling = Some(reader.query_scaling()?);
+        // The GGUF converter drops `llama_4_scaling_beta`, whose default in transformers is 0.1.
+        config.model.extras.query_scaling = reader.query_scaling(0.1)?;
         Ok(config)
     },
     ..V2
 };
 
-fn latent(reader: &Reader<'_>, mixture: Mixture) -> Result<HfConfig> {
+const KEYS: &[GgufKey] = &[
+    ("q_lora_rank", "attention.q_lora_rank"),
+    ("kv_lora_rank", "attention.kv_lora_rank"),
+    ("qk_rope_head_dim", "rope.dimension_count"),
+    ("", "attention.key_length_mla"),
+    ("", "attention.value_length_mla"),
+    ("", "attention.temperature_scale"),
+    ("", "attention.temperature_length"),
+    ("", "rope.scaling.yarn_log_multiplier"),
+];
+
+fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
+    // In a file with split up-projections, `key_length` and `value_length` describe the absorbed form.
+    let suffix = if reader.is_set("attention.key_length_mla") { "_mla" } else { "" };
+    let [key, value] = ["key", "value"].map(|name| format!("attention.{name}_length{suffix}"));
+    let (qk_dim, rope_dim) = (reader.count(&key, MAX_HEAD_DIM)?, reader.count("qk_rope_head_dim", MAX_HEAD_DIM)?);
+    if qk_dim <= rope_dim {
+        return Err(reader.fields.error(&key, format!("{qk_dim} is not above rope.dimension_count ({rope_dim})")));
+    }
+    // The key holds a tenth of `mscale_all_dim`. There is none for `mscale`, which is equal in the published models.
+    let all_dims = 10.0 * reader.positive_or_zero("rope.scaling.yarn_log_multiplier")?;
+    // Only Mistral Small 4 uses query scaling, but its keys must be valid in any file.
+    reader.query_scaling(0.0)?;
+    Ok(json!({
+        "qk_nope_head_dim": qk_dim - rope_dim,
+        "v_head_dim": reader.count(&value, MAX_HEAD_DIM)?,
+        "mscale_all_dim": all_dims,
+        "attention_factor": if all_dims > 0.0 { Some(reader.positive("rope.scaling.attn_factor", 1.0)?) } else { None },
+        "topk_method": "group_limited_greedy",
+    }))
+}
+
+/// Returns true if the routers of a GGUF file have a bias for the selection of experts.
+fn has_correction(reader: &Reader<'_>) -> bool {
+    reader.layers().is_ok_and(|layers| reader.has_tensor(layers - 1, "exp_probs_b.bias"))
+}
+
+fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
     reader.require("attention_bias", false)?;
     reader.reject_windows()?;
     // A stored token is one attention head, whose size the lanes limit to 1,024.
@@ -85,6 +133,11 @@ fn latent(reader: &Reader<'_>, mixture: Mixture) -> Result<HfConfig> {
     let shape = LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale: scale as f32 };
     let mut config = reader.decoder(shape.absorbed(), rotary)?;
     config.model.mixers.fill(Mixer::Latent { shape, query_rank: reader.nullable("q_lora_rank", MAX_DIM)? });
+    if reader.is_gguf() {
+        config.params.router_correction = has_correction(reader);
+        config.params.split_kv_up = reader.is_set("attention.key_length_mla");
+        mixture.routing.logistic = reader.has_sigmoid_router(config.params.router_correction)?;
+    }
     (config.model.rope.interleaved, config.model.mixture) = (reader.flag("rope_interleave")?, Some(mixture));
     Ok(config)
 }

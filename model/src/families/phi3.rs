@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub const PHI3: Description = Description {
+pub(super) const PHI3: Description = Description {
     family: Family::Phi3,
     names: &[("phi3", "Phi3ForCausalLM")],
     defaults: &[("rms_norm_eps", 1e-5), ("partial_rotary_factor", 1.0)],
@@ -11,9 +11,12 @@ pub const PHI3: Description = Description {
         fused: &[("self_attn.qkv_proj.weight", &[P::Q, P::K, P::V]), ("mlp.gate_up_proj.weight", &[P::Gate, P::Up])],
         ..Naming::LLAMA
     },
+    gguf_names: &["phi3"],
+    gguf_keys: &[WINDOW_KEY],
+    gguf_naming: GgufNaming::FUSED_GATE_UP,
     describe: |reader| {
         reader.require("attention_bias", false)?;
         reader.with_one_window()
     },
-    ..LLAMA
+    ..BASE
 };

@@ -2,22 +2,23 @@
 
 use super::*;
 
-pub const QWEN2: Description = Description {
+pub(super) const QWEN2: Description = Description {
     family: Family::Qwen2,
     names: &[("qwen2", "Qwen2ForCausalLM")],
     defaults: &[("num_key_value_heads", 32.0), ("sliding_window", 4096.0), ("max_window_layers", 28.0)],
     bos: None,
     eos: &[],
+    gguf_names: &["qwen2"],
     describe: |reader| {
         reader.require("attention_bias", true)?;
         let mut config = with_windows(reader)?;
         (config.params.qkv_bias, config.params.o_bias) = (true, false);
         Ok(config)
     },
-    ..LLAMA
+    ..BASE
 };
 
-pub const QWEN3: Description = Description {
+pub(super) const QWEN3: Description = Description {
     family: Family::Qwen3,
     names: &[("qwen3", "Qwen3ForCausalLM")],
     defaults: &[
@@ -26,6 +27,7 @@ pub const QWEN3: Description = Description {
         ("sliding_window", 4096.0),
         ("max_window_layers", 28.0),
     ],
+    gguf_names: &["qwen3"],
     describe: |reader| {
         let mut config = with_windows(reader)?;
         config.params.qk_norm = true;
@@ -34,7 +36,7 @@ pub const QWEN3: Description = Description {
     ..QWEN2
 };
 
-pub const QWEN3_MOE: Description = Description {
+pub(super) const QWEN3_MOE: Description = Description {
     family: Family::Qwen3Moe,
     names: &[("qwen3_moe", "Qwen3MoeForCausalLM")],
     fields: &[moe::QWEN_FIELDS],
@@ -45,6 +47,7 @@ pub const QWEN3_MOE: Description = Description {
         ("num_experts_per_tok", 8.0),
         ("moe_intermediate_size", 768.0),
     ],
+    gguf_names: &["qwen3moe"],
     describe: |reader| {
         let mut config = reader.llama()?;
         // The window applies to all layers, regardless of `layer_types` and `max_window_layers`.
@@ -61,7 +64,7 @@ fn window(reader: &Reader<'_>) -> Result<Option<u32>> {
 }
 
 /// Without `layer_types`, the layers from `max_window_layers` on have the sliding window.
-fn with_windows(reader: &Reader<'_>) -> Result<HfConfig> {
+fn with_windows(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let (mut config, types) = (reader.llama()?, reader.layer_types("sliding_attention")?);
     config.model.windows = match (window(reader)?, types) {
         (None, Some(types)) if types.contains(&true) => {

@@ -2,24 +2,35 @@
 
 use serde_json::Value;
 
-use super::family::Description;
 use super::rope::Rotary;
-use super::{HfConfig, MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS};
+use super::{Description, MAX_DIM, MAX_HEAD_DIM, MAX_LAYERS, ParsedConfig};
 use crate::config::{Extras, Mixer, ModelConfig};
 use crate::device::AttentionShape;
 use crate::error::Result;
 use crate::fields::{Fields, show};
+use crate::gguf::Gguf;
 use crate::params::OptionalParams;
 use crate::rope::{self, RopeScaling};
 
-pub struct Reader<'a> {
+/// Reads fields by their names in `config.json`, whichever format the model has.
+pub(crate) struct Reader<'a> {
     pub fields: &'a Fields<'a>,
     pub family: &'static Description,
+    /// `None` for a Hugging Face checkpoint.
+    pub gguf: Option<&'a Gguf<'a>>,
 }
 
 impl Reader<'_> {
-    pub fn default(&self, name: &str) -> Option<f64> {
-        self.family.defaults.iter().find(|(of, _)| *of == name).map(|(_, value)| *value)
+    pub fn is_gguf(&self) -> bool {
+        self.gguf.is_some()
+    }
+
+    fn default(&self, name: &str) -> Option<f64> {
+        self.family.default(name).filter(|_| !self.is_gguf())
+    }
+
+    pub fn layers(&self) -> Result<usize> {
+        self.count("num_hidden_layers", MAX_LAYERS)
     }
 
     /// An integer in `1..=limit`, which is required unless the family has a default.
@@ -46,11 +57,11 @@ impl Reader<'_> {
         Ok(self.fields.bool(name)?.unwrap_or(self.default(name) == Some(1.0)))
     }
 
-    /// Rejects any value but `only`. The field may be absent.
+    /// Rejects any value but `only` in `config.json`. The field may be absent.
     pub fn require(&self, name: &str, only: impl Into<Value>) -> Result<()> {
         let only = only.into();
         let differs = |value: &&Value| **value != only && (only.as_f64().is_none() || value.as_f64() != only.as_f64());
-        match self.fields.raw(name).filter(differs) {
+        match self.fields.raw(name).filter(differs).filter(|_| !self.is_gguf()) {
             Some(value) => Err(self
                 .fields
                 .error(name, format!("{} is not supported for this model_type; expected {only}", show(value)))),
@@ -59,13 +70,13 @@ impl Reader<'_> {
     }
 
     /// A decoder with GQA and RoPE in every layer, pre-norms, and dense SwiGLU MLPs.
-    pub fn llama(&self) -> Result<HfConfig> {
+    pub fn llama(&self) -> Result<ParsedConfig> {
         let heads = self.heads()?;
         self.decoder(heads, self.rotary(self.rotary_dims(heads.head_dim)?)?)
     }
 
     /// Like [`llama`](Self::llama), for a family with other heads or another RoPE.
-    pub fn decoder(&self, attention: AttentionShape, Rotary { theta, dims, scaling }: Rotary) -> Result<HfConfig> {
+    pub fn decoder(&self, attention: AttentionShape, Rotary { theta, dims, scaling }: Rotary) -> Result<ParsedConfig> {
         let (name, known) = self.family.activation;
         if let Some(other) = self.fields.string(name)?.filter(|function| !known.contains(function)) {
             return Err(self.fields.error(name, format!("\"{other}\" is not supported; expected \"{}\"", known[0])));
@@ -73,9 +84,9 @@ impl Reader<'_> {
         if self.default("mlp_bias").is_none() {
             self.require("mlp_bias", false)?;
         }
-        let (layers, bias) = (self.count("num_hidden_layers", MAX_LAYERS)?, self.flag("attention_bias")?);
+        let (layers, bias) = (self.layers()?, self.flag("attention_bias")?);
         let mut max_positions = self.count("max_position_embeddings", MAX_DIM)?;
-        if let RopeScaling::Yarn { factor, original, .. } = scaling {
+        if let (RopeScaling::Yarn { factor, original, .. }, false) = (&scaling, self.is_gguf()) {
             max_positions = max_positions.max((factor * original).clamp(1.0, MAX_DIM as f64) as usize);
         }
         let model = ModelConfig {
@@ -99,7 +110,7 @@ impl Reader<'_> {
         };
         let (mlp_bias, naming) = (self.flag("mlp_bias")?, self.family.naming);
         let params = OptionalParams { qkv_bias: bias, o_bias: bias, mlp_bias, naming, ..OptionalParams::default() };
-        Ok(HfConfig { model, params, scaling })
+        Ok(ParsedConfig { model, params, scaling })
     }
 
     pub fn heads(&self) -> Result<AttentionShape> {
@@ -107,14 +118,15 @@ impl Reader<'_> {
         let heads = self.count("num_attention_heads", MAX_DIM)?;
         let kv_heads = self.nullable("num_key_value_heads", MAX_DIM)?.unwrap_or(heads);
         if heads % kv_heads != 0 {
-            let problem = format!("{kv_heads} does not divide num_attention_heads ({heads})");
+            let problem = format!("{kv_heads} does not divide {} ({heads})", fields.name("num_attention_heads"));
             return Err(fields.error("num_key_value_heads", problem));
         }
         let head_dim = match fields.count("head_dim", MAX_HEAD_DIM)?.or(self.default("head_dim").map(|n| n as usize)) {
             Some(dim) => dim,
             None if hidden.is_multiple_of(heads) => hidden / heads,
             None => {
-                let problem = format!("{heads} does not divide hidden_size ({hidden}) and there is no head_dim");
+                let [hidden_size, head_dim] = ["hidden_size", "head_dim"].map(|name| fields.name(name));
+                let problem = format!("{heads} does not divide {hidden_size} ({hidden}) and there is no {head_dim}");
                 return Err(fields.error("num_attention_heads", problem));
             }
         };
@@ -135,13 +147,15 @@ impl Reader<'_> {
             "full_attention" | "attention" => Some(false),
             kind => (kind == other).then_some(true),
         };
-        self.per_layer("layer_types", is_other)
+        self.layer_flags("layer_types", is_other)
     }
 
-    /// A list with an entry for each layer.
-    pub fn per_layer<T>(&self, name: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<Vec<T>>> {
-        let (error, layers) =
-            (|problem| self.fields.error(name, problem), self.count("num_hidden_layers", MAX_LAYERS)?);
+    /// A list with a flag for each layer. `read` parses an entry of `config.json`; GGUF has booleans.
+    pub fn layer_flags(&self, name: &str, read: impl Fn(&Value) -> Option<bool>) -> Result<Option<Vec<bool>>> {
+        if self.is_gguf() {
+            return self.block_flags(name);
+        }
+        let (error, layers) = (|problem| self.fields.error(name, problem), self.layers()?);
         let list = match self.fields.raw(name) {
             None => return Ok(None),
             Some(Value::Array(list)) if list.len() == layers => list,
@@ -158,16 +172,26 @@ impl Reader<'_> {
         Ok(self.nullable("sliding_window", u32::MAX as usize)?.map(|window| window as u32))
     }
 
-    /// Each layer's sliding window. Without `layer_types`, one layer in `period` has full attention.
+    /// Each layer's sliding window. Unless the file says otherwise, one layer in `period` has full attention.
     pub fn periodic_windows(&self, period: usize) -> Result<Vec<Option<u32>>> {
-        let (window, layers) = (self.window()?, self.count("num_hidden_layers", MAX_LAYERS)?);
-        let types =
-            self.layer_types("sliding_attention")?.unwrap_or_else(|| (1..=layers).map(|n| n % period != 0).collect());
-        Ok(types.into_iter().map(|is_sliding| window.filter(|_| is_sliding)).collect())
+        let (window, pattern) = (self.window()?, "attention.sliding_window_pattern");
+        let (listed, period) = match self.fields.raw(pattern) {
+            _ if !self.is_gguf() => (self.layer_types("sliding_attention")?, period),
+            _ if window.is_none() => return Ok(Vec::new()),
+            Some(Value::Array(_)) => (self.block_flags(pattern)?, period),
+            _ => (None, self.fields.count(pattern, MAX_LAYERS)?.unwrap_or(period)),
+        };
+        let is_sliding = listed.unwrap_or(self.all_but_every(period)?);
+        Ok(is_sliding.into_iter().map(|is_sliding| window.filter(|_| is_sliding)).collect())
+    }
+
+    /// A flag for each layer, which is false for the last of every `period` layers.
+    pub fn all_but_every(&self, period: usize) -> Result<Vec<bool>> {
+        Ok((1..=self.layers()?).map(|layer| layer % period != 0).collect())
     }
 
     /// [`llama`](Self::llama) with the same sliding window in all layers, if there is one.
-    pub fn with_one_window(&self) -> Result<HfConfig> {
+    pub fn with_one_window(&self) -> Result<ParsedConfig> {
         let (mut config, window) = (self.llama()?, self.window()?);
         if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&window.is_none())) {
             return Err(self.fields.error("layer_types", "mixed layer types are not supported for this model_type"));

@@ -1,22 +1,37 @@
 //! Granite 3 and 4: Llama with multipliers. Granite 4's architecture also allows Mamba layers and experts.
 
-use serde_json::Value;
-
 use super::*;
 use crate::config::Extras;
 use crate::fields::{Fields, show};
 
 const MULTIPLIERS: &[&str] = &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"];
 
-pub const GRANITE: Description = Description {
+const KEYS: &[GgufKey] = &[
+    ("embedding_multiplier", "embedding_scale"),
+    ("residual_multiplier", "residual_scale"),
+    ("attention_multiplier", "attention.scale"),
+    ("logits_scaling", "logit_scale"),
+    ("shared_intermediate_size", "expert_shared_feed_forward_length"),
+    // No effect without Mamba layers.
+    ("", "ssm.conv_kernel"),
+    ("", "ssm.state_size"),
+    ("", "ssm.group_count"),
+    ("", "ssm.inner_size"),
+    ("", "ssm.time_step_rank"),
+];
+
+pub(super) const GRANITE: Description = Description {
     family: Family::Granite,
     names: &[("granite", "GraniteForCausalLM")],
     fields: &[MULTIPLIERS],
+    gguf_names: &["granite"],
+    gguf_keys: &[KEYS],
+    gguf_interleaves_rope: true,
     describe: granite,
-    ..LLAMA
+    ..BASE
 };
 
-pub const GRANITE4: Description = Description {
+pub(super) const GRANITE4: Description = Description {
     family: Family::Granite4,
     names: &[("granitemoehybrid", "GraniteMoeHybridForCausalLM")],
     fields: &[MULTIPLIERS, HYBRID_FIELDS],
@@ -26,22 +41,28 @@ pub const GRANITE4: Description = Description {
         fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up])],
         ..Naming::LLAMA
     },
+    gguf_matches: |reader| reader.is_set("shared_intermediate_size"),
     describe: |reader| {
-        let (ffn, mut config) = (dense_ffn(reader.fields)?, granite(reader)?);
-        config.model.ffn = ffn;
+        if !reader.is_gguf() {
+            reject_hybrids(reader.fields)?;
+        }
+        let mut config = granite(reader)?;
+        config.model.ffn = reader.fields.count("shared_intermediate_size", MAX_DIM)?.unwrap_or(1024);
         Ok(config)
     },
-    ..LLAMA
+    ..GRANITE
 };
 
-fn granite(reader: &Reader<'_>) -> Result<HfConfig> {
+fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.reject_windows()?;
     let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
     let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
     let (extras, eps) =
         Extras::granite(embedding, residual, factor("logits_scaling")?, reader.positive("rms_norm_eps", 1e-6)?);
     config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
-    (config.model.norm_eps, config.model.attention.scale) = (eps, factor("attention_multiplier")? as f32);
+    let default_scale = if reader.is_gguf() { config.model.attention.scale.into() } else { 1.0 };
+    config.model.attention.scale = reader.positive("attention_multiplier", default_scale)? as f32;
+    config.model.norm_eps = eps;
     Ok(config)
 }
 
@@ -61,8 +82,8 @@ const HYBRID_FIELDS: &[&str] = &[
     "mamba_proj_bias",
 ];
 
-/// Rejects the variants that cannot run, and returns the intermediate size of the MLP.
-fn dense_ffn(fields: &Fields<'_>) -> Result<usize> {
+/// Rejects the variants that cannot run.
+fn reject_hybrids(fields: &Fields<'_>) -> Result<()> {
     let unsupported = |name: &str, what: &str, why: &str| {
         Err(fields.error(name, format!("unsupported: Granite 4 {what}, because {why}")))
     };
@@ -85,13 +106,11 @@ fn dense_ffn(fields: &Fields<'_>) -> Result<usize> {
     if let Some(norm) = fields.raw("normalization_function").filter(|norm| *norm != "rmsnorm") {
         return unsupported("normalization_function", &format!("with {}", show(norm)), "only RMSNorm is implemented");
     }
-    Ok(fields.count("shared_intermediate_size", MAX_DIM)?.unwrap_or(1024))
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::hf::parse;
 

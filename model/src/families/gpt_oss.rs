@@ -3,7 +3,7 @@
 use super::*;
 use crate::device::experts::Gating;
 
-pub const GPT_OSS: Description = Description {
+pub(super) const GPT_OSS: Description = Description {
     family: Family::GptOss,
     names: &[("gpt_oss", "GptOssForCausalLM")],
     fields: &[&["num_local_experts", "num_experts_per_tok", "experts_per_token", "swiglu_limit"]],
@@ -24,14 +24,19 @@ pub const GPT_OSS: Description = Description {
         experts: ExpertTensors::Interleaved,
         ..Naming::LLAMA
     },
+    gguf_names: &["gpt-oss"],
+    gguf_keys: &[WINDOW_KEY],
+    // YaRN's ramp is not rounded to whole dimensions.
+    gguf_fields: |_| Ok(json!({"truncate": false})),
+    gguf_naming: GgufNaming::POST_ATTENTION_NORM,
     describe: |reader| {
         reader.require("swiglu_limit", 7)?;
         let mut config = reader.llama()?;
-        let mut mixture = reader.experts(["num_local_experts", "num_experts_per_tok"], config.model.ffn)?;
+        let mut mixture = reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?;
         mixture.gating = Gating::Clamped;
         (config.model.mixture, config.model.windows) = (Some(mixture), reader.periodic_windows(2)?);
         (config.params.expert_bias, config.params.sinks) = (true, true);
         Ok(config)
     },
-    ..LLAMA
+    ..BASE
 };

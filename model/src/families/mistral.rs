@@ -1,30 +1,34 @@
 //! Mistral, Ministral 3 and Mixtral. Mistral Small 4 is in [`deepseek`](super::deepseek).
 
 use super::*;
-use crate::hf::rope::QUERY_SCALING_FIELDS;
 
-pub const MISTRAL: Description = Description {
+/// Its GGUF files are those of a Llama.
+pub(super) const MISTRAL: Description = Description {
     family: Family::Mistral,
     names: &[("mistral", "MistralForCausalLM")],
     defaults: &[("num_key_value_heads", 8.0), ("sliding_window", 4096.0)],
     describe: mistral,
-    ..LLAMA
+    ..BASE
 };
 
-pub const MINISTRAL3: Description = Description {
+pub(super) const MINISTRAL3: Description = Description {
     family: Family::Ministral3,
     names: &[("ministral3", "Ministral3ForCausalLM")],
     rope_fields: QUERY_SCALING_FIELDS,
     defaults: &[("num_key_value_heads", 8.0), ("head_dim", 128.0), ("rms_norm_eps", 1e-5)],
+    gguf_names: &["mistral3"],
+    gguf_keys: &[&[("", "attention.temperature_scale"), ("", "rope.scaling.yarn_log_multiplier")]],
+    gguf_interleaves_rope: true,
     describe: |reader| {
         let mut config = mistral(reader)?;
-        config.model.extras.query_scaling = Some(reader.query_scaling()?);
+        // In GGUF, Mistral Small 3 has the same architecture, but no query scaling.
+        config.model.extras.query_scaling = reader.query_scaling(0.0)?;
         Ok(config)
     },
-    ..LLAMA
+    ..BASE
 };
 
-pub const MIXTRAL: Description = Description {
+pub(super) const MIXTRAL: Description = Description {
     family: Family::Mixtral,
     names: &[("mixtral", "MixtralForCausalLM")],
     fields: &[&["num_local_experts", "num_experts_per_tok"]],
@@ -40,15 +44,16 @@ pub const MIXTRAL: Description = Description {
         experts: ExpertTensors::Separate("block_sparse_moe.experts", ["w1", "w3", "w2"]),
         ..Naming::LLAMA
     },
+    gguf_matches: |reader| reader.is_set("expert_count"),
     describe: |reader| {
         let mut config = mistral(reader)?;
-        config.model.mixture = Some(reader.experts(["num_local_experts", "num_experts_per_tok"], config.model.ffn)?);
+        config.model.mixture = Some(reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?);
         Ok(config)
     },
     ..LLAMA
 };
 
-fn mistral(reader: &Reader<'_>) -> Result<HfConfig> {
+fn mistral(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.require("attention_bias", false)?;
     reader.with_one_window()
 }

@@ -6,9 +6,8 @@ use crate::config::{Extras, Mixture, TokenInputs};
 use crate::device::AttentionShape;
 use crate::device::experts::Gating;
 use crate::fields::{Fields, show};
-use crate::rope::RopeScaling;
 
-pub const GEMMA4: Description = Description {
+pub(super) const GEMMA4: Description = Description {
     family: Family::Gemma4,
     names: &[("gemma4_text", "Gemma4ForCausalLM"), ("gemma4_unified_text", "Gemma4UnifiedForCausalLM")],
     fields: &[FIELDS],
@@ -21,6 +20,9 @@ pub const GEMMA4: Description = Description {
         ("tie_word_embeddings", 1.0),
     ],
     naming: Naming { shared_expert: "mlp", experts: ExpertTensors::Stacked("experts"), ..GEMMA3.naming },
+    gguf_names: &["gemma4"],
+    gguf_keys: &[WINDOW_KEY, KEYS],
+    gguf_fields,
     describe,
     ..GEMMA3
 };
@@ -42,12 +44,28 @@ const FIELDS: &[&str] = &[
     "moe_intermediate_size",
 ];
 
+const KEYS: &[GgufKey] = &[
+    ("head_dim", "attention.key_length_swa"),
+    ("global_head_dim", "attention.key_length"),
+    ("num_kv_shared_layers", "attention.shared_kv_layers"),
+    ("hidden_size_per_layer_input", "embedding_length_per_layer_input"),
+    ("vocab_size_per_layer_input", "embedding_length_per_layer_input"),
+    ("num_experts", "expert_count"),
+    ("top_k_experts", "expert_used_count"),
+    ("", "final_logit_softcapping"),
+    ("", "attention.value_length_swa"),
+    ("", "rope.dimension_count_swa"),
+];
+
+/// A RoPE frequency divisor above this value marks a pair of dimensions that is not rotated.
+const UNROTATED: f32 = 1e20;
+
 /// Returns true if the full-attention layers use their K projection, before its norm, as V.
 fn values_are_keys(fields: &Fields<'_>) -> Result<bool> {
     Ok(fields.bool("attention_k_eq_v")?.unwrap_or(false))
 }
 
-fn describe(reader: &Reader<'_>) -> Result<HfConfig> {
+fn describe(reader: &Reader<'_>) -> Result<ParsedConfig> {
     let (fields, windows) = (reader.fields, windows(reader)?);
     let heads = AttentionShape { scale: 1.0, ..reader.heads()? };
     let extras = extras(fields, heads, &windows, reader.count("vocab_size", MAX_DIM)?)?;
@@ -55,12 +73,18 @@ fn describe(reader: &Reader<'_>) -> Result<HfConfig> {
     if reader.rope_fields()?.is_none() {
         rotary.scaling = RopeScaling::Proportional { factor: 1.0, fraction: 0.25 };
     }
+    // GGUF encodes proportional RoPE as divisors that are 1 or huge.
+    if let RopeScaling::Factors(factors) = &rotary.scaling
+        && factors.iter().all(|f| *f == 1.0 || *f > UNROTATED)
+    {
+        let rotated = factors.iter().filter(|f| **f == 1.0).count();
+        rotary.scaling = RopeScaling::Proportional { factor: 1.0, fraction: rotated as f64 / factors.len() as f64 };
+    }
     let mut config = reader.decoder(heads, rotary)?;
     config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
     (config.model.windows, config.params.scaled_layers) = (windows, true);
     if reader.flag("enable_moe_block")? {
-        let experts =
-            reader.experts(["num_experts", "top_k_experts"], reader.count("moe_intermediate_size", MAX_DIM)?)?;
+        let experts = reader.experts("num_experts", "top_k_experts", "moe_intermediate_size")?;
         config.model.mixture =
             Some(Mixture { gating: Gating::Gelu, shared: config.model.ffn, parallel: true, ..experts });
     }
@@ -68,9 +92,13 @@ fn describe(reader: &Reader<'_>) -> Result<HfConfig> {
 }
 
 fn windows(reader: &Reader<'_>) -> Result<Vec<Option<u32>>> {
+    if reader.is_gguf() {
+        reader.fields.required("sliding_window", reader.window()?)?;
+        return reader.periodic_windows(6);
+    }
     let is_unified = reader.fields.string("model_type")? == Some("gemma4_unified_text");
     let window = reader.window()?.unwrap_or(if is_unified { 1024 } else { 512 });
-    let (layers, types) = (reader.count("num_hidden_layers", MAX_LAYERS)?, reader.layer_types("sliding_attention")?);
+    let (layers, types) = (reader.layers()?, reader.layer_types("sliding_attention")?);
     // The last layer always uses full attention, regardless of `layer_types`.
     let is_sliding = |layer: usize| layer + 1 < layers && types.as_ref().map_or(layer % 6 != 5, |types| types[layer]);
     Ok((0..layers).map(|layer| is_sliding(layer).then_some(window)).collect())
@@ -156,4 +184,45 @@ fn per_layer_inputs(fields: &Fields<'_>, vocab: usize) -> Result<Option<TokenInp
         return Err(fields.error("vocab_size_per_layer_input", problem));
     }
     Ok((width > 0).then_some(TokenInputs { width, vocab: table_rows }))
+}
+
+/// GGUF lists MLP sizes and KV heads layer by layer, where `config.json` has one value for each type of layer.
+fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
+    let (fields, windows) = (reader.fields, windows(reader)?);
+    let layers = windows.len();
+    let kv_layers = layers.saturating_sub(reader.count_or_zero("num_kv_shared_layers", MAX_LAYERS)?);
+    // A value that is not an array applies to all layers.
+    let by_layer = |name: &str| -> Result<Vec<usize>> {
+        let Some(Value::Array(array)) = fields.raw(name) else { return Ok(vec![reader.count(name, MAX_DIM)?; layers]) };
+        let size = |value: &Value| value.as_u64().map(|n| n as usize).filter(|n| (1..=MAX_DIM).contains(n));
+        let sizes = array.iter().map(size).collect::<Option<Vec<_>>>().filter(|sizes| sizes.len() == layers);
+        sizes.ok_or_else(|| fields.error(name, format!("expected {layers} integers from 1 to {MAX_DIM}")))
+    };
+    let differs = |name: &str| fields.error(name, "the value differs between layers of the same type: not supported");
+
+    let widths = by_layer("intermediate_size")?;
+    let (ffn, is_wide) = (widths[0], widths[layers - 1] != widths[0]);
+    if (0..layers).any(|layer| widths[layer] != if is_wide && layer >= kv_layers { 2 * ffn } else { ffn }) {
+        return Err(differs("intermediate_size"));
+    }
+    let kv_heads = by_layer("num_key_value_heads")?;
+    let kv_heads = |is_sliding: bool| {
+        let mut all = (0..layers).filter(|&layer| windows[layer].is_some() == is_sliding).map(|layer| kv_heads[layer]);
+        let first = all.next().unwrap_or(1);
+        if all.all(|other| other == first) { Ok(first) } else { Err(differs("num_key_value_heads")) }
+    };
+    let has_v = |layer| reader.has_tensor(layer, "attn_v.weight") || reader.has_tensor(layer, "attn_qkv.weight");
+    let table = reader.gguf.and_then(|gguf| gguf.tensor("per_layer_token_embd.weight"));
+    Ok(json!({
+        "intermediate_size": ffn,
+        "use_double_wide_mlp": is_wide,
+        "num_key_value_heads": kv_heads(true)?,
+        "num_global_key_value_heads": kv_heads(false)?,
+        // These two have no default in GGUF.
+        "head_dim": reader.count("head_dim", MAX_HEAD_DIM)?,
+        "global_head_dim": reader.count("global_head_dim", MAX_HEAD_DIM)?,
+        "attention_k_eq_v": windows[..kv_layers].iter().position(Option::is_none).is_some_and(|layer| !has_v(layer)),
+        "vocab_size_per_layer_input": table.and_then(|table| table.dims.get(1)),
+        "enable_moe_block": reader.is_set("expert_count"),
+    }))
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub const GEMMA3: Description = Description {
+pub(super) const GEMMA3: Description = Description {
     family: Family::Gemma3,
     names: &[("gemma3_text", "Gemma3ForCausalLM")],
     fields: &[&["sliding_window_pattern", "_sliding_window_pattern", "rope_local_base_freq", "query_pre_attn_scalar"]],
@@ -30,23 +30,32 @@ pub const GEMMA3: Description = Description {
         ],
         ..Naming::LLAMA
     },
+    gguf_names: &["gemma3"],
+    gguf_keys: &[WINDOW_KEY],
+    gguf_fields: |reader| {
+        let (heads, hidden) = (reader.heads()?, reader.count("hidden_size", MAX_DIM)?);
+        // Gemma 3 27B scales differently, and can be identified only by its layer count.
+        Ok(json!({"query_pre_attn_scalar": if reader.layers()? == 62 { hidden / heads.heads } else { heads.head_dim }}))
+    },
     describe: |reader| {
-        let mut config = gemma(reader, reader.llama()?)?;
+        let mut config = reader.llama()?;
         let is_public = reader.fields.has("sliding_window_pattern");
         let period = reader
             .nullable(if is_public { "sliding_window_pattern" } else { "_sliding_window_pattern" }, MAX_LAYERS)?;
         config.model.windows = reader.periodic_windows(period.unwrap_or(6))?;
         config.model.attention.scale = reader.positive("query_pre_attn_scalar", 256.0)?.powf(-0.5) as f32;
         config.model.extras.norm_offset = 1.0;
-        Ok(config)
+        gemma(reader, config)
     },
-    ..LLAMA
+    ..BASE
 };
 
-/// What Gemma 3 and 4 have in common.
-pub fn gemma(reader: &Reader<'_>, mut config: HfConfig) -> Result<HfConfig> {
+/// What Gemma 3 and 4 have in common. `config` must have its windows.
+pub fn gemma(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
     let (model, theta) = (&mut config.model, reader.positive("rope_local_base_freq", 10_000.0)?);
-    model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
+    if !model.windows.is_empty() {
+        model.extras.local_rope = Some(reader.sliding_rope(model.attention.head_dim, theta)?);
+    }
     (model.extras.embedding_scale, model.extras.gelu) = ((model.hidden as f64).sqrt() as f32, true);
     (config.params.qk_norm, config.params.post_norms) = (true, true);
     Ok(config)

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub const GLM4: Description = Description {
+pub(super) const GLM4: Description = Description {
     family: Family::Glm4,
     names: &[("glm4", "Glm4ForCausalLM")],
     defaults: &[
@@ -15,15 +15,17 @@ pub const GLM4: Description = Description {
     bos: None,
     eos: &[151_329, 151_336, 151_338],
     naming: Naming { fused: &[("mlp.gate_up_proj.weight", &[P::Gate, P::Up])], ..Naming::LLAMA },
+    gguf_names: &["glm4"],
+    gguf_naming: GgufNaming::FUSED_GATE_UP,
     describe: |reader| {
         let mut config = glm(reader)?;
         (config.model.rope.interleaved, config.params.post_norms) = (true, true);
         Ok(config)
     },
-    ..LLAMA
+    ..BASE
 };
 
-pub const GLM4_MOE: Description = Description {
+pub(super) const GLM4_MOE: Description = Description {
     family: Family::Glm4Moe,
     names: &[("glm4_moe", "Glm4MoeForCausalLM")],
     fields: &[moe::DEEPSEEK_FIELDS, &["use_qk_norm"]],
@@ -42,17 +44,21 @@ pub const GLM4_MOE: Description = Description {
     bos: None,
     eos: &[],
     naming: Naming { has_mtp_layers: true, ..Naming::LLAMA },
+    gguf_names: &["glm4moe"],
+    gguf_keys: &[moe::DEEPSEEK_KEYS],
+    gguf_fields: |reader| Ok(json!({"use_qk_norm": reader.has_tensor(0, "attn_q_norm.weight")})),
+    gguf_naming: GgufNaming::POST_ATTENTION_NORM,
     describe: |reader| {
         let (mut config, mut mixture) = (glm(reader)?, reader.with_groups(reader.deepseek_experts()?, true)?);
-        mixture.routing.logistic = true;
+        mixture.routing.logistic = !reader.is_gguf() || reader.has_sigmoid_router(true)?;
         (config.model.mixture, config.params.router_correction) = (Some(mixture), true);
         config.params.qk_norm = reader.flag("use_qk_norm")?;
         Ok(config)
     },
-    ..LLAMA
+    ..BASE
 };
 
-fn glm(reader: &Reader<'_>) -> Result<HfConfig> {
+fn glm(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.reject_windows()?;
     let mut config = reader.llama()?;
     config.params.o_bias = false;

@@ -1,0 +1,154 @@
+//! The model families, one file per lineage. To add one, describe it here and give it a golden model in
+//! `scripts/goldens.py`.
+//!
+//! A family is described once, in terms of the fields of Hugging Face's `config.json`. For GGUF it only says which keys
+//! hold those fields, and derives the fields that have no key.
+
+mod deepseek;
+mod gemma3;
+mod gemma4;
+mod glm;
+mod gpt_oss;
+mod granite;
+mod mistral;
+mod moe;
+mod olmo;
+mod phi3;
+mod qwen;
+mod qwen3_5;
+mod reader;
+mod rope;
+mod smollm3;
+
+use serde_json::{Value, json};
+
+use crate::config::{AttentionKind, Family, Mixer, ModelConfig};
+use crate::error::Result;
+use crate::fields::GgufKey;
+use crate::gguf::names::Naming as GgufNaming;
+use crate::params::OptionalParams;
+use crate::rope::RopeScaling;
+use crate::safetensors::{ExpertTensors, Naming};
+use crate::weights::LayerParam as P;
+pub(crate) use reader::Reader;
+use rope::QUERY_SCALING_FIELDS;
+
+/// Sanity limit on the number of layers.
+pub(crate) const MAX_LAYERS: usize = 4096;
+/// Sanity limit on any width, vocabulary size or context length, so that a matrix's size in bytes fits in a u64.
+pub(crate) const MAX_DIM: usize = 1 << 28;
+/// Sanity limit on the head dimension.
+pub(crate) const MAX_HEAD_DIM: usize = 8192;
+
+/// A model's configuration as its family describes it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ParsedConfig {
+    pub model: ModelConfig,
+    /// Optional parameters that the checkpoint must contain.
+    pub params: OptionalParams,
+    /// RoPE scaling method, for display only; `model.rope` already includes it.
+    pub scaling: RopeScaling,
+}
+
+/// A model family, as its differences from [`BASE`].
+pub(crate) struct Description {
+    pub family: Family,
+    /// Builds the list of layers, usually by editing the result of [`Reader::llama`].
+    pub describe: fn(&Reader<'_>) -> Result<ParsedConfig>,
+
+    /// Each `model_type` of `config.json`, with its causal LM class (`architectures`).
+    pub names: &'static [(&'static str, &'static str)],
+    /// The fields that `config.json` may have besides the common ones.
+    pub fields: &'static [&'static [&'static str]],
+    /// The same, within the RoPE parameters.
+    pub rope_fields: &'static [&'static str],
+    /// `rope_parameters` has an entry for each layer type.
+    pub rope_by_layer_type: bool,
+    /// What transformers assumes for absent fields; 1 is true. These defaults do not apply to GGUF.
+    pub defaults: &'static [(&'static str, f64)],
+    /// The default token ids of `config.json`.
+    pub bos: Option<u32>,
+    pub eos: &'static [u32],
+    /// The field that names the activation function, and the accepted names.
+    pub activation: (&'static str, &'static [&'static str]),
+    /// Tensor names in safetensors files.
+    pub naming: Naming,
+
+    /// The values of `general.architecture` that llama.cpp's converter writes for this family.
+    pub gguf_names: &'static [&'static str],
+    /// Tells apart families with the same architecture: the last one in [`ALL`] that matches is used.
+    pub gguf_matches: fn(&Reader<'_>) -> bool,
+    /// The keys that a file may have besides the common ones, and the fields that they hold.
+    pub gguf_keys: &'static [&'static [GgufKey]],
+    /// Derives the fields that no key holds, as a JSON object.
+    pub gguf_fields: fn(&Reader<'_>) -> Result<Value>,
+    /// RoPE rotates adjacent elements, because the converter permutes Q and K or the model is trained that way.
+    pub gguf_interleaves_rope: bool,
+    pub gguf_naming: GgufNaming,
+}
+
+impl Description {
+    fn default(&self, name: &str) -> Option<f64> {
+        self.defaults.iter().find(|(field, _)| *field == name).map(|(_, value)| *value)
+    }
+}
+
+pub(crate) fn of(family: Family) -> &'static Description {
+    ALL.iter().find(|description| description.family == family).expect("every family has a description")
+}
+
+/// For a family with sliding windows. In GGUF files of other families, the key is an error.
+const WINDOW_KEY: &[GgufKey] = &[("sliding_window", "attention.sliding_window")];
+
+/// Llama, without a GGUF architecture.
+const BASE: Description = Description {
+    family: Family::Llama,
+    describe: |reader| {
+        reader.reject_windows()?;
+        reader.llama()
+    },
+    names: &[("llama", "LlamaForCausalLM")],
+    fields: &[],
+    rope_fields: &[],
+    rope_by_layer_type: false,
+    defaults: &[("mlp_bias", 0.0)],
+    bos: Some(1),
+    eos: &[2],
+    activation: ("hidden_act", &["silu", "swish"]),
+    naming: Naming::LLAMA,
+    gguf_names: &[],
+    gguf_matches: |_| true,
+    gguf_keys: &[],
+    gguf_fields: |_| Ok(json!({})),
+    gguf_interleaves_rope: false,
+    gguf_naming: GgufNaming::LLAMA,
+};
+
+const LLAMA: Description = Description { gguf_names: &["llama"], gguf_interleaves_rope: true, ..BASE };
+
+pub(crate) static ALL: &[Description] = &[
+    LLAMA,
+    mistral::MISTRAL,
+    mistral::MINISTRAL3,
+    mistral::MIXTRAL,
+    qwen::QWEN2,
+    qwen::QWEN3,
+    qwen::QWEN3_MOE,
+    qwen3_5::QWEN3_NEXT,
+    qwen3_5::QWEN3_5,
+    qwen3_5::QWEN3_5_MOE,
+    deepseek::V2,
+    deepseek::V3,
+    deepseek::MISTRAL4,
+    phi3::PHI3,
+    granite::GRANITE,
+    granite::GRANITE4,
+    gemma3::GEMMA3,
+    gemma4::GEMMA4,
+    glm::GLM4,
+    glm::GLM4_MOE,
+    gpt_oss::GPT_OSS,
+    olmo::OLMO2,
+    olmo::OLMO3,
+    smollm3::SMOLLM3,
+];
