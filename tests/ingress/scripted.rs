@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use distkv::control::cost::Sizes;
 use distkv::control::directory;
 use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
 use distkv::ingress::wire::{Event, ForwardedRequest};
@@ -13,7 +14,6 @@ use distkv::ingress::{Directory, Identity, Ingress, IngressStats, Keys, ReplyCod
 use distkv::kv::name::Salt;
 use distkv::kv::rblock::InstanceId;
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
-use distkv::prefix::cost::Sizes;
 use distkv::prefix::routing::{Candidate, Load, Router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

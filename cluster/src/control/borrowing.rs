@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::controller::Controller;
+use super::cost::Speed;
 use super::debts::{BorrowError, Lender, Lenders, Loan, LoanRequest, Progress};
 use super::event::{Note, Output};
 use super::gossip::{ROUND, publish_interval};
 use super::message::{MAX_RENEWALS, Message};
-use super::perf::{PerfModel, launch_wait_ns};
 use super::row::{PoolRow, TierRow};
 use crate::kv::rblock::{InstanceId, LoanId};
 
@@ -132,13 +132,13 @@ impl Controller {
             // host.
             let measured = links.get(&pool.id).filter(|link| link.mb_s > 0 || !same_host);
             let rtt_us = measured.map_or(if same_host { SAME_HOST_RTT_US } else { REMOTE_RTT_US }, |link| link.rtt_us);
-            let perf = PerfModel::of_pool(pool, self.local.perf, self.config.tier);
+            let speed = Speed::from_decode(self.config.tier, self.local.perf).of_pool(pool);
             let asked = self.debts.outstanding(pool.id);
             Lender {
                 blocks: pool.lendable(&shape).saturating_sub(asked),
                 same_host,
-                step_ns: f64::from(shape.layers) * f64::from(rtt_us) * 1e3 + launch_wait_ns(pool, perf),
-                block_ns: f64::from(shape.block_tokens) * f64::from(perf.key_ns),
+                step_ns: speed.latency_ns(pool, shape.layers, rtt_us),
+                block_ns: f64::from(shape.block_tokens) * f64::from(speed.decode.key_ns),
                 min_share: MIN_SHARE_TOKENS.div_ceil(shape.block_tokens),
             }
         };

@@ -307,7 +307,7 @@ fn the_largest_digest_fits_in_a_datagram() {
 proptest! {
     #[test]
     fn rows_with_invalid_values_are_rejected(mut row in row(), field in 0..8) {
-        let (long, perf) = ("a".repeat(MAX_ADDRESS + 1), crate::control::perf::NOMINAL);
+        let (long, perf) = ("a".repeat(MAX_ADDRESS + 1), PerfModel::of_memory(100.0));
         let host = HostTier {
             usage: TierRow { tier: Tier::Host, total: 1, free: 1, cached: 0, lent: 0, lend_cap: 1 },
             creditor: Vec::new(),

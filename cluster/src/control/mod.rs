@@ -7,7 +7,8 @@
 //! - [`hints`], [`directory`]: who has cached which prefix
 //! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
 //! - [`message`], [`seal`]: the protocol, and datagram encryption
-//! - [`plan`], [`perf`]: KV migration planning and its performance model
+//! - [`perf`], [`cost`]: measured step times, and the cost model that all placement decisions use
+//! - [`plan`]: KV migration planning
 //! - [`slack`], [`view`]: summaries of the ledger for the scheduler and for users
 
 mod borrowing;
@@ -16,6 +17,7 @@ mod claims;
 mod config;
 mod connections;
 pub mod controller;
+pub mod cost;
 pub mod debts;
 pub mod directory;
 mod event;

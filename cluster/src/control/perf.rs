@@ -3,8 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::row::{PoolRow, Row, Tier};
-
 /// Step time in nanoseconds for β batch rows that attend to S keys in total: `T(β, S) = (fixed + row · β) + key · S`.
 ///
 /// The first two terms are the paper's W(β) / f(β), which is nearly affine because the weights are read once and each
@@ -19,33 +17,7 @@ pub struct PerfModel {
     pub key_ns: f32,
 }
 
-/// Default for an instance that has not published a performance model.
-pub const NOMINAL: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
-/// Approximate speedup of attention on a GPU over attention on a CPU.
-const GPU_SPEEDUP: f32 = 50.0;
-
 impl PerfModel {
-    /// The performance model published in the ledger row `row`. If there is none, estimates one from the local model
-    /// `own`, scaled if one instance's KV pool is on a GPU and the other's in host memory (`tier` is the local one).
-    pub fn of(row: &Row, own: Option<Self>, tier: Tier) -> Self {
-        let own = own.unwrap_or(NOMINAL);
-        let slower = match (tier, row.tier()) {
-            (Tier::Device, Tier::Host) => GPU_SPEEDUP,
-            (Tier::Host, Tier::Device) => 1.0 / GPU_SPEEDUP,
-            _ => 1.0,
-        };
-        row.perf.unwrap_or(Self { key_ns: own.key_ns * slower, ..own })
-    }
-
-    /// Like [`of`](Self::of), for a creditor that may be a host tier.
-    pub fn of_pool(pool: &PoolRow<'_>, own: Option<Self>, tier: Tier) -> Self {
-        let Some(host) = pool.owner.host_tier.as_ref().filter(|_| pool.id.is_host_tier()) else {
-            return Self::of(pool.owner, own, tier);
-        };
-        let slower = if tier == Tier::Device { GPU_SPEEDUP } else { 1.0 };
-        Self::of_memory(host.key_ns.unwrap_or(own.unwrap_or(NOMINAL).key_ns * slower))
-    }
-
     /// The performance model of a memory-only lender whose attention takes `key_ns` per key.
     pub fn of_memory(key_ns: f32) -> Self {
         // `fixed_ns` must not be 0, because the planner divides by the step time.
@@ -65,26 +37,6 @@ impl PerfModel {
     pub fn step_ns(&self, rows: f64, keys: f64) -> f64 {
         f64::from(self.fixed_ns) + f64::from(self.row_ns) * rows + f64::from(self.key_ns) * keys
     }
-}
-
-/// Kernel launches per layer of a prefill step: attention and four GEMMs.
-const PREFILL_LAUNCHES: f64 = 5.0;
-/// The prefill chunk that other instances are assumed to use.
-pub const NOMINAL_CHUNK_ROWS: f64 = 2048.0;
-
-/// Estimated time in ns that a debtor's step waits for the kernels of the creditor `pool`, over all layers. Kernels are
-/// not preempted, so a query waits for about one launch. `decode` is the creditor's model. Reserved SMs, which shorten
-/// the wait, are not advertised and not counted.
-pub fn launch_wait_ns(pool: &PoolRow<'_>, decode: PerfModel) -> f64 {
-    if !pool.is_busy() {
-        return 0.0;
-    }
-    let Row { running, backlog, .. } = *pool.owner;
-    let (gemms, attention) = (decode.step_ns(f64::from(running), 0.0), f64::from(decode.key_ns) * backlog.keys as f64);
-    let rows = (backlog.prefill_rows as f64).min(NOMINAL_CHUNK_ROWS);
-    let pairs = backlog.prefill_pairs as f64 * rows / backlog.prefill_rows.max(1) as f64;
-    let prefill = backlog.prefill.map_or_else(|| decode.step_ns(rows, 0.0), |model| model.step_ns(rows, pairs));
-    gemms.max(attention / 2.0).max(prefill / PREFILL_LAUNCHES)
 }
 
 /// Exponential forgetting factor of the step-time fit, per step; roughly the last 500 steps count.
@@ -121,7 +73,7 @@ impl Fit {
     pub fn step(&mut self, rows: u32, keys: u64, ns: u64) {
         let x = [1.0, f64::from(rows), keys as f64];
         let mut y = (ns as f64).max(1.0);
-        let predicted: f64 = self.theta.iter().zip(x).map(|(t, x)| t * x).sum();
+        let predicted = dot(self.theta, x);
         if self.steps >= MIN_STEPS && predicted > 0.0 {
             // The outlier bound has a floor and clipped samples raise it, so the fit still follows a lasting change.
             let bound = OUTLIER * self.spread.max(1e-3);
@@ -160,15 +112,8 @@ impl Fit {
     /// Solves the non-negative least-squares problem exactly by trying every subset of the three coefficients.
     fn solve(&self) -> [f64; 3] {
         let mut best = ([0.0; 3], f64::INFINITY);
-        for set in (1usize..8).rev() {
-            let Some(theta) = self.solve_set(set) else { continue };
-            let mut error = self.yy;
-            for i in 0..3 {
-                error -= 2.0 * theta[i] * self.xy[i];
-                for j in 0..3 {
-                    error += theta[i] * self.xx[i][j] * theta[j];
-                }
-            }
+        for theta in (1..8).rev().filter_map(|set| self.solve_set(set)) {
+            let error = self.yy + (0..3).map(|i| theta[i] * (dot(self.xx[i], theta) - 2.0 * self.xy[i])).sum::<f64>();
             // On a tie, keep the subset of coefficients that was tried first; the full set comes first.
             if theta.iter().all(|t| *t >= 0.0) && error < best.1 - 1e-12 * self.yy {
                 best = (theta, error);
@@ -180,42 +125,28 @@ impl Fit {
     /// Least squares over the coefficients in the bitmask `set`, with the others fixed at zero. Returns `None` if the
     /// system is singular, for example if an input has always been zero.
     fn solve_set(&self, set: usize) -> Option<[f64; 3]> {
-        let used: Vec<usize> = (0..3).filter(|i| set >> i & 1 == 1).collect();
-        let scale: Vec<f64> = used.iter().map(|&i| self.xx[i][i].sqrt()).collect();
-        if scale.iter().any(|s| !s.is_finite() || *s <= 0.0) {
-            return None;
-        }
-        // Scale to a unit diagonal, then run Gauss-Jordan elimination with partial pivoting.
-        let n = used.len();
-        let mut a = [[0.0; 4]; 3];
-        for i in 0..n {
-            for j in 0..n {
-                a[i][j] = self.xx[used[i]][used[j]] / (scale[i] * scale[j]);
-            }
-            a[i][i] += RIDGE;
-            a[i][3] = self.xy[used[i]] / scale[i];
-        }
-        for column in 0..n {
-            let pivot = (column..n).max_by(|&i, &j| a[i][column].abs().total_cmp(&a[j][column].abs()))?;
-            a.swap(column, pivot);
-            if a[column][column].abs() < RIDGE / 2.0 {
+        let used = || (0..3).filter(|i| set >> i & 1 == 1);
+        let (mut a, mut b) = (self.xx, self.xy);
+        used().for_each(|i| a[i][i] *= 1.0 + RIDGE);
+        // Gauss-Jordan elimination. The matrix is positive definite, so it needs no pivoting.
+        for pivot in used() {
+            if !a[pivot][pivot].is_normal() || a[pivot][pivot] < RIDGE / 2.0 * self.xx[pivot][pivot] {
                 return None;
             }
-            for row in 0..n {
-                if row != column {
-                    let factor = a[row][column] / a[column][column];
-                    for k in column..4 {
-                        a[row][k] -= factor * a[column][k];
-                    }
-                }
+            for row in used().filter(|row| *row != pivot) {
+                let factor = a[row][pivot] / a[pivot][pivot];
+                a[row] = std::array::from_fn(|k| a[row][k] - factor * a[pivot][k]);
+                b[row] -= factor * b[pivot];
             }
         }
         let mut theta = [0.0; 3];
-        for i in 0..n {
-            theta[used[i]] = a[i][3] / a[i][i] / scale[i];
-        }
+        used().for_each(|i| theta[i] = b[i] / a[i][i]);
         Some(theta)
     }
+}
+
+fn dot(a: [f64; 3], b: [f64; 3]) -> f64 {
+    a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
 #[cfg(test)]

@@ -12,6 +12,9 @@
 //!    moved maximizes the pair's combined throughput.
 //! 4. *Repatriation*: remote blocks move home if they fit and the combined throughput improves.
 //!
+//! Step times come from the [cost model](super::cost). A move changes how many requests a batch serves, so the paper's
+//! throughput is compared: the inverse of the time that each token costs all running and waiting requests.
+//!
 //! To avoid oscillation, blocks move home only if this instance is not short of memory afterwards, a creditor always
 //! keeps twice its low watermark free, and gains below the hysteresis threshold are ignored.
 
@@ -19,8 +22,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use super::cost::{NOMINAL_RTT_US, Speed};
 use super::ledger::Ledger;
-use super::perf::{NOMINAL, PerfModel, launch_wait_ns};
+use super::perf::PerfModel;
 use super::row::{Debt, LinkRow, PoolRow, Tier};
 pub use crate::kv::migration::Held;
 use crate::kv::migration::Migration;
@@ -30,26 +34,23 @@ use crate::kv::rblock::{InstanceId, KvShape};
 const MAX_QUEUED: usize = 256;
 /// Number of creditors tried as the destination of a request's blocks before giving up.
 const TRIES: usize = 4;
+/// Low watermark: an instance is low on memory if less than this fraction of its blocks is free.
+const LOW_WATER: f64 = 0.05;
+/// Relative throughput gain required to move as many blocks as the whole local pool; smaller moves require
+/// proportionally less.
+const HYSTERESIS: f64 = 0.1;
 
-/// Tuning parameters of the planner.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
     /// Maximum number of migrations per plan.
     pub max_moves: usize,
-    /// Low watermark: an instance is low on memory if less than this fraction of its blocks is free.
-    pub low_water: f64,
     /// Lookahead in tokens per running request. KV memory for this growth is freed in advance, as migrations take time.
     pub horizon: u32,
-    /// Relative throughput gain required to move as many blocks as the whole local pool; smaller moves require
-    /// proportionally less.
-    pub hysteresis: f64,
-    /// Assumed round-trip time in µs to a peer that has not been measured.
-    pub rtt_us: u32,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { max_moves: 32, low_water: 0.05, horizon: 64, hysteresis: 0.1, rtt_us: 50 }
+        Self { max_moves: 32, horizon: 64 }
     }
 }
 
@@ -142,16 +143,12 @@ impl From<&Move> for Migration {
 /// Plans this instance's migrations. The result is deterministic, and once it has been executed the next plan is empty.
 pub fn plan(ledger: &Ledger, own: &LocalState) -> Vec<Move> {
     let mut planner = Planner::new(ledger, own);
-    // An instance without debtors cannot be part of a debt cycle.
-    let mut graph = (!own.lent.is_empty()).then(|| DebtGraph::new(ledger, own));
-    // Repeat until no planner pass adds a migration: offloading can free the memory that lets remote blocks return.
+    // Repeat until no pass adds a migration: offloading can free the memory that lets remote blocks return.
     loop {
         let before = planner.moves.len();
-        if let Some(graph) = &mut graph {
-            planner.cancel_cycles(graph);
-        }
+        planner.cancel_cycles();
         planner.recall();
-        planner.greedy();
+        planner.offload();
         planner.repatriate();
         if planner.moves.len() == before {
             return planner.moves;
@@ -173,17 +170,16 @@ struct Creditor {
     batch: f64,
     keys: f64,
     perf: PerfModel,
-    rtt_ns: f64,
-    /// The wait per step for the creditor's own kernels.
-    wait_ns: f64,
+    /// What each step of a debtor spends on round trips and on waiting for the creditor's own kernels.
+    latency_ns: f64,
+    is_busy: bool,
 }
 
 impl Creditor {
     fn new(pool: &PoolRow<'_>, own: &LocalState, borrowed: u32) -> Self {
         let (row, usage, is_host_tier) = (pool.owner, pool.usage, pool.id.is_host_tier());
-        let low_water = watermark(usage.total, own.limits.low_water);
-        let block = f64::from(own.shape.block_tokens);
-        let rtt = own.links.iter().find(|link| link.peer == pool.id).map_or(own.limits.rtt_us, |l| l.rtt_us);
+        let low_water = watermark(usage.total);
+        let rtt_us = own.links.iter().find(|link| link.peer == pool.id).map_or(NOMINAL_RTT_US, |l| l.rtt_us);
         // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
         let eligible = !own.refused.contains(&pool.id) && (is_host_tier || !owes && row.waiting == 0);
@@ -194,7 +190,7 @@ impl Creditor {
         // low on memory.
         let same_shape = row.shape.as_ref() == Some(&own.shape);
         let free = if same_shape { usage.free.saturating_add(reserved) } else { lendable };
-        let perf = PerfModel::of_pool(pool, own.perf, own.tier);
+        let speed = Speed::from_decode(own.tier, own.perf).of_pool(pool);
         Self {
             spare: lendable.min(free.saturating_sub(low_water * 2)),
             free,
@@ -203,68 +199,52 @@ impl Creditor {
             largest: pool.debts.iter().map(|d| (d.blocks, d.debtor)).max().is_some_and(|(_, d)| d == own.instance),
             leaves: pool.draining,
             batch: if is_host_tier { 0.0 } else { f64::from(row.running) },
-            keys: f64::from(usage.total.saturating_sub(usage.free)) * block,
-            perf,
-            rtt_ns: f64::from(rtt) * 1e3,
-            wait_ns: launch_wait_ns(pool, perf),
+            keys: f64::from(usage.total.saturating_sub(usage.free)) * f64::from(own.shape.block_tokens),
+            perf: speed.decode,
+            latency_ns: speed.latency_ns(pool, own.shape.layers, rtt_us),
+            is_busy: pool.is_busy(),
         }
-    }
-
-    fn throughput(&self, more_keys: f64) -> f64 {
-        self.batch / self.perf.step_ns(self.batch, self.keys + more_keys) * 1e9
     }
 }
 
 /// The low watermark, in blocks, of a pool of `total` blocks.
-fn watermark(total: u32, share: f64) -> u32 {
-    (f64::from(total) * share).ceil() as u32
+fn watermark(total: u32) -> u32 {
+    (f64::from(total) * LOW_WATER).ceil() as u32
 }
 
 struct Planner<'a> {
+    ledger: &'a Ledger,
     own: &'a LocalState,
     free: u32,
-    /// Local requests whose blocks may be migrated: the longest requests, and all that have remote blocks.
     requests: BTreeMap<u64, Held>,
     creditors: BTreeMap<InstanceId, Creditor>,
-    /// Total attention keys of the running requests: stored locally (`local_keys`) and on creditors (`remote_keys`).
+    /// The keys of the running requests that are stored locally.
     local_keys: f64,
-    remote_keys: f64,
     /// rBlocks that the running requests will fill within the next [`Limits::horizon`] tokens.
     growth: u32,
-    perf: PerfModel,
+    /// For each `(debtor, creditor)`, the rBlocks of that debt that belong to cycles which were visited already.
+    cancelled: BTreeMap<(InstanceId, InstanceId), u32>,
     moves: Vec<Move>,
 }
 
 impl<'a> Planner<'a> {
-    fn new(ledger: &Ledger, own: &'a LocalState) -> Self {
-        let block = f64::from(own.shape.block_tokens);
-        let away: u64 = own.requests.iter().flat_map(|r| r.remote.values()).map(|b| u64::from(*b)).sum();
-        let tokens: u64 = own.requests.iter().map(|r| u64::from(r.tokens)).sum();
-        let remote_keys = away as f64 * block;
-        let growth =
-            own.requests.len() as u64 * u64::from(own.limits.horizon) / u64::from(own.shape.block_tokens.max(1));
-        // Keep only as many of the longest requests as a plan can move, plus all with remote blocks.
-        let mut longest: Vec<&Held> = own.requests.iter().filter(|r| r.local > 0).collect();
-        let limit = own.limits.max_moves + 1;
-        if longest.len() > limit {
-            longest.select_nth_unstable_by_key(limit, |r| (std::cmp::Reverse(r.local), r.request));
-            longest.truncate(limit);
-        }
-        let owing = own.requests.iter().filter(|r| !r.remote.is_empty());
+    fn new(ledger: &'a Ledger, own: &'a LocalState) -> Self {
         let mut borrowed: BTreeMap<InstanceId, u32> = BTreeMap::new();
         for (creditor, blocks) in own.requests.iter().flat_map(|r| &r.remote) {
             *borrowed.entry(*creditor).or_default() += blocks;
         }
+        let tokens: f64 = own.requests.iter().map(|r| f64::from(r.tokens)).sum();
+        let remote_blocks: f64 = borrowed.values().map(|blocks| f64::from(*blocks)).sum();
         let creditor = |pool: &PoolRow<'_>| Creditor::new(pool, own, borrowed.get(&pool.id).copied().unwrap_or(0));
         Self {
+            ledger,
             own,
             free: own.free,
-            requests: longest.into_iter().chain(owing).map(|r| (r.request, r.clone())).collect(),
+            requests: own.requests.iter().map(|r| (r.request, r.clone())).collect(),
             creditors: ledger.pools_for(own.instance).map(|pool| (pool.id, creditor(&pool))).collect(),
-            local_keys: (tokens as f64 - remote_keys).max(0.0),
-            remote_keys,
-            growth: u32::try_from(growth).unwrap_or(u32::MAX),
-            perf: own.perf.unwrap_or(NOMINAL),
+            local_keys: (tokens - remote_blocks * f64::from(own.shape.block_tokens)).max(0.0),
+            growth: (own.requests.len() as u32).saturating_mul(own.limits.horizon) / own.shape.block_tokens.max(1),
+            cancelled: BTreeMap::new(),
             moves: Vec::new(),
         }
     }
@@ -305,59 +285,97 @@ impl<'a> Planner<'a> {
 
     /// Number of remote blocks that can move back to this instance without leaving it short of memory.
     fn home_capacity(&self) -> u32 {
-        let kept = self.wanted().saturating_add(watermark(self.own.total, self.own.limits.low_water));
+        let kept = self.wanted().saturating_add(watermark(self.own.total));
         self.free.saturating_sub(kept)
     }
 
-    /// Predicted tokens per second of this instance after moving `blocks` blocks to `creditor` (or home, if negative).
-    /// Local and remote attention run in parallel; `others` is the time in ns of the slowest other creditor.
-    fn throughput(&self, creditor: &Creditor, blocks: i64, others: f64) -> f64 {
-        let moved = blocks as f64 * f64::from(self.own.shape.block_tokens);
-        let free = (i64::from(self.free) + blocks).clamp(0, i64::from(u32::MAX)) as u32;
-        let (batch, filled) = self.batch_with(free);
-        let here = self.local_keys - moved + filled * f64::from(self.own.shape.block_tokens);
-        let local = f64::from(self.perf.key_ns) * here.max(0.0);
-        let remote = self.remote_ns(creditor, blocks).max(others);
-        batch / (self.perf.step_ns(batch, 0.0) + local.max(remote)) * 1e9
+    fn keys(&self, blocks: impl Into<f64>) -> f64 {
+        blocks.into() * f64::from(self.own.shape.block_tokens)
     }
 
-    /// Time in ns per step that `creditor` needs for this instance's keys after receiving `blocks` more blocks,
-    /// including the round trips and the wait.
-    fn remote_ns(&self, creditor: &Creditor, blocks: i64) -> f64 {
-        let blocks = (i64::from(creditor.borrowed) + blocks).max(0);
-        if blocks == 0 {
-            return 0.0;
-        }
-        let keys = blocks as f64 * f64::from(self.own.shape.block_tokens);
-        f64::from(creditor.perf.key_ns) * keys + f64::from(self.own.shape.layers) * creditor.rtt_ns + creditor.wait_ns
+    /// Time in ns per step that `creditor` needs for this instance's keys after receiving `more` blocks.
+    fn remote_ns(&self, creditor: &Creditor, more: f64) -> f64 {
+        let keys = self.keys(f64::from(creditor.borrowed) + more);
+        if keys > 0.0 { creditor.latency_ns + f64::from(creditor.perf.key_ns) * keys } else { 0.0 }
     }
 
-    /// Time in ns per step of the slowest creditor other than `instance`.
-    fn others_ns(&self, instance: InstanceId) -> f64 {
-        let others = self.creditors.iter().filter(|(id, c)| **id != instance && c.borrowed > 0);
-        others.map(|(_, c)| self.remote_ns(c, 0)).fold(0.0, f64::max)
+    /// Of the given numbers of blocks to move to `creditor` (or home, if negative), the one that maximizes the combined
+    /// throughput of both instances. Returns `None` if the gain is below the hysteresis threshold.
+    fn best_move(&self, creditor: InstanceId, counts: impl Iterator<Item = f64>) -> Option<(u32, Reason)> {
+        let (c, perf) = (&self.creditors[&creditor], Speed::from_decode(self.own.tier, self.own.perf).decode);
+        let others = self.creditors.iter().filter(|(id, _)| **id != creditor);
+        let others_ns = others.map(|(_, c)| self.remote_ns(c, 0.0)).fold(0.0, f64::max);
+        let throughput = |blocks: f64| {
+            let (batch, filled) = self.batch_with((f64::from(self.free) + blocks) as u32);
+            let local_ns = f64::from(perf.key_ns) * (self.local_keys + self.keys(filled - blocks)).max(0.0);
+            // Local and remote attention run in parallel.
+            let step_ns = perf.step_ns(batch, 0.0) + local_ns.max(self.remote_ns(c, blocks)).max(others_ns);
+            (batch / step_ns + c.batch / c.perf.step_ns(c.batch, c.keys + self.keys(blocks))) * 1e9
+        };
+        let (blocks, after) =
+            counts.map(|blocks| (blocks.abs(), throughput(blocks))).min_by(|a, b| b.1.total_cmp(&a.1))?;
+        let (before, min_gain) = (throughput(0.0), HYSTERESIS * blocks / f64::from(self.own.total.max(1)));
+        (after > before * (1.0 + min_gain)).then_some((blocks as u32, Reason::Throughput { before, after }))
+    }
+
+    /// The eligible creditors with spare blocks, by their step time per block if they take up to `blocks`. Among
+    /// equals, the one with the most spare blocks comes first.
+    fn ranked(&self, blocks: u32, eligible: impl Fn(InstanceId, &Creditor) -> bool) -> Vec<InstanceId> {
+        let price = |c: &Creditor| self.remote_ns(c, blocks.min(c.spare).into()) / f64::from(blocks.min(c.spare));
+        let mut found: Vec<_> = self.creditors.iter().filter(|(id, c)| c.spare > 0 && eligible(**id, c)).collect();
+        found.sort_by(|(_, a), (_, b)| price(a).total_cmp(&price(b)).then(b.spare.cmp(&a.spare)));
+        found.into_iter().map(|(id, _)| *id).collect()
+    }
+
+    fn has_moves_left(&self) -> bool {
+        self.moves.len() < self.own.limits.max_moves
+    }
+
+    fn current_creditors(&self) -> Vec<InstanceId> {
+        self.creditors.iter().filter(|(_, c)| c.borrowed > 0).map(|(id, _)| *id).collect()
     }
 
     // ---- the four passes ---------------------------------------------------------
 
-    fn cancel_cycles(&mut self, graph: &mut DebtGraph) {
-        if self.remote_keys == 0.0 {
-            return;
-        }
-        while self.moves.len() < self.own.limits.max_moves && self.home_capacity() > 0 {
-            let Some((circle, blocks)) = graph.circle(self.own.instance) else { return };
-            let creditor = circle[1];
+    fn cancel_cycles(&mut self) {
+        while self.has_moves_left() && self.home_capacity() > 0 && !self.current_creditors().is_empty() {
+            let Some((circle, blocks)) = self.find_cycle() else { return };
             // Visit each debt cycle only once, even if not all of its blocks fit back in the local pool.
-            graph.cancel(&circle, blocks);
-            let why = Reason::DebtCircle { circle, blocks };
-            let capacity = self.home_capacity();
-            self.bring_home(creditor, blocks.min(capacity), &why);
+            for (debtor, creditor) in circle.iter().zip(circle.iter().cycle().skip(1)).skip(1) {
+                *self.cancelled.entry((*debtor, *creditor)).or_default() += blocks;
+            }
+            let limit = blocks.min(self.home_capacity());
+            self.evacuate(circle[1], Place::Home, limit, &Reason::DebtCircle { circle, blocks });
         }
     }
 
+    /// Finds the shortest debt cycle through this instance, by breadth-first search from creditors to their debtors.
+    /// Returns its members, starting with this instance, and its smallest debt.
+    fn find_cycle(&self) -> Option<(Vec<InstanceId>, u32)> {
+        let me = self.own.instance;
+        let mut creditor_of = BTreeMap::from([(me, me)]);
+        let mut queue = VecDeque::from([(me, u32::MAX)]);
+        while let Some((creditor, least)) = queue.pop_front() {
+            if let Some(c) = self.creditors.get(&creditor).filter(|c| c.borrowed > 0) {
+                let path = std::iter::successors(Some(creditor), |at| Some(creditor_of[at]).filter(|next| *next != me));
+                return Some((std::iter::once(me).chain(path).collect(), least.min(c.borrowed)));
+            }
+            // For this instance's own loans, local state is fresher than the ledger.
+            let debts =
+                if creditor == me { Some(&self.own.lent) } else { self.ledger.get(creditor).map(|row| &row.debts) };
+            for &Debt { debtor, blocks } in debts.into_iter().flatten() {
+                let left = blocks.saturating_sub(self.cancelled.get(&(debtor, creditor)).copied().unwrap_or(0));
+                if left > 0 && !creditor_of.contains_key(&debtor) {
+                    creditor_of.insert(debtor, creditor);
+                    queue.push_back((debtor, least.min(left)));
+                }
+            }
+        }
+        None
+    }
+
     fn recall(&mut self) {
-        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.borrowed > 0).map(|(i, _)| *i).collect();
-        for instance in creditors {
+        for instance in self.current_creditors() {
             let c = &self.creditors[&instance];
             let (mut blocks, why) = if c.leaves {
                 (c.borrowed, Reason::CreditorLeaves)
@@ -367,293 +385,95 @@ impl<'a> Planner<'a> {
             } else {
                 continue;
             };
-            while blocks > 0 && self.moves.len() < self.own.limits.max_moves {
+            while blocks > 0 {
                 // Home is better than a busy creditor.
-                let suits = |c: &Creditor| c.spare > 0 && (c.wait_ns == 0.0 || self.home_capacity() == 0);
-                let best = |host| self.best(|id, c| id != instance && id.is_host_tier() == host && suits(c));
-                let stranded = why == Reason::CreditorLeaves && self.home_capacity() == 0;
-                let third = best(false).first().copied().or_else(|| best(true).first().copied().filter(|_| stranded));
-                let moved = match third {
-                    Some(third) => {
-                        let limit = blocks.min(self.creditors[&third].spare);
-                        self.rehome(instance, third, limit, &why)
-                    }
-                    None => {
-                        let limit = blocks.min(self.home_capacity());
-                        self.bring_home(instance, limit, &why)
-                    }
-                };
-                if moved == 0 {
-                    break;
+                let home = self.home_capacity();
+                let suits = |id: InstanceId, c: &Creditor| id != instance && (!c.is_busy || home == 0);
+                let best =
+                    |host| self.ranked(blocks, |id, c| id.is_host_tier() == host && suits(id, c)).first().copied();
+                let third = best(false).or_else(|| best(true).filter(|_| why == Reason::CreditorLeaves && home == 0));
+                let (to, capacity) = third.map_or((Place::Home, home), |id| (Place::At(id), self.creditors[&id].spare));
+                match self.evacuate(instance, to, blocks.min(capacity), &why) {
+                    0 => break,
+                    moved => blocks -= moved,
                 }
-                blocks -= moved;
             }
         }
     }
 
-    fn greedy(&mut self) {
-        while self.moves.len() < self.own.limits.max_moves && self.free < self.wanted() {
-            let Some((request, local)) =
-                self.requests.values().map(|r| (r.request, r.local)).max_by_key(|(r, l)| (*l, std::cmp::Reverse(*r)))
-            else {
+    fn offload(&mut self) {
+        while self.has_moves_left() && self.free < self.wanted() {
+            let longest = self.requests.values().max_by_key(|r| (r.local, std::cmp::Reverse(r.request)));
+            let Some(&Held { request, local: local @ 1.., .. }) = longest else { return };
+            let try_creditor = |creditor: InstanceId| {
+                // Candidate block counts: each count at which another request fits in the batch, plus successive
+                // halves of the limit, which approximate the best split of the attention work in between.
+                let limit = local.min(self.creditors[&creditor].spare);
+                let mut counts: BTreeSet<u32> = (0..8).map(|half| limit >> half).collect();
+                let mut need = 0u32;
+                for more in std::iter::once(&self.growth).chain(self.own.queue.iter().take(MAX_QUEUED)) {
+                    need = need.saturating_add(*more);
+                    counts.insert(need.saturating_sub(self.free));
+                }
+                Some((creditor, self.best_move(creditor, counts.range(1..=limit).map(|count| f64::from(*count)))?))
+            };
+            let creditors = self.ranked(local.min(self.wanted() - self.free), |id, c| !c.leaves && !id.is_host_tier());
+            let Some((creditor, (blocks, why))) = creditors.into_iter().take(TRIES).find_map(try_creditor) else {
                 return;
             };
-            let creditors = self.best(|id, c| c.spare > 0 && !c.leaves && !id.is_host_tier());
-            let pairs = creditors.into_iter().take(TRIES);
-            let found = pairs.filter_map(|creditor| Some((creditor, self.best_count(creditor, local)?))).next();
-            let Some((creditor, (blocks, before, after))) = found else { return };
-            let why = Reason::Throughput { before, after };
-            self.offload(request, creditor, blocks, why);
+            self.record(Move { request, blocks, from: Place::Home, to: Place::At(creditor), why });
         }
     }
 
-    /// Moves remote blocks back to this instance if they fit and the saved round trips raise the combined throughput.
     fn repatriate(&mut self) {
-        if self.own.perf.is_none() || self.remote_keys <= 0.0 {
-            return;
-        }
-        let low_water = watermark(self.own.total, self.own.limits.low_water);
-        let creditors: Vec<_> = self.creditors.iter().filter(|(_, c)| c.borrowed > 0).map(|(i, _)| *i).collect();
-        for instance in creditors {
-            let c = &self.creditors[&instance];
-            let blocks = c.borrowed.min(self.home_capacity().saturating_sub(low_water));
-            let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
-            let others = self.others_ns(instance);
-            let before = self.throughput(c, 0, others) + c.throughput(0.0);
-            let after = self.throughput(c, -i64::from(blocks), others) + c.throughput(-keys);
-            let min_gain = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
-            if after > before * (1.0 + min_gain) {
-                self.bring_home(instance, blocks, &Reason::Throughput { before, after });
+        for creditor in self.current_creditors().into_iter().filter(|_| self.own.perf.is_some()) {
+            let capacity = self.home_capacity().saturating_sub(watermark(self.own.total));
+            let blocks = f64::from(self.creditors[&creditor].borrowed.min(capacity));
+            if let Some((blocks, why)) = self.best_move(creditor, std::iter::once(-blocks)) {
+                self.evacuate(creditor, Place::Home, blocks, &why);
             }
         }
-    }
-
-    /// Returns the number of blocks to migrate that maximizes the combined throughput of this instance and `creditor`,
-    /// and the throughput before and after. Returns `None` if the gain is below the hysteresis threshold.
-    fn best_count(&self, creditor: InstanceId, local: u32) -> Option<(u32, f64, f64)> {
-        let c = &self.creditors[&creditor];
-        let limit = local.min(c.spare);
-        let others = self.others_ns(creditor);
-        let pair = |blocks: u32| {
-            let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens);
-            self.throughput(c, i64::from(blocks), others) + c.throughput(keys)
-        };
-        // Candidate block counts: each count at which another request fits in the batch, plus successive halves of the
-        // limit, which approximate the best split of the attention work in between.
-        let mut counts: BTreeSet<u32> = (0..8).map(|half| limit >> half).collect();
-        let mut need = self.growth;
-        counts.insert(need.saturating_sub(self.free));
-        for queued in self.own.queue.iter().take(MAX_QUEUED) {
-            need = need.saturating_add(*queued);
-            counts.insert(need.saturating_sub(self.free));
-        }
-        let before = pair(0);
-        let mut best: Option<(u32, f64)> = None;
-        for blocks in counts.into_iter().filter(|n| (1..=limit).contains(n)) {
-            let after = pair(blocks);
-            if best.is_none_or(|(_, greatest)| after > greatest) {
-                best = Some((blocks, after));
-            }
-        }
-        let (blocks, after) = best?;
-        let min_gain = self.own.limits.hysteresis * f64::from(blocks) / f64::from(self.own.total.max(1));
-        (after > before * (1.0 + min_gain)).then_some((blocks, before, after))
-    }
-
-    /// The best `TRIES` eligible creditors, ranked by spare blocks, latency, wait and attention speed.
-    fn best(&self, eligible: impl Fn(InstanceId, &Creditor) -> bool) -> Vec<InstanceId> {
-        let usual = f64::from(self.own.limits.rtt_us.max(1)) * 1e3;
-        let slower = |c: &Creditor| f64::from(c.perf.key_ns / self.perf.key_ns.max(1e-3)).max(1.0);
-        let delayed = |c: &Creditor| 1.0 + c.wait_ns / self.perf.step_ns(1.0, self.local_keys).max(1.0);
-        let score = |c: &Creditor| f64::from(c.spare) / (1.0 + c.rtt_ns / usual) / slower(c) / delayed(c);
-        let found = self.creditors.iter().filter(|(i, c)| eligible(**i, c));
-        let mut found: Vec<_> = found.map(|(i, c)| (score(c), *i)).collect();
-        let order = |a: &(f64, InstanceId), b: &(f64, InstanceId)| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1));
-        if found.len() > TRIES {
-            found.select_nth_unstable_by(TRIES, order);
-            found.truncate(TRIES);
-        }
-        found.sort_by(order);
-        found.into_iter().map(|(_, instance)| instance).collect()
     }
 
     // ---- recording moves ---------------------------------------------------------
 
-    fn offload(&mut self, request: u64, creditor: InstanceId, blocks: u32, why: Reason) {
-        let (Some(held), Some(c)) = (self.requests.get_mut(&request), self.creditors.get_mut(&creditor)) else {
-            return;
-        };
-        held.local -= blocks;
-        *held.remote.entry(creditor).or_default() += blocks;
-        self.free = self.free.saturating_add(blocks);
-        take(c, blocks, self.own);
-        self.shift_keys(blocks, 1.0);
-        self.moves.push(Move { request, blocks, from: Place::Home, to: Place::At(creditor), why });
-    }
-
-    /// Plans to move up to `limit` blocks from `creditor` back to this instance. Returns the number of blocks planned.
-    fn bring_home(&mut self, creditor: InstanceId, limit: u32, why: &Reason) -> u32 {
+    /// Plans to move up to `limit` blocks off `creditor`, and returns their number. Requests with the fewest blocks
+    /// there go first, so that as few requests as possible still depend on the creditor.
+    fn evacuate(&mut self, creditor: InstanceId, to: Place, limit: u32, why: &Reason) -> u32 {
+        let owing = self.requests.values().filter_map(|r| Some((*r.remote.get(&creditor)?, r.request)));
         let mut moved = 0;
-        for (request, blocks) in self.owed(creditor, limit) {
-            if let Some(held) = self.requests.get_mut(&request) {
-                held.local += blocks;
+        for (owed, request) in BTreeSet::from_iter(owing) {
+            let blocks = owed.min(limit - moved);
+            if blocks > 0 && self.has_moves_left() {
+                self.record(Move { request, blocks, from: Place::At(creditor), to, why: why.clone() });
+                moved += blocks;
             }
-            self.free -= blocks;
-            self.shift_keys(blocks, -1.0);
-            self.give_back(request, creditor, blocks);
-            let (from, to) = (Place::At(creditor), Place::Home);
-            self.moves.push(Move { request, blocks, from, to, why: why.clone() });
-            moved += blocks;
         }
         moved
     }
 
-    /// Plans to move up to `limit` blocks from one creditor to another. Returns the number of blocks planned.
-    fn rehome(&mut self, from: InstanceId, to: InstanceId, limit: u32, why: &Reason) -> u32 {
-        let mut moved = 0;
-        for (request, blocks) in self.owed(from, limit) {
-            if let Some(held) = self.requests.get_mut(&request) {
-                *held.remote.entry(to).or_default() += blocks;
-            }
-            if let Some(c) = self.creditors.get_mut(&to) {
-                take(c, blocks, self.own);
-            }
-            self.give_back(request, from, blocks);
-            let (from, to) = (Place::At(from), Place::At(to));
-            self.moves.push(Move { request, blocks, from, to, why: why.clone() });
-            moved += blocks;
+    /// Adds a move to the plan, and applies it to the predicted state.
+    fn record(&mut self, planned: Move) {
+        assert!(planned.blocks > 0 && planned.from != planned.to, "{planned:?} moves nothing");
+        for (place, change) in [(planned.from, -i64::from(planned.blocks)), (planned.to, i64::from(planned.blocks))] {
+            let add =
+                |count: &mut u32, change: i64| *count = (i64::from(*count) + change).clamp(0, u32::MAX.into()) as u32;
+            let keys = self.keys(change as f64);
+            let held = self.requests.get_mut(&planned.request).expect("moves are planned for running requests");
+            let Place::At(creditor) = place else {
+                add(&mut held.local, change);
+                add(&mut self.free, -change);
+                self.local_keys += keys;
+                continue;
+            };
+            let c = self.creditors.get_mut(&creditor).expect("moves are planned for known creditors");
+            add(held.remote.entry(creditor).or_default(), change);
+            add(&mut c.borrowed, change);
+            add(&mut c.free, -change);
+            // Freed blocks do not become spare, so that the same plan does not borrow them again.
+            add(&mut c.spare, -change.max(0));
+            c.keys += keys;
         }
-        moved
-    }
-
-    /// Selects up to `limit` blocks on `creditor` as `(request, blocks)` pairs. Requests with the fewest blocks there
-    /// go first, so that as few requests as possible still depend on the creditor.
-    fn owed(&self, creditor: InstanceId, limit: u32) -> Vec<(u64, u32)> {
-        let of = |r: &Held| Some((*r.remote.get(&creditor)?, r.request));
-        let mut owing: Vec<_> = self.requests.values().filter_map(of).collect();
-        owing.sort_unstable();
-        let mut left = limit;
-        let moves_left = self.own.limits.max_moves - self.moves.len();
-        let mut chosen = Vec::new();
-        for (blocks, request) in owing.into_iter().take(moves_left) {
-            let blocks = blocks.min(left);
-            if blocks > 0 {
-                chosen.push((request, blocks));
-            }
-            left -= blocks;
-        }
-        chosen
-    }
-
-    fn give_back(&mut self, request: u64, creditor: InstanceId, blocks: u32) {
-        if let Some(held) = self.requests.get_mut(&request) {
-            match held.remote.get_mut(&creditor) {
-                Some(left) if *left > blocks => *left -= blocks,
-                _ => drop(held.remote.remove(&creditor)),
-            }
-        }
-        if let Some(c) = self.creditors.get_mut(&creditor) {
-            // Do not add to the creditor's `spare` blocks, so that the same plan does not borrow the freed blocks
-            // again.
-            c.free += blocks;
-            c.borrowed -= blocks.min(c.borrowed);
-            c.keys -= f64::from(blocks) * f64::from(self.own.shape.block_tokens);
-        }
-    }
-
-    fn shift_keys(&mut self, blocks: u32, away: f64) {
-        let keys = f64::from(blocks) * f64::from(self.own.shape.block_tokens) * away;
-        self.local_keys -= keys;
-        self.remote_keys += keys;
-    }
-}
-
-fn take(c: &mut Creditor, blocks: u32, own: &LocalState) {
-    c.spare -= blocks.min(c.spare);
-    c.free -= blocks.min(c.free);
-    c.borrowed += blocks;
-    c.keys += f64::from(blocks) * f64::from(own.shape.block_tokens);
-}
-
-/// Directed graph of debts, with edges from debtor to creditor.
-struct DebtGraph {
-    names: Vec<InstanceId>,
-    /// For each debtor: `(creditor index, rBlocks)`, sorted by creditor.
-    owes: Vec<Vec<(usize, u32)>>,
-}
-
-impl DebtGraph {
-    fn new(ledger: &Ledger, own: &LocalState) -> Self {
-        let mut names: Vec<_> = ledger.rows().map(|row| row.instance).collect();
-        if let Err(at) = names.binary_search(&own.instance) {
-            names.insert(at, own.instance);
-        }
-        let mut owes = vec![Vec::new(); names.len()];
-        let me = names.binary_search(&own.instance).unwrap_or(0);
-        for (creditor, name) in names.iter().enumerate() {
-            // For this instance's own loans, local state is fresher than the ledger.
-            let debts = if creditor == me { Some(&own.lent) } else { ledger.get(*name).map(|row| &row.debts) };
-            for debt in debts.into_iter().flatten() {
-                if let Ok(debtor) = names.binary_search(&debt.debtor)
-                    && debtor != me
-                    && debt.blocks > 0
-                {
-                    owes[debtor].push((creditor, debt.blocks));
-                }
-            }
-        }
-        let mut borrowed: BTreeMap<usize, u32> = BTreeMap::new();
-        for (creditor, blocks) in own.requests.iter().flat_map(|r| &r.remote) {
-            if let Ok(creditor) = names.binary_search(creditor) {
-                *borrowed.entry(creditor).or_default() += blocks;
-            }
-        }
-        owes[me] = borrowed.into_iter().collect();
-        Self { names, owes }
-    }
-
-    /// Finds the shortest cycle through `me` by breadth-first search, breaking ties by id. Returns its members,
-    /// starting with `me`, and its smallest debt.
-    fn circle(&self, me: InstanceId) -> Option<(Vec<InstanceId>, u32)> {
-        let start = self.names.binary_search(&me).ok()?;
-        let mut from = vec![None; self.names.len()];
-        let mut queue = VecDeque::from([start]);
-        while let Some(debtor) = queue.pop_front() {
-            for &(creditor, _) in self.owes[debtor].iter().filter(|(_, blocks)| *blocks > 0) {
-                if creditor == start {
-                    return Some(self.path(&from, start, debtor));
-                }
-                if from[creditor].is_none() {
-                    from[creditor] = Some(debtor);
-                    queue.push_back(creditor);
-                }
-            }
-        }
-        None
-    }
-
-    fn path(&self, from: &[Option<usize>], start: usize, last: usize) -> (Vec<InstanceId>, u32) {
-        let mut path = vec![last];
-        while let Some(before) = path.last().filter(|at| **at != start).and_then(|at| from[*at]) {
-            path.push(before);
-        }
-        path.reverse();
-        let next = path.iter().skip(1).chain([&start]);
-        let least = path.iter().zip(next).map(|(debtor, creditor)| self.owed(*debtor, *creditor)).min();
-        (path.into_iter().map(|at| self.names[at]).collect(), least.unwrap_or(0))
-    }
-
-    fn owed(&self, debtor: usize, creditor: usize) -> u32 {
-        self.owes[debtor].iter().find(|(c, _)| *c == creditor).map_or(0, |(_, blocks)| *blocks)
-    }
-
-    /// Subtracts `blocks` from every debt in the cycle.
-    fn cancel(&mut self, circle: &[InstanceId], blocks: u32) {
-        let at: Vec<_> = circle.iter().filter_map(|name| self.names.binary_search(name).ok()).collect();
-        for (debtor, creditor) in at.iter().zip(at.iter().cycle().skip(1)) {
-            if let Some(debt) = self.owes[*debtor].iter_mut().find(|(c, _)| c == creditor) {
-                debt.1 -= blocks.min(debt.1);
-            }
-        }
+        self.moves.push(planned);
     }
 }

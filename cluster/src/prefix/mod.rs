@@ -1,10 +1,11 @@
-//! Decisions about the cluster-wide prefix cache: the cost model, request routing and resumption, and
+//! Decisions about the cluster-wide prefix cache: where a request runs or resumes, how it gets its cached blocks, and
 //! write-back to slower tiers and peers.
 
-pub mod cost;
+pub mod locator;
 pub mod resumption;
 pub mod routing;
 pub(crate) mod split;
+mod survey;
 mod team;
 #[cfg(test)]
 mod tests;

@@ -1,18 +1,18 @@
-//! Request routing: a request runs on the instance where the [cost model](super::cost) predicts the least total time.
-//! That is the sum of the instance's prefill backlog, getting the cached prefix there, the remaining prefill, decoding
-//! under the instance's load, waiting for memory, and the delay inflicted on the instance's other requests.
+//! Request routing: of the instances whose pool can hold a request, it runs on the one where the
+//! [cost model](crate::control::cost) predicts the least delay. That is the sum of
 //!
-//! Ledger rows are slightly stale, so three rules bound the prediction:
-//! - A request leaves a node that has its prefix and capacity only for a clear gain.
-//! - A request waits for memory while another instance has capacity only where more of its prefix is cached,
-//!   or to avoid a long prefill.
-//! - A request joins one that was just placed, or whose prefill is advertised, if they share most of their uncached
-//!   tokens, which are then computed and stored once.
+//! - the request's own latency: waiting for memory, the instance's prefill backlog, loading the cached prefix, the
+//!   remaining prefill, and decoding under the instance's load;
+//! - the delay to other requests, from the device time that it takes and the cached blocks that it evicts.
+//!
+//! Rows and hints lag behind, so the router adds its own recent placements to both. A burst thus spreads out, except
+//! that requests with a common prefix gather where it is being computed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::cost::{Prices, Sizes, Span, Speed, Work, expected_steps, seed_of, survey, tie_breaker, worth_reusing};
+use super::survey::{Span, seed_of, tie_breaker};
+use crate::control::cost::{Delay, Prices, RESOLUTION, Sizes, Speed, Work, expected_steps};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
@@ -23,26 +23,13 @@ use crate::kv::tiers::CacheTier;
 
 /// Most output tokens that are added to a request's length to estimate the KV memory that it needs.
 const HEADROOM_TOKENS: usize = 128;
-/// A smaller difference in the cost of the prefix is no reason to prefer an instance.
-const PREFIX_GAIN_NS: f64 = 100e6;
-/// `(factor, ns)`: the handicap of other instances if the local one is as good for the prefix.
-const LOCAL_BIAS: (f64, f64) = (1.15, 500e6);
-/// `(factor, margin)`: the handicap is lifted if the local request count exceeds `factor * remote + margin`.
-const LOAD_IMBALANCE: (u32, u32) = (2, 8);
-/// If no instance has capacity, the same relation between queue lengths is required to forward a request.
-const QUEUE_IMBALANCE: (u32, u32) = (2, 1);
+/// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load.
+const FORWARDING: Delay = 100e6;
 /// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
-const DUPLICATE_COST: f64 = 0.25;
-/// An unavoidable delay counts once for the first request that it delays, and less than this many times for all.
-const MAX_DELAY_WEIGHT: f64 = 1.5;
-/// Fewest uncached blocks that two requests must share to be placed together.
-const MIN_SHARED_BLOCKS: usize = 4;
-/// An instance with this much more backlog than another is in a long prefill.
-const LONG_PREFILL_NS: f64 = 5e9;
-/// A request with this much prefill looks for an instance that is computing the same prefix.
-const MIN_JOINED_NS: f64 = 1e9;
-/// Most requests that are placed together regardless of load.
-const MAX_GROUP: usize = 16;
+const EVICTION: f64 = 0.25;
+/// The part of the difference between an instance's batch and the cluster's mean that outlasts a new request's wait.
+/// With more, long prompts gather on a few instances, and the others run small batches that leave their compute unused.
+const IMBALANCE_LEFT: f64 = 0.01;
 /// A placement is remembered this long beyond its predicted first token, until hints advertise its blocks.
 const HINT_DELAY: Duration = Duration::from_secs(2);
 /// Bound on that prediction.
@@ -147,7 +134,6 @@ struct Placement {
     /// The length of the prompt in blocks up to the end of each segment, and its hash there.
     marks: Vec<(usize, BlockHash)>,
     work: Work,
-    tokens: usize,
     /// Blocks needed in addition to those shared with earlier placements.
     blocks: u64,
     /// The request has not been reported finished.
@@ -166,31 +152,16 @@ impl Placement {
 
 /// The prediction for one instance.
 #[derive(Clone, Copy, Debug)]
-struct Estimate<'a> {
-    instance: InstanceId,
-    target: Option<&'a Candidate>,
+struct Estimate {
     /// The request fits in the instance's pool when that is empty.
     holds: bool,
     /// The request can start at once without borrowing.
     has_capacity: bool,
-    /// The instance works only for others, as a helper or a creditor. A request of its own would delay them.
-    is_helping: bool,
-    /// Requests ahead of a new arrival.
-    queue: u32,
-    /// Running, waiting and queued requests.
-    requests: u32,
-    /// The backlog and one decode step without this request.
-    busy_ns: f64,
-    /// Loading the cached blocks and prefilling the rest.
-    prefix_ns: f64,
-    /// The delay to each of the instance's other requests.
-    delay_ns: f64,
     ttft_ns: f64,
-    total_ns: f64,
+    delay: Delay,
+    /// The request's prefill, and the keys that it adds to a decode step.
     work: Work,
     blocks: u64,
-    /// The number of blocks shared with recent placements, if the request should join those.
-    joins: Option<usize>,
 }
 
 /// The routing state of one ingress. It does no I/O; `now` is the time since any fixed instant.
@@ -213,10 +184,7 @@ impl Router {
     /// [`refused`](Self::refused) if the instance does not accept the request, and [`finished`](Self::finished) when a
     /// forwarded request ends.
     pub fn route<'a>(&mut self, now: Duration, demand: &Demand<'_>, here: &Load, others: &'a [Candidate]) -> Route<'a> {
-        let directory = self.directory.clone();
-        let contents = directory.read();
-        let hints = Hints { holders: &|of| contents.holders(of), prefills: &|at, of| contents.prefill(at, of) };
-        self.route_in(&contents.ledger, hints, now, demand, here, others)
+        self.place(now, demand, Some(here), others).expect("the local instance is a candidate")
     }
 
     /// Like [`route`](Self::route) for a request that the local instance has rejected. Only instances that can start
@@ -227,12 +195,8 @@ impl Router {
         demand: &Demand<'_>,
         others: &'a [Candidate],
     ) -> Option<(&'a Candidate, Ticket)> {
-        let directory = self.directory.clone();
-        let contents = directory.read();
-        let hints = Hints { holders: &|of| contents.holders(of), prefills: &|at, of| contents.prefill(at, of) };
-        let estimates = self.estimates(&contents.ledger, hints, now, demand, None, others);
-        let best = self.cheapest(demand, estimates.iter().filter(|e| e.has_capacity).map(|e| (e, e.total_ns)))?;
-        Some((best.target?, self.remember(&contents.ledger, now, demand, best)))
+        let Route { target, ticket } = self.place(now, demand, None, others)?;
+        Some((target?, ticket))
     }
 
     pub fn refused(&mut self, ticket: Ticket) {
@@ -245,84 +209,49 @@ impl Router {
         }
     }
 
-    pub(super) fn route_in<'a>(
+    fn place<'a>(
+        &mut self,
+        now: Duration,
+        demand: &Demand<'_>,
+        here: Option<&Load>,
+        others: &'a [Candidate],
+    ) -> Option<Route<'a>> {
+        let directory = self.directory.clone();
+        let contents = directory.read();
+        let hints = Hints { holders: &|of| contents.holders(of), prefills: &|at, of| contents.prefill(at, of) };
+        self.place_in(&contents.ledger, hints, now, demand, here, others)
+    }
+
+    pub(super) fn place_in<'a>(
         &mut self,
         ledger: &Ledger,
         hints: Hints<'_>,
         now: Duration,
         demand: &Demand<'_>,
-        here: &Load,
+        here: Option<&Load>,
         others: &'a [Candidate],
-    ) -> Route<'a> {
-        let estimates = self.estimates(ledger, hints, now, demand, Some(here), others);
-        let best = self.choose(demand, &estimates);
-        Route { target: best.target, ticket: self.remember(ledger, now, demand, best) }
-    }
+    ) -> Option<Route<'a>> {
+        let (own, names) = (self.own, demand.names);
+        self.placements.retain(|p| now < p.advertised_at || p.live && p.instance != own);
+        let mut placed: BTreeMap<InstanceId, Vec<&Placement>> = BTreeMap::new();
+        self.placements.iter().for_each(|placement| placed.entry(placement.instance).or_default().push(placement));
+        let remote = others.iter().map(|other| (Some(other), other.instance, &other.load));
+        let loads = here.map(|load| (None, own, load)).into_iter().chain(remote);
+        let running: Vec<f64> = loads.clone().map(|(.., load)| f64::from(load.running)).collect();
+        let mean_batch = running.iter().sum::<f64>() / running.len() as f64;
+        let spans = Span::survey(names, self.sizes.block_tokens, hints.holders);
+        let spans = spans.into_iter().map(|span| (Supply::of(&span, ledger, names.len()), span)).collect();
+        // All ingresses break a tie alike for prompts with the same first half, and differently otherwise.
+        let seed = names.get(names.len() / 2).map_or(own.0 ^ self.next_ticket, seed_of);
+        let prices = Prices::new(self.sizes, own, ledger);
+        let forecast = Forecast { prices, now, demand, spans, prefills: hints.prefills, mean_batch, seed };
+        let estimate = |at, load| forecast.estimate(at, load, placed.get(&at).map_or(&[], Vec::as_slice));
+        let (target, instance, best) = loads
+            .map(|(target, instance, load)| (target, instance, estimate(instance, load)))
+            .filter(|(.., estimate)| here.is_some() || estimate.has_capacity)
+            .min_by(|(.., a), (.., b)| b.holds.cmp(&a.holds).then(a.delay.total_cmp(&b.delay)))?;
 
-    /// Applies the rules in the module documentation. The first estimate is the local one.
-    fn choose<'a, 'e>(&self, demand: &Demand<'_>, estimates: &'e [Estimate<'a>]) -> &'e Estimate<'a> {
-        let here = &estimates[0];
-        let any_holds = estimates.iter().any(|e| e.holds);
-        let longest = estimates.iter().filter(|e| e.holds || !any_holds).filter_map(|e| e.joins).max();
-        let groups = estimates.iter().filter(|e| longest.is_some() && e.joins == longest && (e.holds || !any_holds));
-        if let Some(group) = self.cheapest(demand, groups.map(|e| (e, e.total_ns))) {
-            return group;
-        }
-        if !any_holds {
-            // The request has to borrow wherever it runs, so only its prefix or a long prefill here moves it.
-            let is_better = |e: &&Estimate<'_>| {
-                e.prefix_ns + PREFIX_GAIN_NS < here.prefix_ns || e.busy_ns + LONG_PREFILL_NS < here.busy_ns
-            };
-            let scored = estimates.iter().filter(is_better).chain([here]).map(|e| (e, e.total_ns));
-            return self.cheapest(demand, scored).unwrap_or(here);
-        }
-        let least_prefix = |of: &dyn Fn(&Estimate<'_>) -> bool| {
-            estimates.iter().filter(|e| of(e)).map(|e| e.prefix_ns).min_by(f64::total_cmp)
-        };
-        let much_less =
-            |a: u32, b: u32, (factor, margin): (u32, u32)| a.saturating_mul(factor).saturating_add(margin) < b;
-        let with_capacity = least_prefix(&|e| e.has_capacity);
-        let by_memory = |e: &Estimate<'_>| match with_capacity {
-            Some(prefix_ns) => e.has_capacity || e.holds && e.prefix_ns + PREFIX_GAIN_NS < prefix_ns,
-            None if e.target.is_none() => true,
-            None => {
-                let shorter = much_less(e.queue, here.queue.saturating_add(u32::from(!here.holds)), QUEUE_IMBALANCE);
-                e.holds && (shorter || e.prefix_ns + PREFIX_GAIN_NS < here.prefix_ns)
-            }
-        };
-        // Queue lengths say nothing about a long prefill, which can hold an instance for minutes.
-        let soonest_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.ttft_ns).fold(f64::INFINITY, f64::min);
-        let least_busy_ns = estimates.iter().filter(|e| by_memory(e)).map(|e| e.busy_ns).fold(f64::INFINITY, f64::min);
-        let eligible = |e: &Estimate<'_>| {
-            by_memory(e) || e.holds && e.busy_ns + LONG_PREFILL_NS < least_busy_ns && e.ttft_ns < soonest_ns
-        };
-        let best_prefix_ns = least_prefix(&eligible).unwrap_or(here.prefix_ns);
-        let at_home = here.has_capacity && !here.is_helping && here.prefix_ns <= best_prefix_ns + PREFIX_GAIN_NS;
-        let score = |e: &Estimate<'_>| match e.target {
-            None => Some(e.total_ns),
-            Some(_) if !at_home || much_less(e.requests, here.requests, LOAD_IMBALANCE) => Some(e.total_ns),
-            // Fitted speeds are noisy, so they alone never move a request.
-            Some(_) if e.requests >= here.requests && (here.requests == 0 || e.busy_ns >= here.busy_ns) => None,
-            Some(_) => Some(e.total_ns * LOCAL_BIAS.0 + LOCAL_BIAS.1),
-        };
-        let scored = estimates.iter().filter(|e| eligible(e)).filter_map(|e| Some((e, score(e)?)));
-        self.cheapest(demand, scored).unwrap_or(here)
-    }
-
-    /// Ties go to the local instance. Among the others, all ingresses pick the same one for prompts with the same first
-    /// half, and different ones otherwise.
-    fn cheapest<'a, 'e>(
-        &self,
-        demand: &Demand<'_>,
-        scored: impl Iterator<Item = (&'e Estimate<'a>, f64)>,
-    ) -> Option<&'e Estimate<'a>> {
-        let seed = demand.names.get(demand.names.len() / 2).map_or(self.own.0 ^ self.next_ticket, seed_of);
-        let factor = |e: &Estimate<'_>| e.target.map_or(1.0, |_| tie_breaker(seed, e.instance));
-        scored.map(|(e, ns)| (e, ns * factor(e))).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(e, _)| e)
-    }
-
-    fn remember(&mut self, ledger: &Ledger, now: Duration, demand: &Demand<'_>, chosen: &Estimate<'_>) -> Ticket {
-        let (ticket, names) = (Ticket(self.next_ticket), demand.names);
+        let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         let next_end = |&end: &usize| (end < names.len()).then(|| Segment::range_of(end).end.min(names.len()));
         let ends = std::iter::successors(Some(0), next_end).skip(1);
@@ -331,61 +260,34 @@ impl Router {
         }
         self.placements.push_back(Placement {
             ticket,
-            instance: chosen.instance,
-            stamp: ledger.get(chosen.instance).map(|row| row.stamp),
+            instance,
+            stamp: ledger.get(instance).map(|row| row.stamp),
             marks: ends.map(|end| (end, names[end - 1].hash)).collect(),
-            work: chosen.work,
-            tokens: demand.tokens(),
-            blocks: chosen.blocks,
+            work: best.work,
+            blocks: best.blocks,
             live: true,
-            advertised_at: now + Duration::from_nanos(chosen.ttft_ns.min(MAX_TTFT_NS) as u64) + HINT_DELAY,
+            advertised_at: now + Duration::from_nanos(best.ttft_ns.min(MAX_TTFT_NS) as u64) + HINT_DELAY,
         });
-        ticket
-    }
-
-    fn estimates<'a>(
-        &mut self,
-        ledger: &Ledger,
-        hints: Hints<'_>,
-        now: Duration,
-        demand: &Demand<'_>,
-        here: Option<&Load>,
-        others: &'a [Candidate],
-    ) -> Vec<Estimate<'a>> {
-        let own = self.own;
-        self.placements.retain(|p| now < p.advertised_at || p.live && p.instance != own);
-        let mut placed: BTreeMap<InstanceId, Vec<&Placement>> = BTreeMap::new();
-        self.placements.iter().for_each(|placement| placed.entry(placement.instance).or_default().push(placement));
-        let forecast = Forecast::new(Prices::new(self.sizes, own, ledger), own, now, demand, hints);
-        let estimate = |instance, target, load| {
-            forecast.estimate(instance, target, load, placed.get(&instance).map_or(&[], Vec::as_slice))
-        };
-        let local = here.map(|load| estimate(own, None, load));
-        let remote = others.iter().map(|other| estimate(other.instance, Some(other), &other.load));
-        let mut estimates: Vec<_> = local.into_iter().chain(remote).collect();
-        add_delays(&mut estimates);
-        estimates
-    }
-}
-
-/// Adds the delay that the request inflicts on an instance's other requests. The part that it inflicts even on
-/// the best instance has a bounded weight. Counted per request, it would make long prompts queue behind each other on
-/// a few instances, while the others run small decode batches that leave their compute unused.
-fn add_delays(estimates: &mut [Estimate<'_>]) {
-    let unavoidable_ns = estimates.iter().map(|e| e.delay_ns).fold(f64::INFINITY, f64::min);
-    for e in estimates {
-        let others = f64::from(e.requests);
-        e.total_ns += others
-            * (e.delay_ns - unavoidable_ns + MAX_DELAY_WEIGHT * unavoidable_ns / (others + MAX_DELAY_WEIGHT - 1.0));
+        Some(Route { target, ticket })
     }
 }
 
 /// The part of a span that the cluster can supply to any instance.
 struct Supply {
+    /// The holder of the largest part, and its tier.
+    holder: InstanceId,
+    tier: CacheTier,
     /// Summed over holders, since a context may be striped.
     share: f64,
-    /// The holder of the largest part.
-    best: Hint,
+}
+
+impl Supply {
+    fn of(span: &Span, ledger: &Ledger, prompt_blocks: usize) -> Option<Self> {
+        let (holder, tier, most) = span.fetchable(ledger).min_by(|a, b| b.2.total_cmp(&a.2).then(a.1.cmp(&b.1)))?;
+        let sum: f64 = span.fetchable(ledger).map(|(.., share)| share).sum();
+        // In the last span, partial holders are usually earlier turns of one conversation, not stripes.
+        Some(Self { holder, tier, share: if span.blocks.end == prompt_blocks { most } else { sum.min(1.0) } })
+    }
 }
 
 /// Predicts the cost of one request on any instance.
@@ -393,10 +295,11 @@ struct Forecast<'a> {
     prices: Prices<'a>,
     now: Duration,
     demand: &'a Demand<'a>,
-    spans: Vec<(Span, Option<Supply>)>,
+    spans: Vec<(Option<Supply>, Span)>,
     prefills: &'a dyn Fn(InstanceId, Segment) -> Option<u32>,
-    /// Prices the prefix alike on all instances, so that only what is cached makes a difference.
-    own_speed: Speed,
+    /// Running requests per candidate.
+    mean_batch: f64,
+    seed: u64,
 }
 
 /// What it takes to get a prompt's KV into one instance's main pool.
@@ -405,62 +308,50 @@ struct Prefix {
     /// What remains to be computed.
     work: Work,
     load_ns: f64,
-    duplicate_ns: f64,
+    /// What is fetched from other instances, as the work that it replaces.
+    fetched: Work,
     /// Blocks that hints place in the main pool already.
     resident: f64,
 }
 
-impl<'a> Forecast<'a> {
-    fn new(
-        prices: Prices<'a>,
-        own: InstanceId,
-        now: Duration,
-        demand: &'a Demand<'a>,
-        Hints { holders, prefills }: Hints<'a>,
-    ) -> Self {
-        let with_supply = |span: Span| {
-            let served = || span.hints.iter().filter(|hint| prices.serves_fetches(hint.instance));
-            let best = served().min_by(|a, b| span.share(b).total_cmp(&span.share(a)).then(a.tier.cmp(&b.tier)));
-            let holders = span.by_instance().filter(|hints| prices.serves_fetches(hints[0].instance));
-            let sum: f64 = holders.flat_map(|hints| span.shares(hints)).map(|(_, share)| share).sum();
-            // In the last span, partial holders are usually earlier turns of one conversation, not stripes.
-            let last = span.blocks.end == demand.names.len();
-            let supply =
-                best.map(|best| Supply { share: if last { span.share(best) } else { sum.min(1.0) }, best: *best });
-            (span, supply)
-        };
-        let spans = survey(demand.names, |_| true, holders).into_iter().map(with_supply).collect();
-        Self { own_speed: prices.speed(own), prices, now, demand, spans, prefills }
-    }
-
-    /// The first `shared` blocks are computed on `instance` for other requests.
-    fn prefix(&self, instance: InstanceId, shared: usize) -> Prefix {
+impl Forecast<'_> {
+    /// The first `shared` blocks are computed on `instance` for other requests. A prefill there delays `batch` requests.
+    fn prefix(&self, instance: InstanceId, shared: usize, batch: f64) -> Prefix {
         let (prices, speed) = (&self.prices, self.prices.speed(instance));
-        let named_tokens = self.demand.names.len() * prices.sizes.block_tokens as usize;
-        let tail = named_tokens.min(self.demand.prompt_tokens)..self.demand.prompt_tokens;
-        let mut prefix = Prefix { work: Work::of(tail), ..Prefix::default() };
-        for (span, supply) in &self.spans {
-            let (blocks, work) = (span.blocks.len() as f64, prices.work(&span.blocks));
-            let recompute_ns = speed.prefill_ns(work);
+        let named_tokens = self.spans.last().map_or(0, |(_, span)| span.tokens.end);
+        let mut prefix = Prefix { work: Work::prefill(named_tokens..self.demand.prompt_tokens), ..Prefix::default() };
+        for (supply, span) in &self.spans {
+            let (blocks, work) = (span.blocks.len() as f64, Work::prefill(span.tokens.clone()));
+            let recompute = speed.prefill_ns(work) + Prices::contention(batch, speed.prefill_ns(work));
             let mut covered = (shared.saturating_sub(span.blocks.start) as f64 / blocks).min(1.0);
             let first = span.hints.partition_point(|hint| hint.instance < instance);
             let own = span.hints[first..].iter().take_while(|hint| hint.instance == instance);
-            let remote = supply.iter().map(|supply| (&supply.best, supply.share));
-            for (hint, share) in own.map(|hint| (hint, span.share(hint))).chain(remote) {
-                let load_ns = prices.copy_ns(blocks, prices.copy_bytes_s(hint.instance, hint.tier, instance));
-                if share > covered && worth_reusing(load_ns, recompute_ns) {
+            let remote = supply.iter().map(|supply| (supply.holder, supply.tier, supply.share));
+            for (holder, tier, share) in own.map(|hint| (instance, hint.tier, span.share(hint))).chain(remote) {
+                let load_ns = prices.copy_ns(work.rows, prices.copy_bytes_s(holder, tier, instance));
+                if share > covered && load_ns <= recompute + RESOLUTION {
                     let more = share - std::mem::replace(&mut covered, share);
                     prefix.load_ns += more * load_ns;
-                    if hint.instance != instance {
-                        prefix.duplicate_ns += more * self.own_speed.prefill_ns(work) * DUPLICATE_COST;
-                    } else if hint.tier == CacheTier::Main {
+                    if holder != instance {
+                        prefix.fetched = prefix.fetched.plus(more, work);
+                    } else if tier == CacheTier::Main {
                         prefix.resident += more * blocks;
                     }
                 }
             }
-            prefix.work.add(work, 1.0 - covered);
+            prefix.work = prefix.work.plus(1.0 - covered, work);
         }
         prefix
+    }
+
+    /// The number of leading blocks that `instance` computes anyway, for recent placements or an advertised prefill.
+    fn shared_blocks(&self, instance: InstanceId, placed: &[&Placement]) -> usize {
+        let advertised = self.spans.iter().rev().find_map(|(_, Span { blocks, .. })| {
+            let count = (self.prefills)(instance, self.demand.names[blocks.start].segment)?;
+            Some(blocks.end.min(blocks.start + count as usize))
+        });
+        let recent = placed.iter().filter(|placement| self.now < placement.advertised_at);
+        recent.map(|placement| placement.shared_blocks(self.demand.names)).chain(advertised).max().unwrap_or(0)
     }
 
     /// The live placements on an instance that `load` does not include yet.
@@ -476,86 +367,50 @@ impl<'a> Forecast<'a> {
         live.split_off(live.len().saturating_sub(count))
     }
 
-    fn estimate<'c>(
-        &self,
-        instance: InstanceId,
-        target: Option<&'c Candidate>,
-        load: &Load,
-        placed: &[&Placement],
-    ) -> Estimate<'c> {
-        let (demand, speed) = (self.demand, self.prices.speed(instance));
-        let needed = demand.tokens().div_ceil(self.prices.sizes.block_tokens as usize) as u64;
-        let unreported = self.unreported(target.is_none(), load, placed);
+    fn estimate(&self, instance: InstanceId, load: &Load, placed: &[&Placement]) -> Estimate {
+        let Self { prices, demand, .. } = self;
+        let (is_local, block_tokens) = (instance == prices.own, f64::from(prices.sizes.block_tokens));
+        let unreported = self.unreported(is_local, load, placed);
         let queued = load.queued.max(unreported.len() as u32);
+        let queue = f64::from(load.waiting) + f64::from(queued);
+        let requests = f64::from(load.running) + queue;
+        // By the time that this request's work runs, routing has brought the batch close to the cluster's mean.
+        let batch = self.mean_batch + requests.min(1.0) + IMBALANCE_LEFT * (requests - self.mean_batch);
+        let shared = self.shared_blocks(instance, placed);
+        let prefix = self.prefix(instance, shared, batch);
+
+        // Blocks that running requests use take no further memory. Resident blocks beyond `cached` must be in use.
+        let needed = demand.tokens().div_ceil(prices.sizes.block_tokens as usize) as u64;
+        let in_use = shared as u64 + (prefix.resident as u64).saturating_sub(load.cached.into());
+        let blocks = if requests == 0.0 { needed } else { needed.saturating_sub(in_use) };
         // Queued requests from other ingresses are assumed to be as long as this one.
         let unknown = u64::from(queued) - unreported.len() as u64;
-        let queue = load.waiting.saturating_add(queued);
-        let requests = load.running.saturating_add(queue);
-
-        let recent = placed.iter().filter(|placement| self.now < placement.advertised_at);
-        let shares: Vec<usize> = recent.map(|placement| placement.shared_blocks(demand.names)).collect();
-        let shared = shares.iter().copied().max().unwrap_or(0).max(self.in_progress(instance));
-        let prefix = self.prefix(instance, shared);
-        // Blocks that running requests use take no further memory. Resident blocks beyond `cached` must be in use.
-        let resident = prefix.resident as u64 + shared as u64;
-        let in_use = if requests == 0 { 0 } else { resident.saturating_sub(load.cached.into()).max(shared as u64) };
-        let blocks = needed.saturating_sub(in_use);
         let promised = unreported.iter().map(|placement| placement.blocks).sum::<u64>() + unknown * needed;
         let holds = needed <= u64::from(load.total);
         let has_capacity = holds && load.waiting == 0 && promised + blocks <= u64::from(load.free);
 
-        let mut backlog = Work { rows: load.backlog.prefill_rows as f64, pairs: load.backlog.prefill_pairs as f64 };
-        unreported.iter().for_each(|placement| backlog.add(placement.work, 1.0));
-        let lent_keys = f64::from(load.lent) * f64::from(self.prices.sizes.block_tokens);
-        let keys = load.backlog.keys as f64
-            + lent_keys
-            + unreported.iter().map(|placement| placement.tokens as f64).sum::<f64>();
-        let (steps, others) = (expected_steps(demand.max_output_tokens), f64::from(requests));
-        let (backlog_ns, prefill_ns) = (speed.prefill_ns(backlog), speed.prefill_ns(prefix.work));
-        let step_before_ns = speed.decode.step_ns(others, keys);
-        let step_ns = speed.decode.step_ns(others + 1.0, keys + demand.tokens() as f64);
-        let decode_ns = steps * step_ns;
+        // The request's own latency. Requests that wait for memory will fill the pool.
+        let work = Work { keys: blocks as f64 * block_tokens, ..prefix.work };
+        let backlog = unreported.iter().fold(Work::backlog(&load.backlog), |sum, p| sum.plus(1.0, p.work));
+        let more_blocks = load.lent.saturating_add(if load.waiting > 0 { load.free } else { 0 });
+        let keys = backlog.keys + f64::from(more_blocks) * block_tokens;
+        let (speed, steps) = (prices.speed(instance), expected_steps(demand.max_output_tokens));
+        let decode_ns = steps * speed.decode.step_ns(requests + 1.0, keys + demand.tokens() as f64);
         // Each request that finishes lets about one waiting request in.
-        let turns = if has_capacity { 0.0 } else { f64::from(queue) + 1.0 + f64::from(u8::from(!holds)) };
-        let ttft_ns = turns * decode_ns / f64::from(load.running.max(1)) + backlog_ns + prefix.load_ns + prefill_ns;
+        let memory_ns = if has_capacity { 0.0 } else { (queue + 1.0) * decode_ns / f64::from(load.running.max(1)) };
+        let ttft_ns = memory_ns + speed.prefill_ns(backlog) + prefix.load_ns + speed.prefill_ns(work);
 
-        let members = shares.iter().filter(|blocks| **blocks == shared).count();
-        let fits = !holds || needed + members as u64 * needed.saturating_sub(shared as u64) <= u64::from(load.total);
-        let joins = shared > 0 && members < MAX_GROUP && fits && self.saves_most(instance, &prefix);
-        Estimate {
-            instance,
-            target,
-            holds,
-            has_capacity,
-            is_helping: requests == 0 && (load.backlog.prefill_rows > 0 || load.lent > 0),
-            queue,
-            requests,
-            busy_ns: backlog_ns + step_before_ns,
-            prefix_ns: prefix.load_ns + prefix.duplicate_ns + self.own_speed.prefill_ns(prefix.work),
-            // The other requests have half of their steps left on average.
-            delay_ns: prefill_ns + steps / 2.0 * (step_ns - step_before_ns),
-            ttft_ns,
-            total_ns: ttft_ns + decode_ns + prefix.duplicate_ns,
-            work: prefix.work,
-            blocks,
-            joins: joins.then_some(shared),
-        }
-    }
-
-    /// The number of leading blocks that `instance` advertises as a prefill in progress, or 0. A segment's hint proves
-    /// only that its first block is shared, so a prompt that is quick to compute does not rely on it.
-    fn in_progress(&self, instance: InstanceId) -> usize {
-        let end = |(Span { blocks, .. }, _): &(Span, _)| {
-            let count = (self.prefills)(instance, self.demand.names[blocks.start].segment)?;
-            Some(blocks.end.min(blocks.start + count as usize))
-        };
-        let is_slow = |_: &usize| self.own_speed.prefill_ns(self.prefix(instance, 0).work) >= MIN_JOINED_NS;
-        self.spans.iter().rev().find_map(end).filter(is_slow).unwrap_or(0)
-    }
-
-    /// Whether sharing with recent placements, which leaves `prefix`, saves at least half of the request's prefill.
-    fn saves_most(&self, instance: InstanceId, prefix: &Prefix) -> bool {
-        let saved = self.prefix(instance, 0).work.rows - prefix.work.rows;
-        saved >= prefix.work.rows.max((MIN_SHARED_BLOCKS * self.prices.sizes.block_tokens as usize) as f64)
+        // Fitted speeds are noisy, so no instance counts as faster than the local one at the request's own work.
+        let alone_ns = |on: Speed| on.prefill_ns(work) + steps * on.decode.step_ns(1.0, demand.tokens() as f64);
+        let latency = ttft_ns + decode_ns + (alone_ns(prices.own_speed) - alone_ns(speed)).max(0.0);
+        let step_ns = |on: Speed| f64::from(on.decode.row_ns) + f64::from(on.decode.key_ns) * work.keys;
+        let [there_ns, here_ns] = [speed, prices.own_speed].map(|on| on.prefill_ns(work) + steps * step_ns(on));
+        // A creditor that gets its first request makes its debtors wait for its kernels. A helper needs no such term,
+        // because it advertises a backlog.
+        let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
+        let eviction = EVICTION * prices.own_speed.prefill_ns(prefix.fetched);
+        let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + FORWARDING };
+        let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + interruption + eviction;
+        Estimate { holds, has_capacity, ttft_ns, delay, work, blocks }
     }
 }

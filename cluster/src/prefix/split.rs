@@ -1,52 +1,40 @@
-//! Whether to [split a step](crate::schedule::halves), by the [cost model](super::cost).
+//! Whether to [split a step](crate::schedule::halves), by the [cost model](crate::control::cost). Either way the same
+//! batch waits for the step, so the delay is proportional to the step's time.
 
 use std::collections::BTreeSet;
 
-use super::cost::{Prices, Speed};
+use crate::control::cost::{Prices, Work};
 use crate::kv::rblock::InstanceId;
 use crate::schedule::locate::{Attended, HalfWork};
 
 /// Assumed time to switch between the halves: their metadata, attention plans and the creditors' block lists.
 pub const SWITCH_NS: f64 = 50e3;
-/// A split step must take at most this fraction of the time that the whole one would.
-const MAX_TIME_RATIO: f64 = 0.95;
+/// A split step forgoes CUDA graphs, which makes it this much longer.
+const EAGER_SLOWDOWN: f64 = 1.05;
 
 /// Splitting hides the wait for creditors, but reads the weights twice.
-pub(super) fn pays(prices: &Prices<'_>, own: InstanceId, halves: &[HalfWork; 2]) -> bool {
-    let creditors: BTreeSet<InstanceId> = halves.iter().flat_map(|half| half.remote.keys().copied()).collect();
-    let host = |instance: InstanceId| prices.ledger.get(instance.owner()).map(|row| row.profile.host);
-    let at = |half: &HalfWork, creditor| half.remote.get(&creditor).copied().unwrap_or_default();
-    // CPU nodes of one host compete for its cores, and a host tier's KV would cross the bus once per half.
-    let competes = |&creditor: &InstanceId| !prices.on_gpu(own) && host(creditor) == host(own);
-    let streams =
-        |&creditor: &InstanceId| creditor.is_host_tier() && halves.iter().all(|half| at(half, creditor).pairs > 0.0);
-    if creditors.iter().any(|creditor| competes(creditor) || streams(creditor)) {
-        return false;
-    }
-    let speed = prices.speed(own);
-    let [first, second] = halves;
+pub(super) fn pays(prices: &Prices<'_>, halves: &[HalfWork; 2]) -> bool {
+    let work = |Attended { rows, keys, pairs }| Work { rows: rows as f64, keys, pairs };
+    let (own, speed) = (prices.own, prices.own_speed);
     // A step takes at least as long as reading the weights.
     let gemms_ns = |rows: usize| speed.prefill.step_ns(rows as f64, 0.0).max(speed.decode.step_ns(1.0, 0.0));
-    let local_ns = attention_ns(speed, first.local) + attention_ns(speed, second.local);
-    let remote_ns = |creditor, work: Attended| match work.rows {
-        0 => 0.0,
-        rows => prices.exchange_ns(own, creditor, 1.0, rows as f64) + attention_ns(prices.speed(creditor), work),
-    };
-    let switches_ns = 2.0 * f64::from(prices.sizes.layers) * SWITCH_NS;
-    let mut split_ns = gemms_ns(first.rows) + gemms_ns(second.rows) + local_ns + switches_ns;
-    let mut attend_ns = local_ns;
-    for creditor in creditors {
-        let [a, b] = [first, second].map(|half| at(half, creditor));
-        let both = Attended { rows: a.rows + b.rows, keys: a.keys + b.keys, pairs: a.pairs + b.pairs };
-        attend_ns = attend_ns.max(remote_ns(creditor, both));
+    let [first_ns, second_ns] = halves.each_ref().map(|half| gemms_ns(half.rows));
+    let local_ns: f64 = halves.iter().map(|half| speed.attention_ns(work(half.local))).sum();
+    let mut split_ns = first_ns + second_ns + local_ns + 2.0 * f64::from(prices.sizes.layers) * SWITCH_NS;
+    let mut attention_ns = local_ns;
+    for creditor in halves.iter().flat_map(|half| half.remote.keys().copied()).collect::<BTreeSet<InstanceId>>() {
+        let [a, b] = halves.each_ref().map(|half| work(half.remote.get(&creditor).copied().unwrap_or_default()));
+        // CPU nodes of one host compete for its cores, and a host tier's KV would cross the bus once per half.
+        let shares_cores = !prices.on_gpu(own) && prices.on_same_host(creditor, own);
+        if shares_cores || creditor.is_host_tier() && a.pairs > 0.0 && b.pairs > 0.0 {
+            return false;
+        }
+        let remote_ns =
+            |work: Work| if work.rows > 0.0 { prices.remote_attention_ns(creditor, 1.0, work) } else { 0.0 };
+        attention_ns = attention_ns.max(remote_ns(a.plus(1.0, b)));
         // Each half waits for its own partials, and the creditor serves one half at a time.
-        let [a_ns, b_ns] = [a, b].map(|work| remote_ns(creditor, work));
-        split_ns = split_ns.max(gemms_ns(first.rows) + a_ns).max(gemms_ns(second.rows) + b_ns);
-        split_ns = split_ns.max(attention_ns(prices.speed(creditor), both));
+        split_ns = split_ns.max(first_ns + remote_ns(a)).max(second_ns + remote_ns(b));
+        split_ns = split_ns.max(prices.speed(creditor).attention_ns(a.plus(1.0, b)));
     }
-    split_ns < MAX_TIME_RATIO * (gemms_ns(first.rows + second.rows) + attend_ns)
-}
-
-fn attention_ns(speed: Speed, work: Attended) -> f64 {
-    f64::from(speed.decode.key_ns) * work.keys + f64::from(speed.prefill.key_ns) * work.pairs
+    split_ns * EAGER_SLOWDOWN < gemms_ns(halves[0].rows + halves[1].rows) + attention_ns
 }

@@ -6,11 +6,13 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::cost::{ClusterLocator, Prices, Sizes};
+use super::locator::ClusterLocator;
 use super::routing::{Candidate, Demand, Hints, Load, Route, Router, candidates};
+use crate::control::cost::{Prices, Sizes};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
+use crate::control::perf::PerfModel;
 use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use crate::kv::heads::AttentionShape;
 use crate::kv::name::{BlockHash, BlockName, Chain, Salt, Segment};
@@ -130,7 +132,7 @@ impl Cluster {
             Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
         };
         let hints = Hints { holders: &holders(&self.hints), prefills: &prefills };
-        self.router.route_in(&self.ledger, hints, self.now, &demand, &here, others)
+        self.router.place_in(&self.ledger, hints, self.now, &demand, Some(&here), others).unwrap()
     }
 
     /// Routes a request, which stays in the router's memory.
@@ -205,6 +207,17 @@ fn over_a_slow_link_queries_are_sent_unless_recomputing_is_faster() {
 }
 
 #[test]
+fn a_pin_is_charged_to_every_request_in_the_batch() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(512, 0, 0));
+    cluster.cache(1, CacheTier::Main, &names);
+    // The holder is a busy GPU, and its 8K tokens cannot be fetched.
+    cluster.load(1, 8, 100, 0);
+    cluster.row(1).profile.cache.clear();
+    cluster.load(0, 32, 100, 0);
+    assert_eq!(cluster.locate(&names, &[], true), Locations::default(), "all 33 rows would wait for each exchange");
+}
+
+#[test]
 fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
     let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
     let loads = |cluster: &mut Cluster| {
@@ -256,7 +269,7 @@ fn a_step_is_split_only_if_that_hides_more_than_it_costs() {
         let mut half = HalfWork { rows, ..HalfWork::default() };
         half.local.add(rows, local_keys);
         half.remote.entry(InstanceId(1)).or_default().add(rows, remote_keys);
-        super::split::pays(&Prices::new(Sizes::of(&SHAPE, &HEADS), OWN, &cluster.ledger), OWN, &[half.clone(), half])
+        super::split::pays(&Prices::new(Sizes::of(&SHAPE, &HEADS), OWN, &cluster.ledger), &[half.clone(), half])
     };
     assert!(pays(Tier::Device, 2048, 4096, 100_000));
     assert!(!pays(Tier::Device, 2048, 400_000, 100_000), "local attention hides the exchange already");
@@ -267,7 +280,7 @@ fn a_step_is_split_only_if_that_hides_more_than_it_costs() {
 #[test]
 fn a_request_that_fits_leaves_only_for_a_clear_gain() {
     let (mut cluster, short) = (Cluster::new(2), prompt(10, 0, 0));
-    for (here, there, expected) in [(0, 0, 0), (8, 0, 0), (9, 0, 1), (20, 7, 0)] {
+    for (here, there, expected) in [(0, 0, 0), (4, 0, 0), (9, 0, 1), (20, 16, 0), (20, 7, 1)] {
         cluster.load(0, here, 10, 0);
         cluster.load(1, there, 10, 0);
         assert_eq!(cluster.ask(&short), expected, "{here} against {there}");
@@ -281,6 +294,16 @@ fn a_request_that_fits_leaves_only_for_a_clear_gain() {
 }
 
 #[test]
+fn an_idle_instance_keeps_a_request_although_another_seems_faster_but_not_if_it_lends() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(100, 0, 0));
+    cluster.row(0).perf = Some(PerfModel { fixed_ns: 8e6, row_ns: 6e4, key_ns: 90.0 });
+    cluster.row(1).perf = Some(PerfModel { fixed_ns: 4e6, row_ns: 3e4, key_ns: 45.0 });
+    assert_eq!(cluster.ask(&names), 0);
+    cluster.row(0).tiers[0].lent = 10;
+    assert_eq!(cluster.ask(&names), 1);
+}
+
+#[test]
 fn a_request_that_would_wait_or_borrow_is_forwarded() {
     let (mut cluster, names) = (Cluster::new(3), prompt(100, 0, 0));
     cluster.load(0, 1, POOL - 100, 0);
@@ -289,14 +312,16 @@ fn a_request_that_would_wait_or_borrow_is_forwarded() {
     assert_eq!(cluster.ask(&names), 2);
     cluster.load(0, 1, 10, 1);
     assert_eq!(cluster.ask(&names), 2);
-    // A request that is too long for every pool stays here, where it can borrow.
-    assert_eq!(cluster.ask(&prompt(POOL as usize, 0, 0)), 0);
+    // An idle instance whose pool is too small is passed over.
+    cluster.load(0, 0, 0, 0);
+    cluster.row(0).tiers[0].total = 50;
+    assert_eq!(cluster.ask(&names), 2);
 }
 
 #[test]
-fn a_full_cluster_forwards_only_to_a_much_shorter_queue() {
+fn a_full_cluster_forwards_only_to_a_shorter_queue() {
     let (mut cluster, names) = (Cluster::new(3), prompt(10, 0, 0));
-    [3, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));
+    [1, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));
     assert_eq!(cluster.ask(&names), 0);
     cluster.row(0).waiting = 4;
     assert_eq!(cluster.ask(&names), 2);
@@ -306,8 +331,8 @@ fn a_full_cluster_forwards_only_to_a_much_shorter_queue() {
 fn a_short_queue_is_better_than_a_long_prefill() {
     let (mut cluster, names) = (Cluster::new(2), prompt(10, 0, 0));
     cluster.load(1, 5, POOL / 5, 1);
-    for running in [POOL / 2, POOL] {
-        cluster.load(0, 1, running, 0);
+    for (running, blocks) in [(1, POOL / 2), (5, POOL / 5)] {
+        cluster.load(0, running, blocks, 0);
         cluster.row(0).backlog.prefill_rows = 0;
         assert_eq!(cluster.ask(&names), 0);
         cluster.row(0).backlog.prefill_rows = 2_000_000;
@@ -353,7 +378,8 @@ fn simultaneous_requests_with_a_long_common_prefix_run_together() {
     cluster.load(0, 1, POOL, 1);
     let placed: Vec<_> = (0..16).map(|variant| cluster.place(&prompt(LONG + 4, LONG, variant))).collect();
     assert_eq!(placed, [placed[0]; 16]);
-    assert_ne!(cluster.ask(&prompt(LONG + 4, LONG, 16)), placed[0], "a group is bounded");
+    let leaves = |variant| cluster.place(&prompt(LONG + 4, LONG, variant)) != placed[0];
+    assert!((16..256).any(leaves), "a batch that is slower than computing the prefix again takes no more");
 }
 
 #[test]
@@ -377,7 +403,7 @@ fn a_later_turn_joins_the_long_prefill_of_an_earlier_one() {
 #[test]
 fn a_request_too_long_for_every_pool_goes_to_its_prefix_and_avoids_a_long_prefill() {
     let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize + 100, 0, 0));
-    cluster.load(0, 1, 10, 0);
+    (0..3).for_each(|instance| cluster.load(instance, 1, 10, 0));
     assert_eq!(cluster.ask(&names), 0);
     cluster.row(0).backlog.prefill_rows = 2_000_000;
     assert_ne!(cluster.ask(&names), 0);

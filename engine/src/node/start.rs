@@ -22,6 +22,7 @@ use crate::attention::exchange::ExchangeStats;
 use crate::cache::cooperative;
 use crate::cache::disk::{DiskConfig, DiskError};
 use crate::control::controller::ConfigError;
+use crate::control::cost::Sizes;
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RankPools};
 use crate::control::row::{RankLayout, Tier};
@@ -43,7 +44,7 @@ use crate::model::stream::{ChunkSource, WeightStream};
 use crate::model::transformer::{LoadError, Transformer};
 use crate::model::weights::WeightSource;
 use crate::parallel::{Ending, Leader};
-use crate::prefix::cost::{ClusterLocator, Sizes};
+use crate::prefix::locator::ClusterLocator;
 use crate::qualify::{self, Qualified};
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 
 use super::{Args, Placement};
+use crate::control::cost::Sizes;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
 use crate::node::{ControlMetrics, Node, RankMetrics};
-use crate::prefix::{cost::Sizes, routing::Router};
+use crate::prefix::routing::Router;
 use crate::server::{Model, ModelText, ServerState};
 
 /// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.

@@ -1,0 +1,283 @@
+//! The cost model, by which a node routes requests, loads, pins or recomputes cached KV, splits steps, invites helpers
+//! and chooses creditors.
+//!
+//! It has two levels. The *time* of an operation, in ns, follows from the measurements in the ledger or, where there
+//! are none yet, from nominal values for the kind of device. Its [`Delay`] is that time summed over all requests that
+//! wait for it, and alternatives are compared by their delays alone:
+//!
+//! | operation | who waits |
+//! |---|---|
+//! | a load from another tier or a peer | only the request, because copies run alongside the steps |
+//! | a prefill, or local attention | every request on the device |
+//! | attention at a creditor | the debtor's whole batch, whose layers wait for each reply, and the creditor's |
+//!
+//! Prices are a deterministic function of the ledger, so nodes with the same rows agree on them.
+
+use std::ops::Range;
+
+use super::ledger::Ledger;
+use super::perf::PerfModel;
+use super::row::{Backlog, LinkRow, PoolRow, Row, Tier};
+use crate::kv::heads::AttentionShape;
+use crate::kv::rblock::{InstanceId, KvShape};
+use crate::kv::tiers::CacheTier;
+
+/// Waiting time in ns, summed over all requests affected.
+pub type Delay = f64;
+
+/// Predictions are rough, so a smaller difference between two delays means nothing.
+pub const RESOLUTION: Delay = 20e6;
+/// Work on a device also delays requests that have yet to arrive. They count as this many.
+const FUTURE_REQUESTS: f64 = 0.5;
+/// Output tokens assumed for a request that allows more; `max_tokens` is usually far above the actual length.
+const EXPECTED_OUTPUT_TOKENS: usize = 384;
+
+/// Nominal memory bandwidth in bytes/s and compute in FLOP/s.
+const GPU: (f64, f64) = (3e12, 450e12);
+const CPU: (f64, f64) = (30e9, 300e9);
+/// Nominal bandwidths in bytes/s. They are optimistic, so that an unmeasured path is tried and thereby measured.
+const BUS_BYTES_S: f64 = 25e9;
+const DISK_BYTES_S: f64 = 3e9;
+const SAME_HOST_BYTES_S: f64 = 10e9;
+const NETWORK_BYTES_S: f64 = 5e9;
+pub const NOMINAL_RTT_US: u32 = 50;
+/// The decode step assumed by the control plane, which does not know the model's sizes, until one has been measured.
+const NOMINAL_STEP: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
+/// The prefill chunk that other instances are assumed to use.
+const NOMINAL_CHUNK_ROWS: f64 = 2048.0;
+/// Kernel launches per layer of a prefill step: attention and four GEMMs.
+const PREFILL_LAUNCHES: f64 = 5.0;
+
+/// The sizes of a model that determine costs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sizes {
+    pub block_tokens: u32,
+    pub layers: u32,
+    /// KV bytes of one token, over all layers.
+    pub token_bytes: u64,
+    /// Bytes of one token's 16-bit attention queries, over all layers. A partial has about the same size.
+    pub query_bytes: u64,
+}
+
+impl Sizes {
+    /// The sizes of a model with these `heads` in each layer.
+    pub fn of(shape: &KvShape, heads: &AttentionShape) -> Self {
+        let head_dim = if heads.latent.is_some() { heads.head_dim as u64 } else { shape.head_dim.into() };
+        let query_bytes = 2 * u64::from(shape.layers) * heads.heads as u64 * head_dim;
+        let token_bytes = shape.token_bytes() as u64;
+        Self { block_tokens: shape.block_tokens, layers: shape.layers, token_bytes, query_bytes }
+    }
+
+    /// Roofline estimate for a dense transformer, which has about 12 × hidden² weights per layer.
+    fn nominal(&self, tier: Tier) -> Speed {
+        let (bytes_s, flop_s) = roofline(tier);
+        let (layers, query_bytes) = (f64::from(self.layers.max(1)), self.query_bytes as f64);
+        let weights = 12.0 * layers * (query_bytes / 2.0 / layers).powi(2);
+        let ns = |amount: f64, per_s: f64| (amount / per_s * 1e9) as f32;
+        let (fixed_ns, row_ns) = (ns(2.0 * weights, bytes_s), ns(2.0 * weights, flop_s));
+        let decode = PerfModel { fixed_ns, row_ns, key_ns: ns(self.token_bytes as f64, bytes_s) };
+        Speed { tier, decode, prefill: PerfModel { key_ns: ns(2.0 * query_bytes, flop_s), ..decode } }
+    }
+}
+
+fn roofline(tier: Tier) -> (f64, f64) {
+    if tier == Tier::Device { GPU } else { CPU }
+}
+
+/// The number of decode steps to expect of a request.
+pub fn expected_steps(max_output_tokens: usize) -> f64 {
+    max_output_tokens.clamp(1, EXPECTED_OUTPUT_TOKENS) as f64
+}
+
+/// The work in one or more steps.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Work {
+    pub rows: f64,
+    /// Query-key pairs of the prefill rows.
+    pub pairs: f64,
+    /// Keys that the decode rows attend to.
+    pub keys: f64,
+}
+
+impl Work {
+    /// The prefill of the tokens at `positions` of a context.
+    pub fn prefill(positions: Range<usize>) -> Self {
+        let rows = positions.len() as f64;
+        Self { rows, pairs: rows * (positions.start + positions.end) as f64 / 2.0, keys: 0.0 }
+    }
+
+    /// An instance's outstanding prefill, and the keys of one of its decode steps.
+    pub fn backlog(backlog: &Backlog) -> Self {
+        Self { rows: backlog.prefill_rows as f64, pairs: backlog.prefill_pairs as f64, keys: backlog.keys as f64 }
+    }
+
+    pub fn plus(self, times: f64, other: Self) -> Self {
+        let Self { rows, pairs, keys } = other;
+        Self { rows: self.rows + times * rows, pairs: self.pairs + times * pairs, keys: self.keys + times * keys }
+    }
+}
+
+/// Step times of one device. In `prefill`, `key_ns` is the time per query-key pair.
+#[derive(Clone, Copy, Debug)]
+pub struct Speed {
+    tier: Tier,
+    pub decode: PerfModel,
+    pub prefill: PerfModel,
+}
+
+impl Speed {
+    /// The speed of a device of which at most the decode step is known.
+    pub fn from_decode(tier: Tier, decode: Option<PerfModel>) -> Self {
+        let decode = decode.unwrap_or(NOMINAL_STEP);
+        Self { tier, decode, prefill: PerfModel { key_ns: 0.0, ..decode } }
+    }
+
+    /// An estimate for another kind of device.
+    fn scaled_to(self, tier: Tier) -> Self {
+        let (from, to) = (roofline(self.tier), roofline(tier));
+        let (memory, compute) = ((from.0 / to.0) as f32, (from.1 / to.1) as f32);
+        let scaled = |PerfModel { fixed_ns, row_ns, key_ns }, per_key: f32| PerfModel {
+            fixed_ns: fixed_ns * memory,
+            row_ns: row_ns * compute,
+            key_ns: key_ns * per_key,
+        };
+        Self { tier, decode: scaled(self.decode, memory), prefill: scaled(self.prefill, compute) }
+    }
+
+    /// The speed of the device that attends to `pool`. What its owner has not measured yet is estimated from `self`.
+    pub fn of_pool(self, pool: &PoolRow<'_>) -> Self {
+        let (Self { tier, decode, prefill }, row) = (self.scaled_to(pool.usage.tier), pool.owner);
+        let measured = match &row.host_tier {
+            Some(host) if pool.id.is_host_tier() => host.key_ns.map(PerfModel::of_memory),
+            _ => row.perf,
+        };
+        Self { tier, decode: measured.unwrap_or(decode), prefill: row.backlog.prefill.unwrap_or(prefill) }
+    }
+
+    pub fn prefill_ns(&self, work: Work) -> f64 {
+        f64::from(self.prefill.row_ns) * work.rows + f64::from(self.prefill.key_ns) * work.pairs
+    }
+
+    pub fn attention_ns(&self, work: Work) -> f64 {
+        f64::from(self.prefill.key_ns) * work.pairs + f64::from(self.decode.key_ns) * work.keys
+    }
+
+    /// What a debtor's step spends on the creditor `pool`, which has this speed, apart from attention and transfers: in
+    /// each layer a round trip, and the wait for the creditor's current kernel, which is not preempted. Reserved SMs
+    /// shorten that wait, but the ledger does not advertise them.
+    pub fn latency_ns(&self, pool: &PoolRow<'_>, layers: u32, rtt_us: u32) -> f64 {
+        let Work { rows, pairs, keys } = Work::backlog(&pool.owner.backlog);
+        let chunk = rows.min(NOMINAL_CHUNK_ROWS);
+        let prefill_ns = self.prefill.step_ns(chunk, pairs * chunk / rows.max(1.0)) / PREFILL_LAUNCHES;
+        let gemms_ns = self.decode.step_ns(f64::from(pool.owner.running), 0.0);
+        let wait_ns = gemms_ns.max(f64::from(self.decode.key_ns) * keys / 2.0).max(prefill_ns);
+        f64::from(layers) * f64::from(rtt_us) * 1e3 + if pool.is_busy() { wait_ns } else { 0.0 }
+    }
+}
+
+/// Times and delays as the instance `own` predicts them.
+pub struct Prices<'a> {
+    pub sizes: Sizes,
+    pub ledger: &'a Ledger,
+    pub own: InstanceId,
+    /// The speed of `own`, from which unmeasured instances are estimated.
+    pub own_speed: Speed,
+}
+
+impl<'a> Prices<'a> {
+    pub fn new(sizes: Sizes, own: InstanceId, ledger: &'a Ledger) -> Self {
+        let (tier, model) = ledger.get(own).map_or((Tier::Host, None), |row| (row.tier(), row.profile.model));
+        // A replica on the same kind of device predicts better than nominal values do.
+        let is_replica = |row: &&Row| row.tier() == tier && row.profile.model == model;
+        let rows = || ledger.get(own).into_iter().chain(ledger.rows()).filter(is_replica);
+        let decode = rows().find_map(|row| row.perf).unwrap_or(sizes.nominal(tier).decode);
+        let prefill = rows().find_map(|row| row.backlog.prefill).unwrap_or(sizes.nominal(tier).prefill);
+        Self { sizes, ledger, own, own_speed: Speed { tier, decode, prefill } }
+    }
+
+    // ---- times ----------------------------------------------------------------------
+
+    /// CPUs attend to a host tier in decode. In prefill, its KV is streamed to the owner's GPU once per chunk.
+    pub fn speed(&self, pool: InstanceId) -> Speed {
+        let own = self.own_speed;
+        let mut speed = self.ledger.pool(pool).map_or(own.scaled_to(Tier::Host), |row| own.of_pool(&row));
+        if pool.is_host_tier() {
+            speed.prefill = self.speed(pool.owner()).prefill;
+            speed.prefill.key_ns += (self.sizes.token_bytes as f64 / BUS_BYTES_S * 1e9 / NOMINAL_CHUNK_ROWS) as f32;
+        }
+        speed
+    }
+
+    pub fn on_gpu(&self, pool: InstanceId) -> bool {
+        !pool.is_host_tier() && self.ledger.get(pool).is_some_and(|row| row.tier() == Tier::Device)
+    }
+
+    pub fn on_same_host(&self, a: InstanceId, b: InstanceId) -> bool {
+        let host = |pool: InstanceId| self.ledger.get(pool.owner()).map(|row| row.profile.host);
+        host(a) == host(b)
+    }
+
+    /// The measurements of the link between two instances, by either end.
+    fn links(&self, a: InstanceId, b: InstanceId) -> impl Iterator<Item = &LinkRow> {
+        let measured = |(from, to)| {
+            self.ledger.get(from).into_iter().flat_map(|row| &row.links).filter(move |link| link.peer == to)
+        };
+        [(a, b), (b, a)].into_iter().flat_map(measured)
+    }
+
+    fn link_bytes_s(&self, a: InstanceId, b: InstanceId) -> f64 {
+        let nominal = if self.on_same_host(a, b) { SAME_HOST_BYTES_S } else { NETWORK_BYTES_S };
+        self.links(a, b).find(|link| link.mb_s > 0).map_or(nominal, |link| f64::from(link.mb_s) * 1e6)
+    }
+
+    /// Bandwidth of copying from a tier of `holder` into the main pool of `to`. Copies are staged in host memory, so
+    /// those from or to a GPU cross the host bus even if the GPUs have a faster link.
+    pub fn copy_bytes_s(&self, holder: InstanceId, tier: CacheTier, to: InstanceId) -> f64 {
+        let link = if holder == to { f64::INFINITY } else { self.link_bytes_s(to, holder) };
+        match tier {
+            CacheTier::Main if holder == to || !self.on_gpu(holder) && !self.on_gpu(to) => link,
+            CacheTier::Main | CacheTier::Host => link.min(BUS_BYTES_S),
+            CacheTier::Disk => link.min(DISK_BYTES_S),
+        }
+    }
+
+    pub fn copy_ns(&self, tokens: f64, bytes_s: f64) -> f64 {
+        tokens * self.sizes.token_bytes as f64 / bytes_s * 1e9
+    }
+
+    /// The time that `steps` steps wait for the creditor `pool` to attend to `work`, from query to partial.
+    pub fn remote_attention_ns(&self, pool: InstanceId, steps: f64, work: Work) -> f64 {
+        let rtt_us = self.links(self.own, pool.owner()).next().map_or(NOMINAL_RTT_US, |link| link.rtt_us);
+        let speed = self.speed(pool);
+        let latency_ns = self.ledger.pool(pool).map_or(0.0, |row| speed.latency_ns(&row, self.sizes.layers, rtt_us));
+        let bytes = 2.0 * work.rows * self.sizes.query_bytes as f64;
+        steps * latency_ns + bytes / self.link_bytes_s(self.own, pool.owner()) * 1e9 + speed.attention_ns(work)
+    }
+
+    // ---- delays ---------------------------------------------------------------------
+
+    /// The delay to others from taking `ns` of the time of a device that serves `requests` requests.
+    pub fn contention(requests: f64, ns: f64) -> Delay {
+        ns * (requests + FUTURE_REQUESTS)
+    }
+
+    /// The delay from lengthening the steps of `own` by `ns` for a request that joins its batch.
+    pub fn stall(&self, ns: f64) -> Delay {
+        ns + Self::contention(self.ledger.get(self.own).map_or(0.0, |row| f64::from(row.running)), ns)
+    }
+
+    pub fn recompute(&self, work: Work) -> Delay {
+        self.stall(self.own_speed.prefill_ns(work))
+    }
+
+    /// The delay from `steps` steps that attend to `work` in `pool`, which may be the main pool of `own`.
+    pub fn attend(&self, pool: InstanceId, steps: f64, work: Work) -> Delay {
+        if pool == self.own {
+            return self.stall(self.own_speed.attention_ns(work));
+        }
+        // The creditor's device also serves its other debtors and, unless it is a host tier, its own batch.
+        let batch = |row: PoolRow<'_>| if pool.is_host_tier() { 0.0 } else { f64::from(row.owner.running) };
+        let requests = self.ledger.pool(pool).map_or(0.0, |row| row.debts.len() as f64 + batch(row));
+        self.stall(self.remote_attention_ns(pool, steps, work)) + requests * self.speed(pool).attention_ns(work)
+    }
+}
