@@ -1,7 +1,7 @@
 //! Enforces the repository's rules by scanning the source text: module layering, purity of the control plane, where
 //! unsafe code is allowed, and the length of files and functions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -379,6 +379,40 @@ fn modules_import_downwards_only() {
         }
     }
     report(violations);
+}
+
+#[test]
+fn the_files_of_the_scheduler_import_each_other_without_a_cycle() {
+    let files = tree();
+    let mut imports = BTreeMap::new();
+    for file in files.iter().filter(|file| !file.path.contains("tests") && !file.path.contains("fake_model")) {
+        let Some(path) = file.path.strip_prefix("cluster/src/schedule/") else { continue };
+        let name = path.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        let parent = name.rfind("::").map_or("", |at| &name[..at + 2]);
+        let mut paths = Vec::new();
+        for line in file.code.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("use ")) {
+            let path = match (line.strip_prefix("super::"), line.strip_prefix("crate::schedule::")) {
+                (Some(path), _) => format!("{parent}{path}"),
+                (_, Some(path)) => path.to_owned(),
+                _ => format!("{name}::{line}"),
+            };
+            let (prefix, group) = path.split_once('{').unwrap_or(("", &path));
+            paths.extend(group.split(',').map(|item| format!("{prefix}{}::", item.trim_matches([' ', '}', ';']))));
+        }
+        imports.insert(format!("{name}::"), paths);
+    }
+    assert!(imports.len() > 20, "too few source files were found");
+    // A path belongs to the longest module name that it starts with.
+    let names: Vec<String> = imports.keys().cloned().collect();
+    let owner = |path: &String| names.iter().rfind(|name| path.starts_with(*name));
+    // Files that import none of the remaining ones are removed, until only cycles and their users are left.
+    let is_leaf = |name: &String, left: &BTreeMap<String, Vec<String>>| {
+        left[name].iter().filter_map(owner).all(|other| other == name || !left.contains_key(other))
+    };
+    while let Some(leaf) = imports.keys().find(|name| is_leaf(name, &imports)).cloned() {
+        imports.remove(&leaf);
+    }
+    report(imports.keys().map(|name| format!("schedule::{name}* is in an import cycle, or depends on one")).collect());
 }
 
 #[test]

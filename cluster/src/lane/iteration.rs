@@ -22,7 +22,7 @@ use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::halves::intersect;
-use crate::schedule::interface::{Action, Outstanding};
+use crate::schedule::interface::{Action, Event, Outstanding};
 use crate::schedule::migration::Fetch;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
@@ -124,8 +124,8 @@ impl Iteration {
 
     /// True if a sequence or a pending grant has a loan from `creditor`.
     pub fn borrows_from(&self, creditor: InstanceId) -> bool {
-        let mut granted = self.opening.iter().flat_map(|(_, loans)| loans);
-        granted.any(|loan| loan.creditor == creditor) || self.scheduler.borrows_from(creditor)
+        let held = self.scheduler.admitted().iter().flat_map(|sequence| sequence.table.loans());
+        self.opening.iter().flat_map(|(_, loans)| loans).chain(held).any(|loan| loan.creditor == creditor)
     }
 
     /// If the request avoided suspect creditors, it is repeated with them.
@@ -133,7 +133,7 @@ impl Iteration {
         tracing::debug!(seq, reason, "a loan was refused");
         match self.suspects.refused(seq) {
             Some(action) => self.ordered.push_back(Ordered { action, after: 0, deadline: Duration::ZERO }),
-            None => self.scheduler.refused(seq, reason),
+            None => self.scheduler.handle(Event::Refused(seq, reason)),
         }
     }
 
@@ -145,7 +145,7 @@ impl Iteration {
         lanes.execute_orders();
         self.suspects.reachable(creditor);
         self.drop_grants(creditor, None);
-        self.scheduler.lose(creditor, None);
+        self.scheduler.handle(Event::Lost(creditor, None));
     }
 
     pub fn loans_lost(&mut self, loans: impl IntoIterator<Item = (InstanceId, LoanId)>) {
@@ -154,7 +154,7 @@ impl Iteration {
         }
         for (creditor, loan) in loans {
             self.drop_grants(creditor, Some(loan));
-            self.scheduler.lose(creditor, Some(loan));
+            self.scheduler.handle(Event::Lost(creditor, Some(loan)));
         }
     }
 
@@ -163,7 +163,7 @@ impl Iteration {
     /// The actions that are ready to be executed, in order.
     pub fn actions(&mut self, now: Duration, lanes: &mut impl Lanes) -> Vec<Action> {
         let mut ready = Vec::new();
-        for action in self.actions.drain(..).chain(self.scheduler.drain_actions()) {
+        for action in self.actions.drain(..).chain(self.scheduler.poll_actions()) {
             let (action, after) = match action {
                 Action::Load(_) | Action::Ring(_) => {
                     ready.push(action);
@@ -191,15 +191,15 @@ impl Iteration {
     pub fn last_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.opening).iter().for_each(|(_, loans)| self.repay(loans));
         let ordered = self.ordered.drain(..).map(|ordered| ordered.action);
-        ordered.chain(self.actions.drain(..)).chain(self.scheduler.drain_actions()).collect()
+        ordered.chain(self.actions.drain(..)).chain(self.scheduler.poll_actions()).collect()
     }
 
     /// Periodically returns the input of the migration planner: what the running sequences hold, and how many rBlocks
     /// the waiting ones need.
     pub fn report(&mut self, now: Duration) -> Option<(Vec<Held>, Vec<u32>)> {
-        self.next_report.filter(|next| *next <= now && self.scheduler.running() > 0)?;
+        self.next_report.filter(|next| *next <= now && self.scheduler.stats().running > 0)?;
         self.next_report = Some(now + REPORT_INTERVAL);
-        Some((self.scheduler.holdings(), self.scheduler.queue_needs()))
+        Some(self.scheduler.holdings())
     }
 
     /// The work that this engine has accepted, without a prefill model.
@@ -226,7 +226,7 @@ impl Iteration {
         self.apply_grants(lanes);
         let arrived = self.fetch_home(lanes);
         self.spill(now, lanes);
-        self.scheduler.next_batch(now, &mut self.batch);
+        self.scheduler.poll_batch(now, &mut self.batch);
         arrived
     }
 
@@ -257,7 +257,7 @@ impl Iteration {
         for (creditor, reason) in lanes.debtor().take_lost() {
             let out_of_reach = lanes.debtor().is_out_of_reach(creditor);
             self.suspects.lane_failed(now, creditor, out_of_reach.then(|| reason.clone()));
-            self.scheduler.lose(creditor, None);
+            self.scheduler.handle(Event::Lost(creditor, None));
             self.failed.push(Failure { creditor, reason, out_of_reach });
         }
     }
@@ -268,10 +268,10 @@ impl Iteration {
             let mut is = |loan: &&HeldLoan, state| lanes.debtor().state(loan.creditor) == state;
             if let Some(creditor) = loans.iter().find(|loan| is(loan, LaneState::Absent)).map(|loan| loan.creditor) {
                 self.repay(&loans);
-                self.scheduler.refused(seq, &format!("no lane to creditor {creditor}"));
+                self.scheduler.handle(Event::Refused(seq, &format!("no lane to creditor {creditor}")));
             } else if loans.iter().all(|loan| is(&loan, LaneState::Open)) {
                 loans.iter().for_each(|loan| self.suspects.reachable(loan.creditor));
-                self.scheduler.granted(seq, loans);
+                self.scheduler.handle(Event::Granted(seq, loans));
             } else {
                 self.opening.push((seq, loans));
             }
@@ -283,7 +283,7 @@ impl Iteration {
         for (seq, loans) in std::mem::take(&mut self.opening) {
             if loans.iter().any(|held| held.is(creditor, loan)) {
                 self.repay(&loans);
-                self.scheduler.refused(seq, &format!("creditor {creditor} was lost"));
+                self.scheduler.handle(Event::Refused(seq, &format!("creditor {creditor} was lost")));
             } else {
                 self.opening.push((seq, loans));
             }
@@ -309,11 +309,11 @@ impl Iteration {
                 }
             };
             count += usize::from(arrived);
-            self.scheduler.finish_fetch(ticket, arrived);
+            self.scheduler.handle(Event::Fetched(ticket, arrived));
         }
-        for fetch in self.scheduler.next_fetches(|creditor| lanes.debtor().landing_slots(creditor)) {
+        for fetch in self.scheduler.poll_fetches(|creditor| lanes.debtor().landing_slots(creditor)) {
             if !lanes.fetch(&fetch) {
-                self.scheduler.finish_fetch(fetch.ticket, false);
+                self.scheduler.handle(Event::Fetched(fetch.ticket, false));
             }
         }
         count
@@ -321,7 +321,7 @@ impl Iteration {
 
     /// Moves rBlocks to creditors if local memory is short.
     fn spill(&mut self, now: Duration, lanes: &mut impl Lanes) {
-        self.scheduler.plan_spills(&mut self.writes);
+        self.scheduler.poll_spills(&mut self.writes);
         if self.writes.is_empty() {
             return;
         }

@@ -5,14 +5,13 @@ use std::time::Duration;
 use super::block_table::HeldLoan;
 use super::capacity::MIN_LOCAL_BLOCKS;
 use super::interface::{Action, Counters};
-use super::loads::LoadPlan;
 use super::locate::{Locations, Locator, Query};
 use super::memory::Memory;
 use super::queue::Queue;
-use super::sequence::{Pending, SeqId, Sequence, Stage};
+use super::sequence::{LoadPlan, Pending, SeqId, Sequence, Stage};
 use super::{claims, oversized};
 use crate::kv::name::Segment;
-use crate::kv::tiers::{CacheStats, CacheTier, Tiers};
+use crate::kv::tiers::{CacheStats, CacheTier, Hits, Tiers};
 
 /// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
 const ANNOUNCED_CHUNKS: usize = 4;
@@ -24,13 +23,15 @@ pub(super) struct Admission {
     pub locator: Box<dyn Locator>,
     max_sequences: usize,
     announced: Vec<SeqId>,
+    /// The sequence whose pin request is in flight, and when it was made.
+    pin_started: Option<(SeqId, Duration)>,
 }
 
 /// The local memory available to the head of the queue.
-struct Room {
+struct Headroom {
     /// Blocks that the sequence needs and does not have.
     missing: usize,
-    /// What is left for them next to the local groups.
+    /// Local blocks that are left for them after the local groups.
     available: usize,
     /// Blocks to leave free for claims.
     hold: usize,
@@ -42,10 +43,10 @@ struct Room {
     may_borrow: usize,
 }
 
-impl Room {
+impl Headroom {
     fn of(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> Self {
         let alone = admitted.is_empty();
-        // The windows of a prefill chunk take more memory for one step. All sequences share the room for that.
+        // The windows of a prefill chunk take more memory for one step. All sequences share one reserve for that.
         let chunk = if alone { 0 } else { s.local.chunk_need(memory.chunk_blocks.min(s.need())) };
         Self {
             missing: s.need() - s.table.held(),
@@ -64,7 +65,7 @@ impl Room {
 
 impl Admission {
     pub fn new(tiers: Tiers, locator: Box<dyn Locator>, max_sequences: usize) -> Self {
-        Self { tiers, locator, max_sequences, announced: Vec::new() }
+        Self { tiers, locator, max_sequences, announced: Vec::new(), pin_started: None }
     }
 
     /// Estimates a queued sequence's cache hits in this node's memory, assuming that they form a prefix.
@@ -90,6 +91,16 @@ impl Admission {
         self.locator.announce(&prefills);
     }
 
+    /// Measures how long admission waits for pin requests.
+    pub fn time_pins(&mut self, now: Duration, admitted: &[Sequence], pinned: &mut Hits) {
+        let pinning = admitted.iter().find(|s| s.pending == Some(Pending::Pin)).map(|s| s.id);
+        if let Some((_, started)) = self.pin_started.take_if(|(seq, _)| pinning != Some(*seq)) {
+            pinned.operations += 1;
+            pinned.nanoseconds += now.saturating_sub(started).as_nanos() as u64;
+        }
+        self.pin_started = self.pin_started.or(pinning.map(|seq| (seq, now)));
+    }
+
     /// Admits sequences until one has to wait.
     pub fn admit(&mut self, now: Duration, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
         if queue.wake(admitted) {
@@ -111,8 +122,8 @@ impl Admission {
                     };
                     let head = queue.head(admitted).filter(may_try);
                     let Some(mut s) = head.map(|s| s.flow).and_then(|flow| queue.waiting.pop(flow)) else { return };
-                    s.passed = memory.rival_of(&s).map(|rival| rival.seniority);
-                    s.left_share = memory.cluster.hold > 0;
+                    s.backfill_of = memory.rival_of(&s).map(|rival| rival.seniority);
+                    s.claim_had_share = memory.cluster.hold > 0;
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
                         let mut tiers = self.pin_local_hits(&mut s, memory);
@@ -128,28 +139,28 @@ impl Admission {
                         }
                         self.locate_misses(&mut s, &mut tiers, admitted, memory);
                         if s.local.groups() > 0 && s.scheduled > 0 {
-                            s.loading.get_or_insert_with(|| LoadPlan::new(Vec::new()));
+                            s.loading.get_or_insert_default();
                         }
                     }
                     s
                 }
             };
-            let room = Room::of(&s, admitted, memory);
-            if s.pending.is_some() || reserve(&mut s, &room, memory) {
+            let headroom = Headroom::of(&s, admitted, memory);
+            if s.pending.is_some() || reserve(&mut s, &headroom, memory) {
                 admitted.push(s);
                 continue;
             }
             let had_hits = s.table.local() > 0;
             withdraw(&mut s, memory);
             // While others run, a lender may still join.
-            if let Some(message) = s.check_fits(memory).err().filter(|_| room.alone || memory.local_only) {
+            if let Some(message) = memory.check_fits(&s).err().filter(|_| headroom.alone || memory.mode.local_only) {
                 memory.actions.push(Action::Fail { seq: s.id, message });
                 continue;
             }
-            // If its own hits fill the pool, nothing will ever make room next to them; try again without.
-            reuse = !(room.alone && had_hits);
+            // If its own hits fill the pool, nothing will ever be freed alongside them; try again without.
+            reuse = !(headroom.alone && had_hits);
             memory.blocked = reuse;
-            s.is_starved |= room.alone && reuse;
+            s.is_starved |= headroom.alone && reuse;
             queue.waiting.push_front(s);
         }
     }
@@ -178,7 +189,7 @@ impl Admission {
         tiers
     }
 
-    /// Has the cost model decide where the gaps come from, and requests the pins.
+    /// Asks the cost model where the gaps come from, and requests the pins.
     fn locate_misses(
         &mut self,
         s: &mut Sequence,
@@ -202,15 +213,15 @@ impl Admission {
                 *tier = tier.or(stored.then_some(CacheTier::Disk));
             }
         }
-        let room = Room::of(s, admitted, memory);
-        let borrows = !room.fits() && room.must_borrow;
+        let headroom = Headroom::of(s, admitted, memory);
+        let borrows = !headroom.fits() && headroom.must_borrow;
         let Locations { mut pin, load } = self.locator.locate(&Query {
             names,
             tiers,
             prompt_tokens: s.tokens.len(),
             max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
             fits: !borrows,
-            may_pin: borrows || room.fits() && !memory.batch_invariant,
+            may_pin: borrows || headroom.fits() && !memory.mode.batch_invariant,
         });
         for creditor in memory.recent_creditors().iter().filter(|_| borrows) {
             if !pin.contains(creditor) {
@@ -229,7 +240,7 @@ impl Admission {
             memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: pin });
             (s.stage, s.pending) = (Stage::Pinning, Some(Pending::Pin));
         }
-        s.loading = Some(LoadPlan::new(load));
+        s.loading = Some(LoadPlan { sources: load.into(), ..LoadPlan::default() });
     }
 }
 
@@ -257,32 +268,35 @@ pub(super) fn add_pins(s: &mut Sequence, loans: Vec<HeldLoan>) {
 }
 
 /// Sets local memory aside, and requests a loan for what does not fit. Returns false if the sequence has to wait.
-fn reserve(s: &mut Sequence, room: &Room, memory: &mut Memory) -> bool {
-    if room.fits() {
-        s.raise_quota(room.missing);
+fn reserve(s: &mut Sequence, headroom: &Headroom, memory: &mut Memory) -> bool {
+    if headroom.fits() {
+        s.raise_quota(headroom.missing);
         s.stage = Stage::Running;
         return true;
     }
-    let mut share = memory.local_share(room.available).min(room.missing);
+    let mut share = memory.local_share(headroom.available).min(headroom.missing);
     if s.footprint() > memory.blocks() && memory.cluster.contention.is_some() {
-        let unlendable = room.missing.saturating_sub(memory.cluster.free);
+        let unlendable = headroom.missing.saturating_sub(memory.cluster.free);
         let even = oversized::local_share(s, memory).saturating_sub(s.table.local());
         share = share.min(even.max(unlendable).max(memory.chunk_blocks));
     }
     // With less than a chunk of local memory, every step of the prefill would be small.
-    let least = if room.alone { 0 } else { memory.chunk_blocks.min(memory.blocks() / 4) };
-    // A sequence that will fit once others finish borrows only memory that nobody else is waiting for. Otherwise it
+    let least = if headroom.alone { 0 } else { memory.chunk_blocks.min(memory.blocks() / 4) };
+    // A sequence that will fit once others finish borrows only memory that no other request is waiting for. Otherwise it
     // displaces another request and adds an exchange to each of its steps. It also waits if it would have to
     // recompute cached blocks, which can only be loaded into local memory.
-    let loadable = s.loading.as_ref().map_or(0, |plan| plan.blocks(s));
-    let worthwhile = room.must_borrow || room.missing - share <= room.may_borrow && loadable <= share / 2;
-    if room.hold > 0 || room.available < least.max(MIN_LOCAL_BLOCKS) || !worthwhile || !memory.can_borrow(s, room.alone)
+    let worthwhile =
+        headroom.must_borrow || headroom.missing - share <= headroom.may_borrow && s.loadable() <= share / 2;
+    if headroom.hold > 0
+        || headroom.available < least.max(MIN_LOCAL_BLOCKS)
+        || !worthwhile
+        || !memory.can_borrow(s, headroom.alone)
     {
         return false;
     }
     s.raise_quota(share);
-    s.evacuate = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
-    memory.borrow(s, room.missing - share, true, room.alone);
+    s.pending_spills = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
+    memory.borrow(s, headroom.missing - share, true, headroom.alone);
     true
 }
 
@@ -307,7 +321,7 @@ pub(super) fn count_hits(admitted: &mut [Sequence], memory: &Memory, counters: &
 
 /// Undoes a lookup.
 fn withdraw(s: &mut Sequence, memory: &mut Memory) {
-    let loadable = s.loading.as_ref().map_or(0, |plan| plan.blocks(s));
+    let loadable = s.loadable();
     memory.release(s);
     s.reset();
     s.expected_hits += s.tokens_of(loadable).start;

@@ -1,26 +1,12 @@
-//! One step's work in the form that the device takes, and the batching policy that fills it.
-//!
-//! Every decoding sequence gets one row, and more for its [proposal](super::speculation). The rest of the step, up to the chunk size, goes to prefill. Tenants take
-//! turns at going first. Within a tenant and priority, the request with the fewest remaining tokens goes first, which
-//! minimizes TTFT. A quarter is kept for the oldest prompt, so that it cannot starve.
-//!
-//! With several stages, a step takes only its share of the decoding sequences.
+//! One step's work, in the form that the device takes.
 
 use std::ops::Range;
 
-use super::chunk::Chunk;
 use super::cooperative::Turn;
-use super::fairness::Flow;
-use super::halves::Half;
-use super::interface::SchedulerConfig;
-use super::memory::Memory;
-use super::queue::Queue;
-use super::sequence::{SeqId, Sequence};
-use super::speculation::{self, Room};
-use crate::kv::name::BlockName;
-use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
+pub use super::sequence::BlockWrite;
+use super::sequence::SeqId;
+use crate::kv::rblock::KvRun;
 use crate::kv::step::{AttnSeq, GroupInput, RowSlot, StepInput};
-use crate::kv::table::BlockRef;
 
 /// One sequence's part of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,22 +39,6 @@ impl BatchItem {
     pub fn is_single(&self) -> bool {
         self.rows.len() == 1 + self.proposal.len()
     }
-}
-
-/// A full local rBlock to write to a creditor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockWrite {
-    pub seq: SeqId,
-    /// Index of the block in the sequence.
-    pub index: usize,
-    /// Position of its first token.
-    pub position: u32,
-    pub name: BlockName,
-    pub local: BlockRef,
-    pub creditor: InstanceId,
-    pub loan: LoanId,
-    /// Destination in the creditor's pool.
-    pub block: BlockIndex,
 }
 
 /// Reused from step to step to avoid allocations. See [`StepInput`] for the fields that the device reads.
@@ -135,258 +105,28 @@ impl Batch {
     }
 }
 
-/// A sequence that has prompt tokens to compute.
-struct Prefill {
-    /// Index among the admitted sequences.
-    index: usize,
-    flow: Flow,
-    /// Tokens until the sequence, or a follower, can continue.
-    tokens: usize,
-    /// The sum of `tokens` over its request.
-    request_tokens: usize,
+/// The metadata of one half of a [split](super::halves) step. Its rows are numbered from 0.
+#[derive(Debug, Default)]
+pub struct Half {
+    /// The half's rows in the batch.
+    pub rows: Range<u32>,
+    /// Layer group 0, then the local groups.
+    pub(super) groups: Vec<GroupInput>,
 }
 
-pub(super) struct Batcher {
-    config: SchedulerConfig,
-    pub chunk: Chunk,
-    /// The number of completed steps.
-    pub serial: u64,
-    /// Scratch space.
-    decodes: Vec<usize>,
-    order: Vec<Prefill>,
-    /// The next step starts with this tenant, or the one that follows it cyclically.
-    next_tenant: u64,
-    /// The last step's limit on prefill rows.
-    pub prefill_rows: usize,
-    /// The last step had no room for a ring's turn, so that goes first in the next.
-    turn_is_overdue: bool,
-    /// Blocks that the step may still take for checkpoints of recurrent states.
-    checkpoint_room: usize,
-    proposal_room: Room,
-}
-
-impl Batcher {
-    pub fn new(config: SchedulerConfig) -> Self {
-        let chunk = Chunk::new(config.longest_step, config.chunk_rows, config.free_rows).light(config.light_rows);
-        Self {
-            config,
-            chunk,
-            serial: 0,
-            decodes: Vec::new(),
-            order: Vec::new(),
-            next_tenant: 0,
-            prefill_rows: config.chunk_rows,
-            turn_is_overdue: false,
-            checkpoint_room: 0,
-            proposal_room: Room::default(),
+impl Half {
+    /// A half has no logit rows; logits are computed for the whole batch.
+    pub fn input<'a>(&'a self, batch: &'a Batch) -> StepInput<'a> {
+        let GroupInput { slots, seqs, runs } = &self.groups[0];
+        StepInput {
+            tokens: &batch.tokens[self.rows.start as usize..self.rows.end as usize],
+            slots,
+            seqs,
+            runs,
+            decoding: batch.decoding.clamp(self.rows.start, self.rows.end) - self.rows.start,
+            eager: false,
+            logit_rows: &[],
+            local_groups: &self.groups[1..],
         }
     }
-
-    pub fn fill(&mut self, batch: &mut Batch, admitted: &mut [Sequence], queue: &Queue, memory: &Memory) {
-        batch.clear();
-        if admitted.first_mut().is_some_and(|s| s.local.state().is_some()) {
-            self.checkpoint_room = memory.available(admitted);
-        }
-        self.add_decodes(batch, admitted, memory);
-        self.order_prefills(admitted, queue);
-        let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
-        let chunk = match batch.decoding as usize {
-            // A long step would also delay the decodes that follow it through the stages.
-            0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.prompt_len) => self.config.chunk_rows,
-            // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
-            _ if admitted.iter().any(|s| !s.table.loans().is_empty()) => self.chunk.rows(),
-            decoding => self.chunk.alongside(decoding, self.order.len(), left),
-        };
-        self.prefill_rows = chunk;
-        if std::mem::take(&mut self.turn_is_overdue) {
-            self.order.sort_by_key(|prefill| admitted[prefill.index].chunk.is_none());
-        }
-        let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
-        let oldest = self.order.iter().map(|prefill| prefill.index).min();
-        let mut kept = budget / 4;
-        for at in 0..self.order.len() {
-            let index = self.order[at].index;
-            if Some(index) == oldest {
-                kept = 0;
-            }
-            if let Some(rows) = admitted[index].chunk.as_ref().map(Range::len) {
-                // A turn cannot be split. All helpers wait for its step, so it leaves only a quarter for others.
-                let is_first = batch.tokens.len() == batch.decoding as usize;
-                let fits = (is_first || rows <= budget) && batch.tokens.len() + rows <= self.config.max_rows;
-                self.turn_is_overdue = !fits || self.add_rows(batch, &mut admitted[index], rows, memory) == 0;
-                if !self.turn_is_overdue {
-                    budget = budget.saturating_sub(rows).min(if kept > 0 { rows / 4 } else { 0 });
-                    kept = budget;
-                }
-                continue;
-            }
-            let limit = rows_with_room(&admitted[index], budget - kept, admitted, memory);
-            budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
-        }
-    }
-
-    fn add_decodes(&mut self, batch: &mut Batch, admitted: &mut [Sequence], memory: &Memory) {
-        let mut ready = std::mem::take(&mut self.decodes);
-        ready.clear();
-        ready.extend(
-            (0..admitted.len()).filter(|&index| admitted[index].is_runnable() && admitted[index].is_decoding()),
-        );
-        let mut limit = self.config.max_rows;
-        if self.chunk.stages > 1 {
-            limit = limit.min(self.decode_share(ready.len(), admitted));
-            // The sequences that were left out go first.
-            ready.sort_by_key(|&index| admitted[index].flight.latest);
-        }
-        if ready.iter().any(|&index| !admitted[index].proposal.is_empty()) {
-            // Every sequence may need a row of logits, and blocks for its next token.
-            let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(Sequence::missing_next).sum());
-            let replayed: usize = ready.iter().map(|&index| admitted[index].remaining() - 1).sum();
-            let rows = self.config.max_logits.min(self.config.max_rows.saturating_sub(replayed));
-            let rows = rows.saturating_sub(admitted.len());
-            self.proposal_room = Room { rows, blocks };
-        }
-        for &index in &ready {
-            let rows = admitted[index].remaining();
-            if batch.items.len() < limit && batch.tokens.len() + rows <= self.config.max_rows {
-                self.add_rows(batch, &mut admitted[index], rows, memory);
-            }
-        }
-        (batch.decoding, self.decodes) = (batch.tokens.len() as u32, ready);
-    }
-
-    /// How many of the `ready` decodes a step takes: at most an equal share of all, and few enough to leave some for
-    /// each step that can follow at once.
-    fn decode_share(&self, ready: usize, admitted: &[Sequence]) -> usize {
-        let (stages, all) = (self.chunk.stages, ready + admitted.iter().filter(|s| s.awaits_stages()).count());
-        let oldest = admitted.iter().filter_map(|s| s.flight.oldest()).min();
-        let in_flight = oldest.map_or(0, |oldest| (self.serial + 1 - oldest) as usize);
-        all.div_ceil(stages).min(ready.div_ceil(stages.saturating_sub(in_flight).max(1)))
-    }
-
-    fn order_prefills(&mut self, admitted: &[Sequence], queue: &Queue) {
-        self.order.clear();
-        for (index, s) in admitted.iter().enumerate() {
-            if s.is_runnable() && s.remaining() > 0 && !s.is_decoding() {
-                // A prefix that a follower waits for is as urgent as a prompt of that length.
-                let awaited = queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
-                let tokens = awaited.unwrap_or(usize::MAX).min(s.remaining());
-                self.order.push(Prefill { index, flow: s.flow, tokens, request_tokens: 0 });
-            }
-        }
-        self.order.sort_unstable_by_key(|prefill| prefill.flow);
-        for request in self.order.chunk_by_mut(|a, b| a.flow == b.flow) {
-            let total = request.iter().map(|prefill| prefill.tokens).sum();
-            request.iter_mut().for_each(|prefill| prefill.request_tokens = total);
-        }
-        let turn = |flow: Flow| flow.tenant.wrapping_sub(self.next_tenant);
-        self.order.sort_unstable_by_key(|p| (turn(p.flow), p.flow.priority, p.request_tokens, p.tokens, p.index));
-        if let Some(first) = self.order.first() {
-            self.next_tenant = first.flow.tenant.wrapping_add(1);
-        }
-    }
-
-    /// Adds up to `limit` rows of `s`, as memory and the logits buffer allow. Returns their number.
-    fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
-        let size = s.table.block_tokens();
-        let (next, fills_gap, decoding) = (s.next(), !s.gaps.is_empty(), s.is_decoding());
-        let start = next.start;
-        let mut end = start + limit.min(next.len());
-        if !decoding {
-            if s.prompt_logits && !fills_gap {
-                end = end.min(start + self.config.max_logits.saturating_sub(batch.logit_rows.len()));
-            }
-            // Stay within the quota, so that other sequences get theirs.
-            end = s.table.reach(start..end, s.promised().max(1));
-            // A chunk other than the last ends at a block boundary.
-            if end < next.end && end / size * size > start {
-                end = end / size * size;
-            }
-            if let Some(state) = s.local.state().filter(|state| self.checkpoint_room >= state.size()) {
-                end = state.step_end(start..end);
-            }
-        }
-        if !fills_gap && end == next.end && batch.logit_rows.len() >= self.config.max_logits {
-            return 0;
-        }
-        end = memory.allocate(s, start..end);
-        if end == start {
-            return 0;
-        }
-        if let Some(state) = s.local.state() {
-            state.plan_checkpoint(end, &mut self.checkpoint_room, &mut memory.pool.cache());
-        }
-        let may_propose = decoding && !fills_gap && next.len() == 1 && !s.proposal.is_empty();
-        let proposal =
-            if may_propose { speculation::take(s, start, &mut self.proposal_room, memory) } else { Vec::new() };
-        s.raise_quota(0);
-        s.is_starved = false;
-        (s.step, s.reuse_limit, s.checkpoint_guesses) = (start..end, usize::MAX, 0);
-        let ends = !fills_gap && end == s.tokens.len();
-        let (known, end) = (start..end, end + proposal.len());
-        let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
-        batch.tokens.extend(s.tokens[known].iter().chain(&proposal));
-        for position in start..end {
-            let block = s.table.attended_locally(position / size).expect("an incomplete block is local").index;
-            batch.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
-        }
-        let run = batch.runs.len() as u32;
-        batch.runs.extend(s.table.local_runs(end));
-        let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
-        let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
-        batch.seqs.push(seq);
-        s.local.add_rows(seq, memory.batch_invariant, &mut batch.local_groups);
-
-        let first_logit = batch.logit_rows.len() as u32;
-        if !fills_gap && s.prompt_logits && start < s.prompt_len || !proposal.is_empty() {
-            batch.logit_rows.extend(rows.clone());
-        } else if ends {
-            batch.logit_rows.push(rows.end - 1);
-        }
-        let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.lost > 0);
-        let received = start.saturating_sub(s.scheduled) as u32;
-        batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
-
-        // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.
-        if !decoding && !s.flight.staged && !s.table.loans().is_empty() {
-            self.write_completed(s, start / size..end / size, fills_gap, &mut batch.writes);
-        }
-        end - start
-    }
-
-    /// Sends each creditor its share of the blocks that a prefill chunk completes, so that the same local blocks serve
-    /// chunk after chunk.
-    fn write_completed(
-        &self,
-        s: &mut Sequence,
-        completed: Range<usize>,
-        fills_gap: bool,
-        writes: &mut Vec<BlockWrite>,
-    ) {
-        let size = s.table.block_tokens();
-        // The last chunk's blocks always stay.
-        let total = s.tokens.len().div_ceil(size).saturating_sub(self.config.chunk_rows.div_ceil(size));
-        for index in completed {
-            if fills_gap || !s.table.keeps_next(index, total) {
-                s.write_out(index, None, writes);
-            }
-        }
-    }
-}
-
-/// How many of the next `rows` rows of `s` have room in its local groups, next to the memory that is set aside for
-/// other sequences and for a claim.
-fn rows_with_room(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
-    if s.local.groups() == 0 || rows == 0 {
-        return rows;
-    }
-    let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();
-    let claimed = if memory.is_backfill(s) { memory.hold() } else { 0 };
-    let (size, start) = (s.table.block_tokens(), s.next().start);
-    let room = memory.pool.obtainable().saturating_sub(others + claimed);
-    let mut needed = 0;
-    let too_many = (start / size..(start + rows).div_ceil(size)).find(|&index| {
-        needed += s.missing(index);
-        needed > room && index > start / size
-    });
-    too_many.map_or(rows, |index| index * size - start)
 }

@@ -237,15 +237,15 @@ impl BlockTable {
         [Some(first), self.loans.iter_mut().find(|loan| continues(loan) && loan.unassigned() > 0).map(take)]
     }
 
-    /// True if the next block should stay local, so that this instance gets its share of the stripes too. `dealt` of
-    /// `total` blocks have been divided between it and the primary loans.
-    pub(super) fn keeps_next(&self, dealt: usize, total: usize) -> bool {
+    /// True if the next block should stay local, so that this instance gets its share of the stripes too. Of `total`
+    /// blocks, `divided` have been kept here or assigned to primary loans so far.
+    pub(super) fn keeps_next(&self, divided: usize, total: usize) -> bool {
         let loans = self.with_role(Role::Primary);
         let lent: usize = loans.clone().map(|loan| loan.blocks.len()).sum();
         let assigned: usize = loans.clone().map(|loan| loan.indices.len()).sum();
         // Local capacity beyond the largest loan is used last: every layer waits for the holder of the most keys.
         let largest = loans.clone().map(|loan| loan.blocks.len()).max().unwrap_or(0);
-        let (own, kept) = (total.saturating_sub(lent).min(largest), dealt.saturating_sub(assigned));
+        let (own, kept) = (total.saturating_sub(lent).min(largest), divided.saturating_sub(assigned));
         let in_stripe = loans.clone().any(|loan| loan.unassigned() > 0 && !loan.indices.len().is_multiple_of(STRIPE));
         kept < own && !in_stripe && (!kept.is_multiple_of(STRIPE) || kept * lent < assigned * own)
     }

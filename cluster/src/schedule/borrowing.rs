@@ -1,11 +1,10 @@
-//! Borrowing because local memory is short: the creditors' replies, replicas, and spills between steps.
+//! Borrowing because local memory is needs_replacement: the creditors' replies, replicas, and spills between steps.
 
-use super::batch::BlockWrite;
 use super::block_table::{HeldLoan, LoanKey, Role};
+use super::cooperative::decode;
 use super::interface::Action;
 use super::memory::Memory;
-use super::sequence::{Pending, Sequence, Stage};
-use super::sharing;
+use super::sequence::{BlockWrite, Pending, Sequence, Stage};
 use crate::kv::table::State;
 
 /// Smallest loan requested when a running sequence outgrows the pool.
@@ -70,9 +69,9 @@ pub(super) fn ask_for_less(s: &mut Sequence, asked: usize, available: usize, alo
 
 /// Selects the blocks to write to creditors before the next step, and requests a loan if there is none to take them.
 pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes: &mut Vec<BlockWrite>) {
-    for s in admitted.iter_mut().filter(|s| s.evacuate > 0 && s.stage == Stage::Running) {
-        let indices: Vec<usize> = spillable(s, memory).take(s.evacuate).collect();
-        s.evacuate = 0;
+    for s in admitted.iter_mut().filter(|s| s.pending_spills > 0 && s.stage == Stage::Running) {
+        let indices: Vec<usize> = spillable(s, memory).take(s.pending_spills).collect();
+        s.pending_spills = 0;
         for index in indices.into_iter().rev() {
             s.write_out(index, None, writes);
         }
@@ -85,7 +84,7 @@ pub(super) fn plan_spills(admitted: &mut [Sequence], memory: &mut Memory, writes
     if admitted.is_empty() || obtainable >= needed + admitted.len().max(2) {
         return;
     }
-    sharing::end_all(admitted, memory);
+    decode::end_all(admitted, memory);
     let mut wanted = needed.saturating_sub(obtainable).min(MAX_SPILLS);
     let alone = admitted.len() == 1;
     let prefers_preemption = !alone && memory.only_busy_creditors();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
-use super::interface::Action;
+use super::interface::{Action, Event};
 use super::locate::{Locations, Locator, Query};
 use super::scheduler::Scheduler;
 use super::sequence::NewSequence;
@@ -46,7 +46,7 @@ fn names(tokens: &[u32]) -> Vec<BlockName> {
 /// Runs until the scheduler is idle, and returns the number of prefill rows.
 fn prefill_rows(world: &mut World) -> usize {
     let mut rows = 0;
-    while world.scheduler.running() + world.scheduler.waiting() > 0 {
+    while world.scheduler.stats().running + world.scheduler.stats().waiting > 0 {
         world.step();
         rows += world.batch.tokens.len() - world.batch.decoding as usize;
     }
@@ -57,7 +57,7 @@ fn reply(world: &mut World, found: impl Fn(usize) -> bool) -> Load {
     world.step();
     let load = world.loads.pop().expect("a load was requested");
     let found = (0..load.blocks.len()).map(found).collect();
-    world.scheduler.loaded(Duration::ZERO, Loaded { ticket: load.ticket, found });
+    world.scheduler.handle(Event::Loaded(Duration::ZERO, Loaded { ticket: load.ticket, found }));
     load
 }
 
@@ -67,9 +67,9 @@ fn simultaneous_requests_compute_and_store_a_common_prefix_once() {
     let mut world = World::new(40, 0);
     (1..=4).for_each(|id| world.add_tokens(id, prompt(405), 8));
     world.step();
-    assert_eq!((world.scheduler.running(), world.scheduler.waiting()), (4, 0));
+    assert_eq!((world.scheduler.stats().running, world.scheduler.stats().waiting), (4, 0));
     assert_eq!(64 + prefill_rows(&mut world), 405 + 3 * 5);
-    assert_eq!(world.scheduler.counters().cached_tokens, 3 * 400);
+    assert_eq!(world.scheduler.stats().counters.cached_tokens, 3 * 400);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn each_source_is_asked_for_what_is_still_missing_and_holes_are_recomputed() {
     let all = names(&prompt(165));
     assert!(second.blocks.iter().map(|(name, _)| *name).eq([2, 3, 4, 7, 8, 9].map(|index| all[index])));
     assert_eq!(prefill_rows(&mut world), 165 - 5 * 16);
-    let counters = world.scheduler.counters();
+    let counters = world.scheduler.stats().counters;
     assert_eq!((counters.cached_tokens, counters.cache.peer.tokens, counters.recomputed_tokens), (80, 80, 0));
     assert!(all.iter().all(|name| world.pool.cache().get(&name.hash).is_some()));
     world.finish(0);
@@ -167,7 +167,7 @@ fn the_turns_of_a_conversation_longer_than_the_pool_compute_only_what_is_new() {
         let rows = prefill_rows(&mut world);
         assert!(id == 1 || rows <= 70 + 3 * 16, "turn {id} computed {rows} tokens");
     }
-    assert!(world.scheduler.counters().cache.pinned.tokens > 10_000);
+    assert!(world.scheduler.stats().counters.cache.pinned.tokens > 10_000);
     world.finish(0);
 }
 
@@ -179,10 +179,10 @@ fn a_pinned_block_that_is_lost_before_the_first_step_is_no_hit() {
     world.add_tokens(2, prompt(1010), 2);
     world.step();
     assert!(world.scheduler.get(2).is_some_and(|s| s.table.remote() > 40));
-    world.scheduler.lose(LENDER, None);
-    assert!(world.scheduler.actions().iter().any(|action| matches!(action, Action::Repay { .. })));
+    world.scheduler.handle(Event::Lost(LENDER, None));
+    assert!(world.scheduler.memory.actions.iter().any(|action| matches!(action, Action::Repay { .. })));
     assert!(prefill_rows(&mut world) > 700);
-    let counters = world.scheduler.counters();
+    let counters = world.scheduler.stats().counters;
     assert_eq!((counters.cache.pinned.tokens, counters.recomputed_tokens), (0, 0));
 }
 
@@ -194,7 +194,7 @@ fn serve_loads(world: &mut World, until_remote: usize) -> usize {
         for load in std::mem::take(&mut world.loads) {
             blocks += load.blocks.len();
             let found = vec![true; load.blocks.len()];
-            world.scheduler.loaded(Duration::ZERO, Loaded { ticket: load.ticket, found });
+            world.scheduler.handle(Event::Loaded(Duration::ZERO, Loaded { ticket: load.ticket, found }));
         }
         if !world.batch.is_empty() || world.scheduler.admitted().iter().any(|s| s.table.remote() >= until_remote) {
             break;
@@ -217,7 +217,7 @@ fn cached_blocks_that_do_not_fit_pass_through_the_pool_to_creditors() {
         let mut world = borrowing_world_with_peers(blocks);
         world.add_tokens(1, prompt(1000), 2);
         assert_eq!(serve_loads(&mut world, usize::MAX), 62);
-        assert_eq!((world.batch.tokens.len(), world.scheduler.counters().cached_tokens), (8, 992));
+        assert_eq!((world.batch.tokens.len(), world.scheduler.stats().counters.cached_tokens), (8, 992));
         world.finish(1);
     }
 }
@@ -226,18 +226,20 @@ fn cached_blocks_that_do_not_fit_pass_through_the_pool_to_creditors() {
 fn a_load_that_alternates_with_spills_for_minutes_is_not_stuck() {
     let (mut world, mut watchdog) = (borrowing_world_with_peers(4), Watchdog::default());
     world.add_tokens(1, prompt(6000), 2);
-    let mut waited_for_room = Duration::ZERO;
-    while world.scheduler.steps() == 0 {
+    let mut waited_for_write_back = Duration::ZERO;
+    while world.scheduler.stats().steps == 0 {
         world.step();
         let Some(load) = world.loads.pop() else { continue };
-        world.scheduler.loaded(world.now, Loaded { ticket: load.ticket, found: vec![true; load.blocks.len()] });
+        world
+            .scheduler
+            .handle(Event::Loaded(world.now, Loaded { ticket: load.ticket, found: vec![true; load.blocks.len()] }));
         world.now += Duration::from_secs(1);
         for waiter in watchdog.poll(world.now, &world.scheduler).unwrap() {
             assert!(!waiter.is_stuck, "{waiter:?}");
-            waited_for_room += Duration::from_secs((waiter.wait == Wait::Room).into());
+            waited_for_write_back += Duration::from_secs((waiter.wait == Wait::WriteBack).into());
         }
     }
-    assert!(waited_for_room > STUCK_AFTER, "{waited_for_room:?}");
+    assert!(waited_for_write_back > STUCK_AFTER, "{waited_for_write_back:?}");
 }
 
 #[test]
@@ -246,10 +248,10 @@ fn a_loaded_block_that_is_lost_before_the_first_step_is_no_hit() {
     world.add_tokens(1, prompt(1000), 2);
     let before = serve_loads(&mut world, 20);
     let lost = world.scheduler.get(1).unwrap().table.remote();
-    world.scheduler.lose(LENDER, None);
+    world.scheduler.handle(Event::Lost(LENDER, None));
     let after = serve_loads(&mut world, usize::MAX);
     assert!(lost >= 20);
-    assert_eq!(world.scheduler.counters().cache.peer.tokens, 16 * (before + after - lost) as u64);
+    assert_eq!(world.scheduler.stats().counters.cache.peer.tokens, 16 * (before + after - lost) as u64);
     world.finish(1);
 }
 
@@ -260,7 +262,7 @@ fn an_oversized_prompt_waits_for_running_sequences_before_it_borrows_from_a_host
     world.add(1, 100, 10);
     world.add(2, 1000, 2);
     while !world.step().contains(&1) {
-        assert_eq!(world.scheduler.borrowed(), 0);
+        assert_eq!(world.scheduler.stats().borrowed, 0);
     }
     world.finish(1);
     assert!(world.failed.is_empty());
@@ -271,7 +273,7 @@ fn a_prompt_that_main_pools_can_hold_waits_for_them_instead_of_using_a_host_tier
     let mut world = World::new(16, 200);
     world.report(|report| (report.free, report.host_free, report.host_cap) = (0, 100, 100));
     world.add(1, 1000, 2);
-    (0..10).for_each(|_| assert!(world.step().is_empty() && world.scheduler.borrowed() == 0));
+    (0..10).for_each(|_| assert!(world.step().is_empty() && world.scheduler.stats().borrowed == 0));
     world.report(|report| report.free = 100);
     world.finish(1);
     assert!(world.failed.is_empty());

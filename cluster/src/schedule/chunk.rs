@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 /// Minimum chunk, so that prefill progresses under any latency target.
-const LEAST: f64 = 16.0;
+const MIN_ROWS: f64 = 16.0;
 /// Maximum growth per step. Small chunks hide behind reading the weights, so their cost does not extrapolate.
-const GROWTH: f64 = 1.25;
+const MAX_GROWTH: f64 = 1.25;
 
 /// The backlog is counted in prompts of this many tokens. For each, a step computes `1 / free` of the backlog, so a
 /// few prompts barely delay decoding and a burst is cleared quickly.
-const PROMPT: usize = 1000;
+const PROMPT_TOKENS: usize = 1000;
 /// The backlog counts as at most this many prompts, or as many as are waiting, so that long prompts are not a burst.
-const FEW: usize = 8;
+const MAX_COUNTED_PROMPTS: usize = 8;
 /// Light steps are used only if this many of them clear the backlog; they would slow a long prompt too much.
 const LIGHT_STEPS: usize = 16;
 
@@ -22,6 +22,7 @@ const LIGHT_STEPS: usize = 16;
 pub struct Chunk {
     /// Target step time in ns.
     longest: Option<f64>,
+    /// The full chunk, and the part of it that meets the target.
     most: f64,
     rows: f64,
     /// See [`SchedulerConfig::free_rows`](super::interface::SchedulerConfig::free_rows).
@@ -35,7 +36,7 @@ impl Chunk {
     /// Chunks of up to `most` tokens, and steps of up to `longest` if given.
     pub fn new(longest: Option<Duration>, most: usize, free: usize) -> Self {
         let (longest, most) = (longest.map(|longest| longest.as_nanos() as f64), most as f64);
-        let rows = if longest.is_some() { most.min(4.0 * LEAST) } else { most };
+        let rows = if longest.is_some() { most.min(4.0 * MIN_ROWS) } else { most };
         Self { longest, most, rows, free, light: None, stages: 1 }
     }
 
@@ -55,17 +56,18 @@ impl Chunk {
     /// much as in a full chunk. Each decode is accompanied by 8 prefill tokens; with fewer, prompts that are longer
     /// than their completions would pile up. If at least half as many prompts wait as sequences decode, prefill gets a
     /// full chunk, which delays the decodes once instead of in dozens of steps.
-    pub fn alongside(&self, running: usize, waiting: usize, left: usize) -> usize {
+    pub fn budget(&self, running: usize, waiting: usize, left: usize) -> usize {
         let (free, most) = (self.free, self.rows());
         if free == 0 {
             return most;
         }
-        let usual = (9 * running + free / 2) / free;
-        let counted = left.min(waiting.max(FEW) * PROMPT);
-        let burst = (running + (left / free).saturating_mul(counted) / PROMPT) / free;
-        let first = if waiting > 1 && 2 * waiting >= running * self.stages { (running + most) / free } else { 0 };
+        let steady = (9 * running + free / 2) / free;
+        let counted = left.min(waiting.max(MAX_COUNTED_PROMPTS) * PROMPT_TOKENS);
+        let burst = (running + (left / free).saturating_mul(counted) / PROMPT_TOKENS) / free;
+        let prefill_first =
+            if waiting > 1 && 2 * waiting >= running * self.stages { (running + most) / free } else { 0 };
         let least = self.light.filter(|light| left <= LIGHT_STEPS * light).unwrap_or(free);
-        let rows = usual.max(burst).max(first).saturating_mul(free).max(least).saturating_sub(running);
+        let rows = steady.max(burst).max(prefill_first).saturating_mul(free).max(least).saturating_sub(running);
         if rows <= most {
             return rows;
         }
@@ -82,8 +84,8 @@ impl Chunk {
         }
         let each = (took - without).max(took / 100.0) / rows;
         let fits = (longest - without).max(0.0) / each;
-        let growth = 1.0 + (GROWTH - 1.0) / self.stages as f64;
-        self.rows = fits.min(self.rows.max(rows) * growth).max(LEAST).min(self.most);
+        let growth = 1.0 + (MAX_GROWTH - 1.0) / self.stages as f64;
+        self.rows = fits.min(self.rows.max(rows) * growth).max(MIN_ROWS).min(self.most);
     }
 }
 
@@ -160,27 +162,27 @@ mod tests {
     #[test]
     fn short_prompts_alongside_few_decodes_take_light_steps() {
         let chunk = Chunk::new(None, 4096, 256).light(Some(128));
-        assert_eq!([1, 14, 15, 200].map(|running| running + chunk.alongside(running, 1, 1000)), [128, 128, 256, 1792]);
-        assert_eq!([2048, 2049].map(|left| chunk.alongside(8, 1, left)), [120, 248]);
-        assert_eq!(chunk.alongside(4, 2, 2000), 4092, "a burst still comes first");
+        assert_eq!([1, 14, 15, 200].map(|running| running + chunk.budget(running, 1, 1000)), [128, 128, 256, 1792]);
+        assert_eq!([2048, 2049].map(|left| chunk.budget(8, 1, left)), [120, 248]);
+        assert_eq!(chunk.budget(4, 2, 2000), 4092, "a burst still comes first");
     }
 
     #[test]
     fn prefill_fills_mixed_steps_to_an_efficient_size() {
         let chunk = Chunk::new(None, 4096, 256);
-        assert_eq!([1, 32, 64, 128, 256].map(|running| chunk.alongside(running, 1, 0)), [255, 224, 448, 1152, 2048]);
+        assert_eq!([1, 32, 64, 128, 256].map(|running| chunk.budget(running, 1, 0)), [255, 224, 448, 1152, 2048]);
         // Steps grow with the backlog.
-        assert_eq!([6, 16, 24].map(|waiting| 50 + chunk.alongside(50, waiting, waiting * 1000)), [512, 1024, 2048]);
-        assert_eq!([6000, 24_000, 48_000, 240_000].map(|left| 1 + chunk.alongside(1, 1, left)), [256, 512, 1280, 4096]);
-        assert_eq!(chunk.alongside(32, 1, usize::MAX), 4064);
-        assert_eq!([1, 2, 4, 5].map(|waiting| chunk.alongside(10, waiting, 1000)), [246, 246, 246, 4086]);
-        assert_eq!(Chunk::new(None, 4096, 0).alongside(1, 1, 0), 4096);
-        assert_eq!(Chunk::new(None, 64, 256).alongside(1, 1, 0), 64, "not more than was asked for");
+        assert_eq!([6, 16, 24].map(|waiting| 50 + chunk.budget(50, waiting, waiting * 1000)), [512, 1024, 2048]);
+        assert_eq!([6000, 24_000, 48_000, 240_000].map(|left| 1 + chunk.budget(1, 1, left)), [256, 512, 1280, 4096]);
+        assert_eq!(chunk.budget(32, 1, usize::MAX), 4064);
+        assert_eq!([1, 2, 4, 5].map(|waiting| chunk.budget(10, waiting, 1000)), [246, 246, 246, 4086]);
+        assert_eq!(Chunk::new(None, 4096, 0).budget(1, 1, 0), 4096);
+        assert_eq!(Chunk::new(None, 64, 256).budget(1, 1, 0), 64, "not more than was asked for");
         // Prefill progresses with any number of decodes.
         for (most, free) in [(4096, 256), (256, 256), (64, 256), (256, 32), (32, 32), (16, 32)] {
             let chunk = Chunk::new(None, most, free);
             let rows =
-                (1..1000).flat_map(|running| [1, running, 2000].map(|waiting| chunk.alongside(running, waiting, 10)));
+                (1..1000).flat_map(|running| [1, running, 2000].map(|waiting| chunk.budget(running, waiting, 10)));
             let (least, greatest) =
                 rows.fold((most, 0), |(least, greatest), rows| (least.min(rows), greatest.max(rows)));
             assert!(least >= most.min(free) / 2 && greatest <= most, "{most}, {free}: {least} to {greatest}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::fairness::Flow;
-use super::interface::SchedulerConfig;
+use super::interface::{Event, Mode, SchedulerConfig};
 use super::sequence::{NewSequence, SeqId};
 use super::tests::World;
 use super::waits::{STUCK_AFTER, Wait, Waiter, Watchdog};
@@ -61,14 +61,14 @@ fn watch(world: &mut World, watchdog: &mut Watchdog, duration: Duration) -> Vec<
 #[test]
 fn a_starved_sequence_claims_memory_and_keeps_its_own_against_a_later_claim() {
     let mut world = starved();
-    let claim = world.scheduler.claim().unwrap();
+    let claim = world.scheduler.claim.unwrap();
     assert_eq!((claim.seniority.arrived_us, claim.blocks, claim.of, claim.is_urgent), (10, 1, 8, true));
     world.report(|report| (report.rival, report.hold) = (rival(11), 4));
     run(&mut world, 1000);
-    assert_eq!((admitted(&world), world.scheduler.counters().preemptions), (vec![10], 0));
+    assert_eq!((admitted(&world), world.scheduler.stats().counters.preemptions), (vec![10], 0));
     lend(&mut world, 8);
     run(&mut world, 3);
-    assert_eq!(world.scheduler.claim(), None);
+    assert_eq!(world.scheduler.claim, None);
     world.finish(1);
 }
 
@@ -77,7 +77,7 @@ fn no_memory_is_kept_free_for_a_claim_that_loans_keep_waiting_anyway() {
     let mut world = starved();
     world.report(|report| report.lent_to_others = 8);
     world.step();
-    assert!(world.scheduler.claim().is_some_and(|claim| claim.is_urgent && claim.blocks == 0));
+    assert!(world.scheduler.claim.is_some_and(|claim| claim.is_urgent && claim.blocks == 0));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_long_prompt_that_waits_for_loans_to_end_lets_others_pass_and_keeps_its_clai
     add(&mut world, 1, 200, 2);
     add(&mut world, 2, 50, 2);
     assert_eq!(run(&mut world, 10), [2]);
-    assert!(world.scheduler.claim().is_some_and(|claim| claim.is_urgent && claim.seniority.request == 1));
+    assert!(world.scheduler.claim.is_some_and(|claim| claim.is_urgent && claim.seniority.request == 1));
     world.report(|report| report.lent_to_others = 0);
     lend(&mut world, 8);
     world.finish(1);
@@ -101,10 +101,14 @@ fn a_starved_sequence_yields_at_once_to_an_earlier_claim_and_resumes_from_the_ca
     assert_eq!((admitted(&world), world.pool.table().counts().cached), (vec![], 8));
     lend(&mut world, 8);
     run(&mut world, 10);
-    assert_eq!((admitted(&world), world.scheduler.borrowed()), (vec![], 0), "the memory is for the earlier claim");
+    assert_eq!(
+        (admitted(&world), world.scheduler.stats().borrowed),
+        (vec![], 0),
+        "the memory is for the earlier claim"
+    );
     world.report(|report| (report.rival, report.hold) = (None, 0));
     world.finish(1);
-    assert!(world.failed.is_empty() && world.scheduler.counters().recomputed_tokens <= 32);
+    assert!(world.failed.is_empty() && world.scheduler.stats().counters.recomputed_tokens <= 32);
 }
 
 #[test]
@@ -127,13 +131,13 @@ fn a_sequence_that_ran_before_a_claim_continues() {
     add(&mut world, 6, 200, 30);
     world.step();
     world.report(|report| (report.rival, report.hold) = (rival(5), 8));
-    assert_eq!((run(&mut world, 40), world.scheduler.counters().preemptions), (vec![6], 0));
+    assert_eq!((run(&mut world, 40), world.scheduler.stats().counters.preemptions), (vec![6], 0));
 }
 
 #[test]
 fn a_completion_that_fills_the_pool_ends_although_it_holds_a_checkpoint() {
     let mut world = World::new(24, 0);
-    world.scheduler = world.scheduler.local_groups(LocalGroups::State(2));
+    world.scheduler = world.scheduler.with_mode(Mode { local_groups: LocalGroups::State(2), ..Mode::default() });
     add(&mut world, 1, 300, 100);
     run(&mut world, 200);
     assert!(world.failed[&1].starts_with("out of KV memory"), "{:?}", world.failed);
@@ -146,7 +150,7 @@ fn a_sequence_gives_up_its_replicas_rather_than_wait_for_their_memory() {
     let mut world = World::with(SchedulerConfig { replicas: 2, ..World::config() }, 8, 16);
     add(&mut world, 1, 100, 24 * 16 - 100);
     world.finish(1);
-    assert!(world.failed.is_empty() && world.scheduler.counters().preemptions == 0);
+    assert!(world.failed.is_empty() && world.scheduler.stats().counters.preemptions == 0);
 }
 
 #[test]
@@ -194,9 +198,9 @@ fn a_forgotten_loan_request_is_stuck_while_others_run_but_a_long_step_is_not() {
     add(&mut world, 1, 16, 400);
     world.step();
     add(&mut world, 2, 1600, 2);
-    world.scheduler.next_batch(world.now, &mut world.batch);
-    world.scheduler.drain_actions().for_each(drop);
-    world.scheduler.turn_failed(1);
+    world.scheduler.poll_batch(world.now, &mut world.batch);
+    world.scheduler.poll_actions().for_each(drop);
+    world.scheduler.handle(Event::TurnFailed(1));
     add(&mut world, 3, 1600, 2);
     let mut stuck_after = |world: &mut World, duration| -> Vec<_> {
         let waiters = watch(world, &mut watchdog, duration);

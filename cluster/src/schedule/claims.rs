@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::borrowing::{drop_replica, movable};
 use super::interface::Claim;
 use super::memory::Memory;
-use super::oversized;
+use super::oversized::{self, excess, waits_for_loans};
 use super::queue::Queue;
 use super::sequence::{Sequence, Stage};
 use crate::planted::{Bug, planted};
@@ -37,7 +37,7 @@ pub(super) enum Verdict {
     Exhausted(String),
 }
 
-pub(super) fn judge(now: Duration, s: &mut Sequence, memory: &mut Memory) -> Verdict {
+pub(super) fn resolve(now: Duration, s: &mut Sequence, memory: &mut Memory) -> Verdict {
     let missing = s.missing_next();
     let movable = movable(s).take(missing).count();
     if movable > 0 {
@@ -55,7 +55,7 @@ pub(super) fn judge(now: Duration, s: &mut Sequence, memory: &mut Memory) -> Ver
     let lendable = if memory.may_use_host_tiers(s, true) { memory.reach() } else { memory.main_reach() };
     let unborrowed = lendable.saturating_sub(memory.blocks() + borrowed);
     if held_by_others + movable.min(unborrowed) < missing {
-        return s.check_fits(memory).map_or_else(Verdict::Exhausted, |()| Verdict::Yield);
+        return memory.check_fits(s).map_or_else(Verdict::Exhausted, |()| Verdict::Yield);
     }
     s.is_starved = true;
     let must_yield = match planted(Bug::TimedYield) {
@@ -77,7 +77,7 @@ pub(super) fn hold_against(s: &Sequence, alone: bool, memory: &Memory) -> usize 
 
 /// True if the starved head of the queue still lacks memory. A lookup would only pin blocks that others could use.
 pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
-    if !s.is_starved || !admitted.is_empty() || s.check_fits(memory).is_err() {
+    if !s.is_starved || !admitted.is_empty() || memory.check_fits(s).is_err() {
         return false;
     }
     let available = memory.available(admitted);
@@ -87,9 +87,9 @@ pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> 
     }
 }
 
-/// Has the weakest backfill return to the queue while the pool is short of its share of the claim.
+/// Preempts one backfill while the pool is short of its share of the claim.
 pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory: &Memory) -> bool {
-    if memory.cluster.rival.is_none() || admitted.iter().any(|s| s.rewinds) {
+    if memory.cluster.rival.is_none() || admitted.iter().any(|s| s.must_requeue) {
         return false;
     }
     // Admission does not count what a step takes for a moment, so it would readmit a sequence preempted for that.
@@ -97,15 +97,14 @@ pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory:
     if memory.available(admitted) + transient >= memory.hold() {
         return false;
     }
-    let yields = |s: &Sequence| memory.is_backfill(s) && s.left_share && s.is_runnable();
-    let weakest = queue.shares(admitted).weakest(admitted, yields);
-    weakest.inspect(|&index| admitted[index].rewinds = true).is_some()
+    let yields = |s: &Sequence| memory.is_backfill(s) && s.claim_had_share && s.is_runnable();
+    queue.victim(admitted, yields).inspect(|&index| admitted[index].must_requeue = true).is_some()
 }
 
 /// The claim that this instance should publish. It is always for a sequence that can take the memory once that is free.
 /// Otherwise the sequence that stands in its way could yield to a third, which yields to the claim.
 pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Option<Claim> {
-    if memory.local_only {
+    if memory.mode.local_only {
         return None;
     }
     // One that is loading has its memory.
@@ -117,15 +116,4 @@ pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> 
     let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
     let (blocks, of) = (count(blocks), count(memory.main_reach() - memory.blocks()));
     Some(Claim { seniority: s.flow.seniority(), blocks, of, is_urgent: urgent.is_some() })
-}
-
-/// True if `s` cannot have its memory before other debtors repay theirs, whatever else ends.
-pub(super) fn waits_for_loans(s: &Sequence, memory: &Memory) -> bool {
-    let lendable = memory.main_reach() - memory.blocks();
-    (excess(s, memory) + memory.pool.lent() as usize).min(lendable) + memory.cluster.lent_to_others > lendable
-}
-
-/// The blocks of `s` that do not fit in the local pool. Its local groups may hold a checkpoint besides what they need.
-fn excess(s: &Sequence, memory: &Memory) -> usize {
-    (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())
 }

@@ -4,10 +4,9 @@
 //! Shares are counted in running sequences. If every request has one sequence and all have the same tenant and
 //! priority, the order is first come, first served.
 
-use super::sequence::Sequence;
 use crate::lendable::Seniority;
 
-/// Whose share a sequence counts towards.
+/// The tenant and request towards whose shares a sequence counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
     /// Identifies the API key, the same on every node.
@@ -30,8 +29,8 @@ impl Flow {
 pub(super) struct Shares(Vec<Flow>);
 
 impl Shares {
-    pub fn of<'a>(sequences: impl IntoIterator<Item = &'a Sequence>) -> Self {
-        let mut flows: Vec<Flow> = sequences.into_iter().map(|s| s.flow).collect();
+    pub fn of(flows: impl Iterator<Item = Flow>) -> Self {
+        let mut flows = Vec::from_iter(flows);
         flows.sort_unstable();
         Self(flows)
     }
@@ -42,13 +41,6 @@ impl Shares {
 
     pub fn request(&self, flow: Flow) -> usize {
         self.0.partition_point(|other| *other <= flow) - self.0.partition_point(|other| *other < flow)
-    }
-
-    /// The index of the `eligible` sequence with the least claim to run: of the largest tenant, with the highest
-    /// priority value, of the largest request, and the youngest of those.
-    pub fn weakest(&self, admitted: &[Sequence], eligible: impl Fn(&Sequence) -> bool) -> Option<usize> {
-        let rank = |flow: Flow| (self.tenant(flow.tenant), flow.priority, self.request(flow));
-        (0..admitted.len()).filter(|&index| eligible(&admitted[index])).max_by_key(|&index| rank(admitted[index].flow))
     }
 
     /// True if a sequence of `running` must give its place to one of `waiting`. Shares must differ by two, or the

@@ -63,7 +63,7 @@ fn a_chat_does_not_wait_for_a_request_with_many_prompts() {
         world.step();
         add_chat(&mut world, flow(0, 2), 10);
         assert_eq!(run_chat(&mut world), (1, 0));
-        assert_eq!(world.scheduler.counters().preemptions, 1);
+        assert_eq!(world.scheduler.stats().counters.preemptions, 1);
         world.finish(prompts as usize);
         assert!(world.failed.is_empty());
     }
@@ -94,7 +94,7 @@ fn tenants_share_equally_whatever_their_requests_and_priorities() {
         let first = world.batch.items.iter().filter(|item| item.seq < 100).count();
         assert_eq!((first, world.batch.items.len()), (4, 8));
     }
-    assert_eq!(world.scheduler.counters().preemptions, 4);
+    assert_eq!(world.scheduler.stats().counters.preemptions, 4);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn tenants_and_requests_take_turns_at_a_single_place() {
     add(&mut world, 20..22, |_| flow(1, 2), 4, 2);
     add(&mut world, 30..33, |_| flow(2, 3), 4, 2);
     assert_eq!(completion_order(&mut world, 8), [10, 30, 20, 31, 11, 32, 21, 12]);
-    assert_eq!(world.scheduler.counters().preemptions, 0);
+    assert_eq!(world.scheduler.stats().counters.preemptions, 0);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn lower_priority_values_run_first_and_displace_higher_ones() {
     let priority = |id: SeqId| [0, 3, 0, -1, i64::MIN, -1][id as usize];
     add(&mut world, 1..6, |id| Flow { priority: priority(id), ..own(id) }, 4, 5);
     assert_eq!(completion_order(&mut world, 6), [4, 3, 5, 0, 2, 1]);
-    assert_eq!(world.scheduler.counters().preemptions, 1);
+    assert_eq!(world.scheduler.stats().counters.preemptions, 1);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_chat_passes_a_large_request_that_waits_for_memory() {
     let mut world = World::new(16, 0);
     add(&mut world, 0..10, |_| flow(0, 1), 130, 10);
     (0..4).for_each(|_| drop(world.step()));
-    assert_eq!(world.scheduler.waiting(), 9);
+    assert_eq!(world.scheduler.stats().waiting, 9);
     add_chat(&mut world, flow(0, 2), 10);
     assert_eq!(run_chat(&mut world), (1, 0));
     world.finish(10);
@@ -147,7 +147,7 @@ fn a_large_request_is_not_starved_by_a_stream_of_small_ones() {
     for step in 0..400 {
         // Keeps the queue full.
         let first = 100 + 8 * step;
-        let missing = 40usize.saturating_sub(world.scheduler.waiting()).min(8) as u64;
+        let missing = 40usize.saturating_sub(world.scheduler.stats().waiting).min(8) as u64;
         add(&mut world, first..first + missing, own, 4, 3);
         done += world.step().iter().filter(|id| **id < 20).count();
     }
@@ -181,7 +181,7 @@ fn lack_of_memory_preempts_the_largest_share_or_the_lowest_priority() {
         let mut world = World::new(6, 0);
         add(&mut world, 0..2, others, 20, 30);
         add(&mut world, CHAT..CHAT + 1, own, 20, 30);
-        while world.scheduler.counters().preemptions == 0 {
+        while world.scheduler.stats().counters.preemptions == 0 {
             world.step();
         }
         assert!(world.scheduler.get(CHAT).is_some() && world.scheduler.get(1).is_none());

@@ -10,11 +10,11 @@ use rand_chacha::ChaCha8Rng;
 use super::batch::{Batch, BatchItem, BlockWrite};
 use super::block_table::{HeldLoan, LoanKey, Role};
 use super::fairness::Flow;
-use super::interface::{Action, Lendable, SchedulerConfig, SharePrompts};
-use super::locate::OwnTiers;
+use super::interface::{Action, Event, Lendable, Mode, SchedulerConfig, SharePrompts};
 use super::migration::Fetch;
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
+use super::tests::OwnTiers;
 use crate::kv::groups::{LocalGroups, Windows};
 use crate::kv::migration::Migration;
 use crate::kv::pool::KvPool;
@@ -135,7 +135,7 @@ impl World {
         };
         let mut world = Self {
             scheduler: Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers))
-                .local_groups(groups),
+                .with_mode(Mode { local_groups: groups, ..Mode::default() }),
             pool,
             rng: ChaCha8Rng::seed_from_u64(seed),
             batch: Batch::default(),
@@ -167,7 +167,7 @@ impl World {
         let lendable: usize = self.lenders.values().sum();
         let lent: usize = self.loans.values().filter(|l| l.alive).map(|l| l.bytes.len()).sum();
         let (free, cap) = (lendable, lendable + lent);
-        self.scheduler.set_lendable(Lendable { free, spare: usize::MAX, cap, ..Lendable::default() });
+        self.scheduler.handle(Event::Lendable(Lendable { free, spare: usize::MAX, cap, ..Lendable::default() }));
     }
 
     pub fn add(&mut self, id: SeqId, prompt: Vec<u32>, generate: usize) {
@@ -182,12 +182,12 @@ impl World {
 
     /// Drains the scheduler's actions and replies to those that are due.
     fn answer(&mut self) {
-        let asks: Vec<_> = self.scheduler.drain_actions().collect();
+        let asks: Vec<_> = self.scheduler.poll_actions().collect();
         for ask in asks {
             match ask {
                 Action::Borrow { .. } => self.asked.push(ask),
                 // These creditors cache nothing; the simulator tests pins under faults.
-                Action::Pin { seq, .. } => self.scheduler.granted(seq, Vec::new()),
+                Action::Pin { seq, .. } => self.scheduler.handle(Event::Granted(seq, Vec::new())),
                 Action::Claim(_) | Action::RequestReport => {}
                 Action::Load(_) | Action::Ring(_) => unreachable!("there are no other tiers or engines"),
                 Action::Repay { creditor, loan } => {
@@ -210,8 +210,8 @@ impl World {
             }
             let Action::Borrow { seq, blocks, avoid, only, .. } = ask else { unreachable!() };
             match self.lend(seq, blocks, &avoid, only) {
-                Some(loans) => self.scheduler.granted(seq, loans),
-                None => self.scheduler.refused(seq, "nobody has that much"),
+                Some(loans) => self.scheduler.handle(Event::Granted(seq, loans)),
+                None => self.scheduler.handle(Event::Refused(seq, "nobody has that much")),
             }
         }
         if !self.slow || self.rng.random_bool(0.5) {
@@ -269,17 +269,17 @@ impl World {
         }
         let places: Vec<_> = self.lenders.keys().copied().map(Some).chain([None]).collect();
         let mut migrations = Vec::new();
-        for held in self.scheduler.holdings() {
+        for held in self.scheduler.holdings().0 {
             let from: Vec<_> = held.remote.keys().copied().map(Some).chain([None]).collect();
             let from = from[self.rng.random_range(0..from.len())];
             let to = places[self.rng.random_range(0..places.len())];
             migrations.push(Migration { request: held.request, blocks: self.rng.random_range(1..8), from, to });
         }
-        self.scheduler.set_migrations(migrations);
+        self.scheduler.handle(Event::Plan(migrations));
         if self.rng.random_bool(0.2)
             && let Some(creditor) = places[self.rng.random_range(0..places.len())]
         {
-            self.scheduler.creditor_leaves(creditor);
+            self.scheduler.handle(Event::CreditorLeaves(creditor));
         }
     }
 
@@ -298,13 +298,13 @@ impl World {
                 self.local[local as usize] = lent.bytes[&fetch.block];
             }
             if here || self.lenders.contains_key(&fetch.creditor) {
-                self.scheduler.finish_fetch(fetch.ticket, here);
+                self.scheduler.handle(Event::Fetched(fetch.ticket, here));
             }
         }
         self.fetching = waiting;
         let under_way = &self.fetching;
         let slots = |creditor| 4 - under_way.iter().filter(|f| f.creditor == creditor).count();
-        let fetches = self.scheduler.next_fetches(slots);
+        let fetches = self.scheduler.poll_fetches(slots);
         self.fetching.extend(fetches);
         self.answer();
     }
@@ -339,11 +339,11 @@ impl World {
             self.lenders.remove(&creditor);
         }
         let before: usize = self.gaps();
-        self.scheduler.lose(creditor, loan);
+        self.scheduler.handle(Event::Lost(creditor, loan));
         self.lost += self.gaps() - before;
-        let asks = self.scheduler.actions().len();
-        self.scheduler.lose(creditor, loan);
-        assert_eq!(self.scheduler.actions().len(), asks, "lost twice");
+        let asks = self.scheduler.memory.actions.len();
+        self.scheduler.handle(Event::Lost(creditor, loan));
+        assert_eq!(self.scheduler.memory.actions.len(), asks, "lost twice");
     }
 
     fn gaps(&self) -> usize {
@@ -372,7 +372,7 @@ impl World {
             }
             _ => {
                 // The lane fails; the creditor frees what is repaid.
-                self.scheduler.lose(creditor, None);
+                self.scheduler.handle(Event::Lost(creditor, None));
             }
         }
         Some((creditor, (kind == 0).then_some(loan)))
@@ -381,12 +381,12 @@ impl World {
     /// Schedules the next step, then delivers the previous step's tokens.
     fn next_batch(&mut self, batch: &mut Batch) {
         self.propose();
-        self.scheduler.next_batch(Duration::ZERO, batch);
+        self.scheduler.poll_batch(Duration::ZERO, batch);
         let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
         self.scheduler.commit(&previous);
-        chosen.iter().for_each(|&(seq, token)| self.scheduler.push_token(seq, token));
+        chosen.iter().for_each(|&(seq, token)| self.scheduler.handle(Event::Token(seq, token)));
         if batch.is_empty() && !previous.is_empty() {
-            self.scheduler.next_batch(Duration::ZERO, batch);
+            self.scheduler.poll_batch(Duration::ZERO, batch);
         }
     }
 
@@ -497,7 +497,7 @@ impl World {
         self.direct_at_random();
         self.bring_home();
         let mut moves = Vec::new();
-        self.scheduler.plan_spills(&mut moves);
+        self.scheduler.poll_spills(&mut moves);
         moves.iter().for_each(|m| self.write(m));
         self.lose_at_random(rate / 4.0);
         self.scheduler.written(&mut moves);
@@ -515,7 +515,7 @@ impl World {
         self.lose_at_random(rate);
         self.lose_at_random(rate / 4.0);
         // Loans that were just lost are still being repaid.
-        let gone: BTreeSet<_> = (self.scheduler.actions().iter())
+        let gone: BTreeSet<_> = (self.scheduler.memory.actions.iter())
             .filter_map(|ask| match ask {
                 Action::Repay { creditor, loan } => Some((*creditor, *loan)),
                 _ => None,
@@ -561,10 +561,10 @@ impl World {
                 }
                 assert!(self.done.insert(item.seq));
             } else if self.ahead {
-                self.scheduler.expect_token(item.seq, item.logits.end - 1);
+                self.scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
                 self.chosen.push((item.seq, token));
             } else {
-                self.scheduler.push_token(item.seq, token);
+                self.scheduler.handle(Event::Token(item.seq, token));
             }
         }
         self.batch = batch;
@@ -617,7 +617,8 @@ pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u
     let pool = blocks + groups.min_blocks(usize::MAX, SIZE) as u32;
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
-    world.scheduler = world.scheduler.batch_invariant(groups.count() > 0 && seed.is_multiple_of(11));
+    let mode = Mode { batch_invariant: groups.count() > 0 && seed.is_multiple_of(11), ..world.scheduler.memory.mode };
+    world.scheduler = world.scheduler.with_mode(mode);
     world.slow = chance.random_bool(0.5);
     (world.ahead, world.speculates) = (seed % 4 > 1, seed % 5 > 2);
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
@@ -643,9 +644,9 @@ pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u
         assert!(whole[id] > blocks as usize, "request {id} of {} rBlocks: {message}", whole[id]);
     }
     (
-        world.scheduler.counters().recoveries,
-        world.scheduler.counters().recomputed_tokens,
-        world.scheduler.planned_moves(),
+        world.scheduler.stats().counters.recoveries,
+        world.scheduler.stats().counters.recomputed_tokens,
+        world.scheduler.stats().planned_moves,
     )
 }
 
@@ -668,5 +669,5 @@ pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
     }
     world.finish(24, rate);
     assert!(world.failed.is_empty(), "seed {seed}: {:?}", world.failed);
-    world.scheduler.counters().preemptions
+    world.scheduler.stats().counters.preemptions
 }

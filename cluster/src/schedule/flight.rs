@@ -1,6 +1,6 @@
 //! A sequence's steps in flight: completed, and not committed yet.
 //!
-//! With one stage, such a step no longer depends on a creditor. With [several](super::scheduler::Scheduler::stages),
+//! With one stage, such a step no longer depends on a creditor. With [several](super::interface::Mode::stages),
 //! only the first stage has computed it, so until it is committed:
 //!
 //! - the blocks that it writes do not move;
@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::interface::Action;
+use super::block_table::LoanKey;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::table::BlockRef;
 
@@ -22,8 +22,8 @@ pub(super) struct Step {
     pub fills_gap: bool,
     /// Local blocks to release after the step.
     pub blocks: Vec<BlockRef>,
-    /// [`Action::Shrink`] and [`Action::Repay`] to execute after the step.
-    pub repayments: Vec<Action>,
+    /// Loans to shrink after the step, each with the number of blocks to keep; 0 repays it.
+    pub repayments: Vec<(LoanKey, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -80,13 +80,8 @@ impl Flight {
     pub fn lose(&mut self, lost: impl Fn(InstanceId, LoanId) -> bool) -> bool {
         let mut depends = false;
         for step in &mut self.steps {
-            step.repayments.retain(|action| match *action {
-                Action::Shrink { creditor, loan, .. } | Action::Repay { creditor, loan } if lost(creditor, loan) => {
-                    depends = true;
-                    matches!(action, Action::Repay { .. })
-                }
-                _ => true,
-            });
+            depends |= step.repayments.iter().any(|&((creditor, loan), _)| lost(creditor, loan));
+            step.repayments.retain(|&((creditor, loan), keep)| keep == 0 || !lost(creditor, loan));
         }
         depends
     }

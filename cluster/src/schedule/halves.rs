@@ -4,9 +4,9 @@
 //! the second half attends in a layer, the first half's KV or recurrent state of that layer is in the pool.
 
 use std::ops::Range;
-use std::str::FromStr;
 
-use super::batch::Batch;
+use super::batch::{Batch, Half};
+use super::interface::SplitSteps;
 use super::locate::{HalfWork, Locator};
 use super::sequence::Sequence;
 use crate::kv::rblock::KvRun;
@@ -14,77 +14,6 @@ use crate::kv::step::{AttnSeq, GroupInput, StepInput};
 
 /// GEMM kernels pad their rows to tiles of up to this many, so the first half of a large step is a multiple of it.
 const TILE_ROWS: usize = 128;
-
-/// Which steps with remote KV are split.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SplitSteps {
-    #[default]
-    Never,
-    /// Wherever the cost model predicts a gain.
-    Auto,
-    Always,
-}
-
-impl FromStr for SplitSteps {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "never" => Ok(Self::Never),
-            "auto" => Ok(Self::Auto),
-            "always" => Ok(Self::Always),
-            _ => Err("expected `never`, `auto` or `always`"),
-        }
-    }
-}
-
-/// The metadata of one half. Its rows are numbered from 0.
-#[derive(Debug, Default)]
-pub struct Half {
-    /// The half's rows in the batch.
-    pub rows: Range<u32>,
-    /// Layer group 0, then the local groups.
-    groups: Vec<GroupInput>,
-}
-
-impl Half {
-    /// A half has no logit rows; logits are computed for the whole batch.
-    pub fn input<'a>(&'a self, batch: &'a Batch) -> StepInput<'a> {
-        let GroupInput { slots, seqs, runs } = &self.groups[0];
-        StepInput {
-            tokens: &batch.tokens[self.rows.start as usize..self.rows.end as usize],
-            slots,
-            seqs,
-            runs,
-            decoding: batch.decoding.clamp(self.rows.start, self.rows.end) - self.rows.start,
-            eager: false,
-            logit_rows: &[],
-            local_groups: &self.groups[1..],
-        }
-    }
-
-    fn new(step: &StepInput<'_>, rows: Range<u32>) -> Self {
-        let cut = |whole: StepInput<'_>| {
-            let slots = whole.slots[rows.start as usize..rows.end as usize].to_vec();
-            let mut group = GroupInput { slots, ..GroupInput::default() };
-            for seq in whole.seqs {
-                let Some(part) = intersect(&(seq.row..seq.row + seq.rows), &rows) else { continue };
-                let (position, count) = (seq.position + (part.start - seq.row), part.end - part.start);
-                // Later positions are not written yet, and masking does not remove a NaN.
-                let written = |run: &KvRun| {
-                    let tokens = run.tokens.min((position + count).saturating_sub(run.position));
-                    (tokens > 0).then_some(KvRun { tokens, ..*run })
-                };
-                let run = group.runs.len() as u32;
-                group.runs.extend(whole.runs[seq.run as usize..][..seq.runs as usize].iter().filter_map(written));
-                let runs = group.runs.len() as u32 - run;
-                group.seqs.push(AttnSeq { row: part.start - rows.start, rows: count, position, run, runs });
-            }
-            group
-        };
-        Self { groups: step.groups().map(cut).collect(), rows }
-    }
-}
 
 /// The rows that are in both ranges, if any.
 pub fn intersect(a: &Range<u32>, b: &Range<u32>) -> Option<Range<u32>> {
@@ -101,8 +30,31 @@ pub(super) fn split(batch: &mut Batch, mode: SplitSteps, admitted: &[Sequence], 
     let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;
     let halves = [0..cut, cut..rows as u32];
     if mode == SplitSteps::Always || locator.pays_to_split(&halves.clone().map(|rows| work(batch, &rows, admitted))) {
-        batch.halves = Some(halves.map(|rows| Half::new(&batch.input(), rows)));
+        batch.halves = Some(halves.map(|rows| half(&batch.input(), rows)));
     }
+}
+
+/// The part of `step` that `rows` cover.
+fn half(step: &StepInput<'_>, rows: Range<u32>) -> Half {
+    let cut = |whole: StepInput<'_>| {
+        let slots = whole.slots[rows.start as usize..rows.end as usize].to_vec();
+        let mut group = GroupInput { slots, ..GroupInput::default() };
+        for seq in whole.seqs {
+            let Some(part) = intersect(&(seq.row..seq.row + seq.rows), &rows) else { continue };
+            let (position, count) = (seq.position + (part.start - seq.row), part.end - part.start);
+            // Later positions are not written yet, and masking does not remove a NaN.
+            let written = |run: &KvRun| {
+                let tokens = run.tokens.min((position + count).saturating_sub(run.position));
+                (tokens > 0).then_some(KvRun { tokens, ..*run })
+            };
+            let run = group.runs.len() as u32;
+            group.runs.extend(whole.runs[seq.run as usize..][..seq.runs as usize].iter().filter_map(written));
+            let runs = group.runs.len() as u32 - run;
+            group.seqs.push(AttnSeq { row: part.start - rows.start, rows: count, position, run, runs });
+        }
+        group
+    };
+    Half { groups: step.groups().map(cut).collect(), rows }
 }
 
 /// What the given rows of `batch` attend to.
@@ -146,7 +98,7 @@ mod tests {
             logit_rows: vec![0, 8],
             ..Batch::default()
         };
-        let halves = [0..5, 5..9].map(|rows| Half::new(&batch.input(), rows));
+        let halves = [0..5, 5..9].map(|rows| half(&batch.input(), rows));
         let [first, second] = halves.each_ref().map(|half| half.input(&batch));
         assert_eq!(
             (first.tokens, first.decoding, second.tokens, second.decoding),

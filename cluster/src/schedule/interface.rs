@@ -3,12 +3,15 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use super::block_table::HeldLoan;
 use super::cooperative::Order;
-pub use super::halves::SplitSteps;
+use super::cooperative::wire::Message;
 use super::sequence::SeqId;
+use crate::kv::groups::LocalGroups;
+use crate::kv::migration::Migration;
 use crate::kv::name::BlockHash;
 use crate::kv::rblock::{InstanceId, LoanId};
-use crate::kv::tiers::{CacheStats, Load};
+use crate::kv::tiers::{CacheStats, Load, Loaded};
 pub use crate::lendable::{Claim, Lendable};
 
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +37,24 @@ pub struct SchedulerConfig {
     pub split_steps: SplitSteps,
 }
 
+/// The properties of an instance and its model that restrict the scheduler.
+#[derive(Clone, Copy, Debug)]
+pub struct Mode {
+    pub local_groups: LocalGroups,
+    /// KV is attended to remotely only for lack of memory, because that changes the order of sums.
+    pub batch_invariant: bool,
+    /// Pipeline stages. Up to this many steps are in flight, which every stage computes in order.
+    pub stages: usize,
+    /// Nothing is borrowed, pinned, migrated or loaded, not even from this node's other tiers.
+    pub local_only: bool,
+}
+
+impl Default for Mode {
+    fn default() -> Self {
+        Self { local_groups: LocalGroups::default(), batch_invariant: false, stages: 1, local_only: false }
+    }
+}
+
 /// Which prompts are computed by a [cooperative prefill](super::cooperative) of idle instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharePrompts {
@@ -57,10 +78,78 @@ impl FromStr for SharePrompts {
     }
 }
 
+/// Which steps with remote KV are [split](super::halves).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SplitSteps {
+    #[default]
+    Never,
+    /// Wherever the cost model predicts a gain.
+    Auto,
+    Always,
+}
+
+impl FromStr for SplitSteps {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "never" => Ok(Self::Never),
+            "auto" => Ok(Self::Auto),
+            "always" => Ok(Self::Always),
+            _ => Err("expected `never`, `auto` or `always`"),
+        }
+    }
+}
+
+/// What the driver reports to the scheduler. An event for a sequence that is gone is harmless.
+#[derive(Debug)]
+pub enum Event<'a> {
+    /// A sequence's next token, which replaces the placeholder of [`Sampling`](Self::Sampling) if there is one.
+    Token(SeqId, u32),
+    /// The device is sampling a sequence's next token from this row of logits, so the next step can be scheduled with a
+    /// placeholder. Report the token before that step is completed. Not for instances with several stages.
+    Sampling(SeqId, u32),
+    /// Draft tokens for a decoding sequence. The next step may verify fewer, or none.
+    Proposal(SeqId, Vec<u32>),
+    /// Creditors granted a sequence's request. If the sequence is gone, the loans are repaid.
+    Granted(SeqId, Vec<HeldLoan>),
+    /// No creditor granted a sequence's request. The reason is for the client, if the sequence fails.
+    Refused(SeqId, &'a str),
+    /// All loans from a creditor are gone with their KV, or only the given one. This invalidates the step in progress of
+    /// each sequence that attends to that KV.
+    Lost(InstanceId, Option<LoanId>),
+    CreditorLeaves(InstanceId),
+    Lendable(Lendable),
+    /// A debtor has returned memory of the local pool.
+    MemoryReturned,
+    /// A load has ended at this time.
+    Loaded(Duration, Loaded),
+    /// Replaces the planned migrations.
+    Plan(Vec<Migration>),
+    /// The fetch with this ticket has ended; true if the block has arrived in its destination.
+    Fetched(u64, bool),
+    /// Takes effect with the next batch. The driver must have checked that any tokens are in the vocabulary.
+    Ring(Message),
+    /// Invalidates the rows of a sequence in the step in progress, and ends its ring, if it has one.
+    TurnFailed(SeqId),
+    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
+    /// both are sums over all stages, without the time spent behind other steps.
+    PrefillTimed {
+        rows: usize,
+        took_ns: f64,
+        without_ns: f64,
+    },
+    /// A step with migrations took `took_ns`, and would have taken `without_ns` without them.
+    MigrationTimed {
+        took_ns: f64,
+        without_ns: f64,
+    },
+}
+
 /// Work for the scheduler's driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Results in [`granted`](super::scheduler::Scheduler::granted) or [`refused`](super::scheduler::Scheduler::refused).
+    /// Results in [`Event::Granted`] or [`Event::Refused`].
     Borrow {
         seq: SeqId,
         blocks: usize,
@@ -71,7 +160,7 @@ pub enum Action {
         host_tiers: bool,
     },
     /// Pins cached blocks, given as `(index in the sequence, hash)`, at the first of `creditors` that has each.
-    /// Results in [`granted`](super::scheduler::Scheduler::granted), possibly without loans, or [`refused`](super::scheduler::Scheduler::refused).
+    /// Results in [`Event::Granted`], possibly without loans, or [`Event::Refused`].
     Pin {
         seq: SeqId,
         wanted: Vec<(u32, BlockHash)>,
@@ -89,9 +178,9 @@ pub enum Action {
     },
     /// Replaces this instance's [claim](super::claims).
     Claim(Option<Claim>),
-    /// Results in [`set_lendable`](super::scheduler::Scheduler::set_lendable), even if nothing has changed.
+    /// Results in [`Event::Lendable`], even if nothing has changed.
     RequestReport,
-    /// Results in [`loaded`](super::scheduler::Scheduler::loaded).
+    /// Results in [`Event::Loaded`].
     Load(Load),
     Ring(Order),
     /// A sequence was removed for lack of memory. `message` is for the client.
@@ -99,6 +188,32 @@ pub enum Action {
         seq: SeqId,
         message: String,
     },
+}
+
+/// The scheduler's state in numbers, for metrics, the ledger row and routing. Memory is in rBlocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Stats {
+    /// Admitted sequences, and those whose prefix an admitted one is computing.
+    pub running: usize,
+    /// Sequences that wait for memory or for a place in the batch.
+    pub waiting: usize,
+    /// The waiting sequences that let others pass, and so say nothing about this instance's capacity.
+    pub deferred: usize,
+    /// Local memory that is set aside for admitted sequences and not allocated yet.
+    pub promised: usize,
+    /// Includes replicas and helpers' copies.
+    pub borrowed: usize,
+    /// Borrowed memory that should have a replica and has none.
+    pub unreplicated: usize,
+    /// Loads in flight.
+    pub loads: usize,
+    /// This instance computes a sequence for another, which does not count as running.
+    pub is_helping: bool,
+    /// Steps completed so far.
+    pub steps: u64,
+    /// The memory that planned migrations have moved to creditors so far, and home.
+    pub planned_moves: (u64, u64),
+    pub counters: Counters,
 }
 
 /// Counters since startup.

@@ -4,17 +4,16 @@
 //! If a borrowing sequence has more to load than fits locally, the blocks pass through the pool to its creditors.
 //! Its checkpoint, if the model needs one, is loaded last.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::admission::Admission;
 use super::borrowing::spillable;
-use super::checkpoints::{CheckpointSearch, Next};
+use super::checkpoint_search::{self, Next};
 use super::interface::Action;
 use super::locate::{Locator, ranges};
 use super::memory::Memory;
-use super::sequence::{SeqId, Sequence, Stage};
+use super::sequence::{LoadPlan, SeqId, Sequence, Stage};
 use crate::kv::name::BlockName;
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::{CacheStats, Hits, Load, Loaded, Source};
@@ -22,38 +21,6 @@ use crate::planted::{Bug, planted};
 
 /// How long a load waits for write-back, so that its allocation does not evict blocks that exist nowhere else.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The sources that a sequence has not tried yet.
-#[derive(Debug)]
-pub(super) struct LoadPlan {
-    sources: VecDeque<(Source, Vec<Range<usize>>)>,
-    /// The load in progress.
-    ticket: Option<u64>,
-    /// When to stop waiting for write-back.
-    deadline: Option<Duration>,
-    checkpoint: CheckpointSearch,
-}
-
-impl LoadPlan {
-    pub fn new(sources: Vec<(Source, Vec<Range<usize>>)>) -> Self {
-        Self { sources: sources.into(), ticket: None, deadline: None, checkpoint: CheckpointSearch::default() }
-    }
-
-    /// The most blocks that the remaining sources may supply.
-    pub fn blocks(&self, s: &Sequence) -> usize {
-        let listed: usize = self.sources.iter().flat_map(|(_, ranges)| ranges).map(Range::len).sum();
-        listed.min(s.gaps.tokens() / s.table.block_tokens())
-    }
-
-    /// The most tokens that loads may still supply, including the load in progress.
-    pub fn tokens(&self, s: &Sequence) -> usize {
-        if self.is_in_flight() { s.gaps.tokens() } else { s.tokens_of(self.blocks(s)).start }
-    }
-
-    pub fn is_in_flight(&self) -> bool {
-        self.ticket.is_some()
-    }
-}
 
 struct InFlight {
     seq: SeqId,
@@ -99,7 +66,7 @@ impl Loads {
         }
     }
 
-    /// Gives the sequence its checkpoint, starts a load of it, or has the sequence rewound.
+    /// Gives the sequence its checkpoint, starts a load of it, or has the sequence requeued.
     fn load_checkpoint(
         &mut self,
         now: Duration,
@@ -109,7 +76,7 @@ impl Loads {
         admission: &mut Admission,
     ) {
         while s.local.groups() > 0 && plan.ticket.is_none() {
-            match plan.checkpoint.next(s, &admission.tiers, &mut *admission.locator) {
+            match checkpoint_search::next(s, plan, &admission.tiers, &mut *admission.locator) {
                 Next::Run => return,
                 Next::Rewind(length) => return s.look_up_again(length),
                 Next::Load(source, names) => {
@@ -145,15 +112,15 @@ impl Loads {
     fn start(&mut self, now: Duration, s: &mut Sequence, plan: &mut LoadPlan, memory: &mut Memory) -> bool {
         let (source, listed) = &mut plan.sources[0];
         // A borrowing sequence needs local blocks for the chunks that pass through on their way to creditors.
-        let kept = if s.table.unassigned() > 0 { memory.chunk_blocks.min(s.promised().div_ceil(2)) } else { 0 };
-        let room = s.promised() - kept;
+        let transit = if s.table.unassigned() > 0 { memory.chunk_blocks.min(s.promised().div_ceil(2)) } else { 0 };
+        let capacity = s.promised() - transit;
         let wanted = listed.iter().cloned().flatten().filter(|&index| index < s.reusable() && s.table.is_absent(index));
         let mut indices: Vec<usize> = wanted.collect();
-        let rest = indices.split_off(room.min(indices.len()));
+        let rest = indices.split_off(capacity.min(indices.len()));
         // One chunk per iteration, because the engine waits for spills.
         let spills = rest.len().min(s.table.unassigned()).min(memory.chunk_blocks);
         if spills > 0 && spillable(s, memory).next().is_some() {
-            s.evacuate = s.evacuate.max(spills);
+            s.pending_spills = s.pending_spills.max(spills);
             return false;
         }
         let mut cache = memory.pool.cache();

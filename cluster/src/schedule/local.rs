@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use super::checkpoint::PROMPT_SUFFIX_TOKENS;
 use super::state::StateTable;
 use super::windows::WindowTable;
 use crate::kv::cache::PrefixCache;
@@ -13,16 +14,6 @@ use crate::kv::groups::LocalGroups;
 use crate::kv::name::BlockName;
 use crate::kv::step::{AttnSeq, GroupInput};
 use crate::kv::table::BlockRef;
-
-/// The regular checkpoints take one block for this many of the full-attention group.
-pub(super) const CHECKPOINT_RATIO: usize = 4;
-/// Chat templates render the end of a prompt differently once it has been answered; this many tokens may change.
-pub(super) const PROMPT_SUFFIX_TOKENS: usize = 64;
-
-/// The names in each of `groups` local groups of the blocks with these names in group 0.
-pub(super) fn in_groups(full: &[BlockName], groups: usize) -> impl Iterator<Item = BlockName> + '_ {
-    full.iter().flat_map(move |name| (1..=groups).map(|group| name.in_group(group)))
-}
 
 /// Lengths are in blocks.
 #[derive(Debug)]

@@ -92,42 +92,24 @@ pub trait Locator: Send {
     fn locate(&mut self, query: &Query<'_>) -> Locations;
 
     /// The instances to invite, if any are worth it.
-    fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
-        let _ = query;
+    fn team(&self, _query: &TeamQuery<'_>) -> Option<Team> {
         None
     }
 
     /// True if a step is predicted to be faster in these halves than whole.
-    fn pays_to_split(&self, halves: &[HalfWork; 2]) -> bool {
-        let _ = halves;
+    fn pays_to_split(&self, _halves: &[HalfWork; 2]) -> bool {
         false
     }
 
-    /// Reports that loading `bytes` from `source` took `time`.
-    fn observe(&mut self, source: Source, bytes: u64, time: Duration) {
-        let _ = (source, bytes, time);
-    }
+    /// Reports that a load of this many bytes took this long.
+    fn observe(&mut self, _source: Source, _bytes: u64, _time: Duration) {}
 
     /// Reports all long prefills, running or queued, whenever their set changes. Each is given as the names of the
     /// segments that are still to be computed.
-    fn announce(&mut self, prefills: &[&[BlockName]]) {
-        let _ = prefills;
-    }
+    fn announce(&mut self, _prefills: &[&[BlockName]]) {}
 }
 
-/// Loads whatever this node's own tiers have, and looks no further.
-pub struct OwnTiers;
-
-impl Locator for OwnTiers {
-    fn locate(&mut self, query: &Query<'_>) -> Locations {
-        let stored_in = |tier| ranges((0..query.tiers.len()).filter(|&index| query.tiers[index] == Some(tier)));
-        let mut load = vec![(Source::Host, stored_in(CacheTier::Host)), (Source::Disk, stored_in(CacheTier::Disk))];
-        load.retain(|(_, ranges)| !ranges.is_empty());
-        Locations { pin: Vec::new(), load }
-    }
-}
-
-/// Finds nothing and invites nobody, but passes announcements on, so that routing still learns of long prefills.
+/// Finds nothing and invites no helpers, but passes announcements on, so that routing still learns of long prefills.
 pub(super) struct AnnounceOnly(pub Box<dyn Locator>);
 
 impl Locator for AnnounceOnly {

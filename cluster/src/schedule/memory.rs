@@ -4,12 +4,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::batch::BlockWrite;
+use super::PROMPT_TOO_LONG;
 use super::block_table::{HeldLoan, LoanKey};
 use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
-use super::interface::{Action, Lendable};
-use super::sequence::{Pending, Sequence, Stage};
-use crate::kv::groups::LocalGroups;
+use super::cooperative::wire::{Body, Message};
+use super::cooperative::{Order, RingId};
+use super::exclusions::Exclusions;
+use super::interface::{Action, Lendable, Mode};
+use super::sequence::{BlockWrite, Pending, Sequence, Stage};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 use crate::lendable::Rival;
@@ -19,13 +21,11 @@ const RECENT_CREDITORS: usize = 8;
 
 pub(super) struct Memory {
     pub pool: Arc<KvPool>,
-    pub groups: LocalGroups,
+    pub mode: Mode,
     /// Blocks in a prefill chunk.
     pub chunk_blocks: usize,
-    pub batch_invariant: bool,
-    /// Nothing is borrowed, so the control plane's reports are ignored.
-    pub local_only: bool,
     pub actions: Vec<Action>,
+    pub exclusions: Exclusions,
     /// The control plane's last report, adjusted for repayments and refusals since then.
     pub cluster: Lendable,
     /// Local blocks to keep free for an [oversized](super::oversized) prompt that is deferred here.
@@ -47,10 +47,9 @@ impl Memory {
         Self {
             chunk_blocks: (chunk_rows / pool.shape().block_tokens as usize).max(MIN_LOCAL_BLOCKS),
             pool,
-            groups: LocalGroups::default(),
-            batch_invariant: false,
-            local_only: false,
+            mode: Mode::default(),
             actions: Vec::new(),
+            exclusions: Exclusions::default(),
             cluster: Lendable::default(),
             claimed: 0,
             reported: Lendable::default(),
@@ -63,7 +62,7 @@ impl Memory {
 
     /// `is_idle`: no sequence is admitted, so none will release memory, and any change is worth another attempt.
     pub fn report(&mut self, new: Lendable, is_idle: bool) {
-        let new = if self.local_only { Lendable::default() } else { new };
+        let new = if self.mode.local_only { Lendable::default() } else { new };
         let old = &self.reported;
         let has_more = new.free + new.host_free > old.free + old.host_free || new.spare > old.spare;
         let has_improved = has_more || new.cap != old.cap || new.hold < old.hold || new.rival != old.rival;
@@ -104,7 +103,7 @@ impl Memory {
 
     /// True if `s` was admitted during an earlier claim that is still open, so it may use only what that leaves.
     pub fn is_backfill(&self, s: &Sequence) -> bool {
-        self.cluster.rival.is_some_and(|rival| s.passed == Some(rival.seniority))
+        self.cluster.rival.is_some_and(|rival| s.backfill_of == Some(rival.seniority))
     }
 
     /// Size of the local pool.
@@ -113,8 +112,17 @@ impl Memory {
     }
 
     pub fn capacity(&self) -> Capacity {
-        let (lendable, block_tokens) = ((!self.local_only).then_some(self.cluster.cap), self.pool.shape().block_tokens);
-        Capacity { local: self.blocks(), lendable, groups: self.groups, block_tokens: block_tokens as usize }
+        let (lendable, block_tokens) =
+            ((!self.mode.local_only).then_some(self.cluster.cap), self.pool.shape().block_tokens);
+        Capacity { local: self.blocks(), lendable, groups: self.mode.local_groups, block_tokens: block_tokens as usize }
+    }
+
+    /// Fails if the cluster can never hold the current tokens of `s` and the next one.
+    pub fn check_fits(&self, s: &Sequence) -> Result<(), String> {
+        self.capacity().check(s.tokens.len() + 1).map_err(|reason| match s.tokens.len() {
+            tokens if tokens > s.prompt_len => format!("out of KV memory at {tokens} tokens: {reason}"),
+            _ => format!("{PROMPT_TOO_LONG}: {reason}"),
+        })
     }
 
     /// The most blocks that one sequence could ever have.
@@ -145,7 +153,7 @@ impl Memory {
         match s.hits {
             // Until its first step, a sequence loses nothing by waiting.
             Some(_) => alone && s.footprint() > self.main_reach(),
-            None => is_oversized || alone && !self.batch_invariant,
+            None => is_oversized || alone && !self.mode.batch_invariant,
         }
     }
 
@@ -182,6 +190,12 @@ impl Memory {
         }
     }
 
+    /// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. False if there is none.
+    pub fn assign_chunk(&self, s: &mut Sequence, chunk: Range<usize>) -> bool {
+        s.chunk = (self.allocate(s, s.scheduled..chunk.end) == chunk.end).then_some(chunk);
+        s.chunk.is_some()
+    }
+
     /// Offers the complete local blocks among `indices` to the prefix cache. The device must have finished them.
     pub fn name_blocks(&self, s: &mut Sequence, indices: Range<usize>) {
         for index in indices {
@@ -200,7 +214,7 @@ impl Memory {
         let end = tokens.end / size;
         if s.flight.staged && s.table.unassigned() > 0 && !ends {
             // The chunk's blocks go to creditors, which frees them for a later chunk.
-            s.evacuate += end - tokens.start / size;
+            s.pending_spills += end - tokens.start / size;
         }
         let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
         let committed = std::mem::replace(&mut s.committed, complete);
@@ -216,7 +230,7 @@ impl Memory {
         let Some(step) = s.flight.pop() else { return };
         self.blocked &= step.blocks.is_empty();
         step.blocks.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
-        self.actions.extend(step.repayments);
+        self.actions.extend(step.repayments.into_iter().map(shrink));
     }
 
     /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
@@ -245,6 +259,10 @@ impl Memory {
         self.actions.push(Action::Borrow { seq: s.id, blocks, avoid: Vec::new(), only: None, host_tiers });
     }
 
+    pub fn send(&mut self, to: InstanceId, ring: RingId, body: Body) {
+        self.actions.push(Action::Ring(Order::Send { to, message: Message { ring, body } }));
+    }
+
     /// Repays a loan from a live creditor.
     pub fn repay(&mut self, loan: &HeldLoan) {
         // The blocks can be borrowed again before the next report says so.
@@ -255,11 +273,10 @@ impl Memory {
 
     /// Returns all but the first `keep` blocks of a loan and its replicas.
     pub fn truncate_loan(&mut self, s: &mut Sequence, key: LoanKey, keep: usize) {
-        for ((creditor, loan), keep) in s.table.truncate_loan(key, keep) {
-            s.flight.last_reader().map_or(&mut self.actions, |step| &mut step.repayments).push(match keep {
-                0 => Action::Repay { creditor, loan },
-                _ => Action::Shrink { creditor, loan, keep },
-            });
+        let changed = s.table.truncate_loan(key, keep);
+        match s.flight.last_reader() {
+            Some(step) => step.repayments.extend(changed),
+            None => self.actions.extend(changed.into_iter().map(shrink)),
         }
     }
 
@@ -281,4 +298,8 @@ impl Memory {
             true
         });
     }
+}
+
+fn shrink(((creditor, loan), keep): (LoanKey, usize)) -> Action {
+    if keep == 0 { Action::Repay { creditor, loan } } else { Action::Shrink { creditor, loan, keep } }
 }

@@ -10,17 +10,17 @@ use std::collections::BTreeMap;
 use super::batch::Batch;
 use super::block_table::{HeldLoan, Role};
 use super::borrowing::movable;
+use super::cooperative::decode;
 use super::interface::Action;
 use super::memory::Memory;
 use super::pace::Pace;
 use super::sequence::{Pending, SeqId, Sequence};
-use super::sharing;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::table::BlockRef;
 
-/// Between two creditors, how many blocks may leave before others have arrived. They make room for the arrivals.
-const LEAD: usize = 4;
+/// Between two creditors, how many blocks may leave before others have arrived. They free blocks for the arrivals.
+const MAX_LEAD: usize = 4;
 
 /// A move borrows what it can fill in this many steps at the highest pace.
 const INSTALLMENT_STEPS: usize = 32;
@@ -46,6 +46,7 @@ struct Progress {
     sent: usize,
 }
 
+#[derive(Default)]
 pub(super) struct Migrations {
     plan: Vec<Progress>,
     pub fetches: Vec<Fetch>,
@@ -73,7 +74,7 @@ pub(super) fn holdings(s: &Sequence) -> Held {
 
 /// Returns a draining creditor's blocks that hold no KV or only a helper's copies. A prefill still needs its loan.
 pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut Memory) {
-    sharing::drop_helpers(s, |loan| loan.creditor == creditor, memory);
+    decode::drop_helpers(s, |loan| loan.creditor == creditor, memory);
     let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor && s.is_steady());
     for (key, keep) in loans.map(|loan| (loan.key(), loan.indices.len())).collect::<Vec<_>>() {
         memory.truncate_loan(s, key, keep);
@@ -82,15 +83,7 @@ pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut
 
 impl Migrations {
     pub fn new(max_blocks: usize) -> Self {
-        Self {
-            plan: Vec::new(),
-            fetches: Vec::new(),
-            next_ticket: 0,
-            pace: Pace::new(max_blocks),
-            installment: INSTALLMENT_STEPS * max_blocks,
-            sent: 0,
-            fetched: 0,
-        }
+        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, ..Self::default() }
     }
 
     /// Replaces the plan. Fetches in flight count toward the new one.
@@ -118,14 +111,15 @@ impl Migrations {
             let Migration { request: seq, blocks, from, to: Some(to) } = entry.migration else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == seq) else { continue };
             let rest = (blocks as usize).saturating_sub(entry.sent);
-            let due = if from.is_some() { rest.min((entry.arrived + LEAD).saturating_sub(entry.sent)) } else { rest };
+            let due =
+                if from.is_some() { rest.min((entry.arrived + MAX_LEAD).saturating_sub(entry.sent)) } else { rest };
             let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == to);
-            let room: usize = loans.map(HeldLoan::unassigned).sum();
+            let unfilled: usize = loans.map(HeldLoan::unassigned).sum();
             // A long move may end early, so it borrows in installments.
             let wanted = rest.min(installment);
-            if room < wanted.div_ceil(2) && s.is_steady() && s.pending.is_none() {
+            if unfilled < wanted.div_ceil(2) && s.is_steady() && s.pending.is_none() {
                 s.pending = Some(Pending::Migration);
-                let (blocks, host_tiers) = (wanted - room, to.is_host_tier());
+                let (blocks, host_tiers) = (wanted - unfilled, to.is_host_tier());
                 memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
             }
             if !batch.items.iter().any(|item| item.seq == seq && item.is_single() && !item.fills_gap) {
@@ -133,7 +127,7 @@ impl Migrations {
             }
             let is_leaving = |index: &usize| batch.writes.iter().any(|write| write.seq == seq && write.index == *index);
             let indices: Vec<_> =
-                movable(s).filter(|i| !is_leaving(i)).take(due.min(room).min(self.pace.left())).collect();
+                movable(s).filter(|i| !is_leaving(i)).take(due.min(unfilled).min(self.pace.left())).collect();
             for &index in &indices {
                 s.write_out(index, Some(to), &mut batch.writes);
             }
@@ -160,8 +154,8 @@ impl Migrations {
         // Some blocks are kept for growth, but a move between creditors may always refill the blocks that it has freed.
         let incoming = self.plan.iter().filter(|entry| entry.migration.from.is_some());
         let freed: usize = incoming.map(|entry| entry.sent.saturating_sub(entry.requested)).sum();
-        let room = available.saturating_sub(admitted.len().max(2)).max(freed.min(available));
-        let limit = first + self.pace.left().max(usize::from(first == 0)).min(room);
+        let capacity = available.saturating_sub(admitted.len().max(2)).max(freed.min(available));
+        let limit = first + self.pace.left().max(usize::from(first == 0)).min(capacity);
         for index in 0..self.plan.len() {
             let Migration { request, blocks, from: Some(creditor), .. } = self.plan[index].migration else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == request && s.is_steady()) else { continue };

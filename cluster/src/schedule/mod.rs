@@ -5,29 +5,32 @@
 //!
 //! | module | state |
 //! |---|---|
-//! | [`sequence`], [`block_table`], [`gaps`] | one sequence: its tokens, its blocks, its missing KV |
-//! | [`local`], [`windows`], [`state`] | its blocks that are never lent |
-//! | `flight` | its steps that are not committed yet |
-//! | `queue`, `waiting` | sequences that are not admitted yet |
-//! | `memory`, [`capacity`] | the local pool, what the cluster can lend, and the requests to the control plane |
-//! | [`waits`] | what each sequence waits for, and whether anything will end that wait |
+//! | [`block_table`], [`gaps`], `flight` | a sequence's blocks, its missing KV, and its steps that are not committed yet |
+//! | [`local`], [`windows`], `state`, `checkpoint` | its blocks that are never lent |
+//! | [`sequence`] | one sequence: those parts, its tokens, and what it waits for |
+//! | `queue`, `waiting`, [`fairness`] | the sequences that are not admitted yet, and their order |
+//! | `memory`, [`capacity`], `exclusions` | the local pool, what the cluster can lend, and the outputs to the driver |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
-//! | `loads`, `checkpoints` | cached blocks on their way from slower tiers and peers |
-//! | [`batch`], `chunk`, [`halves`] | the step, its prefill budget, and its split |
+//! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
+//! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
 //! | [`cooperative`] | a long prompt that several instances compute together |
 //! | [`migration`], `pace` | planned moves of running sequences |
 //!
-//! `borrowing`, [`claims`], [`fairness`], `oversized`, `sharing` and `recovery` are policies over that state.
+//! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] asks the cost model, and
+//! [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
 
 mod admission;
 pub mod batch;
+mod batcher;
 pub mod block_table;
 mod borrowing;
 pub mod capacity;
-mod checkpoints;
+mod checkpoint;
+mod checkpoint_search;
 mod chunk;
 pub mod claims;
 pub mod cooperative;
+mod exclusions;
 pub mod fairness;
 mod flight;
 pub mod gaps;
@@ -44,7 +47,6 @@ mod queue;
 mod recovery;
 pub mod scheduler;
 pub mod sequence;
-mod sharing;
 pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
@@ -60,6 +62,8 @@ pub const PROMPT_TOO_LONG: &str = "prompt is too long";
 mod cache_tests;
 #[cfg(test)]
 mod claim_tests;
+#[cfg(test)]
+mod exclusion_tests;
 #[cfg(test)]
 mod fairness_tests;
 #[cfg(test)]

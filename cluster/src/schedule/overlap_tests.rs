@@ -9,10 +9,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::batch::{Batch, BatchItem};
-use super::interface::{Action, SchedulerConfig, SharePrompts};
-use super::locate::OwnTiers;
+use super::interface::{Action, Event, SchedulerConfig, SharePrompts};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId, Sequence};
+use super::tests::OwnTiers;
 use crate::kv::entry::BlockRef;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
@@ -118,7 +118,7 @@ impl World {
             let block = self.lent.swap_remove(self.rng.random_range(0..self.lent.len()));
             assert_eq!(self.cells[block.index as usize], [THEIRS; SIZE], "a step wrote into others' memory");
             self.pool.cache().release(block);
-            self.scheduler.memory_returned();
+            self.scheduler.handle(Event::MemoryReturned);
         }
     }
 
@@ -155,7 +155,7 @@ impl World {
                 client.answer.push(token);
             }
             if !is_end(token) && client.answer.len() < client.most {
-                self.scheduler.push_token(*seq, token);
+                self.scheduler.handle(Event::Token(*seq, token));
                 continue;
             }
             self.wasted += usize::from(client.answer.len() < client.most);
@@ -171,15 +171,15 @@ impl World {
         if self.step.is_none() {
             self.left.drain(..).for_each(|mut sequence| self.scheduler.release(&mut sequence));
         }
-        self.scheduler.plan_spills(&mut moves);
-        self.scheduler.next_batch(Duration::ZERO, &mut batch);
+        self.scheduler.poll_spills(&mut moves);
+        self.scheduler.poll_batch(Duration::ZERO, &mut batch);
         if batch.is_empty() && self.step.is_some() {
             self.deliver();
             self.left.drain(..).for_each(|mut sequence| self.scheduler.release(&mut sequence));
-            self.scheduler.next_batch(Duration::ZERO, &mut batch);
+            self.scheduler.poll_batch(Duration::ZERO, &mut batch);
         }
         assert!(moves.is_empty() && self.scheduler.is_local(), "nobody lends");
-        assert!(self.scheduler.drain_actions().all(|action| matches!(action, Action::Claim(_))));
+        assert!(self.scheduler.poll_actions().all(|action| matches!(action, Action::Claim(_))));
         self.others();
         self.deliver();
         self.others();
@@ -191,7 +191,7 @@ impl World {
         for item in batch.items.iter().filter(|item| item.ends) {
             let client = &self.clients[&item.seq];
             if client.answer.len() + 1 < client.most {
-                self.scheduler.expect_token(item.seq, item.logits.end - 1);
+                self.scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
             }
         }
         self.step = Some(given);
@@ -252,7 +252,7 @@ fn one_seed(seed: u64) -> (usize, u64) {
     }
     world.pool.cache().clear();
     assert_eq!(world.pool.table().counts().free, world.pool.blocks(), "seed {seed}: blocks were lost");
-    (world.wasted, world.scheduler.counters().preemptions)
+    (world.wasted, world.scheduler.stats().counters.preemptions)
 }
 
 #[test]

@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use super::claims;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::sequence::{Sequence, Stage};
@@ -27,7 +26,7 @@ pub(super) fn local_share(s: &Sequence, memory: &Memory) -> usize {
     (s.footprint() / engines).min(memory.blocks() - memory.blocks() / 4)
 }
 
-/// True if other requests and prompts leave room for `s`, once short ones have finished.
+/// True if other requests and prompts leave enough memory for `s`, once short ones have finished.
 fn may_claim(s: &Sequence, memory: &Memory) -> bool {
     memory.cluster.contention.is_none_or(|contention| {
         let has_few_loans = contention.lent <= memory.blocks() / 8;
@@ -42,7 +41,7 @@ fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memor
         return false;
     }
     if memory.cluster.contention.is_none() {
-        return memory.rival_of(s).is_some() || claims::waits_for_loans(s, memory);
+        return memory.rival_of(s).is_some() || waits_for_loans(s, memory);
     }
     // A prompt that needs host tiers starts alone.
     let has_memory = s.footprint() <= memory.cluster.free + memory.available(admitted);
@@ -88,4 +87,15 @@ pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], m
 pub(super) fn wanted<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> Option<(&'a Sequence, usize)> {
     let next = starting(queue, admitted, memory).or(queue.deferred.front().filter(|_| memory.claimed > 0))?;
     Some((next, next.footprint() - local_share(next, memory)))
+}
+
+/// True if `s` cannot have its memory before other debtors repay theirs, whatever else ends.
+pub(super) fn waits_for_loans(s: &Sequence, memory: &Memory) -> bool {
+    let lendable = memory.main_reach() - memory.blocks();
+    (excess(s, memory) + memory.pool.lent() as usize).min(lendable) + memory.cluster.lent_to_others > lendable
+}
+
+/// The blocks of `s` that do not fit in the local pool. Its local groups may hold a checkpoint besides what they need.
+pub(super) fn excess(s: &Sequence, memory: &Memory) -> usize {
+    (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())
 }

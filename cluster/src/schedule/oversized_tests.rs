@@ -23,16 +23,16 @@ fn admitted(world: &World) -> Vec<u64> {
 }
 
 fn wanted(world: &World) -> u32 {
-    world.scheduler.claim().map_or(0, |claim| claim.blocks)
+    world.scheduler.claim.map_or(0, |claim| claim.blocks)
 }
 
 #[test]
 fn it_lets_others_pass_while_another_has_the_memory_and_then_takes_an_equal_share() {
     let mut world = loaded(100, 92);
-    assert_eq!((admitted(&world), world.scheduler.waiting(), wanted(&world)), (vec![2], 1, 0));
+    assert_eq!((admitted(&world), world.scheduler.stats().waiting, wanted(&world)), (vec![2], 1, 0));
     world.report(|report| (report.free, report.contention.as_mut().unwrap().lent) = (192, 0));
     world.step();
-    assert_eq!((admitted(&world), world.scheduler.borrowed()), (vec![2, LONG], 76));
+    assert_eq!((admitted(&world), world.scheduler.stats().borrowed), (vec![2, LONG], 76));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn it_is_not_deferred_forever_or_once_the_load_has_gone() {
         let mut world = loaded(100, 92);
         end(&mut world);
         world.step();
-        assert_eq!((admitted(&world), world.scheduler.deferred()), (vec![2, LONG], 0));
+        assert_eq!((admitted(&world), world.scheduler.stats().deferred), (vec![2, LONG], 0));
     }
 }
 
@@ -72,5 +72,5 @@ fn it_can_be_cancelled_while_deferred() {
     let mut world = loaded(0, 10);
     assert!(world.scheduler.remove(LONG).is_some());
     world.step();
-    assert_eq!((world.scheduler.waiting(), wanted(&world)), (0, 0));
+    assert_eq!((world.scheduler.stats().waiting, wanted(&world)), (0, 0));
 }

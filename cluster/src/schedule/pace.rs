@@ -6,25 +6,25 @@
 /// Ratio of measured to predicted step time above which migrations are blamed.
 const TOLERANCE: f64 = 1.1;
 /// Minimum rate, so that every plan eventually finishes.
-const SLOWEST: f64 = 0.5;
+const MIN_RATE: f64 = 0.5;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Pace {
-    most: f64,
+    max_rate: f64,
     rate: f64,
     credit: f64,
 }
 
 impl Pace {
-    /// `most` is the maximum rate; 0 disables migrations.
-    pub fn new(most: usize) -> Self {
-        let most = most as f64;
-        Self { most, rate: most.min(1.0), credit: 0.0 }
+    /// A maximum of 0 disables migrations.
+    pub fn new(max_rate: usize) -> Self {
+        let max_rate = max_rate as f64;
+        Self { max_rate, rate: max_rate.min(1.0), credit: 0.0 }
     }
 
     /// Returns how many rBlocks may move now. Unspent credit carries over, up to one step at the maximum rate.
     pub fn begin_step(&mut self) -> usize {
-        self.credit = (self.credit + self.rate).min(self.most);
+        self.credit = (self.credit + self.rate).min(self.max_rate);
         self.left()
     }
 
@@ -40,9 +40,9 @@ impl Pace {
     /// A step with migrations took `took` ns, where `expected` was predicted without them.
     pub fn observe(&mut self, took: f64, expected: f64) {
         if took > expected * TOLERANCE {
-            self.rate = (self.rate / 2.0).max(SLOWEST.min(self.most));
+            self.rate = (self.rate / 2.0).max(MIN_RATE.min(self.max_rate));
         } else {
-            self.rate = (self.rate * 1.25).min(self.most);
+            self.rate = (self.rate * 1.25).min(self.max_rate);
         }
     }
 }

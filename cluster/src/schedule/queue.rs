@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::fairness::Shares;
+use super::fairness::{Flow, Shares};
 use super::sequence::{SeqId, Sequence};
 use super::waiting::Waiting;
 
@@ -49,7 +49,15 @@ impl Queue {
 
     /// Followers count as running, or a request with a shared prefix would always seem to have the smallest share.
     pub fn shares(&self, admitted: &[Sequence]) -> Shares {
-        Shares::of(admitted.iter().chain(self.followers.iter().map(|follower| &follower.sequence)))
+        Shares::of(admitted.iter().chain(self.following().map(|(s, _)| s)).map(|s| s.flow))
+    }
+
+    /// The index of the `eligible` sequence to preempt first: of the largest tenant, with the highest priority value, of
+    /// the largest request, and the youngest of those.
+    pub fn victim(&self, admitted: &[Sequence], eligible: impl Fn(&Sequence) -> bool) -> Option<usize> {
+        let shares = self.shares(admitted);
+        let rank = |flow: Flow| (shares.tenant(flow.tenant), flow.priority, shares.request(flow));
+        (0..admitted.len()).filter(|&index| eligible(&admitted[index])).max_by_key(|&index| rank(admitted[index].flow))
     }
 
     /// The waiting sequence to admit next.

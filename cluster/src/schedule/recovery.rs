@@ -1,11 +1,11 @@
 //! Recovery of sequences that lose KV with a creditor.
 //!
 //! Blocks without another location become gaps, which are recomputed first, against the KV that is left. Memory for
-//! them is found as for a prompt. If nobody lends, the sequence waits for memory that others release; if that cannot
+//! them is found as for a prompt. If no instance lends, the sequence waits for memory that others release; if that cannot
 //! suffice, it restarts from the queue with the tokens generated so far. The client sees only a pause.
 //!
 //! A model with sliding windows or a recurrent state cannot fill gaps. It restarts, and continues from a
-//! [checkpoint](super::checkpoints).
+//! [checkpoint](super::local).
 
 use super::block_table::Role;
 use super::interface::Action;
@@ -28,7 +28,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.committed = s.committed.min(index);
     }
     let tokens = s.tokens_of(dropped.missing.len()).start;
-    s.rewinds |= tokens > 0 && s.local.groups() > 0 && s.loading.is_none();
+    s.must_requeue |= tokens > 0 && s.local.groups() > 0 && s.loading.is_none();
     match &mut s.hits {
         // Cached blocks that are lost before the first step were no hits.
         Some(hits) => {
@@ -38,7 +38,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
                 (tier.tokens, left) = (tier.tokens - lost, left - lost);
             }
         }
-        None => s.lost += tokens,
+        None => s.lost_tokens += tokens,
     }
     // Layers after the loss were computed without these keys.
     let undone = !s.flight.staged && dropped.attended && !s.step.is_empty();
@@ -46,7 +46,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.undo_step();
     }
     if dropped.loans.iter().any(|lost| lost.role != Role::Helper) {
-        s.short = true;
+        s.needs_replacement = true;
         s.lost_pins |= dropped.loans.iter().any(|lost| lost.pinned);
         tracing::info!(seq = s.id, %creditor, lost = s.gaps.tokens(), "loans were lost");
     }
@@ -58,7 +58,7 @@ pub(super) fn replace_memory(s: &mut Sequence, available: usize, alone: bool, me
     let shortfall = s.shortfall();
     if shortfall <= available {
         s.raise_quota(shortfall);
-        s.short = false;
+        s.needs_replacement = false;
     } else if memory.can_borrow(s, alone) {
         let share = memory.local_share(available);
         s.raise_quota(share);
@@ -72,6 +72,6 @@ pub(super) fn replace_memory(s: &mut Sequence, available: usize, alone: bool, me
 /// Promises the sequence the next blocks that other sequences release. Returns false if those cannot be enough.
 pub(super) fn wait_for_local_memory(s: &mut Sequence, alone: bool, memory: &Memory) -> bool {
     s.raise_quota(s.shortfall());
-    s.short = false;
+    s.needs_replacement = false;
     !alone && s.local_quota + s.local_need() <= memory.blocks()
 }

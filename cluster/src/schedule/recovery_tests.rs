@@ -3,6 +3,7 @@
 use super::fake_model::{CHUNK, World, one_seed};
 use crate::kv::groups::Windows;
 use crate::kv::migration::Migration;
+use crate::schedule::interface::Event;
 
 /// A lost creditor's blocks are recomputed in whole chunks, not one rBlock at a time.
 #[test]
@@ -33,8 +34,8 @@ fn a_loss_during_decode_recomputes_only_the_lost_ranges() {
     assert!((16..600).contains(&lost), "{lost} tokens were lost");
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.counters().recomputed_tokens, lost as u64);
-    assert_eq!(world.scheduler.counters().recoveries, 1);
+    assert_eq!(world.scheduler.stats().counters.recomputed_tokens, lost as u64);
+    assert_eq!(world.scheduler.stats().counters.recoveries, 1);
     assert!(world.computed - before <= lost + 40);
 }
 
@@ -50,7 +51,7 @@ fn a_loss_during_prefill_recomputes_only_the_lost_ranges() {
         assert!(lost > 0);
         world.finish(1, 0.0);
         assert!(world.failed.is_empty(), "{:?}", world.failed);
-        assert_eq!(world.scheduler.counters().recomputed_tokens, lost as u64);
+        assert_eq!(world.scheduler.stats().counters.recomputed_tokens, lost as u64);
     }
 }
 
@@ -101,8 +102,8 @@ fn a_sequence_that_lost_kv_gets_released_memory_first() {
     }
     world.finish(3, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.counters().recomputed_tokens, world.lost as u64);
-    assert_eq!(world.scheduler.counters().preemptions, 0);
+    assert_eq!(world.scheduler.stats().counters.recomputed_tokens, world.lost as u64);
+    assert_eq!(world.scheduler.stats().counters.preemptions, 0);
 }
 
 #[test]
@@ -114,13 +115,13 @@ fn with_two_replicas_a_lost_creditor_costs_nothing() {
         for _ in 0..step {
             world.step(0.0);
         }
-        assert_eq!(world.scheduler.unreplicated(), 0);
+        assert_eq!(world.scheduler.stats().unreplicated, 0);
         let creditor = world.creditor_of(1, 0);
         world.lose(creditor, None);
-        assert!(world.scheduler.unreplicated() > 0);
+        assert!(world.scheduler.stats().unreplicated > 0);
         world.finish(1, 0.0);
         assert!(world.failed.is_empty(), "{:?}", world.failed);
-        assert_eq!(world.scheduler.counters().recomputed_tokens, 0);
+        assert_eq!(world.scheduler.stats().counters.recomputed_tokens, 0);
     }
 }
 
@@ -130,7 +131,7 @@ fn without_a_second_creditor_blocks_stay_unreplicated() {
     world.add(1, World::prompt(1, 1000), 10);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 1000));
     let seq = world.scheduler.get(1).unwrap();
-    assert_eq!(world.scheduler.unreplicated(), seq.table.remote());
+    assert_eq!(world.scheduler.stats().unreplicated, seq.table.remote());
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }
@@ -171,14 +172,14 @@ fn blocks_move_between_creditors_through_a_full_pool() {
     for blocks in 1..=6 {
         let mut world = World::new(1, 16, &[100, 100], 1);
         world.add(1, World::prompt(1, 220), 400);
-        world.run_until(|s| s.holdings().iter().any(|held| held.remote.len() == 2));
-        let remote = world.scheduler.holdings().remove(0).remote;
+        world.run_until(|s| s.holdings().0.iter().any(|held| held.remote.len() == 2));
+        let remote = world.scheduler.holdings().0.remove(0).remote;
         let mut creditors: Vec<_> = remote.keys().copied().collect();
         creditors.sort_by_key(|creditor| remote[creditor]);
         let migration = Migration { request: 1, blocks, from: Some(creditors[1]), to: Some(creditors[0]) };
-        world.scheduler.set_migrations([migration]);
+        world.scheduler.handle(Event::Plan(vec![migration]));
         (0..32).for_each(|_| world.step(0.0));
-        assert_eq!(world.scheduler.planned_moves(), (blocks.into(), blocks.into()));
+        assert_eq!(world.scheduler.stats().planned_moves, (blocks.into(), blocks.into()));
         world.finish(1, 0.0);
         assert!(world.failed.is_empty(), "{:?}", world.failed);
     }

@@ -1,67 +1,67 @@
 //! The scheduler: owns the admitted sequences, and drives the other parts of this module.
 //!
-//! Each iteration, the engine calls [`plan_spills`](Scheduler::plan_spills) and [`written`](Scheduler::written), then
-//! [`next_batch`](Scheduler::next_batch), and executes the [`Action`]s. After enqueueing the step it calls
-//! [`complete`](Scheduler::complete), and [`commit`](Scheduler::commit) once the device has finished the step.
+//! To drive it, [`add`](Scheduler::add) sequences, [`handle`](Scheduler::handle) each [`Event`] as it occurs, and repeat:
+//!
+//! 1. [`poll_fetches`](Scheduler::poll_fetches), and request those blocks from their creditors.
+//! 2. [`poll_spills`](Scheduler::poll_spills), write those blocks to creditors, and call [`written`](Scheduler::written).
+//! 3. [`poll_batch`](Scheduler::poll_batch), and execute the [`Action`]s from [`poll_actions`](Scheduler::poll_actions).
+//! 4. Enqueue the step, and [`complete`](Scheduler::complete) it. With several stages, do so after the first.
+//! 5. Once the device has finished the step, [`commit`](Scheduler::commit) it and report its tokens. With several stages,
+//!    call [`discard_invalid`](Scheduler::discard_invalid) first, go from the oldest step on, and do not do this between
+//!    3 and 4.
 //!
 //! A sequence is admitted when its prompt fits, locally or partly at creditors. When decoding sequences outgrow the
-//! pool, blocks of the largest move to a creditor. Only if nobody lends is a sequence preempted.
-
-mod queries;
+//! pool, blocks of the largest move to a creditor. Only if no instance lends is a sequence preempted.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use super::admission::{self, Admission};
-use super::batch::{Batch, BatchItem, Batcher, BlockWrite};
+use super::batch::{Batch, BatchItem};
+use super::batcher::Batcher;
 use super::block_table::HeldLoan;
 use super::claims::{self, Verdict};
+use super::cooperative::decode;
 use super::cooperative::helper::{HELPED, Helper};
-use super::cooperative::runner::Runner;
+use super::cooperative::runner::{self, Runner};
 use super::cooperative::wire::{Body, Message};
-use super::interface::{Action, Claim, Counters, Lendable, SchedulerConfig, SharePrompts};
+use super::interface::{Action, Claim, Counters, Event, Lendable, Mode, Outstanding, SchedulerConfig, Stats};
 use super::loads::Loads;
 use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
 use super::queue::Queue;
-use super::sequence::{NewSequence, Pending, SeqId, Sequence, Stage};
-use super::{borrowing, halves, recovery, sharing, speculation};
-use crate::kv::groups::LocalGroups;
-use crate::kv::migration::{Held, Migration};
+use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, Stage};
+use super::{borrowing, exclusions, halves, recovery, speculation};
+use crate::kv::migration::Held;
 use crate::kv::name::{BlockHash, Chain, Salt};
-use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::kv::rblock::{BlockIndex, InstanceId};
 use crate::kv::step::CHOSEN;
-use crate::kv::tiers::{Loaded, Tiers};
+use crate::kv::table::BlockRef;
+use crate::kv::tiers::Tiers;
 use crate::planted::{Bug, planted};
 
 pub struct Scheduler {
-    config: SchedulerConfig,
+    pub(super) config: SchedulerConfig,
     fingerprint: Vec<u8>,
     /// In order of admission.
-    admitted: Vec<Sequence>,
+    pub(super) admitted: Vec<Sequence>,
     /// With stages: the detached sequences whose memory is about to be released.
     detached: Vec<SeqId>,
-    queue: Queue,
-    memory: Memory,
+    pub(super) queue: Queue,
+    pub(super) memory: Memory,
     admission: Admission,
-    loads: Loads,
-    batcher: Batcher,
+    pub(super) loads: Loads,
+    pub(super) batcher: Batcher,
     migrations: Migrations,
     /// This instance's two possible roles in a ring.
     runner: Runner,
     helper: Helper,
     counters: Counters,
-    /// The sequence whose pin request is in flight, and when it was made.
-    pin_started: Option<(SeqId, Duration)>,
     /// The claim that the control plane was last given.
-    claim: Option<Claim>,
+    pub(super) claim: Option<Claim>,
     /// The last batch was empty only because a lone sequence has yet to borrow or spill.
     retries: bool,
-}
-
-fn can_rewind(s: &Sequence) -> bool {
-    s.rewinds && s.pending.is_none() && s.flight.is_empty()
 }
 
 impl std::fmt::Debug for Scheduler {
@@ -90,47 +90,21 @@ impl Scheduler {
             runner: Runner::new(config, fingerprint),
             helper: Helper::new(fingerprint, config.chunk_rows),
             counters: Counters::default(),
-            pin_started: None,
             claim: None,
             retries: false,
         }
     }
 
-    /// If set, KV is attended to remotely only for lack of memory, because that changes the order of sums.
-    pub fn batch_invariant(mut self, enabled: bool) -> Self {
-        self.memory.batch_invariant = enabled;
+    /// Call this before any sequence is added.
+    pub fn with_mode(mut self, mode: Mode) -> Self {
+        assert!(mode.stages > 0, "an instance has at least one stage");
+        (self.memory.mode, self.batcher.chunk.stages) = (mode, mode.stages);
+        if mode.local_only {
+            self.memory.cluster = Lendable::default();
+            self.admission.tiers = Tiers::single(self.memory.pool.clone());
+            self.admission.locator = Box::new(AnnounceOnly(self.admission.locator));
+        }
         self
-    }
-
-    pub fn local_groups(mut self, groups: impl Into<LocalGroups>) -> Self {
-        self.memory.groups = groups.into();
-        self
-    }
-
-    /// For a pipeline-parallel instance: up to `count` steps are in flight, which every stage computes in order.
-    ///
-    /// [`complete`](Self::complete) a step after the first stage. After the last, call
-    /// [`discard_invalid`](Self::discard_invalid), [`commit`](Self::commit) and [`push_token`](Self::push_token), oldest
-    /// step first, and not between `next_batch` and `complete`. With several stages, tokens are never
-    /// [expected](Self::expect_token), and prompts have no helpers.
-    pub fn stages(mut self, count: usize) -> Self {
-        assert!(count > 0, "an instance has at least one stage");
-        self.batcher.chunk.stages = count;
-        if count > 1 { self.without_helpers() } else { self }
-    }
-
-    /// The main pool is all the memory there is: nothing is borrowed, pinned, migrated or loaded, not even from this
-    /// node's other tiers.
-    pub fn local_only(mut self) -> Self {
-        (self.memory.local_only, self.memory.cluster) = (true, Lendable::default());
-        self.admission.tiers = Tiers::single(self.memory.pool.clone());
-        self.admission.locator = Box::new(AnnounceOnly(self.admission.locator));
-        self.without_helpers()
-    }
-
-    fn without_helpers(mut self) -> Self {
-        self.config.share_prompts = SharePrompts::Off;
-        Self { runner: Runner::new(self.config, &self.fingerprint), ..self }
     }
 
     // ---- sequences ------------------------------------------------------------------
@@ -138,8 +112,11 @@ impl Scheduler {
     pub fn add(&mut self, new: NewSequence) {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
-        let mut s =
-            Sequence::new(new, Chain::new(BlockHash::root(&self.fingerprint, salt), size), size, self.memory.groups);
+        let chain = Chain::new(BlockHash::root(&self.fingerprint, salt), size);
+        let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
+        if s.prompt_logits {
+            self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
+        }
         s.flight.staged = self.batcher.chunk.stages > 1;
         s.expected_hits = self.admission.expected_hits(&s);
         let id = s.id;
@@ -158,7 +135,7 @@ impl Scheduler {
 
     /// Removes a sequence but keeps its memory until [`release`](Self::release): a step may still be writing to it.
     pub fn detach(&mut self, seq: SeqId) -> Option<Sequence> {
-        let s = match self.index_of(seq) {
+        let s = match self.admitted.iter().position(|s| s.id == seq) {
             Some(index) => self.admitted.remove(index),
             None => self.queue.remove(seq)?,
         };
@@ -174,40 +151,71 @@ impl Scheduler {
         self.memory.release(s);
     }
 
-    /// Looks up an admitted sequence.
-    pub fn get(&self, seq: SeqId) -> Option<&Sequence> {
-        self.admitted.iter().find(|s| s.id == seq)
-    }
+    // ---- events ---------------------------------------------------------------------
 
-    pub fn admitted(&self) -> &[Sequence] {
-        &self.admitted
-    }
-
-    /// Appends a generated token, in place of the placeholder from [`expect_token`](Self::expect_token) if any.
-    pub fn push_token(&mut self, seq: SeqId, token: u32) {
-        if let Some(s) = self.admitted.iter_mut().find(|s| s.id == seq) {
-            if s.awaits_token() {
-                s.tokens.pop();
+    pub fn handle(&mut self, event: Event<'_>) {
+        let Self { admitted, memory, .. } = self;
+        match event {
+            Event::Token(seq, token) => find(admitted, seq).into_iter().for_each(|s| s.push_token(token)),
+            Event::Sampling(seq, row) => self.handle(Event::Token(seq, CHOSEN | row)),
+            Event::Proposal(seq, tokens) => {
+                if let Some(s) = find(admitted, seq) {
+                    s.proposal = tokens;
+                }
             }
-            s.tokens.push(token);
-            s.proposal.clear();
+            Event::Granted(seq, loans) => self.granted(seq, loans),
+            Event::Refused(seq, reason) => self.refused(seq, reason),
+            Event::Lost(creditor, loan) => {
+                let is_lost = |fetch: &Fetch| fetch.creditor == creditor && loan.is_none_or(|loan| fetch.loan == loan);
+                self.migrations.cancel_fetches(memory, is_lost);
+                for s in admitted {
+                    self.counters.recoveries += u64::from(recovery::lose(s, creditor, loan, memory));
+                }
+            }
+            Event::CreditorLeaves(at) => admitted.iter_mut().for_each(|s| migration::return_unused(s, at, memory)),
+            Event::Lendable(lendable) => {
+                memory.report(lendable, admitted.is_empty());
+                decode::drop_busy(admitted, memory);
+            }
+            Event::MemoryReturned => memory.blocked = false,
+            Event::Loaded(now, loaded) => {
+                let (locator, stats) = (&mut *self.admission.locator, &mut self.counters.cache);
+                self.loads.finish(now, loaded, admitted, memory, (locator, stats));
+            }
+            Event::Plan(plan) => self.migrations.set_plan(plan.into_iter().filter(|_| !memory.mode.local_only)),
+            Event::Fetched(ticket, arrived) => self.migrations.finish_fetch(ticket, arrived, admitted, memory),
+            Event::Ring(Message { ring, body: Body::Reply { candidate, max_rows } }) => {
+                self.runner.on_reply(ring, candidate, max_rows)
+            }
+            Event::Ring(message) => {
+                runner::excluded_by(memory.mode).into_iter().for_each(|reason| memory.exclusions.note(reason));
+                self.helper.on_message(message, memory);
+            }
+            Event::TurnFailed(HELPED) => self.helper.fail(),
+            Event::TurnFailed(seq) => {
+                self.runner.fail(seq);
+                find(admitted, seq).into_iter().for_each(Sequence::undo_step);
+            }
+            Event::PrefillTimed { rows, took_ns, without_ns } => self.batcher.chunk.observe(rows, took_ns, without_ns),
+            Event::MigrationTimed { took_ns, without_ns } => self.migrations.pace.observe(took_ns, without_ns),
         }
-    }
-
-    /// Appends a placeholder for the token that the device is sampling from this row of logits, so that the next step
-    /// can be scheduled before the host knows the token. Push the real token before that step is completed.
-    pub fn expect_token(&mut self, seq: SeqId, logits: u32) {
-        self.push_token(seq, CHOSEN | logits);
-    }
-
-    fn index_of(&self, seq: SeqId) -> Option<usize> {
-        self.admitted.iter().position(|s| s.id == seq)
     }
 
     // ---- a step ---------------------------------------------------------------------
 
+    /// Selects blocks to migrate home. `slots` gives the number of further fetches that a creditor's lane can take. Each
+    /// fetch ends with [`Event::Fetched`], unless its creditor is lost.
+    pub fn poll_fetches(&mut self, slots: impl FnMut(InstanceId) -> usize) -> Vec<Fetch> {
+        self.migrations.next_fetches(&mut self.admitted, &mut self.memory, slots)
+    }
+
+    /// The local block to copy a fetched block to; `None` if it is no longer wanted.
+    pub fn fetch_destination(&self, ticket: u64) -> Option<BlockIndex> {
+        self.migrations.wanted(ticket, &self.admitted).map(|(fetch, _)| fetch.local.index)
+    }
+
     /// Selects blocks to write to creditors before the next step. Write them, then call [`written`](Self::written).
-    pub fn plan_spills(&mut self, writes: &mut Vec<BlockWrite>) {
+    pub fn poll_spills(&mut self, writes: &mut Vec<BlockWrite>) {
         writes.clear();
         borrowing::plan_spills(&mut self.admitted, &mut self.memory, writes);
     }
@@ -218,7 +226,7 @@ impl Scheduler {
     }
 
     /// Fills `batch` with the next step, or leaves it empty if nothing can be computed now.
-    pub fn next_batch(&mut self, now: Duration, batch: &mut Batch) {
+    pub fn poll_batch(&mut self, now: Duration, batch: &mut Batch) {
         self.retries = false;
         self.fill(now, batch);
         let claim = claims::current(&self.queue, &self.admitted, &self.memory);
@@ -227,137 +235,8 @@ impl Scheduler {
         }
     }
 
-    fn fill(&mut self, now: Duration, batch: &mut Batch) {
-        let may_restart =
-            |s: &Sequence| !s.flight.is_empty() && s.short || s.awaits_token() && (s.short || !s.gaps.is_empty());
-        if self.admitted.iter().any(may_restart) {
-            // The sequence may have to restart, for which its last step must have finished.
-            return batch.clear();
-        }
-        let is_plain = self.memory.groups.count() == 0 && self.batcher.chunk.stages == 1 && !self.memory.local_only;
-        let may_help = is_plain && !self.memory.batch_invariant && !self.runner.is_active();
-        let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
-        if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
-            self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory);
-            batch.turn = self.helper.turn();
-            return;
-        }
-        if self.helper.sequence().is_some() {
-            return batch.clear();
-        }
-        self.displace();
-        self.counters.preemptions += u64::from(claims::preempt_backfill(&self.queue, &mut self.admitted, &self.memory));
-        loop {
-            self.recover();
-            self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
-            self.memory.pool.cache().set_demand(self.promised());
-            self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
-            if self.admitted.iter().any(can_rewind) {
-                continue;
-            }
-            let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
-            self.runner.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
-            sharing::pin_shares(&mut self.admitted, &mut self.memory);
-            self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory);
-            batch.turn = self.runner.turn(&self.admitted);
-            // Each of these may free memory or make progress possible.
-            let waits = |s: &Sequence| {
-                s.pending.is_some()
-                    || s.loading.is_some()
-                    || s.awaits_helpers
-                    || s.remaining() == 0
-                    || s.awaits_token()
-                    || !s.flight.is_empty()
-            };
-            let frees_memory = self.loads().next().is_some() || !self.detached.is_empty();
-            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt(now) {
-                break;
-            }
-        }
-        halves::split(batch, self.config.split_steps, &self.admitted, &*self.admission.locator);
-        self.counters.split_steps += u64::from(batch.halves.is_some());
-        self.migrations.send(batch, &mut self.admitted, &mut self.memory);
-        self.admission.announce(&self.queue, &self.admitted, &self.memory);
-        self.time_pins(now);
-        admission::count_hits(&mut self.admitted, &self.memory, &mut self.counters);
-    }
-
-    /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves
-    /// once its last step has finished, and resumes from the prefix cache. One with loans is too costly to displace.
-    fn displace(&mut self) {
-        let is_full = self.admitted.len() >= self.config.max_sequences;
-        if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.rewinds) {
-            return;
-        }
-        let shares = self.queue.shares(&self.admitted);
-        let Some(head) = self.queue.waiting.head(&shares) else { return };
-        let yields = |s: &Sequence| {
-            shares.outranks(head.flow, s.flow) && s.is_runnable() && !s.short && s.table.loans().is_empty()
-        };
-        if let Some(index) = shares.weakest(&self.admitted, yields) {
-            tracing::debug!(seq = self.admitted[index].id, by = head.id, "preempted for a place in the batch");
-            self.admitted[index].rewinds = true;
-            self.counters.preemptions += 1;
-        }
-    }
-
-    /// Requeues the sequences that must be rewound, and finds memory for those that lost some.
-    fn recover(&mut self) {
-        while let Some(index) = self.admitted.iter().rposition(can_rewind) {
-            let s = &mut self.admitted[index];
-            if s.hits.is_none() && s.short {
-                self.restart(index);
-            } else {
-                // The next lookup finds the blocks that were loaded.
-                self.memory.name_blocks(s, 0..s.scheduled / s.table.block_tokens());
-                self.requeue(index);
-                self.memory.blocked = false;
-            }
-        }
-        let needs_memory = |s: &Sequence| s.short && s.stage == Stage::Running && s.pending.is_none();
-        while let Some(index) = self.admitted.iter().position(needs_memory) {
-            let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
-            let s = &mut self.admitted[index];
-            // With replicas, an earlier turn left a second copy of the pinned blocks, which a new lookup finds.
-            let look_up_again = s.lost_pins && self.config.replicas > 1;
-            if look_up_again || !recovery::replace_memory(s, available, alone, &mut self.memory) {
-                self.restart(index);
-            }
-        }
-    }
-
-    /// Called when no admitted sequence has memory for its next token. Returns false if nothing changed.
-    fn preempt(&mut self, now: Duration) -> bool {
-        let shares = self.queue.shares(&self.admitted);
-        let Some(index) = shares.weakest(&self.admitted, Sequence::is_runnable) else { return false };
-        let alone = self.admitted.len() == 1;
-        let s = &mut self.admitted[index];
-        if !alone {
-            tracing::info!(seq = s.id, tokens = s.scheduled, "preempted for lack of KV memory");
-            self.requeue(index);
-            self.counters.preemptions += 1;
-            return true;
-        }
-        match claims::judge(now, s, &mut self.memory) {
-            Verdict::Retry => self.retries = true,
-            Verdict::Wait => {}
-            Verdict::Yield => {
-                self.restart(index);
-                self.counters.preemptions += 1;
-            }
-            Verdict::Exhausted(message) => self.fail(index, message),
-        }
-        self.admitted.is_empty()
-    }
-
-    /// Measures how long admission waits for pin requests.
-    fn time_pins(&mut self, now: Duration) {
-        let pinning = self.admitted.iter().find(|s| s.pending == Some(Pending::Pin)).map(|s| s.id);
-        if let Some((_, started)) = self.pin_started.take_if(|(seq, _)| pinning != Some(*seq)) {
-            self.counters.cache.pinned.operations += 1;
-            self.counters.cache.pinned.nanoseconds += now.saturating_sub(started).as_nanos() as u64;
-        }
-        self.pin_started = self.pin_started.or(pinning.map(|seq| (seq, now)));
+    pub fn poll_actions(&mut self) -> impl Iterator<Item = Action> + '_ {
+        self.memory.actions.drain(..)
     }
 
     /// The step was given to the device, and its writes have left. Removes from `batch` the items and writes that a
@@ -375,8 +254,8 @@ impl Scheduler {
             }
             if item.fills_gap {
                 s.gaps.fill(start..end);
-                let repeated = s.lost.min(end - start);
-                s.lost -= repeated;
+                let repeated = s.lost_tokens.min(end - start);
+                s.lost_tokens -= repeated;
                 self.counters.recomputed_tokens += repeated as u64;
             } else {
                 s.scheduled = end;
@@ -388,7 +267,7 @@ impl Scheduler {
         let Batch { items, writes, .. } = batch;
         writes.retain(|write| items.iter().any(|item| item.seq == write.seq));
         self.memory.place(&mut self.admitted, writes);
-        sharing::drop_busy(&mut self.admitted, &mut self.memory);
+        decode::drop_busy(&mut self.admitted, &mut self.memory);
     }
 
     /// Removes from the oldest step in flight the items that a loss has invalidated. That takes several stages and a
@@ -408,16 +287,9 @@ impl Scheduler {
                 self.counters.helped_tokens += item.rows.len() as u64;
                 self.helper.commit(&self.memory);
             }
-            if let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) {
+            if let Some(s) = find(&mut self.admitted, item.seq) {
                 self.memory.commit(s, item.position as usize..item.end(), item.ends);
             }
-        }
-    }
-
-    /// Proposes `tokens` as the continuation of a decoding sequence. The next step may verify fewer, or none.
-    pub fn propose(&mut self, seq: SeqId, tokens: Vec<u32>) {
-        if let Some(index) = self.index_of(seq) {
-            self.admitted[index].proposal = tokens;
         }
     }
 
@@ -425,16 +297,214 @@ impl Scheduler {
     /// If the sequence `is_over`, that last token is left out, and the caller must detach the sequence.
     /// Call it before the next step is scheduled, unless there are several stages.
     pub fn accept(&mut self, item: &BatchItem, sampled: &[u32], is_over: bool) {
-        let Some(s) = self.admitted.iter_mut().find(|s| s.id == item.seq) else { return };
+        let Some(s) = find(&mut self.admitted, item.seq) else { return };
         let start = item.position as usize;
         speculation::accept(s, start..start + item.rows.len(), sampled, is_over);
         self.memory.commit(s, start..s.scheduled, true);
     }
 
-    /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
-    /// both are sums over all stages, without the time spent behind other steps.
-    pub fn observe_prefill(&mut self, rows: usize, took_ns: f64, without_ns: f64) {
-        self.batcher.chunk.observe(rows, took_ns, without_ns);
+    // ---- views ----------------------------------------------------------------------
+
+    /// Looks up an admitted sequence.
+    pub fn get(&self, seq: SeqId) -> Option<&Sequence> {
+        self.admitted.iter().find(|s| s.id == seq)
+    }
+
+    pub fn admitted(&self) -> &[Sequence] {
+        &self.admitted
+    }
+
+    pub fn stats(&self) -> Stats {
+        let sum = |count: fn(&Sequence) -> usize| self.admitted.iter().map(count).sum();
+        Stats {
+            running: self.admitted.len() + self.queue.followers(),
+            waiting: self.waiting_by_tenant().map(|(_, count)| count).sum(),
+            deferred: self.queue.deferred.len(),
+            promised: sum(Sequence::reserved),
+            borrowed: sum(|s| s.table.loans().iter().map(|loan| loan.blocks.len()).sum()),
+            unreplicated: if self.config.replicas > 1 { sum(|s| s.table.unreplicated()) } else { 0 },
+            loads: self.loads.in_flight().count(),
+            is_helping: self.helper.sequence().is_some(),
+            steps: self.batcher.serial,
+            planned_moves: (self.migrations.sent, self.migrations.fetched),
+            counters: self.counters,
+        }
+    }
+
+    /// [`Stats::waiting`] by tenant. A tenant may be listed more than once.
+    pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
+        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.flow.tenant, 1)))
+    }
+
+    /// True if steps need no creditor.
+    pub fn is_local(&self) -> bool {
+        self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost_tokens == 0)
+    }
+
+    /// True if a sequence waits for write-back or spills, which only polling notices.
+    pub fn needs_polling(&self) -> bool {
+        let awaits_blocks = |s: &Sequence| s.loading.as_ref().is_some_and(|plan| plan.ticket.is_none());
+        self.retries || self.admitted.iter().any(|s| s.stage == Stage::Running && awaits_blocks(s))
+    }
+
+    pub fn outstanding(&self) -> Outstanding {
+        let mut total = self.helper.outstanding();
+        for s in self.admitted.iter().chain(self.queue.iter()) {
+            let (len, queued) = (s.tokens.len() as u64, s.stage == Stage::Queued);
+            let rows = s.uncached() as u64;
+            if !s.is_decoding() {
+                total.prefill_rows += rows;
+                total.prefill_pairs += rows * (len - rows / 2);
+            }
+            total.keys += if queued { 0 } else { len };
+        }
+        total
+    }
+
+    /// For the migration planner: what each running sequence holds, and the rBlocks that each waiting one needs, roughly
+    /// in the order of admission.
+    pub fn holdings(&self) -> (Vec<Held>, Vec<u32>) {
+        let (memory, mut holdings) = (&self.memory, Vec::from_iter(self.admitted.iter().map(migration::holdings)));
+        let is_scarce = memory.only_busy_creditors() || memory.cluster.rival.is_some();
+        let stays = memory.mode.batch_invariant || memory.mode.local_only || is_scarce;
+        holdings.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
+        (holdings, self.queue.waiting.iter().map(|s| s.footprint() as u32).collect())
+    }
+
+    /// Checks the block tables, and returns every reference that the scheduler holds to a block of the main pool.
+    pub fn audit(&self) -> Result<Vec<BlockRef>, String> {
+        let mut held = Vec::from_iter(self.migrations.fetches.iter().map(|fetch| fetch.local));
+        held.extend(self.loads.in_flight().flat_map(|load| &load.blocks).map(|(_, block)| *block));
+        for s in self.admitted.iter().chain(self.helper.sequence()) {
+            s.table.check_invariants().map_err(|error| format!("sequence {}: {error}", s.id))?;
+            held.extend(s.table.local_blocks().chain(s.local.blocks()).chain(s.kept_blocks()));
+        }
+        Ok(held)
+    }
+
+    // ---- internals ------------------------------------------------------------------
+
+    fn fill(&mut self, now: Duration, batch: &mut Batch) {
+        let may_restart = |s: &Sequence| {
+            !s.flight.is_empty() && s.needs_replacement
+                || s.awaits_token() && (s.needs_replacement || !s.gaps.is_empty())
+        };
+        if self.admitted.iter().any(may_restart) {
+            // The sequence may have to restart, for which its last step must have finished.
+            return batch.clear();
+        }
+        let may_help = runner::excluded_by(self.memory.mode).is_none() && !self.runner.is_active();
+        let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
+        if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
+            self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory);
+            batch.turn = self.helper.turn();
+            return;
+        }
+        if self.helper.sequence().is_some() {
+            return batch.clear();
+        }
+        self.displace();
+        self.counters.preemptions += u64::from(claims::preempt_backfill(&self.queue, &mut self.admitted, &self.memory));
+        loop {
+            self.recover();
+            self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
+            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::reserved).sum());
+            self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
+            if self.admitted.iter().any(can_requeue) {
+                continue;
+            }
+            let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
+            self.runner.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
+            decode::pin_shares(&mut self.admitted, &mut self.memory);
+            self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory);
+            batch.turn = self.runner.turn(&self.admitted);
+            // Each of these may free memory or make progress possible.
+            let waits = |s: &Sequence| {
+                s.pending.is_some()
+                    || s.loading.is_some()
+                    || s.awaits_helpers
+                    || s.remaining() == 0
+                    || s.awaits_token()
+                    || !s.flight.is_empty()
+            };
+            let frees_memory = self.loads.in_flight().next().is_some() || !self.detached.is_empty();
+            if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt(now) {
+                break;
+            }
+        }
+        halves::split(batch, self.config.split_steps, &self.admitted, &*self.admission.locator);
+        self.counters.split_steps += u64::from(batch.halves.is_some());
+        self.migrations.send(batch, &mut self.admitted, &mut self.memory);
+        self.admission.announce(&self.queue, &self.admitted, &self.memory);
+        self.admission.time_pins(now, &self.admitted, &mut self.counters.cache.pinned);
+        admission::count_hits(&mut self.admitted, &self.memory, &mut self.counters);
+    }
+
+    /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves
+    /// once its last step has finished, and resumes from the prefix cache. One with loans is too costly to displace.
+    fn displace(&mut self) {
+        let is_full = self.admitted.len() >= self.config.max_sequences;
+        if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.must_requeue) {
+            return;
+        }
+        let shares = self.queue.shares(&self.admitted);
+        let Some(head) = self.queue.waiting.head(&shares) else { return };
+        let yields = |s: &Sequence| {
+            shares.outranks(head.flow, s.flow) && s.is_runnable() && !s.needs_replacement && s.table.loans().is_empty()
+        };
+        if let Some(index) = self.queue.victim(&self.admitted, yields) {
+            tracing::debug!(seq = self.admitted[index].id, by = head.id, "preempted for a place in the batch");
+            self.admitted[index].must_requeue = true;
+            self.counters.preemptions += 1;
+        }
+    }
+
+    /// Requeues the sequences that must start over, and finds memory for those that lost some.
+    fn recover(&mut self) {
+        while let Some(index) = self.admitted.iter().rposition(can_requeue) {
+            let s = &mut self.admitted[index];
+            if s.hits.is_none() && s.needs_replacement {
+                self.restart(index);
+            } else {
+                // The next lookup finds the blocks that were loaded.
+                self.memory.name_blocks(s, 0..s.scheduled / s.table.block_tokens());
+                self.requeue(index);
+                self.memory.blocked = false;
+            }
+        }
+        let needs_memory = |s: &Sequence| s.needs_replacement && s.stage == Stage::Running && s.pending.is_none();
+        while let Some(index) = self.admitted.iter().position(needs_memory) {
+            let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
+            let s = &mut self.admitted[index];
+            // With replicas, an earlier turn left a second copy of the pinned blocks, which a new lookup finds.
+            let look_up_again = s.lost_pins && self.config.replicas > 1;
+            if look_up_again || !recovery::replace_memory(s, available, alone, &mut self.memory) {
+                self.restart(index);
+            }
+        }
+    }
+
+    /// Called when no admitted sequence has memory for its next token. Returns false if nothing changed.
+    fn preempt(&mut self, now: Duration) -> bool {
+        let Some(index) = self.queue.victim(&self.admitted, Sequence::is_runnable) else { return false };
+        let alone = self.admitted.len() == 1;
+        let s = &mut self.admitted[index];
+        if !alone {
+            tracing::info!(seq = s.id, tokens = s.scheduled, "preempted for lack of KV memory");
+            self.requeue(index);
+            self.counters.preemptions += 1;
+            return true;
+        }
+        match claims::resolve(now, s, &mut self.memory) {
+            Verdict::Retry => self.retries = true,
+            Verdict::Wait => {}
+            Verdict::Yield => {
+                self.restart(index);
+                self.counters.preemptions += 1;
+            }
+            Verdict::Exhausted(message) => self.fail(index, message),
+        }
+        self.admitted.is_empty()
     }
 
     /// Gives up a sequence's KV after a loss or a conflict. Its generated tokens stay.
@@ -466,24 +536,17 @@ impl Scheduler {
         self.memory.actions.push(Action::Fail { seq, message });
     }
 
-    // ---- replies and reports --------------------------------------------------------
-
-    /// The actions that have not been drained yet.
-    pub fn actions(&self) -> &[Action] {
-        &self.memory.actions
-    }
-
-    pub fn drain_actions(&mut self) -> impl Iterator<Item = Action> + '_ {
-        self.memory.actions.drain(..)
-    }
-
-    /// Creditors granted a sequence's request. If the sequence is gone, the loans are repaid.
-    pub fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
-        let (memory, s) = (&mut self.memory, self.admitted.iter_mut().find(|s| s.id == seq));
+    fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
+        let (memory, s) = (&mut self.memory, find(&mut self.admitted, seq));
         match s.and_then(|s| Some((s.pending.take()?, s))) {
             None => loans.iter().for_each(|loan| memory.repay(loan)),
-            Some((Pending::Pin, s)) => admission::add_pins(s, loans),
-            Some((Pending::Helper, s)) => sharing::add_helper(s, loans, memory),
+            Some((Pending::Pin, s)) => {
+                if self.config.replicas > 1 && !loans.is_empty() {
+                    memory.exclusions.note(exclusions::REPLICAS_PINS);
+                }
+                admission::add_pins(s, loans);
+            }
+            Some((Pending::Helper, s)) => decode::add_helper(s, loans, memory),
             Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
             Some((Pending::Blocks(_) | Pending::Migration, s)) => {
                 let replicate = self.config.replicas > 1 && memory.rival_of(s).is_none();
@@ -492,9 +555,8 @@ impl Scheduler {
         }
     }
 
-    /// Nobody granted a sequence's request. `reason` is for the client, if the sequence fails.
-    pub fn refused(&mut self, seq: SeqId, reason: &str) {
-        let Some(index) = self.index_of(seq) else { return };
+    fn refused(&mut self, seq: SeqId, reason: &str) {
+        let Some(index) = self.admitted.iter().position(|s| s.id == seq) else { return };
         let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
         let s = &mut self.admitted[index];
         let asked = match s.pending {
@@ -510,12 +572,12 @@ impl Scheduler {
         if borrowing::ask_for_less(s, asked, available, alone, &mut self.memory) {
             return;
         }
-        if s.short {
+        if s.needs_replacement {
             s.stage = Stage::Running;
             if !recovery::wait_for_local_memory(s, alone, &self.memory) {
                 self.restart(index);
             }
-        } else if let Some(message) = s.check_fits(&self.memory).err().filter(|_| alone) {
+        } else if let Some(message) = self.memory.check_fits(s).err().filter(|_| alone) {
             self.fail(index, format!("{message}; borrowing failed: {reason}"));
         } else {
             s.is_starved |= alone;
@@ -523,96 +585,12 @@ impl Scheduler {
             self.memory.block_until_report();
         }
     }
+}
 
-    pub fn loaded(&mut self, now: Duration, loaded: Loaded) {
-        let observers = (&mut *self.admission.locator as &mut dyn Locator, &mut self.counters.cache);
-        self.loads.finish(now, loaded, &mut self.admitted, &mut self.memory, observers);
-    }
+fn find(admitted: &mut [Sequence], seq: SeqId) -> Option<&mut Sequence> {
+    admitted.iter_mut().find(|s| s.id == seq)
+}
 
-    /// All loans from `creditor` are gone with their KV, or only `loan`. Between [`next_batch`](Self::next_batch) and
-    /// [`complete`](Self::complete), this invalidates the step of each sequence that attends to that KV.
-    pub fn lose(&mut self, creditor: InstanceId, loan: Option<LoanId>) {
-        let is_lost = |fetch: &Fetch| fetch.creditor == creditor && loan.is_none_or(|loan| fetch.loan == loan);
-        self.migrations.cancel_fetches(&self.memory, is_lost);
-        for s in &mut self.admitted {
-            self.counters.recoveries += u64::from(recovery::lose(s, creditor, loan, &mut self.memory));
-        }
-    }
-
-    pub fn set_lendable(&mut self, lendable: Lendable) {
-        self.memory.report(lendable, self.admitted.is_empty());
-        sharing::drop_busy(&mut self.admitted, &mut self.memory);
-    }
-
-    /// A debtor has returned memory of the local pool.
-    pub fn memory_returned(&mut self) {
-        self.memory.blocked = false;
-    }
-
-    pub fn creditor_leaves(&mut self, creditor: InstanceId) {
-        self.admitted.iter_mut().for_each(|s| migration::return_unused(s, creditor, &mut self.memory));
-    }
-
-    // ---- rings ------------------------------------------------------------------
-
-    /// Takes effect with the next batch. The driver must have checked that any tokens are in the vocabulary.
-    pub fn on_ring_message(&mut self, message: Message) {
-        match message.body {
-            Body::Reply { candidate, max_rows } => self.runner.on_reply(message.ring, candidate, max_rows),
-            _ => self.helper.on_message(message, &mut self.memory),
-        }
-    }
-
-    /// Invalidates the rows of `seq` in the step in progress, and ends its ring, if it has one.
-    pub fn turn_failed(&mut self, seq: SeqId) {
-        if seq == HELPED {
-            return self.helper.fail();
-        }
-        self.runner.fail(seq);
-        self.admitted.iter_mut().filter(|s| s.id == seq).for_each(Sequence::undo_step);
-    }
-
-    /// The sequence that this instance computes for another. It does not count as running.
-    pub fn helped(&self) -> Option<&Sequence> {
-        self.helper.sequence()
-    }
-
-    // ---- planned migrations ---------------------------------------------------------
-
-    pub fn holdings(&self) -> Vec<Held> {
-        let (memory, mut holdings) = (&self.memory, Vec::from_iter(self.admitted.iter().map(migration::holdings)));
-        let is_scarce = memory.only_busy_creditors() || memory.cluster.rival.is_some();
-        let stays = memory.batch_invariant || memory.local_only || is_scarce;
-        holdings.iter_mut().filter(|_| stays).for_each(|held| held.local = 0);
-        holdings
-    }
-
-    /// The rBlocks that each waiting sequence needs, roughly in the order of admission.
-    pub fn queue_needs(&self) -> Vec<u32> {
-        self.queue.waiting.iter().map(|s| s.footprint() as u32).collect()
-    }
-
-    pub fn set_migrations(&mut self, plan: impl IntoIterator<Item = Migration>) {
-        self.migrations.set_plan(plan.into_iter().filter(|_| !self.memory.local_only));
-    }
-
-    /// Selects blocks to fetch home. `slots` gives the number of further fetches that a creditor's lane can take. Each
-    /// fetch ends with [`finish_fetch`](Self::finish_fetch), unless its creditor is lost.
-    pub fn next_fetches(&mut self, slots: impl FnMut(InstanceId) -> usize) -> Vec<Fetch> {
-        self.migrations.next_fetches(&mut self.admitted, &mut self.memory, slots)
-    }
-
-    /// The local block to copy a fetched block to; `None` if it is no longer wanted.
-    pub fn fetch_destination(&self, ticket: u64) -> Option<BlockIndex> {
-        self.migrations.wanted(ticket, &self.admitted).map(|(fetch, _)| fetch.local.index)
-    }
-
-    pub fn finish_fetch(&mut self, ticket: u64, arrived: bool) {
-        self.migrations.finish_fetch(ticket, arrived, &mut self.admitted, &mut self.memory);
-    }
-
-    /// A step with migrations took `took_ns`, where `expected_ns` was predicted without them.
-    pub fn observe_migration(&mut self, took_ns: f64, expected_ns: f64) {
-        self.migrations.pace.observe(took_ns, expected_ns);
-    }
+fn can_requeue(s: &Sequence) -> bool {
+    s.must_requeue && s.pending.is_none() && s.flight.is_empty()
 }

@@ -1,20 +1,17 @@
 //! One sequence: its tokens, how far they are computed, and what it waits for.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::PROMPT_TOO_LONG;
-use super::batch::BlockWrite;
 use super::block_table::{BlockTable, LoanKey};
 use super::fairness::Flow;
 use super::flight::Flight;
 use super::gaps::Gaps;
-use super::loads::LoadPlan;
 use super::local::LocalTable;
-use super::memory::Memory;
 use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
-use crate::kv::rblock::InstanceId;
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::CHOSEN;
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::{CacheStats, Source};
@@ -61,6 +58,35 @@ pub enum Pending {
     Replica(LoanKey),
 }
 
+/// A full local rBlock to write to a creditor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockWrite {
+    pub seq: SeqId,
+    /// Index of the block in the sequence.
+    pub index: usize,
+    /// Position of its first token.
+    pub position: u32,
+    pub name: BlockName,
+    pub local: BlockRef,
+    pub creditor: InstanceId,
+    pub loan: LoanId,
+    /// Destination in the creditor's pool.
+    pub block: BlockIndex,
+}
+
+/// The sources of cached blocks that a sequence has not tried yet.
+#[derive(Debug, Default)]
+pub(super) struct LoadPlan {
+    pub sources: VecDeque<(Source, Vec<Range<usize>>)>,
+    /// The load in progress.
+    pub ticket: Option<u64>,
+    /// When to stop waiting for write-back.
+    pub deadline: Option<Duration>,
+    /// The sources that are left to ask for the checkpoint; `None` before the first attempt.
+    pub checkpoint_sources: Option<VecDeque<Source>>,
+    pub asked_peers: bool,
+}
+
 #[derive(Debug)]
 pub struct Sequence {
     pub id: SeqId,
@@ -86,16 +112,16 @@ pub struct Sequence {
     pub cached_tokens: usize,
     /// Tokens that may follow `tokens`, for the next step to [verify](super::speculation).
     pub proposal: Vec<u32>,
-    /// The length after the last proposal of which a recurrent state has not taken in the accepted tokens.
+    /// While a recurrent state lags behind accepted draft tokens: the length up to which the next step replays them.
     pub(super) replay_end: usize,
     pub(super) salt: Salt,
     pub(super) chain: Chain,
     /// Leading blocks that the device has finished and that have been offered to the prefix cache.
     pub(super) committed: usize,
-    /// Local blocks that the sequence is entitled to once all its tokens are computed.
+    /// Local blocks that the sequence may hold by the end of its prefill; they are not given to others.
     pub(super) local_quota: usize,
     /// Cache hits to move to creditors before prefill starts, to free local blocks for a chunk or a load.
-    pub(super) evacuate: usize,
+    pub(super) pending_spills: usize,
     /// Set until all cached blocks have been loaded.
     pub(super) loading: Option<LoadPlan>,
     /// Cache hits so far; taken when the first step is scheduled.
@@ -110,25 +136,25 @@ pub struct Sequence {
     /// The blocks that each helper of a ring has kept, and that are not pinned yet.
     pub(super) helper_shares: Vec<(InstanceId, Range<usize>)>,
     /// A lost loan has left the sequence with less memory than it needs.
-    pub(super) short: bool,
+    pub(super) needs_replacement: bool,
     /// The lost blocks had been pinned, so other creditors may have them cached too.
     pub(super) lost_pins: bool,
-    /// Only other instances can give it [memory](super::claims). Set until its next step is scheduled, in the queue too.
+    /// Only other instances can give the sequence [memory](super::claims). Set until its next step is scheduled, in the queue too.
     pub(super) is_starved: bool,
     /// The earlier request whose urgent [claim](super::claims) was open when this sequence was admitted.
-    pub(super) passed: Option<Seniority>,
-    /// That claim had a share of the local pool already.
-    pub(super) left_share: bool,
+    pub(super) backfill_of: Option<Seniority>,
+    /// That claim already had a share of the local pool, which this sequence must leave free.
+    pub(super) claim_had_share: bool,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     pub(super) step: Range<usize>,
     /// The device may still be writing the blocks of these steps, so they must not be released.
     pub(super) flight: Flight,
     /// Tokens in `gaps` that had been computed and were lost.
-    pub(super) lost: usize,
+    pub(super) lost_tokens: usize,
     /// Tokens below this position had been computed before a loss restarted the sequence.
     pub(super) restarted_at: usize,
     /// The sequence must return to the queue: it has no checkpoint to continue with, or it is displaced.
-    pub(super) rewinds: bool,
+    pub(super) must_requeue: bool,
     /// Most blocks that the next lookup may reuse, because no longer prefix has a cached checkpoint.
     pub(super) reuse_limit: usize,
     /// Tokens that earlier lookups have loaded from the host tier, the disk and peers.
@@ -168,23 +194,23 @@ impl Sequence {
             chain,
             committed: 0,
             local_quota: 0,
-            evacuate: 0,
+            pending_spills: 0,
             loading: None,
             hits: Some(Box::default()),
             expected_hits: 0,
             chunk: None,
             awaits_helpers: false,
             helper_shares: Vec::new(),
-            short: false,
+            needs_replacement: false,
             lost_pins: false,
             is_starved: false,
-            passed: None,
-            left_share: false,
+            backfill_of: None,
+            claim_had_share: false,
             step: 0..0,
             flight: Flight::default(),
-            lost: 0,
+            lost_tokens: 0,
             restarted_at: 0,
-            rewinds: false,
+            must_requeue: false,
             reuse_limit: usize::MAX,
             loaded: [0; 3],
             supplier: None,
@@ -195,11 +221,11 @@ impl Sequence {
 
     /// Asks for a new lookup that reuses at most `blocks` blocks.
     pub(super) fn look_up_again(&mut self, blocks: usize) {
-        if let (Some(hits), false) = (&self.hits, self.rewinds) {
+        if let (Some(hits), false) = (&self.hits, self.must_requeue) {
             let tiers = [hits.host, hits.disk, hits.peer];
             self.loaded.iter_mut().zip(tiers).for_each(|(loaded, tier)| *loaded += tier.tokens);
         }
-        (self.rewinds, self.reuse_limit) = (true, blocks);
+        (self.must_requeue, self.reuse_limit) = (true, blocks);
     }
 
     /// Takes the hits that have not been counted yet. Blocks that an earlier lookup loaded count for their source.
@@ -216,9 +242,10 @@ impl Sequence {
     pub(super) fn reset(&mut self) {
         assert!(self.table.held() == 0 && self.table.loans().is_empty() && self.local.end() == 0);
         self.expected_hits = self.scheduled - self.gaps.tokens();
-        (self.stage, self.pending, self.loading, self.rewinds) = (Stage::Queued, None, None, false);
-        (self.scheduled, self.committed, self.local_quota, self.evacuate) = (0, 0, 0, 0);
-        (self.short, self.lost_pins, self.passed, self.step, self.lost) = (false, false, None, 0..0, 0);
+        (self.stage, self.pending, self.loading, self.must_requeue) = (Stage::Queued, None, None, false);
+        (self.scheduled, self.committed, self.local_quota, self.pending_spills) = (0, 0, 0, 0);
+        (self.needs_replacement, self.lost_pins, self.backfill_of, self.step, self.lost_tokens) =
+            (false, false, None, 0..0, 0);
         self.gaps.clear();
         self.proposal.clear();
         self.replay_end = 0;
@@ -231,15 +258,22 @@ impl Sequence {
         self.tokens.len() - self.scheduled + self.gaps.tokens()
     }
 
+    /// The most blocks that the remaining sources of its [`LoadPlan`] may supply.
+    pub(super) fn loadable(&self) -> usize {
+        let listed = self.loading.iter().flat_map(|plan| &plan.sources).flat_map(|(_, ranges)| ranges).map(Range::len);
+        listed.sum::<usize>().min(self.gaps.tokens() / self.table.block_tokens())
+    }
+
     /// The part of [`remaining`](Self::remaining) that no cache is expected to supply.
     pub(super) fn uncached(&self) -> usize {
-        let loadable = self.loading.as_ref().map_or(0, |plan| plan.tokens(self));
+        let is_loading = self.loading.as_ref().is_some_and(|plan| plan.ticket.is_some());
+        let loadable = if is_loading { self.gaps.tokens() } else { self.tokens_of(self.loadable()).start };
         self.remaining().saturating_sub(if self.stage == Stage::Queued { self.expected_hits } else { loadable })
     }
 
     pub fn is_runnable(&self) -> bool {
         let waits = self.loading.is_some() || self.awaits_helpers;
-        self.stage == Stage::Running && !waits && !self.rewinds && !self.flight.is_invalid()
+        self.stage == Stage::Running && !waits && !self.must_requeue && !self.flight.is_invalid()
     }
 
     /// Only the newest generated token is left, or a [replay](super::speculation) up to it. A prompt's last token does
@@ -266,6 +300,15 @@ impl Sequence {
         index * size..(index + 1) * size
     }
 
+    /// Appends a generated token, in place of the placeholder if there is one.
+    pub(super) fn push_token(&mut self, token: u32) {
+        if self.awaits_token() {
+            self.tokens.pop();
+        }
+        self.tokens.push(token);
+        self.proposal.clear();
+    }
+
     /// The device is still sampling the newest token.
     pub(super) fn awaits_token(&self) -> bool {
         self.tokens.last().is_some_and(|token| token & CHOSEN != 0)
@@ -276,9 +319,12 @@ impl Sequence {
         self.flight.staged && self.remaining() == 0
     }
 
-    /// Has all its KV and one token to compute, so its blocks may migrate.
+    /// The sequence has all its KV and one token to compute, so its blocks may migrate.
     pub(super) fn is_steady(&self) -> bool {
-        self.is_runnable() && !self.short && (self.remaining() == 1 || self.awaits_stages()) && self.gaps.is_empty()
+        self.is_runnable()
+            && !self.needs_replacement
+            && (self.remaining() == 1 || self.awaits_stages())
+            && self.gaps.is_empty()
     }
 
     /// Blocks of layer group 0 needed for the current tokens and the next one.
@@ -294,14 +340,6 @@ impl Sequence {
     /// Blocks needed in all layer groups.
     pub(super) fn footprint(&self) -> usize {
         self.need() + self.local_need()
-    }
-
-    /// Fails if the cluster can never hold the current tokens and the next one.
-    pub(super) fn check_fits(&self, memory: &Memory) -> Result<(), String> {
-        memory.capacity().check(self.tokens.len() + 1).map_err(|reason| match self.tokens.len() {
-            tokens if tokens > self.prompt_len => format!("out of KV memory at {tokens} tokens: {reason}"),
-            _ => format!("{PROMPT_TOO_LONG}: {reason}"),
-        })
     }
 
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
@@ -331,7 +369,7 @@ impl Sequence {
         self.missing(self.next().start / self.table.block_tokens())
     }
 
-    /// Blocks that it needs and neither has nor was promised, locally or by creditors.
+    /// Blocks that the sequence needs beyond those that it holds, its local quota and its unfilled loans.
     pub(super) fn shortfall(&self) -> usize {
         self.need().saturating_sub(self.table.held() + self.promised() + self.table.unassigned())
     }
@@ -384,7 +422,7 @@ impl Sequence {
                 false => self.scheduled = step.tokens.start,
             }
         }
-        self.rewinds |= self.local.state().is_some();
+        self.must_requeue |= self.local.state().is_some();
         self.table.undo_assignments();
         true
     }
@@ -397,7 +435,7 @@ impl Sequence {
     /// Invalidates the step in progress: its rows, and its writes to creditors.
     pub(super) fn undo_step(&mut self) {
         // A step overwrites a recurrent state, so the sequence goes back to its last checkpoint.
-        self.rewinds |= !self.step.is_empty() && self.local.state().is_some_and(|state| !state.can_repeat_step());
+        self.must_requeue |= !self.step.is_empty() && self.local.state().is_some_and(|state| !state.can_repeat_step());
         self.step = 0..0;
         self.table.undo_assignments();
     }

@@ -12,34 +12,34 @@ use super::sequence::Sequence;
 
 /// What a step has left for proposed tokens.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Room {
+pub(super) struct Budget {
     pub rows: usize,
     /// Local blocks that no sequence needs for its next token.
     pub blocks: usize,
 }
 
-/// Takes as much of the proposal of `s` as fits into `room`, and allocates its blocks. The newest token is at `position`,
+/// Takes as much of the proposal of `s` as fits into `budget`, and allocates its blocks. The newest token is at `position`,
 /// and has its blocks.
-pub(super) fn take(s: &mut Sequence, position: usize, room: &mut Room, memory: &Memory) -> Vec<u32> {
+pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
     let (mut proposal, first, size) = (std::mem::take(&mut s.proposal), position + 1, s.table.block_tokens());
     // The last token of a sequence gets no row.
-    let mut end = (first + proposal.len().min(room.rows)).min(s.limit.saturating_sub(1)).max(first);
+    let mut end = (first + proposal.len().min(budget.rows)).min(s.limit.saturating_sub(1)).max(first);
     if let Some(state) = s.local.state() {
         // A checkpoint is taken only by a step whose rows all count.
         end = end.min(first.next_multiple_of(state.grid() * size) - 1).max(first);
-        if end > first && !state.keep_before_step(&mut room.blocks, &mut memory.pool.cache()) {
+        if end > first && !state.keep_before_step(&mut budget.blocks, &mut memory.pool.cache()) {
             end = first;
         }
     }
     for index in first.div_ceil(size)..end.div_ceil(size) {
-        let Some(left) = room.blocks.checked_sub(s.missing(index)) else {
+        let Some(left) = budget.blocks.checked_sub(s.missing(index)) else {
             end = index * size;
             break;
         };
-        room.blocks = left;
+        budget.blocks = left;
     }
     proposal.truncate(memory.allocate(s, first..end) - first);
-    room.rows -= proposal.len();
+    budget.rows -= proposal.len();
     proposal
 }
 

@@ -3,6 +3,7 @@
 use super::fake_model::stages::{Stages, one_seed};
 use super::fake_model::{CHUNK, World};
 use crate::kv::groups::{LocalGroups, Windows};
+use crate::schedule::interface::Mode;
 
 fn stages(count: usize) -> Stages {
     Stages::new(World::new(1, 200, &[], 1), count)
@@ -86,7 +87,8 @@ fn a_local_scheduler_queues_and_preempts_although_others_lend() {
 #[test]
 fn a_local_scheduler_fails_what_exceeds_its_pool() {
     let mut world = World::new(1, 20, &[500], 1);
-    world.scheduler = world.scheduler.local_only();
+    let mode = Mode { local_only: true, ..world.scheduler.memory.mode };
+    world.scheduler = world.scheduler.with_mode(mode);
     world.tell();
     world.add(1, World::prompt(1, 100), 400);
     world.add(2, World::prompt(2, 400), 8);

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::local::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
+use super::checkpoint::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
 use crate::kv::cache::PrefixCache;
 use crate::kv::name::BlockName;
 use crate::kv::step::{AttnSeq, GroupInput};
@@ -129,29 +129,29 @@ impl StateTable {
     }
 
     /// Prepares a checkpoint if one belongs at `end`, where the step that is being scheduled ends. It takes blocks from
-    /// `room`, which nobody was promised.
-    pub(super) fn plan_checkpoint(&mut self, end: usize, room: &mut usize, cache: &mut PrefixCache) {
+    /// `budget`, which counts those that are not reserved for any sequence.
+    pub(super) fn plan_checkpoint(&mut self, end: usize, budget: &mut usize, cache: &mut PrefixCache) {
         let length = end / self.block_tokens;
         let is_due = end.is_multiple_of(self.grid() * self.block_tokens)
             && (end >= self.prompt_tokens || self.is_permanent(length));
         if !is_due {
             self.successor.drain(..).for_each(|block| cache.release(block));
-        } else if self.successor.is_empty() && *room >= self.size && fill(&mut self.successor, self.size, cache) {
-            *room -= self.size;
+        } else if self.successor.is_empty() && *budget >= self.size && fill(&mut self.successor, self.size, cache) {
+            *budget -= self.size;
         }
     }
 
-    /// Makes the step that is being scheduled [repeatable](Self::can_repeat_step), if necessary with blocks from `room`.
+    /// Makes the step that is being scheduled [repeatable](Self::can_repeat_step), if necessary with blocks from `budget`.
     /// Returns false if there are too few.
-    pub(super) fn keep_before_step(&mut self, room: &mut usize, cache: &mut PrefixCache) -> bool {
+    pub(super) fn keep_before_step(&mut self, budget: &mut usize, cache: &mut PrefixCache) -> bool {
         if self.can_repeat_step() {
             return true;
         }
         let mut fresh = Vec::new();
-        if *room < self.size || !fill(&mut fresh, self.size, cache) {
+        if *budget < self.size || !fill(&mut fresh, self.size, cache) {
             return false;
         }
-        *room -= self.size;
+        *budget -= self.size;
         // It is off the grid, and gets no name.
         let blocks = std::mem::replace(&mut self.current, fresh);
         self.held.push_back(Held { tokens: self.completed, blocks, is_named: true });

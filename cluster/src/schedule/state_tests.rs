@@ -55,7 +55,7 @@ fn simultaneous_requests_compute_a_common_prefix_once() {
     world.add(1, prompt.clone(), 8);
     (2..=3).for_each(|id| world.add(id, branch(&prompt, 800, id), 8));
     world.finish(3, 0.0);
-    assert_eq!(world.scheduler.counters().cached_tokens, 2 * 768);
+    assert_eq!(world.scheduler.stats().counters.cached_tokens, 2 * 768);
 }
 
 #[test]

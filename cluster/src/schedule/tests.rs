@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use super::batch::Batch;
 use super::block_table::HeldLoan;
-use super::interface::{Action, Lendable, SchedulerConfig, SharePrompts};
-use super::locate::OwnTiers;
+use super::interface::{Action, Event, Lendable, SchedulerConfig, SharePrompts};
+use super::locate::{Locations, Locator, Query, ranges};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
 use crate::kv::migration::Migration;
 use crate::kv::name::BlockHash;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
+use crate::kv::tiers::{CacheTier, Source};
 use crate::kv::tiers::{Load, Tiers};
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ impl World {
         let pool = Arc::new(KvPool::new(shape, blocks).unwrap());
         let mut scheduler = Scheduler::new(config, Tiers::single(pool.clone()), b"test", Box::new(OwnTiers));
         let report = Lendable { free: lendable, spare: usize::MAX, cap: lendable, ..Lendable::default() };
-        scheduler.set_lendable(report.clone());
+        scheduler.handle(Event::Lendable(report.clone()));
         let batch = Batch::default();
         Self {
             scheduler,
@@ -94,15 +95,15 @@ impl World {
     /// Changes what the scheduler knows of the cluster.
     pub(super) fn report(&mut self, change: impl FnOnce(&mut Lendable)) {
         change(&mut self.report);
-        self.scheduler.set_lendable(self.report.clone());
+        self.scheduler.handle(Event::Lendable(self.report.clone()));
     }
 
     /// One engine iteration. Removes and returns the sequences that reach their limit.
     pub(crate) fn step(&mut self) -> Vec<SeqId> {
         let mut moves = Vec::new();
-        self.scheduler.plan_spills(&mut moves);
+        self.scheduler.poll_spills(&mut moves);
         self.scheduler.written(&mut moves);
-        self.scheduler.next_batch(self.now, &mut self.batch);
+        self.scheduler.poll_batch(self.now, &mut self.batch);
         self.answer();
         self.rows = self.batch.items.iter().map(|i| (i.seq, i.rows.len())).collect();
         // Every row has its own local slot.
@@ -123,7 +124,7 @@ impl World {
                 self.scheduler.remove(item.seq);
                 done.push(item.seq);
             } else {
-                self.scheduler.push_token(item.seq, 1000 + item.position);
+                self.scheduler.handle(Event::Token(item.seq, 1000 + item.position));
             }
         }
         self.answer();
@@ -134,7 +135,7 @@ impl World {
 
     /// Grants and reclaims loans like a creditor.
     pub(super) fn answer(&mut self) {
-        let asks: Vec<_> = self.scheduler.drain_actions().collect();
+        let asks: Vec<_> = self.scheduler.poll_actions().collect();
         for ask in asks {
             match ask {
                 Action::Borrow { seq, blocks, .. } if blocks <= self.lendable => {
@@ -143,9 +144,9 @@ impl World {
                     self.loans.insert(loan, blocks);
                     let blocks = (0..blocks as u32).collect();
                     let held = HeldLoan::new(LENDER, loan, 1, blocks, Vec::new());
-                    self.scheduler.granted(seq, vec![held]);
+                    self.scheduler.handle(Event::Granted(seq, vec![held]));
                 }
-                Action::Borrow { seq, .. } => self.scheduler.refused(seq, "nobody has that much"),
+                Action::Borrow { seq, .. } => self.scheduler.handle(Event::Refused(seq, "nobody has that much")),
                 Action::Pin { seq, wanted, .. } => {
                     let indices: Vec<u32> =
                         wanted.iter().filter(|(_, hash)| self.cached.contains(hash)).map(|w| w.0).collect();
@@ -153,7 +154,7 @@ impl World {
                     self.loans.insert(loan, indices.len());
                     self.lendable -= indices.len();
                     let held = (!indices.is_empty()).then(|| HeldLoan::new(LENDER, loan, 1, indices.clone(), indices));
-                    self.scheduler.granted(seq, held.into_iter().collect());
+                    self.scheduler.handle(Event::Granted(seq, held.into_iter().collect()));
                 }
                 Action::Load(load) => self.loads.push(load),
                 // Each test decides when the next report comes.
@@ -244,7 +245,7 @@ fn without_creditors_the_youngest_is_preempted_and_all_finish() {
     }
     world.finish(3);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert!(world.scheduler.counters().preemptions > 0);
+    assert!(world.scheduler.stats().counters.preemptions > 0);
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn a_sequence_that_outgrows_the_pool_borrows_while_decoding() {
     world.add(1, 30, 400);
     world.finish(1);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.counters().preemptions, 0);
+    assert_eq!(world.scheduler.stats().counters.preemptions, 0);
 }
 
 #[test]
@@ -307,7 +308,7 @@ fn the_second_of_two_equal_prompts_computes_only_its_last_block() {
     world.add_tokens(2, prompt, 2);
     world.step();
     assert_eq!(world.rows[&2], 200 - 192);
-    assert_eq!(world.scheduler.counters().cached_tokens, 192);
+    assert_eq!(world.scheduler.stats().counters.cached_tokens, 192);
     world.finish(2);
 }
 
@@ -337,7 +338,7 @@ fn a_prompt_waits_instead_of_borrowing_from_busy_creditors() {
         world.step();
         assert_eq!(world.loans.len(), loans, "{spare} spare");
         world.finish(2);
-        assert!(world.failed.is_empty() && world.scheduler.counters().preemptions == 0);
+        assert!(world.failed.is_empty() && world.scheduler.stats().counters.preemptions == 0);
     }
 }
 
@@ -350,10 +351,10 @@ fn short_prompts_leave_room_for_a_long_one_elsewhere() {
         world.add(id, 400, 4);
     }
     world.step();
-    assert_eq!((world.scheduler.running(), world.scheduler.waiting()), (1, 2));
+    assert_eq!((world.scheduler.stats().running, world.scheduler.stats().waiting), (1, 2));
     world.report(|report| (report.spare, report.hold) = (0, 0));
     world.step();
-    assert_eq!(world.scheduler.running(), 2);
+    assert_eq!(world.scheduler.stats().running, 2);
     world.finish(3);
 }
 
@@ -364,7 +365,7 @@ fn a_long_prompt_waits_until_creditors_have_room() {
     world.report(|report| (report.free, report.cap) = (10, 200));
     world.add(1, 2000, 4);
     world.step();
-    assert!(world.failed.is_empty() && world.scheduler.claim().is_some_and(|claim| claim.blocks > 0));
+    assert!(world.failed.is_empty() && world.scheduler.claim.is_some_and(|claim| claim.blocks > 0));
     world.lendable = 200;
     world.report(|report| (report.free, report.cap) = (200, 200));
     world.finish(1);
@@ -378,12 +379,12 @@ fn a_long_planned_move_borrows_in_installments() {
     while world.scheduler.get(1).is_none_or(|s| !s.is_decoding()) {
         world.step();
     }
-    world.scheduler.set_migrations([Migration { request: 1, blocks: 300, from: None, to: Some(LENDER) }]);
+    world.scheduler.handle(Event::Plan(vec![Migration { request: 1, blocks: 300, from: None, to: Some(LENDER) }]));
     for _ in 0..320 {
         world.step();
         assert!(world.scheduler.get(1).unwrap().table.unassigned() <= 128, "the creditor's memory lies idle");
     }
-    assert_eq!((world.scheduler.planned_moves().0, world.scheduler.borrowed()), (300, 300));
+    assert_eq!((world.scheduler.stats().planned_moves.0, world.scheduler.stats().borrowed), (300, 300));
 }
 
 /// A pool of 32 rBlocks whose only creditor is an idle or a busy GPU.
@@ -408,7 +409,7 @@ fn short_requests_wait_for_each_other_rather_than_for_a_busy_creditor() {
             let mut world = with_creditor(busy);
             (1..=2).for_each(|id| world.add(id, prompt, output));
             (0..10).for_each(|_| drop(world.step()));
-            assert_eq!(world.scheduler.holdings()[0].local == 0, busy, "the planner may move the blocks");
+            assert_eq!(world.scheduler.holdings().0[0].local == 0, busy, "the planner may move the blocks");
             assert_eq!(borrows(world, 2), !busy, "{prompt} + {output} tokens");
         }
     }
@@ -425,4 +426,16 @@ fn a_busy_creditor_is_used_only_if_waiting_would_not_help() {
     long_outputs.report(|report| (report.spare, report.busy) = (0, 200));
     (1..=2).for_each(|id| long_outputs.add(id, 20, 1500));
     assert!(!borrows(long_outputs, 2));
+}
+
+/// Loads whatever this node's own tiers have, and looks no further.
+pub(super) struct OwnTiers;
+
+impl Locator for OwnTiers {
+    fn locate(&mut self, query: &Query<'_>) -> Locations {
+        let stored_in = |tier| ranges((0..query.tiers.len()).filter(|&index| query.tiers[index] == Some(tier)));
+        let mut load = vec![(Source::Host, stored_in(CacheTier::Host)), (Source::Disk, stored_in(CacheTier::Disk))];
+        load.retain(|(_, ranges)| !ranges.is_empty());
+        Locations { pin: Vec::new(), load }
+    }
 }

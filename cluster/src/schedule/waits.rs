@@ -8,9 +8,6 @@ use std::fmt;
 use std::time::Duration;
 
 use super::interface::Lendable;
-use super::loads::Loads;
-use super::memory::Memory;
-use super::queue::Queue;
 use super::scheduler::Scheduler;
 use super::sequence::{Pending, SeqId, Sequence, Stage};
 use crate::kv::rblock::InstanceId;
@@ -46,26 +43,33 @@ pub enum Wait {
     Helpers,
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
-    Room,
+    WriteBack,
 }
 
 impl Wait {
     /// The stable name in `/cluster`.
     pub fn code(self) -> &'static str {
+        self.names().0
+    }
+
+    /// The code, and the text that completes "waits for".
+    fn names(self) -> (&'static str, String) {
         match self {
-            Self::Device => "device",
-            Self::Turn => "turn",
-            Self::Queue => "queue",
-            Self::Batch => "batch",
-            Self::Prefix(_) => "prefix",
-            Self::LocalMemory => "local_memory",
-            Self::ClusterMemory => "cluster_memory",
-            Self::EarlierClaim(_) => "earlier_request",
-            Self::Deferral => "deferral",
-            Self::Loan => "loan",
-            Self::Helpers => "helpers",
-            Self::Load(_) => "load",
-            Self::Room => "write_back",
+            Self::Device => ("device", "its step to finish".into()),
+            Self::Turn => ("turn", "a share of the next steps".into()),
+            Self::Queue => ("queue", "the requests before it in the queue".into()),
+            Self::Batch => ("batch", "a place in the batch".into()),
+            Self::Prefix(leader) => ("prefix", format!("request {leader} to compute a common prefix")),
+            Self::LocalMemory => ("local_memory", "KV memory that this instance's requests hold".into()),
+            Self::ClusterMemory => ("cluster_memory", "KV memory that other instances' requests hold".into()),
+            Self::EarlierClaim(at) => ("earlier_request", format!("an earlier request on {at} to get its KV memory")),
+            Self::Deferral => ("deferral", "other long requests to leave it enough KV memory".into()),
+            Self::Loan => ("loan", "creditors to reply".into()),
+            Self::Helpers => ("helpers", "invited helpers to reply".into()),
+            Self::Load(Source::Host) => ("load", "cached KV from host memory".into()),
+            Self::Load(Source::Disk) => ("load", "cached KV from the disk".into()),
+            Self::Load(Source::Peer(peer)) => ("load", format!("cached KV from {}", peer.owner())),
+            Self::WriteBack => ("write_back", "write-back to free blocks for its cached KV".into()),
         }
     }
 }
@@ -73,96 +77,69 @@ impl Wait {
 /// Completes "waits for".
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Device => f.write_str("its step to finish"),
-            Self::Turn => f.write_str("a share of the next steps"),
-            Self::Queue => f.write_str("the requests before it in the queue"),
-            Self::Batch => f.write_str("a place in the batch"),
-            Self::Prefix(leader) => write!(f, "request {leader} to compute a common prefix"),
-            Self::LocalMemory => f.write_str("KV memory that this instance's requests hold"),
-            Self::ClusterMemory => f.write_str("KV memory that other instances' requests hold"),
-            Self::EarlierClaim(instance) => write!(f, "an earlier request on {instance} to get its KV memory"),
-            Self::Deferral => f.write_str("other long requests to leave it enough KV memory"),
-            Self::Loan => f.write_str("creditors to reply"),
-            Self::Helpers => f.write_str("invited helpers to reply"),
-            Self::Load(Source::Host) => f.write_str("cached KV from host memory"),
-            Self::Load(Source::Disk) => f.write_str("cached KV from the disk"),
-            Self::Load(Source::Peer(peer)) => write!(f, "cached KV from {}", peer.owner()),
-            Self::Room => f.write_str("write-back to free blocks for its cached KV"),
-        }
+        f.write_str(&self.names().1)
     }
 }
 
-/// The parts of a scheduler that determine the waits.
-pub(super) struct Survey<'a> {
-    pub queue: &'a Queue,
-    pub admitted: &'a [Sequence],
-    pub memory: &'a Memory,
-    pub loads: &'a Loads,
-    pub max_sequences: usize,
+/// Every sequence, with what it waits for if it has no row in the next step.
+fn waits<'a>(scheduler: &'a Scheduler) -> Vec<(&'a Sequence, Wait)> {
+    let head = scheduler.queue.head(&scheduler.admitted).map(|s| s.id);
+    let queued = |s: &'a Sequence| (s, if Some(s.id) == head { of_head(scheduler, s) } else { Wait::Queue });
+    let mut waits: Vec<_> = scheduler.admitted.iter().map(|s| (s, of_admitted(scheduler, s))).collect();
+    waits.extend(scheduler.queue.following().map(|(s, leader)| (s, Wait::Prefix(leader))));
+    waits.extend(scheduler.queue.waiting.iter().map(queued));
+    waits.extend(scheduler.queue.deferred.iter().map(|s| (s, Wait::Deferral)));
+    waits
 }
 
-impl<'a> Survey<'a> {
-    /// Every sequence, with what it waits for if it has no row in the next step.
-    fn waits(&self) -> Vec<(&'a Sequence, Wait)> {
-        let head = self.queue.head(self.admitted).map(|s| s.id);
-        let queued = |s: &'a Sequence| (s, if Some(s.id) == head { self.of_head(s) } else { Wait::Queue });
-        let mut waits: Vec<_> = self.admitted.iter().map(|s| (s, self.of_admitted(s))).collect();
-        waits.extend(self.queue.following().map(|(s, leader)| (s, Wait::Prefix(leader))));
-        waits.extend(self.queue.waiting.iter().map(queued));
-        waits.extend(self.queue.deferred.iter().map(|s| (s, Wait::Deferral)));
-        waits
+fn of_admitted(scheduler: &Scheduler, s: &Sequence) -> Wait {
+    if let Some(source) = scheduler.loads.source_for(s.id).filter(|_| s.loading.is_some()) {
+        Wait::Load(source)
+    } else if !s.flight.is_empty() {
+        Wait::Device
+    } else if s.stage == Stage::Running && s.loading.is_some() {
+        Wait::WriteBack
+    } else if s.awaits_helpers {
+        Wait::Helpers
+    } else if s.is_starved {
+        of_starved(scheduler, s)
+    } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
+        Wait::Loan
+    } else if s.missing_next() > scheduler.memory.pool.obtainable() {
+        Wait::LocalMemory
+    } else {
+        Wait::Turn
     }
+}
 
-    fn of_admitted(&self, s: &Sequence) -> Wait {
-        if let Some(source) = self.loads.source_for(s.id).filter(|_| s.loading.is_some()) {
-            Wait::Load(source)
-        } else if !s.flight.is_empty() {
-            Wait::Device
-        } else if s.stage == Stage::Running && s.loading.is_some() {
-            Wait::Room
-        } else if s.awaits_helpers {
-            Wait::Helpers
-        } else if s.is_starved {
-            self.of_starved(s)
-        } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
-            Wait::Loan
-        } else if s.missing_next() > self.memory.pool.obtainable() {
-            Wait::LocalMemory
-        } else {
-            Wait::Turn
+fn of_head(scheduler: &Scheduler, s: &Sequence) -> Wait {
+    if scheduler.admitted.len() >= scheduler.config.max_sequences {
+        Wait::Batch
+    } else if scheduler.admitted.is_empty() {
+        of_starved(scheduler, s)
+    } else {
+        Wait::LocalMemory
+    }
+}
+
+fn of_starved(scheduler: &Scheduler, s: &Sequence) -> Wait {
+    scheduler.memory.rival_of(s).map_or(Wait::ClusterMemory, |rival| Wait::EarlierClaim(rival.instance))
+}
+
+/// Whether the owner of `wait` is working; `None` if the owners are this instance's other sequences.
+fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
+    match wait {
+        // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
+        Wait::Device | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
+        Wait::ClusterMemory => Some(scheduler.memory.cluster.will_be_released),
+        // Otherwise it waits for another oversized prompt of this instance to start.
+        Wait::Deferral => {
+            let Lendable { contention, rival, will_be_released, .. } = &scheduler.memory.cluster;
+            (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
         }
-    }
-
-    fn of_head(&self, s: &Sequence) -> Wait {
-        if self.admitted.len() >= self.max_sequences {
-            Wait::Batch
-        } else if self.admitted.is_empty() {
-            self.of_starved(s)
-        } else {
-            Wait::LocalMemory
-        }
-    }
-
-    fn of_starved(&self, s: &Sequence) -> Wait {
-        self.memory.rival_of(s).map_or(Wait::ClusterMemory, |rival| Wait::EarlierClaim(rival.instance))
-    }
-
-    /// Whether the owner of `wait` is working; `None` if the owners are this instance's other sequences.
-    fn is_live(&self, wait: Wait) -> Option<bool> {
-        match wait {
-            // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
-            Wait::Device | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
-            Wait::ClusterMemory => Some(self.memory.cluster.will_be_released),
-            // Otherwise it waits for another oversized prompt of this instance to start.
-            Wait::Deferral => {
-                let Lendable { contention, rival, will_be_released, .. } = &self.memory.cluster;
-                (contention.is_some() || rival.is_some() || *will_be_released).then_some(true)
-            }
-            // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
-            Wait::Loan | Wait::Helpers | Wait::Room => Some(false),
-            Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
-        }
+        // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
+        Wait::Loan | Wait::Helpers | Wait::WriteBack => Some(false),
+        Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
     }
 }
 
@@ -202,21 +179,20 @@ impl Watchdog {
     /// counts as progress.
     pub fn poll(&mut self, now: Duration, scheduler: &Scheduler) -> Option<Vec<Waiter>> {
         let elapsed = now.checked_sub(self.last).filter(|elapsed| *elapsed >= SURVEY_INTERVAL)?;
-        // A process that was stopped has not been waiting for anybody.
+        // A process that was stopped has not been waiting for anything.
         let elapsed = elapsed.min(4 * SURVEY_INTERVAL);
-        let (survey, before) = (scheduler.survey(), std::mem::take(&mut self.records));
-        let waits = survey.waits();
-        let has_stepped = std::mem::replace(&mut self.steps, scheduler.steps()) != scheduler.steps();
-        let is_working =
-            has_stepped || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && survey.is_live(*wait) == Some(true));
+        let (waits, before) = (waits(scheduler), std::mem::take(&mut self.records));
+        let has_stepped = std::mem::replace(&mut self.steps, scheduler.batcher.serial) != scheduler.batcher.serial;
+        let is_working = has_stepped
+            || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && is_live(scheduler, *wait) == Some(true));
         let mut waiters = Vec::new();
         for (s, wait) in waits {
             let mut record =
                 Record { step: s.flight.latest, remote: s.table.remote(), since: now, orphaned: Duration::ZERO };
             if let Some(old) = before.get(&s.id).filter(|old| old.step == record.step) {
                 record.since = old.since;
-                let has_spilled = wait == Wait::Room && record.remote > old.remote;
-                if !has_spilled && !survey.is_live(wait).unwrap_or(is_working) {
+                let has_spilled = wait == Wait::WriteBack && record.remote > old.remote;
+                if !has_spilled && !is_live(scheduler, wait).unwrap_or(is_working) {
                     record.orphaned = old.orphaned + elapsed;
                 }
             }

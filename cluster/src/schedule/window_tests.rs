@@ -13,11 +13,11 @@ fn world(blocks: u32, lenders: &[usize]) -> World {
 
 /// Runs a request to its end, and returns its cached tokens.
 pub fn run(world: &mut World, id: SeqId, prompt: &[u32], generate: usize) -> u64 {
-    let before = world.scheduler.counters().cached_tokens;
+    let before = world.scheduler.stats().counters.cached_tokens;
     world.add(id, prompt.to_vec(), generate);
-    world.run_until(|scheduler| scheduler.running() + scheduler.waiting() == 0);
+    world.run_until(|scheduler| scheduler.stats().running + scheduler.stats().waiting == 0);
     assert!(world.done.contains(&id), "{:?}", world.failed);
-    world.scheduler.counters().cached_tokens - before
+    world.scheduler.stats().counters.cached_tokens - before
 }
 
 /// The first `length` tokens of `prompt`, continued differently for each `id`.
@@ -77,7 +77,7 @@ fn simultaneous_requests_compute_a_common_prefix_once() {
     world.add(1, prompt.clone(), 8);
     (2..=3).for_each(|id| world.add(id, branch(&prompt, 800, id), 8));
     world.finish(3, 0.0);
-    assert_eq!(world.scheduler.counters().cached_tokens, 2 * 800);
+    assert_eq!(world.scheduler.stats().counters.cached_tokens, 2 * 800);
 }
 
 #[test]
@@ -85,12 +85,12 @@ fn only_full_attention_blocks_are_borrowed() {
     let mut world = world(70, &[100]);
     world.add(1, World::prompt(1, 1600), 8);
     world.run_until(|scheduler| scheduler.get(1).is_some_and(|s| s.tokens.len() > 1600));
-    assert!((66..=100).contains(&world.scheduler.borrowed()));
+    assert!((66..=100).contains(&world.scheduler.stats().borrowed));
     let creditor = world.creditor_of(1, 50);
     world.lose(creditor, Some(world.scheduler.get(1).unwrap().table.loans()[0].loan));
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
-    assert_eq!(world.scheduler.counters().recoveries, 1);
+    assert_eq!(world.scheduler.stats().counters.recoveries, 1);
 }
 
 #[test]

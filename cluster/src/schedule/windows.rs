@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::local::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
+use super::checkpoint::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
 use crate::kv::cache::PrefixCache;
 use crate::kv::groups::Windows;
 use crate::kv::name::BlockName;

@@ -12,13 +12,7 @@ use crate::kv::table::{BlockRef, State};
 /// transfers that use it.
 pub fn instance(it: &Instance) -> Result<(), String> {
     it.check_stages()?;
-    let (scheduler, mut own) = (&it.iteration.scheduler, Vec::new());
-    for sequence in scheduler.admitted().iter().chain(scheduler.helped()) {
-        sequence.table.check_invariants().map_err(|error| format!("sequence {}: {error}", sequence.id))?;
-        own.extend(sequence.table.local_blocks().chain(sequence.local.blocks()).chain(sequence.kept_blocks()));
-    }
-    own.extend(scheduler.loads().flat_map(|load| &load.blocks).map(|(_, block)| *block));
-    own.extend(scheduler.fetches().iter().map(|fetch| fetch.local));
+    let mut own = it.iteration.scheduler.audit()?;
     for (number, (_, manager)) in it.control.controller().rmanagers().enumerate() {
         let references = [std::mem::take(&mut own), it.service.references(number)].concat();
         pool(manager, references).map_err(|broken| format!("{}: {broken}", ["main pool", "host tier"][number]))?;
@@ -131,7 +125,7 @@ pub fn idle(all: &[&Instance]) -> Result<(), String> {
         return Err(format!("{} has a stopped stage or a step in flight", it.id));
     }
     // A helper that a fault has cut off from its runner leaves after a timeout.
-    if let Some(it) = all.iter().find(|it| it.iteration.scheduler.helped().is_some()) {
+    if let Some(it) = all.iter().find(|it| it.iteration.scheduler.stats().is_helping) {
         return Err(format!("{} still helps with a prompt", it.id));
     }
     all.iter()

@@ -36,7 +36,7 @@ use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::locator::ClusterLocator;
 use crate::prefix::routing::Router;
 use crate::prefix::split::SWITCH_NS;
-use crate::schedule::interface::Action;
+use crate::schedule::interface::{Action, Event, Mode};
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
 use crate::schedule::waits::{Waiter, Watchdog};
@@ -248,9 +248,11 @@ impl Instance {
         let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
-        let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator))
-            .local_groups(setup.local_groups)
-            .stages(cost.stages as usize);
+        let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).with_mode(Mode {
+            local_groups: setup.local_groups,
+            stages: cost.stages as usize,
+            ..Mode::default()
+        });
         Self {
             id,
             control,
@@ -294,7 +296,7 @@ impl Instance {
     /// True while the device computes, or KV is copied that a request waits for.
     pub fn is_working(&self) -> bool {
         let scheduler = &self.iteration.scheduler;
-        let copies = scheduler.loads().next().is_some() || self.service.is_writing_back() && scheduler.needs_polling();
+        let copies = scheduler.stats().loads > 0 || self.service.is_writing_back() && scheduler.needs_polling();
         self.step.is_some() || self.stages.in_flight() > 0 || copies
     }
 
@@ -305,8 +307,8 @@ impl Instance {
 
     /// Runs the controller's timers and, when due, the migration planner.
     pub fn tick(&mut self, now: Duration) {
-        let scheduler = &self.iteration.scheduler;
-        let (running, waiting) = (scheduler.running() as u32, (scheduler.waiting() - scheduler.deferred()) as u32);
+        let stats = self.iteration.scheduler.stats();
+        let (running, waiting) = (stats.running as u32, (stats.waiting - stats.deferred) as u32);
         let cost = &self.setup.cost;
         let (perf, host_key_ns) = (Some(self.perf(cost.key_ns)), Some((cost.key_ns * cost.cpu_slowdown) as f32));
         let stats = LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
@@ -498,7 +500,10 @@ impl Instance {
             }
             self.execute_actions(now);
         }
-        self.service.take_loaded().into_iter().for_each(|loaded| self.iteration.scheduler.loaded(now, loaded));
+        self.service
+            .take_loaded()
+            .into_iter()
+            .for_each(|loaded| self.iteration.scheduler.handle(Event::Loaded(now, loaded)));
         self.debtor.tick();
         if self.stages.in_flight() == self.setup.cost.stages as usize {
             return;
@@ -531,12 +536,12 @@ impl Instance {
             EngineEvent::CreditorLost(creditor) => self.iteration.creditor_lost(&mut self.debtor, creditor),
             EngineEvent::Slack(slack) => {
                 self.lendable = slack.cap;
-                self.iteration.scheduler.set_lendable(slack);
+                self.iteration.scheduler.handle(Event::Lendable(slack));
             }
             EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
-            EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
-            EngineEvent::Moves(migrations) => self.iteration.scheduler.set_migrations(migrations),
-            EngineEvent::MemoryReturned => self.iteration.scheduler.memory_returned(),
+            EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
+            EngineEvent::Moves(migrations) => self.iteration.scheduler.handle(Event::Plan(migrations)),
+            EngineEvent::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
         }
     }
 

@@ -590,7 +590,7 @@ impl World {
         report.moves += it.moves();
         report.exchanges += complete;
         report.failed_closed += refused + rejected;
-        let counters = it.iteration.scheduler.counters();
+        let counters = it.iteration.scheduler.stats().counters;
         report.preemptions += counters.preemptions;
         report.recoveries += counters.recoveries;
         report.recomputed += counters.recomputed_tokens;

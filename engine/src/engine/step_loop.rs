@@ -36,7 +36,7 @@ use crate::schedule::batch::BatchItem;
 use crate::schedule::cooperative::RingLink;
 use crate::schedule::cooperative::helper::HELPED;
 use crate::schedule::cooperative::wire::{Body, Message};
-use crate::schedule::interface::{Action, SchedulerConfig};
+use crate::schedule::interface::{Action, Event, Mode, SchedulerConfig};
 use crate::schedule::locate::Locator;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
@@ -171,11 +171,9 @@ where
         });
         let host_loads =
             parts.tiers.host.clone().map(|host| HostLoads::new(parts.tiers.main.clone(), host)).transpose();
-        let mut scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
-        if let Some(leader) = &parts.leader {
-            let staged = scheduler.stages(leader.stages());
-            scheduler = if leader.is_pooled { staged } else { staged.local_only() };
-        }
+        let (stages, local_only) =
+            parts.leader.as_ref().map_or((1, false), |leader| (leader.stages(), !leader.is_pooled));
+        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
         let decode_rows = |layer: LayerAttention| parts.device.max_decode_rows(&layer.heads);
         let most = parts.model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
         let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
@@ -193,7 +191,7 @@ where
             model: parts.model,
             pool,
             iteration: Iteration::new(
-                scheduler.batch_invariant(config.batch_invariant).local_groups(local_groups),
+                scheduler.with_mode(Mode { local_groups, batch_invariant: config.batch_invariant, stages, local_only }),
                 config.schedule.move_blocks > 0,
             ),
             start: Instant::now(),
@@ -290,7 +288,7 @@ where
                 self.iteration.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
             }
             Command::Refused { seq, reason } => self.iteration.refused(seq, &reason),
-            Command::Loaded(loaded) => self.iteration.scheduler.loaded(self.start.elapsed(), loaded),
+            Command::Loaded(loaded) => self.iteration.scheduler.handle(Event::Loaded(self.start.elapsed(), loaded)),
             Command::CreditorLost { creditor, reason } => {
                 tracing::debug!(%creditor, reason, "a creditor is gone");
                 self.iteration.creditor_lost(&mut self.debtor, creditor);
@@ -300,12 +298,12 @@ where
             Command::Slack(latest) => {
                 let Some(slack) = latest.take() else { return };
                 self.shared.lendable.store(slack.cap, Ordering::Relaxed);
-                self.iteration.scheduler.set_lendable(slack);
+                self.iteration.scheduler.handle(Event::Lendable(slack));
             }
             Command::LeaseUntil { creditor, until } => self.debtor.lease_until(creditor, until),
-            Command::CreditorLeaves(creditor) => self.iteration.scheduler.creditor_leaves(creditor),
-            Command::Moves(plan) => self.iteration.scheduler.set_migrations(plan),
-            Command::MemoryReturned => self.iteration.scheduler.memory_returned(),
+            Command::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
+            Command::Moves(plan) => self.iteration.scheduler.handle(Event::Plan(plan)),
+            Command::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
             Command::Ring(message) => self.on_ring_message(message),
             Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
         }
@@ -320,7 +318,7 @@ where
             Body::Invite(invitation) if invitation.tokens as usize > self.config.max_model_len => invitation.tokens = 0,
             _ => {}
         }
-        self.iteration.scheduler.on_ring_message(message);
+        self.iteration.scheduler.handle(Event::Ring(message));
     }
 
     /// Validates a request.
@@ -449,7 +447,7 @@ where
         let computed = model.forward(device, pool, &batch.input(), &mut hook);
         let waited = hook.finish(device, computed.is_err()).inspect_err(|reason| {
             tracing::info!(runner = %turn.ring.runner, reason, "a turn in a long prompt's ring failed");
-            scheduler.turn_failed(turn.seq);
+            scheduler.handle(Event::TurnFailed(turn.seq));
         });
         (computed, waited.unwrap_or_default())
     }
@@ -460,7 +458,7 @@ where
         }
         tracing::error!(%error, requests = items.len(), "a step failed");
         for item in items {
-            self.iteration.scheduler.turn_failed(item.seq);
+            self.iteration.scheduler.handle(Event::TurnFailed(item.seq));
             self.detach(item.seq);
             self.clients.fail(item.seq, format!("the step failed: {error}"));
         }
@@ -524,7 +522,7 @@ where
         let is_plain = self.shared.local_groups.count() == 0 && !self.has_ranks;
         let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && is_plain;
         let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap)) else { return false };
-        self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
+        self.iteration.scheduler.handle(Event::Loaded(self.start.elapsed(), loaded));
         true
     }
 
@@ -534,7 +532,7 @@ where
             self.with_host_loads(HostLoads::wait);
         }
         while let Some(loaded) = self.with_host_loads(HostLoads::poll) {
-            self.iteration.scheduler.loaded(self.start.elapsed(), loaded);
+            self.iteration.scheduler.handle(Event::Loaded(self.start.elapsed(), loaded));
         }
     }
 
@@ -552,12 +550,13 @@ where
         let scheduler = &self.iteration.scheduler;
         // Under the lock, so that every request is counted in one of the two.
         self.shared.lock_queue().publish(std::mem::take(&mut self.received), scheduler.waiting_by_tenant());
-        let counters = scheduler.counters();
-        stats.running = scheduler.running();
-        stats.waiting = scheduler.waiting();
-        stats.deferred = scheduler.deferred();
-        stats.blocks_promised = scheduler.promised();
-        stats.steps = scheduler.steps();
+        let state = scheduler.stats();
+        let counters = state.counters;
+        stats.running = state.running;
+        stats.waiting = state.waiting;
+        stats.deferred = state.deferred;
+        stats.blocks_promised = state.promised;
+        stats.steps = state.steps;
         if let Some(waiters) = self.watchdog.poll(self.start.elapsed(), scheduler) {
             let was_stuck = stats.stuck().is_some();
             stats.waiters = waiters.into();
@@ -567,7 +566,7 @@ where
                 _ => {}
             }
         }
-        stats.blocks_borrowed = scheduler.borrowed();
+        stats.blocks_borrowed = state.borrowed;
         stats.preemptions = counters.preemptions;
         stats.cached_tokens = counters.cached_tokens;
         stats.cache = counters.cache;
@@ -576,8 +575,8 @@ where
         stats.speculation = self.speculation.stats;
         stats.recoveries = counters.recoveries;
         stats.recomputed_tokens = counters.recomputed_tokens;
-        (stats.blocks_sent, stats.blocks_fetched) = scheduler.planned_moves();
-        stats.unreplicated_blocks = scheduler.unreplicated();
+        (stats.blocks_sent, stats.blocks_fetched) = state.planned_moves;
+        stats.unreplicated_blocks = state.unreplicated;
         stats.perf = self.timing.decode_model();
         stats.backlog =
             Backlog { prefill: self.timing.prefill_model().map(PerfModel::rounded), ..self.iteration.backlog() };

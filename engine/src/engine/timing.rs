@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use crate::control::perf::{Fit, PerfModel};
 use crate::schedule::batch::Batch;
+use crate::schedule::interface::Event;
 use crate::schedule::scheduler::Scheduler;
 
 /// The size of one step.
@@ -63,11 +64,13 @@ impl Timing {
         let expected = model.map(|model| model.step_ns(f64::from(work.decode_rows), work.keys as f64));
         match (work.prefill_rows, work.migrated, expected) {
             (0, false, _) if work.decode_rows > 0 => self.decode.step(work.decode_rows, work.keys, took),
-            (0, true, Some(expected)) => scheduler.observe_migration(took as f64, expected),
+            (0, true, Some(expected)) => {
+                scheduler.handle(Event::MigrationTimed { took_ns: took as f64, without_ns: expected })
+            }
             (0, ..) => {}
             (rows, ..) => {
                 let without = if work.decode_rows > 0 { expected.unwrap_or_default() } else { 0.0 };
-                scheduler.observe_prefill(rows, took as f64, without);
+                scheduler.handle(Event::PrefillTimed { rows, took_ns: took as f64, without_ns: without });
                 let decode_attention = model.map_or(0, |model| (f64::from(model.key_ns) * work.keys as f64) as u64);
                 let time = took.saturating_sub(decode_attention).max(took / 10);
                 self.prefill.step(rows as u32 + work.decode_rows, work.pairs, time);

@@ -113,6 +113,9 @@ impl Node {
 
 fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
+    if model.schedule.share_prompts != SharePrompts::Off || model.schedule.split_steps != SplitSteps::Never {
+        tracing::info!("cooperative prefill and split steps are not used: the instance has several ranks");
+    }
     (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
     let mut prepare = || {
         agree_on_settings(&mut config, &mut model, &group)?;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::plan::Plan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
-use super::{Order, RingId, Turn, assign_chunk, order, send};
+use super::{Order, RingId, Turn};
 use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockHash, Chain};
 use crate::kv::rblock::InstanceId;
-use crate::schedule::interface::Outstanding;
+use crate::schedule::interface::{Action, Outstanding};
 use crate::schedule::memory::Memory;
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence, Stage};
 
@@ -41,7 +41,7 @@ pub(in crate::schedule) struct Helper {
     chunk_rows: usize,
     /// The parts of a prompt whose invitation has yet to arrive.
     prompt: Option<(RingId, Vec<u32>)>,
-    /// The last invitation that has not been answered.
+    /// The last invitation that has no reply yet.
     invitation: Option<(RingId, Invitation)>,
     membership: Option<Membership>,
 }
@@ -69,7 +69,7 @@ impl Helper {
             }
             (Body::Invite(invitation), _) if self.invitation.is_none() => self.invitation = Some((ring, invitation)),
             (Body::Invite(Invitation { candidate, .. }), _) => {
-                send(memory, ring.runner, ring, Body::Reply { candidate, max_rows: 0 });
+                memory.send(ring.runner, ring, Body::Reply { candidate, max_rows: 0 });
             }
             (Body::Start { plan, position, predecessor }, Some(membership)) if membership.assignment.is_none() => {
                 let s = &membership.sequence;
@@ -113,10 +113,10 @@ impl Helper {
             if let Some(sequence) = tokens.and_then(|tokens| self.admit(&invitation, tokens, memory)) {
                 let deadline = Some(now + RUNNER_TIMEOUT);
                 self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
-                order(memory, Order::Open(ring));
+                memory.actions.push(Action::Ring(Order::Open(ring)));
                 max_rows = self.chunk_rows as u32;
             }
-            send(memory, ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
+            memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
         }
         self.sequence_mut().filter(|s| s.chunk.is_some())
     }
@@ -178,7 +178,7 @@ impl Membership {
         match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.scheduled / size)) {
             Some(blocks) => {
                 self.deadline = None;
-                assign_chunk(s, blocks.start * size..blocks.end * size, memory)
+                memory.assign_chunk(s, blocks.start * size..blocks.end * size)
             }
             // The successor may still be pulling.
             None => now < *self.deadline.get_or_insert(now + RUNNER_TIMEOUT),
@@ -194,7 +194,7 @@ impl Membership {
         let mut cache = memory.pool.cache();
         s.table.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
         drop(cache);
-        order(memory, Order::Close);
+        memory.actions.push(Action::Ring(Order::Close));
     }
 }
 

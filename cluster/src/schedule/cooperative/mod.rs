@@ -8,8 +8,10 @@
 //! Every member thus has the whole context up to its last turn, and no member depends on another afterwards. If a helper
 //! leaves or dies, its successor's turn fails, and so on around the ring. The runner loses one turn and forms a new ring.
 //!
-//! [`runner`] and [`helper`] are the two roles, and [`wire`] their messages. An instance is in one ring at most.
+//! [`runner`] and [`helper`] are the two roles, and [`wire`] their messages. An instance is in one ring at most. After
+//! the prefill, `decode` has the helpers attend to their shares of the prompt.
 
+pub(super) mod decode;
 pub mod helper;
 pub mod plan;
 pub(super) mod runner;
@@ -19,23 +21,16 @@ pub mod wire;
 
 use std::ops::Range;
 
-use super::interface::Action;
-use super::memory::Memory;
 use super::sequence::{SeqId, Sequence};
 use crate::kv::rblock::InstanceId;
 use crate::kv::table::BlockRef;
-use wire::{Body, Message};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RingId {
-    pub runner: InstanceId,
-    pub serial: u64,
-}
+pub use plan::RingId;
+use wire::Message;
 
 /// Work for the driver of a ring's member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// The message may be lost. On arrival it goes to [`Scheduler::on_ring_message`](super::scheduler::Scheduler).
+    /// The message may be lost. On arrival it is an [`Event::Ring`](super::interface::Event::Ring).
     Send { to: InstanceId, message: Message },
     /// From now on, a successor's pulls for this ring wait until a turn provides their blocks.
     Open(RingId),
@@ -75,18 +70,4 @@ impl Turn {
         let blocks = s.table.local_blocks().take(chunk.end / size).collect();
         Some(Self { ring, seq: s.id, predecessor, blocks, receive: s.scheduled / size..chunk.start / size })
     }
-}
-
-/// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. Returns false if there is none.
-fn assign_chunk(s: &mut Sequence, chunk: Range<usize>, memory: &Memory) -> bool {
-    s.chunk = (memory.allocate(s, s.scheduled..chunk.end) == chunk.end).then_some(chunk);
-    s.chunk.is_some()
-}
-
-fn order(memory: &mut Memory, order: Order) {
-    memory.actions.push(Action::Ring(order));
-}
-
-fn send(memory: &mut Memory, to: InstanceId, ring: RingId, body: Body) {
-    order(memory, Order::Send { to, message: Message { ring, body } });
 }

@@ -3,8 +3,16 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::kv::rblock::InstanceId;
+
 /// Smaller chunks would be bound by reading the weights and the keys.
 const MIN_CHUNK_ROWS: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RingId {
+    pub runner: InstanceId,
+    pub serial: u64,
+}
 
 /// In each round, every member computes one chunk, in the order of the ring. The runner is last. All sizes are in rBlocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use super::plan::{Plan, Sizing};
 use super::wire::{Body, Invitation, MAX_LIST, MAX_TOKENS};
-use super::{Order, RingId, Turn, assign_chunk, order, send};
+use super::{Order, RingId, Turn};
 use crate::kv::rblock::InstanceId;
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
+use crate::schedule::exclusions::{self, Exclusion};
+use crate::schedule::interface::{Action, Mode, SchedulerConfig, SharePrompts};
 use crate::schedule::locate::{Locator, Team, TeamQuery};
 use crate::schedule::memory::Memory;
 use crate::schedule::sequence::{SeqId, Sequence};
@@ -56,10 +57,25 @@ pub(in crate::schedule) struct Runner {
     declined: BTreeMap<InstanceId, Duration>,
 }
 
-/// True if all KV of `s` is local and will stay so, and only its last token needs logits.
-fn is_shareable(s: &Sequence) -> bool {
-    let is_local = s.table.loans().is_empty() && s.pending.is_none() && s.gaps.is_empty() && !s.short;
-    s.is_runnable() && is_local && !s.prompt_logits && s.local.groups() == 0 && s.shortfall() == 0
+/// The reason why an instance is never a member of a ring, if there is one.
+pub(in crate::schedule) fn excluded_by(mode: Mode) -> Option<Exclusion> {
+    let reasons = [
+        (mode.local_groups.count() > 0, exclusions::HELPERS_LOCAL_GROUPS),
+        (mode.stages > 1 || mode.local_only, exclusions::HELPERS_RANKS),
+        (mode.batch_invariant, exclusions::HELPERS_BATCH_INVARIANT),
+    ];
+    reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+}
+
+/// The reason why `s` cannot have helpers, if there is one.
+fn exclusion(s: &Sequence, mode: Mode) -> Option<Exclusion> {
+    let borrows = (!s.table.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
+    excluded_by(mode).or(s.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
+}
+
+/// True if `s` has the KV before its next token, and local memory for the rest.
+fn is_ready(s: &Sequence) -> bool {
+    s.is_runnable() && s.pending.is_none() && s.gaps.is_empty() && !s.needs_replacement && s.shortfall() == 0
 }
 
 /// The blocks of `s` that a ring may cover.
@@ -106,10 +122,11 @@ impl Runner {
         memory: &mut Memory,
     ) {
         // With a hold, another instance needs everyone's memory.
-        let is_allowed = memory.hold() == 0 && !memory.batch_invariant;
+        let is_allowed = memory.hold() == 0;
         if let Some(mut ring) = self.ring.take() {
             admitted.iter_mut().for_each(|s| (s.chunk, s.awaits_helpers) = (None, false));
-            match admitted.iter_mut().find(|s| s.id == ring.seq && is_allowed && is_shareable(s)) {
+            let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory.mode).is_none();
+            match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
                     self.start(now, step_rows, &mut ring, s, memory);
                     self.ring = self.proceed(now, ring, s, memory);
@@ -143,7 +160,7 @@ impl Runner {
                 max_rows = max_rows.min(rows);
             } else {
                 self.declined.insert(helper, now + DECLINE_PENALTY);
-                send(memory, helper, ring.id, Body::End { completed: false });
+                memory.send(helper, ring.id, Body::End { completed: false });
             }
         }
         let turn_time = self.config.longest_step.map_or(TURN_TIME, |limit| limit.min(TURN_TIME));
@@ -157,7 +174,7 @@ impl Runner {
             tracing::info!(seq = s.id, helpers = helpers.len(), from = s.scheduled, "helpers compute a long prompt");
             let predecessors = std::iter::once(&ring.id.runner).chain(helpers);
             for (position, (&helper, &predecessor)) in (0..).zip(helpers.iter().zip(predecessors)) {
-                send(memory, helper, ring.id, Body::Start { plan: plan.clone(), position, predecessor });
+                memory.send(helper, ring.id, Body::Start { plan: plan.clone(), position, predecessor });
             }
         }
         ring.phase = Phase::Running(plan);
@@ -183,7 +200,7 @@ impl Runner {
             ring.end(true, memory);
             return None;
         };
-        if !ring.failed && assign_chunk(s, chunk, memory) {
+        if !ring.failed && memory.assign_chunk(s, chunk) {
             return Some(ring);
         }
         tracing::info!(seq = s.id, at = s.scheduled, "a long prompt's helpers were interrupted");
@@ -205,9 +222,10 @@ impl Runner {
             let may_change = |ring: &Ring| ring.seq == s.id && matches!(ring.phase, Phase::Running(_));
             let is_long =
                 s.tokens.len() >= min_tokens && s.remaining() >= min_remaining.max(2 * s.table.block_tokens());
-            is_long && is_shareable(s) && self.ring.as_ref().is_none_or(may_change)
+            is_long && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
         };
         let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
+        prompts.retain(|s| exclusion(s, memory.mode).inspect(|&reason| memory.exclusions.note(reason)).is_none());
         if prompts.is_empty() || self.config.chunk_rows < memory.pool.shape().block_tokens as usize {
             return;
         }
@@ -237,12 +255,12 @@ impl Runner {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
         let prompt = &s.tokens[..coverable_blocks(s) * s.table.block_tokens()];
-        order(memory, Order::Open(ring));
+        memory.actions.push(Action::Ring(Order::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
-            prompt.chunks(MAX_LIST).for_each(|part| send(memory, helper, ring, Body::Tokens(part.to_vec())));
+            prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
             let (fingerprint, tokens, computed) = (self.fingerprint.clone(), prompt.len() as u32, s.scheduled as u32);
             let invitation = Invitation { candidate, fingerprint, salt: s.salt, tokens, computed };
-            send(memory, helper, ring, Body::Invite(invitation));
+            memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };
         self.ring = Some(Ring { id: ring, seq: s.id, team, phase, failed: false });
@@ -251,7 +269,7 @@ impl Runner {
 
 impl Ring {
     fn end(self, completed: bool, memory: &mut Memory) {
-        order(memory, Order::Close);
-        self.team.helpers.iter().for_each(|&helper| send(memory, helper, self.id, Body::End { completed }));
+        memory.actions.push(Action::Ring(Order::Close));
+        self.team.helpers.iter().for_each(|&helper| memory.send(helper, self.id, Body::End { completed }));
     }
 }

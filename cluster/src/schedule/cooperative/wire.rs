@@ -1,7 +1,6 @@
 //! The messages between a ring's runner and its helpers. Decoding bounds their size; the receiver checks the rest.
 
-use super::RingId;
-use super::plan::Plan;
+use super::plan::{Plan, RingId};
 use crate::codec::{DecodeError, Reader, Result, WriteExt};
 use crate::kv::name::Salt;
 use crate::kv::rblock::InstanceId;

@@ -4,6 +4,7 @@ use rand::Rng;
 
 use super::{World, answer};
 use crate::schedule::batch::BatchItem;
+use crate::schedule::interface::Event;
 use crate::schedule::sequence::Sequence;
 
 impl World {
@@ -18,7 +19,7 @@ impl World {
             for _ in 0..self.rng.random_range(0..6) {
                 tokens.push(answer(&tokens) + u32::from(self.rng.random_bool(0.2)));
             }
-            self.scheduler.propose(seq, tokens.split_off(first));
+            self.scheduler.handle(Event::Proposal(seq, tokens.split_off(first)));
         }
     }
 

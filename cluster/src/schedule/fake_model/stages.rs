@@ -16,7 +16,7 @@ use crate::kv::pool::KvPool;
 use crate::kv::table::{BlockRef, State};
 use crate::schedule::batch::Batch;
 use crate::schedule::fairness::Flow;
-use crate::schedule::interface::Counters;
+use crate::schedule::interface::{Counters, Event, Mode};
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
 
 struct Step {
@@ -44,7 +44,8 @@ pub struct Stages {
 
 impl Stages {
     pub fn new(mut world: World, count: usize) -> Self {
-        world.scheduler = world.scheduler.stages(count);
+        let mode = Mode { stages: count, ..world.scheduler.memory.mode };
+        world.scheduler = world.scheduler.with_mode(mode);
         let (steps, named, logits, rows) = Default::default();
         Self { world, count, steps, named, logits, rows, discarded: 0 }
     }
@@ -90,13 +91,13 @@ impl Stages {
         self.world.direct_at_random();
         self.world.bring_home();
         let (mut moves, mut batch) = (Vec::new(), Batch::default());
-        self.world.scheduler.plan_spills(&mut moves);
+        self.world.scheduler.poll_spills(&mut moves);
         moves.iter().for_each(|spill| self.world.write(spill));
         self.lose_at_random(rate / 4.0);
         self.world.scheduler.written(&mut moves);
         self.world.place(&moves);
         self.world.propose();
-        self.world.scheduler.next_batch(Duration::ZERO, &mut batch);
+        self.world.scheduler.poll_batch(Duration::ZERO, &mut batch);
         if batch.is_empty() {
             return false;
         }
@@ -171,7 +172,7 @@ impl Stages {
                 assert_eq!(end, s.tokens.len(), "sequence {} got a token twice", s.id);
                 match end + 1 >= s.limit {
                     true => self.detach(item.seq),
-                    false => self.world.scheduler.push_token(item.seq, answer(&s.tokens)),
+                    false => self.world.scheduler.handle(Event::Token(item.seq, answer(&s.tokens))),
                 }
             }
         }
@@ -212,7 +213,8 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     (world.slow, world.planned) = (chance.random_bool(0.5), [0.0, 0.1, 0.5][chance.random_range(0..3)]);
     world.speculates = seed % 5 > 2;
     if local_only {
-        world.scheduler = world.scheduler.local_only();
+        let mode = Mode { local_only, ..world.scheduler.memory.mode };
+        world.scheduler = world.scheduler.with_mode(mode);
     }
     let mut stages = Stages::new(world, chance.random_range(2..6));
     let (rate, count) = ([0.0, 0.02, 0.1][chance.random_range(0..3)], chance.random_range(1..14));
@@ -232,5 +234,5 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     let World { scheduler, failed, loans, .. } = &stages.world;
     failed.iter().for_each(|(id, message)| assert!(whole[id] > blocks, "seed {seed}, request {id}: {message}"));
     assert!(!local_only || loans.is_empty(), "seed {seed}: a local scheduler borrowed");
-    (scheduler.counters(), stages.discarded, scheduler.planned_moves().1)
+    (scheduler.stats().counters, stages.discarded, scheduler.stats().planned_moves.1)
 }

@@ -11,6 +11,7 @@ use crate::kv::rblock::InstanceId;
 use crate::kv::table::BlockRef;
 use crate::schedule::cooperative::helper::HELPED;
 use crate::schedule::cooperative::{Order, RingId, wire};
+use crate::schedule::interface::Event;
 use crate::sim::service;
 use crate::sim::toy::Block;
 
@@ -83,14 +84,14 @@ impl Instance {
         if self.member.waiting_since.take_if(|_| step == self.steps).is_some()
             && let Some(turn) = &self.iteration.batch.turn
         {
-            self.iteration.scheduler.turn_failed(turn.seq);
+            self.iteration.scheduler.handle(Event::TurnFailed(turn.seq));
             self.execute_order(Order::Close);
         }
     }
 
     pub(super) fn on_ring_message(&mut self, now: Duration, from: InstanceId, message: Message) {
         match message {
-            Message::Control(message) => self.iteration.scheduler.on_ring_message(message),
+            Message::Control(message) => self.iteration.scheduler.handle(Event::Ring(message)),
             Message::Pull(pull) => {
                 self.member.pulls.push((from, pull));
                 self.answer_pulls();

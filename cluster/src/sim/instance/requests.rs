@@ -8,6 +8,7 @@ use crate::kv::rblock::InstanceId;
 use crate::prefix::routing::{self, Demand, Load, Ticket};
 use crate::schedule::batch::BatchItem;
 use crate::schedule::fairness::Flow;
+use crate::schedule::interface::Event;
 use crate::schedule::sequence::{NewSequence, SeqId};
 use crate::sim::workload::Job;
 
@@ -33,14 +34,15 @@ impl Instance {
     ) -> (InstanceId, Ticket) {
         let mut others = routing::candidates(self.id, self.control.controller().ledger());
         others.retain(|other| eligible(other.instance));
-        let (usage, scheduler) = (self.control.controller().rmanager().usage(Tier::Device), &self.iteration.scheduler);
+        let (usage, stats) =
+            (self.control.controller().rmanager().usage(Tier::Device), self.iteration.scheduler.stats());
         let here = Load {
             total: usage.total,
             free: usage.free,
             cached: usage.cached,
             lent: usage.lent,
-            running: scheduler.running() as u32,
-            waiting: (scheduler.waiting() - scheduler.deferred()) as u32,
+            running: stats.running as u32,
+            waiting: (stats.waiting - stats.deferred) as u32,
             queued: 0,
             backlog: self.backlog(),
         };
@@ -69,7 +71,7 @@ impl Instance {
         });
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
         self.running.insert(seq, running);
-        if self.iteration.scheduler.helped().is_some() {
+        if self.iteration.scheduler.stats().is_helping {
             self.fail_turn(self.steps);
         }
         self.work(now);
@@ -95,7 +97,7 @@ impl Instance {
         }
         running.output.push(token);
         if running.output.len() < running.want {
-            return self.iteration.scheduler.push_token(item.seq, token);
+            return self.iteration.scheduler.handle(Event::Token(item.seq, token));
         }
         self.iteration.scheduler.remove(item.seq);
         if let Some(running) = self.running.remove(&item.seq) {

@@ -23,6 +23,7 @@ use self::lookup::{LONG_MATCH, Lookup};
 use crate::control::perf::PerfModel;
 use crate::device;
 use crate::kv::step::CHOSEN;
+use crate::schedule::interface::Event;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
 
@@ -146,7 +147,7 @@ impl Speculation {
         let decoding = admitted.iter().filter(|s| s.is_runnable() && s.is_decoding() && s.remaining() == 1);
         let decoding: Vec<_> = decoding.map(|s| (s.id, &s.tokens[..])).collect();
         let proposals = self.proposals(&decoding, admitted.len(), model.unwrap_or(ASSUMED))?;
-        proposals.into_iter().for_each(|(seq, tokens)| scheduler.propose(seq, tokens));
+        proposals.into_iter().for_each(|(seq, tokens)| scheduler.handle(Event::Proposal(seq, tokens)));
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use crate::device::Device;
 use crate::engine::timing::Work;
 use crate::parallel::{Ending, Leader, Wanted};
 use crate::schedule::batch::BatchItem;
+use crate::schedule::interface::Event;
 use crate::schedule::sequence::{SeqId, Sequence};
 
 pub(super) struct Ranks<D: Device> {
@@ -120,7 +121,7 @@ impl<D: Device + 'static> Engine<D> {
         for item in items.iter().filter(|item| item.ends && item.proposal.is_empty()) {
             let limit = scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
             if self.clients.goes_on(item.seq, item.end(), limit) {
-                scheduler.expect_token(item.seq, item.logits.end - 1);
+                scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
             }
         }
     }

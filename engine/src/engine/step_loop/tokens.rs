@@ -7,6 +7,7 @@ use crate::device::nvtx::range;
 use crate::device::{Device, DeviceError, SampledToken};
 use crate::engine::requests::{Computed, Verdict};
 use crate::schedule::batch::BatchItem;
+use crate::schedule::interface::Event;
 use crate::schedule::sequence::SeqId;
 
 /// The tokens that a device has sampled for each sequence.
@@ -42,7 +43,7 @@ impl<D: Device + 'static> Engine<D> {
                 for item in sampled_items.iter().map(|i| &items[*i]).filter(|item| item.proposal.is_empty()) {
                     let limit = iteration.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
                     if clients.goes_on(item.seq, item.end(), limit) {
-                        iteration.scheduler.expect_token(item.seq, item.logits.end - 1);
+                        iteration.scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
                     }
                 }
                 return Ok(Some(sampled_items.iter().map(|i| items[*i].seq).collect()));
@@ -103,7 +104,7 @@ impl<D: Device + 'static> Engine<D> {
                 self.clients.advance(item, sequence, (computed, vocab), &mut tokens)
             };
             if item.proposal.is_empty() {
-                tokens.iter().for_each(|&token| self.iteration.scheduler.push_token(item.seq, token));
+                tokens.iter().for_each(|&token| self.iteration.scheduler.handle(Event::Token(item.seq, token)));
             } else {
                 let accepted = item.proposal.iter().zip(&tokens).take_while(|(a, b)| a == b).count();
                 self.speculation.observe(item.seq, item.proposal.len(), accepted);

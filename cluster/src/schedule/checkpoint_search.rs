@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 
-use super::local::{LocalTable, in_groups};
+use super::checkpoint::in_groups;
+use super::local::LocalTable;
 use super::locate::{Locator, Query};
-use super::sequence::Sequence;
+use super::sequence::{LoadPlan, Sequence};
 use crate::kv::name::BlockName;
 use crate::kv::tiers::{CacheTier, Source, Tiers};
 
@@ -20,44 +21,34 @@ pub(super) enum Next {
     Rewind(usize),
 }
 
-/// The search for the checkpoint of one prefix.
-#[derive(Debug, Default)]
-pub(super) struct CheckpointSearch {
-    /// The sources that have not been tried; `None` before the first attempt.
-    sources: Option<VecDeque<Source>>,
-    asked_peers: bool,
-}
-
-impl CheckpointSearch {
-    /// `s` has all the full-attention blocks that it could get.
-    pub fn next(&mut self, s: &mut Sequence, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
-        let size = s.table.block_tokens();
-        if let Some(gap) = s.gaps.first() {
-            return Next::Rewind(s.local.round_down(gap.start / size));
-        }
-        let names = &s.chain.names()[..s.scheduled / size];
-        s.local.add_checkpoint(names.len());
-        if s.local.round_down(names.len()) < names.len() {
-            return Next::Rewind(s.local.round_down(names.len()));
-        }
-        let mut cache = tiers.main.cache();
-        if s.local.pin(names, &mut cache) {
-            return Next::Run;
-        }
-        // Touching keeps the load from evicting the blocks that are here already.
-        let checkpoint = in_groups(&names[s.local.checkpoint(names.len())], s.local.groups());
-        let missing: Vec<_> = checkpoint.filter(|name| !cache.touch(&name.hash)).collect();
-        drop(cache);
-        let sources = self.sources.get_or_insert_with(|| sources(s, names, &missing, tiers, locator));
-        if let Some(source) = sources.pop_front() {
-            self.asked_peers |= matches!(source, Source::Peer(_));
-            return Next::Load(source, missing);
-        }
-        // Hints cannot tell which checkpoints a peer has, so the likeliest are worth a try, but not all of them.
-        let guess = if self.asked_peers { s.local.guess(names.len(), s.checkpoint_guesses, size) } else { 0 };
-        s.checkpoint_guesses = s.checkpoint_guesses.saturating_add(u8::from(self.asked_peers));
-        Next::Rewind(longest_on_this_node(s, &names[..names.len() - 1], tiers).max(guess))
+/// `s` has all the full-attention blocks that it could get.
+pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
+    let size = s.table.block_tokens();
+    if let Some(gap) = s.gaps.first() {
+        return Next::Rewind(s.local.round_down(gap.start / size));
     }
+    let names = &s.chain.names()[..s.scheduled / size];
+    s.local.add_checkpoint(names.len());
+    if s.local.round_down(names.len()) < names.len() {
+        return Next::Rewind(s.local.round_down(names.len()));
+    }
+    let mut cache = tiers.main.cache();
+    if s.local.pin(names, &mut cache) {
+        return Next::Run;
+    }
+    // Touching keeps the load from evicting the blocks that are here already.
+    let checkpoint = in_groups(&names[s.local.checkpoint(names.len())], s.local.groups());
+    let missing: Vec<_> = checkpoint.filter(|name| !cache.touch(&name.hash)).collect();
+    drop(cache);
+    let sources = plan.checkpoint_sources.get_or_insert_with(|| sources(s, names, &missing, tiers, locator));
+    if let Some(source) = sources.pop_front() {
+        plan.asked_peers |= matches!(source, Source::Peer(_));
+        return Next::Load(source, missing);
+    }
+    // Hints cannot tell which checkpoints a peer has, so the likeliest are worth a try, but not all of them.
+    let guess = if plan.asked_peers { s.local.guess(names.len(), s.checkpoint_guesses, size) } else { 0 };
+    s.checkpoint_guesses = s.checkpoint_guesses.saturating_add(u8::from(plan.asked_peers));
+    Next::Rewind(longest_on_this_node(s, &names[..names.len() - 1], tiers).max(guess))
 }
 
 /// Where to look for the `missing` blocks of the checkpoint after the prefix `names`, fastest first.

@@ -1,15 +1,15 @@
-//! Parallel attention during decode, after a [cooperative prefill](super::cooperative) has computed the prompt.
+//! Parallel attention during decode, after a [cooperative prefill](super) has computed the prompt.
 //!
 //! Each helper still has its share of the KV, which the sequence pins there. The local copies stay, so a helper can be
 //! dropped between any two steps, and losing one costs only the step in progress.
 
-use super::block_table::{HeldLoan, Role};
-use super::interface::Action;
-use super::memory::Memory;
-use super::sequence::{Pending, Sequence};
+use crate::schedule::block_table::{HeldLoan, Role};
+use crate::schedule::interface::Action;
+use crate::schedule::memory::Memory;
+use crate::schedule::sequence::{Pending, Sequence};
 
 /// Pins the next helper's share for each decoding sequence that has any left.
-pub(super) fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
+pub fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
     if memory.hold() > 0 {
         // Another instance needs everyone's memory.
         return end_all(admitted, memory);
@@ -23,7 +23,7 @@ pub(super) fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
 }
 
 /// Adds the loans of a helper, unless some of their blocks have moved to another creditor meanwhile.
-pub(super) fn add_helper(s: &mut Sequence, loans: Vec<HeldLoan>, memory: &mut Memory) {
+pub fn add_helper(s: &mut Sequence, loans: Vec<HeldLoan>, memory: &mut Memory) {
     for loan in loans {
         let is_local = loan.indices.iter().all(|&index| s.table.attended_locally(index as usize).is_some());
         if is_local && s.step.is_empty() {
@@ -35,7 +35,7 @@ pub(super) fn add_helper(s: &mut Sequence, loans: Vec<HeldLoan>, memory: &mut Me
 }
 
 /// Repays the matching helper loans, unless a step is in progress.
-pub(super) fn drop_helpers(s: &mut Sequence, matches: impl Fn(&HeldLoan) -> bool, memory: &mut Memory) {
+pub fn drop_helpers(s: &mut Sequence, matches: impl Fn(&HeldLoan) -> bool, memory: &mut Memory) {
     if s.step.is_empty() && s.table.has(Role::Helper) {
         let dropped = s.table.drop_loans(|loan| loan.role == Role::Helper && matches(loan));
         assert!(dropped.missing.is_empty(), "helpers hold only copies");
@@ -44,14 +44,14 @@ pub(super) fn drop_helpers(s: &mut Sequence, matches: impl Fn(&HeldLoan) -> bool
 }
 
 /// Drops the helpers that have received requests of their own.
-pub(super) fn drop_busy(admitted: &mut [Sequence], memory: &mut Memory) {
+pub fn drop_busy(admitted: &mut [Sequence], memory: &mut Memory) {
     let busy = memory.cluster.busy_creditors.clone();
     for s in admitted.iter_mut().filter(|_| !busy.is_empty()) {
         drop_helpers(s, |loan| busy.contains(&loan.creditor), memory);
     }
 }
 
-pub(super) fn end_all(admitted: &mut [Sequence], memory: &mut Memory) {
+pub fn end_all(admitted: &mut [Sequence], memory: &mut Memory) {
     for s in admitted {
         s.helper_shares.clear();
         drop_helpers(s, |_| true, memory);

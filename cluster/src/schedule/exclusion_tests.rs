@@ -1,0 +1,55 @@
+//! Tests that a feature which something else turns off is reported, and only then.
+
+use super::exclusions::{self, Exclusion};
+use super::interface::{Mode, SchedulerConfig, SharePrompts};
+use super::sequence::NewSequence;
+use super::tests::World;
+use crate::kv::groups::LocalGroups;
+
+/// An instance that would have helpers for prompts of 500 tokens and more.
+fn world(blocks: u32, replicas: usize) -> World {
+    World::with(SchedulerConfig { share_prompts: SharePrompts::From(500), replicas, ..World::config() }, blocks, 400)
+}
+
+fn noted(world: &World) -> Vec<Exclusion> {
+    world.scheduler.memory.exclusions.0.iter().copied().collect()
+}
+
+#[test]
+fn an_instance_that_cannot_have_helpers_says_why_at_its_first_long_prompt() {
+    let plain = Mode::default();
+    for (mode, expected) in [
+        (plain, None),
+        (Mode { local_groups: LocalGroups::State(2), ..plain }, Some(exclusions::HELPERS_LOCAL_GROUPS)),
+        (Mode { batch_invariant: true, ..plain }, Some(exclusions::HELPERS_BATCH_INVARIANT)),
+        (Mode { local_only: true, ..plain }, Some(exclusions::HELPERS_RANKS)),
+    ] {
+        let mut world = world(200, 1);
+        world.scheduler = world.scheduler.with_mode(mode);
+        world.add(1, 100, 2);
+        world.finish(1);
+        assert_eq!(noted(&world), [], "a short prompt has no helpers anyway");
+        world.add(2, 1000, 2);
+        world.finish(1);
+        assert_eq!(noted(&world), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn prompt_logits_rule_out_helpers_and_the_prefix_cache() {
+    let (mut world, prompt) = (world(200, 1), (0..1000).collect());
+    world.scheduler.add(NewSequence { id: 1, prompt, limit: 1002, prompt_logits: true, ..NewSequence::default() });
+    world.step();
+    assert_eq!(noted(&world), [exclusions::HELPERS_PROMPT_LOGITS, exclusions::CACHE_PROMPT_LOGITS]);
+}
+
+#[test]
+fn borrowed_kv_rules_out_helpers_and_pins_get_no_replicas() {
+    let mut world = world(16, 2);
+    world.add_tokens(1, (0..1000).collect(), 2);
+    world.finish(1);
+    assert_eq!(noted(&world), [exclusions::HELPERS_BORROWED]);
+    world.add_tokens(2, (0..1010).collect(), 2);
+    world.finish(1);
+    assert_eq!(noted(&world), [exclusions::REPLICAS_PINS, exclusions::HELPERS_BORROWED]);
+}
