@@ -137,7 +137,26 @@ fn attention_with_wide_heads_fits_99_kib_of_shared_memory() {
 #[test]
 fn the_functions_of_cuda_12_suffice() {
     let output = check_in(&libraries(AMPERE).join("cuda12"), &[], "copies copy_rates --models llama2-mha");
-    assert_eq!(output.matches("a driver for CUDA 13 batches the copies").count(), 1, "{output}");
+    assert_eq!(output.matches("or newer batches the copies").count(), 1, "{output}");
+}
+
+/// Its batch call has another name and signature than in CUDA 13.
+#[test]
+fn a_driver_for_cuda_12_8_batches_copies() {
+    let output = check_in(&libraries(AMPERE).join("cuda12.8"), &[], "copy_rates --models llama2-mha");
+    assert!(!output.contains("block by block"), "{output}");
+}
+
+/// Copies of 16 KiB, one layer of one block each, reach a fraction of the bus's rate.
+#[test]
+fn a_load_of_32k_tokens_from_the_host_tier_has_a_mean_copy_of_at_least_1_mib() {
+    let trace = check_with(AMPERE, &[("FAKE_CUDA_TRACE", "1")], "host_loads --models llama2-mha");
+    let batches =
+        trace.lines().filter_map(|line| line.strip_suffix(" bytes")?.split_once(" copies by thread host-loads, "));
+    let number = |text: &str| text.parse::<usize>().unwrap();
+    let (copies, bytes) = batches.fold((0, 0), |sum, (copies, bytes)| (sum.0 + number(copies), sum.1 + number(bytes)));
+    println!("{copies} copies of {} KiB on average", (bytes / copies) >> 10);
+    assert!(bytes >= 300 << 20 && bytes / copies >= 1 << 20, "{bytes} bytes in {copies} copies");
 }
 
 #[test]

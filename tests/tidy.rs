@@ -100,7 +100,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/attention/shared_prefixes.rs", // kernel launches with raw pointers
     "compute/src/device/mailbox.rs",                      // slots and flag words shared with a peer
     "compute/src/device/nvtx.rs",                         // NVTX, loaded at run time
-    "engine/src/cache/disk/staging.rs",                   // io_uring transfers to and from a staging buffer
+    "engine/src/transfer/disk/staging.rs",                // io_uring transfers to and from a staging buffer
     "src/cli/pmi.rs",                                     // adopts the launcher's socket by file descriptor
     "src/main.rs",                                        // sets a CUDA environment variable before threads start
     "model/src/mapping.rs",                               // memory-maps weight files
@@ -124,23 +124,26 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("lendable", &["kv"]),
     ("control", &["codec", "kv", "lendable", "planted"]),
     ("schedule", &["codec", "kv", "planted", "lendable"]),
-    ("lane", &["codec", "kv", "planted", "control", "schedule"]),
+    ("lane", &["codec", "kv", "planted", "control", "schedule", "transfer"]),
     ("prefix", &["kv", "planted", "control", "schedule"]),
-    ("sim", &["kv", "planted", "control", "schedule", "lane", "prefix"]),
-    ("cache", &["codec", "kv", "control", "schedule", "prefix", "device", "attention"]),
+    ("sim", &["kv", "planted", "control", "schedule", "lane", "prefix", "transfer"]),
+    // The state machine in `cluster`, and its driver in `engine`.
+    ("transfer", &["codec", "kv", "planted", "control", "schedule", "prefix", "device", "event"]),
+    ("event", &[]),
     ("device", &["e4m3", "kv"]),
-    ("attention", &["codec", "kv", "control", "schedule", "lane", "device", "model"]),
+    ("attention", &["codec", "kv", "control", "schedule", "lane", "device", "event", "model"]),
     ("model", &["e4m3", "kv", "device"]),
     ("qualify", &["log", "kv", "device", "model", "parallel"]),
     ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model"]),
-    ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel"]),
+    ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel", "transfer"]),
     (
         "node",
         &[
             "kv",
             "control",
             "prefix",
-            "cache",
+            "transfer",
+            "event",
             "schedule",
             "lane",
             "device",
@@ -157,7 +160,10 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("self_test", &["e4m3", "kv", "schedule", "device", "attention", "model", "qualify", "engine", "node", "args"]),
     (
         "bench",
-        &["e4m3", "kv", "control", "cache", "schedule", "sim", "device", "model", "qualify", "engine", "node", "args"],
+        &[
+            "e4m3", "kv", "control", "transfer", "schedule", "sim", "device", "model", "qualify", "engine", "node",
+            "args",
+        ],
     ),
     (
         "cli",
@@ -170,7 +176,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "schedule",
             "sim",
             "prefix",
-            "cache",
+            "transfer",
+            "event",
             "device",
             "attention",
             "model",
@@ -188,7 +195,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Modules that may import the fabric.
 const FABRIC_USERS: &[&str] =
-    &["attention", "cache", "parallel", "engine", "node", "server", "args", "self_test", "bench", "cli"];
+    &["attention", "transfer", "event", "parallel", "engine", "node", "server", "args", "self_test", "bench", "cli"];
 /// The only fabric items that other modules, such as `kv` and `device`, may use: registrable memory, errors, the
 /// callback that wakes a thread, and NCCL between the GPUs of one instance.
 const MEMORY_ONLY: &[&str] = &[
@@ -420,7 +427,7 @@ fn the_control_plane_and_its_simulation_are_pure() {
     let mut violations = Vec::new();
     // Tests of these modules are exempt: they may read the environment.
     let pure = |path: &str| {
-        ["cluster/src/control/", "cluster/src/lane/", "cluster/src/sim/"].iter().any(|folder| path.starts_with(folder))
+        ["control", "lane", "sim", "transfer"].iter().any(|folder| path.starts_with(&format!("cluster/src/{folder}/")))
     };
     for file in tree().iter().filter(|f| pure(&f.path) && !f.path.contains("/tests/")) {
         for (word, meaning) in IMPURE {

@@ -7,9 +7,6 @@
 //! - bound each list with [`at_most`];
 //! - check the values after decoding, with [`ensure`] and [`check_shape`], including that floats are finite;
 //! - keep the type from being recursive, because a sender could then overflow the stack.
-//!
-//! Messages that are sent in every step use [`Reader`] and [`WriteExt`] instead, whose sizes are fixed: integers are
-//! little-endian, a list is a u32 length followed by its elements, and an option is a 0/1 byte followed by the value.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -19,8 +16,7 @@ use postcard::ser_flavors::Size;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::kv::name::BlockHash;
-use crate::kv::rblock::{KvDtype, KvShape};
+use crate::kv::rblock::KvShape;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -51,6 +47,10 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     *out = postcard::to_extend(value, std::mem::take(out)).expect("the type has a postcard encoding");
 }
 
+pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
+    postcard::to_extend(value, Vec::new()).expect("the type has a postcard encoding")
+}
+
 /// The number of bytes that [`encode`] appends.
 pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
     postcard::serialize_with_flavor(value, Size::default()).expect("the type has a postcard encoding")
@@ -58,16 +58,19 @@ pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
 
 /// Decodes all of `bytes`, and accepts only what [`encode`] would have written. Never panics, whatever the input.
 pub fn decode<'a, T: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> {
+    let (value, rest) = decode_header(bytes)?;
+    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Trailing(rest.len())) }
+}
+
+/// Like [`decode`], for a value that is followed by a payload, which it returns too.
+pub fn decode_header<'a, T: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8])> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
         postcard::Error::DeserializeUnexpectedEnd => DecodeError::Truncated,
         postcard::Error::DeserializeBadUtf8 => DecodeError::Invalid("string field is not valid UTF-8"),
         _ => LIST_ERROR.take().unwrap_or(DecodeError::Invalid("a field has an unknown tag or is out of range")),
     })?;
-    if !rest.is_empty() {
-        return Err(DecodeError::Trailing(rest.len()));
-    }
-    ensure(encoded_len(&value) == bytes.len(), "an integer is not in its shortest encoding")?;
-    Ok(value)
+    ensure(encoded_len(&value) + rest.len() == bytes.len(), "an integer is not in its shortest encoding")?;
+    Ok((value, rest))
 }
 
 /// A family of messages that begin with a version byte, so that releases which cannot work together say so.
@@ -83,9 +86,15 @@ impl Protocol {
     }
 
     pub fn decode<'a, T: Serialize + Deserialize<'a>>(&self, bytes: &'a [u8]) -> Result<T> {
-        let mut reader = Reader::new(bytes);
-        reader.version(self.name, self.version)?;
-        decode(reader.rest())
+        decode(self.check_version(bytes)?)
+    }
+
+    /// Returns the bytes that follow the version.
+    pub fn check_version<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8]> {
+        match *bytes.first().ok_or(DecodeError::Truncated)? {
+            theirs if theirs == self.version => Ok(&bytes[1..]),
+            theirs => Err(DecodeError::Version { protocol: self.name, theirs, ours: self.version }),
+        }
     }
 }
 
@@ -125,11 +134,6 @@ where
     deserializer.deserialize_seq(List::<T, LIMIT>(PhantomData))
 }
 
-/// Encodes a [`BlockHash`] field: `#[serde(with = "HashBytes")]`.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "BlockHash")]
-pub struct HashBytes(pub [u8; 16]);
-
 /// Fails with `problem` unless a condition on received values `holds`.
 pub fn ensure(holds: bool, problem: &'static str) -> Result<()> {
     if holds { Ok(()) } else { Err(DecodeError::Invalid(problem)) }
@@ -143,198 +147,16 @@ pub fn check_shape(shape: &KvShape) -> Result<()> {
     ensure(is_valid, "KV shape has a dimension that is 0 or too large")
 }
 
-/// Bounds-checked cursor over a received message.
-pub struct Reader<'a> {
-    bytes: &'a [u8],
-}
-
-macro_rules! read_int {
-    ($($name:ident: $type:ty),*) => {$(
-        pub fn $name(&mut self) -> Result<$type> {
-            self.array().map(<$type>::from_le_bytes)
-        }
-    )*};
-}
-
-impl<'a> Reader<'a> {
-    pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes }
-    }
-
-    read_int!(u8: u8, u16: u16, u32: u32, u64: u64);
-
-    pub fn f32(&mut self) -> Result<f32> {
-        self.u32().map(f32::from_bits)
-    }
-
-    /// Reads one byte, which must be 0 or 1.
-    pub fn bool(&mut self) -> Result<bool> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(DecodeError::Invalid("boolean field is neither 0 nor 1")),
-        }
-    }
-
-    /// Reads the version byte of `protocol` and fails unless it equals `ours`.
-    pub fn version(&mut self, protocol: &'static str, ours: u8) -> Result<()> {
-        match self.u8()? {
-            theirs if theirs == ours => Ok(()),
-            theirs => Err(DecodeError::Version { protocol, theirs, ours }),
-        }
-    }
-
-    pub fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (taken, rest) = self.bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
-        self.bytes = rest;
-        Ok(*taken)
-    }
-
-    /// Consumes all remaining bytes.
-    pub fn rest(&mut self) -> &'a [u8] {
-        std::mem::take(&mut self.bytes)
-    }
-
-    pub fn take(&mut self, len: usize) -> Result<&'a [u8]> {
-        let (taken, rest) = self.bytes.split_at_checked(len).ok_or(DecodeError::Truncated)?;
-        self.bytes = rest;
-        Ok(taken)
-    }
-
-    /// Reads the u32 length of a list whose elements take at least `min_size` bytes each. The length is checked against
-    /// `limit` and the remaining bytes, so it is safe to allocate that many elements.
-    pub fn count(&mut self, what: &'static str, limit: usize, min_size: usize) -> Result<usize> {
-        let count = self.u32()? as usize;
-        if count > limit {
-            return Err(DecodeError::TooMany { what, count, limit });
-        }
-        if count.saturating_mul(min_size) > self.bytes.len() {
-            return Err(DecodeError::Truncated);
-        }
-        Ok(count)
-    }
-
-    /// Reads a length-prefixed list; see [`count`](Self::count) for the limits.
-    pub fn list<T>(
-        &mut self,
-        what: &'static str,
-        limit: usize,
-        min_size: usize,
-        mut item: impl FnMut(&mut Self) -> Result<T>,
-    ) -> Result<Vec<T>> {
-        let count = self.count(what, limit, min_size)?;
-        (0..count).map(|_| item(self)).collect()
-    }
-
-    /// Reads a length-prefixed byte string.
-    pub fn bytes(&mut self, what: &'static str, limit: usize) -> Result<&'a [u8]> {
-        let len = self.count(what, limit, 1)?;
-        self.take(len)
-    }
-
-    /// Reads a length-prefixed UTF-8 string.
-    pub fn text(&mut self, what: &'static str, limit: usize) -> Result<String> {
-        let raw = self.bytes(what, limit)?;
-        String::from_utf8(raw.to_vec()).map_err(|_| DecodeError::Invalid("string field is not valid UTF-8"))
-    }
-
-    pub fn option<T>(&mut self, value: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
-        self.bool()?.then(|| value(self)).transpose()
-    }
-
-    /// Reads a KV shape that passes [`check_shape`].
-    pub fn shape(&mut self) -> Result<KvShape> {
-        let shape = KvShape {
-            layers: self.u32()?,
-            kv_heads: self.u32()?,
-            head_dim: self.u32()?,
-            block_tokens: self.u32()?,
-            dtype: match self.u32()? {
-                1 => KvDtype::Bf16,
-                2 => KvDtype::F16,
-                3 => KvDtype::F32,
-                4 => KvDtype::Fp8,
-                _ => return Err(DecodeError::Invalid("unknown KV cache dtype")),
-            },
-        };
-        check_shape(&shape).map(|()| shape)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
-    }
-
-    /// Fails if any bytes are left unread.
-    pub fn finish(self) -> Result<()> {
-        if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.bytes.len())) }
-    }
-}
-
-/// Appends wire-encoded values to a buffer; the counterpart of [`Reader`].
-pub trait WriteExt {
-    fn put(&mut self, bytes: &[u8]);
-
-    fn put_u8(&mut self, v: u8) {
-        self.put(&[v]);
-    }
-    fn put_u32(&mut self, v: u32) {
-        self.put(&v.to_le_bytes());
-    }
-    fn put_u64(&mut self, v: u64) {
-        self.put(&v.to_le_bytes());
-    }
-    fn put_f32(&mut self, v: f32) {
-        self.put_u32(v.to_bits());
-    }
-    /// Appends a length as u32. All lists have limits far below 2³² entries.
-    fn put_count(&mut self, n: usize) {
-        self.put_u32(n as u32);
-    }
-    /// Appends a length-prefixed byte string.
-    fn put_bytes(&mut self, bytes: &[u8]) {
-        self.put_count(bytes.len());
-        self.put(bytes);
-    }
-    /// Appends a length-prefixed list.
-    fn put_list<T>(&mut self, items: &[T], mut put: impl FnMut(&mut Self, &T)) {
-        self.put_count(items.len());
-        items.iter().for_each(|item| put(self, item));
-    }
-    fn put_option<T>(&mut self, value: &Option<T>, put: impl FnOnce(&mut Self, &T)) {
-        self.put_u8(value.is_some().into());
-        if let Some(value) = value {
-            put(self, value);
-        }
-    }
-    /// Appends a KV shape (20 bytes).
-    fn put_shape(&mut self, shape: &KvShape) {
-        for size in [shape.layers, shape.kv_heads, shape.head_dim, shape.block_tokens] {
-            self.put_u32(size);
-        }
-        self.put_u32(match shape.dtype {
-            KvDtype::Bf16 => 1,
-            KvDtype::F16 => 2,
-            KvDtype::F32 => 3,
-            KvDtype::Fp8 => 4,
-        });
-    }
-}
-
-impl WriteExt for Vec<u8> {
-    fn put(&mut self, bytes: &[u8]) {
-        self.extend_from_slice(bytes);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::name::BlockHash;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Sample {
         Number(u32),
         List(#[serde(deserialize_with = "at_most::<2, _, _>")] Vec<u16>),
-        Hash(#[serde(with = "HashBytes")] BlockHash),
+        Hash(BlockHash),
     }
 
     #[test]

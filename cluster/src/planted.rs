@@ -35,6 +35,10 @@ pub(crate) enum Bug {
     OwnReplicas,
     /// A debtor counts on a creditor whose ranks divide the layers differently.
     ForeignLayout,
+    /// A transfer's receive slot is given to the next chunk before it has been copied into the pool.
+    EarlySlotReuse,
+    /// A node serves a block without checking afterwards that it was not evicted while it was read.
+    UnvalidatedSource,
 }
 
 #[cfg(not(test))]

@@ -31,7 +31,7 @@ static IN_JSON: AtomicBool = AtomicBool::new(false);
 /// depend on how the program is divided into crates.
 const TARGETS: [(&str, &str); 9] = [
     ("distkv::attention", "distkv_engine::attention"),
-    ("distkv::cache", "distkv_engine::cache"),
+    ("distkv::cache", "distkv_engine::transfer"),
     ("distkv::engine", "distkv_engine::engine"),
     ("distkv::node", "distkv_engine::node"),
     ("distkv::parallel", "distkv_engine::parallel"),

@@ -1,19 +1,16 @@
 //! Lane messages between debtor and creditor: arbitrary bytes either fail to decode or re-encode to the same bytes.
 #![no_main]
 
-use distkv::lane::wire::{LaneHello, LaneMessage, SlotHeader};
+use distkv::lane::hello::LaneHello;
+use distkv::lane::wire::{LaneMessage, SlotHeader};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let mut again = Vec::new();
     if let Ok(hello) = LaneHello::decode(bytes) {
-        hello.encode(&mut again);
-        assert_eq!(again, bytes);
+        assert_eq!(hello.encode(), bytes);
     }
-    again.clear();
     if let Ok(message) = LaneMessage::decode(bytes) {
-        message.encode(&mut again);
-        assert_eq!(again, bytes);
+        assert_eq!(message.encode(), bytes);
     }
     if let Some(header) = bytes.first_chunk() {
         let _ = SlotHeader::decode(header);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use distkv_fabric::Memory;
 
+use super::error::MemoryError;
 use super::pool::KvPool;
 use super::rblock::{BlockIndex, KvShape};
 
@@ -58,7 +59,7 @@ pub enum Direction {
 pub trait BlockCopier: Send {
     /// Prepares host memory for fast copies (a GPU pins it) until the copier is dropped. That may take seconds and
     /// stall the device's steps. Other copiers of the device benefit too.
-    fn register(&mut self, memory: &Arc<Memory>) -> Result<(), String> {
+    fn register(&mut self, memory: &Arc<Memory>) -> Result<(), MemoryError> {
         let _ = memory;
         Ok(())
     }
@@ -69,15 +70,15 @@ pub trait BlockCopier: Send {
         direction: Direction,
         host: &HostBlocks,
         pairs: &[(BlockIndex, BlockIndex)],
-    ) -> Result<u64, String>;
+    ) -> Result<u64, MemoryError>;
 
-    fn is_finished(&mut self, copy: u64) -> Result<bool, String>;
+    fn is_finished(&mut self, copy: u64) -> Result<bool, MemoryError>;
 
-    fn wait(&mut self, copy: u64) -> Result<(), String>;
+    fn wait(&mut self, copy: u64) -> Result<(), MemoryError>;
 
     /// Makes each layer of the device's next step wait for that layer of `copy`, so that the step may use the blocks
     /// before the copy has finished. Returns false if the device cannot. Only the engine thread may call this.
-    fn overlap_with_next_step(&mut self, copy: u64) -> Result<bool, String> {
+    fn overlap_with_next_step(&mut self, copy: u64) -> Result<bool, MemoryError> {
         let _ = copy;
         Ok(false)
     }
@@ -106,7 +107,7 @@ impl BlockCopier for MemoryCopier {
         direction: Direction,
         host: &HostBlocks,
         pairs: &[(BlockIndex, BlockIndex)],
-    ) -> Result<u64, String> {
+    ) -> Result<u64, MemoryError> {
         let (pool, len) = (&self.pool, self.shape.layer_bytes());
         for &(block, other) in pairs {
             assert!(block < self.blocks, "block {block} is outside the pool");
@@ -116,18 +117,18 @@ impl BlockCopier for MemoryCopier {
                     Direction::IntoPool => host.memory.copy_to(in_host, &pool.memory, in_pool, len),
                     Direction::OutOfPool => pool.memory.copy_to(in_pool, &host.memory, in_host, len),
                 };
-                copied.map_err(|error| error.to_string())?;
+                copied?;
             }
         }
         self.started += 1;
         Ok(self.started)
     }
 
-    fn is_finished(&mut self, _: u64) -> Result<bool, String> {
+    fn is_finished(&mut self, _: u64) -> Result<bool, MemoryError> {
         Ok(true)
     }
 
-    fn wait(&mut self, _: u64) -> Result<(), String> {
+    fn wait(&mut self, _: u64) -> Result<(), MemoryError> {
         Ok(())
     }
 }

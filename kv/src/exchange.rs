@@ -1,5 +1,7 @@
 //! What a debtor's device, a creditor's, and the lane between them agree on.
 
+use serde::{Deserialize, Serialize};
+
 /// Slots of a lane's mailbox, each way; a layer's exchange takes that of its number.
 pub const SLOTS: usize = 2;
 
@@ -17,7 +19,7 @@ pub enum Joins {
 
 /// Element type of queries, and of the output of partials, on their way between
 /// instances.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QueryDtype {
     /// IEEE single precision: of a device that computes in it.
     F32,

@@ -4,6 +4,7 @@
 pub mod cache;
 pub mod copy;
 pub mod entry;
+pub mod error;
 pub mod exchange;
 pub mod groups;
 pub mod heads;

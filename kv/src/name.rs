@@ -3,11 +3,12 @@
 //!
 //! The disk tier stores these names: changing a hash input or the segment boundaries changes its format.
 
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Separates tenants: requests with different salts share no cached blocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Salt(pub [u8; 16]);
 
 impl Salt {
@@ -21,7 +22,7 @@ impl Salt {
 }
 
 /// Hash of a full block and of everything before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BlockHash(pub [u8; 16]);
 
 impl BlockHash {
@@ -57,7 +58,7 @@ fn finish(hasher: &blake3::Hasher) -> [u8; 16] {
 /// Segments grow with their position, four per doubling, so a context of n blocks has O(log n) of them. A segment is
 /// identified by the hash of its first block (upper 56 bits) and its ordinal (lower 8). Contexts that diverge inside a
 /// segment therefore share it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment(pub u64);
 
 impl Segment {
@@ -85,7 +86,7 @@ impl Segment {
 }
 
 /// The name under which a full block is cached. `hash` alone identifies the content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BlockName {
     pub hash: BlockHash,
     pub segment: Segment,

@@ -8,6 +8,7 @@ use distkv_fabric::Memory;
 
 use super::cache::PrefixCache;
 use super::copy::{BlockCopier, MemoryCopier};
+use super::error::MemoryError;
 use super::rblock::{BlockIndex, KvShape};
 use super::table::RBlockTable;
 
@@ -26,42 +27,37 @@ pub trait DeviceMemory: Send + Sync {
         None
     }
     /// Waits until all enqueued writes are visible to NICs.
-    fn settle(&self) -> Result<(), String> {
+    fn settle(&self) -> Result<(), MemoryError> {
         Ok(())
     }
     /// Copies from `offset` to the host.
-    fn read(&self, offset: usize, to: &mut [u8]) -> Result<(), String>;
+    fn read(&self, offset: usize, to: &mut [u8]) -> Result<(), MemoryError>;
     /// Copies parts of `len` bytes each, given by their offsets here and in `to`.
-    fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> Result<(), String> {
+    fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> Result<(), MemoryError> {
         let mut bytes = vec![0; len];
         parts.iter().try_for_each(|(from, at)| {
             self.read(*from, &mut bytes)?;
-            to.write(*at, &bytes).map_err(|error| error.to_string())
+            Ok(to.write(*at, &bytes)?)
         })
     }
     /// Copies parts of `len` bytes each from their offsets here to peer-mapped device addresses.
-    fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> Result<(), String> {
-        let _ = len;
-        Err(format!("cannot copy {} parts: this device has no peer access", parts.len()))
-    }
-    /// The reverse of [`copy_out`](Self::copy_out).
-    fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> Result<(), String> {
-        let _ = len;
-        Err(format!("cannot copy {} parts: this device has no peer access", parts.len()))
+    fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> Result<(), MemoryError> {
+        let _ = (parts, len);
+        Err(MemoryError::Unsupported("this device has no peer access"))
     }
     /// Pins host memory that is often copied to or from, until this memory is dropped. That may take seconds and stall
     /// the device's steps.
-    fn reach(&self, memory: &Arc<Memory>) -> Result<(), String> {
+    fn pin(&self, memory: &Arc<Memory>) -> Result<(), MemoryError> {
         let _ = memory;
         Ok(())
     }
     /// See [`KvPool::copier`]. The memory holds `blocks` rBlocks of `shape`.
-    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> Result<Box<dyn BlockCopier>, String> {
+    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
         let _ = (shape, blocks);
-        Err("this device cannot copy rBlocks in the background".into())
+        Err(MemoryError::Unsupported("this device cannot copy rBlocks in the background"))
     }
     /// Copies to `offset` from the host.
-    fn write(&self, offset: usize, from: &[u8]) -> Result<(), String>;
+    fn write(&self, offset: usize, from: &[u8]) -> Result<(), MemoryError>;
 }
 
 #[derive(Clone)]
@@ -151,7 +147,7 @@ impl KvPool {
     }
 
     /// Creates a copier between this pool and host memory, for use by one thread.
-    pub fn copier(&self) -> Result<Box<dyn BlockCopier>, String> {
+    pub fn copier(&self) -> Result<Box<dyn BlockCopier>, MemoryError> {
         match &self.store {
             Store::Host(memory) => Ok(Box::new(MemoryCopier::new(memory.clone(), self.shape, self.blocks))),
             Store::Device(memory) => memory.clone().copier(self.shape, self.blocks),
@@ -205,7 +201,7 @@ impl KvPool {
     pub fn settle(&self) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(_) => Ok(()),
-            Store::Device(memory) => memory.settle().map_err(distkv_fabric::Error::Device),
+            Store::Device(memory) => memory.settle().map_err(Into::into),
         }
     }
 
@@ -213,7 +209,7 @@ impl KvPool {
     pub fn write(&self, offset: usize, bytes: &[u8]) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(memory) => memory.write(offset, bytes),
-            Store::Device(memory) => memory.write(offset, bytes).map_err(distkv_fabric::Error::Device),
+            Store::Device(memory) => memory.write(offset, bytes).map_err(Into::into),
         }
     }
 
@@ -222,7 +218,7 @@ impl KvPool {
     pub fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(memory) => parts.iter().try_for_each(|(from, at)| memory.copy_to(*from, to, *at, len)),
-            Store::Device(memory) => memory.read_parts(parts, len, to).map_err(distkv_fabric::Error::Device),
+            Store::Device(memory) => memory.read_parts(parts, len, to).map_err(Into::into),
         }
     }
 
@@ -233,25 +229,15 @@ impl KvPool {
             Store::Host(_) => {
                 Err(distkv_fabric::Error::Device("a pool in host memory cannot copy to a device address".into()))
             }
-            Store::Device(memory) => memory.copy_out(parts, len).map_err(distkv_fabric::Error::Device),
+            Store::Device(memory) => memory.copy_out(parts, len).map_err(Into::into),
         }
     }
 
-    /// The reverse of [`copy_out`](Self::copy_out).
-    pub fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> distkv_fabric::Result<()> {
-        match &self.store {
-            Store::Host(_) => {
-                Err(distkv_fabric::Error::Device("a pool in host memory cannot copy from a device address".into()))
-            }
-            Store::Device(memory) => memory.copy_in(parts, len).map_err(distkv_fabric::Error::Device),
-        }
-    }
-
-    /// See [`DeviceMemory::reach`].
-    pub fn reach(&self, memory: &Arc<Memory>) -> distkv_fabric::Result<()> {
+    /// See [`DeviceMemory::pin`].
+    pub fn pin(&self, memory: &Arc<Memory>) -> distkv_fabric::Result<()> {
         match &self.store {
             Store::Host(_) => Ok(()),
-            Store::Device(device) => device.reach(memory).map_err(distkv_fabric::Error::Device),
+            Store::Device(device) => device.pin(memory).map_err(Into::into),
         }
     }
 
@@ -262,7 +248,7 @@ impl KvPool {
             Store::Host(memory) => memory.copy_to(offset, to, at, len),
             Store::Device(memory) => {
                 let mut bytes = vec![0; len];
-                memory.read(offset, &mut bytes).map_err(distkv_fabric::Error::Device)?;
+                memory.read(offset, &mut bytes)?;
                 to.write(at, &bytes)
             }
         }
@@ -282,7 +268,7 @@ impl KvPool {
             Store::Device(memory) => {
                 let mut bytes = vec![0; len];
                 from.read(at, &mut bytes)?;
-                memory.write(offset, &bytes).map_err(distkv_fabric::Error::Device)
+                memory.write(offset, &bytes).map_err(Into::into)
             }
         }
     }

@@ -1,6 +1,8 @@
 //! A step's metadata: which tokens are computed, where their KV goes, and which
 //! KV they attend to. Made by the scheduler, taken by the device.
 
+use serde::{Deserialize, Serialize};
+
 use super::rblock::{BlockIndex, KvRun};
 
 /// Set in the token of a row that is known to the device alone: the rest is the row of
@@ -11,7 +13,7 @@ pub const CHOSEN: u32 = 1 << 31;
 pub const NOT_STORED: BlockIndex = BlockIndex::MAX;
 
 /// One of the ranks that divide the tokens of every rBlock into equal, consecutive parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenPart {
     pub index: u32,
     pub count: u32,

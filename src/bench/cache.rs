@@ -14,9 +14,6 @@ use distkv_fabric::{Access, Event, Notify, PeerId, RegionId, RemoteKey, Transpor
 use super::fabric::subject::Subject;
 use super::report::{Output, Report};
 use crate::args::options::RdmaOptions;
-use crate::cache::disk::{DiskConfig, DiskTier};
-use crate::cache::wire::CHUNK_BYTES;
-use crate::cache::{CacheParts, CacheService};
 use crate::control::directory::Directory;
 use crate::control::ledger::Ledger;
 use crate::control::message::Role;
@@ -26,6 +23,9 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::kv::table::BlockRef;
 use crate::kv::tiers::{Load, Source};
+use crate::transfer::disk::{DiskConfig, DiskTier};
+use crate::transfer::wire::CHUNK_BYTES;
+use crate::transfer::{ServiceParts, TransferService};
 
 /// Arguments of `distkv bench cache`.
 #[derive(Clone, Debug, clap::Args)]
@@ -105,7 +105,7 @@ impl Pools {
     }
 
     /// Loads into a zeroed pool and compares the bytes with the source.
-    fn verify(&self, service: &CacheService, source: Source) -> Result<()> {
+    fn verify(&self, service: &TransferService, source: Source) -> Result<()> {
         let (mut expected, mut actual) = (vec![0; SHAPE.layer_bytes()], vec![0; SHAPE.layer_bytes()]);
         (0..BYTES).step_by(actual.len()).try_for_each(|offset| self.target.write(offset, &actual))?;
         self.load(service, source)?;
@@ -120,11 +120,11 @@ impl Pools {
         Ok(())
     }
 
-    fn load(&self, service: &CacheService, source: Source) -> Result<()> {
+    fn load(&self, service: &TransferService, source: Source) -> Result<()> {
         let (sender, done) = mpsc::channel();
         let load = Load { ticket: 0, source, blocks: self.blocks.clone() };
-        service.load(load, Box::new(move |loaded| drop(sender.send(loaded))));
-        ensure!(!done.recv()?.found.contains(&false), "some blocks were not loaded");
+        let copy = service.load(load, Box::new(move |found| drop(sender.send(found))));
+        ensure!(copy.is_none() && !done.recv()?.contains(&false), "some blocks were not loaded");
         Ok(())
     }
 }
@@ -134,10 +134,19 @@ fn start(
     pool: &Arc<KvPool>,
     transports: Vec<Box<dyn Transport>>,
     disk: Option<Arc<DiskTier>>,
-) -> Result<CacheService> {
+) -> Result<TransferService> {
     let (instance, pool) = (directory.read().own, pool.clone());
     let pools = Arc::new(move || vec![pool.clone()]);
-    Ok(CacheService::start(CacheParts { instance, transports, pools, disk, directory, lend: 0.0, deadline: TIMEOUT })?)
+    Ok(TransferService::start(ServiceParts {
+        instance,
+        transports,
+        pools,
+        loans: Vec::new(),
+        disk,
+        directory,
+        lend: 0.0,
+        deadline: TIMEOUT,
+    })?)
 }
 
 /// Alternates between two ways to move [`BYTES`], and reports the best run of each.

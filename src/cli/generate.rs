@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::args::model::ModelArg;
 use crate::args::options::{EngineOptions, FabricOptions};
 use crate::args::text_file;
-use crate::attention::exchange::Stage;
+use crate::attention::stats::Stage;
 use crate::bench::report::Report;
 use crate::engine::{FinishReason, Output, Request};
 use crate::model::chat::Chat;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Error, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use distkv_fabric::Memory;
 use rand::seq::SliceRandom;
 use rand::{RngCore, SeedableRng};
@@ -35,9 +35,9 @@ pub(super) fn check(rig: &Rig, features: Features) -> Result<Verdict> {
 
 /// Copies and waits.
 pub fn copy(copier: &mut dyn BlockCopier, direction: Direction, host: &HostBlocks, pairs: &Pairs) -> Result<()> {
-    let copy = copier.start(direction, host, pairs).map_err(Error::msg)?;
-    copier.wait(copy).map_err(Error::msg)?;
-    ensure!(copier.is_finished(copy).map_err(Error::msg)?, "a copy is unfinished after waiting for it");
+    let copy = copier.start(direction, host, pairs)?;
+    copier.wait(copy)?;
+    ensure!(copier.is_finished(copy)?, "a copy is unfinished after waiting for it");
     Ok(())
 }
 
@@ -48,8 +48,8 @@ pub fn host_pool(shape: KvShape, blocks: u32) -> Result<HostBlocks> {
 
 /// A copier for `pool` that has pinned `host`.
 fn copier_for(pool: &KvPool, host: &HostBlocks) -> Result<Box<dyn BlockCopier>> {
-    let mut copier = pool.copier().map_err(Error::msg)?;
-    copier.register(&host.memory).map_err(Error::msg)?;
+    let mut copier = pool.copier()?;
+    copier.register(&host.memory)?;
     Ok(copier)
 }
 
@@ -91,16 +91,16 @@ fn round_trips(device: &CudaDevice) -> Result<()> {
     for (layout, host, is_pinned) in cases {
         // A copier uses the pinning of any other.
         let _pinner = is_pinned.then(|| copier_for(&pool, host)).transpose()?;
-        let mut copier = pool.copier().map_err(Error::msg)?;
+        let mut copier = pool.copier()?;
         let mut in_host = random_bytes(&mut random, host.memory.len());
         let mut in_pool = random_bytes(&mut random, shape.block_bytes() * blocks as usize);
         host.memory.write(0, &in_host).and_then(|()| pool.write(0, &in_pool))?;
         let inward = fragmented(&mut random, blocks);
         let outward: Pairs = inward.iter().map(|&(block, other)| (other, block)).collect();
         // The second copy reads what the first one writes.
-        let first = copier.start(Direction::IntoPool, host, &inward).map_err(Error::msg)?;
+        let first = copier.start(Direction::IntoPool, host, &inward)?;
         copy(&mut *copier, Direction::OutOfPool, host, &outward)?;
-        ensure!(copier.is_finished(first).map_err(Error::msg)?, "copies finished out of order");
+        ensure!(copier.is_finished(first)?, "copies finished out of order");
         for layer in 0..shape.layers as usize {
             for &(block, other) in &inward {
                 in_pool[pool.offset(layer, block)..][..len]
@@ -112,7 +112,7 @@ fn round_trips(device: &CudaDevice) -> Result<()> {
             }
         }
         let mut found = vec![0; in_pool.len()];
-        pool.on_accelerator().expect("the pool is on the GPU").read(0, &mut found).map_err(Error::msg)?;
+        pool.on_accelerator().expect("the pool is on the GPU").read(0, &mut found)?;
         ensure!(found == in_pool, "the pool differs after a copy from {layout}");
         ensure!(bytes_of(&host.memory) == in_host, "host memory differs after a copy to {layout}");
         let is_refused = copier.start(Direction::OutOfPool, host, &[(0, blocks)]).is_err();
@@ -172,11 +172,11 @@ impl Context {
         let steps = [("a prefill", APPENDED_TOKENS, &prefill), ("a captured", 1, &decode), ("a replayed", 1, &decode)];
         for (kind, rows, expected) in steps {
             self.erase()?;
-            let copy = self.copier.start(Direction::IntoPool, &self.host, &self.pairs).map_err(Error::msg)?;
-            ensure!(self.copier.overlap_with_next_step(copy).map_err(Error::msg)?, "a copy cannot overlap with a step");
+            let copy = self.copier.start(Direction::IntoPool, &self.host, &self.pairs)?;
+            ensure!(self.copier.overlap_with_next_step(copy)?, "a copy cannot overlap with a step");
             let found = Self::logits(&mut self.run, rows)?;
             ensure!(found == *expected, "{kind} step that overlaps with a copy has other logits");
-            let is_finished = self.copier.is_finished(copy).map_err(Error::msg)?;
+            let is_finished = self.copier.is_finished(copy)?;
             ensure!(is_finished, "{kind} step ended before the copy that it overlaps with");
         }
         self.erase()?;

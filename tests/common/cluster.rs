@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use distkv::cache::disk::DiskConfig;
 use distkv::device::cpu::Math;
 use distkv::device::cuda::{Feature, Features, LendingOptions};
 use distkv::device::tensor::DType;
@@ -21,6 +20,7 @@ use distkv::node::transports::FabricChoice;
 use distkv::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
 use distkv::qualify;
 use distkv::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv::transfer::disk::DiskConfig;
 use distkv_fabric::ofi;
 use serde_json::{Value, json};
 

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use distkv::cache::disk::DiskConfig;
 use distkv::kv::table::BlockRef;
 use distkv::kv::tiers::CacheStats;
+use distkv::transfer::disk::DiskConfig;
 
 use super::cluster::{Cluster, Setup, until};
 

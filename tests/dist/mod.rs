@@ -12,7 +12,7 @@ mod startup;
 mod windows;
 
 use crate::common::cluster::{Cluster, Logits, Setup, model, outcome, prompt, tokens, until};
-use distkv::attention::exchange::Stage;
+use distkv::attention::stats::Stage;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
 use distkv::node::transports::FabricChoice;

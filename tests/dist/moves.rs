@@ -20,7 +20,7 @@ fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
     let stats = cluster.node.stats();
     let view = cluster.node.view().ledger();
     assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
-    assert!(stats.blocks_fetched > 0);
+    assert!(stats.blocks_sent + stats.blocks_fetched > 0);
     assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
     assert!(view.decisions.iter().any(|d| reasons.contains(&d.why.as_str())), "{:?}", view.decisions);
     println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);
@@ -67,6 +67,24 @@ fn kv_of_a_draining_creditor_moves_to_others_over_tcp() {
 }
 
 #[test]
+fn kv_moves_between_two_creditors_without_passing_through_the_debtor() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = model(dir.path(), json!({}));
+    let cluster = Setup::new(FabricChoice::Tcp, KvDtype::F32, &[1_024, 4_096, 4_096]).start(&files);
+    // A memory-only node has no pool to pull blocks into before its first loan.
+    tokens(cluster.submit(prompt(2, 6_000), 1, false));
+    cluster.assert_all_returned();
+    let stream = cluster.submit(prompt(1, PROMPT), 4_000, false);
+    until("a creditor to hold KV", || cluster.lenders.iter().any(|lender| held(lender) > 0));
+    let leaving = cluster.lenders.iter().max_by_key(|lender| held(lender)).unwrap();
+    leaving.drain();
+    until("the creditor's rBlocks to move away", || leaving.view().drained() && !has_lent_blocks(leaving));
+    assert_moved_without_recompute(&cluster, &["creditor_leaves"]);
+    assert_eq!(cluster.node.stats().blocks_fetched, 0);
+    finish_and_compare(cluster, stream, &[(1, PROMPT)]);
+}
+
+#[test]
 fn kv_returns_to_the_debtor_when_the_only_creditor_drains() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
@@ -80,6 +98,7 @@ fn kv_returns_to_the_debtor_when_the_only_creditor_drains() {
     until("the KV to return to the debtor", || {
         !has_lent_blocks(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0
     });
+    assert!(cluster.node.stats().blocks_fetched > 0);
     // The KV may have returned before the drain, if the cost model predicted higher throughput.
     assert_moved_without_recompute(&cluster, &["creditor_leaves", "throughput"]);
     finish_and_compare(cluster, stream, &[(1, PROMPT)]);

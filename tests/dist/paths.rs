@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distkv::attention::debtor::{Debtor, DebtorConfig};
-use distkv::attention::exchange::ExchangeStats;
 use distkv::attention::paths::PathEntry;
 use distkv::attention::probe::PathCost;
+use distkv::attention::stats::ExchangeStats;
 use distkv::device::cpu::{CpuDevice, CpuOptions};
 use distkv::device::prelude::*;
 use distkv::device::{AttentionShape, AttnSeq, LayerAttention, Rope, RowSlot, StepInput};
@@ -17,8 +17,10 @@ use distkv::kv::name::BlockName;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 use distkv::lane::debtor::{BlockMove, LaneState, RemotePart};
+use distkv::lane::error::LaneError;
+use distkv::lane::hello::LaneHello;
 use distkv::lane::iteration::Lanes;
-use distkv::lane::wire::{LaneHello, LaneMessage, LoanView, Placement, PlanEntry};
+use distkv::lane::wire::{Accept, LaneMessage, LoanView, Placement, PlanEntry};
 use distkv::model::hook::LayerHook;
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
@@ -61,10 +63,8 @@ impl Lender {
         self.transport.poll(on_event).unwrap();
         for peer in new {
             self.lanes += 1;
-            let (query_key, pool_key) = (self.key.clone(), self.key.clone());
-            let mut accept = Vec::new();
-            LaneMessage::Accept { query_key, pool_key, blocks: 4, ring: 0, device_key: None, first_layer: 0 }
-                .encode(&mut accept);
+            let (query_key, pool_key) = (self.key.clone().into(), self.key.clone().into());
+            let accept = LaneMessage::Accept(Accept { query_key, pool_key, blocks: 4, ..Accept::default() }).encode();
             self.transport.send(peer, &accept).unwrap();
         }
     }
@@ -90,7 +90,7 @@ fn debtor_with(kinds: &[Kind], deadline: Duration, leases: Leases, stats: Arc<Ex
         }],
         max_rows: 8,
         queries: QueryDtype::F32,
-        ahead: false,
+        exchanges_directly: false,
         inboxes: None,
         layer_copier: None,
         deadline,
@@ -144,7 +144,7 @@ fn a_lease_renewal_takes_effect_during_a_step() {
         Placement { loan: LoanId(1), block: 0, position: 0, name: BlockName::from_bytes([0; BlockName::BYTES]) };
     let moved = [BlockMove { creditor: CREDITOR, local: 0, placement }];
     // The lease that the engine was given between steps has expired, but the shared table has a renewal.
-    debtor.lease_until(CREDITOR, Instant::now());
+    debtor.set_lease(CREDITOR, Instant::now());
     leases.renew(CREDITOR, Instant::now() + Duration::from_secs(600));
     debtor.write(&moved);
     assert_eq!(debtor.debtor().take_lost(), []);
@@ -190,7 +190,7 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     debtor.queries_ready(0, &mut device, &qkv);
     leases.forget(CREDITOR);
     debtor.local_done(0, &mut device, &mut o, &mut lse);
-    assert_eq!(debtor.debtor().take_lost(), [(CREDITOR, "the cluster does not reach it".to_string())]);
+    assert_eq!(debtor.debtor().take_lost(), [(CREDITOR, LaneError::Departed)]);
 }
 
 #[test]
@@ -251,5 +251,5 @@ fn failure_of_all_transports_is_reported_once_and_can_be_retried() {
         );
     }
     debtor.open(CREDITOR, &[closed_address("verbs")], false, true);
-    assert_eq!(debtor.debtor().take_lost(), [(CREDITOR, "no lane opens: no transport in common".to_string())]);
+    assert_eq!(debtor.debtor().take_lost(), [(CREDITOR, LaneError::Unreachable("no transport in common".into()))]);
 }

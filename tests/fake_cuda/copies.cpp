@@ -74,8 +74,11 @@ int copy_blocks(const char *call, void *const *to, const void *const *from, cons
             !is_valid(call, stream, parts.writes[i], Needs::PINNED))
             return INVALID_VALUE;
     }
+    size_t total = 0;
+    for (size_t i = 0; i < count; i++)
+        total += bytes[i];
     if (is_tracing())
-        fprintf(stderr, "%zu copies by thread %s\n", count, thread_name().c_str());
+        fprintf(stderr, "%zu copies by thread %s, %zu bytes\n", count, thread_name().c_str(), total);
     return enqueue(stream, copy_operation(Operation::BLOCK_COPY, "a copy of blocks", std::move(parts)));
 }
 

@@ -34,6 +34,7 @@ mod gemm;
 mod goldens;
 mod halves;
 mod home;
+mod host_loads;
 mod idle;
 mod invariant;
 mod kernels;
@@ -112,6 +113,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("prefix_hits", goldens::prefix_hits),
     ("copies", features::copies),
     ("copy_rates", copies::copy_rates),
+    ("host_loads", host_loads::host_loads),
     ("two_engines", features::two_engines),
     ("overlap", overlap::overlap),
     ("halves", halves::halves),

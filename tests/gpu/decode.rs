@@ -352,7 +352,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             checked(device.download(&o, rows, &mut got))?;
             checked(device.download(&lse, rows, &mut got_lse))?;
             let mut after = vec![0; before.len()];
-            pool.on_accelerator().expect("a GPU's pool").read(0, &mut after)?;
+            pool.on_accelerator().expect("a GPU's pool").read(0, &mut after).map_err(crate::text)?;
             let kv: Vec<f32> = after.chunks_exact(2).map(|b| bf16::from_le_bytes([b[0], b[1]]).to_f32()).collect();
             Ok((got, got_lse, kv))
         };

@@ -60,7 +60,7 @@ pub fn export(settings: &Settings) -> Result<String, String> {
     // The pool is still usable.
     pool.write(100, b"still here").map_err(|e| e.to_string())?;
     let mut read = [0; 10];
-    memory.read(100, &mut read)?;
+    memory.read(100, &mut read).map_err(crate::text)?;
     if &read != b"still here" {
         return Err(format!("the pool holds {read:?} after its export"));
     }

@@ -229,10 +229,10 @@ pub fn creditor_attention(settings: &Settings) -> Result<String, String> {
                 holder.import_layer(&pool, layer, &blocks, &ring, 0).map_err(failed)?;
             }
             let last = case.blocks - 1;
-            holder.export_block(&pool, last, 0..pool.shape().layers as usize, &ring, 0).map_err(failed)?;
+            holder.wait_for_imports().map_err(failed)?;
             let (mut returned, mut original) = (vec![0; case.kv.layer_bytes()], vec![0; case.kv.layer_bytes()]);
             for layer in 0..case.kv.layers as usize {
-                ring.read(layer * returned.len(), &mut returned).map_err(text)?;
+                pool.copy_layer_to(layer, last, &ring, 0).and_then(|()| ring.read(0, &mut returned)).map_err(text)?;
                 host.memory().read(host.offset(layer, last), &mut original).map_err(text)?;
                 if returned != original {
                     return Err(format!("{:?}: an rBlock changed on its way through the pool", case.kv));

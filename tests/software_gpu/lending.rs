@@ -50,7 +50,7 @@ fn kv_leaves_before_its_step_ends() {
     assert!(trace.contains("4 paths"));
     // The engine waits for each of its copies. Those before a step's last KV append therefore ended within the step.
     let copied_within = |step: &&str| {
-        step.rsplit_once("\nrope_append").is_some_and(|(layers, _)| layers.contains(" copies by thread engine\n"))
+        step.rsplit_once("\nrope_append").is_some_and(|(layers, _)| layers.contains(" copies by thread engine,"))
     };
     let steps = trace.split("\nembed").filter(copied_within).count();
     // All paths but the adapter's need a copy.

@@ -1,485 +1,382 @@
-//! The creditor's end of its lanes, as a value: one lane a debtor, whose plans and
-//! queries are checked against what is lent ([`LentPool`]) and against the rBlock
-//! table.
+//! The creditor's end of its lanes, one from each debtor. It checks every plan, query and write against the active loans.
 //!
 //! # Driving it
 //!
-//! [`greet`](Creditor::greet) checks a debtor's hello and [`open`](Creditor::open)
-//! makes its lane; `L` is what the driver keeps for it. From then on the [`Lane`]
-//! answers, in separate calls, as the attention between them may take its time:
-//! [`message`](Lane::message) takes a plan in; [`admit`](Lane::admit) says whether a
-//! query is the plan's; [`still_in_force`](Lane::still_in_force) whether its answer
-//! may leave. Of an rBlock that goes home [`may_give`](Lane::may_give) is asked
-//! before it is copied, and [`gave`](Lane::gave) after. Where anything is refused,
-//! no byte of an answer leaves.
+//! Pass a debtor's hello to [`check_hello`](Creditor::check_hello), allocate the lane's buffers, and
+//! [`open`](Creditor::open) it. `L` is the driver's state for the lane. Then pass the debtor's messages to
+//! [`Lane::handle_message`]. For each query, call [`Lane::admit`] before computing attention and [`Lane::confirm`]
+//! afterwards, because a loan may end in between. No partial may be sent unless both have succeeded.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use distkv_kv::heads::LayerAttention;
-
-use super::wire::{Fetch, LANDING_SLOTS, LaneHello, LaneMessage, Placement, SlotHeader, StepPlan, Store};
+use super::error::Refusal;
+use super::hello::LaneHello;
+use super::wire::{LaneMessage, LoanView, Placement, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
+use crate::kv::heads::LayerAttention;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvRun, KvShape, LoanId};
 use crate::kv::step::AttnSeq;
 use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
 
-/// Lets a debtor write only into blocks that are lent to it and not yet complete.
+/// Lets a debtor write only into blocks that are reserved for it and have not been placed.
 pub struct LoanGuard {
-    /// What is lent,
-    pub book: Arc<LentPool>,
-    /// of which pool.
+    pub loans: Arc<LentPool>,
     pub pool: Arc<KvPool>,
 }
 
 impl LoanGuard {
-    /// May the debtor that sent `hello` write `len` bytes of the pool from `offset`
-    /// on?
+    /// True if the debtor that connected with `hello` may write `len` bytes at `offset` of the pool.
     pub fn admits(&self, hello: &[u8], offset: u64, len: u64) -> bool {
-        let Ok(hello) = LaneHello::decode(hello) else { return false };
-        let layer_bytes = self.pool.shape().layer_bytes() as u64;
-        let in_layer = offset % self.pool.layer_stride() as u64;
-        let (first, last) = (in_layer / layer_bytes, (in_layer + len.max(1) - 1) / layer_bytes);
-        // A run of blocks must not reach from one layer's pool into the next.
-        if last >= u64::from(self.pool.blocks())
-            || offset / self.pool.layer_stride() as u64 >= u64::from(self.pool.shape().layers)
-        {
-            return false;
-        }
-        (first..=last)
-            .all(|block| self.book.writer(&self.pool, block as u32) == Some(hello.debtor) || planted(Bug::Lease))
+        let Ok((debtor, _)) = LaneHello::decode_debtor(hello) else { return false };
+        let (layer_bytes, stride) = (self.pool.shape().layer_bytes() as u64, self.pool.layer_stride() as u64);
+        let (first, last) = (offset % stride / layer_bytes, (offset % stride + len.max(1) - 1) / layer_bytes);
+        // A write must not extend from one layer of the pool into the next.
+        let is_in_layer = last < u64::from(self.pool.blocks()) && offset / stride < u64::from(self.pool.shape().layers);
+        let is_reserved = |block| self.loans.writer(&self.pool, block as u32) == Some(debtor) || planted(Bug::Lease);
+        is_in_layer && (first..=last).all(is_reserved)
     }
 }
 
-/// A debtor whose lane may be opened.
-pub struct Greeted {
+/// A hello that this creditor can serve.
+pub struct ValidHello {
     pub hello: LaneHello,
     pub pool: Arc<KvPool>,
-    /// The layer of `pool` that holds the debtor's first.
+    /// The layer of `pool` that holds the debtor's first layer.
     pub first_layer: u32,
 }
 
 /// Why a debtor gets no lane here.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NoLane {
-    /// Another rank holds its layers, and listens at these addresses.
+    /// Another rank holds the debtor's layers, and listens at these addresses.
     Elsewhere(Vec<String>),
-    Refused(String),
+    Refused(Refusal),
 }
 
 impl From<NoLane> for LaneMessage {
     fn from(no_lane: NoLane) -> Self {
         match no_lane {
             NoLane::Elsewhere(addresses) => Self::Redirect(addresses),
-            NoLane::Refused(reason) => Self::Refuse { reason },
+            NoLane::Refused(refusal) => Self::Refuse { reason: Self::reason(&refusal) },
         }
     }
 }
 
-/// A plan with its blocks looked up and checked.
+/// A validated plan, in the form that attention kernels take.
 #[derive(Default)]
 pub struct ReadyPlan {
-    /// The debtor's step.
     step: u64,
-    /// Query rows of each layer.
+    /// The number of query rows in each layer.
     pub rows: usize,
-    /// These by sequence, with the runs that each attends to.
+    /// Each sequence's rows, and its range of `runs`.
     pub seqs: Vec<AttnSeq>,
-    /// rBlocks, in the order of the sequences.
+    /// The rBlocks to attend to.
     pub runs: Vec<KvRun>,
-    /// The devices exchange queries and partials by themselves.
+    /// See [`StepPlan::direct`].
     pub direct: bool,
-    /// Loan, epoch, and which of `runs` lie under it.
-    loans: Vec<(LoanId, u32, Range<usize>)>,
+    /// The parts of loans that `runs` came from.
+    views: Vec<LoanView>,
+    /// The value of [`LentPool::ended`] before the plan was validated.
     revision: u64,
 }
 
-/// What comes of a message.
+/// What the driver has to do after a debtor's message.
 #[derive(Debug, PartialEq)]
 pub enum Verdict {
-    /// The step's plan is valid.
+    /// The plan is valid. If it is direct, enqueue all its layers on the GPU.
     Planned,
     /// This many rBlocks were placed. Reply with [`LaneMessage::Placed`].
     Placed(u64),
-    /// The debtor's device reaches ours.
-    Reached,
-    /// These rBlocks lie in the ring and may be taken into the pool.
+    /// The debtor's GPU has mapped this creditor's inbox. Map the debtor's in turn.
+    Mapped,
+    /// Copy these slots of the staging ring into the pool.
     Store(Store),
-    /// This rBlock is to go home, if it [may](Lane::may_give).
-    Give(Fetch),
-    /// The plan does not hold, and nothing of its step is answered.
-    Refused {
-        /// The step.
-        step: u64,
-        /// Why, for people.
-        reason: String,
-    },
-    /// Nobody with whom to go on.
-    Expel(String),
+    /// The plan is invalid. Reply with [`LaneMessage::StepRefused`].
+    Refused { step: u64, refusal: Refusal },
+    /// Close the lane.
+    Close(Refusal),
 }
 
-/// A query to be answered.
+/// An admitted query, with everything that is needed to compute its partial.
 pub struct Query<'a, L> {
-    /// What the driver keeps for the lane.
     pub link: &'a mut L,
-    /// Where the keys are.
     pub pool: &'a Arc<KvPool>,
-    /// Which of them, and for which rows.
     pub plan: &'a ReadyPlan,
-    /// The layer that asks.
     pub layer: LayerAttention,
 }
 
-/// A debtor's lane.
+/// The lane of one debtor, or of one of its ranks.
 pub struct Lane<L> {
-    /// What its driver keeps for it.
     pub link: L,
     hello: LaneHello,
+    /// The debtor's attention layers, with the indices of their KV in this pool.
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
     /// `pool` with the debtor's number of tokens per block, for the kernels.
     view: Arc<KvPool>,
-    /// The layer of `pool` that holds the debtor's first.
-    first_layer: u32,
-    book: Arc<LentPool>,
+    loans: Arc<LentPool>,
+    /// The rBlocks of each loan that may be attended to, in the order of their placement.
     placed: BTreeMap<LoanId, Vec<KvRun>>,
     /// The value of [`LentPool::ended`] that `placed` reflects.
     placed_revision: u64,
     plan: ReadyPlan,
-    /// The debtor's device reaches ours.
-    reached: bool,
+    is_mapped: bool,
 }
 
-/// The creditor's end. See the module's page. `P` names a debtor's connection.
+/// `P` identifies a debtor's connection.
 pub struct Creditor<P, L> {
-    book: Arc<LentPool>,
+    loans: Arc<LentPool>,
     lanes: BTreeMap<P, Lane<L>>,
 }
 
 impl<P: Copy + Ord, L> Creditor<P, L> {
-    /// An end without lanes, over what `book` says is lent.
-    pub fn new(book: Arc<LentPool>) -> Self {
-        Self { book, lanes: BTreeMap::new() }
+    pub fn new(loans: Arc<LentPool>) -> Self {
+        Self { loans, lanes: BTreeMap::new() }
     }
 
-    /// A debtor's first words; untrusted. What it said and the pool that its lane
-    /// would be over, or why there is none for it.
-    pub fn greet(&self, hello: &[u8]) -> Result<Greeted, NoLane> {
-        let hello = LaneHello::decode(hello).map_err(|error| NoLane::Refused(error.to_string()))?;
-        let refused = |reason: String| Err(NoLane::Refused(reason));
-        let (Some(pool), wanted) = (self.book.current(), hello.instance_shape()) else {
-            return refused("this lender has not granted a loan yet".into());
-        };
-        let shape = self.book.instance_shape(&pool);
-        if shape != wanted {
-            return refused(format!("KV shapes differ: the debtor's {wanted:?}, the creditor's {shape:?}"));
+    /// Decodes an untrusted hello, and checks that this rank's pool holds the debtor's layers.
+    pub fn check_hello(&self, hello: &[u8]) -> Result<ValidHello, NoLane> {
+        let hello = LaneHello::decode(hello).map_err(|error| NoLane::Refused(error.into()))?;
+        let pool = self.loans.current().ok_or(NoLane::Refused(Refusal::NoPool))?;
+        let (debtor, creditor) = (hello.instance_shape(), self.loans.instance_shape(&pool));
+        if debtor != creditor {
+            return Err(NoLane::Refused(Refusal::Shape { debtor, creditor }));
         }
-        let (asked, ranks) = (hello.pool_layers(), self.book.ranks());
-        let holds = |layers: &Range<u32>| layers.start <= asked.start && asked.end <= layers.end;
-        let own = ranks.map_or(0..shape.layers, |ranks| ranks.own.clone());
+        let (wanted, ranks) = (hello.pool_layers(), self.loans.ranks());
+        let holds = |layers: &Range<u32>| layers.start <= wanted.start && wanted.end <= layers.end;
+        let own = ranks.map_or(0..creditor.layers, |ranks| ranks.own.clone());
         if holds(&own) {
-            return Ok(Greeted { first_layer: asked.start - own.start, hello, pool });
+            return Ok(ValidHello { first_layer: wanted.start - own.start, hello, pool });
         }
         match ranks.into_iter().flat_map(|ranks| &ranks.others).find(|(layers, _)| holds(layers)) {
             Some((_, addresses)) => Err(NoLane::Elsewhere(addresses.clone())),
-            None => refused(format!(
-                "the debtor's layers {asked:?} span several of the creditor's pipeline stages; use the same \
-                 --pipeline-parallel-size, or --lend 0 at the creditor"
-            )),
+            None => Err(NoLane::Refused(Refusal::Stages(wanted))),
         }
     }
 
-    /// The guard of `pool`'s memory.
     pub fn guard(&self, pool: &Arc<KvPool>) -> LoanGuard {
-        LoanGuard { book: self.book.clone(), pool: pool.clone() }
+        LoanGuard { loans: self.loans.clone(), pool: pool.clone() }
     }
 
-    /// Makes the lane of a debtor that was greeted. Each rank of a debtor has one: what an earlier
-    /// one of its has under way must not land in blocks that were repaid and lent to
-    /// it again, so those returned are to be closed before the debtor hears of the
-    /// new one.
-    pub fn open(&mut self, peer: P, Greeted { hello, pool, first_layer }: Greeted, link: L) -> Vec<(P, L)> {
-        let its = |lane: &Lane<L>| (lane.hello.debtor, lane.hello.part) == (hello.debtor, hello.part);
-        let earlier: Vec<P> = self.lanes.iter().filter(|(_, lane)| its(lane)).map(|(&peer, _)| peer).collect();
+    /// Opens a lane, and returns the earlier lanes of the same debtor and rank. Disconnect those before accepting the
+    /// new one: their writes in flight could otherwise reach blocks that were repaid and lent to the debtor again.
+    pub fn open(&mut self, peer: P, ValidHello { hello, pool, first_layer }: ValidHello, link: L) -> Vec<(P, L)> {
+        let is_same = |lane: &Lane<L>| (lane.hello.debtor, lane.hello.part) == (hello.debtor, hello.part);
+        let earlier: Vec<P> = self.lanes.iter().filter(|(_, lane)| is_same(lane)).map(|(&peer, _)| peer).collect();
         let earlier = earlier.into_iter().filter_map(|peer| Some((peer, self.close(peer)?))).collect();
-        let book = self.book.clone();
+        assert!(first_layer + hello.shape.layers <= pool.shape().layers, "the hello was checked against this pool");
         let in_pool = |layer: LayerAttention| {
             let packed = hello.shape.with_heads(layer.heads.kv_heads, layer.heads.stored_head_dim());
             LayerAttention { kv: layer.kv + first_layer as usize * packed.map_or(1, |(_, n)| n as usize), ..layer }
         };
-        let (layers, plan) = (hello.layers().into_iter().map(in_pool).collect(), ReadyPlan::default());
         let shape = KvShape { layers: pool.shape().layers, ..hello.shape };
-        let view = if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) };
-        let (placed, reached) = (BTreeMap::new(), false);
-        self.lanes.insert(
-            peer,
-            Lane { link, hello, layers, pool, view, first_layer, book, placed, placed_revision: 0, plan, reached },
-        );
+        let lane = Lane {
+            link,
+            layers: hello.attention().into_iter().map(in_pool).collect(),
+            hello,
+            view: if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) },
+            pool,
+            loans: self.loans.clone(),
+            placed: BTreeMap::new(),
+            placed_revision: 0,
+            plan: ReadyPlan::default(),
+            is_mapped: false,
+        };
+        assert!(self.lanes.insert(peer, lane).is_none(), "a connection has one hello");
         earlier
     }
 
-    /// The lane over a connection.
     pub fn lane(&mut self, peer: P) -> Option<&mut Lane<L>> {
         self.lanes.get_mut(&peer)
     }
 
-    /// Ends a lane.
+    /// Removes a lane, and returns the driver's state for it.
     pub fn close(&mut self, peer: P) -> Option<L> {
         self.lanes.remove(&peer).map(|lane| lane.link)
     }
 }
 
 impl<L> Lane<L> {
-    /// A message has come from the debtor; untrusted.
-    pub fn message(&mut self, payload: &[u8]) -> Verdict {
-        match LaneMessage::decode(payload) {
-            Ok(LaneMessage::Plan(plan)) => match self.take_plan(&plan) {
+    /// Handles an untrusted message from the debtor.
+    pub fn handle_message(&mut self, bytes: &[u8]) -> Verdict {
+        match LaneMessage::decode(bytes) {
+            Ok(LaneMessage::Plan(plan)) => match self.prepare(&plan) {
                 Ok(()) => Verdict::Planned,
-                Err(reason) => {
+                Err(refusal) => {
                     self.plan = ReadyPlan::default();
-                    Verdict::Refused { step: plan.step, reason }
+                    Verdict::Refused { step: plan.step, refusal }
                 }
             },
-            Ok(LaneMessage::Place(placements)) => self.place(&placements).map_or_else(Verdict::Expel, Verdict::Placed),
-            // The devices may be at work on what they agreed on the first time.
-            Ok(LaneMessage::Reached) if self.reached => Verdict::Expel("a device that reaches ours twice".into()),
-            Ok(LaneMessage::Reached) => {
-                self.reached = true;
-                Verdict::Reached
-            }
-            Ok(LaneMessage::Store(store)) => match self.may_store(&store) {
-                true => Verdict::Store(store),
-                false => Verdict::Expel("a write into rBlocks that are not its".into()),
-            },
-            Ok(LaneMessage::Fetch(fetch)) if fetch.slot as usize >= LANDING_SLOTS => {
-                Verdict::Expel("a landing slot that does not exist".into())
-            }
-            Ok(LaneMessage::Fetch(fetch)) => Verdict::Give(fetch),
-            Ok(_) => Verdict::Expel("a message that only a creditor sends".into()),
-            Err(error) => Verdict::Expel(error.to_string()),
+            Ok(LaneMessage::Place(placements)) => self.place(&placements).map_or_else(Verdict::Close, Verdict::Placed),
+            // A second mapping would replace memory that the GPUs may be using.
+            Ok(LaneMessage::Mapped) if !std::mem::replace(&mut self.is_mapped, true) => Verdict::Mapped,
+            Ok(LaneMessage::Store(store)) if self.may_store(&store) => Verdict::Store(store),
+            Ok(LaneMessage::Store(_)) => Verdict::Close(Refusal::Violation("a write to blocks that are not reserved")),
+            Ok(_) => Verdict::Close(Refusal::Violation("an unexpected message")),
+            Err(error) => Verdict::Close(error.into()),
         }
     }
 
-    /// Publishes written blocks and enters them in the prefix cache. Returns how many.
-    fn place(&mut self, placements: &[Placement]) -> Result<u64, String> {
+    // ---- queries ----------------------------------------------------------------------
+
+    /// Checks that a query belongs to the current plan.
+    pub fn admit(&mut self, header: &SlotHeader) -> Result<Query<'_, L>, Refusal> {
+        let layer = self.check_query(header)?;
+        Ok(Query { link: &mut self.link, pool: &self.view, plan: &self.plan, layer })
+    }
+
+    /// Checks, after a partial has been computed, that its blocks were not repaid and reused meanwhile. Loans are never
+    /// revived, so a loan that is valid now was valid throughout.
+    pub fn confirm(&self, header: &SlotHeader) -> Result<(), Refusal> {
+        self.check_query(header)?;
+        if self.loans.ended() == self.plan.revision || skips_loan_checks() {
+            return Ok(());
+        }
+        // A loan may have shrunk by blocks that this step does not attend to.
+        let has_ended = |view: &&LoanView| {
+            let record = self.check_loan(view.loan, Some(view.epoch)).ok().flatten();
+            record.is_none_or(|record| record.blocks.len() < view.visible as usize)
+        };
+        self.plan.views.iter().find(has_ended).map_or(Ok(()), |view| Err(Refusal::Ended(view.loan)))
+    }
+
+    fn check_query(&self, header: &SlotHeader) -> Result<LayerAttention, Refusal> {
+        let is_planned = header.step == self.plan.step && header.rows as usize == self.plan.rows;
+        let layer = self.layers.get(header.layer as usize).filter(|_| is_planned);
+        layer.copied().ok_or(Refusal::Violation("a query that does not match its plan"))
+    }
+
+    // ---- plans ------------------------------------------------------------------------
+
+    /// Validates a plan and looks up its blocks.
+    fn prepare(&mut self, plan: &StepPlan) -> Result<(), Refusal> {
+        if plan.step <= self.plan.step {
+            return Err(Refusal::Violation("the number of a plan does not increase"));
+        }
+        let rows: u64 = plan.entries.iter().map(|entry| u64::from(entry.rows)).sum();
+        let is_invalid = plan.entries.iter().any(|it| it.rows == 0 || it.position.checked_add(it.rows).is_none());
+        if is_invalid || rows > u64::from(self.hello.max_rows) {
+            return Err(Refusal::Violation("a plan has too many rows, or an entry with invalid positions"));
+        }
+        // The vectors are reused from step to step.
+        let mut ready = std::mem::take(&mut self.plan);
+        (ready.step, ready.direct, ready.rows, ready.revision) = (plan.step, plan.direct, 0, self.loans.ended());
+        ready.seqs.clear();
+        ready.runs.clear();
+        ready.views.clear();
+        self.forget_ended_loans();
+        for entry in &plan.entries {
+            let first = ready.runs.len();
+            for view in &entry.loans {
+                ready.runs.extend_from_slice(self.visible_blocks(view)?);
+            }
+            let (row, run, runs) = (ready.rows as u32, first as u32, (ready.runs.len() - first) as u32);
+            ready.seqs.push(AttnSeq { row, rows: entry.rows, position: entry.position, run, runs });
+            ready.views.extend(&entry.loans);
+            ready.rows += entry.rows as usize;
+        }
+        debug_assert!(ready.runs.iter().all(|run| run.block < self.pool.blocks()) || skips_loan_checks());
+        self.plan = ready;
+        Ok(())
+    }
+
+    fn visible_blocks(&mut self, &LoanView { loan, epoch, visible }: &LoanView) -> Result<&[KvRun], Refusal> {
+        let record = self.check_loan(loan, Some(epoch))?;
+        // Pinned blocks are complete from the start, so they are listed when a plan first names their loan.
+        if let Some(record) = record.filter(|record| !record.pinned_at.is_empty()) {
+            let (hello, per_block) = (&self.hello, self.hello.instance_shape().block_tokens);
+            let run = |(block, index): (&BlockRef, &u32)| KvRun {
+                block: block.index,
+                position: hello.first_position(index * per_block),
+                tokens: hello.shape.block_tokens,
+            };
+            self.placed.entry(loan).or_insert_with(|| record.blocks.iter().zip(&record.pinned_at).map(run).collect());
+        }
+        let placed = self.placed.get(&loan).map_or(&[][..], Vec::as_slice);
+        let visible = if planted(Bug::Epoch) { placed.len().min(visible as usize) } else { visible as usize };
+        placed.get(..visible).ok_or(Refusal::NotPlaced { loan, visible, placed: placed.len() })
+    }
+
+    fn forget_ended_loans(&mut self) {
+        let revision = self.loans.ended();
+        if std::mem::replace(&mut self.placed_revision, revision) != revision && !planted(Bug::Lease) {
+            let loans = &self.loans;
+            self.placed.retain(|loan, runs| loans.loan(*loan).inspect(|it| runs.truncate(it.blocks.len())).is_some());
+        }
+    }
+
+    /// The record of a loan that is active, belongs to this debtor and pool, and has `epoch` if that is given. It is
+    /// `None` only with a planted bug.
+    fn check_loan(&self, loan: LoanId, epoch: Option<u32>) -> Result<Option<Arc<LoanRecord>>, Refusal> {
+        let is_own =
+            |record: &Arc<LoanRecord>| record.debtor == self.hello.debtor && Arc::ptr_eq(&record.pool, &self.pool);
+        match (self.loans.loan(loan).filter(is_own), epoch) {
+            (record, _) if skips_loan_checks() => Ok(record),
+            (None, _) => Err(Refusal::UnknownLoan(loan)),
+            (Some(record), Some(claimed)) if record.epoch != claimed => {
+                Err(Refusal::Epoch { loan, current: record.epoch, claimed })
+            }
+            (record, _) => Ok(record),
+        }
+    }
+
+    // ---- the debtor's KV --------------------------------------------------------------
+
+    fn may_store(&self, store: &Store) -> bool {
+        let is_reserved = |block: &BlockIndex| self.loans.writer(&self.pool, *block) == Some(self.hello.debtor);
+        store.layer < self.pool.shape().layers && store.blocks.iter().all(is_reserved)
+    }
+
+    /// Makes written blocks visible to attention, and enters them in the prefix cache. Returns how many.
+    fn place(&mut self, placements: &[Placement]) -> Result<u64, Refusal> {
         let (tokens, mut count, mut parts) = (self.hello.shape.block_tokens, 0, Vec::new());
         self.forget_ended_loans();
         for &Placement { loan, block, position, name } in placements {
             // The loan may have ended without the debtor's knowledge. Nobody will attend to the block.
-            if self.check_loan(loan, None).is_err() {
-                continue;
-            }
-            let position = self.hello.first_position(position);
-            let runs = self.placed.entry(loan).or_default();
-            let is_next =
-                |record: Arc<LoanRecord>| record.blocks.get(runs.len()).is_some_and(|next| next.index == block);
-            if position.checked_add(tokens).is_none()
-                || !self.book.loan(loan).is_none_or(is_next) && !skips_loan_checks()
-            {
-                return Err(format!("rBlock {block} at position {position} is not the next of loan {}", loan.0));
+            let Ok(record) = self.check_loan(loan, None) else { continue };
+            let (position, runs) = (self.hello.first_position(position), self.placed.entry(loan).or_default());
+            let is_next = record.is_some_and(|it| it.blocks.get(runs.len()).is_some_and(|next| next.index == block));
+            if position.checked_add(tokens).is_none() || !(is_next || skips_loan_checks()) {
+                return Err(Refusal::Placement { loan, block });
             }
             runs.push(KvRun { block, position, tokens });
             count += 1;
             if self.hello.part.is_some() {
+                // The block is complete only when all ranks of the debtor have placed their layers.
                 parts.push((loan, block, name));
                 continue;
             }
             match self.pool.table().publish(block, loan) {
                 Ok(block) => drop(self.pool.cache().insert(name, block)),
                 Err(_) if skips_loan_checks() || self.check_loan(loan, None).is_err() => {}
-                Err(error) => return Err(format!("cannot place rBlock {block} under loan {}: {error}", loan.0)),
+                Err(_) => return Err(Refusal::Placement { loan, block }),
             }
         }
         if !parts.is_empty() {
-            self.book.place_part(self.hello.pool_layers(), &parts);
+            self.loans.place_part(self.hello.pool_layers(), &parts);
         }
         Ok(count)
     }
 
-    /// Validates a plan and looks up its blocks. After an error, no query of the step may be served.
-    fn take_plan(&mut self, plan: &StepPlan) -> Result<(), String> {
-        if plan.step <= self.plan.step {
-            return Err(format!("step {} after step {}", plan.step, self.plan.step));
-        }
-        if plan.rows() > self.hello.max_rows as usize {
-            return Err(format!("{} query rows on a lane of {}", plan.rows(), self.hello.max_rows));
-        }
-        if let Some(e) = plan.entries.iter().find(|e| e.rows == 0 || e.position.checked_add(e.rows).is_none()) {
-            return Err(format!("{} query rows at position {}", e.rows, e.position));
-        }
-        let revision = self.book.ended();
-        self.forget_ended_loans();
-        for view in plan.entries.iter().flat_map(|entry| &entry.loans) {
-            self.list_pinned(view.loan);
-        }
-        // Reused from step to step.
-        let mut ready = std::mem::take(&mut self.plan);
-        let looked_up = self.look_up(plan, &mut ready);
-        ready.revision = revision;
-        self.plan = ready;
-        looked_up
-    }
+    // ---- accessors --------------------------------------------------------------------
 
-    fn forget_ended_loans(&mut self) {
-        let revision = self.book.ended();
-        if std::mem::replace(&mut self.placed_revision, revision) != revision && !planted(Bug::Lease) {
-            self.placed.retain(|loan, runs| self.book.loan(*loan).inspect(|l| runs.truncate(l.blocks.len())).is_some());
-        }
-    }
-
-    /// Lists the blocks of a loan of cached blocks, which are never placed, when a plan first names it.
-    fn list_pinned(&mut self, loan: LoanId) {
-        if self.placed.contains_key(&loan) || self.check_loan(loan, None).is_err() {
-            return;
-        }
-        let Some(record) = self.book.loan(loan).filter(|record| !record.pinned_at.is_empty()) else { return };
-        let (tokens, all) = (self.hello.shape.block_tokens, self.hello.instance_shape().block_tokens);
-        let run = |(block, index): (&BlockRef, &u32)| KvRun {
-            block: block.index,
-            position: self.hello.first_position(index * all),
-            tokens,
-        };
-        self.placed.insert(loan, record.blocks.iter().zip(&record.pinned_at).map(run).collect());
-    }
-
-    fn look_up(&self, plan: &StepPlan, ready: &mut ReadyPlan) -> Result<(), String> {
-        ready.seqs.clear();
-        ready.runs.clear();
-        ready.loans.clear();
-        let mut row = 0;
-        for entry in &plan.entries {
-            let first_run = ready.runs.len();
-            for view in &entry.loans {
-                self.check_loan(view.loan, Some(view.epoch))?;
-                let placed = self.placed.get(&view.loan).map_or(&[][..], Vec::as_slice);
-                let visible = match planted(Bug::Epoch) {
-                    // Its former life would have had the others.
-                    true => placed.len().min(view.visible as usize),
-                    false => view.visible as usize,
-                };
-                let visible = placed.get(..visible).ok_or_else(|| {
-                    format!("{visible} rBlocks asked of loan {}, {} placed", view.loan.0, placed.len())
-                })?;
-                let from = ready.runs.len();
-                ready.runs.extend_from_slice(visible);
-                ready.loans.push((view.loan, view.epoch, from..ready.runs.len()));
-            }
-            ready.seqs.push(AttnSeq {
-                row,
-                rows: entry.rows,
-                position: entry.position,
-                run: first_run as u32,
-                runs: (ready.runs.len() - first_run) as u32,
-            });
-            row += entry.rows;
-        }
-        ready.rows = row as usize;
-        ready.step = plan.step;
-        ready.direct = plan.direct;
-        Ok(())
-    }
-
-    /// A query has come under this header: what it asks, if it is the plan's. If not,
-    /// nothing of its step is answered.
-    pub fn admit(&mut self, header: &SlotHeader) -> Result<Query<'_, L>, String> {
-        let layer = self.check_query(header)?;
-        Ok(Query { link: &mut self.link, pool: &self.view, plan: &self.plan, layer })
-    }
-
-    /// The layer that a query is of.
-    fn check_query(&self, header: &SlotHeader) -> Result<LayerAttention, String> {
-        let fits = header.step == self.plan.step && header.rows as usize == self.plan.rows;
-        let layer = self.layers.get(header.layer as usize).filter(|_| fits);
-        layer.copied().ok_or_else(|| "a query that does not fit its step's plan".into())
-    }
-
-    /// The query under `header` was answered from the blocks of its plan: may the
-    /// answer leave? A loan that ended meanwhile may have had its blocks granted to
-    /// another: what was read is then worthless. Still in force now means it was all
-    /// along.
-    pub fn still_in_force(&self, header: &SlotHeader) -> Result<(), String> {
-        self.check_query(header)?;
-        if self.book.ended() == self.plan.revision {
-            return Ok(());
-        }
-        // A loan may have shrunk by blocks that this step does not attend to.
-        let kept = |loan, runs: &[KvRun]| self.book.loan(loan).is_some_and(|l| l.blocks.len() >= runs.len());
-        let over = |(loan, epoch, runs): &&(LoanId, u32, Range<usize>)| {
-            self.check_loan(*loan, Some(*epoch)).is_err()
-                || !(kept(*loan, &self.plan.runs[runs.clone()]) || skips_loan_checks())
-        };
-        match self.plan.loans.iter().find(over) {
-            Some((loan, ..)) => Err(format!("loan {} ended during the step", loan.0)),
-            None => Ok(()),
-        }
-    }
-
-    /// Are these rBlocks lent to this debtor, and none of them complete?
-    fn may_store(&self, store: &Store) -> bool {
-        let its = |block: &BlockIndex| self.book.writer(&self.pool, *block) == Some(self.hello.debtor);
-        store.layer < self.pool.shape().layers && store.blocks.iter().all(its)
-    }
-
-    /// The layers of the debtor's model.
+    /// The debtor's attention layers.
     pub fn layers(&self) -> &Arc<[LayerAttention]> {
         &self.layers
     }
 
-    /// The plan at hand.
+    /// The plan of the current step.
     pub fn plan(&self) -> &ReadyPlan {
         &self.plan
     }
 
-    /// The pool that its keys are in, as kernels read it.
-    pub fn view(&self) -> &Arc<KvPool> {
+    /// The pool that holds the debtor's KV, in the shape in which kernels read it.
+    pub fn pool(&self) -> &Arc<KvPool> {
         &self.view
-    }
-
-    /// The shape of the debtor's rBlocks, or of its part of them.
-    pub fn part_shape(&self) -> &KvShape {
-        &self.hello.shape
-    }
-
-    /// The layers of the pool that hold them.
-    pub fn pool_layers(&self) -> Range<usize> {
-        self.first_layer as usize..(self.first_layer + self.hello.shape.layers) as usize
-    }
-
-    /// May this rBlock go home? Out of which pool.
-    pub fn may_give(&self, fetch: &Fetch) -> Result<Arc<KvPool>, String> {
-        self.check_loan(fetch.loan, Some(fetch.epoch))?;
-        if !self.lists(fetch) {
-            return Err(format!("rBlock {} was not placed under loan {}", fetch.block, fetch.loan.0));
-        }
-        Ok(self.pool.clone())
-    }
-
-    /// It was copied: may the copy leave?
-    pub fn gave(&self, fetch: &Fetch) -> Result<(), String> {
-        match self.lists(fetch) {
-            true => Ok(()),
-            false => Err(format!("loan {} ended meanwhile", fetch.loan.0)),
-        }
-    }
-
-    fn lists(&self, fetch: &Fetch) -> bool {
-        self.book.loan(fetch.loan).is_some_and(|loan| loan.blocks.iter().rev().any(|block| block.index == fetch.block))
-    }
-
-    /// Holds if a loan is this debtor's, of this pool, in that epoch, and not over.
-    fn check_loan(&self, loan: LoanId, epoch: Option<u32>) -> Result<(), String> {
-        let its = |terms: &Arc<LoanRecord>| terms.debtor == self.hello.debtor && Arc::ptr_eq(&terms.pool, &self.pool);
-        match (self.book.loan(loan).filter(its), epoch) {
-            _ if skips_loan_checks() => Ok(()),
-            (None, _) => Err(format!("loan {} is not this debtor's, or is over", loan.0)),
-            (Some(terms), Some(epoch)) if terms.epoch != epoch => {
-                Err(format!("loan {} is in epoch {}, not {epoch}", loan.0, terms.epoch))
-            }
-            (Some(_), _) => Ok(()),
-        }
     }
 }
 

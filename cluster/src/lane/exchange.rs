@@ -1,4 +1,4 @@
-//! One lane as its debtor sees it: a plan for each step, then a query and a partial for each layer.
+//! One open lane as its debtor sees it: a plan for each step, then a query and a partial for each layer.
 //!
 //! In a [split step](crate::schedule::halves), each half has its own plan and mailbox slot, and both may have a query in
 //! flight. A creditor keeps only the last plan, so the debtor sends a half's plan again whenever the other one has
@@ -8,260 +8,233 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use distkv_fabric::Address;
 use distkv_fabric::RemoteKey;
 
-use super::fetches::Fetches;
-use super::ring::Ring;
-use super::wire::{PlanEntry, SlotHeader, put_plan};
+use super::paths::Route;
+use super::staging::StagingRing;
+use super::wire::{Accept, LaneMessage, PlanEntry, SlotHeader, StepPlan};
 use crate::kv::exchange::{Joins, MANY_QUERIES, SLOTS};
 
-/// A query to be written to the creditor's slot of the same number.
+/// A query that the driver writes to `slot` of the creditor's inbox.
 pub struct Post<'a, L> {
-    /// By what the creditor is reached.
     pub link: &'a mut L,
-    /// Where its query slots are.
+    /// Opens the creditor's inbox.
     pub key: &'a RemoteKey,
-    /// The slot.
     pub slot: u8,
-    /// Goes before the queries.
     pub header: SlotHeader,
-    /// Rows of the step whose queries follow.
-    pub rows: &'a [Range<u32>],
 }
 
-/// How a creditor is reached, kept while its lane lasts.
-#[derive(Clone)]
-pub(super) struct Way {
-    pub transport: usize,
-    pub addresses: Vec<Address>,
-    pub same_host: bool,
-    /// True if the creditor has redirected this lane to another of its ranks.
-    pub is_redirected: bool,
-}
-
-/// What a creditor has exported; nothing before it has accepted.
-pub(super) struct Exports {
+/// The creditor's memory that the debtor may write to; see [`Accept`].
+pub struct Exports {
     pub queries: RemoteKey,
     pub pool: RemoteKey,
-    pub blocks: u32,
     pub device: Option<RemoteKey>,
-    pub first_layer: u32,
+    pub(super) blocks: u32,
+    pub(super) first_layer: u32,
+    pub(super) ring: Option<StagingRing>,
 }
 
 impl Exports {
-    const NONE: Self =
-        Self { queries: RemoteKey(Vec::new()), pool: RemoteKey(Vec::new()), blocks: 0, device: None, first_layer: 0 };
+    pub(super) fn new(accept: Accept) -> Self {
+        let Accept { query_key, pool_key, blocks, ring_slots, device_key, first_layer } = accept;
+        let (device, ring) = (device_key.map(Into::into), StagingRing::new(ring_slots));
+        Self { queries: query_key.into(), pool: pool_key.into(), device, blocks, first_layer, ring }
+    }
+
+    /// The number of slots in the creditor's staging ring; 0 if it has none.
+    pub fn ring_slots(&self) -> usize {
+        self.ring.as_ref().map_or(0, |ring| ring.slots() as usize)
+    }
 }
 
 /// A query whose partial has not arrived.
 #[derive(Clone, Copy)]
-struct Awaiting {
+struct InFlight {
     step: u64,
     layer: u32,
     posted_ns: u64,
 }
 
-/// What a step, or one half of it, attends to on a lane.
+/// What a step, or one half of a split step, attends to at the creditor.
 #[derive(Default)]
-struct Part {
+struct Half {
     entries: Vec<PlanEntry>,
+    /// For each entry, its rows in the batch.
     rows: Vec<Range<u32>>,
     row_count: u32,
+    /// The mailbox slot of the last query.
     slot: u8,
-    awaiting: Option<Awaiting>,
+    query: Option<InFlight>,
 }
 
-/// A lane to a creditor.
+/// A lane to a creditor. `L` is the driver's connection.
 pub struct Lane<L> {
-    /// By what its driver reaches the creditor.
     pub link: L,
-    pub(super) way: Way,
-    /// Since when it has been opening; `None`: it is open.
-    pub(super) opening: Option<Duration>,
-    pub(super) exports: Exports,
-    pub(super) ring: Ring,
-    pub(super) fetches: Fetches,
-    /// Serial numbers of the placement messages that the creditor has not acknowledged.
+    /// Empty until the creditor has accepted the lane.
+    pub exports: Exports,
+    pub(super) route: Route,
+    /// When the hello was sent; `None` once the creditor has accepted it.
+    pub(super) opening_since: Option<Duration>,
+    /// The serial numbers of the placement messages that the creditor has not acknowledged.
     pub(super) unacknowledged: VecDeque<u64>,
+    /// Set once both GPUs have mapped each other's inbox: the kinds of steps that use the mapping.
+    pub(super) mapped: Option<Joins>,
+    /// The value of `mapped` when the step began. A step never changes its path midway.
+    mapped_in_step: Option<Joins>,
+    is_direct: bool,
     /// The number of the last plan that was sent.
     step: u64,
     /// The second is empty unless the step is split.
-    parts: [Part; 2],
+    halves: [Half; 2],
     /// The half that the driver is working on, if the step is split.
-    pub(super) half: Option<u8>,
-    /// The part whose plan the creditor has.
+    selected: Option<u8>,
+    /// The half whose plan the creditor has.
     planned: Option<usize>,
-    /// Both devices reach the other's mailbox, from the next step on.
-    pub(super) agreed: Option<Joins>,
-    /// What of that holds in this step.
-    joins: Option<Joins>,
-    /// In this step the devices exchange queries and partials by themselves.
-    direct: bool,
 }
 
 impl<L> Lane<L> {
-    pub(super) fn new(now: Duration, way: Way, link: L) -> Self {
+    pub(super) fn new(now: Duration, route: Route, link: L) -> Self {
         Self {
             link,
-            way,
-            opening: Some(now),
-            exports: Exports::NONE,
-            ring: Ring::default(),
-            fetches: Fetches::default(),
+            exports: Exports::new(Accept::default()),
+            route,
+            opening_since: Some(now),
             unacknowledged: VecDeque::new(),
+            mapped: None,
+            mapped_in_step: None,
+            is_direct: false,
             step: 0,
-            parts: Default::default(),
-            half: None,
+            halves: Default::default(),
+            selected: None,
             planned: None,
-            agreed: None,
-            joins: None,
-            direct: false,
         }
     }
 
-    /// Forgets what the last step attended to there.
-    pub(super) fn clear(&mut self) {
-        for part in &mut self.parts {
-            part.entries.clear();
-            part.rows.clear();
-            part.row_count = 0;
+    pub fn is_open(&self) -> bool {
+        self.opening_since.is_none()
+    }
+
+    /// True if the creditor runs on this host, so that its timestamps are comparable with the debtor's.
+    pub fn same_host(&self) -> bool {
+        self.route.same_host
+    }
+
+    // ---- planning a step --------------------------------------------------------------
+
+    pub(super) fn begin_step(&mut self) {
+        for half in &mut self.halves {
+            half.entries.clear();
+            half.rows.clear();
+            half.row_count = 0;
         }
-        (self.half, self.planned) = (None, None);
-        (self.joins, self.direct) = (self.agreed, self.agreed == Some(Joins::Always));
+        (self.selected, self.planned) = (None, None);
+        (self.mapped_in_step, self.is_direct) = (self.mapped, self.mapped == Some(Joins::Always));
     }
 
-    fn index(&self) -> usize {
-        self.half.map_or(0, usize::from)
-    }
-
-    fn part(&self) -> &Part {
-        &self.parts[self.index()]
-    }
-
-    /// The step's queries and partials go by way of the hosts, whatever the devices have agreed
-    /// on.
-    pub(super) fn forgo_direct(&mut self, forgo: bool) {
-        self.direct &= !forgo;
-    }
-
-    /// The step attends to this as well.
+    /// Adds a sequence, with its `rows` in `half` of the step.
     pub(super) fn add(&mut self, half: u8, rows: Range<u32>, entry: PlanEntry) {
-        let part = &mut self.parts[usize::from(half)];
-        part.row_count += entry.rows;
-        part.rows.push(rows);
-        part.entries.push(entry);
+        let half = &mut self.halves[usize::from(half)];
+        assert!(self.planned.is_none(), "the plan has been sent already");
+        assert_eq!(rows.len(), entry.rows as usize, "an entry has one query per row");
+        assert!(half.rows.last().is_none_or(|last| last.end <= rows.start), "a row has one query per creditor");
+        half.row_count += entry.rows;
+        half.rows.push(rows);
+        half.entries.push(entry);
     }
 
-    /// Sends the current half's plan under the number `step`, unless it is empty or the creditor has it.
-    pub(super) fn send_plan(
-        &mut self,
-        step: u64,
-        scratch: &mut Vec<u8>,
-        send: &mut impl FnMut(&mut L, &[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
-        if self.part().entries.is_empty() || self.planned == Some(self.index()) {
-            return Ok(());
+    /// The hosts relay all exchanges of a split step.
+    pub(super) fn select_half(&mut self, half: u8) {
+        (self.selected, self.is_direct) = (Some(half), false);
+    }
+
+    /// The encoded plan of the selected half, with the number `step`, unless it is empty or the creditor has it.
+    pub(super) fn take_plan(&mut self, step: u64, may_be_direct: bool) -> Option<Vec<u8>> {
+        self.is_direct &= may_be_direct;
+        let index = self.index();
+        if self.halves[index].entries.is_empty() || self.planned.replace(index) == Some(index) {
+            return None;
         }
-        (self.step, self.planned) = (step, Some(self.index()));
-        scratch.clear();
-        put_plan(scratch, step, self.direct, &self.part().entries);
-        send(&mut self.link, scratch)
+        assert!(std::mem::replace(&mut self.step, step) < step, "the numbers of plans increase");
+        let entries = self.halves[index].entries.clone();
+        Some(LaneMessage::Plan(StepPlan { step, direct: self.is_direct, entries }).encode())
     }
 
-    /// The query of a layer of the step, to be posted now.
+    // ---- one layer --------------------------------------------------------------------
+
+    /// Records that the query of `layer` is being sent. Consecutive layers use different mailbox slots, so that a query
+    /// never overwrites one whose transmission may not have finished.
     pub fn post(&mut self, layer: u32, posted_ns: u64) -> Post<'_, L> {
-        let (step, near, slot) = (self.step, self.is_near(), self.half.unwrap_or((layer as usize % SLOTS) as u8));
-        let part = &mut self.parts[self.half.map_or(0, usize::from)];
-        (part.slot, part.awaiting) = (slot, Some(Awaiting { step, layer, posted_ns }));
-        let header = SlotHeader { step, layer, rows: part.row_count, near, taken_ns: 0, answered_ns: 0 };
-        Post { link: &mut self.link, key: &self.exports.queries, slot, header, rows: &part.rows }
+        assert_eq!(self.planned, Some(self.index()), "a query follows its plan");
+        let (step, peer_mapped) = (self.step, self.is_peer_mapped());
+        let half = &mut self.halves[self.index()];
+        half.slot = self.selected.unwrap_or((layer as usize % SLOTS) as u8);
+        half.query = Some(InFlight { step, layer, posted_ns });
+        let header = SlotHeader { step, layer, rows: half.row_count, peer_mapped, received_ns: 0, replied_ns: 0 };
+        Post { link: &mut self.link, key: &self.exports.queries, slot: half.slot, header }
     }
 
-    /// A partial has arrived in `slot`, with `header` if that is readable. If it is an awaited one, it may be merged,
-    /// and this returns when its query was posted. Otherwise call [`Debtor::unasked`](super::debtor::Debtor::unasked).
-    pub fn arrived(&mut self, slot: u8, header: Option<&SlotHeader>) -> Option<u64> {
-        let part = self.parts.iter_mut().find(|part| part.slot == slot && part.awaiting.is_some())?;
-        let rows = part.row_count;
-        let fits = |awaited: &mut Awaiting| {
-            header.is_some_and(|h| h.step == awaited.step && h.layer == awaited.layer && h.rows == rows)
-        };
-        part.awaiting.take_if(fits).map(|awaited| awaited.posted_ns)
+    /// A partial has arrived in `slot`. If it answers a query in flight, it may be merged, and this returns when that
+    /// query was posted. Otherwise call [`Debtor::reject_partial`](super::debtor::Debtor::reject_partial).
+    pub fn accept_partial(&mut self, slot: u8, header: &SlotHeader) -> Option<u64> {
+        let half = self.halves.iter_mut().find(|half| half.slot == slot && half.query.is_some())?;
+        let rows = half.row_count;
+        let matches =
+            |query: &mut InFlight| (header.step, header.layer, header.rows) == (query.step, query.layer, rows);
+        half.query.take_if(matches).map(|query| query.posted_ns)
     }
 
-    /// True if the current half's partial is still to come.
-    pub(super) fn awaits(&self) -> bool {
-        self.part().awaiting.is_some()
+    /// True if the selected half waits for a partial.
+    pub(super) fn awaits_partial(&self) -> bool {
+        self.half().query.is_some()
     }
 
-    /// True if a partial of either half is still to come.
+    /// True if either half waits for a partial.
     pub(super) fn has_query_in_flight(&self) -> bool {
-        self.parts.iter().any(|part| part.awaiting.is_some())
+        self.halves.iter().any(|half| half.query.is_some())
     }
 
     pub(super) fn forget_queries(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.awaiting = None);
+        self.halves.iter_mut().for_each(|half| half.query = None);
     }
 
-    /// True if either half of the step attends to something on this lane.
+    // ---- the current step -------------------------------------------------------------
+
+    /// True if either half of the step attends to keys at this creditor.
     pub fn is_used(&self) -> bool {
-        self.parts.iter().any(|part| part.row_count > 0)
+        self.halves.iter().any(|half| half.row_count > 0)
     }
 
-    /// Where the creditor's device takes queries, and where it is told of them; `None`
-    /// where it is not, or where that is agreed on already.
-    pub fn offer(&self) -> Option<(&RemoteKey, &RemoteKey)> {
-        if self.agreed.is_some() {
-            None
-        } else {
-            self.exports.device.as_ref().map(|words| (&self.exports.queries, words))
-        }
-    }
-
-    /// The creditor's room, where the two sides share no memory and it has agreed to use rooms.
-    pub fn room(&self) -> Option<&RemoteKey> {
-        self.exports.device.as_ref()
-    }
-
-    /// Slots of the ring before the creditor's pool; 0: there is none.
-    pub fn ring_slots(&self) -> usize {
-        self.ring.slots() as usize
-    }
-
-    /// Whether the devices exchange the step's queries and partials by themselves.
+    /// See [`StepPlan::direct`].
     pub fn is_direct(&self) -> bool {
-        self.direct
+        self.is_direct
     }
 
-    /// Whether the step's rows lie where the devices look for them, and do not travel with their header.
-    pub fn is_near(&self) -> bool {
-        match self.joins {
-            Some(Joins::Prompts) => {
-                let [first, second] = &self.parts;
-                let sequences = (first.entries.len() + second.entries.len()) as u64;
-                u64::from(first.row_count + second.row_count) >= MANY_QUERIES * sequences
-            }
-            joins => joins.is_some(),
+    /// See [`SlotHeader::peer_mapped`].
+    pub fn is_peer_mapped(&self) -> bool {
+        let [first, second] = &self.halves;
+        let (rows, sequences) = (first.row_count + second.row_count, first.entries.len() + second.entries.len());
+        match self.mapped_in_step {
+            Some(Joins::Always) => true,
+            Some(Joins::Prompts) => u64::from(rows) >= MANY_QUERIES * sequences as u64,
+            None => false,
         }
     }
 
-    /// The current half's rows whose queries travel.
+    /// The rows of the selected half whose queries go to this creditor.
     pub fn rows(&self) -> &[Range<u32>] {
-        &self.part().rows
+        &self.half().rows
     }
 
-    /// How many these are.
-    pub fn row_count(&self) -> usize {
-        self.part().row_count as usize
-    }
-
-    /// The slot in which the layer's partial is, once it has arrived.
+    /// The inbox slot that receives the partial of the selected half's last query.
     pub fn slot(&self) -> u8 {
-        self.part().slot
+        self.half().slot
     }
 
-    /// Is the creditor's clock ours?
-    pub fn same_host(&self) -> bool {
-        self.way.same_host
+    fn index(&self) -> usize {
+        self.selected.map_or(0, usize::from)
+    }
+
+    fn half(&self) -> &Half {
+        &self.halves[self.index()]
     }
 }

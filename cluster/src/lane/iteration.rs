@@ -2,30 +2,31 @@
 //! moves rBlocks, and has the scheduler fill a batch; after the step it records the valid part of it.
 //!
 //! To drive it, pass on the control plane's events, call [`prepare`](Iteration::prepare), and execute the
-//! [`actions`](Iteration::actions). If there is a [`batch`](Iteration::batch), call
-//! [`begin_step`](Iteration::begin_step), compute the layers, then call [`end_layers`](Iteration::end_layers) and
-//! [`complete`](Iteration::complete).
+//! [`actions`](Iteration::actions) and [migrations](Iteration::take_migrations). If there is a
+//! [`batch`](Iteration::batch), call [`begin_step`](Iteration::begin_step), compute the layers, then call
+//! [`end_layers`](Iteration::end_layers) and [`complete`](Iteration::complete).
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 use super::debtor::{BlockMove, Debtor, LaneState, RemotePart};
-use super::fetches::Landed;
+use super::error::LaneError;
+use super::moves::Moves;
 use super::suspects::Suspects;
 use super::wire::{LoanView, Placement, PlanEntry};
 use crate::control::controller::Input;
 use crate::control::row::Backlog;
 use crate::kv::migration::Held;
-use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
+use crate::kv::rblock::{InstanceId, LoanId};
 use crate::planted::{Bug, planted};
 use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::halves::intersect;
 use crate::schedule::interface::{Action, Event, Outstanding};
-use crate::schedule::migration::Fetch;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
+use crate::transfer::Move;
 
 /// Interval between reports of the sequences' memory to the migration planner.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,18 +56,13 @@ pub trait Lanes {
     fn is_acknowledged(&mut self, placements: u64) -> bool {
         self.debtor().is_acknowledged(placements)
     }
-    /// Requests an rBlock from its creditor. Returns false if that is not possible now.
-    fn fetch(&mut self, fetch: &Fetch) -> bool;
-    /// Copies a fetched rBlock from its receive buffer to a local block, or discards it. Returns false on failure.
-    /// Every fetch ends with this call, even a refused one, unless its creditor is lost.
-    fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool;
 }
 
 /// A creditor whose lane failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub creditor: InstanceId,
-    pub reason: String,
+    pub reason: LaneError,
     /// No lane to it can be opened, so its memory is of no use to this instance.
     pub out_of_reach: bool,
 }
@@ -87,6 +83,7 @@ pub struct Iteration {
     /// Grants whose lanes are still being opened.
     opening: Vec<(SeqId, Vec<HeldLoan>)>,
     suspects: Suspects,
+    migrations: Moves,
     actions: Vec<Action>,
     ordered: VecDeque<Ordered>,
     failed: Vec<Failure>,
@@ -105,6 +102,7 @@ impl Iteration {
             batch: Batch::default(),
             opening: Vec::new(),
             suspects: Suspects::default(),
+            migrations: Moves::default(),
             actions: Vec::new(),
             ordered: VecDeque::new(),
             failed: Vec::new(),
@@ -122,7 +120,7 @@ impl Iteration {
         self.opening.push((seq, loans));
     }
 
-    /// True if a sequence or a pending grant has a loan from `creditor`.
+    /// True if a sequence, or a grant that waits for its lanes, has a loan from `creditor`.
     pub fn borrows_from(&self, creditor: InstanceId) -> bool {
         let held = self.scheduler.admitted().iter().flat_map(|sequence| sequence.table.loans());
         self.opening.iter().flat_map(|(_, loans)| loans).chain(held).any(|loan| loan.creditor == creditor)
@@ -187,6 +185,16 @@ impl Iteration {
         ready
     }
 
+    /// The migrations to start, each with the id to pass to [`migrated`](Self::migrated).
+    pub fn take_migrations(&mut self) -> Vec<(u64, Move)> {
+        std::mem::take(&mut self.migrations.new)
+    }
+
+    /// A migration's transfer has ended. `found` says for each of its blocks whether it has arrived.
+    pub fn migrated(&mut self, id: u64, found: Vec<bool>) {
+        self.migrations.handle_finished(id, found, &mut self.scheduler);
+    }
+
     /// For an engine that ends: gives back the grants that are not in use yet, and returns all remaining actions.
     pub fn last_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.opening).iter().for_each(|(_, loans)| self.repay(loans));
@@ -224,7 +232,7 @@ impl Iteration {
     pub fn prepare(&mut self, now: Duration, lanes: &mut impl Lanes) -> usize {
         self.apply_losses(now, lanes);
         self.apply_grants(lanes);
-        let arrived = self.fetch_home(lanes);
+        let arrived = self.migrations.advance(lanes.debtor().config.instance, &mut self.scheduler);
         self.spill(now, lanes);
         self.scheduler.poll_batch(now, &mut self.batch);
         arrived
@@ -256,7 +264,7 @@ impl Iteration {
     pub fn apply_losses(&mut self, now: Duration, lanes: &mut impl Lanes) {
         for (creditor, reason) in lanes.debtor().take_lost() {
             let out_of_reach = lanes.debtor().is_out_of_reach(creditor);
-            self.suspects.lane_failed(now, creditor, out_of_reach.then(|| reason.clone()));
+            self.suspects.lane_failed(now, creditor, out_of_reach.then(|| reason.to_string()));
             self.scheduler.handle(Event::Lost(creditor, None));
             self.failed.push(Failure { creditor, reason, out_of_reach });
         }
@@ -292,31 +300,6 @@ impl Iteration {
 
     fn repay(&mut self, loans: &[HeldLoan]) {
         self.actions.extend(loans.iter().map(|held| Action::Repay { creditor: held.creditor, loan: held.loan }));
-    }
-
-    /// Takes in the migrating rBlocks that have arrived, and requests more. Returns how many arrived.
-    fn fetch_home(&mut self, lanes: &mut impl Lanes) -> usize {
-        let mut count = 0;
-        for landed in lanes.debtor().take_landed() {
-            let (ticket, arrived) = match landed {
-                Landed::Here(ticket) => {
-                    let to = self.scheduler.fetch_destination(ticket);
-                    (ticket, lanes.land(ticket, to) && to.is_some())
-                }
-                Landed::Refused(ticket) => {
-                    lanes.land(ticket, None);
-                    (ticket, false)
-                }
-            };
-            count += usize::from(arrived);
-            self.scheduler.handle(Event::Fetched(ticket, arrived));
-        }
-        for fetch in self.scheduler.poll_fetches(|creditor| lanes.debtor().landing_slots(creditor)) {
-            if !lanes.fetch(&fetch) {
-                self.scheduler.handle(Event::Fetched(fetch.ticket, false));
-            }
-        }
-        count
     }
 
     /// Moves rBlocks to creditors if local memory is short.

@@ -1,18 +1,27 @@
-//! The data path of DistAttention as sans-IO state machines.
+//! The protocol of DistAttention, as state machines without I/O.
 //!
-//! A *lane* is the connection from one debtor's engine to one creditor. [`debtor`] is the borrowing end of all lanes,
-//! [`exchange`] one lane during a step, [`creditor`] the lending end, and [`wire`] the protocol. [`iteration`] is the
-//! part of an engine's loop that needs no device.
+//! A *lane* is the connection from one debtor's engine to one creditor. For each step the debtor sends a *plan*, which
+//! lists the lent blocks to attend to. For each layer it then writes queries into the creditor's mailbox, and the
+//! creditor writes back partials. The lane also carries the KV that the debtor stores at the creditor.
 //!
-//! Time, bytes and connections are arguments, so a node (`attention`, `engine`) and the simulator run the same code.
+//! | module | job |
+//! |---|---|
+//! | [`debtor`], [`exchange`] | the debtor's end of all its lanes, and of one lane during a step |
+//! | [`creditor`] | the creditor's end, which validates every plan, query and write against its loans |
+//! | [`hello`], [`wire`] | the messages |
+//! | [`iteration`] | the part of an engine's loop that needs no device |
+//!
+//! The time, the received bytes and the connections are arguments, so a node and the simulator run the same code.
 
 pub mod creditor;
 pub mod debtor;
+pub mod error;
 pub mod exchange;
-pub mod fetches;
+pub mod hello;
 pub mod iteration;
+mod moves;
 mod paths;
-mod ring;
+mod staging;
 mod suspects;
 pub mod wire;
 

@@ -1,9 +1,8 @@
-//! Which transport a lane takes to a creditor.
+//! Chooses the transport of a lane.
 //!
-//! The first that both have, unless exchanges over another were measured to be clearly
-//! faster. Where a lane has failed before it was open, the next, and so round to the one
-//! that has failed least. What failed is forgotten after a while, so that a port that
-//! was mended is used again.
+//! The choice is the first transport that both nodes have, unless another one was measured to be clearly faster. If a
+//! lane fails to open, the transport with the fewest recent failures is tried next. Failures are forgotten after a
+//! while, so that a repaired port is used again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,87 +11,97 @@ use distkv_fabric::Address;
 
 use crate::kv::rblock::InstanceId;
 
-/// How long a failure counts.
-const MEMORY: Duration = Duration::from_secs(60);
-/// A transport is taken before one that comes first if its exchanges take at most this
-/// share of the other's time: measurements scatter.
+/// How long a failure counts against a transport.
+const PENALTY: Duration = Duration::from_secs(60);
+/// A less preferred transport wins if its round trip is at most this fraction of the preferred one's. The margin
+/// covers the noise of the measurements.
 const FASTER: f64 = 0.75;
 
-/// How often a transport has failed to open a lane, and when it last did.
-struct Failure {
-    count: u32,
-    last: Duration,
+/// How a lane reaches its creditor.
+#[derive(Clone)]
+pub(super) struct Route {
+    /// An index into the debtor's list of transports.
+    pub transport: usize,
+    pub addresses: Vec<Address>,
+    pub same_host: bool,
+    /// True if the creditor has redirected the lane to another of its ranks.
+    pub is_redirected: bool,
 }
 
-/// What has failed, and what was measured. Transports go by their place in the debtor's
-/// order.
+impl Route {
+    pub fn new(addresses: Vec<Address>, same_host: bool) -> Self {
+        Self { transport: 0, addresses, same_host, is_redirected: false }
+    }
+
+    /// The route to the rank at `addresses`, to which the end of this route has redirected the lane.
+    pub fn redirected(&self, addresses: Vec<String>, transports: &[&str]) -> Self {
+        // Shared memory reaches only ranks on the host of the one that has replied.
+        let is_usable = |address: &String| !address.starts_with("shm://") || transports[self.transport] == "shm";
+        Self { is_redirected: true, ..Self::new(addresses.into_iter().filter(is_usable).map(Address).collect(), false) }
+    }
+
+    pub fn address(&self, transports: &[&str]) -> Option<&Address> {
+        common(transports, &self.addresses).find(|(transport, _)| *transport == self.transport).map(|(_, it)| it)
+    }
+}
+
+/// The recent failures and the measured round trips, by creditor and index of the transport.
 #[derive(Default)]
 pub(super) struct Paths {
-    failures: BTreeMap<(InstanceId, usize), Failure>,
-    measured: BTreeMap<(InstanceId, usize), Duration>,
+    /// The number of failures, and the time of the last.
+    failures: BTreeMap<(InstanceId, usize), (u32, Duration)>,
+    round_trips: BTreeMap<(InstanceId, usize), Duration>,
 }
 
 impl Paths {
-    fn count(&self, creditor: InstanceId, transport: usize, now: Duration) -> u32 {
-        let failure = self.failures.get(&(creditor, transport));
-        failure.filter(|failure| now < failure.last + MEMORY).map_or(0, |failure| failure.count)
-    }
-
-    /// The transport to take, of those called `names`, and the creditor's address
-    /// for it; none where they have none in common.
+    /// The best of `transports` for which the creditor has one of `addresses`, and that address.
     pub fn choose<'a>(
         &self,
         creditor: InstanceId,
-        names: &[&str],
+        transports: &[&str],
         addresses: &'a [Address],
         now: Duration,
     ) -> Option<(usize, &'a Address)> {
-        common(names, addresses).reduce(|best, next| {
-            let [failed, other] = [best.0, next.0].map(|transport| self.count(creditor, transport, now));
-            let faster = failed == other && self.is_faster(creditor, next.0, best.0);
-            if other < failed || faster { next } else { best }
+        common(transports, addresses).reduce(|best, next| {
+            let failures = [best.0, next.0].map(|transport| self.failures(creditor, transport, now));
+            let times = [best.0, next.0].map(|transport| self.round_trips.get(&(creditor, transport)));
+            let is_faster = matches!(times, [Some(best), Some(next)] if *next <= best.mul_f64(FASTER));
+            if failures[1] < failures[0] || failures[1] == failures[0] && is_faster { next } else { best }
         })
     }
 
-    fn is_faster(&self, creditor: InstanceId, transport: usize, than: usize) -> bool {
-        let [Some(one), Some(other)] = [transport, than].map(|transport| self.measured.get(&(creditor, transport)))
-        else {
-            return false;
-        };
-        one.as_secs_f64() <= other.as_secs_f64() * FASTER
+    pub fn set_round_trip(&mut self, creditor: InstanceId, transport: usize, time: Duration) {
+        self.round_trips.insert((creditor, transport), time);
     }
 
-    /// An exchange with a creditor takes so long over `transport`.
-    pub fn measured(&mut self, creditor: InstanceId, transport: usize, exchange: Duration) {
-        self.measured.insert((creditor, transport), exchange);
-    }
-
-    /// Did exchanges with a creditor work over `transport`?
     pub fn is_measured(&self, creditor: InstanceId, transport: usize) -> bool {
-        self.measured.contains_key(&(creditor, transport))
+        self.round_trips.contains_key(&(creditor, transport))
     }
 
-    /// Is there one that has not failed?
-    pub fn has_another(&self, creditor: InstanceId, names: &[&str], addresses: &[Address], now: Duration) -> bool {
-        common(names, addresses).any(|(transport, _)| self.count(creditor, transport, now) == 0)
+    /// True if a common transport has not failed recently.
+    pub fn has_untried(&self, creditor: InstanceId, transports: &[&str], addresses: &[Address], now: Duration) -> bool {
+        common(transports, addresses).any(|(transport, _)| self.failures(creditor, transport, now) == 0)
     }
 
-    /// A lane over `transport` could not be opened. True for the first time since
-    /// the last was forgotten.
-    pub fn failed(&mut self, creditor: InstanceId, transport: usize, now: Duration) -> bool {
-        self.failures.retain(|_, failure| now < failure.last + MEMORY);
-        let failure = self.failures.entry((creditor, transport)).or_insert(Failure { count: 0, last: now });
-        failure.count += 1;
-        failure.last = now;
-        failure.count == 1
+    /// Records that a lane did not open. Returns true if the transport had no recent failure.
+    pub fn record_failure(&mut self, creditor: InstanceId, transport: usize, now: Duration) -> bool {
+        self.failures.retain(|_, (_, last)| now < *last + PENALTY);
+        let count = self.failures(creditor, transport, now) + 1;
+        self.failures.insert((creditor, transport), (count, now));
+        count == 1
+    }
+
+    fn failures(&self, creditor: InstanceId, transport: usize, now: Duration) -> u32 {
+        let failures = self.failures.get(&(creditor, transport));
+        failures.filter(|(_, last)| now < *last + PENALTY).map_or(0, |(count, _)| *count)
     }
 }
 
-/// The transports that both sides have, in the debtor's order.
-fn common<'a>(names: &[&str], addresses: &'a [Address]) -> impl Iterator<Item = (usize, &'a Address)> {
-    names.iter().enumerate().filter_map(|(transport, name)| {
-        let fits = |address: &&Address| address.0.split_once("://").is_some_and(|(scheme, _)| scheme == *name);
-        Some((transport, addresses.iter().find(fits)?))
+/// The transports that both nodes have, in the debtor's order, each with the creditor's address.
+fn common<'a>(transports: &[&str], addresses: &'a [Address]) -> impl Iterator<Item = (usize, &'a Address)> {
+    transports.iter().enumerate().filter_map(|(transport, name)| {
+        let matches = |address: &&Address| address.0.split_once("://").is_some_and(|(scheme, _)| scheme == *name);
+        Some((transport, addresses.iter().find(matches)?))
     })
 }
 
@@ -109,17 +118,17 @@ mod tests {
         let start = Duration::from_secs(5);
         let taken = |paths: &Paths, creditor, now| paths.choose(creditor, &names, &addresses, now).map(|found| found.0);
         assert_eq!(taken(&paths, one, start), Some(1), "verbs is preferred");
-        assert!(paths.failed(one, 1, start));
+        assert!(paths.record_failure(one, 1, start));
         assert_eq!(taken(&paths, one, start), Some(2));
-        assert_eq!(taken(&paths, other, start), Some(1), "another creditor's is not touched");
-        assert!(paths.has_another(one, &names, &addresses, start));
-        assert!(paths.failed(one, 2, start));
-        assert!(!paths.has_another(one, &names, &addresses, start));
+        assert_eq!(taken(&paths, other, start), Some(1), "other creditors are unaffected");
+        assert!(paths.has_untried(one, &names, &addresses, start));
+        assert!(paths.record_failure(one, 2, start));
+        assert!(!paths.has_untried(one, &names, &addresses, start));
         assert_eq!(taken(&paths, one, start), Some(1), "both failed once");
-        assert!(!paths.failed(one, 1, start), "said once");
+        assert!(!paths.record_failure(one, 1, start), "only the first failure is reported");
         assert_eq!(taken(&paths, one, start), Some(2));
-        assert_eq!(taken(&paths, one, start + MEMORY), Some(1), "forgotten");
-        assert!(paths.failed(one, 1, start + MEMORY), "and said again");
+        assert_eq!(taken(&paths, one, start + PENALTY), Some(1), "forgotten");
+        assert!(paths.record_failure(one, 1, start + PENALTY), "it counts as the first again");
         assert_eq!(paths.choose(one, &["shm"], &addresses, start), None);
     }
 
@@ -130,14 +139,14 @@ mod tests {
         let (one, start) = (InstanceId(1), Duration::from_secs(5));
         let mut paths = Paths::default();
         let taken = |paths: &Paths| paths.choose(one, &names, &addresses, start).map(|found| found.0);
-        paths.measured(one, 2, Duration::from_micros(10));
+        paths.set_round_trip(one, 2, Duration::from_micros(10));
         assert_eq!(taken(&paths), Some(0), "the others may be faster still");
-        paths.measured(one, 0, Duration::from_micros(12));
+        paths.set_round_trip(one, 0, Duration::from_micros(12));
         assert_eq!(taken(&paths), Some(0), "about the same");
-        paths.measured(one, 0, Duration::from_micros(40));
+        paths.set_round_trip(one, 0, Duration::from_micros(40));
         assert_eq!(taken(&paths), Some(2));
-        paths.failed(one, 2, start);
+        paths.record_failure(one, 2, start);
         assert_eq!(taken(&paths), Some(0));
-        assert_eq!(paths.choose(one, &names, &addresses, start + MEMORY).map(|found| found.0), Some(2));
+        assert_eq!(paths.choose(one, &names, &addresses, start + PENALTY).map(|found| found.0), Some(2));
     }
 }

@@ -16,7 +16,8 @@ pub(super) struct Suspects {
     failed: BTreeMap<InstanceId, Duration>,
     /// Creditors to which no lane could be opened, with the reason.
     out_of_reach: BTreeMap<InstanceId, String>,
-    /// The original form of each request that avoids suspects, to repeat after a refusal.
+    /// Loan requests as they were before creditors with a failed lane were excluded. If nobody else lends, the request is
+    /// repeated in this form.
     retries: BTreeMap<SeqId, Action>,
 }
 

@@ -1,23 +1,22 @@
-//! Both ends of a lane against each other: what is asked is answered, and nothing else
-//! is merged.
+//! Both ends of a lane against each other: valid queries are served, and only their partials are merged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_fabric::Address;
-use distkv_fabric::RemoteKey;
 
 use super::creditor::{Creditor, Verdict};
 use super::debtor::{BlockMove, Config, Debtor, LaneState, Order, RemotePart};
-use super::fetches::Landed;
-use super::wire::{Fetch, LaneHello, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader};
+use super::error::{LaneError, Refusal};
+use super::hello::LaneHello;
+use super::wire::{Accept, Key, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader};
 use crate::control::rmanager::{Grant, PoolSource, RManager};
 use crate::kv::exchange::QueryDtype;
+use crate::kv::heads::{AttentionShape, LayerAttention};
 use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvRun, KvShape, LoanId};
-use crate::schedule::migration;
 
 const SHAPE: KvShape = KvShape { layers: 3, kv_heads: 1, head_dim: 8, block_tokens: 4, dtype: KvDtype::Bf16 };
 const DEBTOR: InstanceId = InstanceId(1);
@@ -29,46 +28,20 @@ fn at(ms: u64) -> Duration {
 }
 
 fn hello(debtor: InstanceId) -> Vec<u8> {
-    let key = RemoteKey(vec![9]);
-    let (partial_key, landing_key) = (key.clone(), key);
-    let mut bytes = Vec::new();
-    let (windows, max_rows) = (vec![0, 6, 0], 16);
-    let queries = QueryDtype::F32;
-    let (shape, scale) = (SHAPE, 1.0);
-    let (keys, device_key) = (Vec::new(), None);
-    LaneHello {
-        debtor,
-        shape,
-        heads: 1,
-        scale,
-        queries,
-        windows,
-        keys,
-        latent: None,
-        max_rows,
-        partial_key,
-        landing_key,
-        part: None,
-        device_key,
-    }
-    .encode(&mut bytes);
-    bytes
+    let heads = AttentionShape { heads: 1, kv_heads: 1, head_dim: 8, scale: 1.0, latent: None };
+    let layers = [0, 1, 2].map(|kv| LayerAttention { heads, window: (kv == 1).then_some(6), kv });
+    LaneHello::new(debtor, (SHAPE, &layers), (16, QueryDtype::F32), Key(vec![9])).encode()
 }
 
-/// A creditor's word that a lane may be used.
 fn accepted() -> Vec<u8> {
     accepted_with(None)
 }
 
-fn accepted_with(device_key: Option<RemoteKey>) -> Vec<u8> {
-    let key = RemoteKey(vec![1]);
-    let mut accept = Vec::new();
-    LaneMessage::Accept { query_key: key.clone(), pool_key: key, blocks: 16, ring: 0, device_key, first_layer: 0 }
-        .encode(&mut accept);
-    accept
+fn accepted_with(device_key: Option<Key>) -> Vec<u8> {
+    LaneMessage::Accept(Accept { blocks: 16, device_key, ..Accept::default() }).encode()
 }
 
-/// A debtor with an open lane to a creditor that lends of 16 rBlocks.
+/// A debtor with an open lane to a creditor that has 16 rBlocks to lend.
 struct Rig {
     manager: RManager,
     creditor: Creditor<u8, ()>,
@@ -84,11 +57,11 @@ impl Rig {
         let mut debtor = debtor(&["tcp"]);
         debtor.open(at(0), CREDITOR, &[Address("tcp://a".into())], false);
         assert!(matches!(debtor.poll_order(), Some(Order::Connect { creditor: CREDITOR, transport: 0, .. })));
-        debtor.linked(at(0), CREDITOR, ());
+        debtor.handle_dialed(at(0), CREDITOR, Ok(()));
         assert_eq!(debtor.state(CREDITOR), LaneState::Opening);
-        let greeted = creditor.greet(&hello(DEBTOR)).unwrap();
-        assert!(creditor.open(0, greeted, ()).is_empty());
-        debtor.message(at(0), CREDITOR, &accepted());
+        let valid = creditor.check_hello(&hello(DEBTOR)).unwrap();
+        assert!(creditor.open(0, valid, ()).is_empty());
+        debtor.handle_message(at(0), CREDITOR, &accepted());
         assert_eq!(debtor.state(CREDITOR), LaneState::Open);
         Self { manager, creditor, debtor, sent: VecDeque::new() }
     }
@@ -102,25 +75,24 @@ impl Rig {
             position: 0,
             name: BlockName::from_bytes([7; BlockName::BYTES]),
         };
-        let of = BlockMove { creditor: CREDITOR, local: 5, placement };
+        let moved = BlockMove { creditor: CREDITOR, local: 5, placement };
         let pool = self.manager.pool().unwrap();
         let guard = self.creditor.guard(&pool);
         for layer in 0..3 {
-            let to = self.debtor.target(at(1), &of, layer).unwrap();
+            let to = self.debtor.target(at(1), &moved, layer).unwrap();
             assert_eq!(to.offset, pool.offset(layer, placement.block) as u64);
             assert!(guard.admits(&hello(DEBTOR), to.offset, SHAPE.layer_bytes() as u64));
             assert!(!guard.admits(&hello(InstanceId(3)), to.offset, SHAPE.layer_bytes() as u64));
         }
-        self.debtor.place(&[of], |(), message| {
-            assert_eq!(self.creditor.lane(0).unwrap().message(message), Verdict::Placed(1));
+        self.debtor.place(&[moved], |(), message| {
+            assert_eq!(self.creditor.lane(0).unwrap().handle_message(message), Verdict::Placed(1));
             Ok(())
         });
         assert!(!self.debtor.is_acknowledged(self.debtor.placements()));
-        let mut acknowledgment = Vec::new();
-        LaneMessage::Placed.encode(&mut acknowledgment);
-        self.debtor.message(at(1), CREDITOR, &acknowledgment);
+        let acknowledgment = LaneMessage::Placed.encode();
+        self.debtor.handle_message(at(1), CREDITOR, &acknowledgment);
         assert!(self.debtor.is_acknowledged(self.debtor.placements()));
-        (grant, of)
+        (grant, moved)
     }
 
     /// Begins a step of two rows that attends to `view`.
@@ -134,22 +106,22 @@ impl Rig {
         });
         assert!(sent && !self.debtor.send_plans(true, |(), _| panic!("sent twice")));
         let plan = self.sent.pop_front().expect("a plan was sent");
-        self.creditor.lane(0).unwrap().message(&plan)
+        self.creditor.lane(0).unwrap().handle_message(&plan)
     }
 
     /// Posts the query of a layer.
     fn post(&mut self, layer: u32) -> (u8, SlotHeader) {
-        let (_, lane) = self.debtor.asked().next().unwrap();
+        let (_, lane) = self.debtor.queried().next().unwrap();
+        assert_eq!(lane.rows().first(), Some(&(3..5)));
         let post = lane.post(layer, 77);
-        assert_eq!(post.rows.first(), Some(&(3..5)));
         (post.slot, post.header)
     }
 
     fn arrived(&mut self, slot: u8, header: &SlotHeader) -> Option<u64> {
-        self.debtor.find(|()| true).unwrap().1.arrived(slot, Some(header))
+        self.debtor.find(|()| true).unwrap().1.accept_partial(slot, header)
     }
 
-    fn lost(&mut self) -> String {
+    fn lost(&mut self) -> LaneError {
         let lost = self.debtor.take_lost();
         assert_eq!((lost.len(), lost[0].0, self.debtor.state(CREDITOR)), (1, CREDITOR, LaneState::Absent));
         assert!(matches!(self.debtor.poll_order(), Some(Order::Close(()))));
@@ -158,7 +130,7 @@ impl Rig {
 }
 
 fn debtor(transports: &[&'static str]) -> Debtor<()> {
-    Debtor::new(Config { shape: SHAPE, transports: transports.to_vec(), deadline: DEADLINE })
+    Debtor::new(Config { instance: DEBTOR, shape: SHAPE, transports: transports.to_vec(), open_timeout: DEADLINE })
 }
 
 fn view(grant: &Grant) -> LoanView {
@@ -168,14 +140,14 @@ fn view(grant: &Grant) -> LoanView {
 #[test]
 fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
     let mut rig = Rig::new();
-    let (grant, of) = rig.lend();
+    let (grant, moved) = rig.lend();
     assert_eq!(rig.step(view(&grant)), Verdict::Planned);
     for layer in 0..3 {
         let (slot, header) = rig.post(layer);
         let lane = rig.creditor.lane(0).unwrap();
         let query = lane.admit(&header).unwrap();
-        assert_eq!((query.plan.runs[0].block, query.layer.window), (of.placement.block, (layer == 1).then_some(6)));
-        lane.still_in_force(&header).unwrap();
+        assert_eq!((query.plan.runs[0].block, query.layer.window), (moved.placement.block, (layer == 1).then_some(6)));
+        lane.confirm(&header).unwrap();
         assert!(rig.debtor.awaited().is_some());
         assert_eq!(rig.arrived(slot, &header), Some(77));
         assert!(rig.debtor.awaited().is_none());
@@ -203,10 +175,10 @@ fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
         }
         let creditor = rig.creditor.lane(0).unwrap();
         rig.debtor.send_plans(true, |(), plan| {
-            assert_eq!(creditor.message(plan), Verdict::Planned);
+            assert_eq!(creditor.handle_message(plan), Verdict::Planned);
             Ok(())
         });
-        let (_, lane) = rig.debtor.asked().next().unwrap();
+        let (_, lane) = rig.debtor.queried().next().unwrap();
         let post = lane.post(layer, 77);
         let seq = creditor.admit(&post.header).unwrap().plan.seqs[0];
         assert_eq!((post.slot, seq.rows, seq.position), [(0, 2, 4), (1, 1, 6)][usize::from(half)]);
@@ -215,7 +187,7 @@ fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
 }
 
 #[test]
-fn a_partial_that_is_not_the_awaited_one_costs_its_creditor_the_lane() {
+fn an_unexpected_or_late_partial_loses_the_creditor() {
     for wrong in 0..5 {
         let mut rig = Rig::new();
         let (grant, _) = rig.lend();
@@ -229,35 +201,34 @@ fn a_partial_that_is_not_the_awaited_one_costs_its_creditor_the_lane() {
             _ => {}
         }
         if wrong == 4 {
-            rig.debtor.give_up();
-            assert_eq!(rig.lost(), "it did not answer in time");
-            assert!(rig.debtor.find(|()| true).is_none(), "nothing late has where to go");
+            rig.debtor.time_out_partials();
+            assert_eq!(rig.lost(), LaneError::TimedOut("a partial"));
+            assert!(rig.debtor.find(|()| true).is_none(), "a late partial finds no lane");
         } else {
             assert_eq!(rig.arrived(slot, &header), None);
-            rig.debtor.unasked(CREDITOR);
-            assert_eq!(rig.lost(), "it answered what was not asked");
+            rig.debtor.reject_partial(CREDITOR);
+            assert_eq!(rig.lost(), LaneError::Violation("a partial that answers no query"));
         }
         assert_eq!(rig.debtor.rejected(), 1);
     }
 }
 
 #[test]
-fn a_loan_that_ends_during_the_step_leaves_it_without_an_answer() {
+fn a_loan_that_ends_during_the_step_gets_no_partial() {
     let mut rig = Rig::new();
     let (grant, _) = rig.lend();
     rig.step(view(&grant));
     let (_, header) = rig.post(0);
     rig.creditor.lane(0).unwrap().admit(&header).unwrap();
     assert!(rig.manager.repay(DEBTOR, grant.loan, grant.epoch));
-    let refusal = rig.creditor.lane(0).unwrap().still_in_force(&header).unwrap_err();
-    assert!(refusal.contains("ended during the step"), "{refusal}");
+    let refusal = rig.creditor.lane(0).unwrap().confirm(&header).unwrap_err();
+    assert_eq!(refusal, Refusal::Ended(grant.loan));
     // Nor does the next step attend to it.
-    let Verdict::Refused { reason, .. } = rig.step(view(&grant)) else { panic!("the loan is over") };
-    assert!(reason.contains("is over"), "{reason}");
+    assert_eq!(rig.step(view(&grant)), Verdict::Refused { step: 2, refusal: Refusal::UnknownLoan(grant.loan) });
 }
 
 #[test]
-fn plans_over_what_is_not_the_debtors_are_refused() {
+fn plans_with_foreign_or_stale_loans_are_refused() {
     let mut rig = Rig::new();
     let (grant, _) = rig.lend();
     let other = rig.manager.reserve(at(0), InstanceId(3), 1, 1, &SHAPE).unwrap();
@@ -277,70 +248,52 @@ fn plans_over_what_is_not_the_debtors_are_refused() {
 }
 
 #[test]
-fn a_host_tier_has_the_rows_of_prompts_near_and_no_step_direct() {
-    for (answer, always) in [(LaneMessage::Reached, true), (LaneMessage::ReachedForPrompts, false)] {
+fn a_host_tier_maps_the_rows_of_prefill_steps_and_has_no_direct_steps() {
+    for (answer, always) in [(LaneMessage::Mapped, true), (LaneMessage::MappedForPrefill, false)] {
         let mut debtor = debtor(&["shm"]);
         debtor.open(at(0), CREDITOR, &[Address("shm://a".into())], true);
-        debtor.linked(at(0), CREDITOR, ());
-        debtor.message(at(0), CREDITOR, &accepted_with(Some(RemoteKey(vec![2]))));
+        debtor.handle_dialed(at(0), CREDITOR, Ok(()));
+        debtor.handle_message(at(0), CREDITOR, &accepted_with(Some(Key(vec![2]))));
         let begin = |debtor: &mut Debtor<()>, rows: u32| {
             let entry = PlanEntry { rows, position: 4, loans: Vec::new() };
             debtor.begin_step(at(1), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..rows, entry }]);
         };
-        let ways = |debtor: &mut Debtor<()>| debtor.asked().next().map(|(_, lane)| (lane.is_near(), lane.is_direct()));
+        let ways = |debtor: &mut Debtor<()>| {
+            debtor.queried().next().map(|(_, lane)| (lane.is_peer_mapped(), lane.is_direct()))
+        };
         begin(&mut debtor, 16);
-        let mut bytes = Vec::new();
-        answer.encode(&mut bytes);
-        debtor.message(at(1), CREDITOR, &bytes);
+        let bytes = answer.encode();
+        debtor.handle_message(at(1), CREDITOR, &bytes);
         assert_eq!(ways(&mut debtor), Some((false, false)), "a step goes on as it began");
-        for (rows, near) in [(16, true), (1, always)] {
+        for (rows, is_mapped) in [(16, true), (1, always)] {
             begin(&mut debtor, rows);
-            assert_eq!(ways(&mut debtor), Some((near, always)), "{answer:?}, {rows} rows");
+            assert_eq!(ways(&mut debtor), Some((is_mapped, always)), "{answer:?}, {rows} rows");
         }
     }
 }
 
 #[test]
-fn devices_agree_to_reach_each_other_once() {
+fn gpus_map_each_others_inbox_only_once() {
     let mut rig = Rig::new();
-    let mut reached = Vec::new();
-    LaneMessage::Reached.encode(&mut reached);
-    let mut hear = || rig.creditor.lane(0).unwrap().message(&reached);
-    assert_eq!(hear(), Verdict::Reached);
-    assert!(matches!(hear(), Verdict::Expel(_)));
+    let mapped = LaneMessage::Mapped.encode();
+    let mut hear = || rig.creditor.lane(0).unwrap().handle_message(&mapped);
+    assert_eq!(hear(), Verdict::Mapped);
+    assert!(matches!(hear(), Verdict::Close(_)));
 }
 
 #[test]
-fn an_rblock_comes_home_once_and_only_if_it_was_asked_for() {
+fn nothing_is_written_or_queried_after_a_lease_may_have_expired() {
     let mut rig = Rig::new();
-    let (grant, of) = rig.lend();
-    rig.step(view(&grant));
-    let fetch = Fetch { ticket: 4, loan: grant.loan, epoch: grant.epoch, block: of.placement.block, slot: 0 };
-    let lane = rig.creditor.lane(0).unwrap();
-    lane.may_give(&fetch).unwrap();
-    assert!(lane.may_give(&Fetch { epoch: grant.epoch + 1, ..fetch }).is_err());
-    assert!(lane.may_give(&Fetch { block: of.placement.block ^ 1, ..fetch }).is_err());
-    rig.manager.repay(DEBTOR, grant.loan, grant.epoch);
-    assert!(lane.gave(&fetch).is_err(), "it was copied while its block became another's");
-
-    assert_eq!(rig.debtor.take_landed(), [] as [Landed; 0]);
-    rig.debtor.filled(CREDITOR, 0, Some(4));
-    assert_eq!(rig.lost(), "it sent an rBlock that was not asked for");
-}
-
-#[test]
-fn nothing_is_written_or_asked_once_a_lease_may_be_over() {
-    let mut rig = Rig::new();
-    let (grant, of) = rig.lend();
-    rig.debtor.lease_until(CREDITOR, at(2));
-    assert!(rig.debtor.target(at(1), &of, 0).is_some());
-    assert!(rig.debtor.target(at(2), &of, 0).is_none());
-    assert_eq!(rig.lost(), "its loans were not renewed in time");
+    let (grant, moved) = rig.lend();
+    rig.debtor.set_lease(CREDITOR, at(2));
+    assert!(rig.debtor.target(at(1), &moved, 0).is_some());
+    assert!(rig.debtor.target(at(2), &moved, 0).is_none());
+    assert_eq!(rig.lost(), LaneError::LeaseExpired);
     let entry = PlanEntry { rows: 1, position: 4, loans: vec![view(&grant)] };
     rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry }]);
     rig.debtor.send_plans(true, |(), _| panic!("sent"));
-    assert!(rig.debtor.is_idle());
-    assert_eq!(rig.debtor.take_lost(), [(CREDITOR, "no lane is open".to_string())]);
+    assert!(rig.debtor.is_local());
+    assert_eq!(rig.debtor.take_lost(), [(CREDITOR, LaneError::NotOpen)]);
 }
 
 #[test]
@@ -349,7 +302,7 @@ fn a_lane_that_does_not_open_is_tried_over_the_next_transport_then_lost() {
     let addresses = ["tcp://a", "verbs://a"].map(|address| Address(address.into()));
     debtor.open(at(0), CREDITOR, &addresses, false);
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
-    debtor.linked(at(0), CREDITOR, ());
+    debtor.handle_dialed(at(0), CREDITOR, Ok(()));
     assert_eq!(debtor.deadline(), Some(DEADLINE));
     debtor.tick(DEADLINE - at(1));
     assert!(debtor.poll_order().is_none());
@@ -357,8 +310,8 @@ fn a_lane_that_does_not_open_is_tried_over_the_next_transport_then_lost() {
     assert!(matches!(debtor.poll_order(), Some(Order::Close(()))));
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 1, failed: Some((0, _)), .. })));
     assert_eq!((debtor.state(CREDITOR), debtor.take_lost()), (LaneState::Opening, Vec::new()));
-    debtor.unreachable(DEADLINE, CREDITOR, "refused");
-    assert_eq!(debtor.take_lost(), [(CREDITOR, "no lane opens: tcp://a: refused".to_string())]);
+    debtor.handle_dialed(DEADLINE, CREDITOR, Err(LaneError::io("refused")));
+    assert_eq!(debtor.take_lost(), [(CREDITOR, LaneError::Unreachable("tcp://a: refused".into()))]);
     assert!(debtor.is_out_of_reach(CREDITOR));
     assert_eq!(debtor.state(CREDITOR), LaneState::Absent);
 }
@@ -370,17 +323,17 @@ fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     let (start, later) = (at(0), at(100_000));
     debtor.open(start, CREDITOR, &addresses, false);
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
-    debtor.unreachable(start, CREDITOR, "no port is up");
+    debtor.handle_dialed(start, CREDITOR, Err(LaneError::io("no port is up")));
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 1, .. })));
-    debtor.linked(start, CREDITOR, ());
-    debtor.measured(CREDITOR, 0, Duration::from_micros(9));
-    debtor.leave_for_better(later, CREDITOR, &addresses);
+    debtor.handle_dialed(start, CREDITOR, Ok(()));
+    debtor.set_round_trip(CREDITOR, 0, Duration::from_micros(9));
+    debtor.close_if_slower(later, CREDITOR, &addresses);
     assert_eq!(debtor.state(CREDITOR), LaneState::Opening, "it is not open yet");
-    debtor.message(start, CREDITOR, &accepted());
+    debtor.handle_message(start, CREDITOR, &accepted());
     assert_eq!(debtor.state(CREDITOR), LaneState::Open);
-    debtor.leave_for_better(start, CREDITOR, &addresses);
+    debtor.close_if_slower(start, CREDITOR, &addresses);
     assert_eq!(debtor.state(CREDITOR), LaneState::Open, "the other has failed just now");
-    debtor.leave_for_better(later, CREDITOR, &addresses);
+    debtor.close_if_slower(later, CREDITOR, &addresses);
     assert!(matches!(debtor.poll_order(), Some(Order::Close(()))));
     debtor.open(later, CREDITOR, &addresses, false);
     assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
@@ -400,23 +353,16 @@ fn a_placed_block_outlives_its_loan_and_a_pin_attends_to_it_in_place() {
     let pool = rig.manager.pool().unwrap();
     let offset = pool.offset(0, moved.placement.block) as u64;
     assert!(!rig.creditor.guard(&pool).admits(&hello(DEBTOR), offset, 1), "a pinned block is read-only");
-    let mut again = Vec::new();
-    LaneMessage::Place(vec![Placement { loan: pinned.loan, ..moved.placement }]).encode(&mut again);
-    assert!(matches!(rig.creditor.lane(0).unwrap().message(&again), Verdict::Expel(_)));
+    let again = LaneMessage::Place(vec![Placement { loan: pinned.loan, ..moved.placement }]).encode();
+    assert!(matches!(rig.creditor.lane(0).unwrap().handle_message(&again), Verdict::Close(_)));
 }
 
 #[test]
-fn a_grant_from_a_new_pool_closes_the_lane_and_ends_its_fetches() {
+fn a_grant_from_a_new_pool_closes_the_lane_without_a_loss() {
     let mut rig = Rig::new();
-    let (Grant { loan, epoch, .. }, of) = rig.lend();
-    rig.debtor.set_epoch(CREDITOR, epoch);
-    let local = rig.manager.loans().next().unwrap().blocks[0];
-    let fetch =
-        migration::Fetch { ticket: 4, seq: 7, creditor: CREDITOR, loan, epoch, block: of.placement.block, local };
-    assert!(rig.debtor.fetch(at(1), &fetch, |(), _| Ok(())));
-    rig.debtor.set_epoch(CREDITOR, epoch);
+    let (Grant { epoch, .. }, _) = rig.lend();
+    (0..2).for_each(|_| rig.debtor.set_epoch(CREDITOR, epoch));
     assert_eq!(rig.debtor.state(CREDITOR), LaneState::Open);
     rig.debtor.set_epoch(CREDITOR, epoch + 2);
-    assert_eq!(rig.debtor.state(CREDITOR), LaneState::Absent);
-    assert_eq!((rig.debtor.take_landed(), rig.debtor.take_lost()), (vec![Landed::Refused(4)], Vec::new()));
+    assert_eq!((rig.debtor.state(CREDITOR), rig.debtor.take_lost()), (LaneState::Absent, Vec::new()));
 }

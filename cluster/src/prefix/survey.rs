@@ -39,7 +39,7 @@ impl Span {
         (f64::from(hint.blocks) / self.blocks.len() as f64).min(1.0)
     }
 
-    /// What can be fetched from each instance that runs the cache service, as a fraction per tier. Write-back leaves a
+    /// What can be fetched from each instance that accepts transfers, as a fraction per tier. Write-back leaves a
     /// block in several tiers, so a slower tier counts only for what it has in excess of the faster ones.
     pub fn fetchable(&self, ledger: &Ledger) -> impl Iterator<Item = (InstanceId, CacheTier, f64)> {
         let serves = |hints: &&[Hint]| ledger.get(hints[0].instance).is_some_and(|row| !row.profile.cache.is_empty());

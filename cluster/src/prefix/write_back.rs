@@ -184,9 +184,13 @@ impl WriteBack {
             // All touches come first, so that no allocation evicts a block of this batch.
             let (present, missing): (Vec<_>, Vec<_>) =
                 coldest.iter().copied().partition(|(name, _)| cache.touch(&name.hash));
-            let allocate = |(name, from)| Some(Demotion { name, from, to: cache.allocate()? });
-            let blocks: Vec<_> = missing.into_iter().map_while(allocate).collect();
+            let mut destinations: Vec<_> = missing.iter().map_while(|_| cache.allocate()).collect();
             drop(cache);
+            // A context is released from its end, so the coldest blocks come in descending token order. Descending
+            // destinations store them in token order, in which a load can merge neighboring blocks into one copy.
+            destinations.sort_unstable_by(|a, b| b.cmp(a));
+            let demotion = |((name, from), to)| Demotion { name, from, to };
+            let blocks: Vec<_> = missing.into_iter().zip(destinations).map(demotion).collect();
             let mut cache = self.main.cache();
             present.iter().for_each(|&(_, block)| cache.mark_clean(block));
             if !blocks.is_empty() {

@@ -318,6 +318,11 @@ impl BlockTable {
     /// Cuts a loan and its replicas down to the loan's first `keep` blocks. Blocks that are cut off must be unassigned
     /// or have a local copy. Returns each loan that changed with its new size; empty ones have been removed.
     pub(super) fn truncate_loan(&mut self, key: LoanKey, keep: usize) -> Vec<(LoanKey, usize)> {
+        self.replace_end(key, keep, Vec::new())
+    }
+
+    /// Like [`truncate_loan`](Self::truncate_loan), but the `pinned` loans take over blocks that are cut off.
+    pub(super) fn replace_end(&mut self, key: LoanKey, keep: usize, pinned: Vec<HeldLoan>) -> Vec<(LoanKey, usize)> {
         let (mut changed, mut returned) = (Vec::new(), Vec::new());
         for loan in &mut self.loans {
             let first = if loan.key() == key { Some(0) } else { loan.mirrors(key) };
@@ -333,10 +338,10 @@ impl BlockTable {
             }
         }
         self.loans.retain(|loan| !loan.blocks.is_empty());
-        for index in returned {
-            let before = self.update(index as usize, |slot| slot.remote = false);
-            assert!(before.local.is_some(), "block {index} lost its only location");
-        }
+        returned.iter().for_each(|&index| _ = self.update(index as usize, |slot| slot.remote = false));
+        pinned.into_iter().for_each(|loan| self.add_loan(loan));
+        let lost = returned.into_iter().find(|&index| self.is_absent(index as usize));
+        assert_eq!(lost, None, "a block lost its only location");
         changed
     }
 

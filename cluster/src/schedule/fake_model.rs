@@ -306,6 +306,10 @@ impl World {
         let slots = |creditor| 4 - under_way.iter().filter(|f| f.creditor == creditor).count();
         let fetches = self.scheduler.poll_fetches(slots);
         self.fetching.extend(fetches);
+        // These creditors cache nothing, so blocks go by way of home. The simulator tests relays under faults.
+        for relay in self.scheduler.poll_relays() {
+            self.scheduler.handle(Event::Relayed(relay.ticket, &[]));
+        }
         self.answer();
     }
 
@@ -379,7 +383,7 @@ impl World {
     }
 
     /// Schedules the next step, then delivers the previous step's tokens.
-    fn next_batch(&mut self, batch: &mut Batch) {
+    fn poll_batch(&mut self, batch: &mut Batch) {
         self.propose();
         self.scheduler.poll_batch(Duration::ZERO, batch);
         let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
@@ -503,7 +507,7 @@ impl World {
         self.scheduler.written(&mut moves);
         self.place(&moves);
         let mut batch = std::mem::take(&mut self.batch);
-        self.next_batch(&mut batch);
+        self.poll_batch(&mut batch);
         self.answer();
 
         let contexts = self.contexts(&batch);

@@ -128,6 +128,8 @@ pub enum Event<'a> {
     Plan(Vec<Migration>),
     /// The fetch with this ticket has ended; true if the block has arrived in its destination.
     Fetched(u64, bool),
+    /// The transfer of the relay with this ticket has ended; for each block, whether the new creditor has it.
+    Relayed(u64, &'a [bool]),
     /// Takes effect with the next batch. The driver must have checked that any tokens are in the vocabulary.
     Ring(Message),
     /// Invalidates the rows of a sequence in the step in progress, and ends its ring, if it has one.

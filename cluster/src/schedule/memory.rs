@@ -274,9 +274,14 @@ impl Memory {
     /// Returns all but the first `keep` blocks of a loan and its replicas.
     pub fn truncate_loan(&mut self, s: &mut Sequence, key: LoanKey, keep: usize) {
         let changed = s.table.truncate_loan(key, keep);
+        self.return_blocks(s, changed);
+    }
+
+    /// Shrinks loans to the given sizes, once no step reads the rest.
+    pub fn return_blocks(&mut self, s: &mut Sequence, sizes: Vec<(LoanKey, usize)>) {
         match s.flight.last_reader() {
-            Some(step) => step.repayments.extend(changed),
-            None => self.actions.extend(changed.into_iter().map(shrink)),
+            Some(step) => step.repayments.extend(sizes),
+            None => self.actions.extend(sizes.into_iter().map(shrink)),
         }
     }
 

@@ -1,25 +1,26 @@
 //! Executes the gManager's plan for running sequences: moves rBlocks to a creditor, back home, or between two
-//! creditors by way of home.
+//! creditors. The last is a [relay](super::relay). If that fails, or loans have replicas, the blocks go by way of home.
 //!
 //! A few blocks move per step, at the [`Pace`], and no sequence stops for it. Outgoing blocks are written during a
 //! step and attended to locally until it ends. Incoming blocks are requested between two steps and used from a later
 //! one. A loan is emptied from its end, so that it can shrink to its remaining prefix.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::batch::Batch;
-use super::block_table::{HeldLoan, Role};
+use super::block_table::{HeldLoan, LoanKey, Role};
 use super::borrowing::movable;
 use super::cooperative::decode;
 use super::interface::Action;
 use super::memory::Memory;
 use super::pace::Pace;
+use super::relay::{self, Relay};
 use super::sequence::{Pending, SeqId, Sequence};
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::table::BlockRef;
 
-/// Between two creditors, how many blocks may leave before others have arrived. They free blocks for the arrivals.
+/// By way of home, how many blocks may leave before others have arrived. They free blocks for the arrivals.
 const MAX_LEAD: usize = 4;
 
 /// A move borrows what it can fill in this many steps at the highest pace.
@@ -46,10 +47,21 @@ struct Progress {
     sent: usize,
 }
 
+impl Progress {
+    fn creditors(&self) -> Option<(InstanceId, InstanceId)> {
+        self.migration.from.zip(self.migration.to)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Migrations {
     plan: Vec<Progress>,
     pub fetches: Vec<Fetch>,
+    pub relays: Vec<Relay>,
+    /// False if loans have replicas, which pinned blocks would lack.
+    may_relay: bool,
+    /// The pairs of creditors in the plan between which a relay has failed.
+    detours: BTreeSet<(InstanceId, InstanceId)>,
     next_ticket: u64,
     pub pace: Pace,
     /// Most blocks that a move borrows ahead.
@@ -82,17 +94,31 @@ pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut
 }
 
 impl Migrations {
-    pub fn new(max_blocks: usize) -> Self {
-        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, ..Self::default() }
+    pub fn new(max_blocks: usize, may_relay: bool) -> Self {
+        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, may_relay, ..Self::default() }
     }
 
-    /// Replaces the plan. Fetches in flight count toward the new one.
+    /// Replaces the plan. Blocks in flight count toward the new one.
     pub fn set_plan(&mut self, plan: impl IntoIterator<Item = Migration>) {
         let progress = |migration: Migration| {
-            let belongs = |fetch: &&Fetch| fetch.seq == migration.request && Some(fetch.creditor) == migration.from;
-            Progress { migration, requested: self.fetches.iter().filter(belongs).count(), arrived: 0, sent: 0 }
+            let belongs = |seq, creditor| seq == migration.request && Some(creditor) == migration.from;
+            let fetching = self.fetches.iter().filter(|fetch| belongs(fetch.seq, fetch.creditor)).count();
+            let relays = self.relays.iter().filter(|relay| belongs(relay.seq, relay.from.0));
+            let requested = fetching + relays.map(|relay| relay.blocks.len()).sum::<usize>();
+            Progress { migration, requested, arrived: 0, sent: 0 }
         };
         self.plan = plan.into_iter().filter(|migration| migration.from != migration.to).map(progress).collect();
+        self.detours.retain(|&pair| self.plan.iter().any(|entry| entry.creditors() == Some(pair)));
+    }
+
+    /// The two creditors of an entry whose blocks go directly from one to the other.
+    fn relayed(&self, entry: &Progress) -> Option<(InstanceId, InstanceId)> {
+        entry.creditors().filter(|pair| self.may_relay && !self.detours.contains(pair))
+    }
+
+    /// True if a relay of `s` is copying blocks or waits for its pin.
+    fn is_relaying(&self, s: &Sequence) -> bool {
+        matches!(s.pending, Some(Pending::Relay { .. })) || self.relays.iter().any(|relay| relay.seq == s.id)
     }
 
     /// The loan for a sequence's migration was refused. The next plan will account for that.
@@ -107,7 +133,9 @@ impl Migrations {
         }
         self.pace.begin_step();
         let installment = self.installment;
-        for entry in &mut self.plan {
+        for index in 0..self.plan.len() {
+            let None = self.relayed(&self.plan[index]) else { continue };
+            let entry = &mut self.plan[index];
             let Migration { request: seq, blocks, from, to: Some(to) } = entry.migration else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == seq) else { continue };
             let rest = (blocks as usize).saturating_sub(entry.sent);
@@ -159,6 +187,9 @@ impl Migrations {
         for index in 0..self.plan.len() {
             let Migration { request, blocks, from: Some(creditor), .. } = self.plan[index].migration else { continue };
             let Some(s) = admitted.iter_mut().find(|s| s.id == request && s.is_steady()) else { continue };
+            if self.relayed(&self.plan[index]).is_some() || self.is_relaying(s) {
+                continue;
+            }
             let taken = self.fetches[first..].iter().filter(|fetch| fetch.creditor == creditor).count();
             for _ in taken..slots(creditor) {
                 if self.plan[index].requested >= blocks as usize || self.fetches.len() >= limit {
@@ -215,6 +246,62 @@ impl Migrations {
         memory.truncate_loan(s, key, size - 1);
         entry.into_iter().for_each(|entry| entry.arrived += 1);
         self.fetched += 1;
+    }
+
+    /// Requests the pins of the relays that have been stored, and returns the relays to start. A sequence has at most one.
+    pub fn next_relays(&mut self, admitted: &mut [Sequence], memory: &mut Memory) -> Vec<Relay> {
+        self.relays.retain(|relay| admitted.iter_mut().any(|s| s.id == relay.seq && !relay.pin(s, memory)));
+        let first = self.relays.len();
+        for index in 0..self.plan.len() {
+            let (entry, ticket) = (&self.plan[index], self.next_ticket + 1);
+            let Some(pair) = self.relayed(entry) else { continue };
+            let Some(s) = admitted.iter_mut().find(|s| s.id == entry.migration.request) else { continue };
+            let rest = (entry.migration.blocks as usize).saturating_sub(entry.requested);
+            let count = rest.min(self.installment).min(relay::MAX_BLOCKS);
+            let is_moving = self.is_relaying(s) || self.fetches.iter().any(|fetch| fetch.seq == s.id);
+            if count > 0
+                && s.is_steady()
+                && !is_moving
+                && let Some(relay) = Relay::begin(ticket, s, pair, count, memory)
+            {
+                self.next_ticket = ticket;
+                self.plan[index].requested += relay.blocks.len();
+                self.relays.push(relay);
+            }
+        }
+        self.relays[first..].to_vec()
+    }
+
+    /// The transfer of a relay has ended. `stored` says for each block whether the new creditor has it.
+    pub fn finish_relay(&mut self, ticket: u64, stored: &[bool]) {
+        let Some(index) = self.relays.iter().position(|relay| relay.ticket == ticket) else { return };
+        if !self.relays[index].handle_stored(stored) {
+            let Relay { seq, from, to, .. } = self.relays.remove(index);
+            self.record_relay(seq, (from.0, to), 0);
+        }
+    }
+
+    /// The creditor `to` has replied to the pin of a relay.
+    pub fn switch_creditor(
+        &mut self,
+        s: &mut Sequence,
+        (from, to): (LoanKey, InstanceId),
+        pinned: Vec<HeldLoan>,
+        memory: &mut Memory,
+    ) {
+        let moved = relay::switch_creditor(s, from, pinned, memory);
+        self.record_relay(s.id, (from.0, to), moved);
+    }
+
+    fn record_relay(&mut self, seq: SeqId, pair: (InstanceId, InstanceId), moved: usize) {
+        if moved == 0 && self.detours.insert(pair) {
+            tracing::debug!(from = %pair.0, to = %pair.1, "a direct migration failed; moving blocks by way of home");
+        }
+        self.sent += moved as u64;
+        for entry in self.plan.iter_mut().filter(|it| it.migration.request == seq && it.creditors() == Some(pair)) {
+            (entry.arrived, entry.sent) = (entry.arrived + moved, entry.sent + moved);
+            entry.requested = entry.arrived;
+        }
     }
 
     pub fn cancel_fetches(&mut self, memory: &Memory, matches: impl Fn(&Fetch) -> bool) {

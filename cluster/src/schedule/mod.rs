@@ -14,7 +14,7 @@
 //! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
 //! | [`cooperative`] | a long prompt that several instances compute together |
-//! | [`migration`], `pace` | planned moves of running sequences |
+//! | [`migration`], [`relay`], `pace` | planned moves of running sequences |
 //!
 //! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] asks the cost model, and
 //! [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
@@ -45,6 +45,7 @@ mod oversized;
 mod pace;
 mod queue;
 mod recovery;
+pub mod relay;
 pub mod scheduler;
 pub mod sequence;
 pub mod speculation;

@@ -31,6 +31,7 @@ use super::locate::{AnnounceOnly, Locator};
 use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
 use super::queue::Queue;
+use super::relay::Relay;
 use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, Stage};
 use super::{borrowing, exclusions, halves, recovery, speculation};
 use crate::kv::migration::Held;
@@ -86,7 +87,7 @@ impl Scheduler {
             admission: Admission::new(tiers, locator, config.max_sequences),
             loads: Loads::default(),
             batcher: Batcher::new(config),
-            migrations: Migrations::new(config.move_blocks),
+            migrations: Migrations::new(config.move_blocks, config.replicas == 1),
             runner: Runner::new(config, fingerprint),
             helper: Helper::new(fingerprint, config.chunk_rows),
             counters: Counters::default(),
@@ -146,6 +147,7 @@ impl Scheduler {
 
     pub fn release(&mut self, s: &mut Sequence) {
         self.migrations.cancel_fetches(&self.memory, |fetch| fetch.seq == s.id);
+        self.migrations.relays.retain(|relay| relay.seq != s.id);
         self.runner.fail(s.id);
         self.detached.retain(|seq| *seq != s.id);
         self.memory.release(s);
@@ -184,6 +186,7 @@ impl Scheduler {
             }
             Event::Plan(plan) => self.migrations.set_plan(plan.into_iter().filter(|_| !memory.mode.local_only)),
             Event::Fetched(ticket, arrived) => self.migrations.finish_fetch(ticket, arrived, admitted, memory),
+            Event::Relayed(ticket, stored) => self.migrations.finish_relay(ticket, stored),
             Event::Ring(Message { ring, body: Body::Reply { candidate, max_rows } }) => {
                 self.runner.on_reply(ring, candidate, max_rows)
             }
@@ -203,10 +206,15 @@ impl Scheduler {
 
     // ---- a step ---------------------------------------------------------------------
 
-    /// Selects blocks to migrate home. `slots` gives the number of further fetches that a creditor's lane can take. Each
+    /// Selects blocks to migrate home. `slots` gives the number of further fetches that may be in flight from a creditor. Each
     /// fetch ends with [`Event::Fetched`], unless its creditor is lost.
     pub fn poll_fetches(&mut self, slots: impl FnMut(InstanceId) -> usize) -> Vec<Fetch> {
         self.migrations.next_fetches(&mut self.admitted, &mut self.memory, slots)
+    }
+
+    /// Selects blocks to copy between two creditors. Each relay ends with [`Event::Relayed`].
+    pub fn poll_relays(&mut self) -> Vec<Relay> {
+        self.migrations.next_relays(&mut self.admitted, &mut self.memory)
     }
 
     /// The local block to copy a fetched block to; `None` if it is no longer wanted.
@@ -547,6 +555,7 @@ impl Scheduler {
                 admission::add_pins(s, loans);
             }
             Some((Pending::Helper, s)) => decode::add_helper(s, loans, memory),
+            Some((Pending::Relay { from, to }, s)) => self.migrations.switch_creditor(s, (from, to), loans, memory),
             Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
             Some((Pending::Blocks(_) | Pending::Migration, s)) => {
                 let replicate = self.config.replicas > 1 && memory.rival_of(s).is_none();
@@ -561,7 +570,9 @@ impl Scheduler {
         let s = &mut self.admitted[index];
         let asked = match s.pending {
             None => return,
-            Some(Pending::Pin | Pending::Helper | Pending::Replica(_)) => return self.granted(seq, Vec::new()),
+            Some(Pending::Pin | Pending::Helper | Pending::Replica(_) | Pending::Relay { .. }) => {
+                return self.granted(seq, Vec::new());
+            }
             Some(Pending::Migration) => {
                 s.pending = None;
                 return self.migrations.abandon(seq);

@@ -56,6 +56,11 @@ pub enum Pending {
     /// A pin of a helper's share.
     Helper,
     Replica(LoanKey),
+    /// A pin of the blocks that the creditor `to` has pulled from the loan `from`.
+    Relay {
+        from: LoanKey,
+        to: InstanceId,
+    },
 }
 
 /// A full local rBlock to write to a creditor.

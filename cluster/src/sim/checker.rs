@@ -14,7 +14,8 @@ pub fn instance(it: &Instance) -> Result<(), String> {
     it.check_stages()?;
     let mut own = it.iteration.scheduler.audit()?;
     for (number, (_, manager)) in it.control.controller().rmanagers().enumerate() {
-        let references = [std::mem::take(&mut own), it.service.references(number)].concat();
+        let transfers = manager.pool().map_or_else(Vec::new, |pool| it.driver.transfers.references(&pool));
+        let references = [std::mem::take(&mut own), transfers].concat();
         pool(manager, references).map_err(|broken| format!("{}: {broken}", ["main pool", "host tier"][number]))?;
     }
     Ok(())
@@ -129,8 +130,8 @@ pub fn idle(all: &[&Instance]) -> Result<(), String> {
         return Err(format!("{} still helps with a prompt", it.id));
     }
     all.iter()
-        .find(|it| !it.service.is_idle())
-        .map_or(Ok(()), |it| Err(format!("{} keeps moving cached blocks", it.id)))
+        .find(|it| !it.driver.transfers.is_idle())
+        .map_or(Ok(()), |it| Err(format!("{} still has a transfer", it.id)))
 }
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and

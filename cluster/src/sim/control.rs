@@ -114,7 +114,7 @@ pub fn slot_of(address: &str) -> Option<Slot> {
 impl Control {
     pub fn new(identity: &Identity, rmanager: RManager, host_tier: Option<RManager>, seed: u64) -> Self {
         let profile = Profile {
-            cache: vec![format!("cache-{}", identity.slot)],
+            cache: vec![format!("{}://node-{}", super::transfers::ADAPTER.scheme, identity.slot)],
             role: Role::Engine,
             model: Some([7; 32]),
             host: identity.host,

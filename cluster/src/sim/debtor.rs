@@ -5,23 +5,24 @@ use std::ops::Range;
 use std::time::Duration;
 
 use distkv_fabric::Address;
-use distkv_fabric::RemoteKey;
 
 use super::control::slot_of;
 use super::cost::CostModel;
 use super::network::{Port, Slot};
 use super::packet::{LaneCall, Packet};
-use super::toy::{Block, Memory, Partial};
+use super::toy::{Memory, Partial};
 use crate::kv::exchange::{QueryDtype, SLOTS};
-use crate::kv::rblock::{BlockIndex, InstanceId, KvShape};
+use crate::kv::heads::{AttentionShape, LayerAttention};
+use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::debtor::{self, BlockMove, Order, RemotePart};
+use crate::lane::error::LaneError;
+use crate::lane::hello::LaneHello;
 use crate::lane::iteration::Lanes;
-use crate::lane::wire::{LANDING_SLOTS, LaneHello, SlotHeader, SlotNotify};
-use crate::schedule::migration::Fetch;
+use crate::lane::wire::{Key, SlotHeader, SlotNotify};
 
 /// Bit set in the id of a lane's connection attempt, to distinguish it from a control connection attempt.
 pub const LANE_ASK: u64 = 1 << 63;
-/// Timeout for opening a lane and for fetching an rBlock.
+/// Timeout for opening a lane.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Longest wait for one layer's partial from a creditor that is working: the default of `--exchange-deadline-ms`.
 const LAYER_DEADLINE: Duration = Duration::from_secs(5);
@@ -37,7 +38,6 @@ pub struct Link {
     /// Sends queued until the connection is established.
     held: Vec<LaneCall>,
     partials: [Vec<Partial>; SLOTS],
-    landed: [Block; LANDING_SLOTS],
 }
 
 impl Link {
@@ -75,24 +75,11 @@ pub struct Debtor {
 
 impl Debtor {
     pub fn new(instance: InstanceId, life: u64, shape: KvShape, cost: &CostModel) -> Self {
-        let mut hello = Vec::new();
-        LaneHello {
-            debtor: instance,
-            shape,
-            heads: shape.kv_heads,
-            scale: 1.0,
-            windows: Vec::new(),
-            keys: Vec::new(),
-            latent: None,
-            max_rows: 1 << 16,
-            queries: QueryDtype::F32,
-            partial_key: RemoteKey(Vec::new()),
-            landing_key: RemoteKey(Vec::new()),
-            part: None,
-            device_key: None,
-        }
-        .encode(&mut hello);
-        let config = debtor::Config { shape, transports: vec![TRANSPORT], deadline: DEADLINE };
+        let (kv_heads, head_dim) = (shape.kv_heads as usize, shape.head_dim as usize);
+        let heads = AttentionShape { heads: kv_heads, kv_heads, head_dim, scale: 1.0, latent: None };
+        let layers: Vec<_> = (0..shape.layers as usize).map(|kv| LayerAttention { heads, window: None, kv }).collect();
+        let hello = LaneHello::new(instance, (shape, &layers), (1 << 16, QueryDtype::F32), Key::default()).encode();
+        let config = debtor::Config { instance, shape, transports: vec![TRANSPORT], open_timeout: DEADLINE };
         Self {
             lanes: debtor::Debtor::new(config),
             memory: Memory::new(cost.blocks, cost.block_tokens),
@@ -139,7 +126,7 @@ impl Debtor {
     /// Fails the lane whose link matches `predicate`.
     fn broken(&mut self, predicate: impl Fn(&Link) -> bool, reason: &str) {
         if let Some(creditor) = self.lanes.find(predicate).map(|(creditor, _)| creditor) {
-            self.lanes.fail(self.now, creditor, reason);
+            self.lanes.handle_failed(self.now, creditor, LaneError::io(reason));
             self.execute_orders();
         }
     }
@@ -151,39 +138,36 @@ impl Debtor {
 
     /// Handles a closed connection.
     pub fn closed(&mut self, conn: u64) {
-        self.broken(|link| link.conn == Some(conn), "its lane closed");
+        self.broken(|link| link.conn == Some(conn), "the connection closed");
     }
 
     /// Handles a packet from a creditor. As with RDMA, a write reaches the buffer before it is validated.
     pub fn arrived(&mut self, conn: u64, packet: Packet) {
         let Some((creditor, lane)) = self.lanes.find(|link| link.conn == Some(conn)) else { return };
-        let notify = match &packet {
-            Packet::Slot { notify, .. } | Packet::Landed { notify, .. } => SlotNotify::decode(*notify),
-            _ => None,
-        };
-        match (notify, packet) {
-            (_, Packet::Message(bytes)) => self.lanes.message(self.now, creditor, &bytes),
-            (_, Packet::Busy { until }) => {
+        match packet {
+            Packet::Message(bytes) => self.lanes.handle_message(self.now, creditor, &bytes),
+            Packet::Busy { until } => {
                 if until <= self.now + LAYER_DEADLINE * self.cost.layers {
                     self.busy_until = self.busy_until.max(until);
                 }
             }
-            (Some(SlotNotify::Partial(slot)), Packet::Slot { header, partials, .. }) => {
+            Packet::Slot { notify, header, partials } => {
+                let (Some(SlotNotify::Partial(slot)), Ok(header)) =
+                    (SlotNotify::decode(notify), SlotHeader::decode(&header))
+                else {
+                    unreachable!("a simulated creditor sends only valid partials")
+                };
                 lane.link.partials[slot as usize] = partials;
-                if lane.arrived(slot, SlotHeader::decode(&header).ok().as_ref()).is_none() {
-                    self.lanes.unasked(creditor);
+                if lane.accept_partial(slot, &header).is_none() {
+                    self.lanes.reject_partial(creditor);
                 }
             }
-            (Some(SlotNotify::Landed(slot)), Packet::Landed { ticket, values, .. }) => {
-                lane.link.landed[slot as usize] = values;
-                self.lanes.filled(creditor, slot, Some(ticket));
-            }
-            _ => self.lanes.lose(creditor, "the creditor sent an unexpected packet"),
+            Packet::Hello(_) | Packet::Block { .. } => unreachable!("only a debtor sends these"),
         }
         self.execute_orders();
     }
 
-    /// Expires overdue lane handshakes and overdue fetches of rBlocks from creditors.
+    /// Expires overdue lane handshakes.
     pub fn tick(&mut self) {
         self.lanes.tick(self.now);
         self.execute_orders();
@@ -215,7 +199,7 @@ impl Debtor {
     /// Times out the partial attention results still outstanding in this step.
     pub fn give_up(&mut self) {
         while self.awaits() {
-            self.lanes.give_up();
+            self.lanes.time_out_partials();
         }
         self.execute_orders();
     }
@@ -225,7 +209,7 @@ impl Debtor {
         if self.lanes.half().is_some() {
             self.lanes.select_half(half);
         }
-        self.lanes.asked().filter_map(move |(_, lane)| {
+        self.lanes.queried().filter_map(move |(_, lane)| {
             let at = lane.rows().iter().position(|of| of == rows)?;
             lane.link.partials[lane.slot() as usize].get(at)
         })
@@ -243,7 +227,7 @@ impl Debtor {
                 link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
                 Ok(())
             });
-            for (_, lane) in lanes.asked() {
+            for (_, lane) in lanes.queried() {
                 let post = lane.post(0, self.now.as_nanos() as u64);
                 let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
                 let notify = SlotNotify::Query(post.slot).encode();
@@ -265,9 +249,9 @@ impl Debtor {
     /// Writes rBlocks to creditors, modeling a transfer that began at `since`.
     fn write_since(&mut self, since: Duration, moves: &[BlockMove]) {
         self.moves += moves.len() as u64;
-        for of in moves {
-            let Some(to) = self.lanes.target(self.now, of, 0) else { continue };
-            let packet = Packet::Block { offset: to.offset, values: self.memory.block(of.local) };
+        for moved in moves {
+            let Some(to) = self.lanes.target(self.now, moved, 0) else { continue };
+            let packet = Packet::Block { offset: to.offset, values: self.memory.block(moved.local) };
             let bytes = self.cost.token_bytes * u64::from(self.cost.block_tokens);
             to.link.send(&mut self.calls, bytes, Some(since), packet);
         }
@@ -289,9 +273,8 @@ impl Lanes for Debtor {
                     self.asks += 1;
                     let port = if creditor.is_host_tier() { Port::HostLane } else { Port::Lane };
                     self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port });
-                    let (partials, landed) = Default::default();
-                    let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials, landed };
-                    self.lanes.linked(self.now, creditor, link);
+                    let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials: Default::default() };
+                    self.lanes.handle_dialed(self.now, creditor, Ok(link));
                 }
                 Order::Close(link) => self.calls.extend(link.conn.map(|conn| LaneCall::Close { conn })),
             }
@@ -327,24 +310,5 @@ impl Lanes for Debtor {
             link.send(calls, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
             Ok(())
         });
-    }
-
-    fn fetch(&mut self, fetch: &Fetch) -> bool {
-        let calls = &mut self.calls;
-        let asked = self.lanes.fetch(self.now, fetch, |link, ask| {
-            link.send(calls, MESSAGE_OVERHEAD + ask.len() as u64, None, Packet::Message(ask.to_vec()));
-            Ok(())
-        });
-        self.execute_orders();
-        asked
-    }
-
-    fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool {
-        let Some((link, slot)) = self.lanes.land(ticket) else { return false };
-        let values = std::mem::take(&mut link.landed[slot as usize]);
-        if let Some(block) = to {
-            self.memory.fill(block, &values);
-        }
-        true
     }
 }

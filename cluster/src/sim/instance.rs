@@ -3,7 +3,7 @@
 //! those of the others, which have their own links.
 
 mod compute;
-pub mod cooperative;
+mod cooperative;
 pub mod requests;
 pub mod stages;
 
@@ -22,8 +22,8 @@ use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
 use super::oracle::FINGERPRINT;
 use super::packet::{LaneCall, Packet};
-use super::service::{Message, Service, Timer};
 use super::toy;
+use super::transfers::{self, Driver, TRANSFER_ASK, Timer, Token};
 use crate::control::controller::{Input, LocalStats, Note};
 use crate::control::cost::Sizes;
 use crate::control::perf::PerfModel;
@@ -31,7 +31,7 @@ use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::{Backlog, RankLayout};
 use crate::kv::rblock::InstanceId;
 use crate::kv::step::AttnSeq;
-use crate::kv::tiers::{DiskIndex, Tiers};
+use crate::kv::tiers::{DiskIndex, Loaded, Tiers};
 use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::locator::ClusterLocator;
 use crate::prefix::routing::Router;
@@ -40,6 +40,7 @@ use crate::schedule::interface::{Action, Event, Mode};
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
 use crate::schedule::waits::{Waiter, Watchdog};
+use crate::transfer;
 
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,6 +61,7 @@ pub enum Payload {
     /// An encoded control-plane message.
     Control(Vec<u8>),
     Lane(Packet),
+    Transfer(transfers::Packet),
 }
 
 /// An action or notification from an instance to the event loop.
@@ -88,12 +90,12 @@ pub enum Effect {
     Close {
         conn: u64,
     },
-    /// A message to a peer's cache service, whose `bytes` of KV have been streaming since `since`.
-    Cache {
-        to: InstanceId,
-        since: Duration,
+    /// Like `Send`, and schedules a timer for when the last byte has left.
+    Write {
+        conn: u64,
         bytes: u64,
-        message: Message,
+        payload: Payload,
+        then: Wake,
     },
     /// Schedules a call to [`Instance::on_timer`].
     Wake {
@@ -141,9 +143,9 @@ pub enum Wake {
     Answer(u64),
     /// The timeout of a lane (connection to a creditor) or a poll is due.
     Lanes,
-    Cache(Timer),
-    /// The step with this number times out waiting for its predecessor in a ring.
-    Turn(u64),
+    Transfer(Timer),
+    /// A layer of a turn in a cooperative prefill finishes.
+    Layer,
     /// A step has passed the last stage.
     Returned,
 }
@@ -183,7 +185,7 @@ pub struct Instance {
     pub id: InstanceId,
     pub control: Control,
     pub tiers: Tiers,
-    pub service: Service,
+    pub driver: Driver,
     /// The routing state of this node's ingress.
     pub router: Router,
     /// The engine's iteration logic, which owns the scheduler.
@@ -197,7 +199,7 @@ pub struct Instance {
     debtor: Debtor,
     lender: Lender,
     host_lender: Option<Lender>,
-    member: cooperative::Member,
+    turn: Option<cooperative::Progress>,
     running: BTreeMap<SeqId, Running>,
     next_seq: SeqId,
     inbox: Vec<EngineEvent>,
@@ -220,6 +222,7 @@ impl Instance {
     pub fn new(setup: Setup, Start { slot, life, peers, seed, disk, stages }: Start) -> Self {
         // As on real nodes, the shape is the same with any number of stages.
         let shape = setup.cost.of_stage().shape();
+        let chunk_bytes = transfers::chunk_bytes(&shape, setup.cost.blocks);
         let setup = Setup { cost: CostModel { stages: stages[slot], ..setup.cost }.of_stage(), ..setup };
         let cost = &setup.cost;
         let main = toy::pool(shape, cost.blocks);
@@ -241,9 +244,10 @@ impl Instance {
             layout: layout(cost.stages),
             disk: disk.clone(),
         };
+        let loans = std::iter::once(&rmanager).chain(&host_rmanager).map(|it| it.lent_pool().clone()).collect();
         let control = Control::new(&identity, rmanager, host_rmanager, seed);
         let directory = control.controller().directory().clone();
-        let pools = std::iter::once(&main).chain(&host).cloned().collect();
+        let pools: Vec<_> = std::iter::once(&main).chain(&host).cloned().collect();
         let tiers = Tiers { main, host, disk: disk.clone().map(|disk| disk as Arc<dyn DiskIndex>) };
         let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
         let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
@@ -253,11 +257,22 @@ impl Instance {
             stages: cost.stages as usize,
             ..Mode::default()
         });
+        let config = transfer::Config {
+            instance: id,
+            adapters: vec![transfers::ADAPTER],
+            pools: Arc::new(move || pools.clone()),
+            loans,
+            disk: tiers.disk.clone(),
+            directory: directory.clone(),
+            lend: setup.lend,
+            timeout: transfers::TIMEOUT,
+            chunk_bytes,
+        };
         Self {
             id,
             control,
             tiers,
-            service: Service::new(pools, disk, directory.clone(), setup.lend, cost),
+            driver: Driver::new(config, disk, life, cost),
             router: Router::new(directory, sizes),
             iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
@@ -266,7 +281,7 @@ impl Instance {
             debtor: Debtor::new(id, life, shape, cost),
             lender,
             host_lender,
-            member: cooperative::Member::default(),
+            turn: None,
             setup,
             running: BTreeMap::new(),
             next_seq: 1,
@@ -296,7 +311,8 @@ impl Instance {
     /// True while the device computes, or KV is copied that a request waits for.
     pub fn is_working(&self) -> bool {
         let scheduler = &self.iteration.scheduler;
-        let copies = scheduler.stats().loads > 0 || self.service.is_writing_back() && scheduler.needs_polling();
+        let copies =
+            scheduler.stats().loads > 0 || self.driver.transfers.is_writing_back() && scheduler.needs_polling();
         self.step.is_some() || self.stages.in_flight() > 0 || copies
     }
 
@@ -336,20 +352,17 @@ impl Instance {
         self.work(now);
     }
 
-    pub fn on_cache_message(&mut self, now: Duration, from: InstanceId, message: Message) {
-        match message {
-            Message::Ring(message) => self.on_ring_message(now, from, message),
-            message => self.service.on_message(now, from, message),
-        }
-        self.work(now);
-    }
-
     /// Handles a network event.
     pub fn arrived(&mut self, now: Duration, arrival: Arrival<Payload>) {
         self.debtor.now = now;
         match arrival {
             Arrival::Connected { conn, ask } if ask & LANE_ASK != 0 => self.debtor.connected(ask, conn),
             Arrival::ConnectFailed { ask } if ask & LANE_ASK != 0 => self.debtor.failed(ask),
+            Arrival::Connected { conn, ask } if ask & TRANSFER_ASK != 0 => self.driver.dialed(now, ask, Some(conn)),
+            Arrival::ConnectFailed { ask } if ask & TRANSFER_ASK != 0 => self.driver.dialed(now, ask, None),
+            Arrival::Accepted { conn, port: Port::Transfer } => self.driver.accepted(conn),
+            Arrival::Message { conn, message: Payload::Transfer(packet) } => self.driver.arrived(now, conn, packet),
+            Arrival::Closed { conn } if self.driver.has(conn) => self.driver.closed(now, conn),
             Arrival::Accepted { conn, port: Port::Lane } => self.lender.accepted(conn),
             Arrival::Accepted { conn, port: Port::HostLane } => {
                 self.host_lender.iter_mut().for_each(|it| it.accepted(conn))
@@ -393,17 +406,16 @@ impl Instance {
             Wake::Answer(_) if self.stages.has_stopped() => {}
             Wake::Answer(conn) => {
                 self.lender.finish_query(&self.debtor.memory, conn);
-                self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.service.host_memory, conn));
+                self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.driver.host_memory, conn));
                 while let Some(packet) =
                     std::iter::once(&mut self.lender).chain(&mut self.host_lender).find_map(|it| it.next_deferred(conn))
                 {
                     self.lane(now, conn, packet);
                 }
             }
-            Wake::Cache(timer) => self.service.on_timer(now, timer, &mut self.debtor.memory),
-            Wake::Turn(step) => self.fail_turn(step),
+            Wake::Transfer(timer) => self.driver.on_timer(now, timer, &mut self.debtor.memory),
             Wake::Lanes => self.lanes_wake = self.lanes_wake.filter(|at| *at > now),
-            Wake::StepEnd(_) | Wake::StepDeadline(_) | Wake::Returned => {}
+            Wake::StepEnd(_) | Wake::StepDeadline(_) | Wake::Returned | Wake::Layer => {}
         }
         self.work(now);
     }
@@ -414,14 +426,14 @@ impl Instance {
 
     fn lane(&mut self, now: Duration, conn: u64, packet: Packet) {
         let (lender, memory, serving) = match self.host_lender.as_mut().filter(|lender| lender.has(conn)) {
-            Some(lender) => (lender, &mut self.service.host_memory, &mut self.host_serving),
+            Some(lender) => (lender, &mut self.driver.host_memory, &mut self.host_serving),
             None if self.lender.has(conn) => (&mut self.lender, &mut self.debtor.memory, &mut self.serving),
             None => return self.debtor.arrived(conn, packet),
         };
         let Some(Work { query, cpu, streamed }) = lender.arrived(memory, conn, packet) else { return };
         // Debtors are served one at a time. Time taken from a running step is charged to the next step; an idle
         // device is not charged.
-        *serving = self.service.stream(now.max(*serving), streamed) + query.attention + cpu;
+        *serving = self.driver.stream(now.max(*serving), streamed) + query.attention + cpu;
         let mut at = *serving + query.exchanges;
         if let Some(step) = self.step.as_ref().filter(|_| !query.attention.is_zero()) {
             self.lent_time += query.attention;
@@ -439,20 +451,22 @@ impl Instance {
     fn work(&mut self, now: Duration) {
         self.debtor.now = now;
         if let Some(at_ms) = self.control.take_clear() {
-            self.service.clear(at_ms);
+            self.driver.clear(at_ms);
             self.control.feed(now, Input::CacheCleared { at_ms });
         }
-        self.service.poll(now);
+        self.driver.tick(now);
         self.collect();
         if self.step.is_some() {
+            self.advance_turn(now);
             self.schedule_step_end(now);
         } else {
             self.iterate(now);
-            self.service.poll(now);
+            self.driver.tick(now);
         }
         self.collect();
-        // The own host tier replies at once.
-        if self.step.is_none() && !self.inbox.is_empty() && self.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL) {
+        // The own host tier replies at once, and a transfer may fail at once.
+        let has_news = !self.inbox.is_empty() || self.driver.transfers.has_finished();
+        if self.step.is_none() && has_news && self.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL) {
             self.lanes_wake = Some(now + POLL_INTERVAL);
             self.effects.push(Effect::Wake { at: now + POLL_INTERVAL, what: Wake::Lanes });
         }
@@ -484,7 +498,9 @@ impl Instance {
             self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
             self.effects.push(Effect::Log(format!("{note:?}")));
         }
-        self.effects.extend(self.service.take_effects());
+        self.driver.execute_orders(self.debtor.now, &self.debtor.memory);
+        self.effects.append(&mut self.driver.effects);
+        self.driver.delivered.drain(..).for_each(|message| self.iteration.scheduler.handle(Event::Ring(message)));
         self.inbox.extend(self.control.take_events());
     }
 
@@ -500,10 +516,12 @@ impl Instance {
             }
             self.execute_actions(now);
         }
-        self.service
-            .take_loaded()
-            .into_iter()
-            .for_each(|loaded| self.iteration.scheduler.handle(Event::Loaded(now, loaded)));
+        while let Some((token, found)) = self.driver.transfers.poll_finished() {
+            match token {
+                Token::Load(ticket) => self.iteration.scheduler.handle(Event::Loaded(now, Loaded { ticket, found })),
+                Token::Migration(id) => self.iteration.migrated(id, found),
+            }
+        }
         self.debtor.tick();
         if self.stages.in_flight() == self.setup.cost.stages as usize {
             return;
@@ -538,7 +556,7 @@ impl Instance {
                 self.lendable = slack.cap;
                 self.iteration.scheduler.handle(Event::Lendable(slack));
             }
-            EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.lease_until(creditor, until),
+            EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.set_lease(creditor, until),
             EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
             EngineEvent::Moves(migrations) => self.iteration.scheduler.handle(Event::Plan(migrations)),
             EngineEvent::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
@@ -548,11 +566,14 @@ impl Instance {
     fn execute_actions(&mut self, now: Duration) {
         for action in self.iteration.actions(now, &mut self.debtor) {
             match action {
-                Action::Load(load) => self.service.load(now, load),
-                Action::Ring(order) => self.execute_order(order),
+                Action::Load(load) => self.driver.load(now, load),
+                Action::Ring(order) => self.driver.transfers.execute(now, order),
                 Action::Fail { seq, message } => self.give_up(seq, message),
                 action => with_control_input(action, |input| self.control.feed(now, input)),
             }
+        }
+        for (id, migration) in self.iteration.take_migrations() {
+            self.driver.transfers.migrate(now, migration, Token::Migration(id));
         }
         for Failure { creditor, reason, out_of_reach } in self.iteration.take_failed() {
             self.effects.push(Effect::LaneFailed(format!("lost {creditor}: {reason}")));
@@ -594,7 +615,7 @@ impl Instance {
 
     /// Sets the timer for the end of the step, once that waits for no peer.
     fn schedule_step_end(&mut self, now: Duration) {
-        let mut is_ready = || !self.debtor.awaits() && self.member.waiting_since.is_none();
+        let mut is_ready = || !self.debtor.awaits() && self.turn.is_none();
         if let Some(step) = self.step.as_mut().filter(|step| !step.ending && is_ready()) {
             step.ending = true;
             let at = step.local.max(self.debtor.end_of_exchanges(now, step.gemms));

@@ -5,8 +5,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_fabric::RemoteKey;
-
 use super::cost::CostModel;
 use super::instance::slot_of_instance;
 use super::launches::Query;
@@ -17,7 +15,8 @@ use crate::control::rmanager::LentPool;
 use crate::kv::exchange::MANY_QUERIES;
 use crate::kv::rblock::KvRun;
 use crate::lane::creditor::{Creditor, LoanGuard, NoLane, ReadyPlan, Verdict};
-use crate::lane::wire::{Fetch, LaneMessage, SlotHeader, SlotNotify};
+use crate::lane::error::Refusal;
+use crate::lane::wire::{Accept, LaneMessage, SlotHeader, SlotNotify};
 
 /// The simulator's state for one debtor's lane.
 struct Link {
@@ -55,7 +54,7 @@ pub struct Lender {
     calls: Vec<LaneCall>,
     /// Number of queries served.
     pub served: u64,
-    /// Number of debtor operations refused: step plans (lists of blocks to attend to), queries, fetches and writes.
+    /// Number of debtor operations refused: step plans (lists of blocks to attend to), queries and writes.
     pub refused: u64,
 }
 
@@ -101,12 +100,12 @@ impl Lender {
     /// Handles a packet from a debtor. Returns the duration of the work if the packet starts a query.
     pub fn arrived(&mut self, memory: &mut Memory, conn: u64, packet: Packet) -> Option<Work> {
         if let Packet::Hello(hello) = packet {
-            let reply = self.open(conn, hello).unwrap_or_else(|reason| LaneMessage::Refuse { reason });
+            let reply = self.open(conn, hello).unwrap_or_else(LaneMessage::from);
             self.reply(conn, &reply);
             return None;
         }
         let Some(lane) = self.lanes.lane(conn) else {
-            self.expel(conn);
+            self.disconnect(conn);
             return None;
         };
         if lane.link.query.is_some() {
@@ -114,24 +113,23 @@ impl Lender {
             return None;
         }
         match packet {
-            Packet::Message(bytes) => match lane.message(&bytes) {
+            Packet::Message(bytes) => match lane.handle_message(&bytes) {
                 Verdict::Planned => {}
                 Verdict::Placed(_) => self.reply(conn, &LaneMessage::Placed),
-                Verdict::Give(fetch) => self.give_back(memory, conn, &fetch),
-                Verdict::Refused { step, reason } => self.refuse(conn, step, reason),
+                Verdict::Refused { step, refusal } => self.refuse(conn, step, &refusal),
                 // The simulator has no staging ring buffer; debtors write rBlocks directly into the KV pool.
-                Verdict::Store(_) | Verdict::Reached | Verdict::Expel(_) => self.expel(conn),
+                Verdict::Store(_) | Verdict::Mapped | Verdict::Close(_) => self.disconnect(conn),
             },
             Packet::Block { offset, values } => {
                 let Link { guard, hello, .. } = &lane.link;
                 let layer_bytes = guard.pool.shape().layer_bytes() as u64;
                 match guard.admits(hello, offset, layer_bytes) {
                     true => memory.fill((offset / layer_bytes) as u32, &values),
-                    false => self.expel(conn),
+                    false => self.disconnect(conn),
                 }
             }
             Packet::Slot { notify, header, .. } => return self.query(conn, SlotNotify::decode(notify), &header),
-            Packet::Hello(_) | Packet::Busy { .. } | Packet::Landed { .. } => self.expel(conn),
+            Packet::Hello(_) | Packet::Busy { .. } => self.disconnect(conn),
         }
         None
     }
@@ -141,42 +139,31 @@ impl Lender {
         self.lanes.lane(conn).filter(|lane| lane.link.query.is_none())?.link.deferred.pop_front()
     }
 
-    fn open(&mut self, conn: u64, hello: Vec<u8>) -> Result<LaneMessage, String> {
-        let greeted = match self.lanes.greet(&hello) {
-            Ok(greeted) => greeted,
-            Err(NoLane::Refused(reason)) => return Err(reason),
-            Err(elsewhere) => return Ok(elsewhere.into()),
-        };
-        if self.mismatched.contains(&slot_of_instance(greeted.hello.debtor)) {
-            return Err("the debtor's layers span several of the creditor's pipeline stages".into());
+    fn open(&mut self, conn: u64, hello: Vec<u8>) -> Result<LaneMessage, NoLane> {
+        let valid = self.lanes.check_hello(&hello)?;
+        if self.mismatched.contains(&slot_of_instance(valid.hello.debtor)) {
+            return Err(NoLane::Refused(Refusal::Stages(valid.hello.pool_layers())));
         }
-        let pool = &greeted.pool;
+        let pool = &valid.pool;
         let link = Link {
-            debtor: slot_of_instance(greeted.hello.debtor),
+            debtor: slot_of_instance(valid.hello.debtor),
             hello,
             guard: self.lanes.guard(pool),
             query: None,
             deferred: VecDeque::new(),
         };
-        let (key, blocks) = (RemoteKey(Vec::new()), pool.blocks());
-        for (earlier, _) in self.lanes.open(conn, greeted, link) {
+        let blocks = pool.blocks();
+        for (earlier, _) in self.lanes.open(conn, valid, link) {
             self.conns.remove(&earlier);
             self.calls.push(LaneCall::Close { conn: earlier });
         }
-        Ok(LaneMessage::Accept {
-            query_key: key.clone(),
-            pool_key: key,
-            blocks,
-            ring: 0,
-            device_key: None,
-            first_layer: 0,
-        })
+        Ok(LaneMessage::Accept(Accept { blocks, ..Accept::default() }))
     }
 
     fn query(&mut self, conn: u64, notify: Option<SlotNotify>, header: &[u8; SlotHeader::BYTES]) -> Option<Work> {
         let lane = self.lanes.lane(conn)?;
         let (Some(SlotNotify::Query(slot)), Ok(header)) = (notify, SlotHeader::decode(header)) else {
-            self.expel(conn);
+            self.disconnect(conn);
             return None;
         };
         match lane.admit(&header) {
@@ -204,8 +191,8 @@ impl Lender {
                     }
                 })
             }
-            Err(reason) => {
-                self.refuse(conn, header.step, reason);
+            Err(refusal) => {
+                self.refuse(conn, header.step, &refusal);
                 None
             }
         }
@@ -226,47 +213,30 @@ impl Lender {
             };
             entries(query.plan).map(partial).collect()
         });
-        match attended.and_then(|partials| lane.still_in_force(&header).map(|()| partials)) {
+        match attended.and_then(|partials| lane.confirm(&header).map(|()| partials)) {
             Ok(partials) => {
                 let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * self.cost.query_bytes;
                 let (notify, header) = (SlotNotify::Partial(slot).encode(), header.encode());
                 self.send(conn, bytes, Packet::Slot { notify, header, partials });
                 self.served += 1;
             }
-            Err(reason) => self.refuse(conn, header.step, reason),
+            Err(refusal) => self.refuse(conn, header.step, &refusal),
         }
     }
 
-    fn give_back(&mut self, memory: &Memory, conn: u64, fetch: &Fetch) {
-        let Some(lane) = self.lanes.lane(conn) else { return };
-        let copied = lane.may_give(fetch).map(|_| memory.block(fetch.block));
-        match copied.and_then(|values| lane.gave(fetch).map(|()| values)) {
-            Ok(values) => {
-                let bytes = self.cost.token_bytes * values.tokens() as u64;
-                let notify = SlotNotify::Landed(fetch.slot).encode();
-                self.send(conn, bytes, Packet::Landed { notify, ticket: fetch.ticket, values });
-            }
-            Err(reason) => {
-                self.refused += 1;
-                self.reply(conn, &LaneMessage::FetchRefused { ticket: fetch.ticket, reason });
-            }
-        }
-    }
-
-    fn refuse(&mut self, conn: u64, step: u64, reason: String) {
+    fn refuse(&mut self, conn: u64, step: u64, refusal: &Refusal) {
         self.refused += 1;
-        self.reply(conn, &LaneMessage::StepRefused { step, reason });
+        self.reply(conn, &LaneMessage::StepRefused { step, reason: LaneMessage::reason(refusal) });
     }
 
-    fn expel(&mut self, conn: u64) {
+    fn disconnect(&mut self, conn: u64) {
         self.refused += 1;
         self.closed(conn);
         self.calls.push(LaneCall::Close { conn });
     }
 
     fn reply(&mut self, conn: u64, message: &LaneMessage) {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
+        let bytes = message.encode();
         self.send(conn, bytes.len() as u64, Packet::Message(bytes));
     }
 

@@ -1,10 +1,10 @@
-//! Deterministic cluster simulator. It runs a node's real controller, scheduler, lanes, prefix cache and rBlock table
+//! Deterministic cluster simulator. It runs a node's real controller, scheduler, lanes, transfers and prefix cache
 //! in virtual time, on an in-memory network with fault injection. The same seed gives an identical log.
 //!
 //! - [`config`], [`world`]: what to simulate, and the event loop
 //! - [`instance`]: one simulated instance, with [`control`] as the adapter to its controller
 //! - [`debtor`], [`lender`], [`packet`]: drivers for both ends of a lane, and the traffic between them
-//! - [`service`], [`disk`]: the movement of cached blocks between tiers and instances
+//! - [`transfers`], [`disk`]: the driver of transfers between tiers and instances, and the disk
 //! - [`network`], [`fault`], [`cost`], [`launches`]: the network, fault and timing models
 //! - [`workload`], [`trace`], [`clients`]: synthetic and recorded requests, and their latencies
 //! - [`toy`], [`oracle`], [`checker`]: a hash-based attention that makes every token verifiable, the correct outputs,
@@ -34,9 +34,9 @@ pub mod oracle;
 pub mod packet;
 pub mod report;
 pub mod router;
-pub mod service;
 pub mod toy;
 pub mod trace;
+pub mod transfers;
 pub mod workload;
 pub mod world;
 

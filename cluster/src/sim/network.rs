@@ -17,6 +17,7 @@ pub enum Port {
     Lane,
     /// A lane to a host tier, which a GPU interconnect does not reach.
     HostLane,
+    Transfer,
 }
 
 /// Latency, bandwidth and loss parameters.
@@ -99,7 +100,7 @@ pub struct Network<M> {
     cuts: BTreeMap<(Slot, Slot), u32>,
     /// Time until which each link is busy, keyed by `(node, same host, outbound)`.
     busy: BTreeMap<(Slot, bool, bool), Duration>,
-    /// Like `busy`, for the cache service, keyed by `(node, outbound)`. Lanes between hosts take precedence over it.
+    /// Like `busy`, for transfers, keyed by `(node, outbound)`. Lanes between hosts take precedence over it.
     bulk: BTreeMap<(Slot, bool), Duration>,
     names: u64,
     posts: Vec<(Duration, Slot, Arrival<M>)>,
@@ -158,11 +159,19 @@ impl<M> Network<M> {
     }
 
     /// Sends a message of `bytes` bytes, in order. `since` is earlier than `now` if the data was streamed while it was
-    /// being produced.
-    pub fn send(&mut self, now: Duration, since: Duration, rng: &mut ChaCha8Rng, conn: u64, bytes: u64, message: M) {
-        let Some(end) = self.ends.get(&conn).filter(|end| end.open && !end.dead) else { return };
+    /// being produced. Returns when its last byte leaves, unless the connection is broken.
+    pub fn send(
+        &mut self,
+        now: Duration,
+        since: Duration,
+        rng: &mut ChaCha8Rng,
+        conn: u64,
+        bytes: u64,
+        message: M,
+    ) -> Option<Duration> {
+        let end = self.ends.get(&conn).filter(|end| end.open && !end.dead)?;
         let (from, port, peer) = (end.slot, end.port, end.peer);
-        let Some(to) = self.ends.get(&peer).map(|end| end.slot) else { return };
+        let to = self.ends.get(&peer)?.slot;
         let mut start = now;
         match port {
             Port::Control => {
@@ -182,21 +191,17 @@ impl<M> Network<M> {
                     self.occupy_bulk(since, from, to, time);
                 }
             }
+            // Transfers pass through host memory, so a GPU interconnect within a host does not speed them up.
+            Port::Transfer if bytes > 0 => {
+                self.traffic.cache_bytes += bytes;
+                start =
+                    self.occupy_bulk(since, from, to, Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[0]));
+            }
+            Port::Transfer => {}
         }
         let at = start + self.delay(rng, port, from, to);
         self.post(at, peer, Arrival::Message { conn: peer, message });
-    }
-
-    /// Returns the arrival time of a cache service message, or `None` if a partition loses it. Its `bytes` were streamed
-    /// from `since` on. They pass through host memory, so a GPU interconnect within a host does not speed them up.
-    pub fn transfer(&mut self, now: Duration, since: Duration, from: Slot, to: Slot, bytes: u64) -> Option<Duration> {
-        if self.is_cut(from, to) {
-            return None;
-        }
-        self.traffic.cache_bytes += bytes;
-        let time = Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[0]);
-        let sent = if bytes == 0 { now } else { self.occupy_bulk(since, from, to, time) };
-        Some(sent.max(now) + self.config.delay)
+        Some(start)
     }
 
     fn occupy_bulk(&mut self, since: Duration, from: Slot, to: Slot, time: Duration) -> Duration {
@@ -286,6 +291,7 @@ impl<M> Network<M> {
     fn delay(&self, rng: &mut ChaCha8Rng, port: Port, from: Slot, to: Slot) -> Duration {
         match port {
             Port::Lane | Port::HostLane => self.config.lane_delay[usize::from(self.same_host(from, to))],
+            Port::Transfer => self.config.delay,
             Port::Control => {
                 let jitter = self.config.jitter.as_nanos() as u64;
                 self.config.delay + Duration::from_nanos(rng.random_range(0..=jitter))
@@ -331,7 +337,7 @@ mod tests {
         net.dial(zero, &mut rng, 0, Some(1), Port::Control, 9);
         let opened = net.take();
         let Arrival::Connected { conn, ask: 9 } = opened[1].2 else { panic!("{opened:?}") };
-        (0..100).for_each(|i| net.send(zero, zero, &mut rng, conn, 10, i));
+        (0..100).for_each(|i| assert!(net.send(zero, zero, &mut rng, conn, 10, i).is_some()));
         let sent = net.take();
         assert!(sent.windows(2).all(|w| w[0].0 <= w[1].0), "jitter must not reorder messages");
         net.cut(zero, &mut rng, 0, 1);
@@ -384,14 +390,16 @@ mod tests {
     }
 
     #[test]
-    fn cache_transfers_share_a_link_and_fail_in_a_partition() {
+    fn transfers_share_the_links_of_both_ends_with_each_other_and_with_lanes() {
         let (mut net, mut rng) = network(0.0);
         let zero = Duration::ZERO;
-        net.cut(zero, &mut rng, 2, 3);
-        let mut at = |from, to| net.transfer(zero, zero, from, to, 1_000_000).map(|at| at.as_millis());
-        assert_eq!(
-            [at(0, 1), at(0, 2), at(3, 1), at(1, 0), at(2, 3)],
-            [Some(1001), Some(2001), Some(2001), Some(1001), None]
-        );
+        let mut sent = |port, from, to| {
+            net.dial(zero, &mut rng, from, Some(to), port, 1);
+            let Some((_, _, Arrival::Connected { conn, .. })) = net.take().pop() else { panic!("no connection") };
+            net.send(zero, zero, &mut rng, conn, 1_000_000, 0).map(|at| at.as_millis())
+        };
+        let times = [(0, 1), (0, 2), (3, 1), (1, 0)].map(|(from, to)| sent(Port::Transfer, from, to));
+        assert_eq!(times, [1000, 2000, 2000, 1000].map(Some));
+        assert_eq!([sent(Port::Lane, 4, 6), sent(Port::Transfer, 4, 7)], [1000, 2000].map(Some));
     }
 }

@@ -38,15 +38,6 @@ pub enum Packet {
         /// When the partial results will be sent.
         until: Duration,
     },
-    /// A fetched rBlock, written into one of the debtor's receive buffers.
-    Landed {
-        /// Identifies the receive buffer.
-        notify: Notify,
-        /// Id of the fetch.
-        ticket: u64,
-        /// Simulated KV, one hash per token.
-        values: Block,
-    },
 }
 
 impl Hash for Packet {
@@ -56,7 +47,6 @@ impl Hash for Packet {
             Self::Block { offset, values } => (offset, values).hash(state),
             Self::Slot { header, partials, .. } => (header, partials).hash(state),
             Self::Busy { until } => until.hash(state),
-            Self::Landed { ticket, values, .. } => (ticket, values).hash(state),
         }
     }
 }
@@ -76,7 +66,6 @@ impl fmt::Display for Packet {
                 write!(f, "slot {:x} {:?} {sums:x}", notify.0, SlotHeader::decode(header))
             }
             Self::Busy { until } => write!(f, "busy until {until:?}"),
-            Self::Landed { ticket, values, .. } => write!(f, "landed {ticket} {:x}", values.sum()),
         }
     }
 }

@@ -117,7 +117,7 @@ pub struct Report {
     pub cached_tokens: u64,
     /// Hits per tier, including those of retried and preempted requests.
     pub hits: CacheStats,
-    /// KV bytes that the cache services sent between instances.
+    /// KV bytes that transfers sent between instances.
     pub cache_bytes: u64,
     /// rBlocks that instances stored at a peer's offer.
     pub offloaded: u64,

@@ -26,6 +26,8 @@ fn world(seed: u64, bug: Bug, planted: bool) -> Outcome {
         Bug::Epoch => often(1500, |node| Fault::Crash { node, back_ms: 40 }),
         // A creditor replies just after the debtor's timeout.
         Bug::LatePartial => often(1700, |node| Fault::Pause { node, ms: 1100 }),
+        // A copy over the bus takes longer than a step, and than the round trip of the next chunk.
+        Bug::EarlySlotReuse | Bug::UnvalidatedSource => config.setup.cost.bus_bytes_s /= 100.0,
         _ => {}
     }
     let run = || World::new(config).run();
@@ -77,6 +79,16 @@ fn detects_the_eviction_of_a_pinned_block() {
 #[test]
 fn detects_trust_in_a_stale_hint() {
     assert_detected(Bug::StaleHint, 30);
+}
+
+#[test]
+fn detects_a_receive_slot_that_is_reused_before_its_copy() {
+    assert_detected(Bug::EarlySlotReuse, 30);
+}
+
+#[test]
+fn detects_a_served_block_that_was_evicted_while_it_was_read() {
+    assert_detected(Bug::UnvalidatedSource, 150);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use crate::kv::error::MemoryError;
 use crate::kv::pool::{DeviceMemory, KvPool};
 use crate::kv::rblock::{KvRun, KvShape};
 
@@ -83,11 +84,11 @@ pub fn pool(shape: KvShape, blocks: u32) -> Arc<KvPool> {
         fn len(&self) -> usize {
             self.0
         }
-        fn read(&self, _: usize, _: &mut [u8]) -> Result<(), String> {
-            Err("a simulated pool has no bytes".into())
+        fn read(&self, _: usize, _: &mut [u8]) -> Result<(), MemoryError> {
+            Err(MemoryError::Unsupported("a simulated pool has no bytes"))
         }
-        fn write(&self, _: usize, _: &[u8]) -> Result<(), String> {
-            Err("a simulated pool has no bytes".into())
+        fn write(&self, _: usize, _: &[u8]) -> Result<(), MemoryError> {
+            Err(MemoryError::Unsupported("a simulated pool has no bytes"))
         }
     }
     Arc::new(KvPool::on_device(shape, Arc::new(Unbacked(shape.block_bytes().saturating_mul(blocks as usize)))))
@@ -98,6 +99,8 @@ pub fn pool(shape: KvShape, blocks: u32) -> Arc<KvPool> {
 pub struct Block {
     values: Arc<[u64]>,
     sum: u64,
+    /// The tenant whose request computed the block. A helper, which has no request, reads it from its context.
+    pub tenant: u64,
 }
 
 impl std::hash::Hash for Block {
@@ -124,7 +127,7 @@ pub struct Memory {
 
 impl Memory {
     pub fn new(blocks: u32, block_tokens: u32) -> Self {
-        let zeros = Block { values: vec![0; block_tokens as usize].into(), sum: 0 };
+        let zeros = Block { values: vec![0; block_tokens as usize].into(), ..Block::default() };
         Self { block_tokens: block_tokens as usize, blocks: vec![zeros; blocks as usize] }
     }
 
@@ -136,6 +139,10 @@ impl Memory {
             block.sum = block.sum.wrapping_sub(*slot).wrapping_add(*value);
             *slot = *value;
         }
+    }
+
+    pub fn set_tenant(&mut self, block: u32, tenant: u64) {
+        self.blocks[block as usize].tenant = tenant;
     }
 
     /// Copies a block out.

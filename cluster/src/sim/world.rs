@@ -24,10 +24,11 @@ use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
 use super::report::{Report, Violation};
 use super::router::CacheAwareRouter;
-use super::service::Message;
 use super::toy::Digest;
+use super::transfers::Packet;
 use crate::control::row::Stamp;
 use crate::kv::rblock::InstanceId;
+use crate::transfer::wire::Message;
 
 /// Time allowed for all ledgers to converge after a member was wrongly declared dead.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,11 +52,6 @@ enum Event {
     Tick(Slot),
     Net(Slot, Arrival<Payload>),
     Wake(Slot, u64, Wake),
-    Cache {
-        from: InstanceId,
-        to: InstanceId,
-        message: Message,
-    },
     /// This life of an instance notices that it has lost a stage.
     StageLost {
         slot: Slot,
@@ -70,7 +66,7 @@ impl Event {
             Self::Job(_) | Self::Retry(_) => "a request",
             Self::Fault(_) | Self::Restart(_) | Self::Resume(_) | Self::Heal(..) | Self::StageLost { .. } => "a fault",
             Self::Tick(_) | Self::Wake(..) => "a timer",
-            Self::Net(..) | Self::Cache { .. } => "a message",
+            Self::Net(..) => "a message",
         }
     }
 }
@@ -292,7 +288,6 @@ impl World {
         self.now = at;
         let slot = match &event {
             Event::Tick(slot) | Event::Net(slot, _) | Event::Wake(slot, ..) => Some(*slot),
-            Event::Cache { to, .. } => Some(slot_of_instance(*to)),
             _ => None,
         };
         // Defer the events of a paused process, preserving their order.
@@ -334,14 +329,16 @@ impl World {
             Event::Net(slot, Arrival::Message { conn, message: Payload::Lane(packet) }) => {
                 format!("{slot} < {conn}: {packet}")
             }
+            Event::Net(slot, Arrival::Message { conn, message: Payload::Transfer(packet) }) => match packet {
+                Packet::Message(bytes) => format!("{slot} < {conn}: {:.200}", format!("{:?}", Message::decode(bytes))),
+                Packet::Write(to, blocks) => format!("{slot} < {conn}: {} blocks for slot {to}", blocks.len()),
+                Packet::Hello(_) => format!("{slot} < {conn}: hello"),
+            },
             Event::Net(slot, Arrival::Datagram { from, bytes }) => {
                 format!("{slot} < datagram from {from}: {} bytes", bytes.len())
             }
             Event::Net(slot, other) => format!("{slot} < {other:?}"),
             Event::Wake(slot, _, what) => format!("wake {slot} {what:?}"),
-            Event::Cache { from, to, message } => {
-                format!("{} < cache {}: {message}", slot_of_instance(*to), slot_of_instance(*from))
-            }
         }
     }
 
@@ -401,20 +398,7 @@ impl World {
                 self.drive(slot, |it, now| it.on_timer(now, what))
             }
             Event::Wake(..) => Ok(()),
-            Event::Cache { from, to, message } => match self.reaches(slot_of_instance(from), to) {
-                true => self.drive(slot_of_instance(to), |it, now| it.on_cache_message(now, from, message)),
-                false => self.reset_connection(from, to),
-            },
         }
-    }
-
-    /// If the process `to` has died, its host refuses the connection of the cache service of `from`.
-    fn reset_connection(&mut self, from: InstanceId, to: InstanceId) -> Result<(), String> {
-        let (slot, now) = (slot_of_instance(from), self.now);
-        if self.reaches(slot_of_instance(to), from) && self.nodes[slot].paused.is_none() {
-            return self.drive(slot, |it, _| it.on_cache_message(now, to, Message::Reset));
-        }
-        Ok(())
     }
 
     /// True if the process `to` is alive and not partitioned from the node `from`.
@@ -466,9 +450,9 @@ impl World {
                 let life = self.nodes[slot].life;
                 self.push(at, Event::Wake(slot, life, what));
             }
-            Effect::Cache { to, since, bytes, message } => {
-                if let Some(at) = self.network.transfer(now, since, slot, slot_of_instance(to), bytes) {
-                    self.push(at, Event::Cache { from, to, message });
+            Effect::Write { conn, bytes, payload, then } => {
+                if let Some(at) = self.network.send(now, now, rng, conn, bytes, payload) {
+                    self.push(at, Event::Wake(slot, self.nodes[slot].life, then));
                 }
             }
             Effect::Progress { request, tokens } => {
@@ -595,7 +579,7 @@ impl World {
         report.recoveries += counters.recoveries;
         report.recomputed += counters.recomputed_tokens;
         report.helped += counters.helped_tokens;
-        report.offloaded += it.service.offloaded;
+        report.offloaded += it.driver.offloaded();
         report.add_hits(&counters.cache);
     }
 

@@ -13,14 +13,12 @@ use super::inbox::InboxAllocator;
 use super::mailbox::{Geometry, HEADER};
 use crate::kv::exchange::SLOTS;
 
-/// The layout of a [`GpuDirectBuffer`]: incoming KV (at offset 0), inbox slots, outbox slots, outgoing KV.
+/// The layout of a [`GpuDirectBuffer`]: incoming KV (at offset 0), inbox slots and outbox slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuDirectLayout {
     pub geometry: Geometry,
     /// Size of the area for incoming KV, in bytes.
     pub incoming_kv: usize,
-    /// Size of the area for outgoing KV, in bytes.
-    pub outgoing_kv: usize,
 }
 
 impl GpuDirectLayout {
@@ -34,12 +32,8 @@ impl GpuDirectLayout {
         self.inbox_at(slot) + SLOTS * self.geometry.stride()
     }
 
-    pub const fn outgoing_kv_at(&self) -> usize {
-        self.outbox_at(0) - HEADER + SLOTS * self.geometry.stride()
-    }
-
     pub const fn bytes(&self) -> usize {
-        self.outgoing_kv_at() + self.outgoing_kv
+        self.outbox_at(0) - HEADER + SLOTS * self.geometry.stride()
     }
 }
 
@@ -84,14 +78,13 @@ mod tests {
     #[test]
     fn regions_are_disjoint_and_aligned() {
         let geometry = Geometry { heads: 4, head_dim: 8, max_rows: 3, dtype: QueryDtype::Bf16 };
-        let size = GpuDirectLayout { geometry, incoming_kv: 100, outgoing_kv: 30 };
+        let size = GpuDirectLayout { geometry, incoming_kv: 100 };
         let rows = geometry.partial_bytes(geometry.max_rows) - HEADER;
         let parts = [(0, size.incoming_kv)].into_iter();
         let parts = parts.chain((0..SLOTS as u8).map(|slot| (size.inbox_at(slot), rows)));
         let parts = parts.chain((0..SLOTS as u8).map(|slot| (size.outbox_at(slot), rows)));
-        let parts: Vec<_> = parts.chain([(size.outgoing_kv_at(), size.outgoing_kv)]).collect();
+        let parts: Vec<_> = parts.chain([(size.bytes(), 0)]).collect();
         assert!(parts.windows(2).all(|two| two[0].0 + two[0].1 <= two[1].0), "{parts:?}");
-        assert_eq!(parts.last().map(|(at, len)| at + len), Some(size.bytes()));
         assert!(parts.iter().all(|(at, _)| at.is_multiple_of(16)), "{parts:?}");
     }
 }

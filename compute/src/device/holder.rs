@@ -1,6 +1,5 @@
 //! The creditor's side of DistAttention on a device.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use distkv_fabric::Memory;
@@ -168,31 +167,5 @@ pub trait HolderKernel: Send {
 
     fn wait_for_imports(&mut self) -> Result<()> {
         Ok(())
-    }
-
-    /// Like [`export_block`](Self::export_block), to a device address.
-    fn export_block_to_device(
-        &mut self,
-        pool: &Arc<KvPool>,
-        block: BlockIndex,
-        layers: Range<usize>,
-        to: u64,
-    ) -> Result<()> {
-        let _ = (pool, layers, to);
-        Err(DeviceError::System(format!("cannot copy rBlock {block} to device memory: the pool is not on a GPU")))
-    }
-
-    /// Copies `layers` of an rBlock, contiguously, to offset `at` of `to`.
-    fn export_block(
-        &mut self,
-        pool: &Arc<KvPool>,
-        block: BlockIndex,
-        layers: Range<usize>,
-        to: &Memory,
-        at: usize,
-    ) -> Result<()> {
-        let bytes = pool.shape().layer_bytes();
-        let copy = |(layer, at)| pool.copy_layer_to(layer, block, to, at);
-        layers.zip((at..).step_by(bytes)).try_for_each(copy).map_err(|e| DeviceError::System(e.to_string()))
     }
 }

@@ -36,6 +36,13 @@ pub struct Geometry {
 }
 
 impl Geometry {
+    /// The geometry that fits the queries of all `layers`, which have the same number of heads.
+    pub fn of(layers: &[super::LayerAttention], max_rows: usize, dtype: QueryDtype) -> Self {
+        let most =
+            |size: fn(&super::AttentionShape) -> usize| layers.iter().map(|it| size(&it.heads)).max().unwrap_or(0);
+        Self { heads: most(|it| it.heads), head_dim: most(|it| it.head_dim), max_rows, dtype }
+    }
+
     /// The row layout of a layer with this head dimension.
     pub const fn row_layout(&self, head_dim: usize) -> RowLayout {
         RowLayout { heads: self.heads, width: self.heads * head_dim, dtype: self.dtype }

@@ -36,6 +36,7 @@ mod steps;
 mod storage;
 pub mod tensor;
 
+use crate::kv::error::MemoryError;
 pub use crate::kv::groups::KvLayer;
 pub use crate::kv::heads::{AttentionShape, LayerAttention};
 pub use crate::kv::step::{AttnSeq, RowSlot, StepInput};
@@ -64,6 +65,25 @@ pub enum DeviceError {
     /// A fatal error: this process can no longer use the device.
     #[error("the device is lost: {0}")]
     Lost(String),
+}
+
+impl From<DeviceError> for MemoryError {
+    fn from(error: DeviceError) -> Self {
+        match error {
+            DeviceError::OutOfMemory(detail) => Self::OutOfMemory(detail),
+            error => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl From<MemoryError> for DeviceError {
+    fn from(error: MemoryError) -> Self {
+        match error {
+            MemoryError::OutOfMemory(detail) => Self::OutOfMemory(detail),
+            MemoryError::Unsupported(what) => Self::Unsupported(what.into()),
+            MemoryError::Failed(detail) => Self::System(detail),
+        }
+    }
 }
 
 pub type Result<T> = std::result::Result<T, DeviceError>;

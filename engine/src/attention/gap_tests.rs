@@ -1,5 +1,4 @@
-//! Rows in the middle of a sequence whose later tokens have KV already: what a
-//! debtor that computes lost tokens again asks of itself and of its creditors.
+//! When a debtor recomputes lost tokens, its queries are in the middle of a sequence whose later tokens have KV already.
 
 use std::sync::Arc;
 
@@ -19,10 +18,9 @@ fn noise(count: usize, seed: u64) -> Vec<f32> {
     (0..count).map(|_| next()).collect()
 }
 
-/// A plan names all blocks placed under a loan, in the order in which they were
-/// placed. For rows in a gap some lie behind the row: kernels mask by position.
+/// A plan lists all blocks of a loan, including those after a recomputed token. Kernels must mask them by position.
 #[test]
-fn blocks_behind_a_row_are_not_attended_to() {
+fn blocks_after_a_row_are_not_attended_to() {
     let shape = AttentionShape { heads: 4, kv_heads: 2, head_dim: 16, scale: 0.25, latent: None };
     let kv = KvShape { layers: 1, kv_heads: 2, head_dim: 16, block_tokens: 16, dtype: KvDtype::F32 };
     let pool = Arc::new(KvPool::new(kv, 8).unwrap());
@@ -33,8 +31,7 @@ fn blocks_behind_a_row_are_not_attended_to() {
             reference::write_kv(&pool, &shape, 0, block, v, head, token, &row);
         }
     }
-    // Placed: what lies behind the gap [16, 48) first, then the gap's first
-    // block, whose row is being computed; last what lies before it.
+    // The gap is the tokens 16..48. The blocks after it were placed first, then its own first block, then the one before.
     let run = |block, position| KvRun { block, position, tokens: 16 };
     let runs = [run(5, 48), run(2, 64), run(7, 96), run(0, 16), run(3, 0)];
     let mut holder = CpuHolder::new(CpuOptions { threads: 2, ..CpuOptions::default() }).unwrap();

@@ -1,37 +1,26 @@
-//! DistAttention: attention over a KV cache whose rBlocks lie at several
-//! instances.
+//! DistAttention: attention over a KV cache whose rBlocks are stored at several instances.
 //!
-//! A sequence's keys are cut into parts by where they lie. Each holder computes
-//! its MicroAttention, a *partial* `(o, lse)` a query row and head: `o` the
-//! attention over that part alone, `lse` the natural logarithm of the sum of
-//! exponentiated scores, −∞ where the part has no key. Partials merge (paper,
-//! equations of section "DistAttention", in the (o, lse) form):
+//! Each instance attends to the keys that it holds. This MicroAttention yields a *partial* `(o, lse)` for each query row
+//! and head: `o` is the attention output over those keys alone, and `lse` is the logarithm of the sum of their
+//! exponentiated scores, or −∞ if there are none. Two partials merge into the partial of both sets of keys:
 //!
 //! ```text
 //! lse = ln(e^lse₁ + e^lse₂)      o = e^(lse₁ − lse) · o₁ + e^(lse₂ − lse) · o₂
 //! ```
 //!
-//! which is exact, associative and commutative up to rounding; it is done in
-//! f32 by [`Exchange::merge_partials`](crate::device::Exchange::merge_partials).
+//! The merge is exact, associative and commutative up to rounding, and is computed in f32 by
+//! [`Exchange::merge_partials`](crate::device::Exchange::merge_partials).
 //!
-//! The **debtor** ([`debtor::Debtor`], owned by the engine thread) sends each
-//! layer's queries to the **creditors** ([`creditor::Creditor`], a thread of
-//! its own at each instance that lends), attends to its own keys meanwhile, and
-//! merges what comes back. Both drive the values of [`lane`](crate::lane), which
-//! decide; here are the transports and the devices, which meet in a lane's memory
-//! ([`mailbox`](crate::device::mailbox)).
+//! To follow one query, read [`debtor`] and then [`creditor`]. Their submodules open lanes and store KV. Both drive the
+//! state machines of [`lane`](crate::lane), which make the decisions; the code here moves bytes and launches kernels.
 
-mod config;
 pub mod creditor;
 pub mod debtor;
-pub mod event;
-pub mod exchange;
 pub mod fallback;
 #[cfg(test)]
 mod gap_tests;
-mod landing;
-mod meeting;
 pub mod paths;
+mod peer_mapping;
 pub mod probe;
-mod rooms;
-mod source;
+mod slots;
+pub mod stats;

@@ -8,12 +8,13 @@ use std::time::Duration;
 use super::fallback::Fallback;
 use super::probe::PathCost;
 use crate::kv::rblock::InstanceId;
+use crate::lane::error::LaneError;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PathEntry {
     pub transport: &'static str,
     /// The measurement, or why it failed.
-    pub cost: Result<PathCost, String>,
+    pub cost: Result<PathCost, LaneError>,
 }
 
 /// The path of the lane to a creditor.
@@ -133,11 +134,11 @@ mod tests {
         let path = |cost| vec![PathEntry { transport: "verbs", cost }];
         let works = PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 };
         assert_eq!(due(at(0)), Some(one));
-        table.set_paths(one, path(Err("no port".into())), at(0));
+        table.set_paths(one, path(Err(LaneError::io("no port"))), at(0));
         table.set_paths(other, path(Ok(works)), at(0));
         for (last, next) in [(0, 10), (10, 30), (30, 70)] {
             assert_eq!((due(at(last)), due(at(next - 1)), due(at(next))), (None, None, Some(one)));
-            table.set_paths(one, path(Err("no port".into())), at(next));
+            table.set_paths(one, path(Err(LaneError::io("no port"))), at(next));
         }
         table.set_paths(one, path(Ok(works)), at(150));
         assert_eq!(due(at(100_000)), None);

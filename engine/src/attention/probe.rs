@@ -1,8 +1,7 @@
-//! What an exchange with a creditor takes over a transport: some are done, with bytes
-//! that mean nothing, over a connection of their own.
+//! Measures the latency and bandwidth of a path to a creditor, by exchanging dummy data over a separate connection.
 //!
-//! The debtor's end is [`measure`], on a thread of its own; the creditor's is
-//! [`Echo`], on the thread that answers queries, which is the one whose delays count.
+//! The debtor calls [`measure`] on a background thread. At the creditor, [`Echo`] runs on the thread that serves queries,
+//! so that the result includes that thread's wake-up time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,62 +9,55 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::{Access, Address, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
 
-use super::event::OwnedEvent;
-use crate::codec::{Reader, WriteExt};
+use crate::codec;
+use crate::event::OwnedEvent;
+use crate::lane::error::LaneError;
 
-/// First word of a connection that only measures.
+/// Tells a probe's hello from a lane's.
 const MAGIC: u32 = 0x5076_4b44; // "DKvP"
 const MAX_KEY: usize = 64;
 
-/// An exchange's bytes each way, how often it is done, and how it is called.
+/// One kind of round trip: its bytes in each direction, its number of repetitions, and its notification.
 struct Size {
     bytes: usize,
     rounds: usize,
     notify: Notify,
 }
 
-/// The queries of a token of a model of 8 billion parameters, about.
+/// About the size of one token's queries in a model with 8 billion parameters.
 const ROW: Size = Size { bytes: 16 << 10, rounds: 32, notify: Notify(0) };
-/// Enough for the bandwidth to show.
+/// Large enough to be bound by bandwidth.
 const BULK: Size = Size { bytes: 1 << 20, rounds: 4, notify: Notify(1) };
 
-/// What a path takes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PathCost {
-    /// An exchange of a token's queries and partials, without the attention: the fastest
-    /// of some.
+    /// The shortest round trip of one token's queries and partials, without the attention.
     pub exchange: Duration,
-    /// Bytes a second, one way.
+    /// The bandwidth in one direction.
     pub bytes_per_s: f64,
 }
 
 fn hello(key: &RemoteKey) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.put_u32(MAGIC);
-    out.put_bytes(&key.0);
-    out
+    codec::to_vec(&(MAGIC, &key.0))
 }
 
-/// Where whoever wants to measure takes answers; `None`: it wants something else.
+/// The key of the probe's buffer, or `None` if the hello is not a probe's.
 fn decode(hello: &[u8]) -> Option<RemoteKey> {
-    let mut r = Reader::new(hello);
-    let is_probe = r.u32().ok()? == MAGIC;
-    let key = is_probe.then(|| r.bytes("the bytes of a key", MAX_KEY).ok()).flatten()?.to_vec();
-    r.finish().ok()?;
-    Some(RemoteKey(key))
+    let (magic, key): (u32, Vec<u8>) = codec::decode(hello).ok()?;
+    (magic == MAGIC && key.len() <= MAX_KEY).then_some(RemoteKey(key))
 }
 
-/// Answers those that measure.
+/// The creditor's end of all probes.
 #[derive(Default)]
 pub(super) struct Echo {
-    /// What is written here and sent back, the same bytes for all.
+    /// The buffer that probes write to and that is sent back. They share it, because its contents do not matter.
     region: Option<(RegionId, RemoteKey)>,
     peers: BTreeMap<PeerId, RemoteKey>,
 }
 
 impl Echo {
-    /// Takes a new connection on, if it is one that measures; an error ends it.
-    pub fn accept(
+    /// Accepts a probe, and returns the result of replying to it. `None` if the connection is not a probe's.
+    pub fn handle_hello(
         &mut self,
         transport: &mut dyn Transport,
         peer: PeerId,
@@ -89,8 +81,8 @@ impl Echo {
         Ok(key)
     }
 
-    /// Sends back what a peer wrote, if it measures.
-    pub fn answer(
+    /// Writes back as many bytes as a probe has written. `None` if the connection is not a probe's.
+    pub fn handle_notify(
         &self,
         transport: &mut dyn Transport,
         peer: PeerId,
@@ -102,8 +94,7 @@ impl Echo {
         Some(transport.write(peer, exchange(*region, remote, &size)))
     }
 
-    /// A connection is over.
-    pub fn forget(&mut self, peer: PeerId) {
+    pub fn remove(&mut self, peer: PeerId) {
         self.peers.remove(&peer);
     }
 }
@@ -113,26 +104,25 @@ fn exchange<'a>(local: RegionId, remote: &'a RemoteKey, size: &Size) -> Write<'a
     Write { local, local_offset: 0, len, remote, remote_offset: 0, notify: Some(size.notify) }
 }
 
-/// Measures the path over `transport`, which nobody else uses, to the creditor at
-/// `address`, in `limit` at most, unless told to `stop`.
+/// Measures the path to the creditor at `address`. `transport` must have no other connections. Gives up after `limit`,
+/// or when `stop` is set.
 pub fn measure(
     transport: &mut dyn Transport,
     address: &Address,
     limit: Duration,
     stop: &AtomicBool,
-) -> Result<PathCost, String> {
-    let text = |error: distkv_fabric::Error| error.to_string();
-    let memory = Memory::new(BULK.bytes).map_err(text)?;
-    let region = transport.register(&memory, Access::RemoteWrite).map_err(text)?;
+) -> Result<PathCost, LaneError> {
+    let memory = Memory::new(BULK.bytes).map_err(LaneError::io)?;
+    let region = transport.register(&memory, Access::RemoteWrite).map_err(LaneError::io)?;
     let measured = transport.remote_key(region).and_then(|key| transport.connect(address, &hello(&key)));
-    let measured = measured.map_err(text).and_then(|peer| {
+    let measured = measured.map_err(LaneError::io).and_then(|peer| {
         let (until, events) = (Instant::now() + limit, VecDeque::new());
         let mut probe = Probe { transport: &mut *transport, peer, region, until, stop, events };
         let cost = probe.run();
         transport.disconnect(peer);
         cost
     });
-    transport.deregister(region).map_err(text)?;
+    transport.deregister(region).map_err(LaneError::io)?;
     measured
 }
 
@@ -143,57 +133,55 @@ struct Probe<'a> {
     region: RegionId,
     until: Instant,
     stop: &'a AtomicBool,
-    /// Of the last poll, to be looked at still.
+    /// The events of the last poll that have not been handled.
     events: VecDeque<OwnedEvent>,
 }
 
 impl Probe<'_> {
-    fn run(&mut self) -> Result<PathCost, String> {
+    fn run(&mut self) -> Result<PathCost, LaneError> {
         let key = loop {
             match self.next(true)? {
                 OwnedEvent::Connected(_) => {}
                 OwnedEvent::Message(_, key) if key.len() <= MAX_KEY => break RemoteKey(key),
-                _ => return Err("it does not answer as a creditor does".into()),
+                _ => return Err(LaneError::Violation("an unexpected reply to a probe")),
             }
         };
         let exchange = self.fastest(&key, &ROW)?;
         let bulk = self.fastest(&key, &BULK)?;
-        // Both ways, less what does not depend on the size.
+        // Subtracting the small round trip removes the latency. The bytes travel in both directions.
         let moving = bulk.saturating_sub(exchange).max(Duration::from_nanos(1));
         Ok(PathCost { exchange, bytes_per_s: 2.0 * (BULK.bytes - ROW.bytes) as f64 / moving.as_secs_f64() })
     }
 
-    fn fastest(&mut self, key: &RemoteKey, size: &Size) -> Result<Duration, String> {
+    fn fastest(&mut self, key: &RemoteKey, size: &Size) -> Result<Duration, LaneError> {
         let mut fastest = Duration::MAX;
         for _ in 0..size.rounds {
             let started = Instant::now();
-            self.transport.write(self.peer, exchange(self.region, key, size)).map_err(|error| error.to_string())?;
+            self.transport.write(self.peer, exchange(self.region, key, size)).map_err(LaneError::io)?;
             match self.next(false)? {
                 OwnedEvent::Notified(_, notify) if notify == size.notify => {}
-                _ => return Err("it does not answer as a creditor does".into()),
+                _ => return Err(LaneError::Violation("an unexpected reply to a probe")),
             }
             fastest = fastest.min(started.elapsed());
         }
         Ok(fastest)
     }
 
-    /// What comes next of the peer; `idle`: it may take long, and nobody looks at the
-    /// clock.
-    fn next(&mut self, idle: bool) -> Result<OwnedEvent, String> {
+    /// The next event of the connection. It sleeps while waiting if `may_sleep`, and otherwise spins for accuracy.
+    fn next(&mut self, may_sleep: bool) -> Result<OwnedEvent, LaneError> {
         loop {
             let (peer, events) = (self.peer, &mut self.events);
-            let text = |error: distkv_fabric::Error| error.to_string();
             if events.is_empty() {
-                self.transport.poll(&mut |event| events.push_back(event.into())).map_err(text)?;
+                self.transport.poll(&mut |event| events.push_back(event.into())).map_err(LaneError::io)?;
                 events.retain(|event| event.peer() == peer);
             }
             match events.pop_front() {
-                Some(OwnedEvent::Closed(_, reason)) => return Err(reason),
+                Some(OwnedEvent::Closed(_, reason)) => return Err(LaneError::Io(reason)),
                 Some(event) => return Ok(event),
                 None if Instant::now() > self.until || self.stop.load(Ordering::Acquire) => {
-                    return Err("it did not answer in time".into());
+                    return Err(LaneError::TimedOut("the reply to a probe"));
                 }
-                None if idle => self.transport.wait(Duration::from_millis(5)).map_err(text)?,
+                None if may_sleep => self.transport.wait(Duration::from_millis(5)).map_err(LaneError::io)?,
                 None => std::thread::yield_now(),
             }
         }
@@ -214,28 +202,30 @@ mod tests {
     #[test]
     fn a_path_is_measured_by_exchanges() {
         for kind in [Kind::Loopback, Kind::Tcp, Kind::Shm] {
-            let (mut near, mut far) = (bind(kind), bind(kind));
-            let address = far.address();
+            let (mut debtor, mut creditor) = (bind(kind), bind(kind));
+            let address = creditor.address();
             let done = AtomicBool::new(false);
             let cost = std::thread::scope(|scope| {
                 scope.spawn(|| {
                     let (mut echo, mut events) = (Echo::default(), Vec::<OwnedEvent>::new());
                     while !done.load(Ordering::Acquire) {
-                        far.poll(&mut |event| events.push(event.into())).unwrap();
+                        creditor.poll(&mut |event| events.push(event.into())).unwrap();
                         for event in events.drain(..) {
                             match event {
                                 OwnedEvent::Accepted(peer, hello) => {
-                                    echo.accept(&mut *far, peer, &hello).unwrap().unwrap()
+                                    echo.handle_hello(&mut *creditor, peer, &hello).unwrap().unwrap()
                                 }
-                                OwnedEvent::Notified(peer, n) => echo.answer(&mut *far, peer, n).unwrap().unwrap(),
-                                OwnedEvent::Closed(peer, _) => echo.forget(peer),
+                                OwnedEvent::Notified(peer, n) => {
+                                    echo.handle_notify(&mut *creditor, peer, n).unwrap().unwrap()
+                                }
+                                OwnedEvent::Closed(peer, _) => echo.remove(peer),
                                 event => panic!("{event:?}"),
                             }
                         }
                         std::thread::yield_now();
                     }
                 });
-                let cost = measure(&mut *near, &address, Duration::from_secs(60), &done);
+                let cost = measure(&mut *debtor, &address, Duration::from_secs(60), &done);
                 done.store(true, Ordering::Release);
                 cost.unwrap()
             });
@@ -245,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_hello_measures() {
+    fn a_truncated_or_extended_hello_is_not_a_probe() {
         let hello = hello(&RemoteKey(vec![1, 2, 3]));
         assert_eq!(decode(&hello), Some(RemoteKey(vec![1, 2, 3])));
         assert!((0..hello.len()).all(|len| decode(&hello[..len]).is_none()));
@@ -253,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_there_is_an_error_in_time() {
+    fn a_silent_listener_times_out() {
         let mut tcp = bind(Kind::Tcp);
         // A listener that never answers.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

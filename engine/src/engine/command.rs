@@ -72,8 +72,13 @@ pub enum Command {
         seq: SeqId,
         reason: String,
     },
-    /// A load from the disk or a peer has finished.
+    /// A load of cached blocks has finished.
     Loaded(Loaded),
+    /// The transfer of a migration has ended; see [`Iteration::migrated`](crate::lane::iteration::Iteration::migrated).
+    Migrated {
+        id: u64,
+        found: Vec<bool>,
+    },
     /// A creditor is gone, and its KV with it.
     CreditorLost {
         creditor: InstanceId,

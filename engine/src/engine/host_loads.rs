@@ -1,73 +1,62 @@
-//! Loads cached blocks from the host tier into the main pool.
-//!
-//! This runs on the engine thread, unlike other loads, so that a step can start before its load has finished and wait
-//! for it layer by layer.
+//! Executes the copies of loads from the host tier. Unlike other transfers, they are started by the engine thread, so
+//! that a step can begin before its load has finished and wait for it layer by layer.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use crate::kv::copy::{BlockCopier, Direction, HostBlocks};
+use crate::kv::error::MemoryError;
 use crate::kv::pool::KvPool;
-use crate::kv::table::BlockRef;
 use crate::kv::tiers::{Load, Loaded};
+use crate::transfer::{BlockCopy, Place, TransferService, pairs};
 
-struct Transfer {
-    copy: u64,
-    /// References to `(destination, source)`, held until the copy has finished.
-    blocks: Vec<(BlockRef, BlockRef)>,
-    /// `None` once the load has been reported early.
+struct Copying {
+    copy: BlockCopy,
+    /// The copier's number for it.
+    number: u64,
+    /// `None` if the load was reported when it started.
     result: Option<Loaded>,
 }
 
 pub(super) struct HostLoads {
-    main: Arc<KvPool>,
-    host: Arc<KvPool>,
+    service: TransferService,
     copier: Box<dyn BlockCopier>,
-    transfers: VecDeque<Transfer>,
+    copies: VecDeque<Copying>,
 }
 
 impl HostLoads {
-    pub fn new(main: Arc<KvPool>, host: Arc<KvPool>) -> Result<Self, String> {
-        Ok(Self { copier: main.copier()?, main, host, transfers: VecDeque::new() })
+    pub fn new(main: &KvPool, service: TransferService) -> Result<Self, MemoryError> {
+        Ok(Self { service, copier: main.copier()?, copies: VecDeque::new() })
     }
 
     pub fn is_busy(&self) -> bool {
-        !self.transfers.is_empty()
+        !self.copies.is_empty()
     }
 
     /// Starts a load. With `overlap` its result is returned at once, and [`order_step`](Self::order_step) must precede
     /// each step. Otherwise [`poll`](Self::poll) returns it.
-    pub fn start(&mut self, load: Load, overlap: bool) -> Result<Option<Loaded>, String> {
-        let mut cache = self.host.cache();
-        let sources: Vec<_> = load.blocks.iter().map(|(name, _)| cache.pin(&name.hash)).collect();
-        drop(cache);
-        let loaded = Loaded { ticket: load.ticket, found: sources.iter().map(Option::is_some).collect() };
-        let blocks: Vec<_> = load.blocks.iter().zip(sources).filter_map(|((_, to), from)| Some((*to, from?))).collect();
-        if blocks.is_empty() {
-            return Ok(Some(loaded));
-        }
-        let mut cache = self.main.cache();
-        blocks.iter().for_each(|(destination, _)| assert!(cache.retain(*destination), "a load references its blocks"));
-        drop(cache);
-        let pairs: Vec<_> = blocks.iter().map(|(destination, source)| (destination.index, source.index)).collect();
-        let copy = self.copier.start(Direction::IntoPool, &HostBlocks::of_pool(&self.host), &pairs)?;
+    pub fn start(&mut self, load: Load, overlap: bool) -> Result<Option<Loaded>, MemoryError> {
+        let (ticket, wanted) = (load.ticket, load.blocks.clone());
+        // The transfer references its sources, so the blocks that it will find are known from the start.
+        let Some(copy) = self.service.load(load, Box::new(drop)) else {
+            return Ok(Some(Loaded { ticket, found: vec![false; wanted.len()] }));
+        };
+        let (Place::Pool(host, _), Place::Pool(_, to)) = (&copy.from, &copy.to) else { unreachable!("both are pools") };
+        let mut copied = to.iter().peekable();
+        let loaded =
+            Loaded { ticket, found: wanted.iter().map(|(_, block)| copied.next_if_eq(&block).is_some()).collect() };
+        let number =
+            self.copier.start(Direction::IntoPool, &HostBlocks::of_pool(host), &pairs(&copy.to, &copy.from))?;
         let (early, result) = if overlap { (Some(loaded), None) } else { (None, Some(loaded)) };
-        self.transfers.push_back(Transfer { copy, blocks, result });
+        self.copies.push_back(Copying { copy, number, result });
         Ok(early)
     }
 
     /// Returns the result of the next finished load that has not been reported.
-    pub fn poll(&mut self) -> Result<Option<Loaded>, String> {
-        while let Some(transfer) = self.transfers.front() {
-            if !self.copier.is_finished(transfer.copy)? {
-                break;
-            }
-            let Some(Transfer { blocks, result, .. }) = self.transfers.pop_front() else { break };
-            let mut cache = self.main.cache();
-            blocks.iter().rev().for_each(|(destination, _)| cache.release(*destination));
-            drop(cache);
-            let mut cache = self.host.cache();
-            blocks.iter().for_each(|(_, source)| cache.release_duplicate(*source));
+    pub fn poll(&mut self) -> Result<Option<Loaded>, MemoryError> {
+        while self.copies.front().map_or(Ok(false), |oldest| self.copier.is_finished(oldest.number))?
+            && let Some(Copying { copy, result, .. }) = self.copies.pop_front()
+        {
+            self.service.finish_copy(&copy);
             if result.is_some() {
                 return Ok(result);
             }
@@ -76,7 +65,7 @@ impl HostLoads {
     }
 
     /// Orders the next step after the loads that were reported early.
-    pub fn order_step(&mut self) -> Result<(), String> {
+    pub fn order_step(&mut self) -> Result<(), MemoryError> {
         match self.last_reported() {
             Some(copy) if !self.copier.overlap_with_next_step(copy)? => self.copier.wait(copy),
             _ => Ok(()),
@@ -84,22 +73,27 @@ impl HostLoads {
     }
 
     /// Waits for the loads that were reported early.
-    pub fn wait(&mut self) -> Result<(), String> {
+    pub fn wait(&mut self) -> Result<(), MemoryError> {
         self.last_reported().map_or(Ok(()), |copy| self.copier.wait(copy))
     }
 
     /// Copies finish in order, so the last one stands for all.
     fn last_reported(&self) -> Option<u64> {
-        self.transfers.iter().rev().find(|transfer| transfer.result.is_none()).map(|transfer| transfer.copy)
+        self.copies.iter().rev().find(|copying| copying.result.is_none()).map(|copying| copying.number)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
     use super::*;
+    use crate::control::directory::Directory;
     use crate::kv::name::{BlockHash, Chain, Salt};
-    use crate::kv::rblock::{KvDtype, KvShape};
+    use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
     use crate::kv::tiers::Source;
+    use crate::transfer::ServiceParts;
 
     #[test]
     fn a_load_copies_what_the_host_tier_has_and_returns_its_references() {
@@ -111,7 +105,18 @@ mod tests {
         host.write(host.offset(1, source.index), &[7; 32]).unwrap();
         host.cache().insert(chain.names()[1], source);
         host.cache().release(source);
-        let mut loads = HostLoads::new(main.clone(), host.clone()).unwrap();
+        let (instance, pools) = (InstanceId(1), vec![main.clone(), host.clone()]);
+        let parts = ServiceParts {
+            instance,
+            transports: Vec::new(),
+            pools: Arc::new(move || pools.clone()),
+            loans: Vec::new(),
+            disk: None,
+            directory: Directory::new(instance),
+            lend: 0.0,
+            deadline: Duration::from_secs(60),
+        };
+        let mut loads = HostLoads::new(&main, TransferService::start(parts).unwrap()).unwrap();
         for overlap in [false, true] {
             let blocks: Vec<_> = chain.names().iter().map(|name| (*name, main.cache().allocate().unwrap())).collect();
             let early = loads.start(Load { ticket: 3, source: Source::Host, blocks: blocks.clone() }, overlap).unwrap();

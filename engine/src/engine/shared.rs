@@ -10,7 +10,7 @@ use super::command::Command;
 use super::handle::{EngineStats, Output, Rejected, Request, Submit};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
-use crate::attention::exchange::ExchangeStats;
+use crate::attention::stats::ExchangeStats;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::schedule::capacity::Capacity;

@@ -5,7 +5,7 @@ mod ranks;
 mod tokens;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -22,18 +22,19 @@ use super::speculation::{Drafter, Speculation, SpeculationConfig};
 use super::timing::{Timing, Work};
 use super::turn::{LayerMap, TurnHook};
 use crate::attention::debtor::Debtor;
-use crate::attention::exchange::ExchangeStats;
+use crate::attention::stats::ExchangeStats;
 use crate::control::perf::PerfModel;
 use crate::control::row::Backlog;
 use crate::device::nvtx::range;
 use crate::device::{Device, DeviceError, LayerAttention};
+use crate::kv::error::MemoryError;
 use crate::kv::pool::KvPool;
-use crate::kv::tiers::{Load, Source, Tiers};
+use crate::kv::tiers::{Load, Loaded, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
 use crate::model::transformer::Transformer;
 use crate::parallel::Leader;
 use crate::schedule::batch::BatchItem;
-use crate::schedule::cooperative::RingLink;
+use crate::schedule::cooperative::Order;
 use crate::schedule::cooperative::helper::HELPED;
 use crate::schedule::cooperative::wire::{Body, Message};
 use crate::schedule::interface::{Action, Event, Mode, SchedulerConfig};
@@ -41,6 +42,7 @@ use crate::schedule::locate::Locator;
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
 use crate::schedule::waits::Watchdog;
+use crate::transfer::{Done, TransferService};
 
 /// Capacity of the command queue.
 const INBOX: usize = 4096;
@@ -68,9 +70,8 @@ pub struct Engine<D: Device> {
     start: Instant,
     debtor: Debtor,
     control: Box<dyn ControlPlane>,
-    load: Box<dyn FnMut(Load) + Send>,
+    transfers: TransferService,
     host_loads: Option<HostLoads>,
-    ring: Box<dyn RingLink>,
     layer_map: LayerMap,
     inbox: Receiver<Command>,
     shared: Arc<Shared>,
@@ -130,10 +131,7 @@ pub struct Parts<D: Device> {
     pub tiers: Tiers,
     /// The cost model that decides where cached blocks come from.
     pub locator: Box<dyn Locator>,
-    /// Starts a load from the disk or a peer, which must result in [`Command::Loaded`].
-    pub load: Box<dyn FnMut(Load) + Send>,
-    /// Messages in the other direction arrive as [`Command::Ring`].
-    pub ring: Box<dyn RingLink>,
+    pub transfers: TransferService,
     pub debtor: Debtor,
     pub exchange: Arc<ExchangeStats>,
     pub control: Box<dyn ControlPlane>,
@@ -169,8 +167,10 @@ where
             exchange: parts.exchange,
             lost: lost.clone(),
         });
-        let host_loads =
-            parts.tiers.host.clone().map(|host| HostLoads::new(parts.tiers.main.clone(), host)).transpose();
+        let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
+        // A message that finds the queue full is lost, which cooperative prefill tolerates.
+        let queue = commands.clone();
+        parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));
         let (stages, local_only) =
             parts.leader.as_ref().map_or((1, false), |leader| (leader.stages(), !leader.is_pooled));
         let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
@@ -186,7 +186,6 @@ where
             ),
             logits: vec![0.0; config.schedule.max_logits * parts.model.config().vocab],
             layer_map: LayerMap::new(parts.model.groups().pooled(), pool.shape()),
-            ring: parts.ring,
             device: parts.device,
             model: parts.model,
             pool,
@@ -197,8 +196,8 @@ where
             start: Instant::now(),
             debtor: parts.debtor,
             control: parts.control,
-            load: parts.load,
-            host_loads: host_loads.map_err(DeviceError::System)?,
+            transfers: parts.transfers,
+            host_loads: host_loads.transpose()?,
             inbox,
             shared: shared.clone(),
             clients: Clients::default(),
@@ -245,6 +244,7 @@ where
             }
         }
         self.clients.fail_all(&format!("the node was stopped; {NODE_ENDS}"));
+        self.transfers.execute(Order::Close);
         self.release_detached();
         (!self.was_told_to_stop).then_some((self.inbox, self.control))
     }
@@ -289,6 +289,7 @@ where
             }
             Command::Refused { seq, reason } => self.iteration.refused(seq, &reason),
             Command::Loaded(loaded) => self.iteration.scheduler.handle(Event::Loaded(self.start.elapsed(), loaded)),
+            Command::Migrated { id, found } => self.iteration.migrated(id, found),
             Command::CreditorLost { creditor, reason } => {
                 tracing::debug!(%creditor, reason, "a creditor is gone");
                 self.iteration.creditor_lost(&mut self.debtor, creditor);
@@ -300,7 +301,7 @@ where
                 self.shared.lendable.store(slack.cap, Ordering::Relaxed);
                 self.iteration.scheduler.handle(Event::Lendable(slack));
             }
-            Command::LeaseUntil { creditor, until } => self.debtor.lease_until(creditor, until),
+            Command::LeaseUntil { creditor, until } => self.debtor.set_lease(creditor, until),
             Command::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
             Command::Moves(plan) => self.iteration.scheduler.handle(Event::Plan(plan)),
             Command::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
@@ -443,10 +444,10 @@ where
             return (model.forward(device, pool, &batch.input(), debtor), Duration::ZERO);
         };
         let is_cancelled = || turn.seq == HELPED && shared.lock_queue().submitted() > 0;
-        let mut hook = TurnHook::start(batch, turn, (debtor, &mut *self.ring), (pool, &self.layer_map), &is_cancelled);
+        let mut hook = TurnHook::start(batch, turn, (debtor, &self.transfers), (pool, &self.layer_map), &is_cancelled);
         let computed = model.forward(device, pool, &batch.input(), &mut hook);
         let waited = hook.finish(device, computed.is_err()).inspect_err(|reason| {
-            tracing::info!(runner = %turn.ring.runner, reason, "a turn in a long prompt's ring failed");
+            tracing::info!(runner = %turn.ring.runner, %reason, "a turn in a long prompt's ring failed");
             scheduler.handle(Event::TurnFailed(turn.seq));
         });
         (computed, waited.unwrap_or_default())
@@ -501,18 +502,37 @@ where
             tracing::trace!(?action, "scheduler action");
             match action {
                 Action::Load(load) if load.source == Source::Host => loaded |= self.start_host_load(load),
-                Action::Load(load) => (self.load)(load),
-                Action::Ring(order) => self.ring.execute(order),
+                Action::Load(load) => {
+                    let ticket = load.ticket;
+                    let done = self.report(move |found| Command::Loaded(Loaded { ticket, found }));
+                    let copy = self.transfers.load(load, done);
+                    assert!(copy.is_none(), "the engine copies only from the host tier");
+                }
+                Action::Ring(order) => self.transfers.execute(order),
                 Action::Fail { seq, message } => self.clients.out_of_memory(seq, message),
                 action => self.control.execute(action),
             }
         }
+        for (id, migration) in self.iteration.take_migrations() {
+            self.transfers.migrate(migration, self.report(move |found| Command::Migrated { id, found }));
+        }
         for failure in self.iteration.take_failed() {
             let Failure { creditor, reason, .. } = &failure;
-            tracing::warn!(%creditor, reason, "lost a creditor");
+            tracing::warn!(%creditor, %reason, "lost a creditor");
             self.control.creditor_failed(failure);
         }
         loaded
+    }
+
+    /// The callback that puts a transfer's result into this engine's queue, as a `command`.
+    fn report(&self, command: impl FnOnce(Vec<bool>) -> Command + Send + 'static) -> Done {
+        let queue = self.shared.inbox.clone();
+        Box::new(move |found| {
+            // The callback may run on the engine's own thread, and must not block if the queue is full.
+            if let Err(TrySendError::Full(command)) = queue.try_send(command(found)) {
+                std::thread::spawn(move || drop(queue.send(command)));
+            }
+        })
     }
 
     fn start_host_load(&mut self, load: Load) -> bool {
@@ -537,7 +557,7 @@ where
     }
 
     /// A failed copy ends the engine, because a step may already depend on its blocks.
-    fn with_host_loads<T: Default>(&mut self, call: impl FnOnce(&mut HostLoads) -> Result<T, String>) -> T {
+    fn with_host_loads<T: Default>(&mut self, call: impl FnOnce(&mut HostLoads) -> Result<T, MemoryError>) -> T {
         self.host_loads.as_mut().map_or(Ok(T::default()), call).unwrap_or_else(|error| {
             self.host_loads = None;
             self.lose_device(&format!("the device is lost: cannot copy KV from host memory: {error}"));

@@ -1,5 +1,5 @@
-//! A step that is a turn in a [cooperative prefill](crate::schedule::cooperative): each layer waits for the predecessor's KV, and
-//! provides its own to the successor.
+//! A step that is a turn in a [cooperative prefill](crate::schedule::cooperative): each layer waits for the
+//! predecessor's KV, and provides its own to the successor.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,8 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
 use crate::model::hook::LayerHook;
 use crate::schedule::batch::Batch;
-use crate::schedule::cooperative::{Order, RingLink, Turn};
+use crate::schedule::cooperative::{Order, Turn};
+use crate::transfer::{TransferError, TransferService};
 
 /// For each layer of the model, the pool layers that it needs and that are complete after it has appended its KV. They
 /// differ from its index if layers are packed or share their KV.
@@ -27,10 +28,20 @@ impl LayerMap {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TurnError {
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Device(#[from] distkv_fabric::Error),
+    #[error("the step failed")]
+    Step,
+}
+
 /// Adds a turn to the debtor's part in a step.
 pub(super) struct TurnHook<'a> {
     debtor: &'a mut Debtor,
-    link: &'a mut dyn RingLink,
+    transfers: &'a TransferService,
     pool: &'a KvPool,
     layers: &'a LayerMap,
     is_cancelled: &'a dyn Fn() -> bool,
@@ -39,7 +50,7 @@ pub(super) struct TurnHook<'a> {
     /// Pool layers that have arrived.
     received: usize,
     waited: Duration,
-    failure: Option<String>,
+    failure: Option<TurnError>,
 }
 
 impl<'a> TurnHook<'a> {
@@ -47,13 +58,14 @@ impl<'a> TurnHook<'a> {
     pub fn start(
         batch: &Batch,
         turn: &Turn,
-        (debtor, link): (&'a mut Debtor, &'a mut dyn RingLink),
+        (debtor, transfers): (&'a mut Debtor, &'a TransferService),
         (pool, layers): (&'a KvPool, &'a LayerMap),
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
-        link.begin(turn);
+        transfers.begin_turn(turn);
         let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
-        let mut hook = Self { debtor, link, pool, layers, is_cancelled, by_layer, received: 0, waited, failure: None };
+        let mut hook =
+            Self { debtor, transfers, pool, layers, is_cancelled, by_layer, received: 0, waited, failure: None };
         // The step starts after the predecessor's, because engines that share a GPU enqueue one step at a time.
         hook.receive(if by_layer { 1 } else { pool.shape().layers as usize });
         hook
@@ -62,42 +74,42 @@ impl<'a> TurnHook<'a> {
     fn receive(&mut self, layers: usize) {
         if self.failure.is_none() && layers > self.received {
             let started = Instant::now();
-            let received = self.link.receive(layers, self.is_cancelled);
+            let received = self.transfers.await_layers(layers, self.is_cancelled);
             (self.received, self.waited) = (layers, self.waited + started.elapsed());
-            self.check(received);
+            self.check(received.map_err(TurnError::from));
         }
     }
 
     fn provide(&mut self, layers: usize) {
         self.receive(layers);
         if self.failure.is_none() {
-            self.check(self.pool.settle().map_err(|error| error.to_string()));
+            self.check(self.pool.settle().map_err(TurnError::from));
         }
         if self.failure.is_none() {
-            self.link.provide(layers);
+            self.transfers.provide(layers);
         }
     }
 
-    fn check(&mut self, result: Result<(), String>) {
+    fn check(&mut self, result: Result<(), TurnError>) {
         if let Err(reason) = result {
             // At once, so that the successor need not wait for the rest of this step.
-            self.link.execute(Order::Close);
+            self.transfers.execute(Order::Close);
             self.failure = Some(reason);
         }
     }
 
     /// Ends the turn, after the step was given to the device or has `failed`. Returns the time spent waiting.
-    pub fn finish<D: Device>(mut self, device: &mut D, failed: bool) -> Result<Duration, String> {
+    pub fn finish<D: Device>(mut self, device: &mut D, failed: bool) -> Result<Duration, TurnError> {
         // The device cannot finish before the creditors of other sequences have replied.
         self.debtor.finish(device);
         if failed {
-            self.check(Err("the step failed".into()));
+            self.check(Err(TurnError::Step));
         }
         self.provide(self.pool.shape().layers as usize);
         match self.failure {
             None => Ok(self.waited),
             // The turn's blocks may be released next.
-            Some(reason) => Err(self.pool.settle().map_or_else(|error| error.to_string(), |()| reason)),
+            Some(reason) => Err(self.pool.settle().map_or_else(TurnError::from, |()| reason)),
         }
     }
 }

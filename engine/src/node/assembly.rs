@@ -21,7 +21,7 @@ use super::sockets::Sockets;
 use super::start::{NodeConfig, NodeError};
 use super::transports::Transports;
 use crate::attention::creditor::{Creditor, CreditorStats};
-use crate::attention::exchange::ExchangeStats;
+use crate::attention::stats::ExchangeStats;
 use crate::control::controller::{Config, Controller, LocalStats};
 use crate::control::message::Role;
 use crate::control::perf::PerfModel;

@@ -1,4 +1,4 @@
-//! Starts and stops a node's cache service and disk tier.
+//! Starts and stops a node's transfer threads and disk tier.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use super::assembly::Assembly;
 use super::start::{NodeConfig, NodeError};
 use super::transports::Transports;
-use crate::cache::disk::{DiskTier, Pools};
-use crate::cache::{CacheParts, CacheService};
 use crate::kv::pool::KvPool;
 use crate::kv::tiers::DiskIndex;
+use crate::transfer::disk::{DiskTier, Pools};
+use crate::transfer::{ServiceParts, TransferService};
 
 #[derive(Clone)]
 pub struct Cache {
-    pub service: CacheService,
+    pub service: TransferService,
     pub disk: Option<Arc<DiskTier>>,
 }
 
@@ -27,14 +27,17 @@ impl Cache {
         transports: Transports,
     ) -> Result<Self, NodeError> {
         let lent = assembly.rmanager.lent_pool().clone();
+        let host_loans = assembly.host_tier.as_ref().map(|host| host.rmanager.lent_pool().clone());
+        let loans = std::iter::once(lent.clone()).chain(host_loans).collect();
         let main = move || engine.clone().or_else(|| lent.current());
         let host = assembly.host_tier.as_ref().map(|host| host.pool.clone());
         let pools: Pools = Arc::new(move || main().into_iter().chain(host.clone()).collect());
         let disk = config.disk.clone().map(|disk| DiskTier::start(disk, pools.clone())).transpose()?;
-        let service = CacheService::start(CacheParts {
+        let service = TransferService::start(ServiceParts {
             instance: assembly.config.instance,
             transports,
             pools,
+            loans,
             disk: disk.clone(),
             directory: assembly.config.directory.clone(),
             lend: config.lend,

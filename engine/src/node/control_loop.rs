@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use distkv_fabric::{Address, PeerId, Transport, Waker};
 
 use super::datagrams::Datagrams;
-use crate::attention::event::OwnedEvent;
 use crate::control::controller::{ControlStats, Controller, Input, Loan, LocalStats, Note, Output};
 use crate::control::ledger::Ledger;
 use crate::control::row::LinkRow;
 use crate::control::view::LedgerView;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
+use crate::event::OwnedEvent;
 use crate::kv::leases::Leases;
 use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, KvShape};

@@ -7,8 +7,8 @@ use super::device::{EngineDevice, blocks, cpu_holder};
 use super::start::spin;
 use super::transports::Transports;
 use super::{ModelParts, NodeConfig, NodeError, Tuning};
-use crate::cache::pin_host_tier;
 use crate::control::rmanager::{PoolSource, RManager};
+use crate::device::DeviceError;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvShape};
 
@@ -36,16 +36,19 @@ pub(super) fn create<D: EngineDevice>(
         return Ok(None);
     }
     let allocate = |bytes| Ok::<_, NodeError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?));
+    // An unpinned tier still works, with slower copies.
+    let pin =
+        |host: &KvPool| main.on_accelerator().map_or(Ok(()), |gpu| gpu.pin(host.memory())).map_err(DeviceError::from);
     let pool = if config.host_tier.is_optional {
         let bytes = model.host_kv_bytes.min(MAX_OPTIONAL_POOLS * main.blocks() as usize * shape.block_bytes());
-        let pinned = allocate(bytes).and_then(|pool| Ok(pin_host_tier(main, &pool).map(|()| pool)?));
+        let pinned = allocate(bytes).and_then(|pool| Ok(pin(&pool).map(|()| pool)?));
         let warn =
             |error: &NodeError| tracing::warn!(%error, "this node has no host tier; --host-kv-memory sets its size");
         let Ok(pool) = pinned.inspect_err(warn) else { return Ok(None) };
         pool
     } else {
         let pool = allocate(model.host_kv_bytes)?;
-        if let Err(error) = pin_host_tier(main, &pool) {
+        if let Err(error) = pin(&pool) {
             tracing::warn!(%error, "cannot pin the host tier; copies to it will be slow");
         }
         pool

@@ -16,6 +16,7 @@ use crate::attention::paths::{PathEntry, PathTable};
 use crate::attention::probe::measure;
 use crate::control::row::{LinkRow, PoolRow};
 use crate::kv::rblock::InstanceId;
+use crate::lane::error::LaneError;
 
 /// Time limit for measuring latency and bandwidth to one memory lender over one transport.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,11 +89,14 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
 
 /// The transports that are preferred to the first working one in `paths` but failed, with their errors. A single
 /// failure can be a timeout on a busy peer, so they must also have failed in the `previous` measurement.
-fn bypassed<'a>(previous: &'a [PathEntry], paths: &'a [PathEntry]) -> impl Iterator<Item = (&'static str, &'a str)> {
+fn bypassed<'a>(
+    previous: &'a [PathEntry],
+    paths: &'a [PathEntry],
+) -> impl Iterator<Item = (&'static str, &'a LaneError)> {
     let preferred = &paths[..paths.iter().position(|path| path.cost.is_ok()).unwrap_or(0)];
     let failed_before = |name| previous.iter().any(|path| path.transport == name && path.cost.is_err());
     let repeated = preferred.iter().filter(move |path| failed_before(path.transport));
-    repeated.filter_map(|path| Some((path.transport, path.cost.as_ref().err()?.as_str())))
+    repeated.filter_map(|path| Some((path.transport, path.cost.as_ref().err()?)))
 }
 
 /// The pools that this instance can borrow from, each with its listen addresses that are reachable from this host.
@@ -116,8 +120,10 @@ mod tests {
     fn a_transport_is_bypassed_if_it_fails_twice_and_a_slower_one_works() {
         let paths = |works: [bool; 3]| -> Vec<_> {
             let cost = PathCost { exchange: Duration::from_micros(9), bytes_per_s: 1e9 };
-            let path =
-                |(transport, works)| PathEntry { transport, cost: if works { Ok(cost) } else { Err("down".into()) } };
+            let path = |(transport, works)| PathEntry {
+                transport,
+                cost: if works { Ok(cost) } else { Err(LaneError::io("down")) },
+            };
             ["shm", "verbs", "tcp"].into_iter().zip(works).map(path).collect()
         };
         let names =

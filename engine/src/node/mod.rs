@@ -2,7 +2,7 @@
 //!
 //! Threads: *engine* (the step loop, plus the device's workers), *fabric* (the I/O loop around the sans-IO controller),
 //! one *creditor* per pool and transport, *paths* (measures the connections to other nodes), and those of the
-//! [cache](crate::cache). They share only the pools, the published loans, the directory and queues.
+//! [transfers](crate::transfer). They share only the pools, the published loans, the directory and queues.
 
 mod assembly;
 mod cache;

@@ -28,7 +28,7 @@ use crate::device::cpu::CpuDevice;
 use crate::device::cuda::CudaDevice;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
-use crate::lane::wire::BlockPart;
+use crate::lane::hello::BlockPart;
 use crate::model::share::{Layout, Partition, Share};
 use crate::parallel::formation::{Listeners, Member};
 use crate::parallel::{Ending, Follower, Group, Leader, Limits, Rank};

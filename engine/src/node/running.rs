@@ -11,7 +11,7 @@ use super::cache::Cache;
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use super::parallel::RankInfo;
 use crate::attention::creditor::CreditorStats;
-use crate::attention::exchange::ExchangeStats;
+use crate::attention::stats::ExchangeStats;
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use crate::control::seal::KEY_BYTES;

@@ -24,7 +24,7 @@ pub(super) struct Sockets {
     pub creditors: Transports,
     /// The same for the host tier, if the node has one.
     pub host_creditors: Option<Transports>,
-    /// Transports of the cache service; empty if the node exchanges no cached blocks.
+    /// The transports of transfers; empty if the node transfers no blocks to or from peers.
     pub cache: Transports,
 }
 
@@ -48,14 +48,14 @@ impl Sockets {
                 None => tracing::info!(%error, "skipping an unavailable transport; run distkv doctor for details"),
             }
         }
-        // The cache service moves blocks through host memory, which NCCL does not carry.
+        // Transfers move blocks through host memory, which NCCL does not carry.
         let fabric = if config.fabric == FabricChoice::Nccl { FabricChoice::Tcp } else { config.fabric };
         let open = || fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma);
         let mut cache = match config.shares_cache.then(open).transpose() {
             Ok(opened) => opened.map(|(transports, _)| transports).unwrap_or_default(),
             // A port range that has room only for the lanes must keep working.
             Err(error) => {
-                tracing::warn!(%error, "cannot listen for cache transfers; this node copies no cached KV to or from others");
+                tracing::warn!(%error, "cannot listen for cache transfers; this node copies no cached KV to or from others, and lent KV cannot migrate back");
                 Vec::new()
             }
         };

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
 use distkv_fabric::secure::Security;
@@ -18,9 +17,7 @@ use super::identity::{derive, fingerprint, new_instance};
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, security};
 use crate::attention::debtor::{Debtor, DebtorConfig};
-use crate::attention::exchange::ExchangeStats;
-use crate::cache::cooperative;
-use crate::cache::disk::{DiskConfig, DiskError};
+use crate::attention::stats::ExchangeStats;
 use crate::control::controller::ConfigError;
 use crate::control::cost::Sizes;
 use crate::control::message::Role;
@@ -31,13 +28,13 @@ use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::{CudaDevice, Features, LendingOptions};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::speculation::{Drafter, SpeculationConfig};
-use crate::engine::{Command, Engine, EngineConfig, LogitTap, Parts};
+use crate::engine::{Engine, EngineConfig, LogitTap, Parts};
 use crate::kv::groups::LocalGroups;
 use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
-use crate::kv::tiers::{Load, Tiers};
-use crate::lane::wire::BlockPart;
+use crate::kv::tiers::Tiers;
+use crate::lane::hello::BlockPart;
 use crate::model::config::ModelConfig;
 use crate::model::share::{Layout, LayoutError, Share};
 use crate::model::stream::{ChunkSource, WeightStream};
@@ -47,6 +44,7 @@ use crate::parallel::{Ending, Leader};
 use crate::prefix::locator::ClusterLocator;
 use crate::qualify::{self, Qualified};
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use crate::transfer::disk::{DiskConfig, DiskError};
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
 const GPU_SPIN: Duration = Duration::from_millis(1);
@@ -490,11 +488,10 @@ impl Node {
         let parts = Parts {
             device,
             model: transformer,
-            ring: cache.service.ring_link(pool.clone(), ring_listener(inbox.0.clone())),
             pool,
             tiers: Tiers { main: whole.clone(), host: host_pool.clone(), disk: cache.disk_index() },
             locator: Box::new(ClusterLocator::new(assembly.config.directory.clone(), sizes, cache.disk_index())),
-            load: loader(cache.clone(), inbox.0.clone()),
+            transfers: cache.service.clone(),
             debtor,
             exchange: exchange.clone(),
             control: Box::new(assembly.link.clone()),
@@ -541,7 +538,7 @@ pub(super) fn debtor_config<D: EngineDevice>(
         layers: model.groups().pooled().collect(),
         max_rows: model.max_rows(),
         queries: device.query_dtype(),
-        ahead: device.exchanges_directly(),
+        exchanges_directly: device.exchanges_directly(),
         inboxes: device.inbox_allocator(),
         layer_copier: device.layer_copier()?,
         deadline: config.tuning.deadline,
@@ -549,23 +546,4 @@ pub(super) fn debtor_config<D: EngineDevice>(
         leases,
         strict: config.require_rdma || config.fabric != FabricChoice::Auto,
     })
-}
-
-/// Returns the function with which an engine starts loads; their results go to its command queue.
-fn loader(cache: Cache, commands: SyncSender<Command>) -> Box<dyn FnMut(Load) + Send> {
-    Box::new(move |load| {
-        let commands = commands.clone();
-        let report = move |loaded| {
-            // The callback may run on the engine's own thread, and must not block if the queue is full.
-            if let Err(TrySendError::Full(command)) = commands.try_send(Command::Loaded(loaded)) {
-                std::thread::spawn(move || drop(commands.send(command)));
-            }
-        };
-        cache.service.load(load, Box::new(report));
-    })
-}
-
-/// Passes ring messages to an engine. One that finds the queue full is lost, which the protocol tolerates.
-fn ring_listener(commands: SyncSender<Command>) -> cooperative::Listener {
-    Box::new(move |message| drop(commands.try_send(Command::Ring(message))))
 }

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use super::parallel::RankInfo;
 use super::{ClusterView, Node};
-use crate::attention::exchange::Stage;
 use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
+use crate::attention::stats::Stage;
 use crate::control::message::Role;
 use crate::engine::EngineStats;
 use crate::kv::rblock::InstanceId;
@@ -84,7 +84,7 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
             "transport": path.transport,
             "exchange_us": cost.ok().map(|cost| cost.exchange.as_nanos() as f64 / 1e3),
             "mb_s": cost.ok().map(|cost| (cost.bytes_per_s / 1e6).round()),
-            "error": cost.err(),
+            "error": cost.err().map(ToString::to_string),
             "lane": lane.is_some(),
             "direct": lane.is_some_and(|lane| lane.direct),
             "device_memory": lane.is_some_and(|lane| lane.device_memory),

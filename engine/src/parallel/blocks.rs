@@ -1,25 +1,32 @@
-//! Whole rBlocks for the cache tiers. The leader gathers them from the pools of all ranks, and scatters them back.
+//! Whole rBlocks for [transfers](crate::transfer). The leader gathers them from the pools of all ranks, and scatters them back.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use distkv_fabric::Memory;
 
 use super::group::{Group, LEADER};
 use super::links::{Caller, Topic};
-use crate::codec::{Reader, WriteExt};
+use crate::codec;
 use crate::kv::copy::{BlockCopier, Direction, HostBlocks};
+use crate::kv::error::MemoryError;
 use crate::kv::pool::{DeviceMemory, KvPool};
 use crate::kv::rblock::{BlockIndex, KvShape};
 
 /// KV bytes per call and rank, unless one block has more. A step's messages wait behind at most one call.
 const CALL_BYTES: usize = 2 << 20;
-const ONLY_COPIES: &str = "the pools of several ranks are accessed through a copier";
+const ONLY_COPIES: MemoryError = MemoryError::Unsupported("the pools of several ranks are accessed through a copier");
 
+/// Layers and blocks of a follower's pool. Their KV, as `[block, layer]`, follows the request or is the reply.
+type Request = (Range<usize>, Vec<BlockIndex>);
 type Pairs = [(BlockIndex, BlockIndex)];
+
+fn failed(error: impl ToString) -> MemoryError {
+    MemoryError::Failed(error.to_string())
+}
 
 impl Group {
     /// On the leader: the pool of `whole` blocks, with the table of `own` and the `layers` of each rank.
@@ -45,27 +52,26 @@ struct Staging {
 impl Staging {
     fn new(pool: &KvPool) -> anyhow::Result<Self> {
         let memory = Memory::new(CALL_BYTES.max(pool.shape().block_bytes()))?;
-        let mut copier = pool.copier().map_err(|error| anyhow!(error))?;
-        copier.register(&memory).map_err(|error| anyhow!(error))?;
+        let mut copier = pool.copier()?;
+        copier.register(&memory)?;
         Ok(Self { copier, memory })
     }
 
-    /// A request has the pool's layers and blocks. KV, as `[block, layer]`, follows it or is the reply.
     fn answer(&mut self, pool: &KvPool, request: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let (mut r, shape) = (Reader::new(request), pool.shape());
-        let (layers, blocks) = (r.u32()? as usize..r.u32()? as usize, r.list("blocks", usize::MAX, 4, Reader::u32)?);
-        let (kv, block_stride) = (r.rest(), layers.len() * shape.layer_bytes());
+        let (((layers, blocks), kv), shape) = (codec::decode_header::<Request>(request)?, pool.shape());
         let is_in_pool = layers.end <= shape.layers as usize && blocks.iter().all(|block| *block < pool.blocks());
+        ensure!(is_in_pool && !layers.is_empty(), "the blocks are outside the pool");
+        let block_stride = layers.len() * shape.layer_bytes();
         // Layers count from the pool's first, so later ones start later in the buffer.
         let (start, bytes) = (layers.start * shape.layer_bytes(), blocks.len() * block_stride);
-        ensure!(is_in_pool && start + bytes <= self.memory.len(), "the blocks are outside the pool, or too many");
+        ensure!(start + bytes <= self.memory.len(), "there are too many blocks");
         ensure!(kv.is_empty() || kv.len() == bytes, "the KV has the wrong size");
         let direction = if kv.is_empty() { Direction::OutOfPool } else { Direction::IntoPool };
         let pairs: Vec<_> = blocks.into_iter().zip(0..).collect();
         let host = HostBlocks { memory: self.memory.clone(), layer_stride: shape.layer_bytes(), block_stride, layers };
         self.memory.write(start, kv)?;
         let copied = self.copier.start(direction, &host, &pairs).and_then(|copy| self.copier.wait(copy));
-        copied.map_err(|error| anyhow!(error))?;
+        copied?;
         let mut reply = vec![0; bytes - kv.len()];
         self.memory.read(start, &mut reply)?;
         Ok(reply)
@@ -86,7 +92,7 @@ impl Pools {
         direction: Direction,
         host: &HostBlocks,
         pairs: &Pairs,
-    ) -> Result<(), String> {
+    ) -> Result<(), MemoryError> {
         let within = |of: &Range<usize>| of.start.max(host.layers.start)..of.end.min(host.layers.end);
         let layers = within(&self.layers[LEADER]);
         let is_used = !layers.is_empty();
@@ -97,7 +103,7 @@ impl Pools {
         let largest = parts.iter().map(|(rank, _)| self.layers[*rank].len()).max().unwrap_or(1);
         let per_call = (CALL_BYTES / (largest * self.own.shape().layer_bytes())).max(1);
         let called = pairs.chunks(per_call).try_for_each(|pairs| self.call(direction, host, &parts, pairs));
-        own_copy.map_or(Ok(()), |copy| own.wait(copy)).and(called.map_err(|error| error.to_string()))
+        own_copy.map_or(Ok(()), |copy| own.wait(copy)).and(called.map_err(failed))
     }
 
     /// `parts` are followers, each with its layers of whole blocks.
@@ -115,9 +121,8 @@ impl Pools {
         };
         let mut requests = Vec::new();
         for (rank, layers) in parts {
-            let mut out = Vec::new();
-            [layers.start, layers.end].iter().for_each(|layer| out.put_u32((layer - self.layers[*rank].start) as u32));
-            out.put_list(pairs, |out, (block, _)| out.put_u32(*block));
+            let (first, blocks) = (self.layers[*rank].start, pairs.iter().map(|&(block, _)| block).collect());
+            let mut out = codec::to_vec::<Request>(&(layers.start - first..layers.end - first, blocks));
             for offset in offsets(layers).into_iter().filter(|_| direction == Direction::IntoPool) {
                 let start = out.len();
                 out.resize(start + len, 0);
@@ -143,15 +148,15 @@ impl DeviceMemory for Pools {
         self.layers.iter().map(Range::len).sum::<usize>() * self.own.layer_stride()
     }
 
-    fn read(&self, _: usize, _: &mut [u8]) -> Result<(), String> {
-        Err(ONLY_COPIES.into())
+    fn read(&self, _: usize, _: &mut [u8]) -> Result<(), MemoryError> {
+        Err(ONLY_COPIES)
     }
 
-    fn write(&self, _: usize, _: &[u8]) -> Result<(), String> {
-        Err(ONLY_COPIES.into())
+    fn write(&self, _: usize, _: &[u8]) -> Result<(), MemoryError> {
+        Err(ONLY_COPIES)
     }
 
-    fn copier(self: Arc<Self>, _: KvShape, _: u32) -> Result<Box<dyn BlockCopier>, String> {
+    fn copier(self: Arc<Self>, _: KvShape, _: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
         let (mut own, (jobs, queue), (done, results)) = (self.own.copier()?, channel(), channel());
         let work = move || {
             for job in queue {
@@ -163,13 +168,13 @@ impl DeviceMemory for Pools {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("rank-copy".into()).spawn(work).map_err(|e| e.to_string())?;
+        let thread = std::thread::Builder::new().name("rank-copy".into()).spawn(work).map_err(failed)?;
         Ok(Box::new(Copier { worker: Some((jobs, thread)), results, started: 0, finished: 0, failure: None }))
     }
 }
 
 enum Job {
-    Register(Arc<Memory>, Sender<Result<(), String>>),
+    Register(Arc<Memory>, Sender<Result<(), MemoryError>>),
     Copy(Direction, HostBlocks, Vec<(BlockIndex, BlockIndex)>),
 }
 
@@ -177,11 +182,11 @@ enum Job {
 struct Copier {
     worker: Option<(Sender<Job>, JoinHandle<()>)>,
     /// One per copy.
-    results: Receiver<Result<(), String>>,
+    results: Receiver<Result<(), MemoryError>>,
     started: u64,
     finished: u64,
     /// Later copies fail too.
-    failure: Option<String>,
+    failure: Option<MemoryError>,
 }
 
 impl Copier {
@@ -190,7 +195,7 @@ impl Copier {
         let _ = self.worker.as_ref().map(|(jobs, _)| jobs.send(job));
     }
 
-    fn collect(&mut self, copy: u64, may_wait: bool) -> Result<bool, String> {
+    fn collect(&mut self, copy: u64, may_wait: bool) -> Result<bool, MemoryError> {
         while self.finished < copy {
             let result = match may_wait {
                 true => self.results.recv().map_err(TryRecvError::from),
@@ -200,30 +205,30 @@ impl Copier {
                 break;
             }
             self.finished += 1;
-            self.failure = self.failure.take().or(result.unwrap_or_else(|error| Err(error.to_string())).err());
+            self.failure = self.failure.take().or(result.unwrap_or_else(|error| Err(failed(error))).err());
         }
         self.failure.clone().map_or(Ok(self.finished >= copy), Err)
     }
 }
 
 impl BlockCopier for Copier {
-    fn register(&mut self, memory: &Arc<Memory>) -> Result<(), String> {
+    fn register(&mut self, memory: &Arc<Memory>) -> Result<(), MemoryError> {
         let (done, result) = channel();
         self.post(Job::Register(memory.clone(), done));
-        result.recv().map_err(|error| error.to_string())?
+        result.recv().map_err(failed)?
     }
 
-    fn start(&mut self, direction: Direction, host: &HostBlocks, pairs: &Pairs) -> Result<u64, String> {
+    fn start(&mut self, direction: Direction, host: &HostBlocks, pairs: &Pairs) -> Result<u64, MemoryError> {
         self.post(Job::Copy(direction, host.clone(), pairs.to_vec()));
         self.started += 1;
         Ok(self.started)
     }
 
-    fn is_finished(&mut self, copy: u64) -> Result<bool, String> {
+    fn is_finished(&mut self, copy: u64) -> Result<bool, MemoryError> {
         self.collect(copy, false)
     }
 
-    fn wait(&mut self, copy: u64) -> Result<(), String> {
+    fn wait(&mut self, copy: u64) -> Result<(), MemoryError> {
         self.collect(copy, true).map(drop)
     }
 }

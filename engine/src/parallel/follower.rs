@@ -1,8 +1,9 @@
 //! The loop of a rank other than the leader.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
+
+use distkv_fabric::Address;
 
 use super::group::LEADER;
 use super::links::{Ending, Queue};
@@ -12,13 +13,12 @@ use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
 use super::sampling::{Request, encode_tokens};
-use super::step::Limits;
+use super::step::{Limits, Step};
 use crate::attention::debtor::Debtor;
+use crate::codec;
 use crate::device::Device;
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{BlockIndex, InstanceId};
 use crate::lane::debtor::LaneState;
-use crate::lane::fetches::Landed;
 use crate::lane::iteration::Lanes;
 use crate::model::share::Share;
 use crate::model::transformer::Transformer;
@@ -37,65 +37,38 @@ pub struct Follower<'a, D: Device> {
     pub limits: Limits,
 }
 
-/// What is under way on a follower's lanes.
-#[derive(Default)]
-struct Transfers {
-    placements: Placements,
-    /// By ticket: the creditor, and whether it has replied.
-    fetches: BTreeMap<u64, (InstanceId, bool)>,
-}
-
-impl Transfers {
-    /// Waits for a fetch, and copies it `to` a block. The leader counts on that block unless the creditor is lost.
-    fn land(&mut self, debtor: &mut Debtor, ticket: u64, to: Option<BlockIndex>) {
-        loop {
-            for Landed::Here(ticket) | Landed::Refused(ticket) in debtor.debtor().take_landed() {
-                self.fetches.entry(ticket).and_modify(|(_, has_replied)| *has_replied = true);
-            }
-            match self.fetches.get(&ticket) {
-                // The lane fails if the reply is late.
-                Some((creditor, false)) if debtor.debtor().state(*creditor) == LaneState::Open => {}
-                _ => break,
-            }
-            std::thread::sleep(BUSY_POLL_INTERVAL);
-            debtor.poll();
-        }
-        let has_landed = debtor.land(ticket, to);
-        if let Some((creditor, _)) = self.fetches.remove(&ticket).filter(|_| to.is_some() && !has_landed) {
-            debtor.debtor().lose(creditor, "it did not return a part of an rBlock");
-            debtor.execute_orders();
-        }
-    }
-}
-
 impl<D: Device> Follower<'_, D> {
     /// Executes the leader's orders until the instance ends.
     pub fn run(mut self) -> Result<Infallible, Ending> {
-        let (mut logit_rows, mut transfers, mut reported) = (0, Transfers::default(), 0);
+        let (mut logit_rows, mut placements, mut reported) = (0, Placements::default(), 0);
         let mut page_tables = PageTables::new(self.rank.group.layout.pipeline);
         loop {
-            let interval = if transfers.placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+            let interval = if placements.is_pending() { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
             let message = self.rank.group.links.receive_within(LEADER, interval)?;
             self.debtor.poll();
-            let acknowledged = transfers.placements.acknowledged(&mut self.debtor);
+            let acknowledged = placements.acknowledged(&mut self.debtor);
             for _ in std::mem::replace(&mut reported, acknowledged)..acknowledged {
                 self.rank.group.links.send(LEADER, Queue::Acknowledgments, Vec::new());
             }
             if let Some(message) = message {
-                let order = Order::decode(&message, &self.limits, &mut page_tables);
-                let order = order.map_err(|e| self.rank.group.malformed(LEADER, e))?;
-                self.execute(order, &mut transfers, &mut logit_rows)?;
+                let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
+                self.execute(order, (&mut placements, &mut page_tables), &mut logit_rows)?;
             }
         }
     }
 
     /// `logit_rows` is their number in the latest step.
-    fn execute(&mut self, order: Order, transfers: &mut Transfers, logit_rows: &mut usize) -> Result<(), Ending> {
+    fn execute(
+        &mut self,
+        order: Order,
+        (placements, page_tables): (&mut Placements, &mut PageTables),
+        logit_rows: &mut usize,
+    ) -> Result<(), Ending> {
         let Self { rank, device, model, pool, debtor, leases, .. } = self;
         match order {
             Order::Open(creditor, addresses) => {
                 leases.refresh()?;
-                debtor.open(creditor, &addresses, false, true);
+                debtor.open(creditor, &addresses.into_iter().map(Address).collect::<Vec<_>>(), false, true);
                 while debtor.debtor().state(creditor) == LaneState::Opening {
                     std::thread::sleep(BUSY_POLL_INTERVAL);
                     debtor.poll();
@@ -103,7 +76,6 @@ impl<D: Device> Follower<'_, D> {
                 self.report();
             }
             Order::Close(creditor) => {
-                transfers.fetches.retain(|_, (from, _)| *from != creditor);
                 debtor.debtor().close(creditor);
                 debtor.execute_orders();
             }
@@ -111,16 +83,11 @@ impl<D: Device> Follower<'_, D> {
                 debtor.write(&moves);
                 self.report();
             }
-            Order::Place(moves) => transfers.placements.place(debtor, &moves),
-            Order::Fetch(fetch) => {
-                let is_asked = debtor.fetch(&fetch);
-                transfers.fetches.insert(fetch.ticket, (fetch.creditor, !is_asked));
-            }
-            Order::Land(ticket, to) => {
-                transfers.land(debtor, ticket, to);
-                self.report();
-            }
+            Order::Place(moves) => placements.place(debtor, &moves),
             Order::Step { step, parts, streaming } => {
+                let step = Step::unpack(step, &self.limits, page_tables);
+                let step = step.and_then(|step| order::check_parts(&parts, step.input().tokens.len()).map(|()| step));
+                let step = step.map_err(|error| rank.group.malformed(LEADER, error))?;
                 if device.needs_drain() {
                     // Steps that run ahead would never leave the device idle.
                     model.logits(device, 0, &mut []).map_err(|error| rank.group.watch().fail(error))?;
@@ -146,14 +113,17 @@ impl<D: Device> Follower<'_, D> {
                 let mut tokens = Vec::new();
                 let sampled = model.sample(device, &requests).and_then(|_| device.read_sampled(&mut tokens));
                 sampled.map_err(|error| rank.group.watch().fail(error))?;
-                rank.group.links.send(LEADER, Queue::Data, encode_tokens(&tokens));
+                rank.group.links.send(LEADER, Queue::Data, encode_tokens(tokens));
             }
         }
         Ok(())
     }
 
     fn report(&mut self) {
-        self.rank.group.links.send(LEADER, Queue::Reports, order::encode_losses(&self.debtor.debtor().take_lost()));
+        let lost = self.debtor.debtor().take_lost().into_iter().map(|(creditor, error)| (creditor, error.to_string()));
+        let mut report = Vec::new();
+        codec::encode::<order::Losses>(&lost.collect(), &mut report);
+        self.rank.group.links.send(LEADER, Queue::Reports, report);
     }
 
     fn send_logits(&mut self, rows: usize, with_hidden: bool) -> crate::device::Result<()> {

@@ -6,14 +6,15 @@ use distkv_fabric::Address;
 use super::group::LEADER;
 use super::leader::Leader;
 use super::links::{Ending, Queue};
-use super::order;
+use super::order::{self, Order};
 use super::rank::Rank;
 use crate::attention::debtor::{Debtor, Link};
+use crate::codec;
 use crate::device::Device;
-use crate::kv::rblock::{BlockIndex, InstanceId};
+use crate::kv::rblock::InstanceId;
 use crate::lane::debtor::{self, BlockMove, LaneState, RemotePart};
+use crate::lane::error::LaneError;
 use crate::lane::iteration::Lanes;
-use crate::schedule::migration::Fetch;
 
 /// Where a method cannot report that the instance has ended, the next step does.
 pub struct RankLanes<'a, D: Device> {
@@ -28,9 +29,9 @@ impl<D: Device> RankLanes<'_, D> {
         self.own.open(creditor, addresses, same_host, borrowed);
         let group = &self.leader.rank.group;
         for index in group.followers() {
-            let is_near = group.members[index].host_id == group.members[LEADER].host_id;
-            let usable: Vec<_> = addresses.iter().filter(|it| is_near || !it.0.starts_with("shm://")).collect();
-            group.links.send(index, Queue::Data, order::open(creditor, &usable));
+            let is_same_host = group.members[index].host_id == group.members[LEADER].host_id;
+            let usable = addresses.iter().map(|it| it.0.clone()).filter(|it| is_same_host || !it.starts_with("shm://"));
+            group.links.send(index, Queue::Data, Order::Open(creditor, usable.collect()).encode());
         }
         self.leader.await_report();
         if self.leader.open_lanes.insert(creditor) {
@@ -48,8 +49,12 @@ impl<D: Device> RankLanes<'_, D> {
         while reports.start < reports.end.min(orders) {
             for from in rank.group.followers() {
                 let report = rank.group.links.receive(from, Queue::Reports)?;
-                for (creditor, reason) in order::decode_losses(&report).map_err(|e| rank.group.malformed(from, e))? {
-                    self.own.debtor().lose(creditor, &format!("{}: {reason}", rank.group.members[from].name()));
+                for (creditor, reason) in
+                    codec::decode::<order::Losses>(&report).map_err(|e| rank.group.malformed(from, e))?
+                {
+                    self.own
+                        .debtor()
+                        .lose(creditor, LaneError::AtRank { rank: rank.group.members[from].name(), reason });
                 }
             }
             reports.start += 1;
@@ -75,8 +80,7 @@ impl<D: Device> RankLanes<'_, D> {
         let closed: Vec<_> = self.leader.open_lanes.iter().copied().filter(is_closed).collect();
         for creditor in closed {
             self.leader.open_lanes.remove(&creditor);
-            self.leader.fetches.retain(|_, from| *from != creditor);
-            self.leader.broadcast(&order::close(creditor));
+            self.leader.broadcast(&Order::Close(creditor).encode());
         }
     }
 }
@@ -94,7 +98,7 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]) {
         let parts: Vec<_> = parts.collect();
-        self.leader.next_step = (order::begin_step(&parts, streaming), !parts.is_empty());
+        self.leader.next_step = (parts.clone(), streaming.to_vec());
         self.own.begin_step(parts.into_iter(), streaming);
     }
 
@@ -108,7 +112,7 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
 
     /// Waits for all ranks, because the loan may be repaid next.
     fn write(&mut self, moves: &[BlockMove]) {
-        self.leader.broadcast(&order::write(moves));
+        self.leader.broadcast(&Order::Write(moves.to_vec()).encode());
         self.leader.await_report();
         self.own.write(moves);
         drop(self.collect_reports(usize::MAX));
@@ -116,7 +120,7 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
 
     fn place(&mut self, moves: &[BlockMove]) {
         if !moves.is_empty() {
-            self.leader.broadcast(&order::place(moves));
+            self.leader.broadcast(&Order::Place(moves.to_vec()).encode());
             self.leader.placements.place(self.own, moves);
         }
     }
@@ -128,23 +132,5 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
     fn is_acknowledged(&mut self, placements: u64) -> bool {
         self.leader.placements.acknowledged(self.own) >= placements
             && self.leader.acknowledged.iter().all(|count| *count >= placements)
-    }
-
-    fn fetch(&mut self, fetch: &Fetch) -> bool {
-        let is_asked = self.own.fetch(fetch);
-        if is_asked {
-            self.leader.fetches.insert(fetch.ticket, fetch.creditor);
-            self.leader.broadcast(&order::fetch(fetch));
-        }
-        is_asked
-    }
-
-    /// Waits for all ranks, because the loan shrinks next. One that cannot land its part loses the creditor.
-    fn land(&mut self, ticket: u64, to: Option<BlockIndex>) -> bool {
-        let has_landed = self.own.land(ticket, to);
-        let Some(creditor) = self.leader.fetches.remove(&ticket) else { return false };
-        self.leader.broadcast(&order::land(ticket, to));
-        self.leader.await_report();
-        self.collect_reports(usize::MAX).is_ok() && has_landed && self.own.debtor().state(creditor) == LaneState::Open
     }
 }

@@ -1,22 +1,24 @@
 //! The leader's side of a step: it starts the step on all ranks, and later collects the results.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
 use super::group::LEADER;
 use super::lanes::RankLanes;
 use super::links::{Ending, Queue, Watch};
-use super::order;
+use super::order::Order;
 use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
+use super::sampling::Request;
 use super::sampling::decode_tokens;
 use crate::attention::debtor::Debtor;
 use crate::device::{Device, SampleRequest, SampledToken, StepInput};
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
+use crate::lane::debtor::{BlockMove, RemotePart};
 use crate::model::share::{Layout, Partition};
 use crate::model::transformer::Transformer;
 
@@ -44,14 +46,12 @@ pub struct Leader<D: Device> {
     pub(super) reports: Range<usize>,
     /// For each step in flight, the number of orders up to it.
     steps: VecDeque<usize>,
-    /// The order of the step that has begun, so far, and whether it has remote parts.
-    pub(super) next_step: (Vec<u8>, bool),
+    /// The remote parts of the next step, and the blocks that it writes to creditors.
+    pub(super) next_step: (Vec<RemotePart>, Vec<BlockMove>),
     page_tables: PageTables,
     pub(super) placements: Placements,
     /// The batches of placements that each follower's creditors have acknowledged.
     pub(super) acknowledged: Vec<u64>,
-    /// The creditor of each fetch in progress, by ticket.
-    pub(super) fetches: BTreeMap<u64, InstanceId>,
     values: Vec<f32>,
 }
 
@@ -72,7 +72,6 @@ impl<D: Device> Leader<D> {
             page_tables: PageTables::new(layout.pipeline),
             placements: Placements::default(),
             acknowledged: vec![0; layout.ranks() - 1],
-            fetches: BTreeMap::new(),
             values: Vec::new(),
         }
     }
@@ -112,8 +111,9 @@ impl<D: Device> Leader<D> {
         debtor: &mut Debtor,
         step: &StepInput<'_>,
     ) -> Result<(), Ending> {
-        let (begun, is_remote) = std::mem::take(&mut self.next_step);
-        let order = order::finish_step(begun, step, &mut self.page_tables);
+        let ((parts, streaming), packed) =
+            (std::mem::take(&mut self.next_step), super::step::pack(step, &mut self.page_tables));
+        let (is_remote, order) = (!parts.is_empty(), Order::Step { step: packed, parts, streaming }.encode());
         tracing::trace!(rows = step.tokens.len(), bytes = order.len(), "sending a step");
         self.broadcast(&order);
         self.await_report();
@@ -128,10 +128,14 @@ impl<D: Device> Leader<D> {
             Wanted::Tokens(requests) if sampler == LEADER => {
                 model.sample(device, requests).map_err(|error| group.watch().fail(error))?;
             }
-            Wanted::Tokens(requests) => group.links.send(sampler, Queue::Data, order::sample(requests)),
+            Wanted::Tokens(requests) => group.links.send(
+                sampler,
+                Queue::Data,
+                Order::Sample(requests.iter().map(Request::new).collect()).encode(),
+            ),
             Wanted::Logits(with_hidden) => {
                 let followers = self.columns.iter().filter(|(index, _)| *index != LEADER);
-                followers.for_each(|(to, _)| group.links.send(*to, Queue::Data, order::logits(with_hidden)));
+                followers.for_each(|(to, _)| group.links.send(*to, Queue::Data, Order::Logits(with_hidden).encode()));
             }
         }
         Ok(())

@@ -7,16 +7,17 @@ use std::time::{Duration, Instant};
 
 use super::group::{Group, LEADER};
 use super::links::{Caller, Ending, Topic};
-use super::step::ensure;
-use crate::codec::{Reader, Result as Decoded, WriteExt};
+use crate::codec::{self, Result as Decoded, ensure};
 use crate::control::rmanager::{LentPool, LoanRecord, Placed, Propagate, RankPools};
 use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
-use crate::kv::rblock::{InstanceId, LoanId};
+use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::table::BlockRef;
-use crate::lane::wire::Placement;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A loan's epoch, debtor, blocks and [`pinned_at`](LoanRecord::pinned_at).
+type Terms = (u32, InstanceId, Vec<BlockIndex>, Vec<u32>);
 
 impl Group {
     /// On the leader: the function for [`RankPools::propagate`](crate::control::rmanager::RankPools::propagate). If a
@@ -24,14 +25,9 @@ impl Group {
     pub fn loan_propagation(&self) -> Propagate {
         let (caller, followers) = (self.links.caller.clone(), self.followers());
         Box::new(move |loan, record| {
+            let terms = record.map(|it| (it.epoch, it.debtor, it.indices(), it.pinned_at.clone()));
             let mut out = Vec::new();
-            out.put_u32(loan.0);
-            out.put_option(&record, |out, record| {
-                out.put_u32(record.epoch);
-                out.put_u64(record.debtor.0);
-                out.put_list(&record.blocks, |out, block| out.put_u32(block.index));
-                out.put_list(&record.pinned_at, |out, index| out.put_u32(*index));
-            });
+            codec::encode::<(LoanId, Option<Terms>)>(&(loan, terms), &mut out);
             drop(caller.call(Topic::Loans, followers.clone().map(|to| (to, out.clone()))));
         })
     }
@@ -40,12 +36,7 @@ impl Group {
     pub fn mirror_loans(&self, pool: Arc<KvPool>, pools: RankPools) -> std::io::Result<Arc<LentPool>> {
         let caller = self.links.caller.clone();
         let report = move |layers: Range<u32>, placements: &[Placed]| {
-            let mut out = Vec::new();
-            [layers.start, layers.end].into_iter().for_each(|layer| out.put_u32(layer));
-            out.put_list(placements, |out, &(loan, block, name)| {
-                Placement { loan, block, position: 0, name }.encode(out)
-            });
-            drop(caller.call(Topic::Loans, [(LEADER, out)]));
+            drop(caller.call(Topic::Loans, [(LEADER, codec::to_vec(&(layers, placements)))]));
         };
         let mirror = Arc::new(LentPool::mirror(pool.clone(), pools, Box::new(report)));
         let (view, end) = (mirror.clone(), u32::MAX / mirror.instance_shape(&pool).block_tokens);
@@ -61,18 +52,16 @@ impl Group {
     /// placements to `loans`.
     pub fn answer_followers(&self, leases: Leases, loans: Arc<LentPool>) -> std::io::Result<()> {
         self.links.serve(Topic::Loans, move |request| {
-            let (mut r, mut out) = (Reader::new(request), Vec::new());
+            let mut out = Vec::new();
             if request.is_empty() {
-                leases.each(|creditor, until| {
-                    out.put_u64(creditor.0);
-                    out.put_u64(until.saturating_duration_since(Instant::now()).as_micros() as u64);
-                });
+                let mut left = Vec::new();
+                leases.each(|creditor, until| left.push((creditor, until.saturating_duration_since(Instant::now()))));
+                codec::encode(&left, &mut out);
             } else {
-                let layers = r.u32()?..r.u32()?;
-                let placed = |r: &mut Reader<'_>| Placement::decode(r).map(|it| (it.loan, it.block, it.name));
-                loans.place_part(layers, &r.list("placements", usize::MAX, Placement::BYTES, placed)?);
+                let (layers, placements): (Range<u32>, Vec<Placed>) = codec::decode(request)?;
+                loans.place_part(layers, &placements);
             }
-            Ok(r.finish().map(|()| out)?)
+            Ok(out)
         })
     }
 
@@ -91,18 +80,12 @@ impl Group {
 
 /// A sequence has fewer than `end` blocks.
 fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>, end: u32) -> Decoded<(LoanId, Option<LoanRecord>)> {
-    let mut r = Reader::new(bytes);
-    let loan = LoanId(r.u32()?);
-    let record = r.option(|r| {
-        let (epoch, debtor) = (r.u32()?, InstanceId(r.u64()?));
-        let blocks =
-            r.list("blocks", pool.blocks() as usize, 4, |r| Ok(BlockRef { index: r.u32()?, generation: 0 }))?;
-        ensure(blocks.iter().all(|block| block.index < pool.blocks()), "a lent block is outside the pool")?;
-        let pinned_at = r.list("pins", blocks.len(), 4, Reader::u32)?;
-        ensure(pinned_at.iter().all(|index| *index < end), "a pinned block's position is out of range")?;
-        Ok(LoanRecord { loan, epoch, debtor, request: 0, blocks, pinned_at, pool: pool.clone() })
-    })?;
-    r.finish().map(|()| (loan, record))
+    let (loan, terms): (LoanId, Option<Terms>) = codec::decode(bytes)?;
+    let Some((epoch, debtor, indices, pinned_at)) = terms else { return Ok((loan, None)) };
+    ensure(indices.iter().all(|index| *index < pool.blocks()), "a lent block is outside the pool")?;
+    ensure(pinned_at.len() <= indices.len() && pinned_at.iter().all(|index| *index < end), "a pin is out of range")?;
+    let blocks = indices.into_iter().map(|index| BlockRef { index, generation: 0 }).collect();
+    Ok((loan, Some(LoanRecord { loan, epoch, debtor, request: 0, blocks, pinned_at, pool: pool.clone() })))
 }
 
 #[derive(Clone)]
@@ -118,11 +101,11 @@ impl LeaseCopy {
     pub(super) fn refresh(&self) -> Result<(), Ending> {
         let (_updating, asked) = (self.updating.lock(), Instant::now());
         let reply = self.caller.call(Topic::Loans, [(LEADER, Vec::new())])?.concat();
-        let words: Vec<_> = reply.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
-        let lease = |&[creditor, left]: &[u64; 2]| {
-            Some((InstanceId(creditor), asked.checked_add(Duration::from_micros(left))?))
-        };
-        self.leases.replace(words.as_chunks().0.iter().filter_map(lease).collect());
+        // A reply that does not decode renews nothing.
+        let left: Vec<(InstanceId, Duration)> = codec::decode(&reply).unwrap_or_default();
+        self.leases.replace(
+            left.into_iter().filter_map(|(creditor, left)| Some((creditor, asked.checked_add(left)?))).collect(),
+        );
         Ok(())
     }
 }

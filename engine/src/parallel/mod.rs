@@ -6,7 +6,7 @@
 //! CPUs send their logits to the leader.
 //!
 //! To other instances, an rBlock has the pool layers of all ranks. The leader borrows and lends such blocks, and each rank
-//! has lanes of its own for its [part](crate::lane::wire::BlockPart) of them. The cache tiers store whole blocks.
+//! has lanes of its own for its [part](crate::lane::hello::BlockPart) of them. The cache tiers store whole blocks.
 
 mod all_reduce;
 mod blocks;

@@ -6,8 +6,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
-use super::step::ensure;
-use crate::codec::{Reader, Result, WriteExt};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{Result, ensure};
 use crate::kv::rblock::KvRun;
 use crate::kv::step::AttnSeq;
 
@@ -31,10 +32,12 @@ pub(super) struct PageTables {
 }
 
 /// Runs that are copied from the table that is `age` steps old, followed by new ones.
-struct Piece<'a> {
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Piece {
     age: usize,
     copied: Range<usize>,
-    new: &'a [KvRun],
+    /// The block, position and tokens of each run.
+    new: Vec<[u32; 3]>,
 }
 
 impl PageTables {
@@ -54,35 +57,31 @@ impl PageTables {
         recent.push_front(table);
     }
 
-    pub fn encode(&mut self, out: &mut Vec<u8>, group: usize, seqs: &[AttnSeq], runs: &[KvRun]) {
-        let put = |out: &mut Vec<u8>, values: [u32; 3]| values.into_iter().for_each(|value| out.put_u32(value));
-        out.put_list(&pieces(self.recent(group), runs), |out, Piece { age, copied, new }| {
-            put(out, [*age, copied.start, copied.len()].map(|value| value as u32));
-            out.put_list(new, |out, run| put(out, [run.block, run.position, run.tokens]));
-        });
+    pub fn pack(&mut self, group: usize, seqs: &[AttnSeq], runs: &[KvRun]) -> Vec<Piece> {
+        let pieces = pieces(self.recent(group), runs);
         let anchors = |seq: &AttnSeq| (seq.run as usize..(seq.run + seq.runs) as usize).rev().take(ANCHORS);
         self.remember(group, Table { runs: runs.to_vec(), anchors: seqs.iter().flat_map(anchors).collect() });
+        pieces
     }
 
     /// The caller must check the runs themselves.
-    pub fn decode(&mut self, r: &mut Reader<'_>, group: usize) -> Result<Vec<KvRun>> {
+    pub fn unpack(&mut self, group: usize, pieces: &[Piece]) -> Result<Vec<KvRun>> {
         let (recent, mut runs) = (self.recent(group), Vec::new());
-        r.list("pieces", usize::MAX, 16, |r| {
-            let (age, start, len) = (r.u32()? as usize, r.u32()? as usize, r.u32()? as usize);
-            let copied = recent.get(age).and_then(|table| table.runs.get(start..start + len)).unwrap_or_default();
-            ensure(copied.len() == len, "copied runs are in no recent step")?;
-            ensure(runs.len() + len <= MAX_RUNS, "a step has too many runs")?;
-            runs.extend_from_slice(copied);
-            let run = |r: &mut Reader<'_>| Ok(KvRun { block: r.u32()?, position: r.u32()?, tokens: r.u32()? });
-            r.list("runs", MAX_RUNS, 12, run).map(|new| runs.extend(new))
-        })?;
+        for Piece { age, copied, new } in pieces {
+            let found = recent.get(*age).and_then(|table| table.runs.get(copied.clone())).unwrap_or_default();
+            ensure(found.len() == copied.len(), "copied runs are in no recent step")?;
+            ensure(runs.len() + found.len() + new.len() <= MAX_RUNS, "a step has too many runs")?;
+            runs.extend_from_slice(found);
+            runs.extend(new.iter().map(|&[block, position, tokens]| KvRun { block, position, tokens }));
+        }
         self.remember(group, Table { runs: runs.clone(), anchors: Vec::new() });
         Ok(runs)
     }
 }
 
 /// Searches `runs` backwards for the anchors of `recent` tables, and copies from each as far back as the runs are equal.
-fn pieces<'a>(recent: &VecDeque<Table>, runs: &'a [KvRun]) -> Vec<Piece<'a>> {
+fn pieces(recent: &VecDeque<Table>, runs: &[KvRun]) -> Vec<Piece> {
+    let new = |range: Range<usize>| runs[range].iter().map(|run| [run.block, run.position, run.tokens]).collect();
     let (key, mut anchors) = (|run: &KvRun| (run.block, run.position), HashMap::new());
     for (age, table) in recent.iter().enumerate().rev() {
         anchors.extend(table.anchors.iter().map(|&index| (key(&table.runs[index]), (age, index))));
@@ -96,11 +95,11 @@ fn pieces<'a>(recent: &VecDeque<Table>, runs: &'a [KvRun]) -> Vec<Piece<'a>> {
         let (old, own) = (&recent[age].runs[..index + is_same], &runs[..end + is_same]);
         let equal = old.iter().rev().zip(own.iter().rev()).take_while(|(old, own)| old == own).count();
         if equal > 0 {
-            pieces.push(Piece { age, copied: old.len() - equal..old.len(), new: &runs[own.len()..new_end] });
+            pieces.push(Piece { age, copied: old.len() - equal..old.len(), new: new(own.len()..new_end) });
             (end, new_end) = (own.len() - equal, own.len() - equal);
         }
     }
-    pieces.extend((new_end > 0).then(|| Piece { age: 0, copied: 0..0, new: &runs[..new_end] }));
+    pieces.extend((new_end > 0).then(|| Piece { age: 0, copied: 0..0, new: new(0..new_end) }));
     pieces.reverse();
     pieces
 }
@@ -121,14 +120,14 @@ mod tests {
 
         /// Sends the runs of each sequence, checks what arrives, and returns the bytes.
         fn send(&mut self, sequences: impl Iterator<Item = Vec<KvRun>>) -> usize {
-            let (mut seqs, mut runs, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut seqs, mut runs) = (Vec::new(), Vec::new());
             for own in sequences {
                 seqs.push(AttnSeq { row: 0, rows: 1, position: 0, run: runs.len() as u32, runs: own.len() as u32 });
                 runs.extend(own);
             }
-            self.0[0].encode(&mut bytes, 0, &seqs, &runs);
-            assert!(self.0[1].decode(&mut Reader::new(&bytes), 0) == Ok(runs));
-            bytes.len()
+            let pieces = self.0[0].pack(0, &seqs, &runs);
+            assert!(self.0[1].unpack(0, &pieces) == Ok(runs));
+            crate::codec::encoded_len(&pieces)
         }
     }
 
@@ -142,11 +141,11 @@ mod tests {
     #[test]
     fn a_decode_step_takes_a_few_bytes_per_sequence() {
         let mut link = Link::new(1);
-        assert_eq!(link.send((0..256).map(|seq| runs(seq, 0..4096))), 20 + 786_432);
+        assert!(link.send((0..256).map(|seq| runs(seq, 0..4096))) > 256 * 256 * 3);
         // Into a new block, within it, back out of it, and with a sliding window.
         for tokens in [0..4097, 0..4098, 0..4095, 100..4096] {
             let bytes = link.send((0..256).rev().map(|seq| runs(seq, tokens.clone())));
-            assert!(bytes <= 4 + 256 * 28, "{bytes} bytes for {tokens:?}");
+            assert!(bytes <= 4 + 256 * 16, "{bytes} bytes for {tokens:?}");
         }
     }
 
@@ -154,20 +153,20 @@ mod tests {
     fn sequences_that_take_turns_in_a_pipeline_are_remembered() {
         let mut link = Link::new(4);
         let bytes: Vec<_> = (0..12).map(|step| link.send([runs(step % 4, 0..1000 + step)].into_iter())).collect();
-        assert!(bytes[4..].iter().all(|bytes| *bytes <= 44), "{bytes:?}");
+        assert!(bytes[4..].iter().all(|bytes| *bytes <= 20), "{bytes:?}");
     }
 
     #[test]
     fn copies_must_be_within_a_recent_step() {
-        let decode = |pieces: &[[u32; 4]]| {
-            let (mut link, mut bytes) = (Link::new(1), Vec::new());
+        let decode = |pieces: &[(usize, Range<usize>)]| {
+            let mut link = Link::new(1);
             link.send([runs(0, 0..160)].into_iter());
-            bytes.put_list(pieces, |out, piece| piece.iter().for_each(|value| out.put_u32(*value)));
-            link.0[1].decode(&mut Reader::new(&bytes), 0).map(|runs| runs.len())
+            let piece = |(age, copied)| Piece { age, copied, new: Vec::new() };
+            link.0[1].unpack(0, &Vec::from_iter(pieces.iter().cloned().map(piece))).map(|runs| runs.len())
         };
-        assert_eq!(decode(&[[0, 2, 8, 0], [0, 0, 10, 0]]), Ok(18));
-        for piece in [[1, 0, 1, 0], [0, 3, 8, 0], [0, u32::MAX, u32::MAX, 0], [0, 0, 0, 1]] {
-            assert!(decode(&[piece]).is_err(), "{piece:?}");
+        assert_eq!(decode(&[(0, 2..10), (0, 0..10)]), Ok(18));
+        for piece in [(1, 0..1), (0, 3..11), (0, 1..usize::MAX)] {
+            assert!(decode(std::slice::from_ref(&piece)).is_err(), "{piece:?}");
         }
     }
 

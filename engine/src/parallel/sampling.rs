@@ -1,94 +1,85 @@
 //! Sampling requests and their results, for a last stage that samples on its devices.
 
-use super::step::ensure;
-use crate::codec::{Reader, Result, WriteExt};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{self, Result, ensure};
 use crate::device::{Logprobs, SampleRequest, SampledToken};
 use crate::model::sampler::MAX_LOGPROBS;
 
 /// An owned [`SampleRequest`].
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
-    /// Without its slices.
-    scalars: SampleRequest<'static>,
+    row: u32,
+    top_k: u32,
+    /// Temperature, top-p, min-p, and the repetition, presence and frequency penalties.
+    factors: [f32; 6],
+    uniform: f64,
+    logprobs: Option<u32>,
     bias: Vec<(u32, f32)>,
     allowed: Option<Vec<u32>>,
     seen: Vec<(u32, u32)>,
 }
 
 impl Request {
-    pub fn encode(out: &mut Vec<u8>, request: &SampleRequest<'_>) {
-        let SampleRequest { temperature, top_p, min_p, repetition, presence, frequency, .. } = *request;
-        [request.row, request.top_k].into_iter().for_each(|value| out.put_u32(value));
-        [temperature, top_p, min_p, repetition, presence, frequency].into_iter().for_each(|value| out.put_f32(value));
-        out.put_u64(request.uniform.to_bits());
-        out.put_option(&request.logprobs, |out, count| out.put_u32(*count));
-        out.put_list(request.bias, put_scored);
-        out.put_option(&request.allowed, |out, mask| out.put_list(mask, |out, word| out.put_u32(*word)));
-        out.put_list(request.seen, |out, &(token, count)| [token, count].into_iter().for_each(|n| out.put_u32(n)));
+    pub fn new(request: &SampleRequest<'_>) -> Self {
+        let SampleRequest { row, top_k, temperature, top_p, min_p, uniform, logprobs, bias, allowed, seen, .. } =
+            *request;
+        let factors = [temperature, top_p, min_p, request.repetition, request.presence, request.frequency];
+        Self {
+            row,
+            top_k,
+            factors,
+            uniform,
+            logprobs,
+            bias: bias.into(),
+            allowed: allowed.map(Vec::from),
+            seen: seen.into(),
+        }
     }
 
-    pub fn decode(r: &mut Reader<'_>) -> Result<Self> {
-        let scalars = SampleRequest {
-            row: r.u32()?,
-            top_k: r.u32()?,
-            temperature: r.f32()?,
-            top_p: r.f32()?,
-            min_p: r.f32()?,
-            repetition: r.f32()?,
-            presence: r.f32()?,
-            frequency: r.f32()?,
-            uniform: f64::from_bits(r.u64()?),
-            logprobs: r.option(Reader::u32)?,
-            bias: &[],
-            allowed: None,
-            seen: &[],
-        };
-        ensure((0.0..1.0).contains(&scalars.uniform), "a random number is out of range")?;
-        Ok(Self {
-            scalars,
-            bias: r.list("biases", usize::MAX, 8, scored)?,
-            allowed: r.option(|r| r.list("mask", usize::MAX, 4, Reader::u32))?,
-            seen: r.list("seen tokens", usize::MAX, 8, |r| Ok((r.u32()?, r.u32()?)))?,
-        })
+    pub fn is_valid(&self) -> bool {
+        (0.0..1.0).contains(&self.uniform)
     }
 
     pub fn view(&self) -> SampleRequest<'_> {
-        SampleRequest { bias: &self.bias, allowed: self.allowed.as_deref(), seen: &self.seen, ..self.scalars }
+        let Self { row, top_k, factors, uniform, logprobs, ref bias, ref allowed, ref seen } = *self;
+        let ([temperature, top_p, min_p, repetition, presence, frequency], allowed) = (factors, allowed.as_deref());
+        SampleRequest {
+            row,
+            top_k,
+            temperature,
+            top_p,
+            min_p,
+            repetition,
+            presence,
+            frequency,
+            uniform,
+            logprobs,
+            bias,
+            allowed,
+            seen,
+        }
     }
 }
 
-fn put_scored(out: &mut Vec<u8>, &(token, score): &(u32, f32)) {
-    [token, score.to_bits()].into_iter().for_each(|word| out.put_u32(word));
-}
+/// The fields of a [`SampledToken`] and of its [`Logprobs`].
+type Sampled = (Option<u32>, Option<(f32, Vec<(u32, f32)>)>);
 
-fn scored(r: &mut Reader<'_>) -> Result<(u32, f32)> {
-    Ok((r.u32()?, f32::from_bits(r.u32()?)))
-}
-
-pub(super) fn encode_tokens(tokens: &[SampledToken]) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.put_list(tokens, |out, sampled| {
-        out.put_option(&sampled.token, |out, token| out.put_u32(*token));
-        out.put_option(&sampled.logprobs, |out, logprobs| {
-            out.put_u32(logprobs.sampled.to_bits());
-            out.put_list(&logprobs.top, put_scored);
-        });
-    });
-    out
+pub(super) fn encode_tokens(tokens: Vec<SampledToken>) -> Vec<u8> {
+    let fields = |it: SampledToken| (it.token, it.logprobs.map(|logprobs| (logprobs.sampled, logprobs.top)));
+    codec::to_vec::<Vec<Sampled>>(&tokens.into_iter().map(fields).collect())
 }
 
 /// Accepts only `count` tokens that are below `vocab`.
 pub(super) fn decode_tokens(bytes: &[u8], count: usize, vocab: usize) -> Result<Vec<SampledToken>> {
-    let mut r = Reader::new(bytes);
-    let logprobs = |r: &mut Reader<'_>| {
-        Ok(Logprobs { sampled: f32::from_bits(r.u32()?), top: r.list("logprobs", MAX_LOGPROBS as usize, 8, scored)? })
+    let tokens: Vec<Sampled> = codec::decode(bytes)?;
+    let is_valid = |(token, logprobs): &Sampled| {
+        token.is_none_or(|token| (token as usize) < vocab)
+            && logprobs.as_ref().is_none_or(|(_, top)| top.len() <= MAX_LOGPROBS as usize)
     };
-    let tokens = r.list("tokens", count, 2, |r| {
-        Ok(SampledToken { token: r.option(Reader::u32)?, logprobs: r.option(logprobs)? })
-    })?;
-    let is_known = |sampled: &SampledToken| sampled.token.is_none_or(|token| (token as usize) < vocab);
-    ensure(tokens.len() == count && tokens.iter().all(is_known), "sampled tokens are missing or unknown")?;
-    r.finish().map(|()| tokens)
+    ensure(tokens.len() == count && tokens.iter().all(is_valid), "sampled tokens are missing or invalid")?;
+    let logprobs = |(sampled, top)| Logprobs { sampled, top };
+    Ok(tokens.into_iter().map(|(token, scores)| SampledToken { token, logprobs: scores.map(logprobs) }).collect())
 }
 
 #[cfg(test)]
@@ -113,12 +104,12 @@ mod tests {
             logprobs: Some(1),
         };
         let mut bytes = Vec::new();
-        Request::encode(&mut bytes, &request);
-        assert_eq!(format!("{:?}", Request::decode(&mut Reader::new(&bytes)).unwrap().view()), format!("{request:?}"));
+        crate::codec::encode(&Request::new(&request), &mut bytes);
+        assert_eq!(format!("{:?}", crate::codec::decode::<Request>(&bytes).unwrap().view()), format!("{request:?}"));
 
         let logprobs = Some(Logprobs { sampled: -1.0, top: vec![(2, f32::NEG_INFINITY)] });
         let tokens = vec![SampledToken { token: Some(9), logprobs }, SampledToken { token: None, logprobs: None }];
-        let bytes = encode_tokens(&tokens);
+        let bytes = encode_tokens(tokens.clone());
         assert_eq!(decode_tokens(&bytes, 2, 10), Ok(tokens));
         assert!(decode_tokens(&bytes, 3, 10).is_err() && decode_tokens(&bytes, 2, 9).is_err());
     }

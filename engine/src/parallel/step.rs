@@ -1,7 +1,9 @@
 //! A step as the leader sends it to its followers.
 
-use super::page_tables::PageTables;
-use crate::codec::{DecodeError, Reader, Result, WriteExt};
+use serde::{Deserialize, Serialize};
+
+use super::page_tables::{PageTables, Piece};
+use crate::codec::{Result, ensure};
 use crate::kv::groups::LocalGroups;
 use crate::kv::rblock::KvRun;
 use crate::kv::step::{AttnSeq, CHOSEN, GroupInput, RowSlot, StepInput};
@@ -30,29 +32,39 @@ pub(super) struct Step {
     groups: Vec<GroupInput>,
 }
 
-pub(super) fn encode(out: &mut Vec<u8>, step: &StepInput<'_>, tables: &mut PageTables) {
-    let put = |out: &mut Vec<u8>, values: &[u32]| values.iter().for_each(|value| out.put_u32(*value));
-    out.put_list(step.tokens, |out, token| out.put_u32(*token));
-    out.put_u32(step.decoding);
-    out.put_list(step.logit_rows, |out, row| out.put_u32(*row));
-    for (group, StepInput { slots, seqs, runs, .. }) in step.groups().enumerate() {
-        out.put_list(slots, |out, slot| put(out, &[slot.position, slot.block, slot.offset]));
-        out.put_list(seqs, |out, seq| put(out, &[seq.row, seq.rows, seq.position, seq.run, seq.runs]));
-        tables.encode(out, group, seqs, runs);
-    }
+/// A [`Step`] with its page tables as changes to earlier ones.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PackedStep {
+    tokens: Vec<u32>,
+    decoding: u32,
+    logit_rows: Vec<u32>,
+    groups: Vec<PackedGroup>,
 }
 
-pub(super) fn ensure(holds: bool, problem: &'static str) -> Result<()> {
-    if holds { Ok(()) } else { Err(DecodeError::Invalid(problem)) }
+/// The arrays hold the fields of a [`RowSlot`] and of an [`AttnSeq`].
+#[derive(Debug, Serialize, Deserialize)]
+struct PackedGroup {
+    slots: Vec<[u32; 3]>,
+    seqs: Vec<[u32; 5]>,
+    runs: Vec<Piece>,
+}
+
+pub(super) fn pack(step: &StepInput<'_>, tables: &mut PageTables) -> PackedStep {
+    let group = |(index, StepInput { slots, seqs, runs, .. })| PackedGroup {
+        slots: slots.iter().map(|slot: &RowSlot| [slot.position, slot.block, slot.offset]).collect(),
+        seqs: seqs.iter().map(|seq: &AttnSeq| [seq.row, seq.rows, seq.position, seq.run, seq.runs]).collect(),
+        runs: tables.pack(index, seqs, runs),
+    };
+    let groups = step.groups().enumerate().map(group).collect();
+    PackedStep { tokens: step.tokens.into(), decoding: step.decoding, logit_rows: step.logit_rows.into(), groups }
 }
 
 impl Step {
     /// Accepts only a step that stays within `limits`.
-    pub fn decode(bytes: &[u8], limits: &Limits, tables: &mut PageTables) -> Result<Self> {
-        let mut r = Reader::new(bytes);
-        let tokens = r.list("tokens", limits.rows, 4, Reader::u32)?;
-        let (decoding, logit_rows) = (r.u32()?, r.list("logit rows", limits.logits, 4, Reader::u32)?);
-        let rows = tokens.len();
+    pub fn unpack(step: PackedStep, limits: &Limits, tables: &mut PageTables) -> Result<Self> {
+        let (rows, PackedStep { tokens, decoding, logit_rows, groups }) = (step.tokens.len(), step);
+        ensure(rows <= limits.rows && logit_rows.len() <= limits.logits, "a step has too many rows")?;
+        ensure(groups.len() == 1 + limits.local_groups.inputs(), "a step has the wrong number of layer groups")?;
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;
         let is_known = |token: &u32| match token & CHOSEN {
             0 => (*token as usize) < limits.vocab,
@@ -61,14 +73,14 @@ impl Step {
         ensure(tokens.iter().all(is_known), "a token is outside the vocabulary")?;
         let is_ascending = logit_rows.is_sorted_by(|a, b| a < b);
         ensure(is_ascending && logit_rows.iter().all(|row| (*row as usize) < rows), "logit rows are not in the step")?;
-        let groups =
-            (0..=limits.local_groups.inputs()).map(|index| group(&mut r, rows, limits, |r| tables.decode(r, index)));
-        let groups = groups.collect::<Result<Vec<_>>>()?;
+        let unpack =
+            |(index, packed): (_, PackedGroup)| group(tables.unpack(index, &packed.runs)?, packed, rows, limits);
+        let groups = groups.into_iter().enumerate().map(unpack).collect::<Result<Vec<_>>>()?;
         if let LocalGroups::State(blocks) = limits.local_groups {
             let is_whole = |seq: &AttnSeq| [blocks, 2 * blocks].contains(&(seq.runs as usize));
             ensure(groups[1].seqs.iter().all(is_whole), "a recurrent state has the wrong size")?;
         }
-        r.finish().map(|()| Self { tokens, decoding, logit_rows, groups })
+        Ok(Self { tokens, decoding, logit_rows, groups })
     }
 
     pub fn input(&self) -> StepInput<'_> {
@@ -87,17 +99,11 @@ impl Step {
     }
 }
 
-fn group(
-    r: &mut Reader<'_>,
-    rows: usize,
-    limits: &Limits,
-    runs: impl FnOnce(&mut Reader<'_>) -> Result<Vec<KvRun>>,
-) -> Result<GroupInput> {
-    let slots = r.list("slots", rows, 12, |r| Ok(RowSlot { position: r.u32()?, block: r.u32()?, offset: r.u32()? }))?;
-    let seqs = r.list("sequences", rows, 20, |r| {
-        Ok(AttnSeq { row: r.u32()?, rows: r.u32()?, position: r.u32()?, run: r.u32()?, runs: r.u32()? })
-    })?;
-    let runs = runs(r)?;
+fn group(runs: Vec<KvRun>, packed: PackedGroup, rows: usize, limits: &Limits) -> Result<GroupInput> {
+    let slot = |[position, block, offset]: [u32; 3]| RowSlot { position, block, offset };
+    let seq = |[row, rows, position, run, runs]: [u32; 5]| AttnSeq { row, rows, position, run, runs };
+    let slots: Vec<_> = packed.slots.into_iter().map(slot).collect();
+    let seqs: Vec<_> = packed.seqs.into_iter().map(seq).collect();
     let Limits { blocks, block_tokens, positions, .. } = *limits;
     let is_in_pool = |block: u32, offset: u32, position: u32| {
         block < blocks && offset < block_tokens && (position as usize) < positions
@@ -114,7 +120,7 @@ fn group(
         ensure(seq.run as usize + seq.runs as usize <= runs.len(), "a sequence's runs are missing")?;
         next += seq.rows as usize;
     }
-    ensure(next == rows, "a row belongs to no sequence")?;
+    ensure(next == rows && slots.len() == rows, "a row belongs to no sequence")?;
     Ok(GroupInput { slots, seqs, runs })
 }
 
@@ -148,13 +154,11 @@ mod tests {
     }
 
     fn encoded() -> Vec<u8> {
-        let mut bytes = Vec::new();
-        encode(&mut bytes, &step().input(), &mut PageTables::new(1));
-        bytes
+        crate::codec::to_vec(&pack(&step().input(), &mut PageTables::new(1)))
     }
 
     fn decode(bytes: &[u8], limits: &Limits) -> Result<Step> {
-        Step::decode(bytes, limits, &mut PageTables::new(1))
+        Step::unpack(crate::codec::decode(bytes)?, limits, &mut PageTables::new(1))
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! reordered frame, or one from another reply, is detected.
 
 use super::wire::{Event, ForwardedRequest, Frame, MAX_FRAME};
-use crate::codec::{DecodeError, WriteExt};
+use crate::codec::DecodeError;
 use crate::control::seal::{KEY_BYTES, OVERHEAD, Seal};
 
 const REQUEST_LABEL: [u8; 16] = *b"distkv/orders/v1";
@@ -57,9 +57,7 @@ impl ReplyCodec {
         Frame { number: self.number, event }.encode(&mut plain);
         self.number = self.number.wrapping_add(1);
         let sealed = self.seal.seal(rand::random(), &plain);
-        let mut bytes = Vec::with_capacity(4 + sealed.len());
-        bytes.put_bytes(&sealed);
-        bytes
+        [&(sealed.len() as u32).to_le_bytes()[..], &sealed].concat()
     }
 
     /// Removes and decodes the next frame from the front of `received`. Returns `None` if it is incomplete.

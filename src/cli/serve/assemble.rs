@@ -8,13 +8,13 @@ use anyhow::{Context, Result, bail};
 use super::instance::rank_parts;
 use super::{Args, Placement};
 use crate::args::options::Bytes;
-use crate::cache::disk::DiskConfig;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
 use crate::node::host::{self, Launcher};
 use crate::node::weights::Loaders;
 use crate::node::{HostTierConfig, ModelParts, Node, NodeConfig, numa, rank::Rank};
 use crate::parallel::Group;
+use crate::transfer::disk::DiskConfig;
 use crate::{log::status_line, model::load::ModelFiles, server::LoadProgress};
 
 /// By default, the KV cache in host memory takes the free memory divided by this, shared by the host's ranks.

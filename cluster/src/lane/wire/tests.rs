@@ -1,12 +1,15 @@
-//! The lane's messages: what is encoded is decoded, and nothing else.
+//! The lane's messages round-trip, and damaged ones are rejected.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::kv::rblock::KvDtype;
+use crate::kv::exchange::QueryDtype;
+use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
+use crate::kv::step::TokenPart;
+use crate::lane::hello::{BlockPart, LaneHello, LayerKeys};
 
 fn message() -> impl Strategy<Value = LaneMessage> {
-    let key = prop::collection::vec(any::<u8>(), 0..=MAX_KEY).prop_map(RemoteKey);
+    let key = prop::collection::vec(any::<u8>(), 0..=MAX_KEY).prop_map(Key);
     let placement = any::<(u32, u32, u32, [u8; BlockName::BYTES])>().prop_map(|(l, block, position, name)| Placement {
         loan: LoanId(l),
         block,
@@ -19,25 +22,25 @@ fn message() -> impl Strategy<Value = LaneMessage> {
     let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
         .prop_map(|((step, direct), entries)| LaneMessage::Plan(StepPlan { step, direct, entries }));
     prop_oneof![
-        (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING as u32, prop::option::of(key), 0..3u32).prop_map(
-            |(query_key, pool_key, blocks, ring, device_key, first_layer)| {
-                LaneMessage::Accept { query_key, pool_key, blocks, ring, device_key, first_layer }
+        (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING_SLOTS as u32, prop::option::of(key), 0..3u32).prop_map(
+            |(query_key, pool_key, blocks, ring_slots, device_key, first_layer)| {
+                LaneMessage::Accept(Accept { query_key, pool_key, blocks, ring_slots, device_key, first_layer })
             }
         ),
-        prop_oneof![Just(LaneMessage::Reached), Just(LaneMessage::ReachedForPrompts), Just(LaneMessage::Placed)],
+        prop_oneof![Just(LaneMessage::Mapped), Just(LaneMessage::MappedForPrefill), Just(LaneMessage::Placed)],
         prop::collection::vec(placement, 0..6).prop_map(LaneMessage::Place),
         any::<u32>().prop_map(LaneMessage::Stored),
         prop::collection::vec("[a-z:/]{0,20}", 0..4).prop_map(LaneMessage::Redirect),
         (any::<(u32, u32)>(), prop::collection::vec(any::<u32>(), 0..6))
-            .prop_map(|((layer, first), blocks)| LaneMessage::Store(Store { layer, first, blocks })),
+            .prop_map(|((layer, first_slot), blocks)| LaneMessage::Store(Store { layer, first_slot, blocks })),
         "[a-zä ]{0,40}".prop_map(|reason| LaneMessage::Refuse { reason }),
         (any::<u64>(), "[a-z ]{0,40}").prop_map(|(step, reason)| LaneMessage::StepRefused { step, reason }),
         plan,
-        any::<(u64, u32, u32, u32, u8)>().prop_map(|(ticket, loan, epoch, block, slot)| {
-            LaneMessage::Fetch(Fetch { ticket, loan: LoanId(loan), epoch, block, slot })
-        }),
-        (any::<u64>(), "[a-z ]{0,40}").prop_map(|(ticket, reason)| LaneMessage::FetchRefused { ticket, reason }),
     ]
+}
+
+fn keys(kv_heads: u32, head_dim: u32, kv: u32) -> LayerKeys {
+    LayerKeys { kv_heads, head_dim, kv, window: None }
 }
 
 fn hello() -> LaneHello {
@@ -46,44 +49,35 @@ fn hello() -> LaneHello {
         shape: KvShape { layers: 2, kv_heads: 2, head_dim: 64, block_tokens: 16, dtype: KvDtype::Bf16 },
         heads: 6,
         scale: 0.125,
-        windows: vec![0, 4096],
-        keys: Vec::new(),
+        layers: vec![keys(2, 64, 0), LayerKeys { window: Some(4096), ..keys(2, 64, 1) }],
         latent: None,
         max_rows: 320,
         queries: QueryDtype::Bf16,
-        partial_key: RemoteKey(vec![1, 2, 3]),
-        landing_key: RemoteKey(vec![4, 5]),
+        partial_key: Key(vec![1, 2, 3]),
         part: None,
-        device_key: Some(RemoteKey(vec![6])),
+        device_key: Some(Key(vec![6])),
     }
 }
 
 proptest! {
     #[test]
-    fn every_message_comes_back_and_no_part_of_it_does(message in message()) {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
+    fn messages_round_trip_and_truncated_ones_are_rejected(message in message()) {
+        let bytes = message.encode();
         prop_assert_eq!(LaneMessage::decode(&bytes), Ok(message));
         prop_assert!((0..bytes.len()).all(|cut| LaneMessage::decode(&bytes[..cut]).is_err()));
     }
 
     #[test]
     fn any_bytes_are_a_message_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let mut again = Vec::new();
         if let Ok(message) = LaneMessage::decode(&bytes) {
-            message.encode(&mut again);
-            prop_assert_eq!(again, bytes);
+            prop_assert_eq!(message.encode(), bytes);
         }
     }
 }
 
 #[test]
 fn a_hello_that_cannot_be_served_is_refused() {
-    let decode = |hello: &LaneHello| {
-        let mut bytes = Vec::new();
-        hello.encode(&mut bytes);
-        LaneHello::decode(&bytes)
-    };
+    let decode = |hello: &LaneHello| LaneHello::decode(&hello.encode());
     assert_eq!(decode(&hello()), Ok(hello()));
     let shape = hello().shape;
     let part = |first_layer, index, count| LaneHello {
@@ -100,7 +94,8 @@ fn a_hello_that_cannot_be_served_is_refused() {
         part(2, 2, 2),
         part(2, 0, 3),
         LaneHello { scale: f32::NAN, ..hello() },
-        LaneHello { windows: vec![1], ..hello() },
+        LaneHello { layers: Vec::new(), ..hello() },
+        LaneHello { layers: vec![LayerKeys { window: Some(0), ..keys(2, 64, 0) }], ..hello() },
         LaneHello { max_rows: 0, ..hello() },
         LaneHello { max_rows: u32::MAX, ..hello() },
         LaneHello { shape: KvShape { layers: 0, ..shape }, ..hello() },
@@ -110,44 +105,45 @@ fn a_hello_that_cannot_be_served_is_refused() {
         assert!(decode(&hello).is_err(), "{hello:?}");
     }
 
-    let latent = LaneHello { shape: KvShape { kv_heads: 1, head_dim: 288, ..shape }, latent: Some(512), ..hello() };
-    let heads = decode(&latent).unwrap().layers()[1].heads;
-    assert_eq!((heads.head_dim, heads.latent), (576, Some(512)));
-    assert_eq!(LaneHello::describe(&latent.layers(), &latent.shape).3, []);
-    for (latent, shape) in [(Some(0), latent.shape), (Some(577), latent.shape), (Some(64), shape)] {
-        assert!(decode(&LaneHello { latent, shape, ..hello() }).is_err(), "{latent:?} in {shape:?}");
+    let rebuilt = |hello: &LaneHello| {
+        let layers = decode(hello).unwrap().attention();
+        let new = LaneHello::new(hello.debtor, (hello.shape, &layers), (320, hello.queries), hello.partial_key.clone());
+        LaneHello { device_key: hello.device_key.clone(), ..new }
+    };
+    let (shape_576, layers) = (KvShape { kv_heads: 1, head_dim: 288, ..shape }, vec![keys(1, 288, 0), keys(1, 288, 1)]);
+    let latent = LaneHello { shape: shape_576, latent: Some(512), layers, ..hello() };
+    let heads = decode(&latent).unwrap().attention()[1].heads;
+    assert_eq!((heads.head_dim, heads.latent, rebuilt(&latent)), (576, Some(512), latent.clone()));
+    for (rank, hello) in [(0, latent.clone()), (577, latent), (64, hello())] {
+        assert!(decode(&LaneHello { latent: Some(rank), ..hello }).is_err(), "a latent of {rank}");
     }
 
-    // Layers of two kinds, the last with the keys of the first.
-    let keys = |kv_heads, head_dim, kv| LayerKeys { kv_heads, head_dim, kv };
-    let all = vec![keys(2, 64, 0), keys(1, 64, 1), keys(2, 64, 0)];
-    let mixed = LaneHello { windows: vec![9, 0, 9], keys: all.clone(), ..hello() };
-    assert_eq!(decode(&mixed), Ok(mixed.clone()));
-    let (heads, scale, windows, keys_again) = LaneHello::describe(&mixed.layers(), &mixed.shape);
-    assert_eq!((heads, scale, windows, keys_again), (6, 0.125, vec![9, 0, 9], all));
-    for of in [keys(0, 64, 0), keys(4, 32, 0), keys(2, 48, 0), keys(2, 64, 2), keys(1, u32::MAX, 0)] {
-        let wrong = LaneHello { keys: vec![of, keys(2, 64, 1)], ..hello() };
-        assert!(decode(&wrong).is_err(), "{wrong:?}");
+    // The layers have two head shapes, and the last shares the keys of the first.
+    let mixed = LaneHello { layers: vec![keys(2, 64, 0), keys(1, 64, 1), keys(2, 64, 0)], ..hello() };
+    assert_eq!(rebuilt(&mixed), mixed);
+    for layer in [keys(0, 64, 0), keys(4, 32, 0), keys(2, 48, 0), keys(2, 64, 2), keys(1, u32::MAX, 0)] {
+        assert!(decode(&LaneHello { layers: vec![layer, keys(2, 64, 1)], ..hello() }).is_err(), "{layer:?}");
     }
-    let kinds = [keys(2, 64, 0), keys(1, 64, 0), keys(2, 32, 0), keys(1, 32, 0), keys(2, 16, 0)];
-    assert!(decode(&LaneHello { windows: Vec::new(), keys: kinds[..4].to_vec(), ..hello() }).is_ok());
-    assert!(decode(&LaneHello { windows: Vec::new(), keys: kinds.to_vec(), ..hello() }).is_err());
-    // Who knows nothing of such layers understands all others.
-    assert_eq!(LaneHello::describe(&hello().layers(), &shape).3, []);
-    let mut bytes = Vec::new();
-    hello().encode(&mut bytes);
-    assert_eq!(bytes[4..8], VERSION.to_le_bytes());
+    let shapes = [keys(2, 64, 0), keys(1, 64, 0), keys(2, 32, 0), keys(1, 32, 0), keys(2, 16, 0)];
+    assert!(decode(&LaneHello { layers: shapes[..4].to_vec(), ..hello() }).is_ok());
+    assert!(decode(&LaneHello { layers: shapes.to_vec(), ..hello() }).is_err());
 }
 
 #[test]
-fn slots_are_told_by_their_notifications() {
+fn the_hello_of_an_earlier_release_is_refused_with_both_versions() {
+    let error = LaneHello::decode(b"DKvL\x09\0\0\0 and the rest").unwrap_err().to_string();
+    assert!(error.contains("version 9 of the lane protocol, this node speaks 12"), "{error}");
+}
+
+#[test]
+fn notifications_and_headers_round_trip() {
     for slot in [0, 1, 255] {
-        for notify in [SlotNotify::Query(slot), SlotNotify::Partial(slot), SlotNotify::Landed(slot)] {
+        for notify in [SlotNotify::Query(slot), SlotNotify::Partial(slot)] {
             assert_eq!(SlotNotify::decode(notify.encode()), Some(notify));
         }
     }
     assert_eq!(SlotNotify::decode(Notify(0)), None);
-    let header = SlotHeader { step: 9, layer: 3, rows: 17, near: false, taken_ns: 5, answered_ns: 6 };
+    let header = SlotHeader { step: 9, layer: 3, rows: 17, peer_mapped: true, received_ns: 5, replied_ns: 6 };
     assert_eq!(SlotHeader::decode(&header.encode()), Ok(header));
     assert!(SlotHeader::decode(&[0; SlotHeader::BYTES]).is_err());
 }

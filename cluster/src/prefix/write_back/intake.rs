@@ -8,6 +8,7 @@ use crate::control::message::{Role, Service};
 use crate::control::row::{Row, Tier};
 use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
+use crate::kv::rblock::InstanceId;
 use crate::kv::table::BlockRef;
 
 /// The blocks of an offer that the receiver will fetch. It must be passed to [`Intake::finish`].
@@ -16,13 +17,23 @@ pub struct Accepted {
     /// Each name with its allocated destination in `pool`.
     pub blocks: Vec<(BlockName, BlockRef)>,
     /// For each of `blocks`, its index in the offer.
-    positions: Vec<usize>,
+    pub positions: Vec<usize>,
     /// For each name of the offer, whether this node has the block.
     stored: Vec<bool>,
     /// The blocks become clean, so that they are evicted before the node's own and never offered on.
     as_clean: bool,
     /// The index of `pool` among the node's pools, if its blocks count against the lending limit.
     limited: Option<usize>,
+}
+
+impl Accepted {
+    /// Allocates blocks for up to `limit` of the `names` that are not `stored` yet.
+    fn allocate(pool: &Arc<KvPool>, names: &[BlockName], stored: Vec<bool>, limit: usize) -> Self {
+        let (mut cache, mut distinct) = (pool.cache(), BTreeSet::new());
+        let missing = (0..names.len()).filter(|&at| !stored[at] && distinct.insert(names[at].hash)).take(limit);
+        let (positions, blocks) = missing.map_while(|at| Some((at, (names[at], cache.allocate()?)))).unzip();
+        Self { pool: pool.clone(), blocks, positions, stored, as_clean: false, limited: None }
+    }
 }
 
 /// Decides on offers. A lender takes everything and evicts in LRU order. An engine fills only unallocated blocks and
@@ -71,14 +82,19 @@ impl Intake {
         });
         let (index, limit) = limits.max_by_key(|&(_, limit)| limit.min(names.len() - present))?;
 
-        let (mut cache, mut distinct) = (pools[index].cache(), BTreeSet::new());
-        let missing = (0..names.len()).filter(|&at| !stored[at] && distinct.insert(names[at].hash)).take(limit);
-        let (positions, blocks): (Vec<_>, Vec<_>) =
-            missing.map_while(|at| Some((at, (names[at], cache.allocate()?)))).unzip();
-        let limited = (!is_lender).then_some(index);
-        limited.into_iter().for_each(|index| self.fetching[index] += blocks.len());
-        let as_clean = !is_lender && !draining;
-        Some(Accepted { pool: pools[index].clone(), blocks, positions, stored, as_clean, limited })
+        let (limited, as_clean) = ((!is_lender).then_some(index), !is_lender && !draining);
+        let accepted = Accepted { as_clean, limited, ..Accepted::allocate(&pools[index], names, stored, limit) };
+        limited.into_iter().for_each(|index| self.fetching[index] += accepted.blocks.len());
+        Some(accepted)
+    }
+
+    /// Like [`accept`](Self::accept), for blocks that a debtor will pin in the pool of the creditor `to`. Takes as many
+    /// as that pool could lend.
+    pub fn accept_migration(own: &Row, pools: &[Arc<KvPool>], to: InstanceId, names: &[BlockName]) -> Option<Accepted> {
+        let index = usize::from(to.is_host_tier());
+        let (pool, tier) = (pools.get(index)?, own.tiers.get(index).filter(|_| own.service != Service::Draining)?);
+        let stored = names.iter().map(|name| pool.cache().touch(&name.hash)).collect();
+        Some(Accepted::allocate(pool, names, stored, tier.lend_cap.saturating_sub(tier.lent).min(tier.free) as usize))
     }
 
     /// Names the accepted blocks that were `found`, and frees the others. Returns the reply to the offer: for

@@ -51,18 +51,6 @@ pub struct Turn {
     pub receive: Range<usize>,
 }
 
-/// The I/O of a ring's member on a real node. All layer counts are pool layers.
-pub trait RingLink: Send {
-    /// After [`Order::Close`], nothing more is written to the pool.
-    fn execute(&mut self, order: Order);
-    /// Starts pulling the turn's blocks.
-    fn begin(&mut self, turn: &Turn);
-    /// Waits until the first `layers` layers have arrived. Gives up if `is_cancelled` becomes true meanwhile.
-    fn receive(&mut self, layers: usize, is_cancelled: &dyn Fn() -> bool) -> Result<(), String>;
-    /// The first `layers` layers of all the turn's blocks are complete.
-    fn provide(&mut self, layers: usize);
-}
-
 impl Turn {
     /// The turn in which `s` computes its [`chunk`](Sequence::chunk), if the step in progress includes that.
     fn of(s: &Sequence, ring: RingId, predecessor: InstanceId) -> Option<Self> {

@@ -8,20 +8,21 @@ use crate::kv::rblock::InstanceId;
 /// Smaller chunks would be bound by reading the weights and the keys.
 const MIN_CHUNK_ROWS: usize = 64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct RingId {
     pub runner: InstanceId,
     pub serial: u64,
 }
 
 /// In each round, every member computes one chunk, in the order of the ring. The runner is last. All sizes are in rBlocks.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Plan {
     /// Including the runner.
     pub members: u32,
     /// Where the first round starts. The runner computes everything before, and after the last round.
     pub start: u32,
     /// The chunk size of each round.
+    #[serde(deserialize_with = "crate::codec::at_most::<{ super::wire::MAX_LIST }, _, _>")]
     pub rounds: Vec<u32>,
 }
 

@@ -9,12 +9,12 @@ use super::helper::Helper;
 use super::plan::{Plan, Sizing};
 use super::wire::{Body, Invitation, Message};
 use super::{Order, RingId};
-use crate::codec::Reader;
 use crate::kv::name::Salt;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::schedule::interface::Action;
 use crate::schedule::memory::Memory;
+use crate::transfer;
 
 const RING: RingId = RingId { runner: InstanceId(7), serial: 1 };
 /// An 8B model on an H200.
@@ -57,10 +57,10 @@ fn start(start: u32, rounds: &[u32], position: u32) -> Body {
 #[test]
 fn messages_round_trip_and_invalid_plans_do_not_decode() {
     let round_trip = |body: Body| {
-        let (message, mut bytes) = (Message { ring: RING, body }, Vec::new());
-        message.encode(&mut bytes);
-        assert!((0..bytes.len()).all(|len| Message::decode(&mut Reader::new(&bytes[..len])).is_err()));
-        Message::decode(&mut Reader::new(&bytes)).map(|decoded| assert_eq!(decoded, message)).is_ok()
+        let message = transfer::wire::Message::Ring(Message { ring: RING, body });
+        let (bytes, decode) = (message.encode(), transfer::wire::Message::decode);
+        assert!((0..bytes.len()).all(|len| decode(&bytes[..len]).is_err()));
+        decode(&bytes).map(|decoded| assert_eq!(decoded, message)).is_ok()
     };
     let reply = Body::Reply { candidate: 1, max_rows: 64 };
     let valid =

@@ -36,7 +36,8 @@ impl Instance {
         });
         let mut merged = self.debtor.memory.attend(before, start, start + rows.len() as u32);
         self.debtor.partials(half, in_half).for_each(|partial| merged.merge(partial));
-        let tenant = self.running.get(&item.seq).map_or(self.member.tenant, |running| running.tenant);
+        let of_context = || runs.first().map_or(0, |run| self.debtor.memory.block(run.block).tenant);
+        let tenant = self.running.get(&item.seq).map_or_else(of_context, |running| running.tenant);
         let mut total = merged.before.wrapping_add(tenant);
         if let Some(sequence) = self.iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
             let rows = Rows { index, tokens: &sequence.tokens, before: total };
@@ -55,6 +56,7 @@ impl Instance {
                 total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
             }
             self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
+            self.debtor.memory.set_tenant(slots[0].block, tenant);
         }
         total
     }

@@ -71,8 +71,8 @@ impl Instance {
         });
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
         self.running.insert(seq, running);
-        if self.iteration.scheduler.stats().is_helping {
-            self.fail_turn(self.steps);
+        if self.iteration.scheduler.stats().is_helping && self.driver.transfers.is_pulling() {
+            self.driver.transfers.execute(now, crate::schedule::cooperative::Order::Close);
         }
         self.work(now);
     }

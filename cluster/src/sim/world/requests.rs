@@ -161,7 +161,7 @@ impl World {
             let shared =
                 in_flight.map(|(_, chain)| names.iter().zip(chain.names()).take_while(|(a, b)| a == b).count());
             let shared = shared.max().unwrap_or(0);
-            let stored = node.instance.as_ref().map_or(0, |it| it.service.cached_prefix(&names[shared..]));
+            let stored = node.instance.as_ref().map_or(0, |it| it.driver.cached_prefix(&names[shared..]));
             (slot, (shared + stored) as u32 * self.config.setup.cost.block_tokens)
         };
         let cached: Vec<_> = self.responsive().map(cached).collect();

@@ -1,8 +1,10 @@
 //! Background copies of rBlocks between a GPU's KV pool and host memory. They run on the DMA engines and use no SMs.
 //!
-//! Each copier has a thread that submits its copies layer by layer, in batches. A batch is one driver call, because a
-//! call per fragment takes longer than the fragment's transfer. Batches alternate between two streams, one in flight on
-//! each: the bus stays busy, yet a step's metadata upload, which shares the DMA engine, never finds a long queue.
+//! All copiers of a pool share one thread and one pair of streams per direction, because a GPU has only 32 hardware
+//! queues, and a stream that waits at a gate blocks the others on its queue. The thread submits a copy layer by layer, in
+//! batches. A batch is one driver call, because a call per fragment takes longer than the fragment's transfer. Batches
+//! alternate between the two streams, one in flight on each: the bus stays busy, yet a step's metadata upload, which
+//! shares the DMA engine, never finds a long queue.
 //!
 //! A step that overlaps with a copy waits on the host, before it launches a layer's attention. No stream ever waits
 //! for work that a thread has yet to submit, which would deadlock if the driver synchronized the GPU in between (see
@@ -20,6 +22,7 @@ use super::driver::registered::Registered;
 use super::driver::{Context, Stream};
 use crate::device::{DeviceError, Result};
 use crate::kv::copy::{BlockCopier, Direction, HostBlocks};
+use crate::kv::error::MemoryError;
 use crate::kv::rblock::{BlockIndex, KvShape};
 
 /// A batch is submitted once it reaches either limit: about 0.6 ms on PCIe 5.
@@ -42,11 +45,11 @@ impl Position {
 struct Status {
     position: Position,
     /// Set once nothing is in flight after a driver error. All unfinished and later copies fail with it.
-    failure: Option<String>,
+    failure: Option<MemoryError>,
 }
 
 impl Status {
-    fn has_reached(&self, position: Position) -> std::result::Result<bool, String> {
+    fn has_reached(&self, position: Position) -> std::result::Result<bool, MemoryError> {
         match &self.failure {
             Some(failure) if self.position < position => Err(failure.clone()),
             _ => Ok(self.position >= position),
@@ -69,7 +72,7 @@ impl Progress {
         self.changed.notify_all();
     }
 
-    fn wait_for(&self, position: Position) -> std::result::Result<(), String> {
+    fn wait_for(&self, position: Position) -> std::result::Result<(), MemoryError> {
         let mut status = self.status();
         while !status.has_reached(position)? {
             status = self.changed.wait(status).unwrap_or_else(PoisonError::into_inner);
@@ -87,7 +90,7 @@ impl Loads {
     pub fn wait_for_layer(&self, layer: usize) -> Result<()> {
         let wait =
             |(progress, copy): &(Arc<Progress>, u64)| progress.wait_for(Position { copy: *copy, layers: layer + 1 });
-        self.0.iter().try_for_each(wait).map_err(DeviceError::System)
+        self.0.iter().try_for_each(wait).map_err(DeviceError::from)
     }
 
     /// Blocks until the copies have finished.
@@ -95,7 +98,7 @@ impl Loads {
         self.0
             .drain(..)
             .try_for_each(|(progress, copy)| progress.wait_for(Position::end_of(copy)))
-            .map_err(DeviceError::System)
+            .map_err(DeviceError::from)
     }
 }
 
@@ -117,46 +120,71 @@ struct Job {
     copy: u64,
     direction: Direction,
     host: HostBlocks,
-    pairs: Vec<(BlockIndex, BlockIndex)>,
+    /// Keeps `host` pinned during the copy. `None` for pageable memory.
+    pinned: Option<Registered>,
+    runs: Vec<Run>,
+    pool: Arc<ExportableMemory>,
+    layer_bytes: usize,
+    blocks: u32,
+    progress: Arc<Progress>,
+}
+
+/// The threads and streams that execute the copies of a pool.
+pub struct CopyQueues {
+    context: Arc<Context>,
+    /// Indexed by [`Direction`].
+    jobs: Vec<mpsc::Sender<Job>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl CopyQueues {
+    pub fn new(context: &Arc<Context>) -> Result<Self> {
+        let mut queues = Self { context: context.clone(), jobs: Vec::new(), threads: Vec::new() };
+        for _ in [Direction::IntoPool, Direction::OutOfPool] {
+            let streams = [(Stream::new(context, false)?, None), (Stream::new(context, false)?, None)];
+            let (submitter, (jobs, received)) = (Submitter { streams, batch: DmaBatch::default() }, mpsc::channel());
+            let thread = std::thread::Builder::new().name("kv-copy".into()).spawn(move || submitter.run(&received));
+            queues.threads.push(thread.map_err(|e| DeviceError::System(format!("starting a KV copy thread: {e}")))?);
+            queues.jobs.push(jobs);
+        }
+        Ok(queues)
+    }
+}
+
+impl Drop for CopyQueues {
+    fn drop(&mut self) {
+        self.jobs.clear();
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
 }
 
 /// The [`BlockCopier`] of a pool on a GPU. It copies at the bus's rate if any user has pinned the host memory.
 pub struct GpuCopier {
-    context: Arc<Context>,
+    queues: Arc<CopyQueues>,
+    pool: Arc<ExportableMemory>,
     shape: KvShape,
     blocks: u32,
     started: u64,
+    /// The direction of the last copy.
+    direction: Direction,
     progress: Arc<Progress>,
     overlaps: Arc<Overlaps>,
-    /// `None` only during drop.
-    submitter: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
     registered: Vec<Registered>,
 }
 
 impl GpuCopier {
     pub fn new(
-        context: &Arc<Context>,
+        queues: Arc<CopyQueues>,
         pool: Arc<ExportableMemory>,
         shape: KvShape,
         blocks: u32,
         overlaps: Arc<Overlaps>,
-    ) -> Result<Self> {
+    ) -> Self {
         assert!(shape.block_bytes() * blocks as usize <= pool.bytes(), "the blocks exceed the KV pool");
         let status = Status { position: Position::end_of(0), failure: None };
         let progress = Arc::new(Progress { status: Mutex::new(status), changed: Condvar::new() });
-        let submitter = Submitter {
-            streams: [(Stream::new(context, false)?, None), (Stream::new(context, false)?, None)],
-            batch: DmaBatch::default(),
-            progress: progress.clone(),
-            pool,
-            shape,
-            blocks,
-        };
-        let (jobs, received) = mpsc::channel();
-        let thread = std::thread::Builder::new().name("kv-copy".into()).spawn(move || submitter.run(received));
-        let thread = thread.map_err(|error| DeviceError::System(format!("starting the KV copy thread: {error}")))?;
-        let (context, submitter) = (context.clone(), Some((jobs, thread)));
-        Ok(Self { context, shape, blocks, started: 0, progress, overlaps, submitter, registered: Vec::new() })
+        let (direction, registered) = (Direction::IntoPool, Vec::new());
+        Self { queues, pool, shape, blocks, started: 0, direction, progress, overlaps, registered }
     }
 
     fn end_of(&self, copy: u64) -> Position {
@@ -166,8 +194,8 @@ impl GpuCopier {
 }
 
 impl BlockCopier for GpuCopier {
-    fn register(&mut self, memory: &Arc<Memory>) -> std::result::Result<(), String> {
-        let registered = Registered::exclusively(&self.context, memory).map_err(|error| error.to_string())?;
+    fn register(&mut self, memory: &Arc<Memory>) -> std::result::Result<(), MemoryError> {
+        let registered = Registered::exclusively(&self.queues.context, memory)?;
         self.registered.retain(|known| !Arc::ptr_eq(known.memory(), memory));
         self.registered.push(registered);
         Ok(())
@@ -178,31 +206,48 @@ impl BlockCopier for GpuCopier {
         direction: Direction,
         host: &HostBlocks,
         pairs: &[(BlockIndex, BlockIndex)],
-    ) -> std::result::Result<u64, String> {
+    ) -> std::result::Result<u64, MemoryError> {
         assert!(host.layers.end <= self.shape.layers as usize, "layers {:?} are outside the pool", host.layers);
         let last_layer = host.layers.end.saturating_sub(1);
         for &(block, other) in pairs {
             assert!(block < self.blocks, "block {block} is outside the pool");
             if host.offset(last_layer, other) + self.shape.layer_bytes() > host.memory.len() {
-                return Err(format!("block {other} is outside the {} bytes of host memory", host.memory.len()));
+                let problem = format!("block {other} is outside the {} bytes of host memory", host.memory.len());
+                return Err(MemoryError::Failed(problem));
             }
         }
-        let job = Job { copy: self.started + 1, direction, host: host.clone(), pairs: pairs.to_vec() };
-        let (jobs, _) = self.submitter.as_ref().expect("the copier has not been dropped");
-        jobs.send(job).map_err(|_| self.progress.status().failure.clone().unwrap_or_default())?;
+        // The two directions have separate queues, but a copier's copies finish in order.
+        if std::mem::replace(&mut self.direction, direction) != direction {
+            self.wait(self.started)?;
+        }
+        let layer_bytes = self.shape.layer_bytes();
+        let longest = if host.block_stride == layer_bytes { (BATCH_BYTES / layer_bytes).max(1) } else { 1 };
+        let job = Job {
+            copy: self.started + 1,
+            direction,
+            host: host.clone(),
+            pinned: Registered::if_pinned(&host.memory),
+            runs: coalesce(&mut pairs.to_vec(), longest),
+            pool: self.pool.clone(),
+            layer_bytes,
+            blocks: self.blocks,
+            progress: self.progress.clone(),
+        };
+        let sent = self.queues.jobs[direction as usize].send(job);
+        sent.map_err(|_| MemoryError::Failed("the KV copy thread has ended".into()))?;
         self.started += 1;
         Ok(self.started)
     }
 
-    fn is_finished(&mut self, copy: u64) -> std::result::Result<bool, String> {
+    fn is_finished(&mut self, copy: u64) -> std::result::Result<bool, MemoryError> {
         self.progress.status().has_reached(self.end_of(copy))
     }
 
-    fn wait(&mut self, copy: u64) -> std::result::Result<(), String> {
+    fn wait(&mut self, copy: u64) -> std::result::Result<(), MemoryError> {
         self.progress.wait_for(self.end_of(copy))
     }
 
-    fn overlap_with_next_step(&mut self, copy: u64) -> std::result::Result<bool, String> {
+    fn overlap_with_next_step(&mut self, copy: u64) -> std::result::Result<bool, MemoryError> {
         if !self.is_finished(copy)? {
             self.overlaps.loads().0.push((self.progress.clone(), copy));
         }
@@ -212,65 +257,66 @@ impl BlockCopier for GpuCopier {
 
 impl Drop for GpuCopier {
     fn drop(&mut self) {
-        if let Some((jobs, thread)) = self.submitter.take() {
-            drop(jobs);
-            let _ = thread.join();
-        }
+        // After a failure, nothing of this copier is in flight.
+        let _ = self.wait(self.started);
     }
 }
 
-/// The state of a copier's thread.
+/// The state of the thread that submits the copies of one direction.
 struct Submitter {
-    /// The stream of the next batch comes first. With each, the position that its batch in flight reaches.
-    streams: [(Stream, Option<Position>); 2],
+    /// The stream of the next batch comes first. With each, its batch in flight: the job, and the position it reaches.
+    streams: [(Stream, Option<(Arc<Job>, Position)>); 2],
     batch: DmaBatch,
-    progress: Arc<Progress>,
-    pool: Arc<ExportableMemory>,
-    shape: KvShape,
-    blocks: u32,
 }
 
 impl Submitter {
-    fn run(mut self, jobs: mpsc::Receiver<Job>) {
-        for mut job in &jobs {
-            let pinned = Registered::if_pinned(&job.host.memory);
-            if let Err(error) = self.copy(&mut job, pinned.as_ref()) {
-                for (stream, _) in &self.streams {
-                    let _ = stream.synchronize();
-                }
-                self.progress.update(|status| status.failure = Some(error.to_string()));
-                return;
+    fn run(mut self, jobs: &mpsc::Receiver<Job>) {
+        loop {
+            // The next job starts while the last batch of the previous one is still in flight.
+            let job = jobs.try_recv().or_else(|_| {
+                self.finish();
+                jobs.recv()
+            });
+            let Ok(job) = job else { return };
+            // A copy may depend on the previous one of the same copier.
+            if self.streams[1].1.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(&last.progress, &job.progress)) {
+                self.finish();
+            }
+            let progress = job.progress.clone();
+            if progress.status().failure.is_some() {
+                continue;
+            }
+            if let Err(error) = self.copy(Arc::new(job)) {
+                self.fail(Some(progress), error);
             }
         }
     }
 
-    /// Returns when the copy has finished, because the next one may depend on it.
-    fn copy(&mut self, job: &mut Job, pinned: Option<&Registered>) -> Result<()> {
+    /// Submits all batches of a job, and leaves the last one in flight.
+    fn copy(&mut self, job: Arc<Job>) -> Result<()> {
         self.streams[0].0.context().bind()?;
-        let layer_bytes = self.shape.layer_bytes();
-        let longest = if job.host.block_stride == layer_bytes { (BATCH_BYTES / layer_bytes).max(1) } else { 1 };
-        let runs = coalesce(&mut job.pairs, longest);
         let (mut bytes, mut parts) = (0, 0);
         for layer in job.host.layers.clone() {
-            for (index, run) in runs.iter().enumerate() {
-                let in_pool = (layer * self.blocks as usize + run.pool as usize) * layer_bytes;
-                let (in_host, len) = (job.host.offset(layer, run.host), run.blocks * layer_bytes);
-                self.add(job, pinned, self.pool.device_address() + in_pool as u64, in_host..in_host + len)?;
+            for (index, run) in job.runs.iter().enumerate() {
+                let in_pool = (layer * job.blocks as usize + run.pool as usize) * job.layer_bytes;
+                let (in_host, len) = (job.host.offset(layer, run.host), run.blocks * job.layer_bytes);
+                self.add(&job, job.pool.device_address() + in_pool as u64, in_host..in_host + len)?;
                 (bytes, parts) = (bytes + len, parts + 1);
                 if bytes >= BATCH_BYTES || parts >= BATCH_PARTS {
-                    self.submit(Position { copy: job.copy, layers: layer + usize::from(index + 1 == runs.len()) })?;
+                    let layers = layer + usize::from(index + 1 == job.runs.len());
+                    self.submit(job.clone(), Position { copy: job.copy, layers })?;
                     (bytes, parts) = (0, 0);
                 }
             }
         }
-        self.submit(Position::end_of(job.copy))?;
-        self.switch_streams()
+        let end = Position::end_of(job.copy);
+        self.submit(job, end)
     }
 
     /// Adds a copy between the pool's `address` and `range` of host memory to the next batch.
-    fn add(&mut self, job: &Job, pinned: Option<&Registered>, address: u64, range: Range<usize>) -> Result<()> {
+    fn add(&mut self, job: &Job, address: u64, range: Range<usize>) -> Result<()> {
         let (stream, at, len) = (&self.streams[0].0, range.start, range.len());
-        match (job.direction, pinned) {
+        match (job.direction, &job.pinned) {
             (Direction::IntoPool, Some(memory)) => self.batch.push(address, memory.address(at), len),
             (Direction::OutOfPool, Some(memory)) => self.batch.push(memory.address(at), address, len),
             // The driver stages pageable memory, and blocks meanwhile.
@@ -281,20 +327,41 @@ impl Submitter {
     }
 
     /// Submits the batch, whose completion will reach `position`, and waits for the previous one.
-    fn submit(&mut self, position: Position) -> Result<()> {
+    fn submit(&mut self, job: Arc<Job>, position: Position) -> Result<()> {
+        self.streams[0].1 = Some((job, position));
         self.batch.enqueue(&self.streams[0].0)?;
-        self.streams[0].1 = Some(position);
         self.switch_streams()
     }
 
     /// Waits for the other stream's batch, and makes that stream the next.
     fn switch_streams(&mut self) -> Result<()> {
         self.streams.swap(0, 1);
-        if let Some(position) = self.streams[0].1.take() {
-            self.streams[0].0.synchronize()?;
-            self.progress.update(|status| status.position = position);
+        let (stream, in_flight) = &mut self.streams[0];
+        if in_flight.is_some() {
+            stream.synchronize()?;
+        }
+        // The job is dropped first, so that a copier which has waited for it finds its memory unreferenced.
+        if let Some((progress, position)) = in_flight.take().map(|(job, position)| (job.progress.clone(), position)) {
+            progress.update(|status| status.position = position);
         }
         Ok(())
+    }
+
+    /// Waits for the batch in flight, if there is one.
+    fn finish(&mut self) {
+        if let Err(error) = self.switch_streams() {
+            self.fail(None, error);
+        }
+    }
+
+    /// Fails the copier of the `current` job and those with a batch in flight, once both streams are idle.
+    fn fail(&mut self, current: Option<Arc<Progress>>, error: DeviceError) {
+        self.streams.iter().for_each(|(stream, _)| drop(stream.synchronize()));
+        let in_flight = self.streams.each_mut().map(|(_, batch)| batch.take().map(|(job, _)| job.progress.clone()));
+        let error = MemoryError::from(error);
+        for progress in in_flight.into_iter().chain([current]).flatten() {
+            progress.update(|status| status.failure = Some(error.clone()));
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Stores: copies of a debtor's KV from its ring into a pool on a device. They may run while the creditor's thread
+//! Stores: copies of a debtor's KV from a staging ring into a pool on a GPU. They may run while the creditor's thread
 //! serves queries, under two rules:
 //!
 //! - A store is acknowledged only once its copy has finished, because the debtor then reuses the ring slots.
@@ -9,8 +9,10 @@ use std::collections::VecDeque;
 
 use distkv_fabric::PeerId;
 
-use super::{Creditor, Link};
-use crate::attention::event::OwnedEvent;
+use super::Creditor;
+use super::connect::Ring;
+use crate::event::OwnedEvent;
+use crate::lane::error::Refusal;
 use crate::lane::wire::{LaneMessage, Store};
 
 #[derive(Default)]
@@ -45,23 +47,19 @@ impl Creditor {
     /// Starts copying rBlocks from the ring into the pool.
     pub(super) fn store(&mut self, peer: PeerId, store: &Store) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let Store { layer, first, blocks } = store;
-        let layer_bytes = lane.view().shape().layer_bytes();
-        let (pool, at) = (lane.view().clone(), *first as usize * layer_bytes);
-        let fits = at + blocks.len() * layer_bytes <= lane.link.size.ring;
-        let Link { ring, near_ring, room, .. } = &lane.link;
-        let started = match (near_ring, ring) {
-            (Some(near), _) if fits => {
-                let seen = room.as_ref().map_or(Ok(()), |ours| ours.room.flush_nic_writes());
-                seen.and_then(|()| {
-                    self.kernel.import_layer_from_device(&pool, *layer as usize, blocks, near + at as u64)
-                })
+        let (pool, Store { layer, first_slot, blocks }) = (lane.pool(), store);
+        let (layer, layer_bytes) = (*layer as usize, pool.shape().layer_bytes());
+        let start = *first_slot as usize * layer_bytes;
+        let started = match lane.link.ring.as_ref().filter(|ring| start + blocks.len() * layer_bytes <= ring.bytes) {
+            Some(Ring { device: Some(address), .. }) => {
+                let flushed = lane.link.writer.gpudirect.as_ref().map_or(Ok(()), |it| it.buffer.flush_nic_writes());
+                flushed.and_then(|()| self.kernel.import_layer_from_device(pool, layer, blocks, address + start as u64))
             }
-            (None, Some(ring)) if fits => self.kernel.import_layer(&pool, *layer as usize, blocks, ring, at),
-            _ => return self.expel(peer, "rBlocks in a ring that does not hold them"),
+            Some(Ring { host: Some(memory), .. }) => self.kernel.import_layer(pool, layer, blocks, memory, start),
+            _ => return self.close(peer, &Refusal::Violation("a store outside the staging ring")),
         };
         if let Err(error) = started {
-            return self.expel(peer, &error.to_string());
+            return self.close(peer, &Refusal::io(error));
         }
         self.stores.started.push_back((peer, blocks.len() as u32));
         self.acknowledge_stores();
@@ -77,7 +75,7 @@ impl Creditor {
                     self.reply(peer, &LaneMessage::Stored(slots));
                 }
                 Err(error) => {
-                    self.expel(peer, &error.to_string());
+                    self.close(peer, &Refusal::io(error));
                     self.stores.started.retain(|(debtor, _)| *debtor != peer);
                 }
             }

@@ -1,22 +1,25 @@
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
+use distkv_fabric::Memory;
 use distkv_fabric::loopback::LoopbackTransport;
 
 use super::*;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::device::cpu::{CpuHolder, CpuOptions};
-use crate::device::{self, LayerAttention};
+use crate::device::{AttentionShape, LayerAttention};
+use crate::kv::error::MemoryError;
 use crate::kv::exchange::QueryDtype;
 use crate::kv::name::BlockName;
 use crate::kv::pool::DeviceMemory;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape};
-use crate::lane::wire::{Placement, StepPlan, Store};
+use crate::lane::hello::LaneHello;
+use crate::lane::wire::{Key, Placement, StepPlan, Store};
 
 const SHAPE: KvShape = KvShape { layers: 2, kv_heads: 1, head_dim: 16, block_tokens: 16, dtype: KvDtype::Bf16 };
 
-struct Elsewhere(usize);
+struct MockGpu(usize);
 
-impl DeviceMemory for Elsewhere {
+impl DeviceMemory for MockGpu {
     fn address(&self) -> u64 {
         4096
     }
@@ -25,51 +28,36 @@ impl DeviceMemory for Elsewhere {
         self.0
     }
 
-    fn read(&self, _: usize, _: &mut [u8]) -> Result<(), String> {
-        Err("out of the host's reach".into())
+    fn read(&self, _: usize, _: &mut [u8]) -> Result<(), MemoryError> {
+        Err(MemoryError::Unsupported("the mock has no bytes"))
     }
 
-    fn write(&self, _: usize, _: &[u8]) -> Result<(), String> {
-        Err("out of the host's reach".into())
+    fn write(&self, _: usize, _: &[u8]) -> Result<(), MemoryError> {
+        Err(MemoryError::Unsupported("the mock has no bytes"))
     }
 }
 
 /// A creditor of a pool on a device.
 fn creditor(kernel: Box<dyn HolderKernel>) -> (Creditor, RManager) {
-    let pool = Arc::new(KvPool::on_device(SHAPE, Arc::new(Elsewhere(4 * SHAPE.block_bytes()))));
+    let pool = Arc::new(KvPool::on_device(SHAPE, Arc::new(MockGpu(4 * SHAPE.block_bytes()))));
     let manager = RManager::new(PoolSource::Pool(pool), 1.0, Duration::from_secs(1));
     let transport = Box::new(LoopbackTransport::bind());
     (Creditor::new(transport, manager.lent_pool().clone(), kernel, Arc::default()), manager)
 }
 
 fn hello(debtor: InstanceId) -> Vec<u8> {
-    let hello = LaneHello {
-        debtor,
-        shape: SHAPE,
-        heads: 2,
-        scale: 0.25,
-        windows: Vec::new(),
-        keys: Vec::new(),
-        latent: None,
-        max_rows: 4,
-        queries: QueryDtype::F32,
-        partial_key: RemoteKey(vec![1]),
-        landing_key: RemoteKey(vec![2]),
-        part: None,
-        device_key: None,
-    };
-    let mut bytes = Vec::new();
-    hello.encode(&mut bytes);
-    bytes
+    let heads = AttentionShape { heads: 2, kv_heads: 1, head_dim: 16, scale: 0.25, latent: None };
+    let layers = [0, 1].map(|kv| LayerAttention { heads, window: None, kv });
+    LaneHello::new(debtor, (SHAPE, &layers), (4, QueryDtype::F32), Key(vec![1])).encode()
 }
 
 #[test]
-fn memory_out_of_the_hosts_reach_is_no_lane() {
+fn a_cpu_kernel_refuses_lanes_to_a_pool_on_a_gpu() {
     let kernel = CpuHolder::new(CpuOptions { threads: 1, pin: false, ..CpuOptions::default() }).unwrap();
     let mut creditor = creditor(Box::new(kernel)).0;
-    let greeted = creditor.lanes.greet(&hello(InstanceId(7))).unwrap();
-    let refusal = creditor.open(PeerId(1), greeted).err().unwrap();
-    assert!(refusal.contains("GPU"), "{refusal}");
+    let valid = creditor.lanes.check_hello(&hello(InstanceId(7))).unwrap();
+    let refusal = creditor.open(PeerId(1), valid).err().unwrap();
+    assert_eq!(refusal, Refusal::PoolOnGpu);
 }
 
 /// A backend whose imports finish when the test lowers their count.
@@ -132,23 +120,21 @@ impl TestDebtor {
         let mut transport = LoopbackTransport::bind();
         let peer = transport.connect(&creditor.transport.address(), &hello(debtor)).unwrap();
         let mut debtor = Self { transport, peer, placement };
-        assert!(matches!(debtor.replies(creditor)[..], [LaneMessage::Accept { .. }]));
+        assert!(matches!(debtor.replies(creditor)[..], [LaneMessage::Accept(_)]));
         debtor
     }
 
     fn send(&mut self, message: &LaneMessage) {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        self.transport.send(self.peer, &bytes).unwrap();
+        self.transport.send(self.peer, &message.encode()).unwrap();
     }
 
     fn store(&mut self, layer: u32) {
-        self.send(&LaneMessage::Store(Store { layer, first: layer, blocks: vec![self.placement.block] }));
+        self.send(&LaneMessage::Store(Store { layer, first_slot: layer, blocks: vec![self.placement.block] }));
     }
 
     /// Runs one iteration of the creditor, and returns what it has sent.
     fn replies(&mut self, creditor: &mut Creditor) -> Vec<LaneMessage> {
-        creditor.turn().unwrap();
+        creditor.poll().unwrap();
         let mut replies = Vec::new();
         let mut take = |event: distkv_fabric::Event<'_>| {
             if let distkv_fabric::Event::Message { payload, .. } = event {
@@ -194,6 +180,6 @@ fn a_closed_lane_keeps_its_ring_until_its_copies_have_finished() {
     staying.store(0);
     assert_eq!((staying.replies(&mut creditor), unfinished.load(Ordering::Relaxed)), (vec![], 2));
     leaving.transport.disconnect(leaving.peer);
-    creditor.turn().unwrap();
+    creditor.poll().unwrap();
     assert_eq!(staying.replies(&mut creditor), [LaneMessage::Stored(1)]);
 }

@@ -1,162 +1,235 @@
-//! How a debtor's KV comes to its creditors: copied by our device to theirs where it reaches
-//! that, else written over the lane's transport, from the device's memory where its adapters
-//! reach that.
+//! Writes a debtor's KV to its creditors, one layer of an rBlock at a time. This is the only way in which KV moves
+//! without a [transfer](crate::transfer), because a step's new KV has to leave while the step is still computing.
+//!
+//! Each write takes the first path that its lane has: a copy by this GPU into the creditor's mapped staging ring, a
+//! GPUDirect write from the pool, or a write from host memory.
 
 use std::time::Instant;
 
 use distkv_fabric::{RegionId, Write};
 
-use super::{Debtor, Link};
-use crate::attention::source::copy_out;
-use crate::kv::rblock::InstanceId;
+use super::source::{Source, copy_out};
+use super::{Debtor, Link, sender};
+use crate::device::LayerAttention;
+use crate::kv::rblock::{InstanceId, KvShape};
 use crate::lane::debtor::BlockMove;
+use crate::lane::error::LaneError;
 use crate::lane::exchange::Lane;
 use crate::lane::iteration::Lanes;
 
+pub(super) struct Writes {
+    pub source: Source,
+    /// For each transport: the region of `source`, and the region of the pool if it is registered for GPUDirect.
+    pub regions: Vec<(RegionId, Option<RegionId>)>,
+    /// The blocks that the current step sends to creditors as it computes them.
+    streaming: Vec<BlockMove>,
+    /// The pool layers of those blocks that have been written.
+    streamed: Vec<usize>,
+    /// The pool layer that is complete when the GPU reaches the layer copier's mark, until it is written.
+    marked: Option<usize>,
+    /// Copies into mapped staging rings that have not been started: the offset in the pool, and the destination.
+    copies: Vec<(usize, u64)>,
+}
+
+impl Writes {
+    pub fn new(source: Source) -> Self {
+        let (regions, streaming, streamed, marked, copies) = Default::default();
+        Self { source, regions, streaming, streamed, marked, copies }
+    }
+
+    pub fn begin_step(&mut self, streaming: &[BlockMove]) {
+        streaming.clone_into(&mut self.streaming);
+        self.streamed.clear();
+        self.marked = None;
+    }
+}
+
 impl Debtor {
-    /// Writes one layer of blocks to where they are to lie. While a layer is `marked`, this is that layer, and the
-    /// device has finished it. Otherwise the copies wait for all that the device was given.
-    pub(super) fn write_layer(&mut self, moves: &[BlockMove], layer: usize) {
-        let near = |lane: &Lane<Link>| lane.link.ring.is_some() || self.near_pools[lane.link.transport].is_some();
-        if !self.lanes.lanes().any(|(_, lane)| near(lane)) {
-            return self.write_staged(moves, layer);
+    // ---- streaming during a step ------------------------------------------------------
+
+    /// The pool layer of the streaming blocks that is complete once `layer` has appended its KV, if any. In a split
+    /// step, the second half completes it.
+    fn completed_layer(&self, layer: usize) -> Option<usize> {
+        let is_streaming = !self.writes.streaming.is_empty() && self.lanes.half() != Some(0);
+        is_streaming.then(|| completed_pool_layer(&self.config.layers, self.pool.shape(), layer)).flatten()
+    }
+
+    fn stream_layer(&mut self, layer: usize) {
+        let streaming = std::mem::take(&mut self.writes.streaming);
+        self.write_layer(&streaming, layer);
+        self.writes.streaming = streaming;
+        self.writes.streamed.push(layer);
+    }
+
+    /// On a CPU: sends the KV that `layer` has just completed.
+    pub(super) fn write_completed_layer(&mut self, layer: usize) {
+        self.completed_layer(layer).into_iter().for_each(|layer| self.stream_layer(layer));
+    }
+
+    /// On a GPU: records an event after the attention of `layer`, if that completes KV to send.
+    pub(super) fn mark_layer(&mut self, layer: usize) {
+        if let (Some(completed), Some(copier)) = (self.completed_layer(layer), &mut self.config.layer_copier) {
+            // After an error the layer is written behind the step, which reports a lost device.
+            self.writes.marked = copier.mark().is_ok().then_some(completed);
         }
-        // Our device's own copies come behind what it computes; an adapter knows nothing of that.
-        if self.near_pools.iter().any(Option::is_some)
-            && self.marked.is_none()
+    }
+
+    /// On a GPU: sends the marked layer. The GPU is busy meanwhile, with the GEMMs that were enqueued after the mark.
+    pub(super) fn write_marked_layer(&mut self) {
+        if let (Some(layer), Some(copier)) = (self.writes.marked, &mut self.config.layer_copier)
+            && copier.wait_for_mark().is_ok()
+        {
+            self.stream_layer(layer);
+        }
+        self.writes.marked = None;
+    }
+
+    /// On a GPU: sends the layers that did not leave during the step. Their copies run behind it.
+    pub(super) fn write_remaining_layers(&mut self) {
+        self.writes.marked = None;
+        for layer in 0..self.pool.shape().layers as usize {
+            if !self.writes.streaming.is_empty() && !self.writes.streamed.contains(&layer) {
+                self.stream_layer(layer);
+            }
+        }
+    }
+
+    // ---- one layer --------------------------------------------------------------------
+
+    /// Writes one layer of `moves`. A marked layer is complete already; for any other, the copies wait for all the work
+    /// that the GPU has been given.
+    pub(super) fn write_layer(&mut self, moves: &[BlockMove], layer: usize) {
+        let gpudirect = |lane: &Lane<Link>| self.writes.regions[lane.link.transport].1;
+        // A NIC does not wait for the GPU's kernels, as the GPU's own copies do.
+        if self.writes.marked.is_none()
+            && self.lanes.lanes().any(|(_, lane)| gpudirect(lane).is_some())
             && let Err(error) = self.pool.settle()
         {
-            return moves.iter().for_each(|of| self.lanes.lose(of.creditor, &error.to_string()));
+            return self.lose_creditors_of(moves, &LaneError::io(error));
         }
-        let far: Vec<_> = moves.iter().filter(|of| !self.copy_block(of, layer)).copied().collect();
-        self.write_staged(&far, layer);
+        let mut through_host = Vec::new();
+        for moved in moves {
+            let Some(Lane { link, .. }) = self.lanes.lane(moved.creditor) else { continue };
+            let offset = self.pool.offset(layer, moved.local);
+            match (link.mapped_ring, self.writes.regions[link.transport].1) {
+                (Some(ring), _) => self.copy_block(moved, layer, (offset, ring)),
+                (None, Some(pool)) => self.write_block(moved, layer, (pool, offset as u64)),
+                (None, None) => through_host.push(*moved),
+            }
+        }
+        self.write_through_host(&through_host, layer);
+        self.announce();
     }
 
-    /// Has one layer of a block leave our device's memory without the host's: copied by our device
-    /// to its creditor's, or read by the network's adapter. False where neither can be.
-    fn copy_block(&mut self, of: &BlockMove, layer: usize) -> bool {
-        let Some(lane) = self.lanes.lane(of.creditor) else { return false };
-        if lane.link.ring.is_none() {
-            let Some(pool) = self.near_pools[lane.link.transport] else { return false };
-            self.write_block(of, layer, (pool, self.pool.offset(layer, of.local) as u64));
-            return true;
+    /// Queues the copy of one layer of a block, at `offset` of the pool, into the mapped staging `ring`.
+    fn copy_block(&mut self, moved: &BlockMove, layer: usize, (offset, ring): (usize, u64)) {
+        self.await_ring_slot(moved.creditor);
+        if let Some(target) = self.lanes.target(self.now(), moved, layer) {
+            self.writes.copies.push((offset, ring + target.offset));
         }
-        if self.await_room(of.creditor)
-            && let Some(to) = self.lanes.target(self.start.elapsed(), of, layer)
-            && let Some(ring) = to.link.ring
-        {
-            self.copies.push((self.pool.offset(layer, of.local), ring + to.offset));
-        }
-        true
     }
 
-    fn write_staged(&mut self, moves: &[BlockMove], layer: usize) {
+    fn write_through_host(&mut self, moves: &[BlockMove], layer: usize) {
         let mut rest = moves;
         while !rest.is_empty() {
-            let mut places = std::mem::take(&mut self.places);
-            places.clear();
-            let copier = self.marked.and(self.config.layer_copier.as_deref_mut());
-            let staged = self.source.stage(layer, rest.iter().map(|of| of.local), &mut places, copier);
-            if let Err(error) = staged {
-                rest.iter().for_each(|of| self.lanes.lose(of.creditor, &error.to_string()));
-                break;
+            let copier = self.writes.marked.and(self.config.layer_copier.as_deref_mut());
+            let offsets = match self.writes.source.stage(layer, rest.iter().map(|moved| moved.local), copier) {
+                Ok(offsets) => offsets,
+                Err(error) => return self.lose_creditors_of(rest, &LaneError::io(error)),
+            };
+            if offsets.is_empty() {
+                // The buffer is full of earlier layers, which any lane may still be sending.
+                self.await_writes(self.lanes.creditors(|_| true));
             }
-            if places.is_empty() {
-                // All that is under way are writes of these moves.
-                self.flush(moves);
-            }
-            let (now, later) = rest.split_at(places.len());
-            for (of, at) in now.iter().zip(&places) {
-                let transport = self.lanes.lane(of.creditor).map(|lane| lane.link.transport);
-                if let Some((_, source)) = transport.map(|transport| &self.transports[transport]) {
-                    self.write_block(of, layer, (*source, *at));
+            for (moved, &offset) in rest.iter().zip(&offsets) {
+                if let Some(Lane { link, .. }) = self.lanes.lane(moved.creditor) {
+                    self.write_block(moved, layer, (self.writes.regions[link.transport].0, offset));
                 }
             }
-            (rest, self.places) = (later, places);
+            rest = &rest[offsets.len()..];
         }
-        self.hand_over();
     }
 
-    /// Writes one layer of a block, which lies ready in a region at `at`.
-    fn write_block(&mut self, of: &BlockMove, layer: usize, (local, at): (RegionId, u64)) {
-        if !self.await_room(of.creditor) {
-            return;
+    /// Posts the write of one layer of a block, which is at `local_offset` of the region `local`.
+    fn write_block(&mut self, moved: &BlockMove, layer: usize, (local, local_offset): (RegionId, u64)) {
+        self.await_ring_slot(moved.creditor);
+        let Some(target) = self.lanes.target(self.now(), moved, layer) else { return };
+        assert!(target.link.mapped_ring.is_none(), "a creditor whose GPU is mapped reads only the ring there");
+        let len = self.pool.shape().layer_bytes() as u64;
+        let write = Write { local, local_offset, len, remote: target.key, remote_offset: target.offset, notify: None };
+        if let Err(error) = self.transports[target.link.transport].write(target.link.writer.peer, write) {
+            self.lanes.lose(moved.creditor, LaneError::io(error));
         }
-        let Some(to) = self.lanes.target(self.start.elapsed(), of, layer) else { return };
-        assert!(to.link.ring.is_none(), "a creditor whose GPU is mapped reads only the ring there");
-        let transport = &mut self.transports[to.link.transport].0;
-        let write = Write {
-            local,
-            local_offset: at,
-            len: self.pool.shape().layer_bytes() as u64,
-            remote: to.key,
-            remote_offset: to.offset,
-            notify: None,
+    }
+
+    /// Waits until the creditor's staging ring has a free slot, or the creditor is lost.
+    fn await_ring_slot(&mut self, creditor: InstanceId) {
+        let started = Instant::now();
+        while self.lanes.is_ring_full(creditor) {
+            self.announce();
+            self.wait_for(creditor, started, "the creditor to store KV");
+        }
+        // A step may take longer than a lease.
+        self.config.leases.until(creditor).into_iter().for_each(|until| self.set_lease(creditor, until));
+    }
+
+    /// Executes the queued copies, and tells the creditors which slots of their staging rings are filled.
+    fn announce(&mut self) {
+        // The copies come first, because closing a lane unmaps its ring.
+        let (copies, layer_bytes) = (&self.writes.copies, self.pool.shape().layer_bytes());
+        let copied = match self.writes.marked.and(self.config.layer_copier.as_deref_mut()) {
+            Some(copier) if !copies.is_empty() => copy_out(&self.pool, copier, copies.iter().copied()),
+            _ => self.pool.copy_out(copies, layer_bytes),
         };
-        if let Err(error) = transport.write(to.link.peer, write) {
-            self.lanes.lose(of.creditor, &error.to_string());
-        }
-    }
-
-    /// Waits until there is room for a layer of a block; false where its creditor is lost.
-    fn await_room(&mut self, creditor: InstanceId) -> bool {
-        let deadline = Instant::now() + self.config.deadline;
-        let mut spin = Instant::now() + self.config.spin;
-        while !self.lanes.has_room(creditor) {
-            self.hand_over();
-            let Some(lane) = self.lanes.lane(creditor) else { return false };
-            let transport = lane.link.transport;
-            if Instant::now() > deadline {
-                self.lanes.lose(creditor, "it did not take KV in in time");
-                return false;
-            }
-            self.relax(transport, &mut spin);
-        }
-        self.hear_renewal(creditor);
-        true
-    }
-
-    /// Tells creditors with a ring of what lies in it.
-    fn hand_over(&mut self) {
-        // Before anything else: no lane is closed while copies to it are due.
-        let copied = match self.marked.and(self.config.layer_copier.as_deref_mut()) {
-            Some(copier) if !self.copies.is_empty() => copy_out(&self.pool, copier, self.copies.iter().copied()),
-            _ => self.pool.copy_out(&self.copies, self.pool.shape().layer_bytes()),
-        };
-        self.copies.clear();
+        self.writes.copies.clear();
         if let Err(error) = copied {
-            let near = self.lanes.lanes().filter(|(_, lane)| lane.link.ring.is_some());
-            let near: Vec<_> = near.map(|(creditor, _)| creditor).collect();
-            near.into_iter().for_each(|creditor| self.lanes.lose(creditor, &error.to_string()));
+            self.lanes.lose_all(|lane| lane.link.mapped_ring.is_some(), &LaneError::io(error));
         }
-        let transports = &mut self.transports;
-        self.lanes.hand_over(|link, told| {
-            transports[link.transport].0.send(link.peer, told).map_err(|error| error.to_string())
-        });
+        self.lanes.announce(sender(&mut self.transports));
         self.execute_orders();
     }
 
-    /// Waits until the source bytes of the writes of `moves` may be overwritten.
+    /// Waits until the transports have read the sources of `moves`, so that their blocks can be reused.
     pub(super) fn flush(&mut self, moves: &[BlockMove]) {
-        let deadline = Instant::now() + self.config.deadline;
-        let mut involved: Vec<InstanceId> = moves.iter().map(|of| of.creditor).collect();
-        involved.sort_unstable();
-        involved.dedup();
-        for creditor in involved {
-            let mut spin = Instant::now() + self.config.spin;
-            while let Some(lane) = self.lanes.lane(creditor) {
-                let Link { transport, peer, .. } = lane.link;
-                if self.transports[transport].0.pending(peer) == 0 {
-                    break;
-                }
-                if Instant::now() > deadline {
-                    self.lanes.lose(creditor, "KV could not be written in time");
-                    self.execute_orders();
-                    break;
-                }
-                self.relax(transport, &mut spin);
+        let is_involved = |lane: &Lane<Link>| moves.iter().any(|moved| moved.creditor == lane.link.creditor);
+        self.await_writes(self.lanes.creditors(is_involved));
+    }
+
+    fn await_writes(&mut self, creditors: Vec<InstanceId>) {
+        // Polling may close a lane, which must not have copies queued.
+        if !self.writes.copies.is_empty() {
+            self.announce();
+        }
+        let started = Instant::now();
+        for creditor in creditors {
+            while let Some(Lane { link, .. }) = self.lanes.lane(creditor)
+                && self.transports[link.transport].pending(link.writer.peer) > 0
+            {
+                self.wait_for(creditor, started, "KV to be written");
             }
         }
-        self.source.release();
+        self.writes.source.release();
     }
+
+    /// One round of a wait that began at `started`. Loses the creditor when the deadline has passed.
+    fn wait_for(&mut self, creditor: InstanceId, started: Instant, what: &'static str) {
+        match self.lanes.lane(creditor) {
+            Some(_) if started.elapsed() > self.config.deadline => self.lose(creditor, LaneError::TimedOut(what)),
+            Some(lane) => self.wait_and_poll(lane.link.transport, started),
+            None => {}
+        }
+    }
+
+    fn lose_creditors_of(&mut self, moves: &[BlockMove], error: &LaneError) {
+        moves.iter().for_each(|moved| self.lanes.lose(moved.creditor, error.clone()));
+    }
+}
+
+/// The pool layer that is complete once `layer` has appended its KV, unless an earlier layer completed it.
+fn completed_pool_layer(layers: &[LayerAttention], shape: &KvShape, layer: usize) -> Option<usize> {
+    let locate = |layer: &LayerAttention| shape.locate(&layer.heads, layer.kv);
+    let (pool_layer, offset) = locate(&layers[layer])?;
+    let shares_kv = layers[..layer].iter().any(|earlier| locate(earlier) == Some((pool_layer, offset)));
+    let is_last = layers.iter().filter_map(locate).all(|other| other.0 != pool_layer || other.1 <= offset);
+    (is_last && !shares_kv).then_some(pool_layer)
 }

@@ -10,8 +10,8 @@ use hdrhistogram::Histogram;
 
 use super::protocol::{Attention, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode};
 use super::{findings, plan};
-use crate::attention::event::OwnedEvent;
 use crate::bench::report::histogram;
+use crate::event::OwnedEvent;
 use crate::log::status_line;
 
 const HEARTBEAT: Duration = Duration::from_millis(500);

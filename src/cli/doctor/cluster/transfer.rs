@@ -10,7 +10,7 @@ use rand::RngCore;
 
 use super::agent::Partner;
 use super::protocol::Signal;
-use crate::attention::event::OwnedEvent;
+use crate::event::OwnedEvent;
 
 pub struct Series {
     pub name: &'static str,

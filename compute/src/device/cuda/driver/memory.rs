@@ -15,12 +15,13 @@ use distkv_fabric::Memory;
 use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
 use super::registered::Registered;
-use super::symbols;
-use crate::device::cuda::copier::{GpuCopier, Overlaps};
+use super::symbols::{self, MemcpyBatch};
+use crate::device::cuda::copier::{CopyQueues, GpuCopier, Overlaps};
 use crate::device::cuda::driver::{Context, Stream, failed};
 use crate::device::cuda::exchange::batched_copy::BatchedCopy;
 use crate::device::{DeviceError, Result};
 use crate::kv::copy::BlockCopier;
+use crate::kv::error::MemoryError;
 use crate::kv::pool::DeviceMemory;
 use crate::kv::rblock::KvShape;
 
@@ -265,6 +266,8 @@ pub struct KvMemory {
     /// Pinned host regions that are frequent targets of KV copies.
     registered: Mutex<Vec<Registered>>,
     copies: BatchedCopy,
+    /// Created with the first copier, and shared by all.
+    queues: Mutex<Option<Arc<CopyQueues>>>,
     overlaps: Arc<Overlaps>,
     stream: Arc<Stream>,
 }
@@ -274,33 +277,20 @@ impl KvMemory {
     pub fn new(stream: &Arc<Stream>, kernels: &Kernels, len: usize, overlaps: Arc<Overlaps>) -> Result<Self> {
         let pages = Arc::new(ExportableMemory::new(stream.context(), len, "the KV pool")?);
         let copies = BatchedCopy::new(kernels)?;
-        Ok(Self { pages, registered: Mutex::default(), copies, overlaps, stream: stream.clone() })
+        Ok(Self {
+            pages,
+            registered: Mutex::default(),
+            copies,
+            queues: Mutex::default(),
+            overlaps,
+            stream: stream.clone(),
+        })
     }
 
     /// The device address of `offset`, after checking that `len` bytes there are within the pool.
     fn checked_address(&self, offset: usize, len: usize) -> u64 {
         assert!(offset.checked_add(len).is_some_and(|end| end <= self.pages.len), "copy exceeds the KV pool");
         self.pages.memory.address + offset as u64
-    }
-
-    /// Copies `len` bytes for each (pool offset, device address) in `parts`. `direction` maps the pool's address and
-    /// the device address to (destination, source).
-    fn copy_on_device(
-        &self,
-        parts: &[(usize, u64)],
-        len: usize,
-        direction: fn(u64, u64) -> (u64, u64),
-    ) -> std::result::Result<(), String> {
-        let copy = || {
-            self.stream.context().bind()?;
-            self.copies.run(
-                &self.stream,
-                parts.iter().map(|&(at, other_address)| direction(self.checked_address(at, len), other_address)),
-                len,
-            )?;
-            self.stream.synchronize()
-        };
-        copy().map_err(|e: DeviceError| e.to_string())
     }
 }
 
@@ -317,71 +307,62 @@ impl DeviceMemory for KvMemory {
         Some(self.pages.clone())
     }
 
-    fn settle(&self) -> std::result::Result<(), String> {
-        let settled = self.stream.context().bind().and_then(|()| self.stream.synchronize());
-        settled.map_err(|e| e.to_string())
+    fn settle(&self) -> std::result::Result<(), MemoryError> {
+        self.stream.context().bind()?;
+        Ok(self.stream.synchronize()?)
     }
 
-    fn read(&self, offset: usize, to: &mut [u8]) -> std::result::Result<(), String> {
+    fn read(&self, offset: usize, to: &mut [u8]) -> std::result::Result<(), MemoryError> {
         let from = self.checked_address(offset, to.len());
-        let mut copy = || {
-            self.stream.context().bind()?;
-            // SAFETY: the range was checked, and `to` outlives the copy because the stream is synchronized below.
-            unsafe { result::memcpy_dtoh_async(to, from, self.stream.raw()) }
-                .map_err(|e| failed("reading KV from the GPU", e))?;
-            self.stream.synchronize()
-        };
-        copy().map_err(|e: DeviceError| e.to_string())
+        self.stream.context().bind()?;
+        // SAFETY: the range was checked, and `to` outlives the copy because the stream is synchronized below.
+        unsafe { result::memcpy_dtoh_async(to, from, self.stream.raw()) }
+            .map_err(|e| failed("reading KV from the GPU", e))?;
+        Ok(self.stream.synchronize()?)
     }
 
-    fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> std::result::Result<(), String> {
+    fn read_parts(&self, parts: &[(usize, usize)], len: usize, to: &Memory) -> std::result::Result<(), MemoryError> {
         let registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(registered) = registered.iter().find(|registered| std::ptr::eq(&**registered.memory(), to)) {
             assert!(parts.iter().all(|(_, at)| at + len <= to.len()), "copy exceeds the destination");
             return self
                 .copy_out(&parts.iter().map(|&(from, at)| (from, registered.address(at))).collect::<Vec<_>>(), len);
         }
-        let copy = || {
-            self.stream.context().bind()?;
-            for &(from, at) in parts {
-                copy_out(&self.stream, self.checked_address(from, len), to, at, len)?;
-            }
-            self.stream.synchronize()
-        };
-        copy().map_err(|e: DeviceError| e.to_string())
+        self.stream.context().bind()?;
+        for &(from, at) in parts {
+            copy_out(&self.stream, self.checked_address(from, len), to, at, len)?;
+        }
+        Ok(self.stream.synchronize()?)
     }
 
-    fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> std::result::Result<(), String> {
-        self.copy_on_device(parts, len, |pool_address, other_address| (other_address, pool_address))
+    fn copy_out(&self, parts: &[(usize, u64)], len: usize) -> std::result::Result<(), MemoryError> {
+        self.stream.context().bind()?;
+        self.copies.run(&self.stream, parts.iter().map(|&(from, to)| (to, self.checked_address(from, len))), len)?;
+        Ok(self.stream.synchronize()?)
     }
 
-    fn copy_in(&self, parts: &[(usize, u64)], len: usize) -> std::result::Result<(), String> {
-        self.copy_on_device(parts, len, |pool_address, other_address| (pool_address, other_address))
-    }
-
-    fn reach(&self, memory: &Arc<Memory>) -> std::result::Result<(), String> {
-        let registered = Registered::exclusively(self.stream.context(), memory).map_err(|e| e.to_string())?;
+    fn pin(&self, memory: &Arc<Memory>) -> std::result::Result<(), MemoryError> {
+        let registered = Registered::exclusively(self.stream.context(), memory)?;
         self.registered.lock().unwrap_or_else(PoisonError::into_inner).push(registered);
         Ok(())
     }
 
-    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> std::result::Result<Box<dyn BlockCopier>, String> {
-        match GpuCopier::new(self.stream.context(), self.pages.clone(), shape, blocks, self.overlaps.clone()) {
-            Ok(copier) => Ok(Box::new(copier)),
-            Err(error) => Err(error.to_string()),
-        }
+    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> std::result::Result<Box<dyn BlockCopier>, MemoryError> {
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let queues = match &*queues {
+            Some(queues) => queues,
+            None => queues.insert(Arc::new(CopyQueues::new(self.stream.context())?)),
+        };
+        Ok(Box::new(GpuCopier::new(queues.clone(), self.pages.clone(), shape, blocks, self.overlaps.clone())))
     }
 
-    fn write(&self, offset: usize, from: &[u8]) -> std::result::Result<(), String> {
+    fn write(&self, offset: usize, from: &[u8]) -> std::result::Result<(), MemoryError> {
         let to = self.checked_address(offset, from.len());
-        let copy = || {
-            self.stream.context().bind()?;
-            // SAFETY: as in `read`.
-            unsafe { result::memcpy_htod_async(to, from, self.stream.raw()) }
-                .map_err(|e| failed("writing KV to the GPU", e))?;
-            self.stream.synchronize()
-        };
-        copy().map_err(|e: DeviceError| e.to_string())
+        self.stream.context().bind()?;
+        // SAFETY: as in `read`.
+        unsafe { result::memcpy_htod_async(to, from, self.stream.raw()) }
+            .map_err(|e| failed("writing KV to the GPU", e))?;
+        Ok(self.stream.synchronize()?)
     }
 }
 
@@ -495,10 +476,9 @@ impl DmaBatch {
         if self.lens.is_empty() {
             return Ok(());
         }
-        let status = if symbols::versioned().has_memcpy_batch {
-            self.enqueue_at_once(stream)
-        } else {
-            self.enqueue_each(stream)
+        let status = match symbols::versioned().memcpy_batch {
+            Some(call) => self.enqueue_at_once(call, stream),
+            None => self.enqueue_each(stream),
         };
         self.to.clear();
         self.from.clear();
@@ -509,7 +489,9 @@ impl DmaBatch {
     fn enqueue_each(&self, stream: &Stream) -> std::result::Result<(), DriverError> {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
-            tracing::warn!("copying KV between host and GPU block by block; a driver for CUDA 13 batches the copies");
+            tracing::warn!(
+                "copying KV between host and GPU block by block; a driver for CUDA 12.8 or newer batches the copies"
+            );
         });
         self.to.iter().zip(&self.from).zip(&self.lens).try_for_each(|((&to, &from), &len)| {
             // SAFETY: the caller of `enqueue` keeps the ranges alive.
@@ -517,7 +499,7 @@ impl DmaBatch {
         })
     }
 
-    fn enqueue_at_once(&mut self, stream: &Stream) -> std::result::Result<(), DriverError> {
+    fn enqueue_at_once(&mut self, call: MemcpyBatch, stream: &Stream) -> std::result::Result<(), DriverError> {
         let no_hint = sys::CUmemLocation { type_: sys::CUmemLocationType::CU_MEM_LOCATION_TYPE_INVALID, id: 0 };
         let mut attributes = sys::CUmemcpyAttributes {
             srcAccessOrder: sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM,
@@ -527,11 +509,20 @@ impl DmaBatch {
             flags: sys::CUmemcpyFlags::CU_MEMCPY_FLAG_PREFER_OVERLAP_WITH_COMPUTE as u32,
         };
         let (to, from, lens) = (self.to.as_mut_ptr(), self.from.as_mut_ptr(), self.lens.as_mut_ptr());
-        let (count, mut first) = (self.lens.len(), 0);
+        let (count, mut first, mut failed_at, stream) = (self.lens.len(), 0, 0, stream.raw());
         // SAFETY: the three arrays have `count` entries and are read before the call returns; the one set of attributes
         // applies from the first entry on. The caller keeps the ranges alive.
-        unsafe { sys::cuMemcpyBatchAsync_v2(to, from, lens, count, &mut attributes, &mut first, 1, stream.raw()) }
-            .result()
+        let status = unsafe {
+            match call {
+                MemcpyBatch::V2 => {
+                    sys::cuMemcpyBatchAsync_v2(to, from, lens, count, &mut attributes, &mut first, 1, stream)
+                }
+                MemcpyBatch::V1(call) => {
+                    call(to, from, lens, count, &mut attributes, &mut first, 1, &mut failed_at, stream)
+                }
+            }
+        };
+        status.result()
     }
 }
 

@@ -7,7 +7,7 @@ use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 
 use cudarc::cublaslt::sys as lt;
-use cudarc::driver::sys::{CUevent, CUresult};
+use cudarc::driver::sys::{CUdeviceptr, CUevent, CUmemcpyAttributes, CUresult, CUstream};
 
 use super::versions::{self, CudaVersion};
 use crate::device::{DeviceError, Result};
@@ -87,10 +87,30 @@ const MEMCPY_BATCH: &str = "cuMemcpyBatchAsync_v2";
 /// The newer name came with CUDA 12.8.
 const EVENT_ELAPSED_TIME: [&str; 2] = ["cuEventElapsedTime_v2", "cuEventElapsedTime"];
 
+/// The call that enqueues many copies at once.
+#[derive(Clone, Copy)]
+pub enum MemcpyBatch {
+    /// `cuMemcpyBatchAsync` of CUDA 12.8 and 12.9, which also returns the index of a copy that it rejects.
+    V1(MemcpyBatchV1),
+    V2,
+}
+
+type MemcpyBatchV1 = unsafe extern "C" fn(
+    to: *mut CUdeviceptr,
+    from: *mut CUdeviceptr,
+    sizes: *mut usize,
+    count: usize,
+    attributes: *mut CUmemcpyAttributes,
+    first_of_attributes: *mut usize,
+    attribute_sets: usize,
+    failed_at: *mut usize,
+    stream: CUstream,
+) -> CUresult;
+
 /// The driver functions that differ between versions.
 pub struct Versioned {
     pub has_func_load: bool,
-    pub has_memcpy_batch: bool,
+    pub memcpy_batch: Option<MemcpyBatch>,
     pub event_elapsed_time: unsafe extern "C" fn(*mut f32, CUevent, CUevent) -> CUresult,
 }
 
@@ -99,7 +119,12 @@ pub fn versioned() -> &'static Versioned {
     static FOUND: OnceLock<Versioned> = OnceLock::new();
     FOUND.get_or_init(|| Versioned {
         has_func_load: driver_has(FUNC_LOAD.as_bytes()),
-        has_memcpy_batch: driver_has(MEMCPY_BATCH.as_bytes()),
+        memcpy_batch: driver_has(MEMCPY_BATCH.as_bytes()).then_some(MemcpyBatch::V2).or_else(|| {
+            // SAFETY: the function has this signature, and the library is never unloaded.
+            unsafe {
+                cudarc::driver::sys::culib().get(b"cuMemcpyBatchAsync").ok().map(|symbol| MemcpyBatch::V1(*symbol))
+            }
+        }),
         event_elapsed_time: EVENT_ELAPSED_TIME
             .iter()
             // SAFETY: both functions have this signature, and the library is never unloaded.

@@ -12,7 +12,6 @@
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -26,7 +25,7 @@ use super::transfers::TransferQueue;
 use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{Pinned, copy_in, copy_out};
+use crate::device::cuda::driver::memory::{Pinned, copy_in};
 use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
 use crate::device::cuda::{CudaDevice, Feature, api};
@@ -344,37 +343,6 @@ impl HolderKernel for CudaHolder {
 
     fn wait_for_imports(&mut self) -> Result<()> {
         self.imports.as_mut().map_or(Ok(()), TransferQueue::wait)
-    }
-
-    fn export_block_to_device(
-        &mut self,
-        pool: &Arc<KvPool>,
-        block: BlockIndex,
-        layers: Range<usize>,
-        to: u64,
-    ) -> Result<()> {
-        self.context.bind()?;
-        let bytes = pool.shape().layer_bytes();
-        let addresses = layers.map(|layer| block_address(pool, layer, block));
-        let addresses = addresses.collect::<Result<Vec<_>>>()?;
-        self.copies.run(&self.responder.stream, (to..).step_by(bytes).zip(addresses), bytes)?;
-        self.responder.stream.synchronize()
-    }
-
-    fn export_block(
-        &mut self,
-        pool: &Arc<KvPool>,
-        block: BlockIndex,
-        layers: Range<usize>,
-        to: &Memory,
-        at: usize,
-    ) -> Result<()> {
-        self.context.bind()?;
-        let bytes = pool.shape().layer_bytes();
-        for (layer, at) in layers.zip((at..).step_by(bytes)) {
-            copy_out(&self.responder.stream, block_address(pool, layer, block)?, to, at, bytes)?;
-        }
-        self.responder.stream.synchronize()
     }
 }
 

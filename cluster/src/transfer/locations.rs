@@ -1,0 +1,164 @@
+//! Finds requested blocks in this node's pools and on its disk.
+
+use std::sync::Arc;
+
+use super::Config;
+use super::orders::Place;
+use super::receiver::Origin;
+use super::wire::{Get, Lent, Selection};
+use crate::control::row::Row;
+use crate::kv::name::BlockName;
+use crate::kv::pool::KvPool;
+use crate::kv::table::{BlockRef, State};
+use crate::schedule::cooperative::RingId;
+
+/// The largest block that a peer may request from this node's disk while this node has no pool. The request then
+/// determines the size of a staging buffer.
+const MAX_DISK_BLOCK_BYTES: usize = 64 << 20;
+
+/// Blocks that were found in one tier, with their positions in the request.
+pub(super) type Part = (Place, Vec<u32>);
+
+/// What the successor in a cooperative prefill may pull.
+struct Prompt {
+    ring: RingId,
+    blocks: Vec<BlockRef>,
+    /// This many leading blocks, from earlier turns, have all layers.
+    complete: usize,
+    /// The other blocks have this many layers.
+    layers: usize,
+}
+
+pub(super) struct Locations {
+    pub config: Config,
+    prompt: Option<Prompt>,
+}
+
+impl Locations {
+    pub fn new(config: Config) -> Self {
+        Self { config, prompt: None }
+    }
+
+    pub fn pools(&self) -> Vec<Arc<KvPool>> {
+        (self.config.pools)()
+    }
+
+    pub fn main(&self) -> Option<Arc<KvPool>> {
+        self.pools().into_iter().next()
+    }
+
+    pub fn own_row(&self) -> Option<Row> {
+        self.config.directory.read().ledger.get(self.config.instance).cloned()
+    }
+
+    /// When this node's cache was last cleared.
+    pub fn cleared_at(&self) -> u64 {
+        self.config.directory.read().ledger.get(self.config.instance).map_or(0, |row| row.cleared_at)
+    }
+
+    /// True if `selection` names cached blocks from another time than since this node's last clear.
+    pub fn was_cleared(&self, selection: &Selection) -> bool {
+        matches!(selection, Selection::Cached { cleared_at, .. } if *cleared_at != self.cleared_at())
+    }
+
+    // ---- sources of this node's transfers ---------------------------------------------
+
+    pub fn cached(&self, names: Vec<BlockName>) -> Selection {
+        Selection::Cached { cleared_at: self.cleared_at(), names }
+    }
+
+    pub fn in_host_tier(&self, names: &[BlockName]) -> Origin {
+        let mut missing = (0..names.len() as u32).collect();
+        Origin::referenced(self.pools().get(1).map(|host| take_cached(host, names, &mut missing)))
+    }
+
+    /// The creditor may be this node's own host tier.
+    pub fn lent(&self, lent: Lent) -> Origin {
+        match lent.creditor.owner() == self.config.instance {
+            true => Origin::referenced(self.find_lent(&lent)),
+            false => Origin::Peer(lent.creditor, Selection::Lent(lent)),
+        }
+    }
+
+    // ---- the prompt of a cooperative prefill ------------------------------------------
+
+    pub fn open_ring(&mut self, ring: Option<RingId>) {
+        self.prompt = ring.map(|ring| Prompt { ring, blocks: Vec::new(), complete: 0, layers: 0 });
+    }
+
+    /// `blocks` are the prompt's blocks up to the end of this turn's chunk.
+    pub fn begin_turn(&mut self, blocks: &[BlockRef]) {
+        if let Some(prompt) = &mut self.prompt {
+            assert!(prompt.blocks.len() <= blocks.len(), "a turn extends the previous one");
+            (prompt.complete, prompt.layers, prompt.blocks) = (prompt.blocks.len(), 0, blocks.to_vec());
+        }
+    }
+
+    pub fn provide(&mut self, layers: usize) {
+        self.prompt.iter_mut().for_each(|prompt| prompt.layers = layers);
+    }
+
+    // ---- peers' requests --------------------------------------------------------------
+
+    /// The requested blocks that this node has, or `None` if the request has to wait for a step. No references are
+    /// taken, so that peers cannot keep memory from this node's requests; check the blocks after reading them.
+    pub fn find(&self, get: &Get) -> Option<Vec<Part>> {
+        let pools = self.pools();
+        let fits_disk = get.shape.block_bytes() <= MAX_DISK_BLOCK_BYTES;
+        if !pools.first().map_or(fits_disk, |main| *main.shape() == get.shape) || self.was_cleared(&get.selection) {
+            return Some(Vec::new());
+        }
+        let mut parts = match get.selection {
+            Selection::Cached { ref names, .. } => self.find_cached(&pools, names),
+            Selection::Lent(ref lent) => self.find_lent(lent).into_iter().collect(),
+            Selection::Prompt { ring, first, count } => {
+                let Some((prompt, main)) = self.prompt.as_ref().filter(|it| it.ring == ring).zip(pools.first()) else {
+                    return Some(Vec::new());
+                };
+                let is_provided = get.layer.is_some_and(|layer| (layer as usize) < prompt.layers);
+                let ready = if is_provided { &prompt.blocks } else { &prompt.blocks[..prompt.complete] };
+                let blocks = ready.get(first as usize..first as usize + count as usize)?;
+                vec![(Place::Pool(main.clone(), blocks.to_vec()), (0..count).collect())]
+            }
+        };
+        parts.retain(|(_, positions)| !positions.is_empty());
+        Some(parts)
+    }
+
+    fn find_cached(&self, pools: &[Arc<KvPool>], names: &[BlockName]) -> Vec<Part> {
+        let mut missing = (0..names.len() as u32).collect();
+        // The host tier comes first, which spares the GPU's bus.
+        let mut parts: Vec<_> = pools.iter().rev().map(|pool| take_cached(pool, names, &mut missing)).collect();
+        if let Some(disk) = &self.config.disk {
+            missing.retain(|&at| disk.contains(&[names[at as usize]])[0]);
+            parts.push((Place::Disk(missing.iter().map(|&at| names[at as usize]).collect()), missing));
+        }
+        parts
+    }
+
+    /// Finds only blocks that the loan still has, and that the debtor has placed.
+    fn find_lent(&self, lent: &Lent) -> Option<Part> {
+        let index = usize::from(lent.creditor.is_host_tier());
+        let (pool, record) = (self.pools().into_iter().nth(index)?, self.config.loans.get(index)?.loan(lent.loan)?);
+        let is_current =
+            lent.creditor.owner() == self.config.instance && std::ptr::eq(record.pool.table(), pool.table());
+        if !is_current || (record.debtor, record.epoch) != (lent.debtor, lent.epoch) {
+            return None;
+        }
+        let find = |(&index, at)| {
+            // Migrations empty a loan from its end.
+            let block = record.blocks.iter().rfind(|block| block.index == index)?;
+            matches!(pool.table().entry(index)?.state, State::Held { .. }).then_some((*block, at))
+        };
+        let (blocks, positions) = lent.blocks.iter().zip(0..).filter_map(find).unzip();
+        Some((Place::Pool(pool, blocks), positions))
+    }
+}
+
+/// Finds the `missing` positions of `names` in a pool, and removes those that it has from `missing`.
+fn take_cached(pool: &Arc<KvPool>, names: &[BlockName], missing: &mut Vec<u32>) -> Part {
+    let (cache, mut blocks) = (pool.cache(), Vec::new());
+    let is_cached = |at: &mut u32| cache.get(&names[*at as usize].hash).map(|block| blocks.push(block)).is_some();
+    let positions = missing.extract_if(.., is_cached).collect();
+    (Place::Pool(pool.clone(), blocks), positions)
+}

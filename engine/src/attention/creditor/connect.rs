@@ -1,0 +1,222 @@
+//! Opens and closes a creditor's lanes: their buffers, and the fastest path that both GPUs support.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use distkv_fabric::{Access, Memory, PeerId, RegionId, RemoteKey, WriteGuard};
+
+use super::{Creditor, Link};
+use crate::attention::fallback::{Cause, Fallback};
+use crate::attention::peer_mapping::{self, Mapping};
+use crate::attention::slots::{GpuDirect, SlotWriter};
+use crate::device::DirectEndpoints;
+use crate::device::gpudirect::GpuDirectLayout;
+use crate::device::inbox::InboxSize;
+use crate::device::mailbox::{Geometry, LaneWords, Mailbox};
+use crate::kv::exchange::Joins;
+use crate::kv::pool::KvPool;
+use crate::lane::creditor::{LoanGuard, NoLane, ValidHello};
+use crate::lane::error::Refusal;
+use crate::lane::wire::{Accept, LaneMessage, MAX_RING_SLOTS};
+
+/// The size of a staging ring, unless that would be fewer than [`MIN_RING_SLOTS`] or more than [`MAX_RING_SLOTS`].
+const RING_BYTES: usize = 32 << 20;
+const MIN_RING_SLOTS: usize = 16;
+
+/// The staging ring through which a debtor's KV reaches a pool on a GPU.
+pub(super) struct Ring {
+    pub bytes: usize,
+    /// The ring in host memory, unless the lane has a GPUDirect buffer.
+    pub host: Option<Arc<Memory>>,
+    /// The address of the ring in GPU memory, if the debtor writes there: in the GPUDirect buffer or the mapped inbox.
+    pub device: Option<u64>,
+}
+
+/// What a lane needs for direct exchanges between two GPUs on one host.
+pub(super) struct DirectPath {
+    /// The flags through which the debtor's GPU signals this one.
+    words: Arc<LaneWords>,
+    /// Opens the debtor's flags.
+    debtor_key: RemoteKey,
+    /// The layout of this GPU's inbox.
+    size: InboxSize,
+    /// The kinds of steps that may use the path.
+    joins: Joins,
+}
+
+/// Lets a transport check each of a debtor's writes before it reaches the pool.
+struct Guard(LoanGuard);
+
+impl WriteGuard for Guard {
+    fn may_write(&self, hello: &[u8], offset: u64, len: u64) -> bool {
+        self.0.admits(hello, offset, len)
+    }
+}
+
+impl Creditor {
+    pub(super) fn handle_hello(&mut self, peer: PeerId, hello: &[u8]) {
+        if let Some(accepted) = self.echo.handle_hello(&mut *self.transport, peer, hello) {
+            return self.check_sent(peer, accepted);
+        }
+        let opened = self.lanes.check_hello(hello).and_then(|valid| self.open(peer, valid).map_err(NoLane::Refused));
+        if let Err(NoLane::Refused(refusal)) = &opened {
+            self.stats.refused.fetch_add(1, Relaxed);
+            tracing::warn!(reason = %refusal, "refused a lane");
+        }
+        self.reply(peer, &opened.map_or_else(LaneMessage::from, LaneMessage::Accept));
+    }
+
+    pub(super) fn open(&mut self, peer: PeerId, valid: ValidHello) -> Result<Accept, Refusal> {
+        if !self.kernel.supports_pool(&valid.pool) {
+            return Err(Refusal::PoolOnGpu);
+        }
+        let (link, accept) = self.allocate(peer, &valid).map_err(Refusal::io)?;
+        for (earlier, link) in self.lanes.open(peer, valid, link) {
+            self.transport.disconnect(earlier);
+            self.release(earlier, &link);
+        }
+        Ok(accept)
+    }
+
+    /// Allocates a lane's buffers, and returns them with the reply that describes them to the debtor.
+    fn allocate(
+        &mut self,
+        peer: PeerId,
+        ValidHello { hello, pool, first_layer }: &ValidHello,
+    ) -> anyhow::Result<(Link, Accept)> {
+        let (layers, allocator, mut regions) = (hello.attention(), self.kernel.inbox_allocator(), Vec::new());
+        let geometry = Geometry::of(&layers, hello.max_rows as usize, hello.queries);
+        let (inbox, outbox) = (Mailbox::new(geometry)?, Mailbox::new(geometry)?);
+        let inbox_region = self.register(inbox.memory(), Access::RemoteWrite, &mut regions)?;
+        let outbox_region = self.register(outbox.memory(), Access::LocalOnly, &mut regions)?;
+
+        // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring.
+        let layer_bytes = pool.shape().layer_bytes();
+        let slots = pool.on_host().map_or((RING_BYTES / layer_bytes).clamp(MIN_RING_SLOTS, MAX_RING_SLOTS), |_| 0);
+        let (bytes, log) = (slots * layer_bytes, |fallback: Fallback| fallback.log());
+        let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
+        let mut gpudirect = GpuDirect::new(&mut *self.transport, allocator.as_ref().filter(|_| slots > 0), layout, log);
+        let (ring, pool_key) = if let Some(GpuDirect { buffer, region, .. }) = &gpudirect {
+            regions.push(*region);
+            (Some(Ring { bytes, host: None, device: Some(buffer.address(0)) }), self.transport.remote_key(*region)?)
+        } else if slots > 0 {
+            let memory = Memory::new(bytes)?;
+            let region = self.register(&memory, Access::RemoteWrite, &mut regions)?;
+            (Some(Ring { bytes, host: Some(memory), device: None }), self.transport.remote_key(region)?)
+        } else {
+            (None, self.export_pool(pool)?)
+        };
+
+        // Rows bypass host memory only if the debtor has offered that too.
+        let (mut direct, mut device_region) = (None, None);
+        let joins = self.kernel.joins(hello.debtor).filter(|_| self.transport.shares_memory());
+        match (hello.device_key.clone().map(RemoteKey::from), joins, &mut gpudirect) {
+            (Some(debtor_key), Some(joins), _) => {
+                let words = Arc::new(LaneWords::new(layers.len())?);
+                let size = InboxSize { layers: layers.len(), geometry, ring: bytes };
+                regions.extend(
+                    allocator.and_then(|it| peer_mapping::offer(&mut *self.transport, &*it, &words, size, log)),
+                );
+                device_region = Some(self.transport.register(words.memory(), Access::RemoteWrite)?);
+                regions.extend(device_region);
+                direct = Some(DirectPath { words, debtor_key, size, joins });
+            }
+            (Some(debtor_key), None, Some(gpudirect)) if self.kernel.supports_in_place(geometry.dtype) => {
+                gpudirect.connect(debtor_key, 0);
+                device_region = Some(gpudirect.region);
+            }
+            _ => {}
+        }
+
+        let accept = Accept {
+            query_key: self.transport.remote_key(inbox_region)?.into(),
+            pool_key: pool_key.into(),
+            blocks: pool.blocks(),
+            ring_slots: slots as u32,
+            device_key: device_region.map(|region| self.transport.remote_key(region)).transpose()?.map(Into::into),
+            first_layer: *first_layer,
+        };
+        let (writer, partial_key) = (SlotWriter { peer, outbox_region, gpudirect }, hello.partial_key.clone().into());
+        Ok((Link { inbox, outbox, writer, partial_key, plan_id: 0, ring, direct, regions }, accept))
+    }
+
+    /// Makes host memory accessible to both the device and the transport.
+    fn register(
+        &mut self,
+        memory: &Arc<Memory>,
+        access: Access,
+        regions: &mut Vec<RegionId>,
+    ) -> anyhow::Result<RegionId> {
+        self.kernel.register_memory(memory)?;
+        Ok(self.transport.register(memory, access).inspect(|region| regions.push(*region))?)
+    }
+
+    /// The key with which debtors write into their reserved blocks of `pool`.
+    fn export_pool(&mut self, pool: &Arc<KvPool>) -> distkv_fabric::Result<RemoteKey> {
+        if let Some((_, region, _)) = self.exported.take_if(|(exported, ..)| !Arc::ptr_eq(exported, pool)) {
+            self.transport.deregister(region)?;
+        }
+        if let Some((.., key)) = &self.exported {
+            return Ok(key.clone());
+        }
+        let region =
+            self.transport.register(pool.memory(), Access::Guarded(Arc::new(Guard(self.lanes.guard(pool)))))?;
+        let key = self.transport.remote_key(region)?;
+        self.exported = Some((pool.clone(), region, key.clone()));
+        Ok(key)
+    }
+
+    /// The debtor's GPU has mapped this one's inbox, and from now on copies KV into the staging ring there.
+    pub(super) fn handle_mapped(&mut self, peer: PeerId) {
+        let Some(Link { direct: Some(direct), ring, .. }) = self.lanes.lane(peer).map(|lane| &mut lane.link) else {
+            return self.close(peer, &Refusal::Violation("a mapping that was not offered"));
+        };
+        if let Some(ring) = ring {
+            ring.device = direct.words.device_inbox().map(|inbox| inbox.address() + direct.size.ring_at() as u64);
+        }
+        self.map_debtor_inbox(peer);
+    }
+
+    /// Maps the inbox of a debtor that has mapped this creditor's. The two GPUs can then exchange rows directly.
+    pub(super) fn map_debtor_inbox(&mut self, peer: PeerId) {
+        let Some(lane) = self.lanes.lane(peer) else { return };
+        let Link { inbox, partial_key, direct: Some(direct), .. } = &lane.link else { return };
+        let (keys, size) = ([partial_key, &direct.debtor_key], InboxSize { ring: 0, ..direct.size });
+        let allocator = self.kernel.inbox_allocator();
+        let peer_inbox =
+            match peer_mapping::map(&mut *self.transport, peer, keys, allocator.as_ref(), size, |f| f.log()) {
+                Mapping::Mapped(peer_inbox) => peer_inbox,
+                Mapping::Pending => return self.mapping.push(peer),
+                Mapping::Failed => return,
+            };
+        let (layers, inbox, words) = (lane.layers().clone(), inbox.memory().clone(), direct.words.clone());
+        let reply = if direct.joins == Joins::Prompts { LaneMessage::MappedForPrefill } else { LaneMessage::Mapped };
+        match self.kernel.join(peer.0, DirectEndpoints { layers, geometry: size.geometry, inbox, words, peer_inbox }) {
+            Ok(()) => self.reply(peer, &reply),
+            Err(error) => Fallback::new(Cause::NoDirectExchange, error).log(),
+        }
+    }
+
+    /// Frees everything that belongs to a connection that has ended.
+    pub(super) fn remove(&mut self, peer: PeerId) {
+        self.echo.remove(peer);
+        if let Some(link) = self.lanes.close(peer) {
+            self.release(peer, &link);
+        }
+    }
+
+    fn release(&mut self, peer: PeerId, link: &Link) {
+        self.abandon_stores(peer);
+        if let Some(direct) = &link.direct {
+            // Layers that are enqueued on the GPU must be able to finish without their queries.
+            direct.words.open_all_gates();
+            self.kernel.leave(peer.0);
+        }
+        link.regions.iter().for_each(|region| drop(self.transport.deregister(*region)));
+        let ring = link.ring.as_ref().and_then(|ring| ring.host.as_ref());
+        [link.inbox.memory(), link.outbox.memory()]
+            .into_iter()
+            .chain(ring)
+            .for_each(|it| self.kernel.unregister_memory(it));
+    }
+}
