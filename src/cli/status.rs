@@ -117,68 +117,50 @@ fn render(cluster: &Value) -> String {
     out += &gpu_features(list("gpu_features"));
     out += &host_tiers(instances);
     out += &cache(&cluster["cache"]);
-    let loans = list("loans");
-    if !loans.is_empty() {
-        out += "\n";
-        out += &table(
-            &["LOAN", "DEBTOR", "", "CREDITOR", "REQUEST", "BLOCKS", "EPOCH"],
-            loans.iter().map(|loan| {
-                let cell = |name: &str| text(&loan[name]);
-                vec![
-                    cell("id"),
-                    cell("debtor"),
-                    "->".into(),
-                    cell("creditor"),
-                    cell("request"),
-                    cell("blocks"),
-                    cell("epoch"),
-                ]
-            }),
-        );
-    }
-    let debts = list("debts");
-    if !debts.is_empty() {
-        out += "\n";
-        out += &table(
-            &["DEBTOR", "", "CREDITOR", "BLOCKS"],
-            debts
-                .iter()
-                .map(|debt| vec![text(&debt["debtor"]), "owes".into(), text(&debt["creditor"]), text(&debt["blocks"])]),
-        );
-    }
-    let links = list("links");
-    if !links.is_empty() {
-        out += "\n";
-        out += &table(
-            &["FROM", "", "TO", "TRANSPORT", "RTT"],
-            links.iter().map(|link| {
-                let rtt = link["rtt_us"].as_f64().map_or("-".into(), |us| format!("{us:.1} us"));
-                vec![text(&link["from"]), "->".into(), text(&link["to"]), text(&link["transport"]), rtt]
-            }),
-        );
-    }
+    out += &section(
+        &["LOAN", "DEBTOR", "", "CREDITOR", "REQUEST", "BLOCKS", "EPOCH"],
+        list("loans").iter().map(|loan| {
+            let cell = |name: &str| text(&loan[name]);
+            vec![
+                cell("id"),
+                cell("debtor"),
+                "->".into(),
+                cell("creditor"),
+                cell("request"),
+                cell("blocks"),
+                cell("epoch"),
+            ]
+        }),
+    );
+    out += &section(
+        &["DEBTOR", "", "CREDITOR", "BLOCKS"],
+        list("debts")
+            .iter()
+            .map(|debt| vec![text(&debt["debtor"]), "owes".into(), text(&debt["creditor"]), text(&debt["blocks"])]),
+    );
+    out += &section(
+        &["FROM", "", "TO", "TRANSPORT", "RTT"],
+        list("links").iter().map(|link| {
+            let rtt = measurement(&link["rtt_us"], "us");
+            vec![text(&link["from"]), "->".into(), text(&link["to"]), text(&link["transport"]), rtt]
+        }),
+    );
     out += &paths(list("paths"));
-    let decisions = list("decisions");
-    if !decisions.is_empty() {
-        out += "\n";
-        out += &table(
-            &["PLANNED", "REQUEST", "BLOCKS", "FROM", "", "TO", "WHY", "BECAUSE"],
-            decisions.iter().take(DECISIONS).map(|decision| {
-                let cell = |name: &str| text(&decision[name]);
-                let age = decision["age_ms"].as_u64().map_or("-".into(), |ms| format!("{} s", ms / 1000));
-                let (from, to) = (cell("from"), cell("to"));
-                vec![age, cell("request"), cell("blocks"), from, "->".into(), to, cell("why"), cell("because")]
-            }),
-        );
-    }
+    out += &section(
+        &["PLANNED", "REQUEST", "BLOCKS", "FROM", "", "TO", "WHY", "BECAUSE"],
+        list("decisions").iter().take(DECISIONS).map(|decision| {
+            let cell = |name: &str| text(&decision[name]);
+            let age = decision["age_ms"].as_u64().map_or("-".into(), |ms| format!("{} s", ms / 1000));
+            let (from, to) = (cell("from"), cell("to"));
+            vec![age, cell("request"), cell("blocks"), from, "->".into(), to, cell("why"), cell("because")]
+        }),
+    );
     if let Some(latency) = cluster["latency"].as_object().filter(|map| map.values().any(|l| l["count"] != 0)) {
-        out += "\n";
-        out += &table(
+        out += &section(
             &["LATENCY OF THIS NODE", "COUNT", "P50", "P90", "P99", "MAX"],
             latency.iter().map(|(name, figures)| {
-                let ms = |q: &str| figures[q].as_f64().map_or("-".into(), |ms| format!("{ms:.1} ms"));
                 let mut row = vec![clean(name), text(&figures["count"])];
-                row.extend(["p50_ms", "p90_ms", "p99_ms", "max_ms"].map(ms));
+                row.extend(["p50_ms", "p90_ms", "p99_ms", "max_ms"].map(|key| measurement(&figures[key], "ms")));
                 row
             }),
         );
@@ -196,9 +178,6 @@ fn render(cluster: &Value) -> String {
 
 /// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.
 fn waits(waits: &[Value]) -> String {
-    if waits.is_empty() {
-        return String::new();
-    }
     let (mut rows, mut counts) = (Vec::new(), BTreeMap::<_, usize>::new());
     for wait in waits {
         let description = text(&wait["description"]) + if wait["stuck"] == true { " (stuck)" } else { "" };
@@ -212,7 +191,7 @@ fn waits(waits: &[Value]) -> String {
     for (description, count) in counts.into_iter().filter(|(_, count)| *count > WAITERS) {
         rows.push(vec![format!("{} more", count - WAITERS), "-".into(), "-".into(), description]);
     }
-    format!("\n{}", table(&["WAITING HERE", "TOKENS", "WAITED", "FOR"], rows.into_iter()))
+    section(&["WAITING HERE", "TOKENS", "WAITED", "FOR"], rows.into_iter())
 }
 
 /// Table of the instances that have several ranks; empty if there are none.
@@ -220,26 +199,18 @@ fn layouts(instances: &[Value]) -> String {
     let columns = ["id", "tensor_parallel_size", "pipeline_parallel_size"];
     let is_parallel = |instance: &&Value| columns[1..].iter().any(|size| instance[size].as_u64() > Some(1));
     let row = |instance: &Value| columns.map(|name| text(&instance[name])).to_vec();
-    let rows: Vec<_> = instances.iter().filter(is_parallel).map(row).collect();
-    if rows.is_empty() {
-        return String::new();
-    }
-    format!("\n{}", table(&["INSTANCE", "TENSOR SIZE", "PIPELINE SIZE"], rows.into_iter()))
+    section(&["INSTANCE", "TENSOR SIZE", "PIPELINE SIZE"], instances.iter().filter(is_parallel).map(row))
 }
 
 /// Table of the queried instance's ranks; empty unless it has several.
 fn ranks(ranks: &[Value]) -> String {
-    if ranks.is_empty() {
-        return String::new();
-    }
     let row = |rank: &Value| {
         let layers = format!("{}-{}", text(&rank["first_layer"]), text(&rank["last_layer"]));
-        let weights = rank["weight_bytes"].as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string());
         let cells = ["rank", "host", "pid", "stage", "tensor_rank"].map(|name| text(&rank[name]));
-        cells.into_iter().chain([layers, weights]).collect()
+        cells.into_iter().chain([layers, size(&rank["weight_bytes"])]).collect()
     };
     let header = ["RANK OF THIS INSTANCE", "HOST", "PID", "STAGE", "TENSOR RANK", "LAYERS", "WEIGHTS"];
-    format!("\n{}", table(&header, ranks.iter().map(row)))
+    section(&header, ranks.iter().map(row))
 }
 
 /// Table of the host memory behind GPUs, in rBlocks; empty if no instance has any.
@@ -248,11 +219,8 @@ fn host_tiers(instances: &[Value]) -> String {
         let counts = ["total", "free", "cached", "lent"].map(|name| text(&instance["host_tier"][name]));
         std::iter::once(text(&instance["id"])).chain(counts).collect()
     };
-    let rows: Vec<_> = instances.iter().filter(|instance| instance["host_tier"].is_object()).map(row).collect();
-    if rows.is_empty() {
-        return String::new();
-    }
-    format!("\n{}", table(&["HOST TIER", "BLOCKS", "FREE", "CACHED", "LENT"], rows.into_iter()))
+    let rows = instances.iter().filter(|instance| instance["host_tier"].is_object()).map(row);
+    section(&["HOST TIER", "BLOCKS", "FREE", "CACHED", "LENT"], rows)
 }
 
 /// Table of the queried node's prefix cache, by tier; empty until something has been cached.
@@ -263,29 +231,25 @@ fn cache(cache: &Value) -> String {
         return String::new();
     }
     let row = |tier: &Value| {
-        let size = |name: &str| tier[name].as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string());
         let share = tier["hit_tokens"].as_f64().zip(cache["prompt_tokens"].as_f64().filter(|all| *all > 0.0));
         vec![
             text(&tier["tier"]),
-            size("used_bytes"),
-            size("capacity_bytes"),
+            size(&tier["used_bytes"]),
+            size(&tier["capacity_bytes"]),
             text(&tier["hit_tokens"]),
             share.map_or("-".into(), |(hits, all)| format!("{:.0}%", 100.0 * hits / all)),
-            size("hit_bytes"),
-            tier["mean_latency_ms"].as_f64().map_or("-".into(), |ms| format!("{ms:.1} ms")),
+            size(&tier["hit_bytes"]),
+            measurement(&tier["mean_latency_ms"], "ms"),
         ]
     };
     let heads = ["CACHE OF THIS NODE", "USED", "CAPACITY", "HIT TOKENS", "OF PROMPTS", "HIT BYTES", "MEAN LATENCY"];
-    format!("\n{}", table(&heads, tiers.iter().map(row)))
+    section(&heads, tiers.iter().map(row))
 }
 
 /// Table of the measured latency and bandwidth from the queried node to each creditor; empty if there are none.
 pub(super) fn paths(paths: &[Value]) -> String {
-    if paths.is_empty() {
-        return String::new();
-    }
     let row = |path: &Value| {
-        let figure = |name: &str, unit: &str| path[name].as_f64().map_or("-".into(), |n| format!("{n:.1} {unit}"));
+        let figure = |name: &str, unit: &str| measurement(&path[name], unit);
         let is = |name: &str| path[name] == true;
         let used = match (is("lane"), is("direct")) {
             (true, true) if is("device_memory") => "lane, device to device, in GPU memory".into(),
@@ -297,7 +261,7 @@ pub(super) fn paths(paths: &[Value]) -> String {
         vec![from, "->".into(), to, transport, figure("exchange_us", "us"), figure("mb_s", "MB/s"), used]
     };
     let heads = ["PATH", "", "TO", "TRANSPORT", "EXCHANGE", "BANDWIDTH", "USED"];
-    format!("\n{}", table(&heads, paths.iter().map(row)))
+    section(&heads, paths.iter().map(row))
 }
 
 /// One line with the cluster's total instances, memory and load.
@@ -370,9 +334,25 @@ fn text(value: &Value) -> String {
     }
 }
 
+/// Formats a number with one decimal and its unit; "-" if it is missing.
+fn measurement(value: &Value, unit: &str) -> String {
+    value.as_f64().map_or("-".into(), |number| format!("{number:.1} {unit}"))
+}
+
+/// Formats a number of bytes; "-" if it is missing.
+fn size(value: &Value) -> String {
+    value.as_u64().map_or("-".into(), |bytes| Bytes(bytes as usize).to_string())
+}
+
 /// Strips control characters, so that a remote node cannot inject terminal escape sequences.
 fn clean(text: &str) -> String {
     if text.is_empty() { "-".into() } else { text.chars().filter(|c| !c.is_control()).collect() }
+}
+
+/// A blank line and a table; empty if there are no rows.
+fn section(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let mut rows = rows.peekable();
+    if rows.peek().is_none() { String::new() } else { format!("\n{}", table(head, rows)) }
 }
 
 /// Formats an aligned table; numeric columns are right-aligned.
