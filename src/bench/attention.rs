@@ -91,27 +91,17 @@ fn kv_dtype(name: &str) -> Result<KvDtype, String> {
     }
 }
 
-/// Results: latency histograms in nanoseconds, and scalars as (name, value, unit).
-pub struct Figures {
-    /// One sample per iteration; on a GPU, the mean time per launch of one graph replay.
-    pub histograms: Vec<(String, Histogram<u64>)>,
-    /// Scalar results, derived from the median times.
-    pub values: Vec<(String, f64, &'static str)>,
-}
-
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let figures = measure(&args)?;
     let stored = args.latent_rank.map_or(format!("{} kv heads", args.kv_heads), |rank| format!("latent rank {rank}"));
     let mut report = Report::new(format!(
         "MicroAttention: {} query heads, {stored}, head_dim {}, depth {}, batch {}, rows {}, {:?} KV",
         args.heads, args.head_dim, args.depth, args.batch, args.rows, args.kv_dtype
     ));
-    figures.histograms.into_iter().for_each(|(name, times)| report.latency(name, times));
-    figures.values.into_iter().for_each(|(name, value, unit)| report.figure(name, value, unit));
+    measure(&args, &mut report)?;
     report.emit(&args.output)
 }
 
-pub fn measure(args: &Args) -> anyhow::Result<Figures> {
+fn measure(args: &Args, report: &mut Report) -> anyhow::Result<()> {
     let kv_heads = if args.latent_rank.is_some() { 1 } else { args.kv_heads };
     ensure!(kv_heads > 0 && args.heads.is_multiple_of(kv_heads), "--kv-heads must divide --heads");
     ensure!(
@@ -146,8 +136,8 @@ pub fn measure(args: &Args) -> anyhow::Result<Figures> {
     seqs.iter().for_each(|seq| runs.copy_within(..args.shared / args.block_tokens, seq.run as usize));
     let work = Problem { shape, kv, blocks, layout: (seqs, runs) };
     match args.device {
-        DeviceName::Cpu => on_cpu(args, &work),
-        DeviceName::Cuda(ordinal) => on_gpu(args, &work, ordinal),
+        DeviceName::Cpu => on_cpu(args, &work, report),
+        DeviceName::Cuda(ordinal) => on_gpu(args, &work, ordinal, report),
     }
 }
 
@@ -159,21 +149,19 @@ struct Problem {
     layout: (Vec<AttnSeq>, Vec<KvRun>),
 }
 
-impl Problem {
-    /// A `[rows, width]` matrix of values between −1 and 1.
-    fn queries(&self, rows: usize, width: usize) -> Vec<f32> {
-        (0..rows * width).map(|i| (i * 37 % 101) as f32 / 50.0 - 1.0).collect()
-    }
+/// A `[rows, width]` matrix of values between −1 and 1.
+fn test_matrix(rows: usize, width: usize) -> Vec<f32> {
+    (0..rows * width).map(|i| (i * 37 % 101) as f32 / 50.0 - 1.0).collect()
 }
 
-fn on_cpu(args: &Args, work: &Problem) -> anyhow::Result<Figures> {
+fn on_cpu(args: &Args, work: &Problem, report: &mut Report) -> anyhow::Result<()> {
     let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
     let options = CpuOptions::default();
     let threads = args.threads.unwrap_or(options.threads);
     let pool = Arc::new(KvPool::new(*kv, u32::try_from(*blocks)?).context("cannot allocate the KV cache")?);
     fill(&pool)?;
     let rows = args.batch * args.rows;
-    let q = work.queries(rows, shape.q_width());
+    let q = test_matrix(rows, shape.q_width());
     let mut partials = vec![0.0f32; q.len() + rows * shape.heads];
     let mut device = CpuHolder::new(CpuOptions { threads, ..options })?;
     let mut sweep = ReadSweep::new(threads)?;
@@ -187,12 +175,11 @@ fn on_cpu(args: &Args, work: &Problem) -> anyhow::Result<Figures> {
         device.micro_attention(&layer, &pool, &HeldStep { id: 1, seqs, runs }, body)?;
         Ok(start.elapsed())
     };
-    let mut figures = run_timed(args, work, &mut (), attend, |_| Ok(sweep.sweep()))?;
-    figures.values.insert(0, ("threads".into(), threads as f64, ""));
-    Ok(figures)
+    report.figure("threads", threads as f64, "");
+    run_timed(args, work, &mut (), attend, |_| Ok(sweep.sweep()), report)
 }
 
-fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures> {
+fn on_gpu(args: &Args, work: &Problem, ordinal: usize, report: &mut Report) -> anyhow::Result<()> {
     let Problem { shape, kv, blocks, layout: (seqs, runs) } = work;
     let rows = args.batch * args.rows;
     let options = CudaOptions {
@@ -206,7 +193,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     let mut qkv = device.buffer(rows, shape.qkv_width())?;
     let mut o = device.buffer(rows, shape.q_width())?;
     let mut lse = device.buffer_f32(rows, shape.heads)?;
-    device.upload(&mut qkv, &work.queries(rows, shape.qkv_width()))?;
+    device.upload(&mut qkv, &test_matrix(rows, shape.qkv_width()))?;
     let tokens = vec![0; rows];
     let slots = vec![RowSlot { position: 0, block: 0, offset: 0 }; rows];
     let step = StepInput {
@@ -233,8 +220,8 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
         device.attention(shape, None, KvLayer::full(i % kv.layers as usize), &pool, &qkv, &mut o, &mut lse);
     })?;
     let attend = |_: &mut CudaDevice| attentions.time();
-    let mut figures = run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?))?;
-    figures.values.insert(0, ("launches timed together".into(), launches as f64, ""));
+    report.figure("launches timed together", launches as f64, "");
+    run_timed(args, work, &mut device, attend, |device| Ok(device.read_bandwidth()?), report)?;
 
     // Also time merging partial attention results: one per row, laid out like a creditor's reply.
     let (creditor, all, dtype) = (InstanceId(1), 0..rows as u32, device.query_dtype());
@@ -242,14 +229,14 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     let mut inbox = Mailbox::new(geometry)?;
     let partials = inbox.body_mut(0, geometry.partial_bytes(rows) - HEADER);
     let (remote_o, remote_lse) = partials.split_at_mut(geometry.rows_bytes(rows));
-    dtype.put(remote_o, work.queries(rows, shape.q_width()).into_iter());
-    QueryDtype::F32.put(remote_lse, work.queries(rows, shape.heads).into_iter());
+    dtype.put(remote_o, test_matrix(rows, shape.q_width()).into_iter());
+    QueryDtype::F32.put(remote_lse, test_matrix(rows, shape.heads).into_iter());
     let words = Arc::new(LaneWords::new(kv.layers as usize)?);
     let port = LanePort { outbox: Arc::new(Mailbox::new(geometry)?), inbox: Arc::new(inbox), words, gpudirect: None };
     match device.open_lane(creditor, port) {
         Err(DeviceError::Unsupported(why)) => {
             tracing::warn!("skipping the merge benchmark: {why}");
-            return Ok(figures);
+            return Ok(());
         }
         opened => opened?,
     }
@@ -267,8 +254,8 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize) -> anyhow::Result<Figures
     while Instant::now() < end {
         times.record(merges.time()?.as_nanos().try_into()?)?;
     }
-    figures.histograms.push(("merge of a partial".into(), times));
-    Ok(figures)
+    report.latency("merge of a partial", times);
+    Ok(())
 }
 
 /// Back-to-back kernel launches captured in one CUDA graph, as in a model step.
@@ -308,13 +295,15 @@ impl LaunchGraph {
 }
 
 /// Times `attend`, which cycles through the layers, and compares it with the read bandwidth (bytes/s) from `sweep`.
+/// On a GPU, a sample is the mean time per launch of one graph replay.
 fn run_timed<D>(
     args: &Args,
     work: &Problem,
     device: &mut D,
     mut attend: impl FnMut(&mut D) -> anyhow::Result<Duration>,
     mut sweep: impl FnMut(&mut D) -> anyhow::Result<f64>,
-) -> anyhow::Result<Figures> {
+    report: &mut Report,
+) -> anyhow::Result<()> {
     let kv = &work.kv;
     let mut times = Histogram::<u64>::new(3)?;
     let mut bandwidths = Vec::new();
@@ -337,17 +326,14 @@ fn run_timed<D>(
     let pairs = args.rows * (args.depth - args.rows) + args.rows * (args.rows + 1) / 2;
     let flops =
         (2 * args.batch * pairs * args.heads * (args.head_dim + args.latent_rank.unwrap_or(args.head_dim))) as f64;
-    Ok(Figures {
-        histograms: vec![("attention".into(), times)],
-        values: vec![
-            ("kv bytes".into(), bytes / 1e6, "MB"),
-            ("rotation".into(), bytes * f64::from(kv.layers) / 1e9, "GB"),
-            ("kv read".into(), bytes / seconds / 1e9, "GB/s"),
-            ("read bandwidth".into(), bandwidth / 1e9, "GB/s"),
-            ("share of bandwidth".into(), bytes / seconds / bandwidth, ""),
-            ("arithmetic".into(), flops / seconds / 1e9, "GFLOP/s"),
-        ],
-    })
+    report.latency("attention", times);
+    report.figure("kv bytes", bytes / 1e6, "MB");
+    report.figure("rotation", bytes * f64::from(kv.layers) / 1e9, "GB");
+    report.figure("kv read", bytes / seconds / 1e9, "GB/s");
+    report.figure("read bandwidth", bandwidth / 1e9, "GB/s");
+    report.figure("share of bandwidth", bytes / seconds / bandwidth, "");
+    report.figure("arithmetic", flops / seconds / 1e9, "GFLOP/s");
+    Ok(())
 }
 
 /// Assigns each sequence blocks scattered over the pool, as in a fragmented KV cache.
