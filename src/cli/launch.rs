@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -67,7 +67,8 @@ const GRACE: Duration = Duration::from_secs(30);
 enum Event {
     /// An output line; the flag is true for stderr.
     Line(bool, Vec<u8>),
-    Exited(usize, ExitStatus),
+    /// The agent with this index exited with this code.
+    Exited(usize, u8),
 }
 
 struct Agent {
@@ -95,14 +96,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn supervise(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
-    let mut signals = Vec::new();
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        signals.push((kind, signal(kind)?));
-    }
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let (mut user1, mut user2) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
-    let [(_, interrupt), (_, terminate), (_, hangup)] = &mut signals[..] else {
-        unreachable!("three signals were registered")
-    };
     let (sender, mut events) = unbounded_channel();
     let mut agents = start(args, hosts, &sender)?;
     drop(sender);
@@ -120,9 +117,8 @@ async fn supervise(args: &Args, hosts: &[Host]) -> anyhow::Result<ExitCode> {
             event = events.recv() => {
                 match event {
                     Some(Event::Line(error, line)) => output.line(error, &line)?,
-                    Some(Event::Exited(at, status)) => {
+                    Some(Event::Exited(at, code)) => {
                         agents[at].ended = true;
-                        let code = code(status);
                         if code != 0 && failed.is_none() {
                             failed = Some(code);
                             status_line(format_args!("a rank on {} exited with {code}; stopping the rest", agents[at].host));
@@ -212,38 +208,37 @@ fn start(args: &Args, hosts: &[Host], events: &UnboundedSender<Event>) -> anyhow
         let pid = rustix::process::Pid::from_child(&child);
         agents.push(Agent { host: name.to_string(), child_stdin: child.stdin.take(), pid, ended: false });
         let events = events.clone();
-        std::thread::Builder::new().name(format!("agent-{at}")).spawn(move || watch(at, child, &events))?;
+        std::thread::Builder::new().name(format!("agent-{at}")).spawn(move || {
+            let code = watch(child, |error, line| drop(events.send(Event::Line(error, line))));
+            // The channel's receiver is gone if the launcher is exiting.
+            let _ = events.send(Event::Exited(at, code));
+        })?;
     }
     Ok(agents)
 }
 
-/// Forwards the output of a host's agent (ssh or a substitute), and finally its exit status.
-fn watch(at: usize, mut child: Child, events: &UnboundedSender<Event>) {
+/// Calls `take` with each output line of `child`, and with true for stderr. Returns the exit code.
+fn watch(mut child: Child, take: impl Fn(bool, Vec<u8>) + Sync) -> u8 {
     let (out, err) = (child.stdout.take(), child.stderr.take());
     std::thread::scope(|scope| {
-        scope.spawn(|| lines(out, |line| drop(events.send(Event::Line(false, line)))));
-        lines(err, |line| drop(events.send(Event::Line(true, line))));
+        scope.spawn(|| lines(out, |line| take(false, line)));
+        lines(err, |line| take(true, line));
     });
-    let status = child.wait().unwrap_or(ExitStatus::from_raw(1 << 8));
-    // The channel's receiver is gone if the launcher is exiting.
-    let _ = events.send(Event::Exited(at, status));
+    child.wait().map_or(1, code)
 }
 
 /// Calls `take` with each line of `from`, including the newline. Lines need not be UTF-8.
 fn lines(from: Option<impl Read>, mut take: impl FnMut(Vec<u8>)) {
-    let Some(mut from) = from.map(BufReader::new) else { return };
-    loop {
-        let mut line = Vec::new();
-        match from.read_until(b'\n', &mut line) {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {
-                if !line.ends_with(b"\n") {
-                    line.push(b'\n');
-                }
-                take(line);
-            }
-        }
+    let Some(from) = from else { return };
+    for mut line in BufReader::new(from).split(b'\n').map_while(Result::ok) {
+        line.push(b'\n');
+        take(line);
     }
+}
+
+/// Writes to stderr or stdout. Ignores errors: a closed pipe must not stop the job.
+fn print(error: bool, line: &[u8]) {
+    let _ = if error { std::io::stderr().write_all(line) } else { std::io::stdout().write_all(line) };
 }
 
 /// Converts an exit status to a shell exit code (128 + N for signal N).
@@ -300,17 +295,8 @@ impl Output {
                 let _ = file.write_all(text);
             }
         } else {
-            // Ignore errors: a closed pipe must not stop the job.
-            let _ = if error { std::io::stderr().write_all(line) } else { std::io::stdout().write_all(line) };
+            print(error, line);
         }
         Ok(())
     }
-}
-
-/// Rejects a job with zero ranks.
-fn check(ranks: u32) -> anyhow::Result<()> {
-    if ranks == 0 {
-        bail!("there are no ranks to start; pass -n or a hostfile with slots");
-    }
-    Ok(())
 }

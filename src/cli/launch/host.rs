@@ -1,7 +1,7 @@
 //! `distkv launch-host`: runs the ranks of one host. Signal numbers arrive on stdin, one per line. EOF means that the
 //! launcher has died, and stops the ranks.
 
-use std::io::{BufRead, Write};
+use std::io::BufRead;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -57,18 +57,12 @@ pub fn run(args: &HostArgs) -> anyhow::Result<ExitCode> {
         let numbers = [("RANK", rank), ("SIZE", args.size), ("LOCAL_RANK", local), ("LOCAL_SIZE", args.count)];
         command.envs(numbers.map(|(name, number)| (format!("DISTKV_{name}"), number.to_string())));
         command.env("DISTKV_JOB", &args.job).envs(args.master.iter().map(|master| ("DISTKV_MASTER", master)));
-        let mut child = command.spawn().with_context(|| format!("cannot start rank {rank}"))?;
+        let child = command.spawn().with_context(|| format!("cannot start rank {rank}"))?;
         ranks.push(Some(Pid::from_child(&child)));
         let sender = sender.clone();
         std::thread::Builder::new().name(format!("rank-{rank}")).spawn(move || {
-            let (out, err) = (child.stdout.take(), child.stderr.take());
             let tagged = |line: Vec<u8>| [format!("[{rank}] ").as_bytes(), &line].concat();
-            std::thread::scope(|scope| {
-                // Ignore write errors: a closed pipe must not stop the rank.
-                scope.spawn(|| super::lines(out, |line| drop(std::io::stdout().write_all(&tagged(line)))));
-                super::lines(err, |line| drop(std::io::stderr().write_all(&tagged(line))));
-            });
-            let code = child.wait().map_or(1, super::code);
+            let code = super::watch(child, |error, line| super::print(error, &tagged(line)));
             let _ = sender.send(Event::Exited(local as usize, code));
         })?;
     }

@@ -1,6 +1,6 @@
 //! Parses hostfiles and assigns ranks to hosts.
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 
 /// A host and its number of ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub fn read(text: &str) -> anyhow::Result<Vec<Host>> {
 pub fn fill(hosts: Vec<Host>, ranks: Option<u32>) -> anyhow::Result<Vec<Host>> {
     let slots = hosts.iter().map(|host| host.slots).sum();
     let mut left = ranks.unwrap_or(slots);
-    super::check(left)?;
+    ensure!(left > 0, "there are no ranks to start; pass -n or a hostfile with slots");
     if left > slots {
         bail!("cannot start {left} ranks: the hostfile has only {slots} slots");
     }
