@@ -19,8 +19,8 @@ pub(super) mod subject;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use distkv_fabric::Address;
 use distkv_fabric::select::Kind;
+use distkv_fabric::{Address, MAX_SEND};
 use hdrhistogram::Histogram;
 
 use crate::args::options::RdmaOptions;
@@ -147,16 +147,12 @@ fn measure(subject: Subject, args: &Args, report: &mut Report) -> Result<()> {
     for verb in &args.verb {
         for &size in &args.size {
             let name = format!("{subject} {} {}", verb.name(), format_bytes(size));
-            match verb.limit() {
-                Some(limit) if size > limit => {
-                    report.note(format!(
-                        "{name}: not measured, a {} carries at most {}",
-                        verb.name(),
-                        format_bytes(limit)
-                    ));
-                }
-                _ if args.interval_us.is_some() => paced::measure(&mut side, &name, *verb, size, args, report)?,
-                _ => measure_size(&mut side, &mut baselines, &name, *verb, size, args, report)?,
+            if *verb == Verb::Send && size > MAX_SEND {
+                report.note(format!("{name}: not measured, a send carries at most {}", format_bytes(MAX_SEND)));
+            } else if args.interval_us.is_some() {
+                paced::measure(&mut side, &name, *verb, size, args, report)?;
+            } else {
+                measure_size(&mut side, &mut baselines, &name, *verb, size, args, report)?;
             }
         }
     }

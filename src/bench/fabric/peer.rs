@@ -4,6 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::ValueEnum;
 use distkv_fabric::Address;
 use distkv_fabric::select::Kind;
 
@@ -12,7 +13,7 @@ use crate::node::device::DeviceName;
 use super::baseline::Baseline;
 use super::side::Side;
 use super::socket::Socket;
-use super::subject::Subject;
+use super::subject::{Subject, Verb};
 use super::{Args, nccl, paced};
 
 /// Handle to a peer. Dropping it kills a peer process.
@@ -91,10 +92,10 @@ pub(super) fn serve(subject: Subject, args: &Args, address: Address) -> Result<(
         let words: Vec<_> = command.split_whitespace().collect();
         match words[..] {
             ["ping", verb, size, rounds] => {
-                side.pong(verb.parse().map_err(anyhow::Error::msg)?, size.parse()?, rounds.parse()?)?;
+                side.pong(Verb::from_str(verb, false).map_err(anyhow::Error::msg)?, size.parse()?, rounds.parse()?)?;
             }
             ["paced", verb, size, rounds, waits] => {
-                let verb = verb.parse().map_err(anyhow::Error::msg)?;
+                let verb = Verb::from_str(verb, false).map_err(anyhow::Error::msg)?;
                 paced::pong(&mut side, verb, size.parse()?, rounds.parse()?, waits.parse()?)?;
             }
             ["drain", acknowledge] => side.drain(acknowledge.parse()?)?,

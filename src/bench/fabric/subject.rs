@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Result;
 use clap::ValueEnum;
+use distkv_fabric::Transport;
 use distkv_fabric::secure::{Secret, Security};
 use distkv_fabric::select::{Kind, Options};
-use distkv_fabric::{MAX_SEND, Transport};
 
 use crate::args::options::RdmaOptions;
 
@@ -64,21 +64,5 @@ impl Verb {
             Self::Write => "write",
             Self::Send => "send",
         }
-    }
-
-    /// Maximum bytes per operation, if limited.
-    pub(super) fn limit(self) -> Option<usize> {
-        match self {
-            Self::Write => None,
-            Self::Send => Some(MAX_SEND),
-        }
-    }
-}
-
-impl std::str::FromStr for Verb {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, String> {
-        ValueEnum::from_str(name, false)
     }
 }
