@@ -9,9 +9,16 @@ mod speculation;
 pub mod text_file;
 pub mod web;
 
+use indicatif::ProgressStyle;
+
 /// Base URL of the OpenAI API of the server at `url`, which may be given with or without `/v1`.
 pub fn api_base(url: &str) -> String {
     let bare = url.trim_end_matches('/');
     let bare = bare.strip_suffix("/v1").unwrap_or(bare);
     if bare.contains("://") { format!("{bare}/v1") } else { format!("http://{bare}/v1") }
+}
+
+/// The style with this template, or the default style if the template is invalid.
+pub fn progress_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -9,9 +9,10 @@ use anyhow::{Context, anyhow, bail};
 use clap::ValueEnum;
 use distkv_fabric::ofi;
 use distkv_fabric::verbs::device::{GpuDirectLevel, Near, Pkey, VerbsConfig};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::gpu::GpuOptions;
+use super::progress_style;
 use super::speculation::SpeculationOptions;
 use crate::device::cpu::Math;
 use crate::device::cuda::Feature;
@@ -329,8 +330,9 @@ impl EngineOptions {
         // Only a CPU gives verified rows the bits of a plain step.
         let fixed_costs =
             (self.device != DeviceName::Cpu).then(|| FixedCosts::new(&config, draft.as_ref().map(|it| &it.config)));
-        let bar = progress_bar(files.weights.total_bytes());
         let total = files.weights.total_bytes();
+        let bar = ProgressBar::new(total);
+        bar.set_style(progress_style("loading weights {bar:30} {bytes}/{total_bytes} {bytes_per_sec}"));
         Ok(ModelParts {
             config,
             host_kv_bytes: 0,
@@ -365,15 +367,6 @@ impl EngineOptions {
                 }
             }),
         })
-    }
-}
-
-fn progress_bar(bytes: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("loading weights {bar:30} {bytes}/{total_bytes} {bytes_per_sec}");
-    let bar = ProgressBar::new(bytes);
-    match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
     }
 }
 

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::{Map, Value};
 
 use super::report::{Output, Report};
-use crate::args::api_base;
 use crate::args::requests::{Tokens, TraceFormat, read_trace};
+use crate::args::{api_base, progress_style};
 use crate::sim::workload::{Job, Synthetic};
 use client::Client;
 use load::{Pace, Requester, drive};
@@ -290,9 +290,7 @@ fn client_count(clients: usize) -> String {
 fn bar(name: &str, requests: Option<u64>) -> ProgressBar {
     let bar = requests.map_or_else(ProgressBar::no_length, ProgressBar::new);
     let of = if requests.is_some() { "/{len}" } else { "" };
-    if let Ok(style) = ProgressStyle::with_template(&format!("{{prefix}}{{pos}}{of} requests{{msg}}, {{elapsed}}")) {
-        bar.set_style(style);
-    }
+    bar.set_style(progress_style(&format!("{{prefix}}{{pos}}{of} requests{{msg}}, {{elapsed}}")));
     bar.set_prefix(name.to_owned());
     bar
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 
 use crate::args::requests::{Tokens, TraceFormat, read_trace, token_count};
-use crate::args::text_file;
+use crate::args::{progress_style, text_file};
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use crate::sim::capacity::{self, Capacity, Objectives};
 use crate::sim::config::{self, Setup};
@@ -355,9 +355,7 @@ fn compare(reports: &[Report], per_seed: usize) -> f64 {
 fn run_with_progress(label: String, config: Config) -> crate::sim::world::Outcome {
     let count = config.jobs.len();
     let bar = ProgressBar::new(count as u64);
-    if let Ok(style) = ProgressStyle::with_template("{prefix} {bar:30} {pos}/{len} requests, {elapsed}") {
-        bar.set_style(style);
-    }
+    bar.set_style(progress_style("{prefix} {bar:30} {pos}/{len} requests, {elapsed}"));
     bar.set_prefix(label);
     let outcome = World::new(config).run_with(|open| bar.set_position((count - open) as u64));
     bar.finish_and_clear();

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::HubModel;
 use super::cache::{BUFFER_BYTES, Check, Hasher, Repository, create, for_each_chunk};
 use super::client::{Client, RemoteFile, Transient, with_retries};
 use super::partial::{self, Partial, Watch};
 use crate::args::options::Bytes;
+use crate::args::progress_style;
 use crate::log::status_line;
 
 const PARALLEL_FILES: usize = 8;
@@ -45,10 +46,7 @@ pub(super) fn announce(model: &HubModel, repository: &Repository, files: &[&Remo
 /// Makes `files` part of their snapshot. Cached files that fail `check` are replaced.
 pub(super) fn fetch(client: &Client, repository: &Repository, files: &[&RemoteFile], check: Check) -> Result<()> {
     let bar = ProgressBar::new(files.iter().map(|file| file.size).fold(0, u64::saturating_add));
-    if let Ok(style) = ProgressStyle::with_template("downloading {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}")
-    {
-        bar.set_style(style);
-    }
+    bar.set_style(progress_style("downloading {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}"));
     let next = AtomicUsize::new(0);
     let work = || -> Result<()> {
         while let Some(&file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {

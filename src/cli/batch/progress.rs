@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::Value;
 
+use crate::args::progress_style;
 use crate::log::status_line;
 
 /// Status lines are a tenth of the elapsed time apart, within these bounds.
@@ -67,9 +68,7 @@ impl Progress {
             _ => status_line(format_args!("resuming: {done} of {total} requests are done")),
         }
         (self.started, self.logged) = (Instant::now(), Instant::now());
-        let style =
-            ProgressStyle::with_template("{bar:20} {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
-        self.bar = ProgressBar::new(total).with_style(style);
+        self.bar = ProgressBar::new(total).with_style(progress_style("{bar:20} {wide_msg}"));
     }
 
     /// Counts a record; `tokens` is `None` for a line that was not sent.
