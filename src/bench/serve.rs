@@ -22,7 +22,7 @@ use serde_json::{Map, Value};
 
 use super::report::{Output, Report};
 use crate::args::requests::{Tokens, TraceFormat, read_trace};
-use crate::args::{api_base, progress_style};
+use crate::args::{api_base, json_object, progress_style};
 use crate::sim::workload::{Job, Synthetic};
 use client::Client;
 use load::{Pace, Requester, drive};
@@ -96,7 +96,7 @@ pub struct Args {
     #[arg(long, help_heading = "Requests")]
     natural_end: bool,
     /// Extra fields for every request, as a JSON object, e.g. '{"temperature": 0}'.
-    #[arg(long, value_name = "JSON", value_parser = fields, help_heading = "Requests")]
+    #[arg(long, value_name = "JSON", value_parser = json_object, help_heading = "Requests")]
     fields: Option<Map<String, Value>>,
     /// Random seed for arrival times and lengths.
     #[arg(long, default_value_t = 1, help_heading = "Requests")]
@@ -105,10 +105,6 @@ pub struct Args {
     limits: Limits,
     #[command(flatten)]
     output: Output,
-}
-
-fn fields(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("the value is not a JSON object: {error}"))
 }
 
 /// Default duration of a measurement, in seconds.

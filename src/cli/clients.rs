@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow};
 use serde_json::{Map, Value};
 
+use crate::args::json_object;
 use crate::args::options::Bytes;
 use crate::model::chat::ChatTemplate;
 use crate::model::load::ModelFiles;
@@ -43,13 +44,9 @@ pub struct ClientOptions {
     #[arg(long, env = "DISTKV_TRUST_REQUEST_CHAT_TEMPLATE", help_heading = "Requests")]
     pub trust_request_chat_template: bool,
     /// Default chat template variables, which requests can override, e.g. '{"enable_thinking": false}'.
-    #[arg(long, env = "DISTKV_CHAT_TEMPLATE_KWARGS", value_name = "JSON", value_parser = object)]
+    #[arg(long, env = "DISTKV_CHAT_TEMPLATE_KWARGS", value_name = "JSON", value_parser = json_object)]
     #[arg(alias = "default-chat-template-kwargs", help_heading = "Requests")]
     chat_template_kwargs: Option<Map<String, Value>>,
-}
-
-fn object(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("the value is not a JSON object: {error}"))
 }
 
 impl ClientOptions {
