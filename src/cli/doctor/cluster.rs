@@ -18,7 +18,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use distkv_fabric::select::Kind;
 
 use self::agent::Agent;
 use self::coordinator::Coordinator;
@@ -28,7 +27,7 @@ use crate::cli::join::JoinOptions;
 use crate::cli::rendezvous;
 use crate::log::status_line;
 use crate::node::device::DeviceName;
-use crate::node::transports::{self, FabricChoice, Ports};
+use crate::node::transports::{FabricChoice, Ports};
 use crate::node::{Tuning, host};
 
 /// The exit code if everything works, but something is slower than it should be.
@@ -124,8 +123,7 @@ pub(super) fn run(args: &super::Args) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let ports = rendezvous::other_ports(&config);
-    let listener = transports::bind(Kind::Tcp, config.fabric_listen.ip(), ports, &config.security().into())?;
+    let listener = rendezvous::bind(&config)?;
     let address = listener.address();
     let mut coordinator = Coordinator::new(listener, rank.size, timeout);
     // Not joined: the report must not wait for an agent that hangs.

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use distkv_fabric::Address;
-use distkv_fabric::select::Kind;
 
 use super::Args;
 use crate::cli::join::{Bootstrap, JoinOptions};
@@ -17,7 +16,7 @@ use crate::node::device::DeviceName;
 use crate::node::parallel::RankParts;
 use crate::node::rank::Rank;
 use crate::node::weights::{self, Loaders};
-use crate::node::{NodeConfig, host, parallel, transports};
+use crate::node::{NodeConfig, host, parallel};
 use crate::parallel::Group;
 use crate::parallel::formation::{Assignment, Coordinator, Member, divisors, introduce};
 use crate::schedule::interface::{SharePrompts, SplitSteps};
@@ -155,8 +154,7 @@ fn meet(
     (meeting, inherited): (Option<Bootstrap>, Option<Address>),
     children: &mut Children,
 ) -> Result<Assignment> {
-    let (ip, ports) = (config.fabric_listen.ip(), rendezvous::other_ports(config));
-    let transport = transports::bind(Kind::Tcp, ip, ports, &config.security().into())?;
+    let transport = rendezvous::bind(config)?;
     if member.rank > 0 {
         let found = meeting.map(|mut it| rendezvous::find_coordinator(config, &mut it, JOIN_TIMEOUT)).transpose()?;
         let address = found.or(inherited).context("no coordinator")?;

@@ -5,16 +5,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use distkv_fabric::select::Kind;
 
 use super::Args;
 use super::instance::meeting_config;
 use crate::cli::join::Bootstrap;
 use crate::cli::rendezvous;
 use crate::model::share::Layout;
+use crate::node::parallel;
 use crate::node::rank::Rank;
 use crate::node::weights::{self, Loaders};
-use crate::node::{parallel, transports};
 use crate::parallel::formation::{Coordinator, Member, introduce};
 
 /// How long the ranks wait for each other. One that comes later, or is restarted alone, reads the weights itself.
@@ -36,8 +35,7 @@ fn try_to_meet(args: &Args, rank: &Rank, bootstrap: &mut Bootstrap) -> Result<Op
     let listeners = if args.no_model { Vec::new() } else { weights::listen(&config)? };
     let loader = listeners.iter().map(|transport| transport.address().0).collect();
     let member = Member { loader, ..parallel::member(rank, Layout::SINGLE) };
-    let (ip, ports) = (config.fabric_listen.ip(), rendezvous::other_ports(&config));
-    let transport = transports::bind(Kind::Tcp, ip, ports, &config.security().into())?;
+    let transport = rendezvous::bind(&config)?;
     let assignment = if rank.rank > 0 {
         let address = rendezvous::find_coordinator(&config, bootstrap, MEETING_TIMEOUT / 2)?;
         let assignment =
