@@ -7,7 +7,6 @@ mod machine;
 mod rdma;
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -144,8 +143,7 @@ fn inspect(args: &Args, only_gpu: Option<usize>) -> anyhow::Result<Report> {
 }
 
 fn print(text: &str) -> anyhow::Result<()> {
-    let mut stdout = std::io::stdout().lock();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+    match super::write_stdout(text) {
         // A closed pipe, as in `doctor | head`, is not an error.
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("cannot write the report"),

@@ -1,6 +1,6 @@
 //! `distkv generate`: prints one completion, computed by a single node or a small in-process cluster.
 
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -309,12 +309,10 @@ fn prompt_text(args: &Args) -> anyhow::Result<String> {
 }
 
 fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
-    if args.json {
-        return Ok(());
+    if !args.json {
+        super::write_stdout(piece)?;
     }
-    let mut out = std::io::stdout().lock();
-    out.write_all(piece.as_bytes())?;
-    Ok(out.flush()?)
+    Ok(())
 }
 
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.

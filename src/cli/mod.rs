@@ -150,6 +150,13 @@ fn arguments(given: impl Iterator<Item = OsString>) -> Vec<OsString> {
     all
 }
 
+/// Writes and flushes. Unlike `print!`, it does not panic if stdout is a closed pipe.
+fn write_stdout(text: &str) -> std::io::Result<()> {
+    let mut stdout = std::io::stdout().lock();
+    stdout.write_all(text.as_bytes())?;
+    stdout.flush()
+}
+
 fn fail(error: &anyhow::Error) -> ExitCode {
     log::status_line(format_args!("{}", error_line(error)));
     ExitCode::FAILURE

@@ -1,6 +1,6 @@
 //! `distkv run`: interactive chat in the terminal.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, IsTerminal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -197,6 +197,5 @@ fn chat(runtime: &tokio::runtime::Runtime, model: &dyn ChatBackend, system: Opti
 }
 
 fn print(text: &str) -> anyhow::Result<()> {
-    let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("cannot write the response")
+    super::write_stdout(text).context("cannot write the response")
 }

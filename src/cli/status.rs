@@ -1,7 +1,6 @@
 //! `distkv status`: prints one node's view of the cluster.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -47,13 +46,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             // Move the cursor home and overwrite; clearing the screen first would flicker.
             text = format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n"));
         }
-        let mut stdout = std::io::stdout().lock();
-        match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+        match super::write_stdout(&text) {
             // A closed pipe, as in `status --watch | head`, is not an error.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
             written => written.context("cannot write the status")?,
         }
-        drop(stdout);
         if !args.watch {
             return Ok(());
         }
