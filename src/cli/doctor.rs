@@ -176,7 +176,7 @@ fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
         Ok(ports) => (true, format!("RDMA between hosts, over {ports}")),
         Err(because) => (false, because),
     };
-    TransportLine { name: rdma::NAME, usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
+    TransportLine { name: Kind::Verbs.name(), usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
 }
 
 /// Reports the ofi transport, which is usable if libfabric offers a suitable provider.

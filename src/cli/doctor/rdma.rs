@@ -13,9 +13,7 @@ use serde::Serialize;
 
 use crate::node::transports::PROBE_BYTES;
 
-pub const NAME: &str = "verbs";
-
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub struct Verbs {
     /// Why RDMA is unavailable; if set, the other fields are empty.
     error: Option<String>,
@@ -30,7 +28,7 @@ pub struct Verbs {
     pub found: Vec<Device>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct DeviceLine {
     name: String,
     /// Why the device could not be queried; if set, the other fields are empty.
@@ -130,8 +128,7 @@ fn try_register(lib: &'static Lib, device: &str) -> distkv_fabric::Result<()> {
 impl Verbs {
     /// A report that RDMA is unavailable.
     pub fn failed(because: String) -> Self {
-        let (devices, rails, passed_over, refused, found) = Default::default();
-        Self { error: Some(because), devices, rails, passed_over, refused, found }
+        Self { error: Some(because), ..Self::default() }
     }
 
     /// Lists the ports that a node would use, or explains why there are none.
@@ -199,15 +196,7 @@ impl DeviceLine {
     }
 
     fn unknown(name: String, error: String) -> Self {
-        Self {
-            name,
-            error: Some(error),
-            pci: None,
-            numa_node: None,
-            gpu_direct: "unknown",
-            gpu_direct_because: None,
-            ports: Vec::new(),
-        }
+        Self { name, error: Some(error), gpu_direct: "unknown", ..Self::default() }
     }
 
     fn render(&self, out: &mut String) {
