@@ -209,7 +209,7 @@ impl JoinOptions {
             (None, None) => Ipv4Addr::LOCALHOST.into(),
         };
         keep_family(&mut join, ip);
-        Ok(Bootstrap { listen: SocketAddr::new(ip, port), join, job: None, file: None, pmi: None })
+        Ok(Bootstrap::new(SocketAddr::new(ip, port), join, None))
     }
 }
 
@@ -221,6 +221,11 @@ fn keep_family(join: &mut Vec<SocketAddr>, ip: IpAddr) {
 }
 
 impl Bootstrap {
+    /// A bootstrap without a rendezvous file or PMI.
+    fn new(listen: SocketAddr, join: Vec<SocketAddr>, job: Option<Job>) -> Self {
+        Self { listen, join, job, file: None, pmi: None }
+    }
+
     /// Rank 0 listens on `ip`; the other ranks contact rank 0 at `masters`. The ranks scan a port range if no port was
     /// given and the job has a name that distinguishes it from other jobs in that range.
     fn of_rank(rank: &Rank, ip: IpAddr, port: Option<u16>, masters: &[IpAddr], job: Option<&str>) -> Self {
@@ -231,18 +236,12 @@ impl Bootstrap {
         if rank.rank == 0 {
             // Rank 0 can take any port if the other ranks learn its address from the rendezvous file or through PMI.
             let any = port == Some(0) && masters.is_empty();
-            return Self {
-                listen: SocketAddr::new(ip, if any { 0 } else { first }),
-                join: Vec::new(),
-                job,
-                file: None,
-                pmi: None,
-            };
+            return Self::new(SocketAddr::new(ip, if any { 0 } else { first }), Vec::new(), job);
         }
         let seeds = |n: u16| masters.iter().map(move |ip| SocketAddr::new(*ip, first.saturating_add(n)));
         let mut join = (0..job.map_or(1, |job| job.ports)).flat_map(seeds).collect();
         keep_family(&mut join, ip);
-        Self { listen: SocketAddr::new(ip, 0), join, job, file: None, pmi: None }
+        Self::new(SocketAddr::new(ip, 0), join, job)
     }
 
     /// For the leader of an instance in a launched job. Rank 0 listens where it did while the instances formed, at
@@ -253,7 +252,7 @@ impl Bootstrap {
             0 => (seed, Vec::new()),
             _ => (SocketAddr::new(ip, 0), ports.map(|port| SocketAddr::new(seed.ip(), port)).collect()),
         };
-        Self { listen, join, job, file: None, pmi: None }
+        Self::new(listen, join, job)
     }
 
     /// After a meeting at which rank 0 listened on `seed`: see [`of_leader`](Self::of_leader).
