@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::body::Bytes;
+use axum::extract::{Extension, State};
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
 use super::conversation::Conversation;
 use super::error::ApiError;
-use super::fields::Fields;
+use super::fields::{Fields, RawBody};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
 use super::keys::Caller;
@@ -35,9 +35,9 @@ pub(super) struct ChatRequest {
 }
 
 pub(super) async fn chat_completions(
-    state: Arc<ServerState>,
-    caller: Caller,
-    body: Bytes,
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    RawBody(body): RawBody,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;

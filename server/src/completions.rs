@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::body::Bytes;
+use axum::extract::{Extension, State};
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::fields::{Fields, token_ids, type_error};
+use super::fields::{Fields, RawBody, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
 use super::keys::Caller;
@@ -57,7 +57,11 @@ impl Prompt {
     }
 }
 
-pub(super) async fn completions(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn completions(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    RawBody(body): RawBody,
+) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;

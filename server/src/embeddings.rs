@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Bytes;
+use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::cache;
 use super::completions::{Input, read_inputs};
 use super::error::ApiError;
-use super::fields::Fields;
+use super::fields::{Fields, RawBody};
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::{ServerState, TextModel};
@@ -28,7 +28,11 @@ const MAX_INPUTS: usize = 2048;
 /// Inputs submitted to the engine at once: enough to batch, few enough not to fill its queue.
 const BATCH_SIZE: usize = 32;
 
-pub(super) async fn embeddings(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn embeddings(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    RawBody(body): RawBody,
+) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let Some(config) = model.embedding.clone() else {

@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
+use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
 use serde_json::{Map, Value};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::ApiError;
 use super::job::blocking;
+use super::state::ServerState;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
 const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
@@ -19,6 +22,20 @@ static LARGE_BODIES: Semaphore = Semaphore::const_new(LARGE_BODIES_BYTES);
 
 /// A large body's share of `LARGE_BODIES`, which returns when the last clone is dropped.
 pub(super) type Reservation = Option<Arc<SemaphorePermit<'static>>>;
+
+/// Extracts the body of a request, and fails with an error in the API's format.
+pub(super) struct RawBody(pub Bytes);
+
+impl FromRequest<Arc<ServerState>> for RawBody {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
+        Bytes::from_request(request, state).await.map(Self).map_err(|rejection| match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
+            _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
+        })
+    }
+}
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 ///

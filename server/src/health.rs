@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
@@ -13,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::conversation::Conversation;
 use super::error::ApiError;
-use super::fields::{Fields, token_ids};
+use super::fields::{Fields, RawBody, token_ids};
 use super::job::blocking;
 use super::prometheus;
 use super::state::{ServerState, TextModel, no_model};
@@ -100,7 +99,7 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
-pub(super) async fn tokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn tokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
@@ -149,7 +148,7 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
 }
 
 /// `/detokenize`: maps `{tokens}` to `{prompt}`.
-pub(super) async fn detokenize(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn detokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;

@@ -47,9 +47,7 @@ mod vllm_metrics;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
-use axum::extract::{DefaultBodyLimit, Extension, Request, State};
+use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -57,7 +55,7 @@ use axum::routing::{get, post};
 use tower_http::decompression::RequestDecompressionLayer;
 
 use distkv_engine::{codec, control, engine, kv, model, node, prefix, schedule};
-use keys::{ApiKeys, Caller};
+use keys::ApiKeys;
 
 pub use accept::Listener;
 pub use error::ApiError;
@@ -80,16 +78,16 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     if state.model.is_some() {
         guarded
             .route("/v1/models/{*id}", get(health::model))
-            .route("/v1/completions", post(completions))
-            .route("/v1/chat/completions", post(chat_completions))
-            .route("/v1/responses", post(responses))
+            .route("/v1/completions", post(completions::completions))
+            .route("/v1/chat/completions", post(chat::chat_completions))
+            .route("/v1/responses", post(responses::responses))
             .route("/v1/responses/{id}", get(responses::get).delete(responses::delete))
-            .route("/v1/messages", post(messages))
-            .route("/v1/messages/count_tokens", post(count_tokens))
-            .route("/v1/embeddings", post(embeddings))
+            .route("/v1/messages", post(messages::messages))
+            .route("/v1/messages/count_tokens", post(messages::count_tokens))
+            .route("/v1/embeddings", post(embeddings::embeddings))
             .route("/tokenizer_info", get(health::tokenizer_info))
-            .route("/tokenize", post(tokenize))
-            .route("/detokenize", post(detokenize))
+            .route("/tokenize", post(health::tokenize))
+            .route("/detokenize", post(health::detokenize))
     } else {
         guarded
     }
@@ -137,7 +135,7 @@ fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
     match &state.runner {
         Some(runner) => {
             let limit = DefaultBodyLimit::max(runner.max_request_bytes());
-            Router::new().route(ingress::PATH, post(peer_request).layer(limit))
+            Router::new().route(ingress::PATH, post(peer::run).layer(limit))
         }
         None => Router::new(),
     }
@@ -151,80 +149,7 @@ fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
         .with_state(state)
 }
 
-type Body = Result<Bytes, BytesRejection>;
 type HandlerResult = Result<Response, ApiError>;
-
-fn read_body(state: &ServerState, body: Body) -> Result<Bytes, ApiError> {
-    body.map_err(|rejection| match rejection.status() {
-        StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
-        _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
-    })
-}
-
-async fn completions(
-    State(state): State<Arc<ServerState>>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    completions::completions(state, caller, body).await
-}
-
-async fn chat_completions(
-    State(state): State<Arc<ServerState>>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    chat::chat_completions(state, caller, body).await
-}
-
-async fn responses(
-    State(state): State<Arc<ServerState>>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    responses::responses(state, caller, body).await
-}
-
-async fn count_tokens(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    messages::count_tokens(state, body).await
-}
-
-async fn embeddings(
-    State(state): State<Arc<ServerState>>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    embeddings::embeddings(state, caller, body).await
-}
-
-async fn messages(
-    State(state): State<Arc<ServerState>>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    messages::messages(state, caller, body).await
-}
-
-async fn tokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    health::tokenize(state, body).await
-}
-
-async fn detokenize(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    health::detokenize(state, body).await
-}
-
-async fn peer_request(State(state): State<Arc<ServerState>>, body: Body) -> HandlerResult {
-    let body = read_body(&state, body)?;
-    peer::run(state, body).await
-}
 
 async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
     let caller = state.api_keys.caller(request.headers()).ok_or_else(ApiError::unauthorized)?;

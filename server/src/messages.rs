@@ -7,8 +7,7 @@ mod response;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::body::Bytes;
-use axum::extract::Request;
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderName, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -18,7 +17,7 @@ use super::access_log::REQUEST_ID;
 use super::chat::{self, require_single_choice};
 use super::conversation::Conversation;
 use super::error::ApiError;
-use super::fields::Fields;
+use super::fields::{Fields, RawBody};
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
@@ -27,7 +26,11 @@ use response::MessagesFormatter;
 /// Anthropic's name for [`REQUEST_ID`].
 pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 
-pub(super) async fn messages(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn messages(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    RawBody(body): RawBody,
+) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
     if fields.get("max_tokens").is_none() {
@@ -44,7 +47,10 @@ pub(super) async fn messages(state: Arc<ServerState>, caller: Caller, body: Byte
 }
 
 /// `/v1/messages/count_tokens`: returns the prompt length in tokens.
-pub(super) async fn count_tokens(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn count_tokens(
+    State(state): State<Arc<ServerState>>,
+    RawBody(body): RawBody,
+) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
     let request = request::translate(&fields)?;

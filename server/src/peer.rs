@@ -4,17 +4,19 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
+use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::ApiError;
+use super::fields::RawBody;
 use super::state::ServerState;
 use crate::ingress::OpenError;
 
-pub(super) async fn run(state: Arc<ServerState>, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn run(State(state): State<Arc<ServerState>>, RawBody(body): RawBody) -> Result<Response, ApiError> {
     let Some(runner) = &state.runner else { return Err(ApiError::not_found("request forwarding is disabled")) };
     let forwarded = runner.open(&body).map_err(|error| match error {
         OpenError::Unauthenticated => ApiError {

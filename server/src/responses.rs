@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -19,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::chat::{self, require_single_choice};
 use super::error::ApiError;
-use super::fields::{Fields, type_error};
+use super::fields::{Fields, RawBody, type_error};
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
@@ -34,7 +33,11 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
     ("prompt", "prompts are not stored; send `instructions` and `input`"),
 ];
 
-pub(super) async fn responses(state: Arc<ServerState>, caller: Caller, body: Bytes) -> Result<Response, ApiError> {
+pub(super) async fn responses(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    RawBody(body): RawBody,
+) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let mut fields = Fields::from_body(body).await?;
     require_single_choice(&fields)?;
