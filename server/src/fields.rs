@@ -103,7 +103,12 @@ impl Fields {
         self.map.get(field).filter(|value| !value.is_null())
     }
 
-    fn read<T>(&self, field: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, ApiError> {
+    fn read<'a, T>(
+        &'a self,
+        field: &str,
+        expected: &str,
+        read: impl Fn(&'a Value) -> Option<T>,
+    ) -> Result<Option<T>, ApiError> {
         match self.get(field) {
             None => Ok(None),
             Some(value) => read(value).map(Some).ok_or_else(|| type_error(field, expected, value)),
@@ -133,27 +138,15 @@ impl Fields {
     }
 
     pub(super) fn string(&self, field: &str) -> Result<Option<&str>, ApiError> {
-        match self.get(field) {
-            None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(value) => Err(type_error(field, "a string", value)),
-        }
+        self.read(field, "a string", Value::as_str)
     }
 
     pub(super) fn array(&self, field: &str) -> Result<Option<&Vec<Value>>, ApiError> {
-        match self.get(field) {
-            None => Ok(None),
-            Some(Value::Array(values)) => Ok(Some(values)),
-            Some(value) => Err(type_error(field, "an array", value)),
-        }
+        self.read(field, "an array", Value::as_array)
     }
 
     pub(super) fn object(&self, field: &str) -> Result<Option<&Map<String, Value>>, ApiError> {
-        match self.get(field) {
-            None => Ok(None),
-            Some(Value::Object(map)) => Ok(Some(map)),
-            Some(value) => Err(type_error(field, "an object", value)),
-        }
+        self.read(field, "an object", Value::as_object)
     }
 }
 
