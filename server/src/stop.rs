@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::parser::overlap;
+
 /// Finds the first stop string in streamed text, holding back any suffix that could still become one. The result does
 /// not depend on how the text is split into pieces.
 ///
@@ -95,12 +97,6 @@ impl StopMatcher {
         self.hidden.iter_mut().for_each(|h| *h = h.start.saturating_sub(len)..h.end - len);
         text
     }
-}
-
-/// Length of the longest suffix of `text` that is a proper prefix of `stop`.
-fn overlap(text: &str, stop: &str) -> usize {
-    let longest = text.len().min(stop.len().saturating_sub(1));
-    (1..=longest).rev().find(|&n| stop.is_char_boundary(n) && text.ends_with(&stop[..n])).unwrap_or(0)
 }
 
 #[cfg(test)]

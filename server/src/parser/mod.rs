@@ -18,6 +18,7 @@ pub(super) use grammar::{control_token, grammar};
 pub(super) use named::has_channels;
 pub use named::{Parsers, ReasoningParser, ToolParser};
 pub(super) use reasoning::ReasoningSplitter;
+pub(super) use scan::overlap;
 pub(super) use sections::kimi_id;
 use tool_calls::ToolCallParser;
 

@@ -1,7 +1,7 @@
 //! Helpers that find delimiters in incomplete text.
 
 /// Length of the longest suffix of `text` that is a proper prefix of `marker`.
-pub(super) fn overlap(text: &str, marker: &str) -> usize {
+pub(crate) fn overlap(text: &str, marker: &str) -> usize {
     let longest = text.len().min(marker.len().saturating_sub(1));
     (1..=longest).rev().find(|&n| marker.is_char_boundary(n) && text.ends_with(&marker[..n])).unwrap_or(0)
 }
