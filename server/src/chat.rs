@@ -11,16 +11,18 @@ use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::{Fields, RawBody};
 use super::generation::{Finish, OutputToken};
-use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use super::request::{Options, logprob_json, top_logprobs, validate_sampling};
-use super::state::{Model, ServerState, TextModel, unix_time};
+use super::state::{Model, ServerState, TextModel};
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
 use crate::model::sampler::TokenLogprobs;
+
+const CHUNK_OBJECT: &str = "chat.completion.chunk";
 
 /// Pairs of a chat field and its name in the client's API, for error messages.
 pub(super) type FieldNames = Vec<(String, String)>;
@@ -46,13 +48,10 @@ pub(super) async fn chat_completions(
     let request = ChatRequest { fields, names: Vec::new(), tools: ToolExtensions::default(), clamps_max_tokens: false };
     run(state, caller, request, arrived, |model, options, parser_config| {
         Box::new(ChatFormatter {
-            id: response_id("chatcmpl"),
-            created: unix_time(),
-            model: model.name.clone(),
+            envelope: Envelope::new("chatcmpl", model, options.include_usage),
             text: model.text.clone(),
             logprobs: options.sampling.logprobs,
             details: TokenDetails::new(options.details, options.n),
-            include_usage: options.include_usage,
             names,
             include_reasoning,
             choices: (0..options.n)
@@ -142,14 +141,11 @@ fn logprobs(fields: &Fields) -> Result<Option<u32>, ApiError> {
 
 /// Formats chat completion responses.
 struct ChatFormatter {
-    id: String,
-    created: u64,
-    model: String,
+    envelope: Envelope,
     text: Arc<dyn TextModel>,
     /// The number of top logprobs.
     logprobs: Option<u32>,
     details: TokenDetails,
-    include_usage: bool,
     names: TokenNames,
     /// Return `reasoning_content`.
     include_reasoning: bool,
@@ -166,18 +162,10 @@ struct ChoiceState {
 }
 
 impl ChatFormatter {
-    fn body(&self, object: &str, choices: Vec<Value>) -> Value {
-        json!({"id": self.id, "object": object, "created": self.created, "model": self.model, "choices": choices})
-    }
-
     fn chunk(&mut self, index: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> Value {
         let mut choice = json!({"index": index, "delta": delta, "logprobs": logprobs, "finish_reason": finish_reason});
         self.details.write_generated(index, &mut choice);
-        let mut body = self.body("chat.completion.chunk", vec![choice]);
-        if self.include_usage {
-            body["usage"] = Value::Null;
-        }
-        body
+        self.envelope.chunk(CHUNK_OBJECT, choice)
     }
 
     fn delta(&mut self, choice: usize, delta: Value, logprobs: Value, finish_reason: Option<&str>) -> SseEvent {
@@ -317,14 +305,7 @@ impl ResponseFormatter for ChatFormatter {
     }
 
     fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
-        let mut frames = Vec::new();
-        if self.include_usage {
-            let mut body = self.body("chat.completion.chunk", Vec::new());
-            body["usage"] = usage.json();
-            frames.push(SseEvent::data(&body));
-        }
-        frames.push(SseEvent::done());
-        frames
+        self.envelope.done(CHUNK_OBJECT, usage)
     }
 
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
@@ -336,7 +317,7 @@ impl ResponseFormatter for ChatFormatter {
             object
         });
         let objects = objects.collect();
-        let mut body = self.body("chat.completion", objects);
+        let mut body = self.envelope.body("chat.completion", objects);
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());
         self.details.write_prompt(0, prompt_logprobs, &*self.text, &mut body);
         body["usage"] = usage.json();

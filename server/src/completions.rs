@@ -10,12 +10,12 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::fields::{Fields, RawBody, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
-use super::job::{ChoiceOutput, Job, ResponseFormatter, SseEvent, Usage, blocking, response_id};
+use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::ParserConfig;
 use super::request::{Options, check_choices, logprob_json, top_logprobs, validate_sampling};
-use super::state::{Model, ServerState, TextModel, unix_time};
+use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
@@ -24,6 +24,7 @@ use crate::model::tokenizer::Purpose;
 
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
+const OBJECT: &str = "text_completion";
 
 /// A tokenized prompt, with its text for `echo`.
 struct Prompt {
@@ -114,15 +115,12 @@ pub(super) async fn completions(
         stream: options.stream,
         arrived,
         formatter: Box::new(CompletionFormatter {
-            id: response_id("cmpl"),
-            created: unix_time(),
-            model: model.name.clone(),
+            envelope: Envelope::new("cmpl", model, options.include_usage),
             text: model.text.clone(),
             prompts: if echo { prompts } else { Vec::new() },
             n: options.n,
             logprobs: options.sampling.logprobs,
             details,
-            include_usage: options.include_usage,
             names,
         }),
     };
@@ -190,9 +188,7 @@ fn read_prompt(
 
 /// Formats completion responses.
 struct CompletionFormatter {
-    id: String,
-    created: u64,
-    model: String,
+    envelope: Envelope,
     text: Arc<dyn TextModel>,
     /// Empty unless `echo` is set.
     prompts: Vec<Prompt>,
@@ -200,28 +196,13 @@ struct CompletionFormatter {
     /// The number of top logprobs.
     logprobs: Option<u32>,
     details: TokenDetails,
-    include_usage: bool,
     names: TokenNames,
 }
 
 impl CompletionFormatter {
-    fn body(&self, choices: Vec<Value>) -> Value {
-        json!({
-            "id": self.id,
-            "object": "text_completion",
-            "created": self.created,
-            "model": self.model,
-            "choices": choices,
-        })
-    }
-
     /// Wraps a choice in a stream chunk.
     fn frame(&self, choice: Value) -> SseEvent {
-        let mut body = self.body(vec![choice]);
-        if self.include_usage {
-            body["usage"] = Value::Null;
-        }
-        SseEvent::data(&body)
+        SseEvent::data(&self.envelope.chunk(OBJECT, choice))
     }
 
     fn choice(&mut self, index: usize, text: &str, logprobs: Value, finish_reason: Option<&str>) -> Value {
@@ -324,14 +305,7 @@ impl ResponseFormatter for CompletionFormatter {
     }
 
     fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
-        let mut frames = Vec::new();
-        if self.include_usage {
-            let mut body = self.body(Vec::new());
-            body["usage"] = usage.json();
-            frames.push(SseEvent::data(&body));
-        }
-        frames.push(SseEvent::done());
-        frames
+        self.envelope.done(OBJECT, usage)
     }
 
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
@@ -344,7 +318,7 @@ impl ResponseFormatter for CompletionFormatter {
             object
         });
         let choices = choices.collect();
-        let mut body = self.body(choices);
+        let mut body = self.envelope.body(OBJECT, choices);
         body["usage"] = usage.json();
         body
     }

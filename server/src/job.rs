@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::ApiError;
 use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
 use super::metrics::Metrics;
-use super::state::{InflightGuard, Model, ServerState, TextModel};
+use super::state::{InflightGuard, Model, ServerState, TextModel, unix_time};
 use super::token_details::TokenDetails;
 use crate::engine;
 use crate::model::sampler::TokenLogprobs;
@@ -65,10 +65,47 @@ impl SseEvent {
     pub(super) fn named(data: &Value) -> Self {
         Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
     }
+}
 
-    /// The terminator of completion and chat completion streams.
-    pub(super) fn done() -> Self {
-        Self("data: [DONE]\n\n".into())
+/// The fields around `choices` that completions and chat completions have in common.
+pub(super) struct Envelope {
+    id: String,
+    created: u64,
+    model: String,
+    /// A stream ends with a chunk that has the usage.
+    include_usage: bool,
+}
+
+impl Envelope {
+    /// The response gets a random ID with `prefix`, e.g. `chatcmpl-…`.
+    pub(super) fn new(prefix: &str, model: &Model, include_usage: bool) -> Self {
+        let id = format!("{prefix}-{:032x}", rand::random::<u128>());
+        Self { id, created: unix_time(), model: model.name.clone(), include_usage }
+    }
+
+    pub(super) fn body(&self, object: &str, choices: Vec<Value>) -> Value {
+        json!({"id": self.id, "object": object, "created": self.created, "model": self.model, "choices": choices})
+    }
+
+    /// Wraps a choice in a stream chunk.
+    pub(super) fn chunk(&self, object: &str, choice: Value) -> Value {
+        let mut body = self.body(object, vec![choice]);
+        if self.include_usage {
+            body["usage"] = Value::Null;
+        }
+        body
+    }
+
+    /// The events that end a stream.
+    pub(super) fn done(&self, object: &str, usage: &Usage) -> Vec<SseEvent> {
+        let mut frames = Vec::new();
+        if self.include_usage {
+            let mut body = self.body(object, Vec::new());
+            body["usage"] = usage.json();
+            frames.push(SseEvent::data(&body));
+        }
+        frames.push(SseEvent("data: [DONE]\n\n".into()));
+        frames
     }
 }
 
@@ -323,9 +360,4 @@ pub(super) async fn blocking<T: Send + 'static>(
 /// A random ID in the style of the Responses and Messages APIs, e.g. `msg_…`.
 pub(super) fn item_id(prefix: &str) -> String {
     format!("{prefix}_{:032x}", rand::random::<u128>())
-}
-
-/// A random ID in the style of OpenAI completions, e.g. `chatcmpl-…`.
-pub(super) fn response_id(prefix: &str) -> String {
-    format!("{prefix}-{:032x}", rand::random::<u128>())
 }
