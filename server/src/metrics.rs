@@ -145,7 +145,7 @@ impl Metrics {
         }
         registry.register("request_success", "Finished requests, by finish reason", metrics.success.clone());
         registry.register("request_failure", "Requests that failed with an error", metrics.failure.clone());
-        registry.register_collector(Box::new(EngineCollector(stats.clone())));
+        registry.register_collector(Box::new(EngineCollector(stats.clone(), encode_engine)));
         vllm_metrics::register(&mut registry, &metrics, stats, model);
         metrics.registry = Mutex::new(registry);
         metrics
@@ -223,8 +223,28 @@ pub(super) fn encode_speculation(
     Ok(())
 }
 
-/// Reads the engine statistics at scrape time.
-struct EngineCollector(Stats);
+/// The counters that have the same names in vLLM, with `prefix` before them.
+pub(super) fn encode_common_counters(
+    encoder: &mut DescriptorEncoder,
+    prefix: &str,
+    stats: &EngineStats,
+) -> fmt::Result {
+    let prompt = stats.prompt_tokens + stats.cached_tokens;
+    for (name, help, value) in [
+        ("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt),
+        ("generation_tokens", "Tokens generated", stats.generated_tokens),
+        ("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt),
+        ("prefix_cache_hits", "Prompt tokens found in the prefix cache", stats.cached_tokens),
+        ("num_preemptions", "Requests preempted", stats.preemptions),
+    ] {
+        let metric = ConstCounter::new(value);
+        metric.encode(encoder.encode_descriptor(&format!("{prefix}{name}"), help, None, metric.metric_type())?)?;
+    }
+    Ok(())
+}
+
+/// Reads the engine statistics at scrape time, and encodes them with its function.
+pub(super) struct EngineCollector(pub Stats, pub fn(DescriptorEncoder<'_>, &EngineStats) -> fmt::Result);
 
 impl fmt::Debug for EngineCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -233,59 +253,57 @@ impl fmt::Debug for EngineCollector {
 }
 
 impl Collector for EngineCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let s: EngineStats = (self.0)();
-        let used = s.blocks_total.saturating_sub(s.blocks_free + s.blocks_cached);
-        let live = used.saturating_sub(s.blocks_lent);
-        let usage = kv_usage(&s);
-        let mut gauge = |name: &str, help: &str, value: f64| {
-            let metric = ConstGauge::new(value);
-            metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
-        };
-        gauge("num_requests_running", "Requests in the running batch", s.running as f64)?;
-        gauge("num_requests_waiting", "Requests waiting in the queue", s.waiting as f64)?;
-        gauge("kv_cache_usage_perc", "Fraction of local rBlocks in use, from 0 to 1", usage)?;
-        let mut counter = |name: &str, help: &str, value: u64| {
-            let metric = ConstCounter::new(value);
-            metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
-        };
-        let prompt = s.prompt_tokens + s.cached_tokens;
-        counter("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt)?;
-        counter("generation_tokens", "Tokens generated", s.generated_tokens)?;
-        counter("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt)?;
-        counter("prefix_cache_hits", "Prompt tokens found in the prefix cache", s.cached_tokens)?;
-        counter("num_preemptions", "Requests preempted", s.preemptions)?;
-        counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
-        counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
-        counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.helped_tokens)?;
-        counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.split_steps)?;
-        counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
-        counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
-        counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
-        encode_speculation(&mut encoder, "", s.speculation)?;
-        let (computing, idle) = s.device_ns;
-        if computing > 0 {
-            let mut seconds = |name: &str, help: &str, ns: u64| {
-                let metric = ConstCounter::new(ns as f64 / 1e9);
-                metric.encode(encoder.encode_descriptor(name, help, Some(&Unit::Seconds), metric.metric_type())?)
-            };
-            seconds("gpu_computing", "GPU time spent computing steps, measured on the GPU", computing)?;
-            seconds("gpu_idle", "GPU time spent waiting for the next step or for sampling parameters", idle)?;
-        }
-        let kind = ConstGauge::new(0u64).metric_type();
-        let mut family = encoder.encode_descriptor("rblocks", "Number of rBlocks, by state", None, kind)?;
-        for (state, blocks) in [
-            ("live", live),
-            ("free", s.blocks_free),
-            ("cached", s.blocks_cached),
-            ("lent", s.blocks_lent),
-            ("borrowed", s.blocks_borrowed),
-            ("unreplicated", s.unreplicated_blocks),
-        ] {
-            ConstGauge::new(blocks as u64).encode(family.encode_family(&[("state", state)])?)?;
-        }
-        Ok(())
+    fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
+        (self.1)(encoder, &(self.0)())
     }
+}
+
+fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Result {
+    let used = s.blocks_total.saturating_sub(s.blocks_free + s.blocks_cached);
+    let live = used.saturating_sub(s.blocks_lent);
+    let usage = kv_usage(s);
+    let mut gauge = |name: &str, help: &str, value: f64| {
+        let metric = ConstGauge::new(value);
+        metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
+    };
+    gauge("num_requests_running", "Requests in the running batch", s.running as f64)?;
+    gauge("num_requests_waiting", "Requests waiting in the queue", s.waiting as f64)?;
+    gauge("kv_cache_usage_perc", "Fraction of local rBlocks in use, from 0 to 1", usage)?;
+    encode_common_counters(&mut encoder, "", s)?;
+    let mut counter = |name: &str, help: &str, value: u64| {
+        let metric = ConstCounter::new(value);
+        metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
+    };
+    counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
+    counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
+    counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.helped_tokens)?;
+    counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.split_steps)?;
+    counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
+    counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
+    counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
+    encode_speculation(&mut encoder, "", s.speculation)?;
+    let (computing, idle) = s.device_ns;
+    if computing > 0 {
+        let mut seconds = |name: &str, help: &str, ns: u64| {
+            let metric = ConstCounter::new(ns as f64 / 1e9);
+            metric.encode(encoder.encode_descriptor(name, help, Some(&Unit::Seconds), metric.metric_type())?)
+        };
+        seconds("gpu_computing", "GPU time spent computing steps, measured on the GPU", computing)?;
+        seconds("gpu_idle", "GPU time spent waiting for the next step or for sampling parameters", idle)?;
+    }
+    let kind = ConstGauge::new(0u64).metric_type();
+    let mut family = encoder.encode_descriptor("rblocks", "Number of rBlocks, by state", None, kind)?;
+    for (state, blocks) in [
+        ("live", live),
+        ("free", s.blocks_free),
+        ("cached", s.blocks_cached),
+        ("lent", s.blocks_lent),
+        ("borrowed", s.blocks_borrowed),
+        ("unreplicated", s.unreplicated_blocks),
+    ] {
+        ConstGauge::new(blocks as u64).encode(family.encode_family(&[("state", state)])?)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,14 +2,13 @@
 
 use std::fmt;
 
-use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::metrics::{Metrics, kv_usage};
+use super::metrics::{EngineCollector, Metrics, encode_common_counters, encode_speculation, kv_usage};
 use super::state::Stats;
+use crate::engine::EngineStats;
 
 /// Registers the `vllm:` metrics, labeled with `model`.
 pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats, model: &str) {
@@ -39,42 +38,20 @@ pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats,
         registry.register(format!("vllm:{name}"), help, tokens.clone());
     }
     registry.register("vllm:request_success", "Finished requests, by finish reason", metrics.successes());
-    registry.register_collector(Box::new(Engine(stats)));
+    registry.register_collector(Box::new(EngineCollector(stats, encode_engine)));
 }
 
-/// Reads the engine statistics at scrape time.
-struct Engine(Stats);
-
-impl fmt::Debug for Engine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Engine")
+fn encode_engine(mut encoder: DescriptorEncoder<'_>, stats: &EngineStats) -> fmt::Result {
+    let usage = kv_usage(stats);
+    for (name, help, value) in [
+        ("num_requests_running", "Requests in the running batch", stats.running as f64),
+        ("num_requests_waiting", "Requests waiting in the queue", stats.waiting as f64),
+        ("kv_cache_usage_perc", "Fraction of the KV cache in use, from 0 to 1", usage),
+        ("gpu_cache_usage_perc", "Former name of kv_cache_usage_perc", usage),
+    ] {
+        let metric = ConstGauge::new(value);
+        metric.encode(encoder.encode_descriptor(&format!("vllm:{name}"), help, None, metric.metric_type())?)?;
     }
-}
-
-impl Collector for Engine {
-    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let stats = (self.0)();
-        let usage = kv_usage(&stats);
-        for (name, help, value) in [
-            ("num_requests_running", "Requests in the running batch", stats.running as f64),
-            ("num_requests_waiting", "Requests waiting in the queue", stats.waiting as f64),
-            ("kv_cache_usage_perc", "Fraction of the KV cache in use, from 0 to 1", usage),
-            ("gpu_cache_usage_perc", "Former name of kv_cache_usage_perc", usage),
-        ] {
-            let metric = ConstGauge::new(value);
-            metric.encode(encoder.encode_descriptor(&format!("vllm:{name}"), help, None, metric.metric_type())?)?;
-        }
-        let prompt = stats.prompt_tokens + stats.cached_tokens;
-        for (name, help, value) in [
-            ("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt),
-            ("generation_tokens", "Tokens generated", stats.generated_tokens),
-            ("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt),
-            ("prefix_cache_hits", "Prompt tokens found in the prefix cache", stats.cached_tokens),
-            ("num_preemptions", "Requests preempted", stats.preemptions),
-        ] {
-            let metric = ConstCounter::new(value);
-            metric.encode(encoder.encode_descriptor(&format!("vllm:{name}"), help, None, metric.metric_type())?)?;
-        }
-        super::metrics::encode_speculation(&mut encoder, "vllm:", stats.speculation)
-    }
+    encode_common_counters(&mut encoder, "vllm:", stats)?;
+    encode_speculation(&mut encoder, "vllm:", stats.speculation)
 }
