@@ -9,13 +9,12 @@ use std::sync::atomic::AtomicBool;
 use crate::common::cluster::{Cluster, Setup, greedy, model, outcome, prompt, tokens, until};
 use crate::common::hooked::{self, Stepper};
 use distkv::device::DeviceError;
-use distkv::engine::{Rejected, Submit};
+use distkv::engine::{Rejected, Submission, Submit};
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
 use distkv::node::transports::FabricChoice;
 use distkv::server::{ServerState, serve};
 use serde_json::{Value, json};
-use tokio::sync::mpsc::unbounded_channel;
 
 /// Number of steps that succeed before the device fails.
 const STEPS: usize = 8;
@@ -48,7 +47,7 @@ fn requests_fail_and_loans_are_repaid() {
     assert_eq!(cluster.node.stats().lost, Some(reason));
     let (engine, request) = (cluster.node.handle().unwrap(), greedy(prompt(3, 5), 1));
     assert_eq!(engine.submit(request.clone()).err(), Some(Rejected::Draining));
-    assert_eq!(engine.resume(request, unbounded_channel().0, Arc::default()), Err(Rejected::Draining));
+    assert_eq!(engine.resume(Submission::new(request).0), Err(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();
     until("the loan to be repaid", || lender.table().counts().used == 0);
     cluster.stop();

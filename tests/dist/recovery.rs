@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv::engine::{FinishReason, Output, Rejected, Stream, Submit};
+use distkv::engine::{FinishReason, Output, Rejected, Stream, Submission, Submit};
 use distkv::kv::entry::State;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::ModelFiles;
@@ -296,13 +296,12 @@ fn a_draining_engine_finishes_a_request_that_has_lost_its_runner() {
     let engine = cluster.node.handle().unwrap();
     cluster.node.drain();
     assert_eq!(engine.submit(greedy(prompt(1, 20), 3)).err(), Some(Rejected::Draining));
-    let (sender, mut outputs) = tokio::sync::mpsc::unbounded_channel();
-    engine.resume(greedy(prompt(1, 20), 3), sender, Default::default()).unwrap();
-    let last = std::iter::from_fn(|| outputs.blocking_recv()).last();
+    let (submission, mut stream) = Submission::new(greedy(prompt(1, 20), 3));
+    engine.resume(submission).unwrap();
+    let last = std::iter::from_fn(|| stream.blocking_next()).last();
     assert_eq!(last, Some(Output::Finished { reason: FinishReason::Length }));
     // The ingress ends such a request with the tokens that it has.
-    let too_long =
-        engine.resume(greedy(prompt(1, 200), 3), tokio::sync::mpsc::unbounded_channel().0, Default::default());
+    let too_long = engine.resume(Submission::new(greedy(prompt(1, 200), 3)).0);
     assert!(matches!(too_long, Err(Rejected::TooLong { .. })), "{too_long:?}");
     cluster.stop();
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submit};
+use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
 use distkv::ingress::wire::{Event, ForwardedRequest};
 use distkv::ingress::{IngressStats, Keys, PATH, Runner};
 use distkv::kv::rblock::InstanceId;
@@ -80,13 +80,8 @@ fn manual() -> (Arc<Manual>, UnboundedReceiver<Submitted>) {
 }
 
 impl Submit for Manual {
-    fn submit(
-        &self,
-        request: Request,
-        to: UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.0.send((request, to, cancelled)).map_err(|_| Rejected::Draining)
+    fn submit(&self, Submission { request, outputs, cancelled }: Submission) -> Result<(), Rejected> {
+        self.0.send((request, outputs, cancelled)).map_err(|_| Rejected::Draining)
     }
 
     fn stats(&self) -> EngineStats {

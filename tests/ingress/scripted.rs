@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use distkv::control::cost::Sizes;
 use distkv::control::directory;
-use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
+use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit};
 use distkv::ingress::wire::{Event, ForwardedRequest};
 use distkv::ingress::{Directory, Identity, Ingress, IngressStats, Keys, ReplyCodec};
 use distkv::kv::name::Salt;
@@ -17,7 +17,6 @@ use distkv::model::sampler::{SamplingParams, TokenLogprobs};
 use distkv::prefix::routing::{Candidate, Load, Router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc::UnboundedSender;
 
 pub const VOCAB: usize = 1000;
 pub const MAX_TOKENS: usize = 40;
@@ -72,7 +71,7 @@ pub struct Engine {
 }
 
 impl Submit for Engine {
-    fn submit(&self, request: Request, outputs: UnboundedSender<Output>, _: Arc<AtomicBool>) -> Result<(), Rejected> {
+    fn submit(&self, Submission { request, outputs, .. }: Submission) -> Result<(), Rejected> {
         self.seen.lock().unwrap().push(request.clone());
         if let Some(rejected) = self.refuses.lock().unwrap().clone() {
             return Err(rejected);

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submit};
+use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
 use distkv::model::sampler::Sampler;
 use distkv::server::Model;
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::http::Server;
 use super::toy::{self, BOS, EOS, VOCAB};
@@ -86,12 +85,7 @@ fn generate(request: &Request, cached_tokens: usize, generated: &AtomicU64, emit
 }
 
 impl Submit for FakeEngine {
-    fn submit(
-        &self,
-        request: Request,
-        outputs: UnboundedSender<Output>,
-        cancelled: Arc<std::sync::atomic::AtomicBool>,
-    ) -> Result<(), Rejected> {
+    fn submit(&self, Submission { request, outputs, cancelled }: Submission) -> Result<(), Rejected> {
         let cached = self.cached(&request.prompt);
         let (running, generated) = (self.running.clone(), self.generated.clone());
         running.fetch_add(1, Ordering::SeqCst);

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::bail;
-use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submit};
+use distkv::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
 use distkv::model::chat::{Chat, Ending, Prompt};
 use distkv::model::sampler::{SamplingParams, TokenLogprobs};
 use distkv::model::structured_output::Constraint;
@@ -169,12 +169,7 @@ pub struct ToyEngine {
 }
 
 impl Submit for ToyEngine {
-    fn submit(
-        &self,
-        request: Request,
-        outputs: UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
+    fn submit(&self, Submission { request, outputs, cancelled }: Submission) -> Result<(), Rejected> {
         let mut submitted = self.submitted.lock().unwrap();
         let index = *submitted;
         *submitted += 1;

@@ -1,14 +1,12 @@
 //! The interface between an engine and the rest of its node.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use distkv_fabric::Address;
-use tokio::sync::mpsc;
 
-use super::handle::{Output, Request};
+use super::handle::Submission;
 use crate::kv::migration::{Held, Migration};
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::Loaded;
@@ -58,12 +56,7 @@ impl LatestSlack {
 }
 
 pub enum Command {
-    Submit {
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        /// Set when the client has disconnected.
-        cancelled: Arc<AtomicBool>,
-    },
+    Submit(Submission),
     Granted {
         seq: SeqId,
         loans: Vec<GrantedLoan>,

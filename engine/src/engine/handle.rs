@@ -123,6 +123,23 @@ impl Drop for Stream {
     }
 }
 
+/// A request with the engine's end of its [`Stream`].
+#[derive(Clone)]
+pub struct Submission {
+    pub request: Request,
+    pub outputs: mpsc::UnboundedSender<Output>,
+    /// Set when the client has disconnected.
+    pub cancelled: Arc<AtomicBool>,
+}
+
+impl Submission {
+    pub fn new(request: Request) -> (Self, Stream) {
+        let (sender, outputs) = mpsc::unbounded_channel();
+        let cancelled = Arc::new(AtomicBool::new(false));
+        (Self { request, outputs: sender, cancelled: cancelled.clone() }, Stream { outputs, cancelled })
+    }
+}
+
 /// A handle to the engine. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct EngineHandle {
@@ -131,31 +148,16 @@ pub struct EngineHandle {
 
 /// The engine side of a handle.
 pub trait Submit: Send + Sync {
-    /// Queues a request; outputs go to `outputs`, `cancelled` ends it.
-    fn submit(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected>;
+    /// Queues a request.
+    fn submit(&self, submission: Submission) -> Result<(), Rejected>;
     /// Like [`submit`](Self::submit), for a request that was accepted before and has lost its runner. It is exempt from
     /// the limit on waiting requests, and a draining engine still takes it.
-    fn resume(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.submit(request, outputs, cancelled)
+    fn resume(&self, submission: Submission) -> Result<(), Rejected> {
+        self.submit(submission)
     }
     /// Like [`submit`](Self::submit), but the request may be forwarded. Resolves once an instance has accepted it.
-    fn place(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> BoxFuture<'_, Result<(), Rejected>> {
-        Box::pin(std::future::ready(self.submit(request, outputs, cancelled)))
+    fn place(&self, submission: Submission) -> BoxFuture<'_, Result<(), Rejected>> {
+        Box::pin(std::future::ready(self.submit(submission)))
     }
     /// Statistics for `/metrics` and `/cluster`.
     fn stats(&self) -> EngineStats;
@@ -239,31 +241,16 @@ impl EngineStats {
 
 /// Lets a wrapper, such as the ingress, stand in for an engine.
 impl Submit for EngineHandle {
-    fn submit(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.inner.submit(request, outputs, cancelled)
+    fn submit(&self, submission: Submission) -> Result<(), Rejected> {
+        self.inner.submit(submission)
     }
 
-    fn resume(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.inner.resume(request, outputs, cancelled)
+    fn resume(&self, submission: Submission) -> Result<(), Rejected> {
+        self.inner.resume(submission)
     }
 
-    fn place(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> BoxFuture<'_, Result<(), Rejected>> {
-        self.inner.place(request, outputs, cancelled)
+    fn place(&self, submission: Submission) -> BoxFuture<'_, Result<(), Rejected>> {
+        self.inner.place(submission)
     }
 
     fn stats(&self) -> EngineStats {
@@ -279,19 +266,16 @@ impl EngineHandle {
 
     /// Queues a request.
     pub fn submit(&self, request: Request) -> Result<Stream, Rejected> {
-        let (sender, outputs) = mpsc::unbounded_channel();
-        let cancelled = Arc::new(AtomicBool::new(false));
-        self.inner.submit(request, sender, cancelled.clone())?;
-        Ok(Stream { outputs, cancelled })
+        let (submission, stream) = Submission::new(request);
+        self.inner.submit(submission)?;
+        Ok(stream)
     }
 
     /// Runs a request on this or another instance.
     pub async fn place(&self, request: Request) -> Result<Stream, Rejected> {
-        let (sender, outputs) = mpsc::unbounded_channel();
-        let cancelled = Arc::new(AtomicBool::new(false));
-        // Created first, so that dropping this future cancels the request.
-        let stream = Stream { outputs, cancelled: cancelled.clone() };
-        self.inner.place(request, sender, cancelled).await?;
+        // Dropping this future drops the stream, which cancels the request.
+        let (submission, stream) = Submission::new(request);
+        self.inner.place(submission).await?;
         Ok(stream)
     }
 

@@ -16,7 +16,7 @@ mod turn;
 
 pub use crate::schedule::fairness::Flow;
 pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, NODE_ENDS};
-pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submit};
+pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit};
 pub use lost::Lost;
 pub use requests::LogitTap;
 pub use step_loop::{Engine, EngineConfig, Parts, Running};

@@ -4,10 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::mpsc;
-
 use super::command::Command;
-use super::handle::{EngineStats, Output, Rejected, Request, Submit};
+use super::handle::{EngineStats, Rejected, Submission, Submit};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
 use crate::attention::stats::ExchangeStats;
@@ -49,17 +47,12 @@ impl Shared {
         }
     }
 
-    fn enqueue(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-        is_resumed: bool,
-    ) -> Result<(), Rejected> {
+    fn enqueue(&self, submission: Submission, is_resumed: bool) -> Result<(), Rejected> {
         // A drain waits for the requests that the node has accepted, wherever they run.
         if self.draining.load(Ordering::Acquire) && (!is_resumed || self.lost.reason().is_some()) {
             return Err(Rejected::Draining);
         }
+        let request = &submission.request;
         let limit = self.max_model_len.min(self.capacity().tokens());
         let tokens = request.prompt.len() + request.resume.len() + 1;
         if tokens > limit {
@@ -67,7 +60,7 @@ impl Shared {
         }
         let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
         let has_place = is_resumed || queue.has_room_for(tenant);
-        if !has_place || self.inbox.try_send(Command::Submit { request, outputs, cancelled }).is_err() {
+        if !has_place || self.inbox.try_send(Command::Submit(submission)).is_err() {
             return Err(Rejected::Overloaded { waiting: queue.waiting() });
         }
         queue.add(tenant);
@@ -76,22 +69,12 @@ impl Shared {
 }
 
 impl Submit for Shared {
-    fn submit(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.enqueue(request, outputs, cancelled, false)
+    fn submit(&self, submission: Submission) -> Result<(), Rejected> {
+        self.enqueue(submission, false)
     }
 
-    fn resume(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.enqueue(request, outputs, cancelled, true)
+    fn resume(&self, submission: Submission) -> Result<(), Rejected> {
+        self.enqueue(submission, true)
     }
 
     fn stats(&self) -> EngineStats {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use self::ranks::Ranks;
 use super::command::{Command, ControlPlane, NODE_ENDS, repay_late_grants};
-use super::handle::{EngineHandle, Request};
+use super::handle::{EngineHandle, Request, Submission};
 use super::host_loads::HostLoads;
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
@@ -260,7 +260,7 @@ where
 
     fn handle(&mut self, command: Command) {
         match command {
-            Command::Submit { request, outputs, cancelled } => {
+            Command::Submit(Submission { request, outputs, cancelled }) => {
                 let seq = self.next_seq;
                 (self.next_seq, self.received) = (seq + 1, self.received + 1);
                 self.clients.add(seq, &request, outputs, cancelled);

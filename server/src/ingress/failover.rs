@@ -11,7 +11,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::connection::Loss;
 use super::wire::Event;
 use super::{Placed, Remote, Shared};
-use crate::engine::{FinishReason, NODE_ENDS, Output, Rejected, Request};
+use crate::engine::{FinishReason, NODE_ENDS, Output, Rejected, Request, Submission};
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::TokenLogprobs;
 use crate::prefix::resumption::{Rejection, Resumption};
@@ -42,12 +42,7 @@ enum End {
 }
 
 impl Failover {
-    pub(super) fn new(
-        shared: Arc<Shared>,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, Submission { request, outputs, cancelled }: Submission) -> Self {
         Self {
             shared,
             request,
@@ -191,8 +186,9 @@ impl Failover {
                 },
             };
             let (sender, outputs) = mpsc::unbounded_channel();
-            let submitted = self.shared.local.resume(self.request.clone(), sender, self.cancelled.clone());
-            match submitted.inspect_err(|_| self.shared.rejected_here(ticket)) {
+            let submission =
+                Submission { request: self.request.clone(), outputs: sender, cancelled: self.cancelled.clone() };
+            match self.shared.local.resume(submission).inspect_err(|_| self.shared.rejected_here(ticket)) {
                 Ok(()) => {
                     self.relay_local(outputs).await;
                     return None;

@@ -14,15 +14,13 @@ pub mod wire;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::engine::{EngineStats, Output, Rejected, Request, Submit};
+use crate::engine::{EngineStats, Rejected, Request, Submission, Submit};
 use crate::kv::name::{BlockHash, Chain};
 use crate::kv::rblock::InstanceId;
 use crate::node::ClusterView;
@@ -144,22 +142,12 @@ impl Ingress {
 
 impl Submit for Ingress {
     /// Always runs locally, because forwarding must be awaited and this method is synchronous.
-    fn submit(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
-        self.0.local.submit(request, outputs, cancelled)
+    fn submit(&self, submission: Submission) -> Result<(), Rejected> {
+        self.0.local.submit(submission)
     }
 
-    fn place(
-        &self,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> BoxFuture<'_, Result<(), Rejected>> {
-        Box::pin(self.0.clone().place(request, outputs, cancelled))
+    fn place(&self, submission: Submission) -> BoxFuture<'_, Result<(), Rejected>> {
+        Box::pin(self.0.clone().place(submission))
     }
 
     fn stats(&self) -> EngineStats {
@@ -168,47 +156,38 @@ impl Submit for Ingress {
 }
 
 impl Shared {
-    async fn place(
-        self: Arc<Self>,
-        request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
+    async fn place(self: Arc<Self>, submission: Submission) -> Result<(), Rejected> {
         while self.started.elapsed() < DISCOVERY_PERIOD {
-            match self.clone().place_now(request.clone(), outputs.clone(), cancelled.clone()).await {
+            match self.clone().place_now(submission.clone()).await {
                 Err(Rejected::TooLong { limit, .. }) if limit >= self.local.stats().reach_tokens => {
                     sleep(RETRY_INTERVAL).await
                 }
                 placed => return placed,
             }
         }
-        self.place_now(request, outputs, cancelled).await
+        self.place_now(submission).await
     }
 
-    async fn place_now(
-        self: Arc<Self>,
-        mut request: Request,
-        outputs: mpsc::UnboundedSender<Output>,
-        cancelled: Arc<AtomicBool>,
-    ) -> Result<(), Rejected> {
+    async fn place_now(self: Arc<Self>, mut submission: Submission) -> Result<(), Rejected> {
         // Fix the sampling seed now, so that a request resumed on another instance samples the same tokens.
-        request.sampling.seed.get_or_insert_with(rand::random);
+        submission.request.sampling.seed.get_or_insert_with(rand::random);
+        let request = &submission.request;
         let mut refused = None;
         for _ in 0..MAX_ATTEMPTS {
             let placed =
-                if refused.is_some() { self.route_elsewhere(&request, None) } else { self.route(&request, None) };
+                if refused.is_some() { self.route_elsewhere(request, None) } else { self.route(request, None) };
             match (placed, refused.take()) {
                 (Placed::At(target, ticket), before) => {
                     refused = before;
-                    if let Ok(remote) = self.forward(&target, ticket, &request).await {
-                        let failover = Failover::new(self, request, outputs, cancelled);
+                    if let Ok(remote) = self.forward(&target, ticket, request).await {
+                        let failover = Failover::new(self, submission);
                         tokio::spawn(failover.run(remote));
                         return Ok(());
                     }
                 }
                 (Placed::Here(_), Some(rejected)) => return Err(rejected),
                 (Placed::Here(ticket), None) => {
-                    let submitted = self.local.submit(request.clone(), outputs.clone(), cancelled.clone());
+                    let submitted = self.local.submit(submission.clone());
                     match submitted.inspect_err(|_| self.rejected_here(ticket)) {
                         Ok(()) => return Ok(()),
                         Err(rejected) => refused = Some(rejected),
@@ -218,7 +197,7 @@ impl Shared {
         }
         match refused {
             Some(rejected) => Err(rejected),
-            None => self.local.submit(request, outputs, cancelled),
+            None => self.local.submit(submission),
         }
     }
 
