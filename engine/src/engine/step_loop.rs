@@ -147,12 +147,9 @@ where
     D::Vector: 'static,
     D::Buffer: 'static,
 {
-    /// Starts the engine's thread on a channel from [`inbox`](Self::inbox).
-    pub fn start(
-        config: EngineConfig,
-        parts: Parts<D>,
-        (commands, inbox): (SyncSender<Command>, Receiver<Command>),
-    ) -> Result<Running, DeviceError> {
+    /// Starts the engine's thread.
+    pub fn start(config: EngineConfig, parts: Parts<D>) -> Result<Running, DeviceError> {
+        let (commands, inbox) = sync_channel(INBOX);
         let (pool, draining, lost) = (parts.pool, Arc::new(AtomicBool::new(false)), Lost::default());
         let local_groups = parts.leader.as_ref().map_or(parts.model.groups().local(pool.shape()), |it| it.local_groups);
         let shared = Arc::new(Shared {
@@ -221,10 +218,6 @@ where
             std::thread::Builder::new().name("engine".into()).spawn(move || engine.run().map_or((), repay_late_grants));
         let thread = thread.map_err(|error| DeviceError::System(format!("cannot start the engine thread: {error}")))?;
         Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread })
-    }
-
-    pub fn inbox() -> (SyncSender<Command>, Receiver<Command>) {
-        sync_channel(INBOX)
     }
 
     /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.

@@ -473,7 +473,6 @@ impl Node {
         let host_pool = assembly.host_tier.as_ref().map(|host| host.pool.clone());
         let cache = Cache::start(config, &mut assembly, Some(whole.clone()), cache_listeners)?;
 
-        let inbox = Engine::<D>::inbox();
         let engine_config = EngineConfig {
             schedule: model.schedule,
             max_model_len: model.max_model_len,
@@ -499,7 +498,7 @@ impl Node {
             drafter,
             leader,
         };
-        let running = Engine::start(engine_config, parts, inbox)?;
+        let running = Engine::start(engine_config, parts)?;
         let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
         Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, ..node })
