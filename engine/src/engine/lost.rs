@@ -5,15 +5,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Clones share the signal.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Lost {
-    sender: Arc<watch::Sender<Option<Arc<str>>>>,
-}
-
-impl Default for Lost {
-    fn default() -> Self {
-        Self { sender: Arc::new(watch::Sender::new(None)) }
-    }
+    sender: watch::Sender<Option<Arc<str>>>,
 }
 
 impl Lost {
