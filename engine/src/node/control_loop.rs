@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, Sender, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -14,7 +13,6 @@ use distkv_fabric::{Address, PeerId, Transport, Waker};
 use super::datagrams::Datagrams;
 use crate::control::controller::{ControlStats, Controller, Input, Loan, LocalStats, Note, Output};
 use crate::control::ledger::Ledger;
-use crate::control::row::LinkRow;
 use crate::control::view::LedgerView;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
 use crate::event::OwnedEvent;
@@ -31,13 +29,8 @@ const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
 /// Commands to the control loop from the node's other threads.
 pub(super) enum NodeCommand {
     Engine(Action),
-    Plan {
-        requests: Vec<Held>,
-        queue: Vec<u32>,
-    },
-    CreditorFailed(Failure),
-    LaneMeasured(LinkRow),
-    Join(SocketAddr),
+    /// Passed to the controller as it is.
+    Input(Input<'static>),
     /// Clears the cluster's cache. `reply` gets the time that identifies the request: `now_ms`, or later if another
     /// node's clock is ahead.
     ClearCache {
@@ -47,7 +40,6 @@ pub(super) enum NodeCommand {
     DiskCleared {
         at_ms: u64,
     },
-    Drain,
     Leave,
     /// Stop without notifying peers.
     Vanish,
@@ -77,11 +69,14 @@ impl ControlPlane for NodeLink {
     }
 
     fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>) {
-        self.send(NodeCommand::Plan { requests, queue });
+        self.send(NodeCommand::Input(Input::Plan { requests, queue }));
     }
 
     fn creditor_failed(&mut self, failure: Failure) {
-        self.send(NodeCommand::CreditorFailed(failure));
+        // Report only unreachable creditors; the control plane detects dead ones by itself.
+        if failure.out_of_reach {
+            self.send(NodeCommand::Input(Input::OutOfReach { creditor: failure.creditor }));
+        }
     }
 }
 
@@ -221,14 +216,7 @@ impl ControlLoop {
             let now = start.elapsed();
             match command {
                 NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
-                NodeCommand::Plan { requests, queue } => self.feed(now, state, Input::Plan { requests, queue }),
-                // Report only unreachable creditors; the control plane detects dead ones by itself.
-                NodeCommand::CreditorFailed(Failure { creditor, out_of_reach: true, .. }) => {
-                    self.feed(now, state, Input::OutOfReach { creditor });
-                }
-                NodeCommand::CreditorFailed(_) => {}
-                NodeCommand::LaneMeasured(row) => self.feed(now, state, Input::LaneMeasured(row)),
-                NodeCommand::Join(address) => self.feed(now, state, Input::Join(address)),
+                NodeCommand::Input(input) => self.feed(now, state, input),
                 NodeCommand::ClearCache { now_ms, reply } => {
                     let at_ms = now_ms.max(self.controller.latest_clear().saturating_add(1));
                     self.feed(now, state, Input::ClearCache { at_ms });
@@ -240,7 +228,6 @@ impl ControlLoop {
                     self.clear_pools();
                     self.feed(now, state, Input::CacheCleared { at_ms });
                 }
-                NodeCommand::Drain => self.feed(now, state, Input::Drain),
                 NodeCommand::Leave => {
                     self.feed(now, state, Input::Leave);
                     state.left = true;

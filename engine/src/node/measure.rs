@@ -14,6 +14,7 @@ use super::transports::Transports;
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::paths::{PathEntry, PathTable};
 use crate::attention::probe::measure;
+use crate::control::controller::Input;
 use crate::control::row::{LinkRow, PoolRow};
 use crate::kv::rblock::InstanceId;
 use crate::lane::error::LaneError;
@@ -80,7 +81,7 @@ impl<F: FnOnce() -> Transports + Send + 'static> PathProber<F> {
             if let Some(best) = costs.min_by_key(|cost| cost.exchange) {
                 let rtt_us = (best.exchange.as_micros() as u32).max(1);
                 let mb_s = (best.bytes_per_s / 1e6) as u32;
-                link.send(NodeCommand::LaneMeasured(LinkRow { peer: creditor, rtt_us, mb_s }));
+                link.send(NodeCommand::Input(Input::LaneMeasured(LinkRow { peer: creditor, rtt_us, mb_s })));
             }
             table.set_paths(creditor, paths, start.elapsed());
         }

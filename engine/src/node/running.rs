@@ -12,6 +12,7 @@ use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use super::parallel::RankInfo;
 use crate::attention::creditor::CreditorStats;
 use crate::attention::stats::ExchangeStats;
+use crate::control::controller::Input;
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use crate::control::seal::KEY_BYTES;
@@ -163,7 +164,7 @@ impl Node {
     /// Returns a function, callable from any thread, that joins a further seed address.
     pub fn joiner(&self) -> impl Fn(SocketAddr) + Send + 'static + use<> {
         let link = self.link.clone();
-        move |address| link.send(NodeCommand::Join(address))
+        move |address| link.send(NodeCommand::Input(Input::Join(address)))
     }
 
     /// Stops accepting requests and granting loans. Running requests continue, and debtors migrate their blocks away.
@@ -171,7 +172,7 @@ impl Node {
         if let Some(engine) = &self.engine {
             engine.draining.store(true, Ordering::Release);
         }
-        self.link.send(NodeCommand::Drain);
+        self.link.send(NodeCommand::Input(Input::Drain));
     }
 
     /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.
