@@ -175,7 +175,6 @@ impl Assembly {
         describe: String,
     ) -> Result<Node, NodeError> {
         let mut threads = self.threads;
-        let pool = self.rmanager.pool().filter(|_| engine.is_some());
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let creditor_stats =
             threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, self.creditor_spin)?;
@@ -183,7 +182,7 @@ impl Assembly {
         let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
         peer_key.update(&self.config.key).update(&self.config.cluster);
         let control_address = self.config.profile.control[0].clone();
-        let (shape, host, directory) = (self.config.shape, self.config.profile.host, self.config.directory.clone());
+        let (host, directory) = (self.config.profile.host, self.config.directory.clone());
         let mut controller = Controller::new(self.config, self.rmanager, rand::random())?;
         let mut host_creditor_stats = Arc::default();
         if let Some(HostTierParts { rmanager, listeners, holders, spin, .. }) = self.host_tier {
@@ -204,7 +203,6 @@ impl Assembly {
             engine: engine.as_ref().map(|engine| engine.commands.clone()),
             clear_disk: self.clear_disk.map(|clear| start_disk_clearer(clear, self.link.clone())).transpose()?,
             local_stats: Box::new(local_stats(handle, creditor_stats.clone(), host_creditor_stats.clone())),
-            shape,
             host,
             view: view.clone(),
             is_transient: config.is_transient,
@@ -226,7 +224,7 @@ impl Assembly {
             instance,
             control_address,
             engine,
-            pool,
+            pool: None,
             host_pool: None,
             cache,
             rmanager_pool,

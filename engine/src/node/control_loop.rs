@@ -18,7 +18,7 @@ use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};
 use crate::event::OwnedEvent;
 use crate::kv::leases::Leases;
 use crate::kv::migration::Held;
-use crate::kv::rblock::{InstanceId, KvShape};
+use crate::kv::rblock::InstanceId;
 use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Action;
@@ -160,7 +160,6 @@ pub(super) struct ControlLoop {
     pub(super) clear_disk: Option<Sender<u64>>,
     /// Collects the load statistics that this node publishes to the cluster.
     pub(super) local_stats: Box<dyn FnMut() -> LocalStats + Send>,
-    pub(super) shape: Option<KvShape>,
     pub(super) host: u64,
     pub(super) view: ClusterView,
     /// See [`NodeConfig::is_transient`](super::NodeConfig::is_transient).
@@ -181,8 +180,8 @@ impl ControlLoop {
         let start = state.start;
         let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
         while !state.left {
-            self.take_commands(start, &mut state);
-            self.take_events(start, &mut state);
+            self.take_commands(&mut state);
+            self.take_events(&mut state);
             for (from, bytes) in self.datagrams.receive() {
                 self.feed(start.elapsed(), &mut state, Input::Datagram { from, bytes: &bytes });
             }
@@ -211,9 +210,9 @@ impl ControlLoop {
         self.view.publish(start.elapsed(), &self.controller, state.drained);
     }
 
-    fn take_commands(&mut self, start: Instant, state: &mut State) {
+    fn take_commands(&mut self, state: &mut State) {
         while let Ok(command) = self.inbox.try_recv() {
-            let now = start.elapsed();
+            let now = state.start.elapsed();
             match command {
                 NodeCommand::Engine(action) => with_control_input(action, |input| self.feed(now, state, input)),
                 NodeCommand::Input(input) => self.feed(now, state, input),
@@ -237,14 +236,14 @@ impl ControlLoop {
         }
     }
 
-    fn take_events(&mut self, start: Instant, state: &mut State) {
+    fn take_events(&mut self, state: &mut State) {
         let mut events = std::mem::take(&mut state.events);
         let polled = self.transport.poll(&mut |event| events.push(event.into()));
         if let Err(error) = polled {
             tracing::error!(%error, "the control transport failed");
         }
         for event in events.drain(..) {
-            let now = start.elapsed();
+            let now = state.start.elapsed();
             match event {
                 OwnedEvent::Connected(peer) => {
                     if let Some(address) = state.dialing.remove(&peer.0) {
@@ -363,7 +362,7 @@ impl ControlLoop {
 
     /// Notifies the engine of changes in borrowable capacity, and when lent memory is returned.
     fn report_memory(&mut self, now: Duration, state: &mut State) {
-        if self.shape.is_none() {
+        if self.engine.is_none() {
             return;
         }
         let lent = self.controller.rmanager().lent();
