@@ -6,7 +6,6 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use distkv_fabric::secure::Security;
 use distkv_fabric::{Transport, Waker};
 
 use super::Node;
@@ -36,8 +35,6 @@ use crate::kv::rblock::InstanceId;
 /// A node during startup.
 pub(super) struct Assembly {
     control: Box<dyn Transport>,
-    /// Shared by all of this node's transports.
-    pub(super) security: Security,
     gossip: UdpSocket,
     /// The main pool's lane listeners.
     pub(super) creditors: Transports,
@@ -116,7 +113,8 @@ impl Assembly {
         source: PoolSource,
         (instance, role): (InstanceId, Role),
     ) -> Result<Self, NodeError> {
-        let Sockets { cluster, key, security, control, gossip, creditors, .. } = sockets;
+        let Sockets { control, gossip, creditors, .. } = sockets;
+        let (cluster, key) = config.credentials();
         let (commands, inbox) = mpsc::channel();
         let profile = Profile {
             role,
@@ -147,7 +145,6 @@ impl Assembly {
             creditor_spin: config.tuning.spin,
             link: NodeLink { commands, waker: control.waker(), leases: Leases::default() },
             control: Box::new(control),
-            security,
             gossip,
             creditors,
             rmanager: RManager::new(source, config.lend, config.tuning.lease),
@@ -157,12 +154,6 @@ impl Assembly {
             inbox,
             threads: Threads::default(),
         })
-    }
-
-    /// Opens the transports over which this node reaches borrowed memory, with the same options as its listeners.
-    pub(super) fn transports(&self, config: &NodeConfig) -> Result<Transports, NodeError> {
-        let options = config.fabric_options(self.security.clone());
-        Ok(config.fabric.open(config.fabric_listen.ip(), &options, config.require_rdma)?.0)
     }
 
     pub(super) fn finish(
@@ -210,7 +201,7 @@ impl Assembly {
         threads.handles.push(control.start()?);
         if engine.is_some() {
             let (fabric, at, options) =
-                (config.fabric, config.fabric_listen.ip(), config.fabric_options(self.security));
+                (config.fabric, config.fabric_listen.ip(), config.fabric_options(config.security()));
             // These transport kinds were already opened once; if reopening fails, link speeds just go unmeasured.
             let open =
                 move || fabric.open(at, &options, false).map_or_else(|_| Vec::new(), |(transports, _)| transports);

@@ -82,8 +82,7 @@ pub(super) fn open_links(config: &NodeConfig) -> distkv_fabric::Result<Transport
         FabricChoice::Nccl | FabricChoice::Loopback => FabricChoice::Tcp,
         other => other,
     };
-    let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
-    Ok(fabric.open_at(ip, config.ports, &options, config.require_rdma)?.0)
+    config.open_transports(fabric, config.ports)
 }
 
 /// Describes this process, without its memory and addresses.
@@ -196,13 +195,11 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
     let mut prepare = || {
         let loaded = load::<D>(config, &mut model, &mut group, (kv_tokens, step_timeout))?;
         let LoadedShare { device, transformer, pool, share, layers, .. } = &loaded;
-        let (ip, options) = (config.fabric_listen.ip(), config.fabric_options(config.security()));
-        let open = |ports| config.fabric.open_at(ip, ports, &options, config.require_rdma).map(|(opened, _)| opened);
         let (mut addresses, mut transports, mut part) = (Vec::new(), Vec::new(), None);
         if let Some((pools, own)) = layers.as_ref().map(|layers| own_pool(pool, share, layers, group.index)) {
-            let listeners = open(config.ports)?;
+            let listeners = config.open_transports(config.fabric, config.ports)?;
             addresses = listeners.iter().map(|listener| listener.address().0).collect();
-            (transports, part) = (open(None)?, Some(own));
+            (transports, part) = (config.open_transports(config.fabric, None)?, Some(own));
             let loans = group.mirror_loans(pool.clone(), pools)?;
             let holders = listeners.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
             threads.start_creditors("creditor", &loans, listeners, holders, config.tuning.spin)?;

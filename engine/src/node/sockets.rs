@@ -3,21 +3,15 @@
 use std::net::{SocketAddr, UdpSocket};
 
 use distkv_fabric::ofi::Adapters;
-use distkv_fabric::secure::Security;
 use distkv_fabric::tcp::TcpTransport;
 
 use super::listen::listen;
 use super::start::{NodeConfig, NodeError};
 use super::transports::{FabricChoice, Ports, Transports, add_bulk_adapters};
 use crate::attention::fallback::Fallback;
-use crate::control::seal::KEY_BYTES;
 
-/// A node's listeners and the cluster credentials that protect them.
+/// A node's listeners.
 pub(super) struct Sockets {
-    pub cluster: [u8; 16],
-    pub key: [u8; KEY_BYTES],
-    /// Shared by all of this node's transports.
-    pub security: Security,
     pub control: TcpTransport,
     pub gossip: UdpSocket,
     /// Transports on which nodes that borrow this node's memory (debtors) connect.
@@ -30,17 +24,17 @@ pub(super) struct Sockets {
 
 impl Sockets {
     pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
-        let ((cluster, key), security) = (config.credentials(), config.security());
+        let security = config.security();
         let (control, gossip) = match config.ports {
             Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
                 listen(SocketAddr::new(config.fabric_listen.ip(), first), last - first + 1, &security)?
             }
             _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
         };
-        let options = config.fabric_options(security.clone());
-        let open = || config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma);
-        let (creditors, skipped) = open()?;
-        let host_creditors = host_tier.then(open).transpose()?.map(|(transports, _)| transports);
+        let options = config.fabric_options(security);
+        let (creditors, skipped) =
+            config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;
+        let host_creditors = host_tier.then(|| config.open_transports(config.fabric, config.ports)).transpose()?;
         let has_rdma = creditors.iter().any(|transport| matches!(transport.name(), "verbs" | "ofi"));
         for (kind, error) in skipped {
             match Fallback::of_skipped(kind, &error, Adapters::of_host(), has_rdma) {
@@ -50,9 +44,8 @@ impl Sockets {
         }
         // Transfers move blocks through host memory, which NCCL does not carry.
         let fabric = if config.fabric == FabricChoice::Nccl { FabricChoice::Tcp } else { config.fabric };
-        let open = || fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma);
-        let mut cache = match config.shares_cache.then(open).transpose() {
-            Ok(opened) => opened.map(|(transports, _)| transports).unwrap_or_default(),
+        let mut cache = match config.shares_cache.then(|| config.open_transports(fabric, config.ports)).transpose() {
+            Ok(opened) => opened.unwrap_or_default(),
             // A port range that has room only for the lanes must keep working.
             Err(error) => {
                 tracing::warn!(%error, "cannot listen for cache transfers; this node copies no cached KV to or from others, and lent KV cannot migrate back");
@@ -60,6 +53,6 @@ impl Sockets {
             }
         };
         add_bulk_adapters(&mut cache, config.fabric_listen.ip(), config.ports, &options);
-        Ok(Self { cluster, key, security, control, gossip, creditors, host_creditors, cache })
+        Ok(Self { control, gossip, creditors, host_creditors, cache })
     }
 }

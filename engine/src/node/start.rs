@@ -15,7 +15,7 @@ use super::cache::Cache;
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
 use super::identity::{derive, fingerprint, new_instance};
 use super::sockets::Sockets;
-use super::transports::{FabricChoice, Ports, security};
+use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::attention::debtor::{Debtor, DebtorConfig};
 use crate::attention::stats::ExchangeStats;
 use crate::control::controller::ConfigError;
@@ -165,6 +165,16 @@ impl NodeConfig {
 
     pub fn fabric_options(&self, security: Security) -> Options {
         Options { security, rdma: self.rdma.clone(), ofi: self.ofi.clone() }
+    }
+
+    /// Opens a set of `fabric`'s transports with this node's options; see [`FabricChoice::open_at`].
+    pub(super) fn open_transports(
+        &self,
+        fabric: FabricChoice,
+        ports: Option<Ports>,
+    ) -> distkv_fabric::Result<Transports> {
+        let options = self.fabric_options(self.security());
+        Ok(fabric.open_at(self.fabric_listen.ip(), ports, &options, self.require_rdma)?.0)
     }
 }
 
@@ -465,7 +475,7 @@ impl Node {
         }
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, (&device, &transformer), instance, assembly.link.leases.clone())?;
-        let transports = assembly.transports(config)?;
+        let transports = config.open_transports(config.fabric, None)?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, exchange.clone())?;
         // The cache pins its memory last, because it can do without.
         let engine = leader.is_none().then_some(instance);
