@@ -13,9 +13,7 @@ pub(super) fn new_instance() -> InstanceId {
 /// Host ID, equal for processes that can share memory. Random if the host cannot be identified, which disables shm.
 pub(super) fn host_id() -> u64 {
     let Some(token) = distkv_fabric::select::host_token() else { return rand::random() };
-    let mut id = [0; 8];
-    id.copy_from_slice(&blake3::derive_key("distkv host id v1", token.as_bytes())[..8]);
-    u64::from_le_bytes(id)
+    u64::from_le_bytes(derive("distkv host id v1", &token))
 }
 
 /// A pseudo-address that is equal in all containers of one machine. A node advertises it after its shm address, so that
@@ -25,7 +23,7 @@ pub(super) fn machine_tag() -> Option<String> {
     Some(format!("machine://{:016x}", u64::from_le_bytes(derive("distkv machine id v1", boot.trim()))))
 }
 
-/// Derives `N` bytes from the cluster name, with `purpose` as the key derivation context.
+/// Derives `N` bytes from `name`, with `purpose` as the key derivation context.
 pub(super) fn derive<const N: usize>(purpose: &str, name: &str) -> [u8; N] {
     let mut bytes = [0; N];
     blake3::Hasher::new_derive_key(purpose).update(name.as_bytes()).finalize_xof().fill(&mut bytes);
