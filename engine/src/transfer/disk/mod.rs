@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -34,6 +34,7 @@ use self::reader::{Destination, ReadQueue};
 use self::staging::{Access, Staging, Transfer};
 use self::writer::{Command, Writer};
 pub use super::Pools;
+use super::{Done, lock};
 use crate::kv::copy::HostBlocks;
 use crate::kv::name::{BlockName, Segment};
 use crate::kv::rblock::{BlockIndex, KvShape};
@@ -119,10 +120,6 @@ struct Shared {
     read_bytes: AtomicU64,
     written_bytes: AtomicU64,
     corrupt_blocks: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {
@@ -275,20 +272,14 @@ impl DiskTier {
     /// nothing to read or the tier is off, on the caller's. It must not block.
     pub fn load(&self, load: Load, done: Box<dyn FnOnce(Loaded) + Send>) {
         let Load { ticket, blocks, .. } = load;
-        let done: reader::Done = Box::new(move |found| done(Loaded { ticket, found }));
+        let done: Done = Box::new(move |found| done(Loaded { ticket, found }));
         let Some(pool) = (self.pools)().into_iter().next() else { return done(vec![false; blocks.len()]) };
         let blocks = blocks.into_iter().map(|(name, block)| (name, block.index)).collect();
         self.shared.reads.push(*pool.shape(), blocks, Destination::Pool(pool), done);
     }
 
     /// Like [`load`](Self::load), but into the given blocks of a buffer. `done` gets whether each block was found.
-    pub fn read(
-        &self,
-        shape: KvShape,
-        blocks: Vec<(BlockName, BlockIndex)>,
-        into: HostBlocks,
-        done: Box<dyn FnOnce(Vec<bool>) + Send>,
-    ) {
+    pub fn read(&self, shape: KvShape, blocks: Vec<(BlockName, BlockIndex)>, into: HostBlocks, done: Done) {
         self.shared.reads.push(shape, blocks, Destination::Host(into), done);
     }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::format::{self, FileName};
 use super::index::Location;
 use super::staging::{Access, QUEUE_DEPTH, Staging, Transfer};
-use super::{Shared, lock};
+use super::{Done, Shared, lock};
 use crate::kv::copy::{Direction, HostBlocks};
 use crate::kv::name::BlockName;
 use crate::kv::pool::KvPool;
@@ -22,8 +22,6 @@ pub const THREADS: usize = 4;
 const CHUNK_BYTES: usize = 16 << 20;
 /// Read bandwidth until one has been measured.
 const ASSUMED_BYTES_S: f64 = 1e9;
-
-pub type Done = Box<dyn FnOnce(Vec<bool>) + Send>;
 
 pub enum Destination {
     Pool(Arc<KvPool>),
