@@ -1,7 +1,6 @@
 //! Endpoints that do not run the model: health, metrics, cluster state, model list and tokenization.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -35,12 +34,7 @@ pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError>
     if let Some(reason) = state.stats().lost {
         return Err(ApiError::device_lost(&reason));
     }
-    if state.is_draining() {
-        return Err(ApiError::draining());
-    }
-    if !state.ready.load(Ordering::Acquire) {
-        return Err(ApiError::not_ready("the node has not joined its cluster yet"));
-    }
+    state.check_ready()?;
     Ok(Json(json!({"status": "ready"})))
 }
 

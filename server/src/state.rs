@@ -122,7 +122,7 @@ pub struct ServerState {
     pub(super) model: Option<Model>,
     pub(super) stats: Stats,
     pub(super) cluster: Cluster,
-    pub(super) ready: Arc<AtomicBool>,
+    ready: Arc<AtomicBool>,
     pub(super) api_keys: ApiKeys,
     /// CORS origins allowed in addition to localhost.
     pub(super) origins: Vec<String>,
@@ -310,13 +310,19 @@ impl ServerState {
         // Increment before checking, so that `drain` followed by `idle` cannot miss a request.
         self.inflight.send_modify(|count| *count += 1);
         let admitted = InflightGuard(self.clone());
+        self.check_ready()?;
+        Ok(admitted)
+    }
+
+    /// Fails unless the node accepts requests.
+    pub(super) fn check_ready(&self) -> Result<(), ApiError> {
         if self.is_draining() {
             return Err(ApiError::draining());
         }
         if !self.ready.load(Ordering::Acquire) {
             return Err(ApiError::not_ready("the node has not joined its cluster yet"));
         }
-        Ok(admitted)
+        Ok(())
     }
 
     /// Returns the model, unless `requested` is not its name, an alias or its path.
