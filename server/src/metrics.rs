@@ -21,7 +21,7 @@ use crate::engine::speculation::SpeculationStats;
 
 /// A latency, recorded both as Prometheus buckets and as an HDR histogram for percentiles.
 pub struct Latency {
-    buckets: Histogram,
+    pub(super) buckets: Histogram,
     /// In microseconds, with 3 significant digits.
     exact: Mutex<Hdr<u64>>,
 }
@@ -32,10 +32,6 @@ impl Latency {
         let exact = Hdr::new_with_bounds(1, 3_600_000_000, 3)
             .unwrap_or_else(|_| Hdr::new(3).expect("3 digits is a valid precision"));
         Self { buckets: Histogram::new(bounds.iter().copied()), exact: Mutex::new(exact) }
-    }
-
-    pub(super) fn buckets(&self) -> Histogram {
-        self.buckets.clone()
     }
 
     pub fn observe(&self, latency: Duration) {
@@ -65,7 +61,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct FinishLabels {
+pub(super) struct FinishLabels {
     finished_reason: &'static str,
 }
 
@@ -92,7 +88,7 @@ pub struct Metrics {
     pub prompt_length: Histogram,
     /// Completion length in tokens.
     pub completion_length: Histogram,
-    success: Family<FinishLabels, Counter>,
+    pub(super) success: Family<FinishLabels, Counter>,
     failure: Counter,
 }
 
@@ -179,10 +175,6 @@ impl Metrics {
             "e2e": self.e2e.percentiles(),
             "queue": self.queue.percentiles(),
         })
-    }
-
-    pub(super) fn successes(&self) -> impl prometheus_client::registry::Metric + use<> {
-        self.success.clone()
     }
 
     pub(super) fn succeeded(&self, finished_reason: &'static str) {

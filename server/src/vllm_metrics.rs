@@ -28,7 +28,7 @@ pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats,
         ("request_decode_time", "Time from first token to last token", &metrics.decode),
         ("request_inference_time", "Time from start of prefill to last token", &metrics.inference),
     ] {
-        registry.register_with_unit(format!("vllm:{name}"), help, Unit::Seconds, latency.buckets());
+        registry.register_with_unit(format!("vllm:{name}"), help, Unit::Seconds, latency.buckets.clone());
     }
     for (name, help, tokens) in [
         ("request_prompt_tokens", "Prompt length in tokens", &metrics.prompt_length),
@@ -37,7 +37,7 @@ pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats,
     ] {
         registry.register(format!("vllm:{name}"), help, tokens.clone());
     }
-    registry.register("vllm:request_success", "Finished requests, by finish reason", metrics.successes());
+    registry.register("vllm:request_success", "Finished requests, by finish reason", metrics.success.clone());
     registry.register_collector(Box::new(EngineCollector(stats, encode_engine)));
 }
 
