@@ -35,7 +35,7 @@ pub(super) struct StopOptions {
 }
 
 impl StopOptions {
-    /// Stop strings are about the answer, unless one of them is there to stop at the end of the reasoning.
+    /// Stop strings apply only after the reasoning, unless one of them contains its end marker.
     fn apply_to_reasoning(&self) -> bool {
         let end = self.reasoning.as_ref().and_then(ParserConfig::reasoning_end);
         end.is_some_and(|end| self.strings.iter().any(|stop| stop.contains(end)))

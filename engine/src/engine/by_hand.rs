@@ -16,9 +16,9 @@ pub struct ByHand<'a, D: Device> {
     pub device: &'a mut D,
     pub model: &'a mut Transformer<D>,
     pool: &'a KvPool,
-    blocks_a_sequence: usize,
+    blocks_per_sequence: usize,
     logits: Vec<f32>,
-    chosen: Vec<SampledToken>,
+    sampled: Vec<SampledToken>,
     finite: bool,
 }
 
@@ -29,10 +29,10 @@ impl<'a, D: Device> ByHand<'a, D> {
         model: &'a mut Transformer<D>,
         pool: &'a KvPool,
         batch: usize,
-        blocks_a_sequence: usize,
+        blocks_per_sequence: usize,
     ) -> Self {
         let logits = vec![0.0; batch * model.config().vocab];
-        Self { device, model, pool, blocks_a_sequence, logits, chosen: Vec::new(), finite: true }
+        Self { device, model, pool, blocks_per_sequence, logits, sampled: Vec::new(), finite: true }
     }
 
     /// True if the last step's logits were finite.
@@ -43,7 +43,7 @@ impl<'a, D: Device> ByHand<'a, D> {
     fn slot(&self, sequence: usize, position: usize) -> RowSlot {
         let size = self.pool.shape().block_tokens as usize;
         // A lone prompt may be longer than the sequences of a batch.
-        let block = (sequence * self.blocks_a_sequence + position / size) as u32;
+        let block = (sequence * self.blocks_per_sequence + position / size) as u32;
         RowSlot { position: position as u32, block, offset: (position % size) as u32 }
     }
 
@@ -114,9 +114,9 @@ impl<'a, D: Device> ByHand<'a, D> {
     fn step(&mut self, input: &StepInput<'_>) -> Result<Duration> {
         let (rows, vocab) = (input.logit_rows.len(), self.model.config().vocab);
         let sampler = Sampler::new(&SamplingParams { temperature: 0.0, ..SamplingParams::default() }, &[], 0);
-        let likeliest = sampler.device_params(0, vocab);
-        let choices: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..likeliest }).collect();
-        let (logits, chosen) = (&mut self.logits[..rows * vocab], &mut self.chosen);
+        let greedy = sampler.device_params(0, vocab);
+        let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| SampleRequest { row, ..greedy }).collect();
+        let (logits, sampled) = (&mut self.logits[..rows * vocab], &mut self.sampled);
         let local_groups = &self.model.local_groups(self.pool.shape()).unscheduled(input, self.pool.blocks(), 0..);
         let input = &StepInput { local_groups, ..*input };
         let started = Instant::now();
@@ -124,17 +124,17 @@ impl<'a, D: Device> ByHand<'a, D> {
         let pass = range(if input.decoding > 0 { c"decode" } else { c"prefill" });
         self.model.forward(self.device, self.pool, input, &mut LocalOnly)?;
         drop(pass);
-        let _choose = range(c"choose");
-        let there = self.model.sample(self.device, &choices)?;
-        chosen.clear();
-        if there {
-            self.device.read_sampled(chosen)?;
+        let _sample = range(c"choose");
+        let on_device = self.model.sample(self.device, &requests)?;
+        sampled.clear();
+        if on_device {
+            self.device.read_sampled(sampled)?;
         } else {
             self.model.logits(self.device, rows, logits)?;
         }
         let took = started.elapsed();
-        self.finite = match there {
-            true => chosen.len() == rows && chosen.iter().all(|c| c.token.is_some()),
+        self.finite = match on_device {
+            true => sampled.len() == rows && sampled.iter().all(|c| c.token.is_some()),
             false => logits.iter().all(|l| l.is_finite()),
         };
         Ok(took)

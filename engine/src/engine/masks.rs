@@ -1,5 +1,4 @@
-//! Which tokens answers under a grammar may go on with. It is found out by
-//! threads of its own while the device computes the step that needs it.
+//! Token masks for structured output. A thread pool computes each mask while the device runs the step that needs it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
@@ -7,64 +6,66 @@ use std::thread;
 
 use crate::model::structured_output::{Constraint, GrammarMatcher, TokenMask};
 
-/// Threads are started with the first answer that needs them: one for every few cores.
-const CORES_EACH: usize = 4;
-const MOST_THREADS: usize = 8;
+/// The threads start with the first request that has a grammar.
+const CORES_PER_THREAD: usize = 4;
+const MAX_THREADS: usize = 8;
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// The threads.
+/// The thread pool.
 #[derive(Default)]
 pub(super) struct Masks {
     threads: Vec<Sender<Work>>,
     next: usize,
 }
 
-/// What a guide says before a token is chosen.
-pub(super) struct Step {
-    pub guide: GrammarMatcher,
+/// The state of a grammar before the next token is sampled.
+pub(super) struct GrammarState {
+    pub matcher: GrammarMatcher,
     pub allowed: TokenMask,
-    /// Only an end may follow.
-    pub over: bool,
+    /// The grammar is complete, so the output must end.
+    pub is_terminated: bool,
 }
 
-/// A step that is being found out.
-pub(super) struct Pending(Receiver<Result<Step, String>>);
+/// A mask that is being computed.
+pub(super) struct Pending(Receiver<Result<GrammarState, String>>);
 
 impl Pending {
-    /// Waits for it. The error is for the client.
-    pub(super) fn wait(self) -> Result<Step, String> {
+    /// The error is the message for the client.
+    pub(super) fn wait(self) -> Result<GrammarState, String> {
         self.0.recv().unwrap_or_else(|_| Err("the answer's grammar cannot be followed".into()))
     }
 }
 
 impl Masks {
-    /// Begins an answer that has `generated` these tokens already.
+    /// Computes the first mask of a request, after the tokens that it has `generated` before it was resumed.
     pub(super) fn begin(&mut self, constraint: Constraint, generated: Vec<u32>) -> Pending {
-        self.find(move || constraint.matcher(&generated).ok_or_else(|| "the answer's grammar is not compiled".into()))
+        self.compute(move || {
+            constraint.matcher(&generated).ok_or_else(|| "the answer's grammar is not compiled".into())
+        })
     }
 
-    /// The answer that `guide` follows goes on with `token`.
-    pub(super) fn go_on(&mut self, mut guide: GrammarMatcher, token: u32) -> Pending {
-        self.find(move || guide.accept(token).map(|()| guide))
+    /// Computes the mask after `token`.
+    pub(super) fn advance(&mut self, mut matcher: GrammarMatcher, token: u32) -> Pending {
+        self.compute(move || matcher.accept(token).map(|()| matcher))
     }
 
-    fn find(&mut self, guide: impl FnOnce() -> Result<GrammarMatcher, String> + Send + 'static) -> Pending {
+    fn compute(&mut self, matcher: impl FnOnce() -> Result<GrammarMatcher, String> + Send + 'static) -> Pending {
         if self.threads.is_empty() {
             let cores = thread::available_parallelism().map_or(1, usize::from);
-            self.threads.extend((0..(cores / CORES_EACH).clamp(1, MOST_THREADS)).filter_map(start));
+            self.threads.extend((0..(cores / CORES_PER_THREAD).clamp(1, MAX_THREADS)).filter_map(start));
         }
-        let (found, pending) = sync_channel(1);
+        let (sender, pending) = sync_channel(1);
         let work = move || {
-            let step = guide().and_then(|mut guide| {
-                let (over, allowed) = (guide.is_terminated(), guide.next_token_mask()?);
-                Ok(Step { guide, allowed, over })
+            let state = matcher().and_then(|mut matcher| {
+                let (is_terminated, allowed) = (matcher.is_terminated(), matcher.next_token_mask()?);
+                Ok(GrammarState { matcher, allowed, is_terminated })
             });
             // The request may have ended meanwhile.
-            let _ = found.send(step);
+            let _ = sender.send(state);
         };
         self.next = (self.next + 1) % self.threads.len().max(1);
-        // Without a thread the sender is dropped, and whoever waits is told.
+        // Without a thread the sender is dropped, so `Pending::wait` fails.
         if let Some(thread) = self.threads.get(self.next) {
             let _ = thread.send(Box::new(work));
         }
@@ -74,7 +75,7 @@ impl Masks {
 
 fn start(number: usize) -> Option<Sender<Work>> {
     let (sender, work) = channel::<Work>();
-    // Grammars are clients' own: one that breaks the library ends its answer, not the thread.
+    // Grammars come from clients. One that makes the library panic fails its request, and the thread continues.
     let run = move || work.into_iter().for_each(|work| drop(catch_unwind(AssertUnwindSafe(work))));
     match thread::Builder::new().name(format!("mask-{number}")).spawn(run) {
         Ok(_) => Some(sender),

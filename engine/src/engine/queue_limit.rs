@@ -28,7 +28,7 @@ impl QueueLimit {
 
     /// A full queue still takes requests of a tenant that has less than an equal share of the limit. With k tenants,
     /// the queue can thus reach `limit * (1 + 1/2 + … + 1/k)`.
-    pub fn has_room_for(&self, tenant: u64) -> bool {
+    pub fn admits(&self, tenant: u64) -> bool {
         if self.waiting() < self.limit {
             return true;
         }
@@ -58,7 +58,7 @@ mod tests {
 
     fn flood(queue: &mut QueueLimit, tenant: u64) -> usize {
         let before = queue.waiting();
-        while queue.has_room_for(tenant) && queue.waiting() < 100 {
+        while queue.admits(tenant) && queue.waiting() < 100 {
             queue.add(tenant);
         }
         queue.waiting() - before

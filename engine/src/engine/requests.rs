@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
 use super::handle::{FinishReason, Output, Request};
-use super::masks::{Masks, Pending, Step};
+use super::masks::{GrammarState, Masks, Pending};
 use crate::device::{SampleRequest, SampledToken};
 use crate::model::sampler::{Sampler, TokenLogprobs};
 use crate::schedule::batch::BatchItem;
@@ -38,18 +38,18 @@ pub(super) struct Client {
 struct Ahead {
     token: u32,
     sampler: Sampler,
-    grammar: Option<Step>,
+    grammar: Option<GrammarState>,
 }
 
 /// The allowed next tokens.
 enum Mask {
     Pending(Pending),
     /// The mask has been received, or computing it failed.
-    Known(Box<Result<Step, String>>),
+    Known(Box<Result<GrammarState, String>>),
 }
 
 impl Mask {
-    fn wait(self) -> Result<Step, String> {
+    fn wait(self) -> Result<GrammarState, String> {
         match self {
             Self::Pending(pending) => pending.wait(),
             Self::Known(step) => *step,
@@ -61,8 +61,8 @@ impl Mask {
 pub(super) enum Computed<'a> {
     /// Its rows of logits, `[item.logits, vocab]`.
     Logits(&'a mut [f32]),
-    /// The tokens that the device sampled for its [requests](Clients::choices).
-    Chosen(std::vec::IntoIter<SampledToken>),
+    /// The tokens that the device sampled for its [requests](Clients::sample_requests).
+    Sampled(std::vec::IntoIter<SampledToken>),
 }
 
 /// A sequence's state after a step.
@@ -159,7 +159,11 @@ impl Clients {
 
     /// The sampling requests of the items that reach the end of their sequence, each with the item's index: one, and one
     /// more for each proposed token. A request that allows no token fails here.
-    pub(super) fn choices(&mut self, items: &[BatchItem], vocab: usize) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
+    pub(super) fn sample_requests(
+        &mut self,
+        items: &[BatchItem],
+        vocab: usize,
+    ) -> (Vec<usize>, Vec<SampleRequest<'_>>) {
         let mut index = BTreeMap::new();
         for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
             match self.by_seq.get(&item.seq).map(|client| client.sampler.check(vocab)) {
@@ -172,14 +176,16 @@ impl Clients {
         for (i, client) in self.by_seq.iter_mut().filter_map(|(seq, client)| Some((*index.get(seq)?, client))) {
             let BatchItem { logits, proposal, .. } = &items[i];
             client.look_ahead(proposal, &mut self.masks);
-            requests.extend(client.choices(logits.end - 1 - proposal.len() as u32, vocab).map(|request| (i, request)));
+            requests.extend(
+                client.sample_requests(logits.end - 1 - proposal.len() as u32, vocab).map(|request| (i, request)),
+            );
         }
         requests
     }
 
     /// True if a sequence of this length and `limit` continues after the token being sampled, unless that is a stop
     /// token.
-    pub(super) fn goes_on(&self, seq: SeqId, tokens: usize, limit: usize) -> bool {
+    pub(super) fn continues(&self, seq: SeqId, tokens: usize, limit: usize) -> bool {
         let client = self.by_seq.get(&seq);
         client.is_some_and(|client| client.generated + 1 < client.max_tokens && tokens + 1 < limit)
     }
@@ -248,27 +254,27 @@ impl Clients {
     ) -> ControlFlow<Verdict, u32> {
         let Some(client) = self.by_seq.get_mut(&seq) else { return ControlFlow::Break(Verdict::Over) };
         let step = match client.mask.take().map(Mask::wait).transpose() {
-            Ok(Some(step)) if step.over => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
+            Ok(Some(step)) if step.is_terminated => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
             Ok(step) => step,
             Err(message) => {
                 self.fail(seq, message);
                 return ControlFlow::Break(Verdict::Over);
             }
         };
-        let chosen = match computed {
+        let sampled = match computed {
             Computed::Logits(logits) => {
                 client.sampler.sample_allowed(&mut logits[row], step.as_ref().map(|step| step.allowed.bits()))
             }
-            Computed::Chosen(tokens) => match tokens.next() {
-                Some(chosen) => client.sampler.accept(chosen),
+            Computed::Sampled(tokens) => match tokens.next() {
+                Some(sampled) => client.sampler.accept(sampled),
                 None => {
                     client.mask = step.map(|step| Mask::Known(Box::new(Ok(step))));
                     return ControlFlow::Break(Verdict::Continues);
                 }
             },
         };
-        let (id, logprobs) = match chosen {
-            Ok(chosen) => chosen,
+        let (id, logprobs) = match sampled {
+            Ok(sampled) => sampled,
             Err(error) => {
                 self.fail(seq, error.to_string());
                 return ControlFlow::Break(Verdict::Over);
@@ -281,7 +287,7 @@ impl Clients {
             Some(Ahead { grammar, .. }) => grammar.map(|step| Mask::Known(Box::new(Ok(step)))),
             None => {
                 client.ahead.clear();
-                step.map(|step| Mask::Pending(self.masks.go_on(step.guide, id)))
+                step.map(|step| Mask::Pending(self.masks.advance(step.matcher, id)))
             }
         };
         client.send(Output::Token { id, logprobs });
@@ -315,9 +321,11 @@ impl Clients {
 
 impl Client {
     /// The grammar's state for the next token, if there is a grammar; an error if it allows no token or has failed.
-    fn grammar(&self) -> Result<Option<&Step>, ()> {
+    fn grammar(&self) -> Result<Option<&GrammarState>, ()> {
         match &self.mask {
-            Some(Mask::Known(step)) => step.as_ref().as_ref().ok().filter(|step| !step.over).map(Some).ok_or(()),
+            Some(Mask::Known(step)) => {
+                step.as_ref().as_ref().ok().filter(|step| !step.is_terminated).map(Some).ok_or(())
+            }
             _ => Ok(None),
         }
     }
@@ -334,8 +342,8 @@ impl Client {
             };
             let mut sampler = sampler.clone();
             let is_sampled = sampler.accept(SampledToken { token: Some(token), logprobs: None }).is_ok();
-            match grammar.map(|step| masks.go_on(step.guide.clone(), token).wait()).transpose() {
-                Ok(grammar) if is_sampled && grammar.as_ref().is_none_or(|step| !step.over) => {
+            match grammar.map(|step| masks.advance(step.matcher.clone(), token).wait()).transpose() {
+                Ok(grammar) if is_sampled && grammar.as_ref().is_none_or(|step| !step.is_terminated) => {
                     self.ahead.push_back(Ahead { token, sampler, grammar });
                 }
                 _ => return,
@@ -344,7 +352,7 @@ impl Client {
     }
 
     /// The sampling requests for the rows of logits from `first` on.
-    fn choices(&self, first: u32, vocab: usize) -> impl Iterator<Item = SampleRequest<'_>> {
+    fn sample_requests(&self, first: u32, vocab: usize) -> impl Iterator<Item = SampleRequest<'_>> {
         let next = self.grammar().ok().map(|grammar| (&self.sampler, grammar));
         let states = next.into_iter().chain(self.ahead.iter().map(|ahead| (&ahead.sampler, ahead.grammar.as_ref())));
         states.zip(first..).map(move |((sampler, grammar), row)| SampleRequest {

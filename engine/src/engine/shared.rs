@@ -59,8 +59,8 @@ impl Shared {
             return Err(Rejected::TooLong { tokens, limit });
         }
         let (mut queue, tenant) = (self.lock_queue(), request.flow.tenant);
-        let has_place = is_resumed || queue.has_room_for(tenant);
-        if !has_place || self.inbox.try_send(Command::Submit(submission)).is_err() {
+        let is_admitted = is_resumed || queue.admits(tenant);
+        if !is_admitted || self.inbox.try_send(Command::Submit(submission)).is_err() {
             return Err(Rejected::Overloaded { waiting: queue.waiting() });
         }
         queue.add(tenant);

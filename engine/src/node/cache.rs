@@ -18,7 +18,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Starts the threads, and enters their addresses and hooks in `assembly`, whose pools must be complete. Without
+    /// Starts the threads, and records their addresses and hooks in `assembly`, whose pools must be complete. Without
     /// an `engine`'s pool, the main pool is the one that is lent.
     pub(super) fn start(
         config: &NodeConfig,
@@ -55,8 +55,8 @@ impl Cache {
         self.disk.clone().map(|disk| disk as _)
     }
 
-    /// Hands the cached blocks on to peers and writes them to the disk, as far as that is possible by `deadline`.
-    pub(super) fn hand_on(&self, deadline: Instant) {
+    /// Hands the cached blocks over to peers and writes them to the disk, as far as that is possible by `deadline`.
+    pub(super) fn hand_over(&self, deadline: Instant) {
         self.service.drain();
         self.disk.iter().for_each(|disk| disk.flush(deadline));
         while !self.service.is_drained() && Instant::now() < deadline {

@@ -89,8 +89,8 @@ fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) 
 }
 
 impl DeviceName {
-    /// Enters a GPU's place in `rdma`, if the driver and sysfs know it. Ports near it are preferred, unless `rdma` names
-    /// another place.
+    /// Records the GPU's PCI location in `rdma`, if the driver and sysfs know it. The closest ports are then preferred,
+    /// unless `rdma` already has a preference.
     pub fn locate(self, rdma: &mut VerbsConfig) {
         let Self::Cuda(ordinal) = self else { return };
         let gpu = driver::address(ordinal).map(Near::Pci).unwrap_or_default();

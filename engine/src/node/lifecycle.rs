@@ -18,11 +18,11 @@ impl Node {
         }
     }
 
-    /// Stops a draining node once no KV memory is on loan and its cache is handed on, or at `deadline`.
+    /// Stops a draining node once no KV memory is on loan and its cache is handed over, or at `deadline`.
     pub fn shut_down(self, deadline: Instant) {
         wait_until_drained(self.view(), deadline);
         if self.lost().reason().is_none() {
-            self.cache.hand_on(deadline);
+            self.cache.hand_over(deadline);
         }
         self.stop();
     }

@@ -143,7 +143,7 @@ pub struct NodeConfig {
     pub host_tier: HostTierConfig,
     /// Whether cached blocks are copied to and from other nodes.
     pub shares_cache: bool,
-    /// The cluster's nodes only meet, so their departures are not logged.
+    /// The cluster exists only briefly, so the loss of a member is not logged.
     pub is_transient: bool,
     pub disk: Option<DiskConfig>,
     /// Pin threads to cores.
@@ -461,7 +461,7 @@ impl Node {
         let cuts = pools.as_ref().map_or_else(Vec::new, RankPools::cuts);
         pools.into_iter().for_each(|pools| assembly.rmanager.lent_pool().set_ranks(pools));
         if let Some(leader) = &leader {
-            leader.rank.group.answer_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
+            leader.rank.group.serve_followers(assembly.link.leases.clone(), assembly.rmanager.lent_pool().clone())?;
         }
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);

@@ -17,7 +17,7 @@ const PIECE: usize = 16 << 10;
 /// Ranks arrive at nearly the same time, and waking a thread would take longer than most waits.
 const SPIN: Duration = Duration::from_micros(200);
 /// Interval at which a sleeping rank checks whether the instance has ended.
-const NAP: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a rank that has lost a peer waits to be told the cause.
 const CAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -94,20 +94,20 @@ impl AllReduce {
             self.watch.check()?;
             match started.elapsed() < SPIN {
                 true => std::thread::yield_now(),
-                false => self.transport.wait(NAP).map_err(|error| self.watch.fail(error))?,
+                false => self.transport.wait(CHECK_INTERVAL).map_err(|error| self.watch.fail(error))?,
             }
         }
     }
 
     fn poll(&mut self) -> Result<(), Ending> {
-        let (Self { transport, greeting, partners, spare, .. }, mut lost, mut strangers) =
+        let (Self { transport, greeting, partners, spare, .. }, mut lost, mut unknown_peers) =
             (&mut *self, None, Vec::new());
         let polled = transport.poll(&mut |event| match event {
             Event::Accepted { peer, hello } => {
                 let index = greeting.accept(hello);
                 match partners.iter_mut().find(|partner| partner.id.is_none() && Some(partner.peer.index) == index) {
                     Some(partner) => partner.id = Some(peer),
-                    None => strangers.push(peer),
+                    None => unknown_peers.push(peer),
                 }
             }
             Event::Message { peer, payload } => {
@@ -127,7 +127,7 @@ impl AllReduce {
             }
             Event::Connected { .. } | Event::Notified { .. } => {}
         });
-        strangers.into_iter().for_each(|peer| transport.disconnect(peer));
+        unknown_peers.into_iter().for_each(|peer| transport.disconnect(peer));
         polled.map_err(|error| self.watch.fail(error))?;
         lost.map_or(Ok(()), |(index, reason)| Err(self.lost(index, reason)))
     }

@@ -39,7 +39,7 @@ impl Group {
     pub fn serve_blocks(&self, pool: Arc<KvPool>) -> std::io::Result<()> {
         // Pinning the buffer later would stall steps.
         let mut staging = Staging::new(&pool).map_err(std::io::Error::other)?;
-        self.links.serve(Topic::Blocks, move |request| staging.answer(&pool, request))
+        self.links.serve(Topic::Blocks, move |request| staging.reply(&pool, request))
     }
 }
 
@@ -57,7 +57,7 @@ impl Staging {
         Ok(Self { copier, memory })
     }
 
-    fn answer(&mut self, pool: &KvPool, request: &[u8]) -> anyhow::Result<Vec<u8>> {
+    fn reply(&mut self, pool: &KvPool, request: &[u8]) -> anyhow::Result<Vec<u8>> {
         let (((layers, blocks), kv), shape) = (codec::decode_header::<Request>(request)?, pool.shape());
         let is_in_pool = layers.end <= shape.layers as usize && blocks.iter().all(|block| *block < pool.blocks());
         ensure!(is_in_pool && !layers.is_empty(), "the blocks are outside the pool");

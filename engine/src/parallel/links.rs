@@ -24,7 +24,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a rank may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the last frame may take to leave.
-const FAREWELL_TIMEOUT: Duration = Duration::from_millis(300);
+const LAST_FRAME_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The first byte of a frame.
 mod kind {
@@ -368,16 +368,16 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let Err(ending) = self.serve();
-        let farewell = match self.watch.end(ending) {
+        let last_frame = match self.watch.end(ending) {
             Ending::Stopped => vec![kind::STOPPED],
             Ending::Failed(reason) => [&[kind::FAILED], reason.as_bytes()].concat(),
         };
         for link in &mut self.links {
             // Dropping the senders wakes the threads that wait for messages.
-            (link.queues, link.frames) = (Vec::new(), [farewell.clone()].into());
+            (link.queues, link.frames) = (Vec::new(), [last_frame.clone()].into());
         }
         // The instance has ended already, so further errors change nothing.
-        let deadline = Instant::now() + FAREWELL_TIMEOUT;
+        let deadline = Instant::now() + LAST_FRAME_TIMEOUT;
         while Instant::now() < deadline && self.links.iter().any(|link| link.id.is_some()) {
             self.links.iter_mut().for_each(|link| drop(link.flush(&mut *self.transport)));
             let _ = (self.poll(), self.transport.wait(Duration::from_millis(10)));
@@ -436,13 +436,13 @@ impl Worker {
     }
 
     fn poll(&mut self) -> Result<usize, Ending> {
-        let (Self { transport, links, greeting, watch, .. }, mut ending, mut strangers) = (self, None, Vec::new());
+        let (Self { transport, links, greeting, watch, .. }, mut ending, mut unknown_peers) = (self, None, Vec::new());
         let events = transport.poll(&mut |event| match event {
             Event::Accepted { peer, hello } => {
                 let index = greeting.accept(hello);
                 match links.iter_mut().find(|link| link.id.is_none() && Some(link.peer.index) == index) {
                     Some(link) => link.id = Some(peer),
-                    None => strangers.push(peer),
+                    None => unknown_peers.push(peer),
                 }
             }
             Event::Message { peer, payload } => {
@@ -457,7 +457,7 @@ impl Worker {
             }
             Event::Connected { .. } | Event::Notified { .. } => {}
         });
-        strangers.into_iter().for_each(|peer| transport.disconnect(peer));
+        unknown_peers.into_iter().for_each(|peer| transport.disconnect(peer));
         ending.map_or_else(|| events.map_err(|error| watch.fail(error)), Err)
     }
 }

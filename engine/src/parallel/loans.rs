@@ -48,9 +48,9 @@ impl Group {
         Ok(view)
     }
 
-    /// On the leader: answers an empty call with the time that the `leases` have left, and applies the followers'
+    /// On the leader: replies to an empty call with the time that the `leases` have left, and applies the followers'
     /// placements to `loans`.
-    pub fn answer_followers(&self, leases: Leases, loans: Arc<LentPool>) -> std::io::Result<()> {
+    pub fn serve_followers(&self, leases: Leases, loans: Arc<LentPool>) -> std::io::Result<()> {
         self.links.serve(Topic::Loans, move |request| {
             let mut out = Vec::new();
             if request.is_empty() {
@@ -97,7 +97,7 @@ pub struct LeaseCopy {
 }
 
 impl LeaseCopy {
-    /// The remaining times count from the question, so no lease ends later here than at the leader, whatever the clocks.
+    /// The remaining times count from the call, so no lease ends later here than at the leader, whatever the clocks.
     pub(super) fn refresh(&self) -> Result<(), Ending> {
         let (_updating, asked) = (self.updating.lock(), Instant::now());
         let reply = self.caller.call(Topic::Loans, [(LEADER, Vec::new())])?.concat();

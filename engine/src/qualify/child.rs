@@ -81,8 +81,8 @@ struct Process {
     child: Child,
     /// Its standard output and error.
     lines: Receiver<String>,
-    /// The last line that was no reply.
-    last_words: String,
+    /// The last line that was not a reply.
+    last_line: String,
 }
 
 impl Process {
@@ -92,7 +92,7 @@ impl Process {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("distkv").args([SUBCOMMAND, "--log", "warn"]).env("RUST_BACKTRACE", "0");
         let child = command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
-        let process = Self { child, lines, last_words: String::new() };
+        let process = Self { child, lines, last_line: String::new() };
         let forward = move || {
             let mut lines = BufReader::new(output).split(b'\n').map_while(Result::ok);
             lines.try_for_each(|line| sender.send(String::from_utf8_lossy(&line).into_owned()))
@@ -124,14 +124,14 @@ impl Process {
             }
             tracing::debug!("{line}");
             if !line.trim().is_empty() && !line.starts_with("note: ") {
-                self.last_words = line;
+                self.last_line = line;
             }
         }
     }
 
     fn ending(&mut self) -> Verdict {
         let Some(status) = self.wait() else { return Verdict::Failed("the check closed its output".into()) };
-        let problem = format!("the check's process ended ({status}) {}", self.last_words).trim_end().to_owned();
+        let problem = format!("the check's process ended ({status}) {}", self.last_line).trim_end().to_owned();
         // These come from outside: a terminal, a scheduler or the out-of-memory killer.
         let was_killed = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM].map(|signal| Some(signal.as_raw()));
         if was_killed.contains(&status.signal()) { Verdict::Inconclusive(problem) } else { Verdict::Failed(problem) }

@@ -177,10 +177,10 @@ fn shorten_ids(message: &mut Value) {
     calls.into_iter().flatten().for_each(|call| shorten(&mut call["id"]));
 }
 
-/// Drops empty answers and makes user and assistant alternate, for the templates that insist on it.
+/// Drops empty assistant messages and makes user and assistant alternate, for the templates that insist on it.
 fn fit_order(messages: &mut Vec<Value>, probe: &Probe<'_>, ending: Ending) {
     let is_empty = |message: &Value| is(message, "assistant") && content(message).is_empty() && !has_calls(message);
-    if messages.iter().any(is_empty) && !probe.accepts_empty_answer() {
+    if messages.iter().any(is_empty) && !probe.accepts_empty_assistant_message() {
         let continued = messages.pop_if(|_| ending == Ending::ContinueMessage);
         messages.retain(|message| !is_empty(message));
         messages.extend(continued);
@@ -192,13 +192,13 @@ fn fit_order(messages: &mut Vec<Value>, probe: &Probe<'_>, ending: Ending) {
         return;
     }
     // Tool calls and their results do not count as the assistant's turn in these templates.
-    let needs_answer = !probe.accepts_user_after_result();
+    let needs_assistant_message = !probe.accepts_user_after_result();
     for message in std::mem::take(messages) {
         let last = messages.last_mut().filter(|last| !is(last, "system"));
         let in_tool_loop = last.as_ref().is_some_and(|last| is(last, "tool") || has_calls(last));
         match (last, message["role"].as_str()) {
             (None, Some("assistant" | "tool")) => messages.push(json!({"role": "user", "content": FILLER})),
-            (_, Some("user")) if in_tool_loop && needs_answer => {
+            (_, Some("user")) if in_tool_loop && needs_assistant_message => {
                 messages.push(json!({"role": "assistant", "content": FILLER}));
             }
             (Some(last), Some(role @ ("user" | "assistant"))) if is(last, role) && !in_tool_loop => {

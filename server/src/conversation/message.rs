@@ -34,9 +34,9 @@ fn message(index: usize, value: &Value, media: Media) -> Result<Value, ApiError>
     let is_reasoning = |part: &Value| part["type"] == "thinking" || part["type"] == "redacted_thinking";
     let mut text = match &value["content"] {
         Value::Array(parts) if parts.iter().any(is_reasoning) => {
-            let (thoughts, parts): (Vec<_>, Vec<_>) = parts.iter().cloned().partition(is_reasoning);
-            for thought in thoughts {
-                reasoning += &content::text(&field(".content"), &thought["thinking"], Media::Replace)?;
+            let (reasoning_parts, parts): (Vec<_>, Vec<_>) = parts.iter().cloned().partition(is_reasoning);
+            for part in reasoning_parts {
+                reasoning += &content::text(&field(".content"), &part["thinking"], Media::Replace)?;
             }
             content::text(&field(".content"), &parts.into(), media)?
         }

@@ -1,6 +1,6 @@
 //! Finds out what a chat template can show, by rendering small conversations.
 //!
-//! The answers depend on the template and not on a conversation's history, so a message is fitted the same way in every
+//! The results depend on the template and not on a conversation's history, so a message is fitted the same way in every
 //! turn and stays in the prefix cache.
 
 use std::cell::OnceCell;
@@ -145,7 +145,7 @@ impl<'a> Probe<'a> {
         self.shows(&[say("user", "u"), calls(&IDS[..1]), result("tool", IDS[0]), say("user", "u")], &[])
     }
 
-    pub(super) fn accepts_empty_answer(&self) -> bool {
+    pub(super) fn accepts_empty_assistant_message(&self) -> bool {
         self.shows(&[say("user", "u"), say("assistant", ""), say("user", "u")], &[])
     }
 

@@ -41,7 +41,7 @@ pub struct Runner {
     directory: Arc<dyn Directory>,
     stats: IngressStats,
     seen: Mutex<Seen>,
-    guides: Option<Arc<GrammarCompiler>>,
+    compiler: Option<Arc<GrammarCompiler>>,
 }
 
 #[derive(Default)]
@@ -75,20 +75,20 @@ impl Runner {
         directory: Arc<dyn Directory>,
         stats: IngressStats,
     ) -> Self {
-        Self { identity, engine, keys, directory, stats, seen: Mutex::default(), guides: None }
+        Self { identity, engine, keys, directory, stats, seen: Mutex::default(), compiler: None }
     }
 
     /// Enables grammar compilation for structured output. Without it, such requests fail here and fail over.
-    pub fn with_guides(mut self, guides: Arc<GrammarCompiler>) -> Self {
-        self.guides = Some(guides);
+    pub fn with_guides(mut self, compiler: Arc<GrammarCompiler>) -> Self {
+        self.compiler = Some(compiler);
         self
     }
 
     /// Compiles the request's grammar, which arrives as text.
     async fn compile(&self, request: &mut Request) {
         let Some(constraint) = request.sampling.constraint.clone() else { return };
-        let Some(guides) = self.guides.clone() else { return };
-        let compiled = tokio::task::spawn_blocking(move || guides.compile(constraint.grammar())).await;
+        let Some(compiler) = self.compiler.clone() else { return };
+        let compiled = tokio::task::spawn_blocking(move || compiler.compile(constraint.grammar())).await;
         if let Ok(Ok(compiled)) = compiled {
             request.sampling.constraint = Some(compiled);
         }

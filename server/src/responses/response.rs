@@ -272,7 +272,7 @@ impl ResponseFormatter for ResponsesFormatter {
         frames
     }
 
-    /// Codex gives up on a stream without events, and a comment is none.
+    /// Codex gives up on a stream without events, and an SSE comment does not count as one.
     fn on_idle(&mut self) -> Vec<SseEvent> {
         if self.events.sent == 0 {
             return self.opening();

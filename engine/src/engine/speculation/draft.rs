@@ -98,14 +98,14 @@ impl<D: Device> DraftModel<D> {
         let (tokens, slots, seqs, runs) = (&tokens, &slots, &seqs, &runs);
         let step = StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups: &[] };
         self.model.forward(&mut self.device, &self.pool, &step, &mut LocalOnly)?;
-        for ((index, _), token) in parts.iter().zip(self.likeliest(last_rows.len())?) {
+        for ((index, _), token) in parts.iter().zip(self.sample_greedily(last_rows.len())?) {
             self.slots[*index].tokens.push(token);
         }
         Ok(())
     }
 
     /// Waits for the step. Logits that are not finite give token 0, which verification then rejects.
-    fn likeliest(&mut self, rows: usize) -> Result<Vec<u32>> {
+    fn sample_greedily(&mut self, rows: usize) -> Result<Vec<u32>> {
         let (Self { model, device, .. }, params) = (self, SamplingParams { temperature: 0.0, ..Default::default() });
         let (sampler, vocab) = (Sampler::new(&params, &[], 0), model.config().vocab);
         let requests: Vec<SampleRequest<'_>> = (0..rows as u32).map(|row| sampler.device_params(row, vocab)).collect();

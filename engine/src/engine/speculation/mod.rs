@@ -181,9 +181,9 @@ impl Speculation {
         let look_up = |&(seq, tokens)| Some(((seq, tokens), self.look_up(seq, tokens, fixed.is_some())?));
         let looked_up: Vec<_> = decoding.iter().filter_map(look_up).collect();
         let mut chances: Vec<_> = looked_up.iter().flat_map(|(_, rows)| rows).map(|(_, chance)| *chance).collect();
-        let room = self.max_logits.saturating_sub(admitted);
+        let spare_rows = self.max_logits.saturating_sub(admitted);
         let lowest =
-            if self.config.always { 0.0 } else { outlook.add_rows(&mut chances, room).unwrap_or(f64::INFINITY) };
+            if self.config.always { 0.0 } else { outlook.add_rows(&mut chances, spare_rows).unwrap_or(f64::INFINITY) };
         let (mut proposals, mut to_draft, mut rates) = (Vec::new(), Vec::new(), Vec::new());
         for ((seq, tokens), rows) in looked_up {
             let worthwhile = rows.iter().take_while(|(_, chance)| *chance >= lowest);

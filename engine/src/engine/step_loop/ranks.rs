@@ -90,7 +90,7 @@ impl<D: Device + 'static> Engine<D> {
         let items = &iteration.batch.items;
         let may_sample = D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item));
         let (sampled, requests) =
-            if may_sample { clients.choices(items, model.config().vocab) } else { Default::default() };
+            if may_sample { clients.sample_requests(items, model.config().vocab) } else { Default::default() };
         let sampled: Vec<_> = sampled.into_iter().map(|index| items[index].seq).collect();
         leader.ask(
             device,
@@ -120,7 +120,7 @@ impl<D: Device + 'static> Engine<D> {
         let scheduler = &mut self.iteration.scheduler;
         for item in items.iter().filter(|item| item.ends && item.proposal.is_empty()) {
             let limit = scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
-            if self.clients.goes_on(item.seq, item.end(), limit) {
+            if self.clients.continues(item.seq, item.end(), limit) {
                 scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
             }
         }

@@ -38,11 +38,11 @@ impl<D: Device + 'static> Engine<D> {
             model.hidden(device, rows, hidden)?;
         }
         if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
-            let (sampled_items, requests) = clients.choices(items, vocab);
+            let (sampled_items, requests) = clients.sample_requests(items, vocab);
             if model.sample(device, &requests)? {
                 for item in sampled_items.iter().map(|i| &items[*i]).filter(|item| item.proposal.is_empty()) {
                     let limit = iteration.scheduler.get(item.seq).map_or(0, |sequence| sequence.limit);
-                    if clients.goes_on(item.seq, item.end(), limit) {
+                    if clients.continues(item.seq, item.end(), limit) {
                         iteration.scheduler.handle(Event::Sampling(item.seq, item.logits.end - 1));
                     }
                 }
@@ -93,7 +93,7 @@ impl<D: Device + 'static> Engine<D> {
                     .for_each(|(row, position)| tap(item.seq, position, row));
             }
             let computed = match &mut sampled {
-                Some(sampled) => Computed::Chosen(sampled.remove(&item.seq).unwrap_or_default().into_iter()),
+                Some(sampled) => Computed::Sampled(sampled.remove(&item.seq).unwrap_or_default().into_iter()),
                 None => Computed::Logits(&mut self.logits[logits]),
             };
             tokens.clear();
