@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::Disk;
-use super::network::{Arrival, Slot};
+use super::instance::{Effect, Payload};
+use super::network::{Arrival, Port, Slot};
 use crate::control::controller::{Config, Controller, Input, LocalStats, Note, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
@@ -16,28 +17,6 @@ use crate::kv::rblock::{InstanceId, KvShape, LoanId};
 use crate::kv::tiers::DiskIndex;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Lendable;
-
-/// A network operation requested by the controller.
-#[derive(Clone, Debug)]
-pub enum Call {
-    /// Opens a control connection. Results in `Arrival::Connected` or `Arrival::ConnectFailed`.
-    Dial {
-        /// Id of this connection attempt.
-        ask: u64,
-        address: String,
-    },
-    Send {
-        conn: u64,
-        bytes: Vec<u8>,
-    },
-    Datagram {
-        to: Slot,
-        bytes: Vec<u8>,
-    },
-    Close {
-        conn: u64,
-    },
-}
 
 /// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
@@ -86,11 +65,10 @@ pub struct Control {
     next_ask: u64,
     creditors: BTreeMap<InstanceId, Slot>,
     lent: u32,
-    calls: Vec<Call>,
-    events: Vec<EngineEvent>,
-    notes: Vec<Note>,
+    pub effects: Vec<Effect>,
+    pub events: Vec<EngineEvent>,
     /// The time of a request to clear the cache that has not been carried out.
-    clear: Option<u64>,
+    pub clear: Option<u64>,
 }
 
 /// The simulated cluster's id.
@@ -148,9 +126,8 @@ impl Control {
             next_ask: 0,
             creditors: BTreeMap::new(),
             lent: 0,
-            calls: Vec::new(),
+            effects: Vec::new(),
             events: Vec::new(),
-            notes: Vec::new(),
             clear: None,
         }
     }
@@ -176,7 +153,7 @@ impl Control {
     }
 
     /// Handles a datagram or an event on a control connection.
-    pub fn arrived(&mut self, now: Duration, arrival: Arrival<Vec<u8>>) {
+    pub fn arrived(&mut self, now: Duration, arrival: Arrival<Payload>) {
         match arrival {
             Arrival::Connected { conn, ask } => {
                 if let Some(address) = self.asks.remove(&ask) {
@@ -189,7 +166,10 @@ impl Control {
                 }
             }
             Arrival::Accepted { conn, .. } => self.feed(now, Input::PeerAccepted { conn }),
-            Arrival::Message { conn, message } => self.feed(now, Input::PeerMessage { conn, bytes: &message }),
+            Arrival::Message { conn, message: Payload::Control(bytes) } => {
+                self.feed(now, Input::PeerMessage { conn, bytes: &bytes });
+            }
+            Arrival::Message { .. } => unreachable!("a control connection carries only control messages"),
             Arrival::Closed { conn } => self.feed(now, Input::PeerClosed { conn }),
             Arrival::Datagram { from, bytes } => {
                 self.feed(now, Input::Datagram { from: gossip(from), bytes: &bytes });
@@ -200,24 +180,6 @@ impl Control {
             self.events.push(EngineEvent::MemoryReturned);
         }
         self.lent = lent;
-    }
-
-    pub fn take_clear(&mut self) -> Option<u64> {
-        self.clear.take()
-    }
-
-    /// Drains the pending network operations.
-    pub fn take_calls(&mut self) -> Vec<Call> {
-        std::mem::take(&mut self.calls)
-    }
-
-    /// Drains the pending notifications for the engine.
-    pub fn take_events(&mut self) -> Vec<EngineEvent> {
-        std::mem::take(&mut self.events)
-    }
-
-    pub fn take_notes(&mut self) -> Vec<Note> {
-        std::mem::take(&mut self.notes)
     }
 
     pub fn feed(&mut self, now: Duration, input: Input<'_>) {
@@ -235,15 +197,18 @@ impl Control {
     fn output(&mut self, output: Output) {
         match output {
             Output::Datagram { to, bytes } => {
-                self.calls.push(Call::Datagram { to: Slot::from(to.port() - 1), bytes });
+                self.effects.push(Effect::Datagram { to: Slot::from(to.port() - 1), bytes });
             }
             Output::Connect { address } => {
                 self.next_ask += 1;
-                self.asks.insert(self.next_ask, address.clone());
-                self.calls.push(Call::Dial { ask: self.next_ask, address });
+                self.effects.push(Effect::Dial { to: slot_of(&address), port: Port::Control, ask: self.next_ask });
+                self.asks.insert(self.next_ask, address);
             }
-            Output::Send { conn, bytes } => self.calls.push(Call::Send { conn, bytes }),
-            Output::Disconnect { conn } => self.calls.push(Call::Close { conn }),
+            Output::Send { conn, bytes } => {
+                let (bytes, payload) = (bytes.len() as u64, Payload::Control(bytes));
+                self.effects.push(Effect::Send { conn, bytes, since: None, payload });
+            }
+            Output::Disconnect { conn } => self.effects.push(Effect::Close { conn }),
             Output::Granted { request, loans } => {
                 let held =
                     |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
@@ -265,7 +230,10 @@ impl Control {
                 self.creditors.remove(&instance);
                 self.events.push(EngineEvent::CreditorLost(instance));
             }
-            Output::Note(note) => self.notes.push(note),
+            Output::Note(note) => {
+                self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
+                self.effects.push(Effect::Log(format!("{note:?}")));
+            }
             Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
             Output::ClearCache { at_ms } => self.clear = Some(at_ms),
             Output::Drained => {}

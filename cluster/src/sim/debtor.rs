@@ -8,8 +8,9 @@ use distkv_fabric::Address;
 
 use super::control::slot_of;
 use super::cost::CostModel;
+use super::instance::{Effect, Payload};
 use super::network::{Port, Slot};
-use super::packet::{LaneCall, Packet};
+use super::packet::Packet;
 use super::toy::{Memory, Partial};
 use crate::kv::exchange::{QueryDtype, SLOTS};
 use crate::kv::heads::{AttentionShape, LayerAttention};
@@ -35,17 +36,18 @@ const MESSAGE_OVERHEAD: u64 = 64;
 pub struct Link {
     ask: u64,
     conn: Option<u64>,
-    /// Sends queued until the connection is established.
-    held: Vec<LaneCall>,
+    /// The arguments of the sends that wait for the connection to be established.
+    held: Vec<(u64, Option<Duration>, Packet)>,
     partials: [Vec<Partial>; SLOTS],
 }
 
 impl Link {
     /// Sends a packet, or queues it until the connection is established.
-    fn send(&mut self, calls: &mut Vec<LaneCall>, bytes: u64, since: Option<Duration>, packet: Packet) {
-        let conn = self.conn.unwrap_or_default();
-        let calls = if self.conn.is_some() { calls } else { &mut self.held };
-        calls.push(LaneCall::Send { conn, bytes, since, packet });
+    fn send(&mut self, effects: &mut Vec<Effect>, bytes: u64, since: Option<Duration>, packet: Packet) {
+        match self.conn {
+            Some(conn) => effects.push(Effect::Send { conn, bytes, since, payload: Payload::Lane(packet) }),
+            None => self.held.push((bytes, since, packet)),
+        }
     }
 }
 
@@ -61,7 +63,7 @@ pub struct Debtor {
     pub now: Duration,
     hello: Vec<u8>,
     asks: u64,
-    calls: Vec<LaneCall>,
+    pub effects: Vec<Effect>,
     cost: CostModel,
     /// Start time of the current step.
     begun: Duration,
@@ -87,7 +89,7 @@ impl Debtor {
             now: Duration::ZERO,
             hello,
             asks: LANE_ASK | life << 32,
-            calls: Vec::new(),
+            effects: Vec::new(),
             cost: cost.clone(),
             begun: Duration::ZERO,
             first_half_time: None,
@@ -106,15 +108,13 @@ impl Debtor {
     /// Handles an established connection: sends the handshake, then the queued packets.
     pub fn connected(&mut self, ask: u64, conn: u64) {
         let Some((_, lane)) = self.lanes.find(|link| link.ask == ask) else {
-            return self.calls.push(LaneCall::Close { conn });
+            return self.effects.push(Effect::Close { conn });
         };
         lane.link.conn = Some(conn);
         let held = std::mem::take(&mut lane.link.held);
-        lane.link.send(&mut self.calls, MESSAGE_OVERHEAD, None, Packet::Hello(self.hello.clone()));
-        for call in held {
-            if let LaneCall::Send { bytes, since, packet, .. } = call {
-                lane.link.send(&mut self.calls, bytes, since, packet);
-            }
+        lane.link.send(&mut self.effects, MESSAGE_OVERHEAD, None, Packet::Hello(self.hello.clone()));
+        for (bytes, since, packet) in held {
+            lane.link.send(&mut self.effects, bytes, since, packet);
         }
     }
 
@@ -218,13 +218,13 @@ impl Debtor {
     /// Sends the plans and queries of the step that has begun. One simulated round trip of query and partial result
     /// stands in for the round trips of all layers.
     pub fn send_queries(&mut self, is_split: bool) {
-        let Self { lanes, calls, cost, .. } = self;
+        let Self { lanes, effects, cost, .. } = self;
         for half in 0..=u8::from(is_split) {
             if is_split {
                 lanes.select_half(half);
             }
             lanes.send_plans(true, |link, plan| {
-                link.send(calls, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
+                link.send(effects, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
                 Ok(())
             });
             for (_, lane) in lanes.queried() {
@@ -232,7 +232,7 @@ impl Debtor {
                 let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
                 let notify = SlotNotify::Query(post.slot).encode();
                 let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
-                post.link.send(calls, bytes, None, packet);
+                post.link.send(effects, bytes, None, packet);
             }
         }
         if is_split {
@@ -241,19 +241,14 @@ impl Debtor {
         self.execute_orders();
     }
 
-    /// Drains the pending network operations.
-    pub fn take_calls(&mut self) -> Vec<LaneCall> {
-        std::mem::take(&mut self.calls)
-    }
-
     /// Writes rBlocks to creditors, modeling a transfer that began at `since`.
     fn write_since(&mut self, since: Duration, moves: &[BlockMove]) {
         self.moves += moves.len() as u64;
         for moved in moves {
             let Some(to) = self.lanes.target(self.now, moved, 0) else { continue };
             let packet = Packet::Block { offset: to.offset, values: self.memory.block(moved.local) };
-            let bytes = self.cost.token_bytes * u64::from(self.cost.block_tokens);
-            to.link.send(&mut self.calls, bytes, Some(since), packet);
+            let bytes = self.cost.block_bytes();
+            to.link.send(&mut self.effects, bytes, Some(since), packet);
         }
         self.execute_orders();
     }
@@ -272,11 +267,11 @@ impl Lanes for Debtor {
                 Order::Connect { creditor, address, .. } => {
                     self.asks += 1;
                     let port = if creditor.is_host_tier() { Port::HostLane } else { Port::Lane };
-                    self.calls.push(LaneCall::Dial { ask: self.asks, to: slot_of(&address.0), port });
+                    self.effects.push(Effect::Dial { ask: self.asks, to: slot_of(&address.0), port });
                     let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials: Default::default() };
                     self.lanes.handle_dialed(self.now, creditor, Ok(link));
                 }
-                Order::Close(link) => self.calls.extend(link.conn.map(|conn| LaneCall::Close { conn })),
+                Order::Close(link) => self.effects.extend(link.conn.map(|conn| Effect::Close { conn })),
             }
         }
     }
@@ -305,9 +300,9 @@ impl Lanes for Debtor {
     }
 
     fn place(&mut self, moves: &[BlockMove]) {
-        let calls = &mut self.calls;
+        let effects = &mut self.effects;
         self.lanes.place(moves, |link, message| {
-            link.send(calls, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
+            link.send(effects, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
             Ok(())
         });
     }

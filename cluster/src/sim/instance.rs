@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use self::requests::Running;
 use super::config::Setup;
-use super::control::{Call, Control, EngineEvent, Identity, slot_of};
+use super::control::{Control, EngineEvent, Identity};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
 use super::disk::Disk;
@@ -21,10 +21,10 @@ use super::launches::Launches;
 use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
 use super::oracle::FINGERPRINT;
-use super::packet::{LaneCall, Packet};
+use super::packet::Packet;
 use super::toy;
 use super::transfers::{self, Driver, TRANSFER_ASK, Timer, Token};
-use crate::control::controller::{Input, LocalStats, Note};
+use crate::control::controller::{Input, LocalStats};
 use crate::control::cost::Sizes;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
@@ -373,21 +373,15 @@ impl Instance {
                 self.host_lender.iter_mut().for_each(|it| it.closed(conn))
             }
             Arrival::Closed { conn } if self.debtor.has(conn) => self.debtor.closed(conn),
-            Arrival::Message { conn, message: Payload::Control(message) } => {
-                self.control.arrived(now, Arrival::Message { conn, message });
-            }
-            Arrival::Connected { conn, ask } => self.control.arrived(now, Arrival::Connected { conn, ask }),
-            Arrival::ConnectFailed { ask } => self.control.arrived(now, Arrival::ConnectFailed { ask }),
-            Arrival::Accepted { conn, port } => self.control.arrived(now, Arrival::Accepted { conn, port }),
-            Arrival::Closed { conn } => self.control.arrived(now, Arrival::Closed { conn }),
-            Arrival::Datagram { from, bytes } => {
-                self.control.arrived(now, Arrival::Datagram { from, bytes });
+            Arrival::Datagram { .. } => {
+                self.control.arrived(now, arrival);
                 self.collect();
                 // Most events are gossip, which does not wake a real engine either. Ticks keep polling it.
                 if self.inbox.is_empty() {
                     return;
                 }
             }
+            _ => self.control.arrived(now, arrival),
         }
         self.work(now);
     }
@@ -450,7 +444,7 @@ impl Instance {
     /// Makes all progress that is possible at `now`.
     fn work(&mut self, now: Duration) {
         self.debtor.now = now;
-        if let Some(at_ms) = self.control.take_clear() {
+        if let Some(at_ms) = self.control.clear.take() {
             self.driver.clear(at_ms);
             self.control.feed(now, Input::CacheCleared { at_ms });
         }
@@ -472,36 +466,17 @@ impl Instance {
         }
     }
 
-    /// Converts the pending outputs of the controller and the lanes into effects.
+    /// Gathers the pending outputs of the controller, the lanes and the transfers.
     fn collect(&mut self) {
-        for call in self.control.take_calls() {
-            self.effects.push(match call {
-                Call::Dial { ask, address } => Effect::Dial { to: slot_of(&address), port: Port::Control, ask },
-                Call::Send { conn, bytes } => {
-                    Effect::Send { conn, bytes: bytes.len() as u64, since: None, payload: Payload::Control(bytes) }
-                }
-                Call::Datagram { to, bytes } => Effect::Datagram { to, bytes },
-                Call::Close { conn } => Effect::Close { conn },
-            });
-        }
-        let host_calls = self.host_lender.iter_mut().flat_map(Lender::take_calls);
-        for call in self.debtor.take_calls().into_iter().chain(self.lender.take_calls()).chain(host_calls) {
-            self.effects.push(match call {
-                LaneCall::Dial { ask, to, port } => Effect::Dial { to, port, ask },
-                LaneCall::Send { conn, bytes, since, packet } => {
-                    Effect::Send { conn, bytes, since, payload: Payload::Lane(packet) }
-                }
-                LaneCall::Close { conn } => Effect::Close { conn },
-            });
-        }
-        for note in self.control.take_notes() {
-            self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
-            self.effects.push(Effect::Log(format!("{note:?}")));
+        self.effects.append(&mut self.control.effects);
+        self.effects.append(&mut self.debtor.effects);
+        for lender in std::iter::once(&mut self.lender).chain(&mut self.host_lender) {
+            self.effects.append(&mut lender.effects);
         }
         self.driver.execute_orders(self.debtor.now, &self.debtor.memory);
         self.effects.append(&mut self.driver.effects);
         self.driver.delivered.drain(..).for_each(|message| self.iteration.scheduler.handle(Event::Ring(message)));
-        self.inbox.extend(self.control.take_events());
+        self.inbox.append(&mut self.control.events);
     }
 
     fn iterate(&mut self, now: Duration) {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::cost::CostModel;
-use super::instance::slot_of_instance;
+use super::instance::{Effect, Payload, slot_of_instance};
 use super::launches::Query;
 use super::network::Slot;
-use super::packet::{LaneCall, Packet};
+use super::packet::Packet;
 use super::toy::Memory;
 use crate::control::rmanager::LentPool;
 use crate::kv::exchange::MANY_QUERIES;
@@ -51,7 +51,7 @@ pub struct Lender {
     lanes: Creditor<u64, Link>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
-    calls: Vec<LaneCall>,
+    pub effects: Vec<Effect>,
     /// Number of queries served.
     pub served: u64,
     /// Number of debtor operations refused: step plans (lists of blocks to attend to), queries and writes.
@@ -68,7 +68,7 @@ impl Lender {
             mismatched: Vec::new(),
             lanes,
             conns,
-            calls: Vec::new(),
+            effects: Vec::new(),
             served: 0,
             refused: 0,
         }
@@ -90,11 +90,6 @@ impl Lender {
     pub fn closed(&mut self, conn: u64) {
         self.conns.remove(&conn);
         self.lanes.close(conn);
-    }
-
-    /// Drains the pending network operations.
-    pub fn take_calls(&mut self) -> Vec<LaneCall> {
-        std::mem::take(&mut self.calls)
     }
 
     /// Handles a packet from a debtor. Returns the duration of the work if the packet starts a query.
@@ -155,7 +150,7 @@ impl Lender {
         let blocks = pool.blocks();
         for (earlier, _) in self.lanes.open(conn, valid, link) {
             self.conns.remove(&earlier);
-            self.calls.push(LaneCall::Close { conn: earlier });
+            self.effects.push(Effect::Close { conn: earlier });
         }
         Ok(LaneMessage::Accept(Accept { blocks, ..Accept::default() }))
     }
@@ -232,7 +227,7 @@ impl Lender {
     fn disconnect(&mut self, conn: u64) {
         self.refused += 1;
         self.closed(conn);
-        self.calls.push(LaneCall::Close { conn });
+        self.effects.push(Effect::Close { conn });
     }
 
     fn reply(&mut self, conn: u64, message: &LaneMessage) {
@@ -241,7 +236,7 @@ impl Lender {
     }
 
     fn send(&mut self, conn: u64, bytes: u64, packet: Packet) {
-        self.calls.push(LaneCall::Send { conn, bytes, since: None, packet });
+        self.effects.push(Effect::Send { conn, bytes, since: None, payload: Payload::Lane(packet) });
     }
 }
 

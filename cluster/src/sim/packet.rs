@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use distkv_fabric::Notify;
 
-use super::network::{Port, Slot};
 use super::toy::{Block, Partial, mix};
 use crate::lane::wire::{LaneMessage, SlotHeader};
 
@@ -68,28 +67,4 @@ impl fmt::Display for Packet {
             Self::Busy { until } => write!(f, "busy until {until:?}"),
         }
     }
-}
-
-/// A network operation requested by one end of a lane.
-#[derive(Clone, Debug)]
-pub enum LaneCall {
-    /// Opens a lane connection to a creditor.
-    Dial {
-        /// Id of this connection attempt; has the [`LANE_ASK`](super::debtor::LANE_ASK) bit set.
-        ask: u64,
-        /// `None` if no instance has the address.
-        to: Option<Slot>,
-        port: Port,
-    },
-    Send {
-        conn: u64,
-        /// Simulated size on the wire.
-        bytes: u64,
-        /// Start of the transmission, if it overlapped earlier work.
-        since: Option<Duration>,
-        packet: Packet,
-    },
-    Close {
-        conn: u64,
-    },
 }
