@@ -12,35 +12,17 @@ use crate::control::controller::{Config, Controller, Input, LocalStats, Note, Ou
 use crate::control::message::Role;
 use crate::control::rmanager::RManager;
 use crate::control::row::{Profile, RankLayout, Tier};
-use crate::kv::migration::Migration;
-use crate::kv::rblock::{InstanceId, KvShape, LoanId};
+use crate::kv::rblock::{InstanceId, KvShape};
 use crate::kv::tiers::DiskIndex;
-use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::Lendable;
 
 /// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
 pub enum EngineEvent {
-    /// A borrow succeeded in full.
-    Granted {
-        request: u64,
-        loans: Vec<HeldLoan>,
-    },
-    /// A borrow failed.
-    Refused {
-        request: u64,
-        reason: String,
-    },
-    LoansLost(Vec<(InstanceId, LoanId)>),
-    CreditorLost(InstanceId),
+    /// One of the controller's outputs about loans, creditors or migrations.
+    Output(Output),
     /// The amount of memory that other instances can lend has changed.
     Slack(Lendable),
-    /// The creditor's loans are valid at least until this time.
-    LeaseUntil(InstanceId, Duration),
-    /// A creditor is draining.
-    CreditorLeaves(InstanceId),
-    /// A new migration plan.
-    Moves(Vec<Migration>),
     /// Lent blocks were freed.
     MemoryReturned,
 }
@@ -209,34 +191,21 @@ impl Control {
                 self.effects.push(Effect::Send { conn, bytes, since: None, payload });
             }
             Output::Disconnect { conn } => self.effects.push(Effect::Close { conn }),
-            Output::Granted { request, loans } => {
-                let held =
-                    |l: crate::control::debts::Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
-                self.events.push(EngineEvent::Granted { request, loans: loans.into_iter().map(held).collect() });
-            }
-            Output::Refused { request, reason } => {
-                self.events.push(EngineEvent::Refused { request, reason: reason.to_string() });
-            }
-            Output::CreditorLeaves { creditor } => self.events.push(EngineEvent::CreditorLeaves(creditor)),
-            Output::Moves(moves) => self.events.push(EngineEvent::Moves(moves.iter().map(Into::into).collect())),
-            Output::LoansLost { loans } => {
-                self.events.push(EngineEvent::LoansLost(loans.iter().map(|l| (l.creditor, l.loan)).collect()));
-            }
             Output::CreditorUp { instance, endpoints, .. } => {
                 let slot = endpoints.first().and_then(|endpoint| slot_of(endpoint));
                 self.creditors.extend(slot.map(|slot| (instance, slot)));
             }
             Output::CreditorDown { instance } => {
                 self.creditors.remove(&instance);
-                self.events.push(EngineEvent::CreditorLost(instance));
+                self.events.push(EngineEvent::Output(output));
             }
             Output::Note(note) => {
                 self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
                 self.effects.push(Effect::Log(format!("{note:?}")));
             }
-            Output::LeaseUntil { creditor, until } => self.events.push(EngineEvent::LeaseUntil(creditor, until)),
             Output::ClearCache { at_ms } => self.clear = Some(at_ms),
             Output::Drained => {}
+            _ => self.events.push(EngineEvent::Output(output)),
         }
     }
 }

@@ -24,7 +24,7 @@ use super::oracle::FINGERPRINT;
 use super::packet::Packet;
 use super::toy;
 use super::transfers::{self, Driver, TRANSFER_ASK, Timer, Token};
-use crate::control::controller::{Input, LocalStats};
+use crate::control::controller::{Input, Loan, LocalStats, Output};
 use crate::control::cost::Sizes;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
@@ -36,6 +36,7 @@ use crate::lane::iteration::{Failure, Iteration, with_control_input};
 use crate::prefix::locator::ClusterLocator;
 use crate::prefix::routing::Router;
 use crate::prefix::split::SWITCH_NS;
+use crate::schedule::block_table::HeldLoan;
 use crate::schedule::interface::{Action, Event, Mode};
 use crate::schedule::scheduler::Scheduler;
 use crate::schedule::sequence::SeqId;
@@ -518,23 +519,32 @@ impl Instance {
 
     fn handle_event(&mut self, event: EngineEvent) {
         match event {
-            EngineEvent::Granted { request, loans } => {
-                for loan in &loans {
-                    self.debtor.open(loan.creditor, self.control.creditor(loan.creditor));
-                }
-                self.iteration.granted(request, loans);
-            }
-            EngineEvent::Refused { request, reason } => self.iteration.refused(request, &reason),
-            EngineEvent::LoansLost(loans) => self.iteration.loans_lost(loans),
-            EngineEvent::CreditorLost(creditor) => self.iteration.creditor_lost(&mut self.debtor, creditor),
+            EngineEvent::Output(output) => self.handle_output(output),
             EngineEvent::Slack(slack) => {
                 self.lendable = slack.cap;
                 self.iteration.scheduler.handle(Event::Lendable(slack));
             }
-            EngineEvent::LeaseUntil(creditor, until) => self.debtor.lanes.set_lease(creditor, until),
-            EngineEvent::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
-            EngineEvent::Moves(migrations) => self.iteration.scheduler.handle(Event::Plan(migrations)),
             EngineEvent::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
+        }
+    }
+
+    fn handle_output(&mut self, output: Output) {
+        let iteration = &mut self.iteration;
+        match output {
+            Output::Granted { request, loans } => {
+                for loan in &loans {
+                    self.debtor.open(loan.creditor, self.control.creditor(loan.creditor));
+                }
+                let held = |l: Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
+                iteration.granted(request, loans.into_iter().map(held).collect());
+            }
+            Output::Refused { request, reason } => iteration.refused(request, &reason.to_string()),
+            Output::LoansLost { loans } => iteration.loans_lost(loans.iter().map(|l| (l.creditor, l.loan))),
+            Output::CreditorDown { instance } => iteration.creditor_lost(&mut self.debtor, instance),
+            Output::LeaseUntil { creditor, until } => self.debtor.lanes.set_lease(creditor, until),
+            Output::CreditorLeaves { creditor } => iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
+            Output::Moves(moves) => iteration.scheduler.handle(Event::Plan(moves.iter().map(Into::into).collect())),
+            _ => unreachable!("{output:?} is not for the engine"),
         }
     }
 
