@@ -136,7 +136,7 @@ pub fn idle(all: &[&Instance]) -> Result<(), String> {
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
-pub fn no_leaks(it: &mut Instance) -> Result<(), String> {
+pub fn no_leaks(it: &Instance) -> Result<(), String> {
     let controller = it.control.controller();
     let debts = controller.debts().borrowed();
     for pool in controller.pools() {

@@ -141,13 +141,8 @@ pub struct Report {
 impl Report {
     pub(super) fn add_hits(&mut self, more: &CacheStats) {
         let CacheStats { local, host, disk, peer, pinned } = &mut self.hits;
-        for (sum, more) in [local, host, disk, peer, pinned].into_iter().zip([
-            more.local,
-            more.host,
-            more.disk,
-            more.peer,
-            more.pinned,
-        ]) {
+        let more = [more.local, more.host, more.disk, more.peer, more.pinned];
+        for (sum, more) in [local, host, disk, peer, pinned].into_iter().zip(more) {
             sum.tokens += more.tokens;
             sum.bytes += more.bytes;
             sum.operations += more.operations;

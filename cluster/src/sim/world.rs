@@ -181,25 +181,20 @@ impl World {
 
     /// Like [`run`](Self::run), but periodically calls `progress` with the number of unfinished requests.
     pub fn run_with(mut self, mut progress: impl FnMut(usize)) -> Outcome {
-        let broken = self.run_to_end(&mut progress);
-        self.report.violation = broken;
+        self.report.violation = self.run_to_end(&mut progress).err();
         self.finish()
     }
 
-    fn run_to_end(&mut self, progress: &mut impl FnMut(usize)) -> Option<Violation> {
+    fn run_to_end(&mut self, progress: &mut impl FnMut(usize)) -> Result<(), Violation> {
         while self.clients.open > 0 || self.now < self.faults_end {
             if self.done.is_multiple_of(CHECK_INTERVAL) {
                 progress(self.clients.open);
                 if self.config.objectives.is_some_and(|objectives| self.clients.have_missed(self.now, objectives)) {
-                    return None;
+                    return Ok(());
                 }
             }
-            if let Err(violation) = self.step() {
-                return Some(violation);
-            }
-            if let Err(broken) = self.check_liveness() {
-                return Some(self.describe_stall(broken));
-            }
+            self.step()?;
+            self.check_liveness().map_err(|broken| self.describe_stall(broken))?;
         }
         // Let leases expire and repayments arrive.
         for slot in 0..self.nodes.len() {
@@ -210,16 +205,12 @@ impl World {
         }
         let quiet = self.now + self.config.setup.lease + Duration::from_secs(5);
         while self.now < quiet {
-            if let Err(violation) = self.step() {
-                return Some(violation);
-            }
+            self.step()?;
         }
         let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), String>| {
             check(&world.nodes.iter().filter_map(|node| node.instance.as_ref()).collect::<Vec<_>>())
         };
-        if let Err(broken) = alive(self, checker::settled) {
-            return Some(self.violation("settled", broken));
-        }
+        alive(self, checker::settled).map_err(|broken| self.violation("settled", broken))?;
         // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
         let deadline = self.now + CONVERGENCE_TIMEOUT;
         let pooled = self.config.routing == Routing::Pooled;
@@ -227,15 +218,12 @@ impl World {
             alive(self, checker::idle).and_then(|()| if pooled { alive(self, checker::ledgers) } else { Ok(()) })
         {
             if self.now > deadline {
-                return Some(self.violation("ledgers", broken));
+                return Err(self.violation("ledgers", broken));
             }
-            if let Err(violation) = self.step() {
-                return Some(violation);
-            }
+            self.step()?;
         }
-        let over =
-            self.nodes.iter_mut().filter_map(|node| node.instance.as_mut()).find_map(|it| checker::no_leaks(it).err());
-        over.map(|broken| self.violation("the end", broken))
+        let mut instances = self.nodes.iter().filter_map(|node| node.instance.as_ref());
+        instances.try_for_each(checker::no_leaks).map_err(|broken| self.violation("the end", broken))
     }
 
     fn check_liveness(&mut self) -> Result<(), String> {
