@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::config::Config;
+use super::debts::Debts;
 use super::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
@@ -55,10 +57,8 @@ pub enum Route {
     Send(u64),
     /// The message is queued; the caller must connect to the instance.
     Connect,
-    /// A connection is already being established.
-    Wait,
-    /// The message was dropped because the instance is currently unreachable.
-    Unreachable,
+    /// The message is queued behind a connection attempt, or dropped because the instance is unreachable.
+    Nothing,
 }
 
 /// The reason for closing a connection after its `Hello` handshake message.
@@ -101,17 +101,15 @@ impl Links {
             return Route::Send(*conn);
         }
         let queue = self.queues.entry(instance).or_default();
-        let handshaking = self.links.values().any(|l| l.wanted == Some(instance) && l.instance.is_none());
-        let Some(address) = address.filter(|_| queue.len() < MAX_QUEUE) else {
-            return if handshaking { Route::Wait } else { Route::Unreachable };
-        };
+        let Some(address) = address.filter(|_| queue.len() < MAX_QUEUE) else { return Route::Nothing };
         let dial = self.dials.get(address);
         if dial.is_some_and(|d| d.retry_at.is_some_and(|again| again > now)) {
-            return Route::Unreachable;
+            return Route::Nothing;
         }
         queue.push(bytes.to_vec());
+        let handshaking = self.links.values().any(|l| l.wanted == Some(instance) && l.instance.is_none());
         if handshaking || dial.is_some_and(|d| d.retry_at.is_none() && d.instance == instance) {
-            return Route::Wait;
+            return Route::Nothing;
         }
         self.dials.insert(address.to_owned(), Dial { instance, retry_at: None });
         Route::Connect
@@ -200,47 +198,18 @@ impl Links {
         conns
     }
 
-    /// Returns the connections to close: those without a `Hello` after `hello_timeout`, those that carry heartbeats
-    /// (`sends_heartbeats`) but have received nothing for `lost_after`, and idle ones.
-    pub fn stale(
-        &self,
-        now: Duration,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: impl Fn(InstanceId) -> bool,
-    ) -> Vec<u64> {
-        self.links
-            .keys()
-            .copied()
-            .filter(|conn| now >= self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats))
-            .collect()
-    }
-
-    /// Earliest time at which a connection times out; see [`stale`](Self::stale).
-    pub fn deadline(
-        &self,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: impl Fn(InstanceId) -> bool,
-    ) -> Option<Duration> {
-        self.links.keys().map(|conn| self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats)).min()
-    }
-
-    fn expiry(
-        &self,
-        conn: u64,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: &impl Fn(InstanceId) -> bool,
-    ) -> Duration {
-        let link = &self.links[&conn];
-        // Instances that have dialed each other have two connections. The other one may be about to carry a request.
-        let carries_heartbeats =
-            |instance| sends_heartbeats(instance) && self.by_instance.get(&instance) == Some(&conn);
-        match link.instance {
-            None => link.opened + hello_timeout,
-            Some(instance) if carries_heartbeats(instance) => link.last_received + lost_after,
-            Some(_) => link.used + IDLE_TIMEOUT,
-        }
+    /// Each connection with the time at which to close it: after `hello_timeout` without a `Hello`, after `lost_after`
+    /// without a message if it carries heartbeats, and otherwise when it is idle.
+    pub fn expiries(&self, config: &Config, debts: &Debts) -> impl Iterator<Item = (u64, Duration)> {
+        self.links.iter().map(move |(&conn, link)| {
+            // Instances that have dialed each other have two connections. The other may be about to carry a request.
+            let carries_heartbeats = |peer| debts.owes_instance(peer) && self.by_instance.get(&peer) == Some(&conn);
+            let expiry = match link.instance {
+                None => link.opened + config.hello_timeout,
+                Some(peer) if carries_heartbeats(peer) => link.last_received + config.lost_after,
+                Some(_) => link.used + IDLE_TIMEOUT,
+            };
+            (conn, expiry)
+        })
     }
 }
