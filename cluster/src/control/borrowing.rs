@@ -189,7 +189,7 @@ impl Controller {
 
     pub(super) fn progress(&mut self, now: Duration, progress: Progress) {
         match progress {
-            Progress::Waiting | Progress::Unknown => {}
+            Progress::Waiting => {}
             Progress::Done { request, loans } => self.outputs.push_back(Output::Granted { request, loans }),
             Progress::Failed { request, error, repay } => {
                 repay.into_iter().for_each(|loan| self.repay(now, loan));

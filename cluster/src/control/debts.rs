@@ -57,7 +57,7 @@ pub enum BorrowError {
 /// The state of a borrow after a creditor's reply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// More replies from creditors are pending.
+    /// More replies are pending, or the reply matched no loan request.
     Waiting,
     Done {
         request: u64,
@@ -70,8 +70,6 @@ pub enum Progress {
         /// Loans already granted for this borrow, which the caller must repay.
         repay: Vec<Loan>,
     },
-    /// The reply matches no pending loan request. If it was a grant, the caller must repay it.
-    Unknown,
 }
 
 #[derive(Default)]
@@ -178,7 +176,7 @@ impl Debts {
         Ok(self.create_loan_requests(until, request, shares))
     }
 
-    /// Records a grant. On [`Progress::Unknown`] no borrow is waiting for the loan, and the caller must repay it.
+    /// Records a grant. If the loan is not held afterwards, no borrow wants it, and the caller must repay it.
     pub fn granted(
         &mut self,
         creditor: InstanceId,
@@ -187,7 +185,7 @@ impl Debts {
         epoch: u32,
         ranges: &[BlockRange],
     ) -> Progress {
-        let Some(pending) = self.take_pending(creditor, ticket) else { return Progress::Unknown };
+        let Some(pending) = self.take_pending(creditor, ticket) else { return Progress::Waiting };
         let mut blocks = Vec::with_capacity(pending.blocks as usize);
         let granted: u64 = ranges.iter().map(|r| u64::from(r.count)).sum();
         let key = (creditor, loan);
@@ -218,7 +216,7 @@ impl Debts {
     ) -> (Progress, Vec<LoanRequest>) {
         match self.take_pending(creditor, ticket) {
             Some(pending) => self.refuse(until, pending, lendable),
-            None => (Progress::Unknown, Vec::new()),
+            None => (Progress::Waiting, Vec::new()),
         }
     }
 
@@ -266,14 +264,8 @@ impl Debts {
     /// replied to.
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
         let lost = self.remove_where(|loan| loan.creditor == creditor);
-        (
-            lost,
-            self.tickets
-                .values()
-                .filter(|pending| pending.creditor == creditor)
-                .map(|pending| pending.ticket)
-                .collect(),
-        )
+        let pending = self.tickets.values().filter(|pending| pending.creditor == creditor);
+        (lost, pending.map(|pending| pending.ticket).collect())
     }
 
     /// Records a loan of pinned blocks.

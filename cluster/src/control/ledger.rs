@@ -21,18 +21,12 @@ pub struct Ledger {
 impl Ledger {
     /// Stores `row` unless an equally new or newer row is known. Returns true if the ledger changed.
     pub fn merge(&mut self, row: Row) -> bool {
-        match self.rows.get_mut(&row.instance) {
-            Some(known) if known.stamp >= row.stamp && !planted(Bug::Merge) => false,
-            Some(known) => {
-                self.originals.remove(&row.instance);
-                *known = Arc::new(row);
-                true
-            }
-            None => {
-                self.rows.insert(row.instance, Arc::new(row));
-                true
-            }
+        if self.get(row.instance).is_some_and(|known| known.stamp >= row.stamp && !planted(Bug::Merge)) {
+            return false;
         }
+        self.originals.remove(&row.instance);
+        self.replace(row);
+        true
     }
 
     /// Stores `row` whatever its stamp.

@@ -50,7 +50,7 @@ impl DecisionEntry {
     pub fn new(age_ms: u64, planned: &Move) -> Self {
         let place = |place: Place| match place {
             Place::Home => "home".to_string(),
-            Place::At(instance) => id(instance),
+            Place::At(instance) => instance.to_string(),
         };
         let Move { request, blocks, from, to, why } = planned;
         let (from, to) = (place(*from), place(*to));
@@ -59,7 +59,7 @@ impl DecisionEntry {
                 ("throughput", format!("predicted debtor + creditor throughput: {before:.1} -> {after:.1} tokens/s"))
             }
             Reason::DebtCircle { circle, blocks } => {
-                let names: Vec<_> = circle.iter().chain(circle.first()).map(|of| id(*of)).collect();
+                let names: Vec<_> = circle.iter().chain(circle.first()).map(InstanceId::to_string).collect();
                 ("debt_circle", format!("{}, at least {blocks} rBlocks each", names.join(" owes ")))
             }
             Reason::CreditorShort { free, low_water } => (
@@ -135,7 +135,7 @@ impl Controller {
         let mut view = LedgerView { control: self.stats(), decisions, ..LedgerView::default() };
         let own = self.row();
         view.instances.push(InstanceEntry {
-            id: id(me),
+            id: me.to_string(),
             me: true,
             life: self.swim.me().incarnation,
             row: Some(RowEntry::from(&own)),
@@ -145,7 +145,7 @@ impl Controller {
         for member in self.swim.up().values() {
             let row = self.gossip.ledger().get(member.instance);
             view.instances.push(InstanceEntry {
-                id: id(member.instance),
+                id: member.instance.to_string(),
                 me: false,
                 life: member.incarnation,
                 row: row.map(RowEntry::from),
@@ -156,8 +156,8 @@ impl Controller {
         for (creditor, rmanager) in self.rmanagers() {
             // Loans from the own host tier are listed once, with the debts below.
             view.loans.extend(rmanager.loans().filter(|record| record.debtor != me).map(|record| LoanEntry {
-                creditor: id(creditor),
-                debtor: id(record.debtor),
+                creditor: creditor.to_string(),
+                debtor: record.debtor.to_string(),
                 loan: record.loan,
                 epoch: record.epoch,
                 request: record.request,
@@ -165,8 +165,8 @@ impl Controller {
             }));
         }
         view.loans.extend(self.debts.loans().map(|loan| LoanEntry {
-            creditor: id(loan.creditor),
-            debtor: id(me),
+            creditor: loan.creditor.to_string(),
+            debtor: me.to_string(),
             loan: loan.loan,
             epoch: loan.epoch,
             request: loan.request,
@@ -175,8 +175,8 @@ impl Controller {
         view.links.extend(self.links.open().values().filter_map(|link| {
             let peer = link.instance?;
             Some(LinkEntry {
-                from: id(me),
-                to: id(peer),
+                from: me.to_string(),
+                to: peer.to_string(),
                 dialed: link.dialed.clone(),
                 age_ms: ms(link.opened),
                 rtt_us: self.links.rtt_us(peer),
@@ -232,7 +232,7 @@ pub struct DebtEntry {
 
 impl DebtEntry {
     pub fn new(creditor: InstanceId, debt: &Debt) -> Self {
-        Self { creditor: id(creditor), debtor: id(debt.debtor), blocks: debt.blocks }
+        Self { creditor: creditor.to_string(), debtor: debt.debtor.to_string(), blocks: debt.blocks }
     }
 }
 
@@ -263,9 +263,4 @@ pub struct LinkEntry {
     pub age_ms: u64,
     /// Smoothed heartbeat round-trip time in microseconds; `None` if no heartbeat has been acknowledged.
     pub rtt_us: Option<u32>,
-}
-
-/// Formats an instance id for display.
-pub fn id(instance: InstanceId) -> String {
-    instance.to_string()
 }
