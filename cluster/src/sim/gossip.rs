@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::control::controller::{Config, Controller, Input, LocalStats, Output};
+use crate::control::controller::{Config, Controller, Input, LocalStats, Note, Output};
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
@@ -84,7 +84,6 @@ pub struct Measurements {
 
 struct Node {
     controller: Controller,
-    address: SocketAddr,
     alive: bool,
     counter: u32,
 }
@@ -165,7 +164,7 @@ impl World {
             let controller = Controller::new(config, rmanager, rng.random());
             let controller =
                 controller.unwrap_or_else(|error| unreachable!("invalid simulator configuration: {error}"));
-            Node { controller, address: address(i), alive: true, counter: 0 }
+            Node { controller, alive: true, counter: 0 }
         });
         let nodes: Vec<_> = nodes.collect();
         let results = Measurements {
@@ -266,22 +265,19 @@ impl World {
                 node.controller.handle(now, Input::Tick);
             }
         }
-        let from = node.address;
-        let mut posts = Vec::new();
-        while let Some(output) = node.controller.poll_output() {
+        while let Some(output) = self.nodes[i].controller.poll_output() {
             match output {
-                Output::Datagram { to, bytes } => posts.push((to, bytes)),
-                Output::Note(crate::control::controller::Note::Rejoined(_)) => self.results.false_positives += 1,
+                Output::Datagram { to, bytes } => {
+                    let target = index(to).filter(|target| *target < self.nodes.len());
+                    let delay = self.setup.delay.mul_f64(self.rng.random_range(0.1..=1.0));
+                    let lost = self.rng.random_bool(self.setup.loss);
+                    if let Some(target) = target.filter(|_| !lost) {
+                        self.count += 1;
+                        self.queue.insert((now + delay, self.count), (target, address(i), bytes));
+                    }
+                }
+                Output::Note(Note::Rejoined(_)) => self.results.false_positives += 1,
                 _ => {}
-            }
-        }
-        for (to, bytes) in posts {
-            let target = index(to).filter(|target| *target < self.nodes.len());
-            let delay = self.setup.delay.mul_f64(self.rng.random_range(0.1..=1.0));
-            let lost = self.rng.random_bool(self.setup.loss);
-            if let Some(target) = target.filter(|_| !lost) {
-                self.count += 1;
-                self.queue.insert((now + delay, self.count), (target, from, bytes));
             }
         }
         let due = self.nodes[i].controller.deadline();
@@ -302,8 +298,7 @@ impl World {
         if let Some((victim, died)) = self.dead {
             if !self.knows.contains(&i) && self.nodes[i].controller.ledger().get(id(self, victim)).is_none() {
                 self.knows.insert(i);
-                let after = ns(died);
-                self.results.death.saturating_record(after);
+                self.results.death.saturating_record(ns(died));
             }
             return;
         }
@@ -324,7 +319,7 @@ impl World {
             }
             for published in self.published[subject].iter_mut().filter(|published| published.version <= version) {
                 if published.lacking.remove(&i) {
-                    let after = ((self.now - published.at).as_nanos() as u64).max(1);
+                    let after = ns(published.at);
                     self.results.per_peer.saturating_record(after);
                     if published.lacking.is_empty() {
                         self.results.all.saturating_record(after);

@@ -279,11 +279,6 @@ impl<M> Network<M> {
         self.cuts.contains_key(&(a, b))
     }
 
-    /// The node at the other end of `conn`.
-    pub fn peer(&self, conn: u64) -> Option<Slot> {
-        self.ends.get(&self.ends.get(&conn)?.peer).map(|end| end.slot)
-    }
-
     fn same_host(&self, a: Slot, b: Slot) -> bool {
         a / self.config.host_slots == b / self.config.host_slots
     }
