@@ -325,9 +325,7 @@ impl Controller {
                 }
             }
             Ok(Packet::Digest(digest)) => {
-                let mut replies = Vec::new();
-                self.gossip.compare(&digest, &mut |packet| replies.push(packet));
-                replies.iter().for_each(|packet| self.send_datagram(from, packet));
+                self.gossip.compare(&digest).iter().for_each(|packet| self.send_datagram(from, packet));
             }
             Ok(Packet::Rows(rows)) => rows.into_iter().for_each(|row| self.learn(now, row)),
             Ok(Packet::Hints(delta)) => self.receive_hints(from, &delta),
@@ -462,9 +460,9 @@ impl Controller {
             let row = self.row();
             self.config.directory.write().ledger.replace(row);
         }
-        let mut packets = Vec::new();
-        self.gossip.round(now, self.swim.up(), &mut self.rng, &mut |to, packet| packets.push((to, packet)));
-        packets.iter().for_each(|(to, packet)| self.send_datagram(*to, packet));
+        for (to, packet) in self.gossip.round(now, self.swim.up(), &mut self.rng) {
+            self.send_datagram(to, &packet);
+        }
         let lends = self.rmanagers().any(|(_, rmanager)| rmanager.lent() > 0);
         let settled = self.draining && !lends && self.debts.is_empty() && self.pins.is_empty();
         if settled && !self.drained {

@@ -74,20 +74,19 @@ impl Gossip {
         self.hot.remove(&instance);
     }
 
-    /// Runs a gossip round if one is due, passing each outgoing packet to `send`.
+    /// Runs a gossip round if one is due. Returns the packets to send.
     pub fn round<R: Rng>(
         &mut self,
         now: Duration,
         up: &BTreeMap<InstanceId, Member>,
         rng: &mut R,
-        send: &mut impl FnMut(SocketAddr, Packet),
-    ) {
+    ) -> Vec<(SocketAddr, Packet)> {
         if now < self.next {
-            return;
+            return Vec::new();
         }
         self.next = now + ROUND;
         if up.is_empty() {
-            return;
+            return Vec::new();
         }
         // Push the newest ledger rows first: if not all fit in a gossip round, as at cluster startup, the older rows
         // have probably already spread through other members.
@@ -97,11 +96,10 @@ impl Gossip {
         let hot: Vec<&Row> = hot.map(|row| self.ledger.as_published(row)).collect();
         let batches = batches(hot, MAX_PUSH);
         let pushed: usize = batches.iter().map(Vec::len).sum();
+        let mut packets = Vec::new();
         for _ in 0..PUSH_PEERS.min(up.len()) {
             let peer = random_member(up, rng);
-            for rows in &batches {
-                send(peer.address, Packet::Rows(rows.clone()));
-            }
+            packets.extend(batches.iter().map(|rows| (peer.address, Packet::Rows(rows.clone()))));
         }
         // Ledger rows that did not fit in this round's datagrams keep their remaining push rounds.
         for instance in &order[..pushed.min(order.len())] {
@@ -112,26 +110,26 @@ impl Gossip {
         }
         let (digest, next) = self.page(InstanceId(self.page), None);
         self.page = next.map_or(0, |instance| instance.0);
-        send(random_member(up, rng).address, Packet::Digest(digest));
+        packets.push((random_member(up, rng).address, Packet::Digest(digest)));
+        packets
     }
 
     /// Replies to a peer's digest (its ledger row versions) with the rows that are newer locally. If the peer has newer
     /// rows, also replies with the local digest, unless the peer's digest is itself a reply.
-    pub fn compare(&self, digest: &Digest, reply: &mut impl FnMut(Packet)) {
+    pub fn compare(&self, digest: &Digest) -> Vec<Packet> {
         let peer_stamps: BTreeMap<InstanceId, Stamp> = digest.stamps.iter().copied().collect();
         let mine = || self.ledger.range(digest.from, digest.until).map(|row| self.ledger.as_published(row));
         let newer: Vec<&Row> =
             mine().filter(|row| peer_stamps.get(&row.instance).is_none_or(|stamp| *stamp < row.stamp)).collect();
-        for rows in batches(newer, usize::MAX) {
-            reply(Packet::Rows(rows));
-        }
+        let mut replies: Vec<_> = batches(newer, usize::MAX).into_iter().map(Packet::Rows).collect();
         let known: BTreeMap<InstanceId, Stamp> = mine().map(|row| (row.instance, row.stamp)).collect();
         let lacking = peer_stamps.iter().any(|(instance, stamp)| known.get(instance).is_none_or(|mine| mine < stamp));
         if lacking && !digest.is_reply {
             let (mut page, _) = self.page(digest.from, digest.until);
             page.is_reply = true;
-            reply(Packet::Digest(page));
+            replies.push(Packet::Digest(page));
         }
+        replies
     }
 
     /// Lists the ledger row versions of instance ids `from..until`. Also returns the first id of the next page, if any.
