@@ -37,7 +37,7 @@ pub struct Lendable {
 /// The demand for the main pools of a loaded cluster, in rBlocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Contention {
-    /// What all instances have lent.
+    /// Total rBlocks lent by all instances.
     pub lent: usize,
     /// Another instance is gathering memory for an oversized prompt, and goes first.
     pub is_claimed: bool,
@@ -64,8 +64,7 @@ pub struct Claim {
     pub blocks: u32,
     /// The most that their main pools can lend to it. Each keeps the fraction `blocks / of` of its limit free.
     pub of: u32,
-    /// The request is starved, so later ones must yield. Other claims only keep
-    /// new prompts from filling the memory.
+    /// The request is starved, so later ones must yield. Other claims only keep new prompts from filling the memory.
     pub is_urgent: bool,
 }
 

@@ -227,7 +227,7 @@ impl Controller {
         }
     }
 
-    /// What holds between inputs, whatever peers send.
+    /// Invariants that hold between inputs, regardless of what peers send.
     fn assert_invariants(&self) {
         assert!(self.loopback.is_empty(), "a message to the own host tier is undelivered");
         assert!(self.debts.creditors().all(|creditor| self.leases.contains_key(&creditor)), "a loan has no lease");
@@ -286,7 +286,7 @@ impl Controller {
         self.gossip.ledger()
     }
 
-    /// What is known of a creditor's pool. For this instance's host tier, that is its current state.
+    /// The last known state of a creditor's pool. For this instance's host tier, that is its current state.
     pub(super) fn pool_row(&self, creditor: InstanceId) -> Option<PoolRow<'_>> {
         let pool = self.gossip.ledger().pool(creditor)?;
         Some(match self.host_rmanager().filter(|_| creditor == self.config.instance.host_tier()) {

@@ -351,7 +351,7 @@ impl RManager {
         if block == 0 || bytes / block == 0 {
             return Err(Refusal::NoRoom);
         }
-        // The cache service may be writing to the old pool, which has the same memory.
+        // A transfer may be writing to the old pool, which has the same memory.
         if current.as_ref().is_some_and(|pool| !pool.cache().retire()) {
             return Err(Refusal::Shape);
         }

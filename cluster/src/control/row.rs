@@ -111,7 +111,7 @@ pub struct Profile {
     /// Addresses at which debtors open lanes (data connections), in order of preference.
     #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub creditor: Vec<String>,
-    /// Addresses of the cache service, in order of preference; empty if the instance shares no cached blocks.
+    /// Addresses for transfers, in order of preference; empty if the instance shares no cached blocks.
     #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
     pub cache: Vec<String>,
     /// `host:port` of the HTTP server; empty if there is none.

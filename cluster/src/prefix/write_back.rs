@@ -67,7 +67,7 @@ pub enum Outcome {
     Failed,
 }
 
-/// The state of a node that is handing its cache on.
+/// The state of a draining node, which offers its whole cache to peers.
 #[derive(Default)]
 struct Drain {
     /// Names still to be offered, most recently used first.

@@ -28,7 +28,7 @@ pub struct Request {
     pub first_token: Option<Duration>,
     /// The tokens that had been computed at the end of the warm-up, and at the last arrival.
     computed: [u32; 2],
-    /// The ingress that placed the request, and its record of that.
+    /// The ingress that routed the request, and its router's ticket.
     pub ticket: Option<(InstanceId, Ticket)>,
     /// Set once a runner has given the request back to its ingress, with the output so far.
     pub resumed: Option<(InstanceId, Resumption, Vec<u32>)>,

@@ -36,7 +36,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// What one request can have if other pools lend `lendable` rBlocks.
+    /// The memory available to one request if other pools lend `lendable` rBlocks.
     pub fn capacity(&self, lendable: usize) -> Capacity {
         let (local, block_tokens) = (self.cost.blocks as usize, self.cost.block_tokens as usize);
         Capacity { local, lendable: Some(lendable), groups: self.local_groups, block_tokens }
@@ -65,7 +65,7 @@ pub enum Routing {
 pub enum Baseline {
     /// Isolated instances with least-loaded dispatch.
     Isolated,
-    /// Isolated instances that take turns.
+    /// Isolated instances with round-robin dispatch.
     RoundRobin,
     /// One tensor-parallel instance.
     Static,
@@ -214,7 +214,7 @@ impl Config {
         self.stages.get(slot).copied().unwrap_or(self.setup.cost.stages)
     }
 
-    /// What a request on the node `slot` can have while all nodes are up.
+    /// The memory available to a request on the node `slot` while all nodes are up.
     pub fn capacity(&self, slot: usize) -> Capacity {
         let setup = &self.setup;
         let main = (f64::from(setup.cost.blocks) * setup.lend) as usize;
@@ -254,7 +254,7 @@ impl Config {
         };
         let mut config = Self { mode: mode.into(), routing, ..self.clone() };
         let setup = &mut config.setup;
-        // A host tier is only a cache then. One request that ran from it would block its instance for many minutes.
+        // A host tier is then only a cache: a request running from it would block its instance for many minutes.
         setup.lend = 0.0;
         if baseline == Baseline::Router {
             (setup.host_blocks, setup.disk_blocks) = (0, 0);

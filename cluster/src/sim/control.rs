@@ -165,7 +165,7 @@ impl Control {
     }
 
     pub fn feed(&mut self, now: Duration, input: Input<'_>) {
-        // A node looks after every input. Most are gossip, for which the next tick is soon enough.
+        // A real node polls the slack after every input. Most are gossip, for which the next tick is soon enough.
         let is_frequent = matches!(input, Input::Datagram { .. } | Input::LocalRow(_) | Input::Advertise);
         self.controller.handle(now, input);
         while let Some(output) = self.controller.poll_output() {

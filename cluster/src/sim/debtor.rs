@@ -182,8 +182,8 @@ impl Debtor {
         self.lanes.awaited().is_some()
     }
 
-    /// When a step ends that has waited until `now`, if the device is not the bottleneck. `gemms` are the times
-    /// of its halves without attention; the second is zero if the step is not split.
+    /// End time of a step whose last partial arrived at `now`, if the device is not the bottleneck. `gemms` are the
+    /// times of its halves without attention; the second is zero if the step is not split.
     pub fn end_of_exchanges(&self, now: Duration, gemms: [Duration; 2]) -> Duration {
         // Each half computes only between its own exchanges, and a creditor serves the halves one after the other.
         let all = now - self.begun;

@@ -46,7 +46,7 @@ use crate::transfer;
 /// Minimum time to wait for a creditor's partial attention result before the creditor counts as lost.
 const MIN_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which an otherwise idle engine checks whether write-back has made room for a load.
+/// Interval at which an otherwise idle engine checks whether write-back has freed blocks for a load.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Mask of the bits of an instance id that hold the simulated node's index.
@@ -151,10 +151,10 @@ pub enum Wake {
     Returned,
 }
 
-/// The circumstances of a process's start.
+/// Startup parameters of a simulated process.
 pub struct Start {
     pub slot: Slot,
-    /// Counts the starts of the node.
+    /// Number of times that the node has started, including this one.
     pub life: u64,
     /// The size of the cluster to join; 0 for an isolated instance.
     pub peers: usize,
@@ -195,7 +195,7 @@ pub struct Instance {
     pub steps: u64,
     pub rows: u64,
     pub stages: stages::Stages,
-    /// Has the cost model of one stage.
+    /// Its cost model describes a single pipeline stage.
     setup: Setup,
     debtor: Debtor,
     lender: Lender,
@@ -213,7 +213,7 @@ pub struct Instance {
     host_serving: Duration,
     lanes_wake: Option<Duration>,
     watchdog: Watchdog,
-    /// The most rBlocks that others lend, as last reported.
+    /// Upper limit on the rBlocks that other instances can lend, as last reported.
     lendable: usize,
     effects: Vec<Effect>,
 }
@@ -459,9 +459,9 @@ impl Instance {
             self.driver.tick(now);
         }
         self.collect();
-        // The own host tier replies at once, and a transfer may fail at once.
-        let has_news = !self.inbox.is_empty() || self.driver.transfers.has_finished();
-        if self.step.is_none() && has_news && self.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL) {
+        // This instance's host tier replies at once, and a transfer may fail at once.
+        let has_pending_events = !self.inbox.is_empty() || self.driver.transfers.has_finished();
+        if self.step.is_none() && has_pending_events && self.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL) {
             self.lanes_wake = Some(now + POLL_INTERVAL);
             self.effects.push(Effect::Wake { at: now + POLL_INTERVAL, what: Wake::Lanes });
         }
@@ -598,7 +598,7 @@ impl Instance {
         self.schedule_step_end(now);
     }
 
-    /// Sets the timer for the end of the step, once that waits for no peer.
+    /// Sets the timer for the end of the step, once the step no longer waits for a peer.
     fn schedule_step_end(&mut self, now: Duration) {
         let mut is_ready = || !self.debtor.awaits() && self.turn.is_none();
         if let Some(step) = self.step.as_mut().filter(|step| !step.ending && is_ready()) {

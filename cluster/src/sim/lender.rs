@@ -46,7 +46,8 @@ pub struct Lender {
     slot: Slot,
     cost: CostModel,
     is_host_tier: bool,
-    /// The nodes whose stages span several of this one's. One stage stands for all, so the lanes cannot tell.
+    /// Debtors whose pipeline stages span several of this node's. The lane protocol cannot detect this mismatch here,
+    /// because only one stage is simulated.
     pub mismatched: Vec<Slot>,
     lanes: Creditor<u64, Link>,
     /// Debtors' connections, including those with a pending handshake.

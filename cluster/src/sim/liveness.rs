@@ -14,7 +14,7 @@ pub struct Liveness {
     disturbed_until: Duration,
     /// Since when requests have waited while no instance worked.
     idle_since: Option<Duration>,
-    /// Rows computed since any request last got further than before.
+    /// Rows computed since any request last made progress.
     repeated_rows: u64,
 }
 

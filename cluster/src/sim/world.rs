@@ -52,7 +52,7 @@ enum Event {
     Tick(Slot),
     Net(Slot, Arrival<Payload>),
     Wake(Slot, u64, Wake),
-    /// This life of an instance notices that it has lost a stage.
+    /// An instance detects the loss of a pipeline stage. Ignored if the node has restarted since.
     StageLost {
         slot: Slot,
         life: u64,
@@ -113,7 +113,7 @@ impl World {
     pub fn new(config: Config) -> Self {
         let cost = &config.setup.cost;
         let ns = |ns: f64| Duration::from_nanos(ns as u64);
-        let weather = NetworkConfig {
+        let network = NetworkConfig {
             delay: ns(cost.control_ns),
             jitter: ns(cost.control_ns * 4.0),
             // One-way latency of one layer; the creditor adds the round trips of all layers to its reply time.
@@ -139,7 +139,7 @@ impl World {
             now: Duration::ZERO,
             rng: ChaCha8Rng::seed_from_u64(config.seed),
             nodes: (0..config.instances).map(node).collect(),
-            network: Network::new(weather),
+            network: Network::new(network),
             events: BTreeMap::new(),
             queued: 0,
             done: 0,

@@ -20,7 +20,7 @@ pub struct Accepted {
     pub positions: Vec<usize>,
     /// For each name of the offer, whether this node has the block.
     stored: Vec<bool>,
-    /// The blocks become clean, so that they are evicted before the node's own and never offered on.
+    /// The blocks become clean, so that they are evicted before the node's own and never offered to another peer.
     as_clean: bool,
     /// The index of `pool` among the node's pools, if its blocks count against the lending limit.
     limited: Option<usize>,

@@ -114,7 +114,7 @@ impl Peers {
                 *held.entry(hint.instance.owner()).or_default() += run.len();
             }
         }
-        // Guests replace earlier guests at an engine, so they are kept longest where there is most capacity.
+        // At an engine, offered blocks evict earlier offered blocks, so they last longest where capacity is largest.
         let least = if self.draining { 0 } else { self.largest(now).capacity / 2 };
         let (peer, tier) = self
             .available(now)

@@ -20,7 +20,7 @@ pub(super) struct Running {
     want: usize,
     /// Cached prompt tokens as of the first output token.
     cached: usize,
-    /// The most tokens that have had their KV at one time.
+    /// High-water mark of the number of tokens with computed KV.
     furthest: usize,
 }
 
@@ -50,7 +50,7 @@ impl Instance {
         (route.target.map_or(self.id, |target| target.instance), route.ticket)
     }
 
-    /// The test of an engine's intake, for a request that has `tokens` so far.
+    /// An engine's admission check for a request that has `tokens` so far.
     pub fn can_hold(&self, tokens: usize) -> bool {
         tokens < self.setup.capacity(self.lendable).tokens()
     }

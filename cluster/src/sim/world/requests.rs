@@ -1,4 +1,4 @@
-//! A request's way through the simulated cluster: routing, retries and completion.
+//! A request's path through the simulated cluster: routing, retries and completion.
 
 use std::time::Duration;
 
@@ -37,9 +37,9 @@ impl World {
             Routing::Pooled => {
                 let (prompt_tokens, max_output_tokens) = (job.prompt as usize, job.output as usize);
                 let demand = Demand { names, prompt_tokens, max_output_tokens };
-                self.next_in_turn().and_then(|ingress| self.through_ingress(index, ingress, &demand))
+                self.next_round_robin().and_then(|ingress| self.through_ingress(index, ingress, &demand))
             }
-            Routing::RoundRobin => self.next_in_turn(),
+            Routing::RoundRobin => self.next_round_robin(),
             Routing::LeastLoaded => self.least_loaded(),
             Routing::CacheAware => self.cache_aware(index, names),
         };
@@ -121,7 +121,7 @@ impl World {
         (0..self.nodes.len()).filter(|&slot| self.nodes[slot].instance.is_some() && self.nodes[slot].paused.is_none())
     }
 
-    fn next_in_turn(&mut self) -> Option<Slot> {
+    fn next_round_robin(&mut self) -> Option<Slot> {
         let slot = self.responsive().min_by_key(|&slot| (slot < self.next_ingress, slot))?;
         self.next_ingress = slot + 1;
         Some(slot)
