@@ -1,8 +1,9 @@
 //! Random FP8 weights, in the layouts of published checkpoints.
 
+use safetensors::Dtype;
 use serde_json::{Value, json};
 
-use super::Generator;
+use super::{Generator, Planned};
 use crate::e4m3;
 
 /// Granularity of the scales.
@@ -44,65 +45,48 @@ impl Scaling {
     }
 }
 
-/// Generates the quantized values and scales of an FP8 matrix.
-#[derive(Clone)]
-pub(super) struct Codes {
+/// Returns the quantized values and the scales of the `[rows, cols]` matrix `name`.
+pub(super) fn tensors(name: &str, generator: Generator, scaling: Scaling, rows: usize, cols: usize) -> Vec<Planned> {
+    let (block, suffix, dtype, shape) = match scaling {
+        Scaling::Tensor => ((rows, cols), "_scale", Dtype::F32, vec![1]),
+        Scaling::Channel => ((1, cols), "_scale", Dtype::BF16, vec![rows, 1]),
+        Scaling::Block => ((128, 128), "_scale_inv", Dtype::BF16, vec![rows.div_ceil(128), cols.div_ceil(128)]),
+    };
+    let count: usize = shape.iter().product();
+    let scales: Vec<f32> = (0..count as u64).map(|j| generator.scale(e4m3::MAX, j).to_f32()).collect();
+    let codes = Codes { generator, block, cols, scales: scales.clone() };
+    let fill_scales = move |first: u64, out: &mut [u8]| {
+        let size = dtype.bitsize() / 8;
+        for (out, scale) in out.chunks_exact_mut(size).zip(&scales[first as usize..]) {
+            // The scales are exact in bf16, so the upper two bytes of the f32 are its bf16 encoding.
+            out.copy_from_slice(&scale.to_le_bytes()[4 - size..]);
+        }
+    };
+    vec![
+        Planned::new(name.to_owned(), Dtype::F8_E4M3, vec![rows, cols], move |first, out| codes.fill(first, out)),
+        Planned::new(format!("{name}{suffix}"), dtype, shape, fill_scales),
+    ]
+}
+
+/// Generates the quantized values of an FP8 matrix.
+struct Codes {
     generator: Generator,
-    scaling: Scaling,
     /// Rows and columns that share a scale.
     block: (usize, usize),
-    shape: (usize, usize),
+    cols: usize,
     scales: Vec<f32>,
 }
 
 impl Codes {
-    pub fn new(generator: Generator, scaling: Scaling, rows: usize, cols: usize) -> Self {
-        let block = match scaling {
-            Scaling::Tensor => (rows, cols),
-            Scaling::Channel => (1, cols),
-            Scaling::Block => (128, 128),
-        };
-        let count = rows.div_ceil(block.0) * cols.div_ceil(block.1);
-        let scale = |j| generator.scale(e4m3::MAX, j).to_f32();
-        Self { generator, scaling, block, shape: (rows, cols), scales: (0..count as u64).map(scale).collect() }
-    }
-
-    /// The suffix that turns the weight's name into the name of its scales.
-    pub fn scales_name(&self) -> &'static str {
-        if self.scaling == Scaling::Block { "_scale_inv" } else { "_scale" }
-    }
-
-    pub fn scales_shape(&self) -> Vec<usize> {
-        let (rows, cols) = self.shape;
-        match self.scaling {
-            Scaling::Tensor => vec![1],
-            Scaling::Channel => vec![rows, 1],
-            Scaling::Block => vec![rows.div_ceil(self.block.0), cols.div_ceil(self.block.1)],
-        }
-    }
-
-    /// Returns the safetensors dtype name of the scales and the bytes per element.
-    pub fn scales_stored(&self) -> (&'static str, usize) {
-        if self.scaling == Scaling::Tensor { ("F32", 4) } else { ("BF16", 2) }
-    }
-
-    pub fn fill_scales(&self, first: u64, out: &mut [u8]) {
-        let size = self.scales_stored().1;
-        for (out, scale) in out.chunks_exact_mut(size).zip(&self.scales[first as usize..]) {
-            // The scales are exact in bf16, so the upper two bytes of the f32 are its bf16 encoding.
-            out.copy_from_slice(&scale.to_le_bytes()[4 - size..]);
-        }
-    }
-
-    pub fn fill(&self, first: u64, out: &mut [u8]) {
-        let cols = self.shape.1 as u64;
-        let wide = self.shape.1.div_ceil(self.block.1);
+    fn fill(&self, first: u64, out: &mut [u8]) {
+        let cols = self.cols as u64;
+        let wide = self.cols.div_ceil(self.block.1);
         let mut index = first;
         let mut left = out;
         while !left.is_empty() {
             let (row, col) = ((index / cols) as usize, (index % cols) as usize);
             // The number of elements that remain in this row under the current scale.
-            let run = (self.block.1 - col % self.block.1).min(self.shape.1 - col).min(left.len());
+            let run = (self.block.1 - col % self.block.1).min(self.cols - col).min(left.len());
             let scale = self.scales[row / self.block.0 * wide + col / self.block.1];
             let (now, rest) = left.split_at_mut(run);
             for (code, i) in now.iter_mut().zip(index..) {

@@ -32,6 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use half::bf16;
+use safetensors::Dtype;
 use serde_json::{Map, Value, json};
 
 use crate::device::tensor::DType;
@@ -121,52 +122,41 @@ fn spread(gain: f64, cols: usize) -> f32 {
     (3.0 * gain / cols as f64).sqrt() as f32
 }
 
-/// The source of a tensor's elements.
-enum Content {
-    Plain(DType, Generator),
-    Codes(fp8::Codes),
-    Scales(fp8::Codes),
-    Packed(int4::Packed, int4::Part),
-}
-
-impl Content {
-    /// Returns the safetensors dtype name and the bytes per element.
-    fn stored(&self) -> (&'static str, usize) {
-        match self {
-            Self::Plain(DType::F16, _) => ("F16", 2),
-            Self::Plain(DType::Bf16, _) => ("BF16", 2),
-            Self::Plain(..) => ("F32", 4),
-            Self::Codes(_) => ("F8_E4M3", 1),
-            Self::Scales(codes) => codes.scales_stored(),
-            Self::Packed(_, part) => int4::Packed::stored(*part),
-        }
-    }
-
-    /// Fills `out` with little-endian elements, starting at element `first`.
-    fn fill(&self, first: u64, out: &mut [u8]) {
-        match self {
-            Self::Plain(dtype, generator) => generator.fill(*dtype, first, out),
-            Self::Codes(codes) => codes.fill(first, out),
-            Self::Scales(codes) => codes.fill_scales(first, out),
-            Self::Packed(matrix, part) => matrix.fill(*part, first, out),
-        }
-    }
-}
+/// Fills a buffer with little-endian elements of a tensor, starting at the element with this index.
+type Fill = dyn Fn(u64, &mut [u8]) + Sync;
 
 /// A tensor to be written.
 struct Planned {
     name: String,
+    dtype: Dtype,
     shape: Vec<usize>,
-    content: Content,
+    fill: Box<Fill>,
 }
 
 impl Planned {
+    fn new(name: String, dtype: Dtype, shape: Vec<usize>, fill: impl Fn(u64, &mut [u8]) + Sync + 'static) -> Self {
+        Self { name, dtype, shape, fill: Box::new(fill) }
+    }
+
+    fn unquantized(name: String, dtype: DType, shape: Vec<usize>, generator: Generator) -> Self {
+        let stored = match dtype {
+            DType::F16 => Dtype::F16,
+            DType::Bf16 => Dtype::BF16,
+            _ => Dtype::F32,
+        };
+        Self::new(name, stored, shape, move |first, out| generator.fill(dtype, first, out))
+    }
+
+    fn element_bytes(&self) -> usize {
+        self.dtype.bitsize() / 8
+    }
+
     fn elements(&self) -> u64 {
         self.shape.iter().map(|n| *n as u64).product()
     }
 
     fn bytes(&self) -> u64 {
-        self.elements() * self.content.stored().1 as u64
+        self.elements() * self.element_bytes() as u64
     }
 }
 
@@ -216,30 +206,6 @@ impl Quantization {
             Self::Int4 => int4::config(),
         }
     }
-
-    /// Returns the tensors that store one quantized matrix.
-    fn tensors(self, name: &str, generator: Generator, rows: usize, cols: usize) -> Vec<Planned> {
-        match self {
-            Self::Fp8(scaling) => {
-                let codes = fp8::Codes::new(generator, scaling, rows, cols);
-                let scales = Planned {
-                    name: format!("{name}{}", codes.scales_name()),
-                    shape: codes.scales_shape(),
-                    content: Content::Scales(codes.clone()),
-                };
-                vec![Planned { name: name.to_owned(), shape: vec![rows, cols], content: Content::Codes(codes) }, scales]
-            }
-            Self::Int4 => {
-                let matrix = int4::Packed { generator, rows, cols };
-                let part = |part| Planned {
-                    name: format!("{name}{}", int4::Packed::name(part)),
-                    shape: matrix.shape(part),
-                    content: Content::Packed(matrix, part),
-                };
-                int4::Part::ALL.map(part).into()
-            }
-        }
-    }
 }
 
 fn write_model(
@@ -278,13 +244,14 @@ fn write_model(
         written.parameters += shape.iter().map(|n| *n as u64).product::<u64>();
         // Like most quantized checkpoints, leave the LM head unquantized.
         let tensors = match quantization.filter(|_| param.is_linear() && param != Param::LmHead && shape.len() == 2) {
-            None => vec![Planned { name, shape, content: Content::Plain(dtype, generator) }],
+            None => vec![Planned::unquantized(name, dtype, shape, generator)],
             Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
                 let problem =
                     format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");
                 return Err(ModelError::file(&dir.display().to_string(), problem));
             }
-            Some(format) => format.tensors(&name, generator, shape[0], cols),
+            Some(Quantization::Int4) => int4::tensors(&name, generator, shape[0], cols),
+            Some(Quantization::Fp8(scaling)) => fp8::tensors(&name, generator, scaling, shape[0], cols),
         };
         written.bytes += tensors[0].bytes();
         for tensor in tensors {
@@ -335,7 +302,7 @@ fn write_json(path: &Path, value: &Value) -> Result<()> {
 
 /// A range of one tensor's elements, and its position in a file.
 struct Chunk<'a> {
-    content: &'a Content,
+    tensor: &'a Planned,
     first: u64,
     elements: usize,
     file: &'a File,
@@ -352,10 +319,10 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
     for (shard, (tensors, (file, begin))) in shards.iter().zip(&files).enumerate() {
         let (mut at, mut position) = (*begin, 0usize);
         for tensor in tensors {
-            let size = tensor.content.stored().1 as u64;
+            let size = tensor.element_bytes() as u64;
             for first in (0..tensor.elements()).step_by(CHUNK) {
                 let elements = (tensor.elements() - first).min(CHUNK as u64) as usize;
-                chunks.push((position, shard, Chunk { content: &tensor.content, first, elements, file, at }));
+                chunks.push((position, shard, Chunk { tensor, first, elements, file, at }));
                 at += elements as u64 * size;
                 position += 1;
             }
@@ -367,8 +334,8 @@ fn write_shards(paths: &[PathBuf], shards: &[Vec<Planned>]) -> Result<()> {
     let write = || {
         let mut bytes = Vec::new();
         while let Some((_, shard, chunk)) = chunks.get(next.fetch_add(1, Ordering::Relaxed)) {
-            bytes.resize(chunk.elements * chunk.content.stored().1, 0u8);
-            chunk.content.fill(chunk.first, &mut bytes);
+            bytes.resize(chunk.elements * chunk.tensor.element_bytes(), 0u8);
+            (chunk.tensor.fill)(chunk.first, &mut bytes);
             chunk.file.write_all_at(&bytes, chunk.at).map_err(|e| ModelError::io(&paths[*shard], e))?;
         }
         Ok(())
@@ -391,7 +358,7 @@ fn begin_shard(path: &Path, tensors: &[Planned]) -> std::io::Result<(File, u64)>
     let mut offset = 0u64;
     for tensor in tensors {
         let end = offset + tensor.bytes();
-        let entry = json!({"dtype": tensor.content.stored().0, "shape": tensor.shape, "data_offsets": [offset, end]});
+        let entry = json!({"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [offset, end]});
         header.insert(tensor.name.clone(), entry);
         offset = end;
     }
