@@ -43,6 +43,10 @@ impl ModelError {
         Self::Io { path: path.to_owned(), source }
     }
 
+    pub(crate) fn path(path: &Path, problem: impl Into<String>) -> Self {
+        Self::file(&path.display().to_string(), problem)
+    }
+
     pub(crate) fn field(file: &str, field: impl Into<String>, problem: impl Into<String>) -> Self {
         Self::Field { file: file.to_owned(), field: field.into(), problem: problem.into() }
     }

@@ -25,10 +25,10 @@ impl Mapping {
         let file = File::open(path).map_err(|e| ModelError::io(path, e))?;
         let meta = file.metadata().map_err(|e| ModelError::io(path, e))?;
         if !meta.is_file() {
-            return Err(ModelError::file(&path.display().to_string(), "the path is not a regular file"));
+            return Err(ModelError::path(path, "the path is not a regular file"));
         }
         if meta.len() == 0 {
-            return Err(ModelError::file(&path.display().to_string(), "the file is empty"));
+            return Err(ModelError::path(path, "the file is empty"));
         }
         // The mapping is private, because FUSE file systems without a page cache refuse shared ones.
         // SAFETY: the mapping is read-only. Its bytes change only if the file is edited in place, which would give

@@ -12,6 +12,7 @@ use crate::chat::ChatTemplate;
 use crate::config::ModelConfig;
 use crate::device::tensor::RawTensor;
 use crate::error::{ModelError, Result};
+use crate::families::ParsedConfig;
 use crate::gguf::{self, GgufWeights};
 use crate::hf::{self, GenerationDefaults};
 use crate::mapping::Mapping;
@@ -59,6 +60,13 @@ pub struct ModelFiles {
 }
 
 impl ModelFiles {
+    /// A model without a tokenizer, a chat template or sampling defaults.
+    pub(crate) fn new(name: String, parsed: ParsedConfig, weights: Arc<dyn WeightSource>) -> Self {
+        let ParsedConfig { model, params, scaling } = parsed;
+        let generation = GenerationDefaults::default();
+        Self { config: model, params, scaling, weights, tokenizer: None, chat: None, name, generation, embedding: None }
+    }
+
     /// Returns the chat template, or an error if the model has none.
     pub fn chat(&self) -> Result<&ChatTemplate> {
         self.chat.as_ref().ok_or_else(|| {
@@ -90,13 +98,10 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
     }
     match files.as_slice() {
         [file] => open_gguf(file, true),
-        [] => Err(ModelError::file(
-            &path.display().to_string(),
-            "the directory has neither a config.json nor a .gguf file",
-        )),
+        [] => Err(ModelError::path(path, "the directory has neither a config.json nor a .gguf file")),
         _ => {
             let problem = format!("the directory has {} .gguf files; give the path of one of them", files.len());
-            Err(ModelError::file(&path.display().to_string(), problem))
+            Err(ModelError::path(path, problem))
         }
     }
 }
@@ -120,20 +125,9 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
     let is_config = path.is_file() && path.extension().is_some_and(|extension| extension == "json");
     if is_config && path.file_name().is_some_and(|name| name != "config.json") {
         // Ignore the other files in the directory: they may belong to another model.
-        let config =
-            read_json(path)?.ok_or_else(|| ModelError::file(&path.display().to_string(), "the file was not found"))?;
+        let config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
         let parsed = hf::parse(&config, None)?;
-        return Ok(Some(ModelFiles {
-            config: parsed.model,
-            params: parsed.params,
-            scaling: parsed.scaling,
-            weights: Arc::new(NoWeights),
-            tokenizer: None,
-            chat: None,
-            name: name(path),
-            generation: GenerationDefaults::default(),
-            embedding: None,
-        }));
+        return Ok(Some(ModelFiles::new(name(path), parsed, Arc::new(NoWeights))));
     }
     let dir = if is_config { path.parent().unwrap_or(path) } else { path };
     let Ok(entries) = std::fs::read_dir(dir) else { return Ok(None) };
@@ -152,7 +146,7 @@ pub fn open_without_weights(path: &Path) -> Result<ModelFiles> {
 
 fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
     let config = read_json(&dir.join("config.json"))?
-        .ok_or_else(|| ModelError::file(&dir.display().to_string(), "the directory has no config.json"))?;
+        .ok_or_else(|| ModelError::path(dir, "the directory has no config.json"))?;
     let generation = read_json(&dir.join("generation_config.json"))?;
     let mut parsed = hf::parse(&config, generation.as_ref())?;
     if let Some(file) = read_json(&dir.join("hf_quant_config.json"))? {
@@ -177,22 +171,14 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         true => Arc::new(SafetensorsWeights::open(dir, &parsed.model, parsed.params)?),
         false => Arc::new(NoWeights),
     };
-    Ok(ModelFiles {
-        config: parsed.model,
-        params: parsed.params,
-        scaling: parsed.scaling,
-        weights,
-        tokenizer,
-        chat,
-        name: name(dir),
-        generation: generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default(),
-        embedding,
-    })
+    let generation = generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default();
+    Ok(ModelFiles { tokenizer, chat, generation, embedding, ..ModelFiles::new(name(dir), parsed, weights) })
 }
 
 /// All files of the GGUF model that `path` is a part of, in order.
 pub fn gguf_parts(path: &Path) -> Vec<PathBuf> {
-    split_part(path).map_or_else(|| vec![path.to_owned()], |part| part.all())
+    let Some(SplitPart { name, count, .. }) = split_part(path) else { return vec![path.to_owned()] };
+    (1..=count).map(|i| path.with_file_name(format!("{name}-{i:05}-of-{count:05}.gguf"))).collect()
 }
 
 fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
@@ -244,7 +230,7 @@ pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
         // Some editors write a byte order mark.
         Ok(text) => serde_json::from_slice(&quote_infinity(text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&text)))
             .map(Some)
-            .map_err(|e| ModelError::file(&path.display().to_string(), format!("the file is not valid JSON: {e}"))),
+            .map_err(|e| ModelError::path(path, format!("the file is not valid JSON: {e}"))),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(ModelError::io(path, e)),
     }
@@ -282,7 +268,6 @@ fn quote_infinity(json: &[u8]) -> Cow<'_, [u8]> {
 
 /// One file of a split GGUF: `NAME-00002-of-00003.gguf`.
 struct SplitPart {
-    folder: PathBuf,
     name: String,
     index: usize,
     count: usize,
@@ -294,15 +279,7 @@ fn split_part(path: &Path) -> Option<SplitPart> {
     let (name, index) = start.rsplit_once('-')?;
     let number = |text: &str| (text.len() == 5).then(|| text.parse().ok()).flatten();
     let (index, count) = (number(index)?, number(count)?);
-    let folder = path.parent().unwrap_or(Path::new("")).to_owned();
-    (1..=count).contains(&index).then(|| SplitPart { folder, name: name.to_owned(), index, count })
-}
-
-impl SplitPart {
-    fn all(&self) -> Vec<PathBuf> {
-        let Self { folder, name, count, .. } = self;
-        (1..=*count).map(|i| folder.join(format!("{name}-{i:05}-of-{count:05}.gguf"))).collect()
-    }
+    (1..=count).contains(&index).then(|| SplitPart { name: name.to_owned(), index, count })
 }
 
 fn name(path: &Path) -> String {

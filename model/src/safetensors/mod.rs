@@ -160,7 +160,7 @@ pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
         Ok(text) => text,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             let problem = "the directory has neither model.safetensors nor model.safetensors.index.json";
-            return Err(ModelError::file(&dir.display().to_string(), problem));
+            return Err(ModelError::path(dir, problem));
         }
         Err(e) => return Err(ModelError::io(&index, e)),
     };

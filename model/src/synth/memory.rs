@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::Generator;
 use crate::device::tensor::{DType, RawTensor};
 use crate::error::Result;
-use crate::hf::{self, GenerationDefaults};
+use crate::hf;
 use crate::load::ModelFiles;
 use crate::safetensors::locate;
 use crate::weights::{Param, WeightSource, par_fill_rows};
@@ -49,15 +49,5 @@ pub fn synth_in_memory(name: &str, config_json: &Value, seed: u64) -> Result<Mod
         });
         tensors.insert(param, tensor.clone());
     }
-    Ok(ModelFiles {
-        config: config.model,
-        params: config.params,
-        scaling: config.scaling,
-        weights: Arc::new(InMemory(tensors)),
-        tokenizer: None,
-        chat: None,
-        name: name.into(),
-        generation: GenerationDefaults::default(),
-        embedding: None,
-    })
+    Ok(ModelFiles::new(name.into(), config, Arc::new(InMemory(tensors))))
 }

@@ -174,10 +174,7 @@ pub struct Synthesized {
 /// and the weights, sharded if large. `dtype` must be f32, bf16 or f16.
 pub fn synth_to(dir: &Path, config_json: &Value, seed: u64, dtype: DType) -> Result<Synthesized> {
     if !matches!(dtype, DType::F32 | DType::F16 | DType::Bf16) {
-        return Err(ModelError::file(
-            &dir.display().to_string(),
-            format!("cannot write {dtype}; use f32, bf16 or f16"),
-        ));
+        return Err(ModelError::path(dir, format!("cannot write {dtype}; use f32, bf16 or f16")));
     }
     write_model(dir, config_json, seed, dtype, None)
 }
@@ -248,7 +245,7 @@ fn write_model(
             Some(Quantization::Int4) if !int4::supports_shape(shape[0], cols) => {
                 let problem =
                     format!("`{name}` {shape:?} cannot be INT4: needs multiples of 8 output and 32 input features");
-                return Err(ModelError::file(&dir.display().to_string(), problem));
+                return Err(ModelError::path(dir, problem));
             }
             Some(Quantization::Int4) => int4::tensors(&name, generator, shape[0], cols),
             Some(Quantization::Fp8(scaling)) => fp8::tensors(&name, generator, scaling, shape[0], cols),

@@ -18,7 +18,7 @@ const RESERVED: usize = 256;
 
 /// `config` is `tokenizer_config.json`.
 pub(super) fn build(path: &Path, config: &Value) -> Result<Inner> {
-    let error = |problem: String| ModelError::file(&path.display().to_string(), problem);
+    let error = |problem: String| ModelError::path(path, problem);
     let class = config["auto_map"]["AutoTokenizer"][0].as_str().unwrap_or_default();
     if !CLASSES.iter().any(|known| class.ends_with(known)) {
         let problem =
