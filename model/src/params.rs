@@ -1,5 +1,7 @@
 //! The parameters that a model must have, and their shapes. Weight files are checked against these when opened.
 
+use std::collections::HashMap;
+
 use crate::config::{AttentionKind, Mixer, ModelConfig};
 use crate::device::disk::Stored;
 use crate::device::tensor::RawTensor;
@@ -235,6 +237,19 @@ impl OptionalParams {
     }
 }
 
+/// The location of a parameter in a possibly fused tensor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub tensor: String,
+    /// The parameter's first row in the tensor.
+    pub first: usize,
+    /// Rows of the whole tensor.
+    pub rows: usize,
+}
+
+/// Each parameter's file index, and its dtype, shape and byte range in that file.
+pub(crate) type Extents = HashMap<Param, (usize, Extent)>;
+
 /// Dtype, shape and byte range of a validated tensor in its file's mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
@@ -246,6 +261,12 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
+    /// The extent of `rows` rows from row `first` on.
+    pub fn slice_rows(&self, first: usize, rows: usize) -> Self {
+        let row = self.len / self.rows;
+        Self { rows, start: self.start + first * row, len: rows * row, ..*self }
+    }
+
     /// Returns the tensor. `mapping` must be the one that the extent was validated against.
     pub fn view<'a>(&self, mapping: &'a Mapping) -> Option<RawTensor<'a>> {
         let bytes = mapping.bytes().get(self.start..self.start.checked_add(self.len)?)?;

@@ -5,12 +5,13 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::names::{Location, Locator, Naming};
+use super::names::{Locator, Naming};
 use super::testing::{Field, write};
 use crate::config::{Family, ModelConfig};
 use crate::device::cpu::reference::dequantize;
 use crate::device::tensor::DType;
 use crate::load::{self, ModelFiles};
+use crate::params::Location;
 use crate::rope::RopeScaling;
 use crate::synth::synth_to;
 use crate::weights::{LayerParam as P, Param};

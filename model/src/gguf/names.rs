@@ -1,17 +1,8 @@
 //! Tensor names in GGUF files, and the location of parameters within fused tensors.
 
 use crate::config::ModelConfig;
-use crate::params::OptionalParams;
+use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
-
-/// The location of a parameter in a possibly fused tensor.
-pub struct Location {
-    pub tensor: String,
-    /// The parameter's first row in the tensor.
-    pub first: usize,
-    /// Rows of the whole tensor.
-    pub rows: usize,
-}
 
 /// How an architecture's tensors differ from Llama's. All names are relative to a layer.
 #[derive(Clone, Copy)]

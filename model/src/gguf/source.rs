@@ -8,11 +8,11 @@ use crate::config::ModelConfig;
 use crate::device::tensor::{DType, RawTensor};
 use crate::error::{ModelError, Result};
 use crate::families;
-use crate::gguf::names::{Location, Locator};
+use crate::gguf::names::Locator;
 use crate::gguf::nvfp4;
 use crate::gguf::parse::{Gguf, Tensor};
 use crate::mapping::Mapping;
-use crate::params::{Extent, OptionalParams};
+use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
 
 /// A model's weights in one or more memory-mapped GGUF files.
@@ -28,9 +28,6 @@ pub(crate) struct Located {
     nvfp4: HashMap<Param, nvfp4::Matrix>,
     total: u64,
 }
-
-/// Each parameter's file index, and its dtype, shape and byte range in that file.
-type Extents = HashMap<Param, (usize, Extent)>;
 
 impl GgufWeights {
     /// Checks every tensor of `gguf`, which was parsed from `files`, against the configuration.
@@ -83,9 +80,7 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         let Some(tensor) = gguf.tensor(&name) else {
             return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
         };
-        let all = check(gguf.file, tensor, (rows, shape.1), param.is_linear())?;
-        let row = all.len / rows;
-        let extent = Extent { rows: shape.0, start: all.start + first * row, len: shape.0 * row, ..all };
+        let extent = check(gguf.file, tensor, (rows, shape.1), param.is_linear())?.slice_rows(first, shape.0);
         total += extent.len as u64;
         used.insert(tensor.name);
         if tensor.kind == nvfp4::KIND {

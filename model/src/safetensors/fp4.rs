@@ -12,11 +12,11 @@ use std::ops::Range;
 
 use safetensors::Dtype;
 
-use super::names::Location;
 use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::device::tensor::DType;
 use crate::e4m3;
 use crate::error::{ModelError, Result};
+use crate::params::Location;
 use crate::weights::par_fill_rows;
 
 /// Elements per block in the device layout.

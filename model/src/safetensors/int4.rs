@@ -17,10 +17,10 @@ use half::f16;
 use rayon::prelude::*;
 use safetensors::Dtype;
 
-use super::names::Location;
 use super::repack::{Inputs, Repack, RepackPlan, TensorData, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
+use crate::params::Location;
 use crate::weights::par_fill_rows;
 
 /// Packing format of a checkpoint's INT4 weights.

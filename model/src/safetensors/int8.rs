@@ -11,10 +11,10 @@ use std::ops::Range;
 use half::f16;
 use safetensors::Dtype;
 
-use super::names::Location;
 use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
+use crate::params::Location;
 use crate::weights::par_fill_rows;
 
 /// Elements per Q8_0 block.

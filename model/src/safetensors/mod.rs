@@ -19,11 +19,11 @@ use crate::device::disk::Stored;
 use crate::device::tensor::{DType, RawTensor};
 use crate::error::{ModelError, Result};
 use crate::mapping::Mapping;
-use crate::params::{Extent, OptionalParams};
+use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
 pub use fused_experts::fused_tensor as tensor_of_experts;
 pub use int4::Packing;
-pub use names::{ExpertTensors, Location, Naming, locate, tensor_name};
+pub use names::{ExpertTensors, Naming, locate, tensor_name};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
 
@@ -39,9 +39,6 @@ pub struct SafetensorsWeights {
     kv_scales: Vec<Option<KvScales>>,
     total: u64,
 }
-
-/// Each parameter's file index, and its dtype, shape and byte range in that file.
-type Extents = HashMap<Param, (usize, Extent)>;
 
 /// A file's name and bytes.
 type File<'a> = (&'a str, &'a [u8]);
@@ -259,11 +256,7 @@ fn assign(
             return Err(ModelError::tensor(at, name, "the tensor is missing"));
         };
         let (file, full_shape) = (tensor.file, (rows, shape.1));
-        let mut extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?;
-        if rows != shape.0 {
-            let row = extent.len / rows;
-            extent = Extent { rows: shape.0, start: extent.start + first * row, len: shape.0 * row, ..extent };
-        }
+        let extent = check(files[file].0, &name, tensor, full_shape, param.is_linear())?.slice_rows(first, shape.0);
         if extent.dtype == DType::F8E4m3 {
             let (scale, scales) = scales::load(files, &found, &name, file, full_shape)?;
             let Some(scales) = scales.slice_rows(first, shape.0) else {

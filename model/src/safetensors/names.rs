@@ -1,7 +1,7 @@
 //! Tensor names in Hugging Face checkpoints, and the location of parameters within fused tensors.
 
 use crate::config::ModelConfig;
-use crate::params::OptionalParams;
+use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
 
 /// How a checkpoint's tensor names differ from Llama's. All names are relative to a layer.
@@ -42,16 +42,6 @@ impl Default for Naming {
     fn default() -> Self {
         Self::LLAMA
     }
-}
-
-/// The location of a parameter in a possibly fused tensor.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Location {
-    pub tensor: String,
-    /// The parameter's first row in the tensor.
-    pub first: usize,
-    /// Rows of the whole tensor.
-    pub rows: usize,
 }
 
 /// Returns the tensor name of a parameter that is not fused with others.

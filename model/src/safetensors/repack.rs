@@ -10,10 +10,10 @@ use super::{File, Source, TensorInfo};
 use crate::config::ModelConfig;
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
-use crate::params::{Extent, OptionalParams};
+use crate::params::{Extent, Location, OptionalParams};
 use crate::weights::Param;
 
-use super::names::{ExpertTensors, Location};
+use super::names::ExpertTensors;
 use super::{fp4, fused_experts, int4, int8};
 
 /// A tensor's file, byte range and dtype.

@@ -38,7 +38,8 @@ use serde_json::{Map, Value, json};
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
 use crate::hf;
-use crate::safetensors::{Location, locate, tensor_of_experts};
+use crate::params::Location;
+use crate::safetensors::{locate, tensor_of_experts};
 use crate::weights::{LayerParam, Param};
 
 pub use fp8::Scaling;
