@@ -21,7 +21,7 @@ use crate::error::{ModelError, Result};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
-pub use fused_experts::fused_tensor as tensor_of_experts;
+pub use fused_experts::fused_tensor;
 pub use int4::Packing;
 pub use names::{ExpertTensors, Naming, locate, tensor_name};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
@@ -30,14 +30,7 @@ use scales::OwnedScales;
 /// A model's weights in memory-mapped safetensors files.
 pub struct SafetensorsWeights {
     files: Vec<Mapping>,
-    tensors: Extents,
-    /// Scales of the FP8 parameters.
-    scales: HashMap<Param, OwnedScales>,
-    /// Parameters that must be repacked when they are loaded.
-    repacks: HashMap<Param, (Repack, Vec<Source>)>,
-    /// By layer.
-    kv_scales: Vec<Option<KvScales>>,
-    total: u64,
+    assigned: Assigned,
 }
 
 /// A file's name and bytes.
@@ -47,7 +40,9 @@ type File<'a> = (&'a str, &'a [u8]);
 #[derive(Default)]
 struct Assigned {
     tensors: Extents,
+    /// Scales of the FP8 parameters.
     scales: HashMap<Param, OwnedScales>,
+    /// Parameters that must be repacked when they are loaded.
     repacks: HashMap<Param, (Repack, Vec<Source>)>,
     /// By layer.
     kv_scales: Vec<Option<KvScales>>,
@@ -93,25 +88,25 @@ impl SafetensorsWeights {
         let mut found = HashMap::new();
         for path in weight_files(dir)? {
             let mapping = Mapping::open(&path)?;
-            read_header(&mapping, files.len(), &mut found)?;
+            read_header((mapping.name(), mapping.bytes()), files.len(), &mut found)?;
             files.push(mapping);
         }
         let all: Vec<File<'_>> = files.iter().map(|f| (f.name(), f.bytes())).collect();
-        let Assigned { tensors, scales, repacks, kv_scales, total } = assign(&all, found, config, params)?;
-        Ok(Self { files, tensors, scales, repacks, kv_scales, total })
+        let assigned = assign(&all, found, config, params)?;
+        Ok(Self { files, assigned })
     }
 }
 
 impl WeightSource for SafetensorsWeights {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
-        let (file, extent) = self.tensors.get(&param)?;
+        let (file, extent) = self.assigned.tensors.get(&param)?;
         let tensor = extent.view(self.files.get(*file)?)?;
-        Some(RawTensor { scales: self.scales.get(&param).map(OwnedScales::view), ..tensor })
+        Some(RawTensor { scales: self.assigned.scales.get(&param).map(OwnedScales::view), ..tensor })
     }
 
     fn repack(&self, param: Param, inputs: &[&[u8]], rows: Range<usize>) -> Option<(DType, Vec<u8>)> {
-        let (repack, sources) = self.repacks.get(&param)?;
-        Some(repack.repack_rows(&Inputs { sources, bytes: inputs }, self.tensors.get(&param)?.1.rows, rows))
+        let (repack, sources) = self.assigned.repacks.get(&param)?;
+        Some(repack.repack_rows(&Inputs { sources, bytes: inputs }, self.assigned.tensors.get(&param)?.1.rows, rows))
     }
 
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
@@ -124,15 +119,15 @@ impl WeightSource for SafetensorsWeights {
                 encoding: source.encoding.clone(),
             }
         };
-        self.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
+        self.assigned.repacks.get(&param).into_iter().flat_map(|(_, sources)| sources).map(input).collect()
     }
 
     fn kv_scales(&self, layer: usize) -> Option<KvScales> {
-        *self.kv_scales.get(layer)?
+        *self.assigned.kv_scales.get(layer)?
     }
 
     fn total_bytes(&self) -> u64 {
-        self.total
+        self.assigned.total
     }
 }
 
@@ -140,7 +135,8 @@ impl WeightSource for SafetensorsWeights {
 pub fn has_lm_head(dir: &Path) -> Result<bool> {
     let mut found = HashMap::new();
     for path in weight_files(dir)? {
-        read_header(&Mapping::open(&path)?, 0, &mut found)?;
+        let mapping = Mapping::open(&path)?;
+        read_header((mapping.name(), mapping.bytes()), 0, &mut found)?;
     }
     Ok(found.keys().any(|name| name.contains("lm_head.")))
 }
@@ -179,35 +175,25 @@ pub fn weight_files(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(shards.into_iter().map(|shard| dir.join(shard)).collect())
 }
 
-/// Adds the tensors in a file's header to `found`.
-fn read_header(mapping: &Mapping, file: usize, found: &mut HashMap<String, TensorInfo>) -> Result<()> {
-    for (name, tensor) in parse_header(mapping.name(), mapping.bytes())? {
-        let duplicate = found.contains_key(&name);
-        if duplicate {
-            return Err(ModelError::tensor(mapping.name(), name, "the tensor is in more than one shard"));
-        }
-        found.insert(name, TensorInfo { file, ..tensor });
-    }
-    Ok(())
-}
-
-fn parse_header(file: &str, bytes: &[u8]) -> Result<Vec<(String, TensorInfo)>> {
+/// Adds the tensors in the header of the file with this `index` to `found`.
+fn read_header((file, bytes): File<'_>, index: usize, found: &mut HashMap<String, TensorInfo>) -> Result<()> {
     let parsed = SafeTensors::deserialize(bytes)
         .map_err(|e| ModelError::file(file, format!("this is truncated or not a safetensors file: {e}")))?;
-    let base = bytes.as_ptr() as usize;
-    let tensors = parsed.iter().map(|(name, view)| {
-        let start = view.data().as_ptr() as usize - base;
-        let found =
-            TensorInfo { file: 0, dtype: view.dtype(), shape: view.shape().to_vec(), start, len: view.data().len() };
-        (name.to_owned(), found)
-    });
-    Ok(tensors.collect())
+    for (name, view) in parsed.iter() {
+        let (start, len) = (view.data().as_ptr() as usize - bytes.as_ptr() as usize, view.data().len());
+        let tensor = TensorInfo { file: index, dtype: view.dtype(), shape: view.shape().to_vec(), start, len };
+        if found.insert(name.to_owned(), tensor).is_some() {
+            return Err(ModelError::tensor(file, name, "the tensor is in more than one shard"));
+        }
+    }
+    Ok(())
 }
 
 /// Validates one file's bytes against a configuration, as opening it does, and returns the total bytes of all
 /// parameters. Never panics, whatever the input.
 pub fn check_file(file: &str, bytes: &[u8], config: &ModelConfig, params: OptionalParams) -> Result<u64> {
-    let found = parse_header(file, bytes)?.into_iter().collect();
+    let mut found = HashMap::new();
+    read_header((file, bytes), 0, &mut found)?;
     Ok(assign(&[(file, bytes)], found, config, params)?.total)
 }
 
@@ -309,8 +295,7 @@ fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usiz
 
 /// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
 fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
-    let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    if layer.is_some_and(|layer| layer >= config.layers) {
+    if names::is_beyond_last_layer(config, name) {
         let problem = format!("the configuration has only {} layers (num_hidden_layers)", config.layers);
         return Err(ModelError::tensor(file, name, problem));
     }

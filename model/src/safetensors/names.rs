@@ -174,6 +174,10 @@ pub fn language_model_name(name: &str) -> Option<String> {
 
 /// Returns true for the tensors of multi-token prediction (MTP).
 pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
+    name.starts_with("mtp.") || naming.has_mtp_layers && is_beyond_last_layer(config, name)
+}
+
+pub fn is_beyond_last_layer(config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    name.starts_with("mtp.") || naming.has_mtp_layers && layer.is_some_and(|layer| layer >= config.layers)
+    layer.is_some_and(|layer| layer >= config.layers)
 }

@@ -39,7 +39,7 @@ use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
 use crate::hf;
 use crate::params::Location;
-use crate::safetensors::{locate, tensor_of_experts};
+use crate::safetensors::{fused_tensor, locate};
 use crate::weights::{LayerParam, Param};
 
 pub use fp8::Scaling;
@@ -225,7 +225,7 @@ fn write_model(
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
     let mut names = BTreeSet::new();
     for (param, (rows, cols)) in config.params.all(&config.model) {
-        let (name, shape) = match tensor_of_experts(config.params.naming, &config.model, param) {
+        let (name, shape) = match fused_tensor(config.params.naming, &config.model, param) {
             Some(Some(fused)) => fused,
             // A fused expert tensor is planned once, with the first parameter that it holds.
             Some(None) => continue,
