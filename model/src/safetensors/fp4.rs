@@ -37,7 +37,6 @@ enum ScaleKind {
 pub(super) struct Fp4Weight {
     /// The parameter's first output feature in the tensor.
     first: usize,
-    rows: usize,
     in_features: usize,
     codes: TensorRef,
     scales: TensorRef,
@@ -77,22 +76,18 @@ pub(super) fn find(
             if by_compressor { ScaleKind::Divided } else { ScaleKind::Multiplied }(tensors.scalar(&global)?);
         (scale_kind, piece, vec![codes, scales, global])
     };
-    let weight = Fp4Weight { first: location.first, rows, in_features, codes: code_ref, scales: scale_ref, scale_kind };
+    let weight = Fp4Weight { first: location.first, in_features, codes: code_ref, scales: scale_ref, scale_kind };
     let part = location.first * in_features / 2..(location.first + rows) * in_features / 2;
     let (file, extent) = code_ref.extent(weight.dtype(), (rows, in_features), part);
     Ok(Some(RepackPlan { repack: Repack::Fp4(weight), file, extent, used }))
 }
 
 impl Fp4Weight {
-    pub fn row_range(&self, rows: Range<usize>) -> Self {
-        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
-    }
-
     fn dtype(&self) -> DType {
         if matches!(self.scale_kind, ScaleKind::Exponents) { DType::Mxfp4 } else { DType::Nvfp4 }
     }
 
-    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+    pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
         let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let (blocks, size) = (self.in_features / BLOCK, self.dtype().block_bytes());
         // Writes the f32 scales of a block's two 16-element halves.
@@ -102,9 +97,9 @@ impl Fp4Weight {
                 scale.copy_from_slice(&value(stored).to_le_bytes());
             }
         };
-        let rows = par_fill_rows(self.rows, blocks * size, &|row, bytes| {
+        let bytes = par_fill_rows(rows.len(), blocks * size, &|row, bytes| {
             for (block, bytes) in bytes.chunks_exact_mut(size).enumerate() {
-                let at = (self.first + row) * blocks + block;
+                let at = (self.first + rows.start + row) * blocks + block;
                 let (header, nibbles) = bytes.split_at_mut(size - BLOCK / 2);
                 deinterleave_nibbles(&codes.at(at), nibbles);
                 match self.scale_kind {
@@ -114,6 +109,6 @@ impl Fp4Weight {
                 }
             }
         });
-        (self.dtype(), rows)
+        (self.dtype(), bytes)
     }
 }

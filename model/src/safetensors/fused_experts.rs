@@ -5,7 +5,7 @@
 use safetensors::Dtype;
 
 use super::names::{ExpertTensors, Naming};
-use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
+use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors, deinterleave_nibbles};
 use crate::config::ModelConfig;
 use crate::device::tensor::DType;
 use crate::error::Result;
@@ -73,7 +73,6 @@ pub(super) fn find(
     };
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
     let name = |end: &str| format!("model.layers.{layer}.mlp.experts.{tensor}{end}");
-    const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
     // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
     let outs = rows * step;
@@ -91,7 +90,7 @@ pub(super) fn find(
     let slice = ExpertSlice { expert, outs, first, step, rows, ins, values, exponents };
     // Gate and up features are interleaved, so the parameter has no contiguous byte range. Assign it an equal share of
     // the expert's bytes.
-    let (expert_len, len) = (values.len() / experts, values.len() / experts / step);
+    let (expert_len, len) = (values.len / experts, values.len / experts / step);
     let start = expert * expert_len + first * len;
     let shape = if bias { (1, rows) } else { (rows, ins) };
     let (file, extent) = values.extent(slice.dtype(), shape, start..start + len);
@@ -102,8 +101,8 @@ impl ExpertSlice {
     fn dtype(&self) -> DType {
         match self.exponents {
             Some(_) => DType::Mxfp4,
-            None if self.values.is(Dtype::BF16) => DType::Bf16,
-            None if self.values.is(Dtype::F16) => DType::F16,
+            None if self.values.dtype == Dtype::BF16 => DType::Bf16,
+            None if self.values.dtype == Dtype::F16 => DType::F16,
             None => DType::F32,
         }
     }

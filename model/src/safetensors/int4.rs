@@ -50,9 +50,8 @@ const FLOATS: [Dtype; 3] = [Dtype::F16, Dtype::BF16, Dtype::F32];
 #[derive(Clone, Debug)]
 pub(super) struct Int4Weight {
     packing: Packing,
-    /// The parameter's first output feature in the tensor. It has `rows` of the tensor's `outs` output features.
+    /// The parameter's first output feature in the tensor. The tensor has `outs` of them.
     first: usize,
-    rows: usize,
     outs: usize,
     ins: usize,
     groups: usize,
@@ -101,12 +100,11 @@ pub(super) fn find(
     let zero_shape = if by_out { [outs / 8, groups] } else { [groups, outs / 8] };
     let zero_ref = tensors.optional(&zeros, &[Dtype::I32], &zero_shape)?;
     let order_ref = tensors.optional(&order, &[Dtype::I32], &[ins])?;
-    let len = code_ref.len() / outs;
+    let len = code_ref.len / outs;
     let (file, extent) = code_ref.extent(DType::Int4, (rows, ins), location.first * len..(location.first + rows) * len);
     let weight = Int4Weight {
         packing,
         first: location.first,
-        rows,
         outs,
         ins,
         groups,
@@ -154,13 +152,18 @@ impl Int4Weight {
         }
     }
 
-    /// Q4_1 blocks whose scale and minimum are `terms(output feature, quantization group)`.
-    fn blocks(&self, codes: &TensorData<'_>, terms: &(impl Fn(usize, usize) -> [f16; 2] + Sync)) -> Vec<u8> {
+    /// The Q4_1 blocks of `rows`, whose scale and minimum are `terms(output feature, quantization group)`.
+    fn blocks(
+        &self,
+        codes: &TensorData<'_>,
+        rows: Range<usize>,
+        terms: &(impl Fn(usize, usize) -> [f16; 2] + Sync),
+    ) -> Vec<u8> {
         const BYTES: usize = DType::Q4_1.block_bytes();
         let (per_row, per_group) = (self.ins / BLOCK, self.ins / self.groups / BLOCK);
-        let mut bytes = vec![0; self.rows * per_row * BYTES];
+        let mut bytes = vec![0; rows.len() * per_row * BYTES];
         bytes.as_chunks_mut::<BYTES>().0.par_chunks_mut(BAND * per_row).enumerate().for_each(|(band, blocks)| {
-            let first = self.first + band * BAND;
+            let first = self.first + rows.start + band * BAND;
             let outs = first..first + blocks.len() / per_row;
             let mut band_terms = [[f16::ZERO; 2]; BAND];
             for block in 0..per_row {
@@ -182,11 +185,7 @@ impl Int4Weight {
         bytes
     }
 
-    pub fn row_range(&self, rows: Range<usize>) -> Self {
-        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
-    }
-
-    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+    pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
         let (outs, groups, size) = (self.outs, self.groups, self.ins / self.groups);
         let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let zeros = self.zeros.map(|zeros| zeros.data(inputs));
@@ -213,20 +212,20 @@ impl Int4Weight {
         if let Some(order) = order {
             // With `g_idx`, adjacent input features have different scales, which Q4_1 cannot express: dequantize to
             // f16.
-            let rows = par_fill_rows(self.rows, 2 * self.ins, &|row, bytes| {
-                let out = self.first + row;
+            let bytes = par_fill_rows(rows.len(), 2 * self.ins, &|row, bytes| {
+                let out = self.first + rows.start + row;
                 for (i, value) in bytes.as_chunks_mut::<2>().0.iter_mut().enumerate() {
                     let group = (order.word(i) as usize).min(groups - 1);
                     let code = f32::from(code(out, i)) - f32::from(zero(out, group));
                     *value = f16::from_f32(code * scale(out, group)).to_le_bytes();
                 }
             });
-            return (DType::F16, rows);
+            return (DType::F16, bytes);
         }
-        let rows = self.blocks(&codes, &|out, group| {
+        let bytes = self.blocks(&codes, rows, &|out, group| {
             let scale = scale(out, group);
             [scale, -f32::from(zero(out, group)) * scale].map(f16::from_f32)
         });
-        (DType::Q4_1, rows)
+        (DType::Q4_1, bytes)
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Range;
 use half::f16;
 use safetensors::Dtype;
 
-use super::repack::{Inputs, Repack, RepackPlan, TensorRef, Tensors};
+use super::repack::{FLOATS, Inputs, Repack, RepackPlan, TensorRef, Tensors};
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
 use crate::params::Location;
@@ -20,14 +20,12 @@ use crate::weights::par_fill_rows;
 /// Elements per Q8_0 block.
 const BLOCK: usize = 32;
 const BYTES: usize = DType::Q8_0.block_bytes();
-const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
 
 /// The source tensors of an INT8 parameter.
 #[derive(Clone, Debug)]
 pub(super) struct Int8Weight {
     /// The parameter's first output feature in the tensor.
     first: usize,
-    rows: usize,
     ins: usize,
     codes: TensorRef,
     scales: TensorRef,
@@ -68,21 +66,17 @@ pub(super) fn find(
     let expected: &[usize] = if shape.len() == 2 { &[outs, groups] } else { &shape };
     let scale_ref = tensors.required(&scales, &FLOATS, expected)?;
     let (file, extent) = code_ref.extent(DType::Q8_0, (rows, ins), location.first * ins..(location.first + rows) * ins);
-    let weight = Int8Weight { first: location.first, rows, ins, codes: code_ref, scales: scale_ref, groups };
+    let weight = Int8Weight { first: location.first, ins, codes: code_ref, scales: scale_ref, groups };
     Ok(Some(RepackPlan { repack: Repack::Int8(weight), file, extent, used: vec![codes, scales, name("_shape")] }))
 }
 
 impl Int8Weight {
-    pub fn row_range(&self, rows: Range<usize>) -> Self {
-        Self { first: self.first + rows.start, rows: rows.len(), ..*self }
-    }
-
-    pub fn repack(&self, inputs: &Inputs<'_>) -> (DType, Vec<u8>) {
+    pub fn repack(&self, inputs: &Inputs<'_>, rows: Range<usize>) -> (DType, Vec<u8>) {
         let (codes, scales) = (self.codes.data(inputs), self.scales.data(inputs));
         let group_size = self.ins / self.groups.max(1);
-        let offset = if self.codes.is(Dtype::I32) { 128 } else { 0 };
-        let rows = par_fill_rows(self.rows, self.ins / BLOCK * BYTES, &|row, bytes| {
-            let out = self.first + row;
+        let offset = if self.codes.dtype == Dtype::I32 { 128 } else { 0 };
+        let bytes = par_fill_rows(rows.len(), self.ins / BLOCK * BYTES, &|row, bytes| {
+            let out = self.first + rows.start + row;
             for (block, bytes) in bytes.chunks_exact_mut(BYTES).enumerate() {
                 let at = if self.groups == 0 { 0 } else { out * self.groups + block * BLOCK / group_size };
                 bytes[..2].copy_from_slice(&f16::from_f32(scales.float(at)).to_le_bytes());
@@ -90,6 +84,6 @@ impl Int8Weight {
                 bytes[2..].iter_mut().for_each(|code| *code = code.wrapping_sub(offset));
             }
         });
-        (DType::Q8_0, rows)
+        (DType::Q8_0, bytes)
     }
 }

@@ -16,13 +16,16 @@ use crate::weights::Param;
 use super::names::ExpertTensors;
 use super::{fp4, fused_experts, int4, int8};
 
+/// The dtypes that [`TensorData::float`] reads.
+pub(super) const FLOATS: [Dtype; 3] = [Dtype::BF16, Dtype::F16, Dtype::F32];
+
 /// A tensor's file, byte range and dtype.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TensorRef {
     file: usize,
     start: usize,
-    len: usize,
-    dtype: Dtype,
+    pub len: usize,
+    pub dtype: Dtype,
 }
 
 /// A tensor's bytes, with typed element access.
@@ -39,6 +42,11 @@ pub(super) struct Inputs<'a> {
 }
 
 impl TensorRef {
+    /// Returns the file index and [`Extent`] of a parameter that is repacked from the byte range `part` of this tensor.
+    pub fn extent(&self, dtype: DType, (rows, cols): (usize, usize), part: Range<usize>) -> (usize, Extent) {
+        (self.file, Extent { dtype, rows, cols, start: self.start + part.start, len: part.len() })
+    }
+
     pub fn data<'a>(&self, inputs: &Inputs<'a>) -> TensorData<'a> {
         let is_own = |source: &Source| (source.file, source.start, source.len) == (self.file, self.start, self.len);
         let index = inputs.sources.iter().position(is_own).expect("a repack plan lists the tensors that it uses");
@@ -81,9 +89,9 @@ impl Repack {
     /// Repacks `rows` of the parameter's `total` rows.
     pub fn repack_rows(&self, inputs: &Inputs<'_>, total: usize, rows: Range<usize>) -> (DType, Vec<u8>) {
         match self {
-            Self::Int4(packed) => packed.row_range(rows).repack(inputs),
-            Self::Int8(bytes) => bytes.row_range(rows).repack(inputs),
-            Self::Fp4(floats) => floats.row_range(rows).repack(inputs),
+            Self::Int4(weight) => weight.repack(inputs, rows),
+            Self::Int8(weight) => weight.repack(inputs, rows),
+            Self::Fp4(weight) => weight.repack(inputs, rows),
             Self::FusedExpert(part) => {
                 let (dtype, bytes) = part.repack(inputs);
                 let row = bytes.len() / total;
@@ -167,21 +175,6 @@ pub(super) fn find(
         return Ok(None);
     }
     int4::find(tensors, params.packing, location, shape)
-}
-
-impl TensorRef {
-    /// Returns the file index and [`Extent`] of a parameter that is repacked from the byte range `part` of this tensor.
-    pub fn extent(&self, dtype: DType, (rows, cols): (usize, usize), part: Range<usize>) -> (usize, Extent) {
-        (self.file, Extent { dtype, rows, cols, start: self.start + part.start, len: part.len() })
-    }
-
-    pub fn len(&self) -> usize {
-        self.len
-    }
-
-    pub fn is(&self, dtype: Dtype) -> bool {
-        self.dtype == dtype
-    }
 }
 
 /// Reorders 32 4-bit values from adjacent pairs per byte to the device layout: values 0 to 15 in the low nibbles,
