@@ -8,8 +8,8 @@ use crate::kv::groups::{LayerGroups, LocalGroups};
 use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::kv_scales;
-use super::owned::OwnedTensor;
-use super::share::{Input, Share, Slice};
+use super::owned::{CowTensor, OwnedTensor};
+use super::share::{Input, Share};
 use super::stream::{TensorBytes, WeightStream};
 use super::weights::{Param, WeightSource};
 
@@ -88,13 +88,14 @@ impl<'a, D: Device> Loader<'a, D> {
     }
 
     /// The share's part of a parameter of the whole model.
-    fn slice<'b>(&self, param: Param, read: &'b [TensorBytes]) -> Result<Slice<'b>, LoadError>
+    fn slice<'b>(&self, param: Param, read: &'b [TensorBytes]) -> Result<CowTensor<'b>, LoadError>
     where
         'a: 'b,
     {
         let read = read.iter().map(|bytes| &**bytes).collect();
         let input = Input::new(self.source, param, read).ok_or(LoadError::Missing(param))?;
-        Ok(self.share.cut(param, &input.tensor).map_or_else(|| Slice::whole(&input), |cut| Slice::part(&input, &cut)))
+        let cut = self.share.cut(param, &input.tensor);
+        Ok(cut.map_or_else(|| CowTensor::whole(&input), |cut| CowTensor::part(&input, &cut)))
     }
 
     /// Loads `params` as one matrix, concatenated by rows.
@@ -144,13 +145,14 @@ impl<'a, D: Device> Loader<'a, D> {
         let take = |&param: &Param| self.stream.take(param).map_err(|problem| LoadError::Read { param, problem });
         let read: Vec<_> = located.iter().map(take).collect::<Result<_, _>>()?;
         let slices = located.iter().zip(&read).map(|(&param, read)| self.slice(param, read));
-        let slices: Vec<_> = slices.collect::<Result<_, _>>()?;
-        let parts: Vec<_> = slices.iter().map(Slice::view).collect();
-        let factors = params.iter().map(|&param| self.kv_factor(param));
-        let scaled = |(part, factor): (&RawTensor<'_>, f32)| (factor != 1.0).then(|| OwnedTensor::scaled(part, factor));
-        let scaled: Vec<_> = parts.iter().zip(factors).map(scaled).collect();
-        let parts: Vec<_> =
-            parts.iter().zip(&scaled).map(|(part, scaled)| scaled.as_ref().map_or(*part, OwnedTensor::view)).collect();
+        let mut slices: Vec<_> = slices.collect::<Result<_, _>>()?;
+        for (slice, &param) in slices.iter_mut().zip(params) {
+            let factor = self.kv_factor(param);
+            if factor != 1.0 {
+                *slice = OwnedTensor::scaled(&slice.view(), factor);
+            }
+        }
+        let parts: Vec<_> = slices.iter().map(CowTensor::view).collect();
         let loaded = load(self.device, &parts).map_err(|source| LoadError::Device { param: located[0], source })?;
         self.loaded += located.iter().map(|&param| self.share.param_bytes(self.source, param)).sum::<u64>();
         (self.progress)(self.loaded);

@@ -1,5 +1,6 @@
 //! Tensors that are derived from a checkpoint's while it is loaded.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use half::{bf16, f16};
@@ -7,30 +8,37 @@ use half::{bf16, f16};
 use crate::device::cpu::reference::dequantize;
 use crate::device::tensor::{DType, RawTensor, Scales};
 
-/// An owned [`RawTensor`].
-pub(super) struct OwnedTensor {
-    dtype: DType,
-    rows: usize,
-    cols: usize,
-    bytes: Vec<u8>,
-    scales: Option<((usize, usize), Vec<f32>)>,
+/// The rows and columns that share a scale, and the scales.
+pub(super) type CowScales<'a> = ((usize, usize), Cow<'a, [f32]>);
+
+/// A [`RawTensor`] that may own its data.
+pub(super) struct CowTensor<'a> {
+    pub dtype: DType,
+    pub rows: usize,
+    pub cols: usize,
+    pub bytes: Cow<'a, [u8]>,
+    pub scales: Option<CowScales<'a>>,
+}
+
+pub(super) type OwnedTensor = CowTensor<'static>;
+
+impl CowTensor<'_> {
+    pub fn view(&self) -> RawTensor<'_> {
+        let Self { dtype, rows, cols, .. } = *self;
+        let scales = self.scales.as_ref().map(|(block, values)| Scales { block: *block, values });
+        RawTensor { dtype, rows, cols, bytes: &self.bytes, stored: None, scales }
+    }
 }
 
 impl OwnedTensor {
-    pub fn view(&self) -> RawTensor<'_> {
-        let Self { dtype, rows, cols, ref bytes, .. } = *self;
-        let scales = self.scales.as_ref().map(|(block, values)| Scales { block: *block, values });
-        RawTensor { dtype, rows, cols, bytes, stored: None, scales }
-    }
-
     /// Stores `values` as `like` if that is f32 or f16, and otherwise as bf16.
     pub fn dense(like: DType, cols: usize, values: &[f32]) -> Self {
-        let (dtype, bytes) = match like {
+        let (dtype, bytes): (DType, Vec<u8>) = match like {
             DType::F32 => (like, bytemuck::cast_slice(values).to_vec()),
             DType::F16 => (like, values.iter().flat_map(|&value| f16::from_f32(value).to_le_bytes()).collect()),
             _ => (DType::Bf16, values.iter().flat_map(|&value| bf16::from_f32(value).to_le_bytes()).collect()),
         };
-        Self { dtype, rows: values.len() / cols, cols, bytes, scales: None }
+        Self { dtype, rows: values.len() / cols, cols, bytes: bytes.into(), scales: None }
     }
 
     pub fn vector(values: &[f32]) -> Self {
@@ -41,10 +49,10 @@ impl OwnedTensor {
     pub fn gather(tensor: &RawTensor<'_>, ranges: &[Range<usize>]) -> Self {
         let RawTensor { dtype, cols, .. } = *tensor;
         let (rows, row_bytes) = (ranges.iter().map(Range::len).sum(), tensor.bytes.len() / tensor.rows);
-        let scales = match tensor.scales {
+        let scales: Option<CowScales<'static>> = match tensor.scales {
             None => None,
             Some(Scales { block: (high, wide), values }) if high >= tensor.rows => {
-                Some(((rows, wide), values.to_vec()))
+                Some(((rows, wide), values.to_vec().into()))
             }
             Some(scales) if ranges.iter().all(|r| r.start % scales.block.0 == 0 && r.len() % scales.block.0 == 0) => {
                 let firsts = ranges.iter().flat_map(|range| range.clone().step_by(scales.block.0));
@@ -53,7 +61,7 @@ impl OwnedTensor {
             Some(_) => return Self::gather(&Self::dense(dtype, cols, &dequantize(tensor)).view(), ranges),
         };
         let bytes = ranges.iter().map(|range| &tensor.bytes[range.start * row_bytes..range.end * row_bytes]);
-        Self { dtype, rows, cols, bytes: bytes.collect::<Vec<_>>().concat(), scales }
+        Self { dtype, rows, cols, bytes: bytes.collect::<Vec<_>>().concat().into(), scales }
     }
 
     /// True if [`scaled`](Self::scaled) keeps weights of this type as small and as precise as they are.
@@ -67,7 +75,8 @@ impl OwnedTensor {
         let times = |values: &[f32]| values.iter().map(|value| value * factor).collect::<Vec<_>>();
         match (dtype, tensor.scales) {
             (_, Some(Scales { block, values })) => {
-                Self { dtype, rows, cols, bytes: tensor.bytes.to_vec(), scales: Some((block, times(values))) }
+                let scales = Some((block, times(values).into()));
+                Self { dtype, rows, cols, bytes: tensor.bytes.to_vec().into(), scales }
             }
             (DType::Nvfp4, _) => {
                 let mut bytes = tensor.bytes.to_vec();
@@ -76,7 +85,7 @@ impl OwnedTensor {
                 {
                     *scale = (f32::from_le_bytes(*scale) * factor).to_le_bytes();
                 }
-                Self { dtype, rows, cols, bytes, scales: None }
+                Self { dtype, rows, cols, bytes: bytes.into(), scales: None }
             }
             // The product may leave the range of f16.
             _ => Self::dense(if dtype == DType::F16 { DType::F32 } else { dtype }, cols, &times(&dequantize(tensor))),
@@ -93,7 +102,13 @@ mod tests {
         let codes: Vec<u8> = (0..256).map(|i| (i * 7 % 100) as u8).collect();
         let fp8 = |block: (usize, usize)| {
             let values = (0..8 / block.0 * (32 / block.1)).map(|i| 2f32.powi(i as i32 - 3)).collect();
-            OwnedTensor { dtype: DType::F8E4m3, rows: 8, cols: 32, bytes: codes.clone(), scales: Some((block, values)) }
+            OwnedTensor {
+                dtype: DType::F8E4m3,
+                rows: 8,
+                cols: 32,
+                bytes: codes.clone().into(),
+                scales: Some((block, values)),
+            }
         };
         let nvfp4 = codes.chunks(32).flat_map(|row| [&0.5f32.to_le_bytes(), &3f32.to_le_bytes(), &row[..16]].concat());
         let nvfp4 = OwnedTensor { dtype: DType::Nvfp4, rows: 8, cols: 32, bytes: nvfp4.collect(), scales: None };

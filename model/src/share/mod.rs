@@ -31,7 +31,7 @@ pub use layout::{Layout, LayoutError};
 pub use lockstep::{Lockstep, Peers};
 pub use nccl::{Nccl, NcclHandle, check_nccl};
 pub use partition::{Partition, layouts_that_fit};
-pub(super) use slice::{Input, Slice};
+pub(super) use slice::Input;
 pub use stages::max_stages;
 use tensor::TensorSplit;
 pub use tensor::tensor_sizes;

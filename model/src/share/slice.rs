@@ -9,13 +9,11 @@ use rayon::prelude::*;
 use super::Cut;
 use crate::device::cpu::quant::dequantize_row;
 use crate::device::tensor::{DType, RawTensor, Scales};
+use crate::owned::{CowScales, CowTensor};
 use crate::weights::{Param, WeightSource};
 
 /// Bytes of a parameter that one thread cuts at a time.
 const TASK_BYTES: usize = 1 << 20;
-
-/// The rows and columns that share a scale.
-type ScaleBlock = (usize, usize);
 
 /// A parameter of `source`, and the bytes that it is made from.
 pub struct Input<'a> {
@@ -44,22 +42,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// A parameter or a part of it, in a format that devices accept.
-pub struct Slice<'a> {
-    dtype: DType,
-    rows: usize,
-    cols: usize,
-    bytes: Cow<'a, [u8]>,
-    scales: Option<(ScaleBlock, Cow<'a, [f32]>)>,
-}
-
-impl<'a> Slice<'a> {
-    pub fn view(&self) -> RawTensor<'_> {
-        let Self { dtype, rows, cols, .. } = *self;
-        let scales = self.scales.as_ref().map(|(block, values)| Scales { block: *block, values });
-        RawTensor { dtype, rows, cols, bytes: &self.bytes, stored: None, scales }
-    }
-
+/// Makes a parameter or a part of it, in a format that devices accept.
+impl<'a> CowTensor<'a> {
     pub fn whole(input: &Input<'a>) -> Self {
         let RawTensor { dtype, rows, cols, bytes, scales, .. } = input.tensor;
         if let Some((dtype, bytes)) = input.repack(0..rows) {
@@ -123,11 +107,7 @@ fn copy_columns((from, row): (DType, &[u8]), columns: &[Range<usize>], (dtype, m
 
 /// The FP8 scales of these ranges of rows and columns. Where a range splits a scale block, the blocks become smaller
 /// and their scales are repeated.
-fn cut_scales(
-    scales: Scales<'_>,
-    tensor: &RawTensor<'_>,
-    [rows, cols]: &[Vec<Range<usize>>; 2],
-) -> ((usize, usize), Cow<'static, [f32]>) {
+fn cut_scales(scales: Scales<'_>, tensor: &RawTensor<'_>, [rows, cols]: &[Vec<Range<usize>>; 2]) -> CowScales<'static> {
     let (high, rows) = cut_blocks(scales.block.0, tensor.rows, rows);
     let (wide, cols) = cut_blocks(scales.block.1, tensor.cols, cols);
     let width = tensor.cols.div_ceil(scales.block.1);
