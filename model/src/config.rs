@@ -176,18 +176,6 @@ impl Default for Extras {
     }
 }
 
-impl Extras {
-    /// Folds Granite's multipliers into `Extras`, and returns the RMSNorm epsilon adjusted from `eps`.
-    ///
-    /// Granite multiplies every sublayer's output by `residual`. Keeping the residual stream divided by `residual` is
-    /// equivalent: the embedding is divided by it, and RMSNorm, which is otherwise scale-invariant, needs its epsilon
-    /// divided by `residual²`.
-    pub fn granite(embedding: f64, residual: f64, logits: f64, eps: f64) -> (Self, f32) {
-        let (embedding_scale, logit_scale) = ((embedding / residual) as f32, (1.0 / logits) as f32);
-        (Self { embedding_scale, logit_scale, ..Self::default() }, (eps / (residual * residual)) as f32)
-    }
-}
-
 /// A decoder-only model: a list of layers, each a [`Mixer`] and a feed-forward block with RMSNorms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ModelConfig {

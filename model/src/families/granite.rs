@@ -1,7 +1,6 @@
 //! Granite 3 and 4: Llama with multipliers. Granite 4's architecture also allows Mamba layers and experts.
 
 use super::*;
-use crate::config::Extras;
 use crate::fields::{Fields, show};
 
 const MULTIPLIERS: &[&str] = &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"];
@@ -57,12 +56,14 @@ fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
     reader.reject_windows()?;
     let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
     let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
-    let (extras, eps) =
-        Extras::granite(embedding, residual, factor("logits_scaling")?, reader.positive("rms_norm_eps", 1e-6)?);
-    config.model.extras = Extras { short_rope: config.model.extras.short_rope, ..extras };
+    config.model.extras.logit_scale = (1.0 / factor("logits_scaling")?) as f32;
+    // Granite multiplies every sublayer's output by `residual`. Keeping the residual stream divided by `residual` is
+    // equivalent: the embedding is divided by it, and RMSNorm, which is otherwise scale-invariant, needs its epsilon
+    // divided by `residual²`.
+    config.model.extras.embedding_scale = (embedding / residual) as f32;
+    config.model.norm_eps = (reader.positive("rms_norm_eps", 1e-6)? / (residual * residual)) as f32;
     let default_scale = if reader.is_gguf() { config.model.attention.scale.into() } else { 1.0 };
     config.model.attention.scale = reader.positive("attention_multiplier", default_scale)? as f32;
-    config.model.norm_eps = eps;
     Ok(config)
 }
 

@@ -7,7 +7,7 @@ pub(super) const MISTRAL: Description = Description {
     family: Family::Mistral,
     names: &[("mistral", "MistralForCausalLM")],
     defaults: &[("num_key_value_heads", 8.0), ("sliding_window", 4096.0)],
-    describe: mistral,
+    describe: |reader| reader.with_one_window(),
     ..BASE
 };
 
@@ -20,7 +20,7 @@ pub(super) const MINISTRAL3: Description = Description {
     gguf_keys: &[&[("", "attention.temperature_scale"), ("", "rope.scaling.yarn_log_multiplier")]],
     gguf_interleaves_rope: true,
     describe: |reader| {
-        let mut config = mistral(reader)?;
+        let mut config = reader.with_one_window()?;
         // In GGUF, Mistral Small 3 has the same architecture, but no query scaling.
         config.model.extras.query_scaling = reader.query_scaling(0.0)?;
         Ok(config)
@@ -46,14 +46,9 @@ pub(super) const MIXTRAL: Description = Description {
     },
     gguf_matches: |reader| reader.is_set("expert_count"),
     describe: |reader| {
-        let mut config = mistral(reader)?;
+        let mut config = reader.with_one_window()?;
         config.model.mixture = Some(reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?);
         Ok(config)
     },
     ..LLAMA
 };
-
-fn mistral(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    reader.require("attention_bias", false)?;
-    reader.with_one_window()
-}

@@ -14,9 +14,6 @@ pub(super) const PHI3: Description = Description {
     gguf_names: &["phi3"],
     gguf_keys: &[WINDOW_KEY],
     gguf_naming: GgufNaming::FUSED_GATE_UP,
-    describe: |reader| {
-        reader.require("attention_bias", false)?;
-        reader.with_one_window()
-    },
+    describe: |reader| reader.with_one_window(),
     ..BASE
 };

@@ -190,8 +190,9 @@ impl Reader<'_> {
         Ok((1..=self.layers()?).map(|layer| layer % period != 0).collect())
     }
 
-    /// [`llama`](Self::llama) with the same sliding window in all layers, if there is one.
+    /// [`llama`](Self::llama) without attention biases, and with the same sliding window in all layers, if any.
     pub fn with_one_window(&self) -> Result<ParsedConfig> {
+        self.require("attention_bias", false)?;
         let (mut config, window) = (self.llama()?, self.window()?);
         if self.layer_types("sliding_attention")?.is_some_and(|types| types.contains(&window.is_none())) {
             return Err(self.fields.error("layer_types", "mixed layer types are not supported for this model_type"));

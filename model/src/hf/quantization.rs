@@ -65,10 +65,7 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
 /// `quantization_config`.
 pub fn check_modelopt(file: &Value) -> Result<()> {
     let fields = Fields::new("hf_quant_config.json", file)?;
-    match fields.object("quantization")? {
-        Some(inner) => check_quant_algo(&inner),
-        None => Err(fields.error("quantization", "the field is missing")),
-    }
+    check_quant_algo(&fields.required("quantization", fields.object("quantization")?)?)
 }
 
 fn require_4_bits(config: &Fields<'_>, name: &str) -> Result<()> {
@@ -111,9 +108,7 @@ fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
 fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
     reject_transforms(config)?;
     let default_format = compressed_format(config)?;
-    let Some(groups) = config.object("config_groups")? else {
-        return Err(config.error("config_groups", "the field is missing"));
-    };
+    let groups = config.required("config_groups", config.object("config_groups")?)?;
     let mut packing = Packing::None;
     for (name, _) in groups.iter() {
         let Some(group) = groups.object(name)? else { continue };
