@@ -40,10 +40,14 @@ const END_OF_TURN_TOKENS: &[&str] = &[
     "<|observation|>",
 ];
 
-/// GGUF token type of control (special) tokens.
-const TOKEN_CONTROL: u64 = 3;
-/// GGUF token type of user-defined tokens. Some converters use it for special tokens.
-const TOKEN_USER_DEFINED: u64 = 4;
+/// The values of `tokenizer.ggml.token_type`.
+pub(crate) mod token_type {
+    pub const UNKNOWN: u64 = 2;
+    /// A special token.
+    pub const CONTROL: u64 = 3;
+    /// Some converters use this for special tokens.
+    pub const USER_DEFINED: u64 = 4;
+}
 
 pub fn read_config(gguf: &Gguf<'_>) -> Result<GgufConfig> {
     let text = |name: &str| gguf.get(name).and_then(|v| v.as_str());
@@ -163,7 +167,7 @@ fn eos(gguf: &Gguf<'_>, vocab: usize) -> Result<Vec<u32>> {
         && let Some(tokens) = tokens.strings()
     {
         for (id, (text, kind)) in tokens.zip(kinds.iter()).enumerate().take(vocab) {
-            let is_control = matches!(kind.as_u64(), Some(TOKEN_CONTROL | TOKEN_USER_DEFINED));
+            let is_control = matches!(kind.as_u64(), Some(token_type::CONTROL | token_type::USER_DEFINED));
             if is_control && END_OF_TURN_TOKENS.contains(&text) {
                 eos_tokens.push(id as u32);
             }

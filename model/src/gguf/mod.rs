@@ -16,8 +16,8 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use config::id as token_id;
 pub use config::{GgufConfig, read_config, read_sampling, supported};
+pub(crate) use config::{id as token_id, token_type};
 pub use parse::{Array, Gguf, Tensor, Value, parse};
 pub use source::GgufWeights;
 

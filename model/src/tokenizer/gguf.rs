@@ -16,19 +16,12 @@ use super::patterns::{
     TEKKEN, THREE_DIGITS,
 };
 use crate::error::{ModelError, Result};
-use crate::gguf::{Array, Gguf};
+use crate::gguf::{Array, Gguf, token_type};
 use crate::tokenizer::Tokenizer;
 
 const TOKENS: &str = "tokenizer.ggml.tokens";
 /// Gemma 4's tokenizer model: SentencePiece with explicit merges instead of scores.
 const GEMMA4: &str = "gemma4";
-
-/// GGUF's token types.
-mod kind {
-    pub const UNKNOWN: u64 = 2;
-    pub const CONTROL: u64 = 3;
-    pub const USER_DEFINED: u64 = 4;
-}
 
 /// How text is split before byte-level BPE.
 struct PreTokenizer {
@@ -97,9 +90,9 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
         // Gemma 4's reasoning and tool call markers are typed as user-defined, but are special tokens.
         let is_marker = is_gemma4 && (text.starts_with("<|") || text.ends_with("|>"));
         match *kind {
-            kind::USER_DEFINED if is_marker => inner.add_special_tokens(&[token(true)]),
-            kind::CONTROL | kind::UNKNOWN => inner.add_special_tokens(&[token(true)]),
-            kind::USER_DEFINED => inner.add_tokens(&[token(false)]),
+            token_type::USER_DEFINED if is_marker => inner.add_special_tokens(&[token(true)]),
+            token_type::CONTROL | token_type::UNKNOWN => inner.add_special_tokens(&[token(true)]),
+            token_type::USER_DEFINED => inner.add_tokens(&[token(false)]),
             _ => 0,
         };
     }
@@ -111,12 +104,8 @@ pub(super) fn build(gguf: &Gguf<'_>) -> Result<Option<Tokenizer>> {
 }
 
 fn array<'a>(gguf: &Gguf<'a>, name: &str) -> Result<Option<Array<'a>>> {
-    match gguf.get(name) {
-        None => Ok(None),
-        Some(value) => {
-            value.as_array().map(Some).ok_or_else(|| ModelError::field(gguf.file, name, "the value is not an array"))
-        }
-    }
+    let error = || ModelError::field(gguf.file, name, "the value is not an array");
+    gguf.get(name).map(|value| value.as_array().ok_or_else(error)).transpose()
 }
 
 fn flag(gguf: &Gguf<'_>, name: &str) -> Option<bool> {
@@ -161,7 +150,7 @@ fn byte_level(gguf: &Gguf<'_>, tokens: &[&str]) -> Result<(Inner, bool)> {
 fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(Inner, bool)> {
     let unknown = crate::gguf::token_id(gguf, "unknown", tokens.len())?;
     let unknown = unknown.map(|id| tokens[id as usize]).or_else(|| {
-        let at = kinds.iter().position(|kind| *kind == kind::UNKNOWN)?;
+        let at = kinds.iter().position(|kind| *kind == token_type::UNKNOWN)?;
         Some(tokens[at])
     });
     if let Some(token) = tokens.iter().find(|token| token.len() > bpe::MAX_TOKEN_BYTES) {
@@ -172,7 +161,8 @@ fn sentence_piece(gguf: &Gguf<'_>, tokens: &[&str], kinds: &[u64]) -> Result<(In
         Some(GEMMA4) => merges(gguf)?,
         _ => {
             let scores = scores(gguf, tokens.len())?;
-            let score = |id: usize| (!matches!(kinds[id], kind::CONTROL | kind::UNKNOWN)).then(|| scores[id]);
+            let score =
+                |id: usize| (!matches!(kinds[id], token_type::CONTROL | token_type::UNKNOWN)).then(|| scores[id]);
             bpe::merges_by_score(tokens, &vocab, score)
         }
     };

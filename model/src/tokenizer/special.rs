@@ -4,7 +4,7 @@
 //! be encoded as plain text, or its author could start a turn of another role. So [`MARK`] is inserted before each such
 //! string before rendering; the unmarked special tokens in the result come from the template.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use tokenizers::{AddedToken, Tokenizer as Inner};
@@ -20,29 +20,19 @@ pub(super) const ALIAS_DELIMITER: char = '\u{fdd1}';
 
 /// A vocabulary's special tokens.
 pub(super) struct SpecialTokens {
-    /// `None` if the vocabulary has no special tokens.
-    finder: Option<AhoCorasick>,
+    finder: AhoCorasick,
     /// Token ids in ascending order, indexed by the finder's pattern id.
     ids: Vec<u32>,
 }
 
 impl SpecialTokens {
     pub(super) fn new(inner: &Inner) -> Result<Self> {
-        let tokens = inner.get_added_tokens_decoder();
-        let mut tokens: Vec<(u32, &AddedToken)> = tokens
-            .iter()
-            .filter(|(_, token)| token.special && !token.content.is_empty())
-            .map(|(id, t)| (*id, t))
-            .collect();
-        tokens.sort_unstable_by_key(|(id, _)| *id);
-        let finder = (!tokens.is_empty())
-            .then(|| {
-                let texts = tokens.iter().map(|(_, token)| &token.content);
-                AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts)
-            })
-            .transpose()
+        let tokens = special_tokens(inner);
+        let finder = AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(tokens.values().map(|token| &token.content))
             .map_err(|e| ModelError::Tokenizer(format!("cannot index special tokens: {e}")))?;
-        Ok(Self { finder, ids: tokens.iter().map(|(id, _)| *id).collect() })
+        Ok(Self { finder, ids: tokens.into_keys().collect() })
     }
 
     pub(super) fn contains(&self, id: u32) -> bool {
@@ -51,7 +41,7 @@ impl SpecialTokens {
 
     /// Returns true if `text` contains the string of a special token.
     pub(super) fn occurs_in(&self, text: &str) -> bool {
-        self.finder.as_ref().is_some_and(|finder| finder.is_match(text))
+        self.finder.is_match(text)
     }
 
     /// Removes any existing escape characters from `text`, then inserts [`MARK`] before each special token string.
@@ -59,7 +49,7 @@ impl SpecialTokens {
         let text = text.replace([MARK, ALIAS_DELIMITER], "");
         let mut out = String::with_capacity(text.len() + 8);
         let mut rest = 0;
-        for found in self.finder.iter().flat_map(|finder| finder.find_iter(&text)) {
+        for found in self.finder.find_iter(&text) {
             out.push_str(&text[rest..found.start()]);
             out.push(MARK);
             rest = found.start();
@@ -72,7 +62,7 @@ impl SpecialTokens {
     pub(super) fn replace_with_aliases(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len() + 64);
         let mut rest = 0;
-        for found in self.finder.iter().flat_map(|finder| finder.find_iter(text)) {
+        for found in self.finder.find_iter(text) {
             let before = &text[rest..found.start()];
             // Drop a `MARK` that precedes no special token too: a template may have truncated a string right after it.
             out.extend(before.split(MARK));
@@ -86,6 +76,14 @@ impl SpecialTokens {
         out.extend(text[rest..].split(MARK));
         out
     }
+}
+
+fn special_tokens(inner: &Inner) -> BTreeMap<u32, AddedToken> {
+    inner
+        .get_added_tokens_decoder()
+        .into_iter()
+        .filter(|(_, token)| token.special && !token.content.is_empty())
+        .collect()
 }
 
 fn alias(id: u32) -> String {
@@ -105,8 +103,7 @@ impl EscapingTokenizer {
     pub(super) fn new(inner: &Inner) -> Result<Self> {
         let mut escaping = inner.clone();
         escaping.set_encode_special_tokens(true);
-        let mut specials = inner.get_added_tokens_decoder();
-        specials.retain(|_, token| token.special && !token.content.is_empty());
+        let specials = special_tokens(inner);
         let aliases: Vec<AddedToken> = specials
             .iter()
             .map(|(id, token)| AddedToken {
