@@ -8,8 +8,7 @@ use crate::hook::{LayerHook, SplitHook};
 use crate::kv::groups::{LayerGroups, LocalGroups};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
-use crate::kv::step::CHOSEN;
-use crate::kv::step::{GroupInput, TokenPart};
+use crate::kv::step::{CHOSEN, GroupInput, TokenPart};
 
 use super::buffers::Plan;
 use super::config::ModelConfig;
@@ -90,10 +89,7 @@ impl<D: Device> Transformer<D> {
         if let matrices @ 1.. = share.dequantized_matrices(source) {
             tracing::warn!(matrices, "dequantizing matrices to f16: the tensor-parallel size splits their blocks");
         }
-        Self::new(Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress), max_logits)
-    }
-
-    fn new(mut loader: Loader<'_, D>, max_logits: usize) -> Result<Self, LoadError> {
+        let mut loader = Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress);
         let _load = range(c"load");
         let weights = Weights::load(&mut loader)?;
         let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, .. } = loader;
