@@ -177,7 +177,7 @@ pub(super) struct ParallelMoe<D: Device> {
     router_norm: NormWeights<D>,
     experts_norm: NormWeights<D>,
     experts_post_norm: NormWeights<D>,
-    /// Of the branches' sum.
+    /// Applied to the sum of both branches.
     post_norm: NormWeights<D>,
     /// The router's input, the experts' output, and the sum.
     slots: [Slot; 3],

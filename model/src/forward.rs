@@ -27,7 +27,7 @@ pub(super) struct Weights<D: Device> {
     pub layers: Vec<Layer<D>>,
     /// Only the last stage has it.
     final_norm: Option<NormWeights<D>>,
-    /// The last stage has it, unless `embedding` serves.
+    /// Only the last stage has it, and not if it is tied to `embedding` on this rank.
     lm_head: Option<D::Matrix>,
     logit_cap: Option<f32>,
 }

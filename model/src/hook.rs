@@ -20,7 +20,7 @@ pub trait LayerHook<D: Device> {
     fn launched(&mut self, whole: bool);
 }
 
-/// A hook that also supports split steps, whose two halves take turns so that one computes while the other waits.
+/// A hook that also supports split steps, whose two halves alternate so that one computes while the other waits.
 pub trait SplitHook<D: Device>: LayerHook<D> {
     /// Makes the calls that follow apply to `half`, and returns its rows that have keys with creditors. The first call
     /// precedes [`begin`](LayerHook::begin).

@@ -22,7 +22,7 @@ pub(super) struct PerLayerInputs<D: Device> {
     table: D::Matrix,
     /// Projection of the token embedding, `[layers · width, hidden]`.
     context: D::Matrix,
-    /// Of the projected token embedding, `[width]`.
+    /// Applied to the projected token embedding, `[width]`.
     norm: NormWeights<D>,
     inputs: Slot,
     projected: Slot,

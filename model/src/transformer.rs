@@ -27,16 +27,16 @@ pub struct Transformer<D: Device> {
     local_groups: Option<LocalGroups>,
     /// See [`Share::vocab`].
     vocab: Range<usize>,
-    /// See [`alone`](Self::alone).
+    /// See [`run_alone`](Self::run_alone).
     is_alone: bool,
-    /// See [`together`](Self::together).
+    /// See [`run_in_lockstep`](Self::run_in_lockstep).
     lockstep: Option<Lockstep<D>>,
     token_part: TokenPart,
-    /// Scratch space for that part of a step.
+    /// Scratch space for the slots, sequences and runs of a step that belong to `token_part`.
     own_tokens: GroupInput,
     weights: Weights<D>,
     scratch: Scratch<D>,
-    /// Of a whole step, or of the first half of a split one.
+    /// The activations of a whole step, or of the first half of a split one.
     state: RowState<D>,
     second_half: Option<RowState<D>>,
     /// The buffers of a [`RowState`].
@@ -169,7 +169,7 @@ impl<D: Device> Transformer<D> {
     ) -> device::Result<()> {
         let result = match self.is_alone {
             true => self.enqueue_alone(device, pool, step, hook),
-            false if self.lockstep.is_some() => self.enqueue_together(device, pool, step, hook),
+            false if self.lockstep.is_some() => self.enqueue_in_lockstep(device, pool, step, hook),
             false => self.enqueue(device, pool, step, hook, None),
         };
         hook.launched(result.is_ok());
@@ -179,7 +179,7 @@ impl<D: Device> Transformer<D> {
     /// Calls `run`, during which [`forward`](Self::forward) runs a share without the other ranks, on steps with the
     /// share's own local groups. This is for benchmarks and checks: the results are meaningless. CUDA graphs are
     /// discarded before and after, so either all ranks of a stage call this between the same two steps, or none.
-    pub fn alone<T>(&mut self, device: &mut D, run: impl FnOnce(&mut D, &mut Self) -> T) -> device::Result<T> {
+    pub fn run_alone<T>(&mut self, device: &mut D, run: impl FnOnce(&mut D, &mut Self) -> T) -> device::Result<T> {
         device.forget_graphs()?;
         let local_groups = self.local_groups.take();
         self.is_alone = true;
@@ -191,15 +191,16 @@ impl<D: Device> Transformer<D> {
     /// Calls `run`, during which [`forward`](Self::forward) runs a share together with the other ranks, on steps whose
     /// blocks are the rank's own. This is for warm-up: the results are meaningless, but the CUDA graphs serve real steps.
     /// All ranks must run the same steps, so any decision that depends on time or memory goes through
-    /// [`least`](Self::least). Also returns `lockstep`.
-    pub fn together<T>(&mut self, lockstep: Lockstep<D>, run: impl FnOnce(&mut Self) -> T) -> (T, Lockstep<D>) {
+    /// [`min_over_ranks`](Self::min_over_ranks). Also returns `lockstep`.
+    pub fn run_in_lockstep<T>(&mut self, lockstep: Lockstep<D>, run: impl FnOnce(&mut Self) -> T) -> (T, Lockstep<D>) {
         self.lockstep = Some(lockstep);
         (run(self), self.lockstep.take().expect("steps put it back"))
     }
 
-    /// The least `own` of the ranks that run [`together`](Self::together), which must all call this; otherwise `own`.
-    pub fn least(&mut self, own: usize) -> device::Result<usize> {
-        self.lockstep.as_mut().map_or(Ok(own), |lockstep| lockstep.peers.least(own))
+    /// The minimum of `value` over all ranks, which must all call this. Outside
+    /// [`run_in_lockstep`](Self::run_in_lockstep), returns `value`.
+    pub fn min_over_ranks(&mut self, value: usize) -> device::Result<usize> {
+        self.lockstep.as_mut().map_or(Ok(value), |lockstep| lockstep.peers.min_over_ranks(value))
     }
 
     /// Like [`forward`](Self::forward), for a [share](Self::load_share). All ranks of the instance must run the same
@@ -227,8 +228,8 @@ impl<D: Device> Transformer<D> {
         result
     }
 
-    /// Like [`forward`](Self::forward) for a step that is split into `halves`. They take turns
-    /// by layer, each until its queries have left.
+    /// Like [`forward`](Self::forward) for a step that is split into `halves`. The halves alternate in each
+    /// layer: one runs until it has sent its queries, then the other.
     ///
     /// # Panics
     ///
@@ -268,14 +269,14 @@ impl<D: Device> Transformer<D> {
         alone.failure.map_or(Ok(()), Err)
     }
 
-    fn enqueue_together(
+    fn enqueue_in_lockstep(
         &mut self,
         device: &mut D,
         pool: &KvPool,
         step: &StepInput<'_>,
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
-        let mut lockstep = self.lockstep.take().expect("the ranks run together");
+        let mut lockstep = self.lockstep.take().expect("the ranks run in lockstep");
         let collectives = lockstep.collectives.as_deref_mut().map(|collectives| collectives as _);
         let result = lockstep.peers.begin_step().and_then(|()| self.enqueue(device, pool, step, hook, collectives));
         self.lockstep = Some(lockstep);

@@ -133,7 +133,7 @@ where
         };
         measure_decode(args, &mut bench, step_bytes, &mut sweep, &mut report)
     };
-    if ranks > 1 { model.alone(&mut device, run)? } else { run(&mut device, &mut model) }?;
+    if ranks > 1 { model.run_alone(&mut device, run)? } else { run(&mut device, &mut model) }?;
     report.figure("threads", threads as f64, "");
     report.figure("exact f32 activations", f64::from(u8::from(matches!(parts.math, Math::Exact))), "");
     report.emit(&args.output)

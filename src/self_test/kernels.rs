@@ -136,7 +136,7 @@ pub fn compare(rig: &Rig, features: Features) -> Result<Comparison> {
         Transformer::load_share(&mut reference, &share, miniature, groups(KvDtype::F32), rows, rows, |_| {})
             .map_err(load_failed)?;
     let pool = Arc::new(KvPool::new(shape(KvDtype::F32), blocks(KvDtype::F32) as u32)?);
-    model.alone(&mut reference, |probe, model| {
+    model.run_alone(&mut reference, |probe, model| {
         run_steps(probe, model, steps(config, rows, is_hopper), &pool, &mut [])
     })??;
     let (tape, _) = reference.finish();
@@ -156,7 +156,7 @@ pub fn compare(rig: &Rig, features: Features) -> Result<Comparison> {
     device.finish_loading()?;
     let pool = Arc::new(device.pool(shape(subject.kv_dtype), blocks(subject.kv_dtype))?);
     let mut creditors = Creditor::all(device, config, rows)?;
-    model.alone(&mut probe, |probe, model| {
+    model.run_alone(&mut probe, |probe, model| {
         run_steps(probe, model, steps(config, rows, is_hopper), &pool, &mut creditors)
     })??;
     if features.has(Feature::Kernels) {

@@ -145,8 +145,8 @@ where
     fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError>;
 
     /// Allocates the KV pool for `transformer`, and prepares the device for steps on it. The pool has `bytes`, or else
-    /// all memory that steps leave free. The ranks of an instance call this [together](Transformer::together), and get
-    /// equally many rBlocks.
+    /// all memory that steps leave free. The ranks of an instance call this
+    /// [in lockstep](Transformer::run_in_lockstep), and get the same number of rBlocks.
     fn warm_pool(
         &mut self,
         transformer: &mut Transformer<Self>,
@@ -154,7 +154,7 @@ where
         shape: KvShape,
         bytes: Option<usize>,
     ) -> Result<KvPool, NodeError> {
-        self.pool(shape, transformer.least(blocks(&shape, bytes.unwrap_or(0))? as usize)?)
+        self.pool(shape, transformer.min_over_ranks(blocks(&shape, bytes.unwrap_or(0))? as usize)?)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Sizes a GPU's KV pool, and runs the steps after which no request waits for autotuning, kernel loading or a capture.
 //!
 //! The ranks of an instance run this together. They must run the same steps, so every decision that depends on time or
-//! memory goes through [`Transformer::least`].
+//! memory goes through [`Transformer::min_over_ranks`].
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ impl WarmUp<'_> {
                     .saturating_sub(self.model.spare_bytes.saturating_sub(self.device.memory_reserve()))
             }
         };
-        let blocks = self.transformer.least(blocks(&self.shape, bytes)? as usize)?;
+        let blocks = self.transformer.min_over_ranks(blocks(&self.shape, bytes)? as usize)?;
         let (pool, started) = (self.device.pool(self.shape, blocks)?, Instant::now());
         let tokens = self.first_steps(&pool)?;
         if self.model.captures_graphs && self.has_graphs() {
@@ -85,7 +85,7 @@ impl WarmUp<'_> {
     fn measure_graphs(&mut self) -> Result<usize> {
         let groups = self.transformer.local_groups(&self.shape);
         let wanted = groups.pool_blocks(self.shape.blocks_for(self.longest_prompt()).max(MIN_BLOCKS), SAMPLED_ROWS);
-        let blocks = self.transformer.least(wanted.min(self.available(0)? / self.shape.block_bytes()))?;
+        let blocks = self.transformer.min_over_ranks(wanted.min(self.available(0)? / self.shape.block_bytes()))?;
         let pool = self.device.pool(self.shape, blocks)?;
         self.first_steps(&pool)?;
         let sizes: Vec<_> =
@@ -107,7 +107,8 @@ impl WarmUp<'_> {
     /// written to the first rBlocks of `pool`.
     fn first_steps(&mut self, pool: &KvPool) -> Result<usize> {
         let blocks = self.transformer.local_groups(&self.shape).full_blocks(pool.blocks() as usize, 1);
-        let longest = self.transformer.least(self.longest_prompt().min(blocks * self.shape.block_tokens as usize))?;
+        let longest =
+            self.transformer.min_over_ranks(self.longest_prompt().min(blocks * self.shape.block_tokens as usize))?;
         let mut steps = Steps::new(self.device, self.transformer, pool, 1, 0);
         steps.decode(1, 0)?;
         steps.decode(1, 1)?;
@@ -127,7 +128,7 @@ impl WarmUp<'_> {
     /// Captures the graphs of local steps: of decode for every batch size, then of verification. All sequences read the
     /// same `tokens` tokens.
     fn capture(&mut self, pool: &KvPool, tokens: usize) -> Result<()> {
-        let (sizes, most_rows) = (self.batch_sizes(pool), self.transformer.least(self.most_verified_rows())?);
+        let (sizes, most_rows) = (self.batch_sizes(pool), self.transformer.min_over_ranks(self.most_verified_rows())?);
         let (groups, block_tokens) = (self.transformer.local_groups(&self.shape), self.shape.block_tokens as usize);
         let mut steps = Steps::new(self.device, self.transformer, pool, sizes.last().copied().unwrap_or(1), 0);
         'all: for seq_rows in 1..=most_rows {
@@ -159,5 +160,5 @@ impl WarmUp<'_> {
 }
 
 fn on_any_rank(steps: &mut Steps<'_>, own: bool) -> Result<bool> {
-    Ok(steps.model.least(usize::from(!own))? == 0)
+    Ok(steps.model.min_over_ranks(usize::from(!own))? == 0)
 }

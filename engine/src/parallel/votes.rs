@@ -1,4 +1,4 @@
-//! The decisions of ranks that warm up [together](crate::model::transformer::Transformer::together).
+//! The decisions of ranks that warm up [in lockstep](crate::model::transformer::Transformer::run_in_lockstep).
 
 use std::ops::Range;
 
@@ -38,7 +38,7 @@ fn lost(ending: Ending) -> DeviceError {
 }
 
 impl Peers for Votes {
-    fn least(&mut self, own: usize) -> Result<usize> {
+    fn min_over_ranks(&mut self, own: usize) -> Result<usize> {
         self.caller.watch.note_progress();
         if !self.is_leader {
             self.send(LEADER, own);

@@ -18,7 +18,7 @@ pub struct GatedDelta<D: Device> {
     /// The blocks of a state in a step, if another stage may need more than this one.
     state_blocks: Option<usize>,
     qkvz: D::Matrix,
-    /// Apart from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
+    /// Separate from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
     gates: D::Matrix,
     net: DeltaNet<D::Vector>,
     /// The outputs of `qkvz`, of `gates` and of the convolution.

@@ -23,7 +23,7 @@ pub(super) enum Mixer<D: Device> {
     GatedDelta(GatedDelta<D>),
 }
 
-/// What a mixer works with during a step.
+/// The context of a mixer during a step.
 pub(super) struct MixerPass<'a, D: Device, H> {
     pub device: &'a mut D,
     pub pool: &'a KvPool,

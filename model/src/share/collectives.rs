@@ -13,7 +13,7 @@ pub trait Collectives<D: Device> {
     fn all_reduce(&mut self, device: &mut D, x: &mut D::Buffer, rows: usize, cols: Option<usize>);
 
     /// Fills `gathered.all` with the logits of all ranks of the stage, given this rank's `own`. Otherwise like
-    /// [`all_reduce`](Self::all_reduce), which serves if there is no all-gather.
+    /// [`all_reduce`](Self::all_reduce), on which this default implementation is built.
     fn gather_logits(&mut self, device: &mut D, own: &D::Buffer, rows: usize, gathered: &mut GatheredLogits<D>) {
         let GatheredLogits { columns, tensor_rank, all, .. } = gathered;
         device.copy_slice(own, rows, columns[*tensor_rank].start, all);
@@ -34,7 +34,7 @@ pub trait Collectives<D: Device> {
     fn send_hidden(&mut self, device: &mut D, x: &D::Buffer, rows: usize);
 }
 
-/// The ranks of a tensor-parallel stage, as one of them sees them.
+/// One rank's index in its tensor-parallel stage, and its collectives with the other ranks.
 pub struct StageRanks<'a, D: Device> {
     pub collectives: &'a mut dyn Collectives<D>,
     pub tensor_rank: usize,
@@ -44,7 +44,7 @@ pub struct StageRanks<'a, D: Device> {
 pub struct GatheredLogits<D: Device> {
     /// `[rows, vocab]`.
     pub all: D::Buffer,
-    /// Staging buffer for an all-gather, in which each rank has room for the widest part.
+    /// Staging buffer for an all-gather, with one slot per rank, each the size of the widest part.
     pub parts: D::Buffer,
     /// Each rank's columns of `all`.
     pub columns: Vec<Range<usize>>,

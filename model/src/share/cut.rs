@@ -55,11 +55,11 @@ impl Share {
             Param::Layer(layer, param) => (layer, param),
             _ => return None,
         };
-        // Each section has all heads of something, in order.
-        let heads = |sections: &[usize]| of_each(sections, rank, ranks);
+        // Each section, such as Q or K of a fused matrix, holds its heads in order and is divided separately.
+        let heads = |sections: &[usize]| part_of_each_section(sections, rank, ranks);
         let kv_heads = |len: usize| {
             let parts = model.layer_attention(layer).heads.kv_heads.min(ranks);
-            of_each(&[len], rank * parts / ranks, parts)
+            part_of_each_section(&[len], rank * parts / ranks, parts)
         };
         let ffn = || vec![self.split.ffn(model, layer, rank)];
         let RawTensor { rows, cols, .. } = *tensor;
@@ -86,7 +86,7 @@ impl Share {
 }
 
 /// Part `index` of `parts` of each of the consecutive sections with these lengths.
-fn of_each(sections: &[usize], index: usize, parts: usize) -> Vec<Range<usize>> {
+fn part_of_each_section(sections: &[usize], index: usize, parts: usize) -> Vec<Range<usize>> {
     let part = |start: &mut usize, len: &usize| {
         let first = std::mem::replace(start, *start + len) + len / parts * index;
         Some(first..first + len / parts)

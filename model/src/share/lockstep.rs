@@ -1,20 +1,20 @@
-//! Ranks that run the same code at the same time, without a leader that orders their steps: their warm-up.
+//! During warm-up, all ranks run the same code in lockstep, without a leader that schedules their steps.
 
 use super::Collectives;
 use crate::device::{Device, Result};
 
-/// The instance's other ranks, as far as their hosts are concerned.
+/// Host-side communication with the instance's other ranks.
 pub trait Peers: Send {
-    /// Returns the least `own` of all ranks, once they have all called this.
-    fn least(&mut self, own: usize) -> Result<usize>;
+    /// Returns the minimum of `value` over all ranks. Blocks until they have all called this.
+    fn min_over_ranks(&mut self, value: usize) -> Result<usize>;
 
     /// Called before each step. Fails if the instance has ended.
     fn begin_step(&mut self) -> Result<()>;
 }
 
-/// See [`Transformer::together`](crate::transformer::Transformer::together).
+/// See [`Transformer::run_in_lockstep`](crate::transformer::Transformer::run_in_lockstep).
 pub struct Lockstep<D: Device> {
     pub peers: Box<dyn Peers>,
-    /// Without them, no step can run.
+    /// If this is `None`, the ranks cannot run a step in lockstep.
     pub collectives: Option<Box<dyn Collectives<D> + Send>>,
 }

@@ -77,7 +77,8 @@ impl Share {
         (self.split.ranks > 1).then_some(self.tensor_rank)
     }
 
-    /// The tokens of each rBlock that the rank stores. Its pool's blocks have only these, so the steps' are larger.
+    /// The tokens of each rBlock that the rank stores. Its pool's blocks hold only these tokens, so they are smaller
+    /// than the blocks that a step refers to.
     pub fn token_part(&self) -> TokenPart {
         match self.model.attention.latent {
             Some(_) => TokenPart { index: self.tensor_rank as u32, count: self.split.ranks as u32 },

@@ -86,15 +86,15 @@ fn check_options(device: &CudaDevice, layout: Layout) -> Result<()> {
 }
 
 impl Nccl {
-    /// Creates the id that all ranks of an instance pass to [`connect`](Self::connect). Whoever knows it can join. This
-    /// process must live until they have connected.
+    /// Creates the id that all ranks of an instance pass to [`connect`](Self::connect). Any process that knows it can
+    /// join. This process must live until they have connected.
     pub fn unique_id(device: &CudaDevice, layout: Layout) -> Result<Vec<u8>> {
         check_options(device, layout)?;
         device.stream().context().bind()?;
         Teams::unique_id(layout)
     }
 
-    /// Connects rank `index` to the others, for a residual stream of size `hidden`. This blocks for good if one of them
+    /// Connects rank `index` to the others, for a residual stream of size `hidden`. This blocks forever if one of them
     /// hangs, so a watchdog with `handle` must end the process. NCCL allocates its GPU memory here, so call this before
     /// sizing the KV pool.
     pub fn connect(

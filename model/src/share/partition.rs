@@ -63,8 +63,8 @@ impl Partition {
         Share::new(self.model.clone(), self.stages[layout.stage(rank)].clone(), self.split, layout.tensor_rank(rank))
     }
 
-    /// Distinguishes partitions whose rBlocks have their contents in different places. It is empty if they are where one
-    /// device has them.
+    /// Identifies the layout of an rBlock's contents across the ranks. It is empty if the layout equals that of a
+    /// single device.
     pub fn block_format(&self) -> Vec<u64> {
         let kind = |layer: LayerAttention| (layer.heads.kv_heads, layer.heads.head_dim, layer.window);
         let kinds: Vec<_> = self.model.attention_layers().map(kind).collect();

@@ -6,12 +6,12 @@ use crate::config::{Mixer, ModelConfig};
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
-    if indivisible(config).is_some() { 1 } else { config.attention_layers().count() }
+    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() }
 }
 
 /// The error says why the model cannot have this many stages.
 pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), String> {
-    match (stages, indivisible(config), max_stages(config)) {
+    match (stages, why_indivisible(config), max_stages(config)) {
         (0, ..) => Err("an instance needs at least one stage".into()),
         (2.., Some(reason), _) => Err(reason.into()),
         (_, _, max) if stages > max => Err(format!("each stage needs an attention layer, and the model has {max}")),
@@ -20,7 +20,7 @@ pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), String> {
 }
 
 /// Only the residual stream passes from one stage to the next.
-fn indivisible(config: &ModelConfig) -> Option<&'static str> {
+fn why_indivisible(config: &ModelConfig) -> Option<&'static str> {
     if config.extras.shared_kv > 0 {
         return Some("the model's last layers share the KV of earlier layers");
     }
@@ -48,8 +48,8 @@ pub(super) struct StageWeights {
     pub head: u64,
 }
 
-/// Divides the layers so that the KV of the most tokens fits into the stages' `memory` beside their weights. If the
-/// weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
+/// Divides the layers so that the KV of the most tokens fits into the stages' `memory` alongside their weights. If
+/// the weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
 pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u64]) -> Vec<Range<usize>> {
     let count = config.layers;
     // Every layer counts, even if its size is unknown.
@@ -67,12 +67,12 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
             .and_then(|(bytes, attention)| (bytes < memory[stage]).then(|| attention / (memory[stage] - bytes)))
     };
     let weight_load = |stage: usize, layers| contents(layers).map(|(bytes, _)| bytes / memory[stage]);
-    let ranges = level(count, &memory, kv_load).or_else(|| level(count, &memory, weight_load));
+    let ranges = minimize_load(count, &memory, kv_load).or_else(|| minimize_load(count, &memory, weight_load));
     ranges.expect("each stage can have an attention layer")
 }
 
 /// Minimizes the highest `load` of a stage, and makes the others as even as possible.
-fn level(
+fn minimize_load(
     layers: usize,
     memory: &[f64],
     load: impl Fn(usize, Range<usize>) -> Option<f64>,

@@ -27,7 +27,7 @@ const READ_AHEAD_BYTES: usize = 256 << 20;
 /// Requests in flight. Network file systems need many to reach their bandwidth.
 pub const READ_THREADS: usize = 16;
 
-/// Gets the bytes of a file by another way than reading it.
+/// Supplies a file's bytes from somewhere other than the file system, such as another rank.
 pub trait ChunkSource: Send + Sync {
     /// Like [`StoredFile::read`], for at most [`CHUNK_BYTES`]. Called from many threads at once.
     fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), String>;

@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 pub(super) struct Gate {
     permits: u64,
-    /// Threads that have arrived, and that have left.
+    /// The number of permits requested so far, and the number released.
     counts: Mutex<(u64, u64)>,
     left: Condvar,
 }

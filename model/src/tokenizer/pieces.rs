@@ -47,7 +47,7 @@ enum Rule {
     Never,
 }
 
-/// What BPE starts from.
+/// The initial symbols of BPE, before any merge.
 #[derive(Clone, Copy)]
 enum Symbols {
     Bytes,

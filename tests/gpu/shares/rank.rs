@@ -198,7 +198,7 @@ impl Rank {
     /// Captures a graph without all-reduces, which the real steps of that size must not replay.
     fn warm_up(&mut self) -> Result<()> {
         let Self { device, model, pool, .. } = self;
-        model.alone(device, |device, model| {
+        model.run_alone(device, |device, model| {
             let mut steps = ByHand::new(device, model, pool, SEQUENCES, 1);
             (0..3).try_for_each(|depth| steps.decode(SEQUENCES, depth).map(drop))
         })??;

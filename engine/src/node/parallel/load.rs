@@ -97,7 +97,7 @@ pub(super) fn load<D: RankDevice>(
     let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
     let bytes = model.pool_bytes(&shape, local_groups);
     let (pool, Lockstep { collectives, .. }) = transformer
-        .together(Lockstep { peers: group.peers(), collectives }, |share| {
+        .run_in_lockstep(Lockstep { peers: group.peers(), collectives }, |share| {
             group.watch().within(limit, "a warm-up step", || device.warm_pool(share, model, shape, bytes))
         });
     group.set_hidden(model.config.hidden);

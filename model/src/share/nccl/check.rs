@@ -17,7 +17,7 @@ const PERIOD: usize = 251;
 const MAX_SUM: usize = 256;
 
 /// Opens GPU `ordinal`, joins the communicators as rank `index`, and runs every operation that steps use. All ranks call
-/// this together. It blocks for good if one of them hangs or fails, so run it in a process that has a time limit.
+/// this together. It blocks forever if one of them hangs or fails, so run it in a process that has a time limit.
 ///
 /// `exchange` is called once, unless this rank fails earlier. It gets the NCCL id on rank 0 and no bytes on the others,
 /// and returns rank 0's bytes.
@@ -53,7 +53,7 @@ struct Check {
     gpu: BareGpu,
     /// Varies the values between the runs of an operation.
     round: usize,
-    /// The first one. The check goes on, because the other ranks would wait.
+    /// The first wrong result. The check continues after it, because the other ranks would wait.
     mismatch: Option<String>,
 }
 
