@@ -41,13 +41,13 @@ use serde::{Deserialize, Serialize};
 use self::links::Links;
 pub use self::links::{Adapter, LinkError, LinkId};
 use self::locations::Locations;
-use self::offers::{Offers, Reply, Task};
+use self::offers::{Offers, Task};
 use self::orders::Output;
 pub use self::orders::{BlockCopy, Order, Place, Slot, Write};
 pub use self::receiver::TransferError;
 use self::receiver::{Finished, Origin, Priority, Receiver};
 use self::sender::Sender;
-use self::wire::{Hello, Lent, Message, Selection};
+use self::wire::{Hello, Lent, Message, Offer, Reason, Selection};
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use crate::kv::name::BlockName;
@@ -429,13 +429,14 @@ impl<T> Transfers<T> {
                 self.pull = Pull::Ended(result);
             }
             Purpose::Turn => {}
-            Purpose::Task(task) => match self.offers.finish(now, task, &found, &self.locations) {
-                Some(Reply { link, message, is_cache }) => {
-                    self.out.stats.accepted_bytes += if is_cache { bytes } else { 0 };
-                    self.out.send(link, &message);
+            Purpose::Task(task) => {
+                match &task {
+                    Task::Demotion(_) => self.out.stats.demoted_bytes += bytes,
+                    Task::Accepted { offer: Offer { reason: Reason::Migration { .. }, .. }, .. } => {}
+                    Task::Accepted { .. } => self.out.stats.accepted_bytes += bytes,
                 }
-                None => self.out.stats.demoted_bytes += bytes,
-            },
+                self.offers.finish(now, task, &found, &self.locations, &mut self.out);
+            }
         }
     }
 

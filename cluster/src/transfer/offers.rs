@@ -33,14 +33,6 @@ pub(super) struct Pull {
     pub task: Task,
 }
 
-/// The reply to an offer.
-pub(super) struct Reply {
-    pub link: LinkId,
-    pub message: Message,
-    /// False for a migration.
-    pub is_cache: bool,
-}
-
 /// An offer of this node that awaits its reply.
 enum Sent<T> {
     WriteBack(Job),
@@ -107,20 +99,18 @@ impl<T> Offers<T> {
         None
     }
 
-    /// Ends a task of [`next`](Self::next). Returns the reply if it was a peer's offer.
-    pub fn finish(&mut self, now: Duration, task: Task, found: &[bool], locations: &Locations) -> Option<Reply> {
+    /// Ends a task of [`next`](Self::next). Replies if it was a peer's offer.
+    pub fn finish(&mut self, now: Duration, task: Task, found: &[bool], locations: &Locations, out: &mut Output) {
         match task {
             Task::Demotion(blocks) => {
                 let outcome = if found.contains(&false) { Outcome::Failed } else { Outcome::Copied };
                 self.finish_job(now, Job::Demote(blocks), outcome);
-                None
             }
             Task::Accepted { link, offer, accepted } => {
                 self.accepted -= 1;
                 // A block that was offered before the cache was cleared must not enter it afterwards.
                 let found = if offer.cleared_at == locations.cleared_at() { found } else { &[] };
-                let message = Message::Stored { id: offer.id, stored: self.intake.finish(accepted, found) };
-                Some(Reply { link, message, is_cache: !matches!(offer.reason, Reason::Migration { .. }) })
+                out.send(link, &Message::Stored { id: offer.id, stored: self.intake.finish(accepted, found) });
             }
         }
     }
