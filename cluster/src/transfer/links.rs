@@ -158,13 +158,10 @@ impl Links {
         id
     }
 
-    /// The link belongs to this node until its hello has been decoded.
-    pub fn add_incoming(&mut self, adapter: usize) -> LinkId {
-        self.add(adapter, Link { peer: self.instance, state: State::Incoming, last_use: Duration::ZERO })
-    }
-
-    pub fn set_peer(&mut self, link: LinkId, peer: InstanceId) {
-        self.links.entry(link).and_modify(|link| link.peer = peer);
+    /// A link without a valid `hello` is attributed to this node.
+    pub fn add_incoming(&mut self, adapter: usize, hello: Option<Hello>) -> LinkId {
+        let peer = hello.map_or(self.instance, |hello| hello.instance);
+        self.add(adapter, Link { peer, state: State::Incoming, last_use: Duration::ZERO })
     }
 
     pub fn handle_connected(&mut self, now: Duration, link: LinkId) {

@@ -298,10 +298,10 @@ impl<T> Transfers<T> {
 
     /// A peer has connected to the adapter with this index. `hello` is untrusted.
     pub fn handle_accepted(&mut self, now: Duration, adapter: usize, hello: &[u8]) -> LinkId {
-        let (link, hello) = (self.links.add_incoming(adapter), Hello::decode(hello));
-        match hello {
-            Ok(Hello { instance }) => self.links.set_peer(link, instance),
-            Err(error) => self.close(now, link, Some(error.into())),
+        let hello = Hello::decode(hello);
+        let link = self.links.add_incoming(adapter, hello.ok());
+        if let Err(error) = hello {
+            self.close(now, link, Some(error.into()));
         }
         link
     }
