@@ -181,10 +181,10 @@ impl<T> Transfers<T> {
     /// Copies cached blocks into the main pool. The copy of a load from the host tier is returned instead of being
     /// ordered, so that the engine can overlap it with a step.
     pub fn load(&mut self, now: Duration, load: Load, token: T) -> Option<BlockCopy> {
-        let (names, to): (Vec<_>, _) = load.blocks.into_iter().unzip();
+        let (names, to): (Vec<_>, Vec<_>) = load.blocks.into_iter().unzip();
         let origin = match load.source {
             Source::Host => self.locations.in_host_tier(&names),
-            Source::Disk => Origin::Local(Place::Disk(names), (0..).take(Vec::len(&to)).collect()),
+            Source::Disk => Origin::Local(Place::Disk(names)),
             Source::Peer(peer) => Origin::Peer(peer, self.locations.cached(names)),
         };
         let (_, copy) = self.start(now, origin, (self.locations.main(), to), Purpose::Load(token));

@@ -86,8 +86,8 @@ impl<T> Offers<T> {
         while let Some((job, pools)) = self.next_job(now, locations) {
             match job {
                 Job::Demote(blocks) => {
-                    let (from, to): (_, Vec<_>) = blocks.iter().map(|block| (block.from, block.to)).unzip();
-                    let origin = Origin::Local(Place::Pool(pools[0].clone(), from), (0..).take(to.len()).collect());
+                    let (from, to): (Vec<_>, Vec<_>) = blocks.iter().map(|block| (block.from, block.to)).unzip();
+                    let origin = Origin::Local(Place::Pool(pools[0].clone(), from));
                     return Some(Pull { origin, pool: pools[1].clone(), to, task: Task::Demotion(blocks) });
                 }
                 Job::Offer(ref offer) => {

@@ -51,9 +51,9 @@ pub(super) enum Priority {
 
 pub(super) enum Origin {
     Peer(InstanceId, Selection),
-    /// Blocks on this node, with their positions in the transfer. The caller validates them after the copy.
-    Local(Place, Vec<u32>),
-    /// Like `Local`, but the transfer references the blocks until it ends.
+    /// One block on this node for each destination. The caller validates them after the copy.
+    Local(Place),
+    /// Blocks on this node, with their positions in the transfer, which references them until it ends.
     Referenced(Arc<KvPool>, Vec<BlockRef>, Vec<u32>),
     Nowhere,
 }
@@ -121,7 +121,7 @@ impl<P> Transfer<P> {
 
     fn local_source(&self) -> Option<Part> {
         match &self.origin {
-            Origin::Local(place, positions) => Some((place.clone(), positions.clone())),
+            Origin::Local(place) => Some((place.clone(), (0..self.to.len() as u32).collect())),
             Origin::Referenced(pool, blocks, at) => Some((Place::Pool(pool.clone(), blocks.clone()), at.clone())),
             Origin::Peer(..) | Origin::Nowhere => None,
         }
