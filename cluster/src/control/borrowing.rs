@@ -198,16 +198,6 @@ impl Controller {
         }
     }
 
-    pub(super) fn repay_request(&mut self, now: Duration, request: u64) {
-        if let Some(loans) = self.debts.cancel(request) {
-            loans.into_iter().for_each(|loan| self.repay(now, loan));
-            self.outputs.push_back(Output::Refused { request, reason: BorrowError::Cancelled });
-        }
-        self.cancel_pins(request);
-        let loans = self.debts.repay_request(request);
-        loans.into_iter().for_each(|loan| self.repay(now, loan));
-    }
-
     /// Notifies the creditor that a loan is no longer held. If the message is lost, the lease expires instead.
     pub(super) fn repay(&mut self, now: Duration, loan: Loan) {
         let blocks = loan.blocks.len() as u32;

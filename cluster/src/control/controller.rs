@@ -190,7 +190,6 @@ impl Controller {
             Input::RepeatSlack => self.reported.repeat(now),
             Input::Plan { requests, queue } => self.plan(now, requests, queue),
             Input::ShrinkLoan { creditor, loan, keep } => self.shrink(now, creditor, loan, keep),
-            Input::RepayRequest { request } => self.repay_request(now, request),
             Input::RepayLoan { creditor, loan } => {
                 if let Some(loan) = self.debts.repay_loan(creditor, loan) {
                     self.repay(now, loan);

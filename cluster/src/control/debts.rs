@@ -47,9 +47,6 @@ pub enum BorrowError {
     /// The request already has a borrow in progress.
     #[error("the request is already borrowing")]
     Busy,
-    /// The request was repaid or canceled before all creditors replied.
-    #[error("the borrow was canceled")]
-    Cancelled,
     #[error("cannot borrow KV memory: this instance runs no model")]
     NoShape,
 }
@@ -227,11 +224,6 @@ impl Debts {
             self.tickets.remove(ticket);
         });
         Some(borrowing.granted.iter().filter_map(|key| self.loans.remove(key)).collect())
-    }
-
-    /// Removes and returns the loans of `request`, for the caller to repay.
-    pub fn repay_request(&mut self, request: u64) -> Vec<Loan> {
-        self.remove_where(|loan| loan.request == request)
     }
 
     /// Removes and returns one loan, for the caller to repay.

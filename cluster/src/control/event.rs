@@ -85,8 +85,6 @@ pub enum Input<'a> {
     },
     /// Only the first `keep` blocks of a loan (at least 1) are still needed.
     ShrinkLoan { creditor: InstanceId, loan: LoanId, keep: u32 },
-    /// Repays all loans of a request and cancels its pending borrow or pin, if any.
-    RepayRequest { request: u64 },
     /// The engine failed to open a lane to a creditor. The creditor's memory is ignored for a backoff period.
     OutOfReach { creditor: InstanceId },
     /// Repays one loan.

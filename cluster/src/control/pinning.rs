@@ -194,11 +194,4 @@ impl Controller {
             self.continue_pin(now, pinning);
         }
     }
-
-    /// Ends a request's pins in progress without loans. The caller repays those that were granted so far.
-    pub(super) fn cancel_pins(&mut self, request: u64) {
-        for _ in self.pins.take_where(|pinning| pinning.request == request) {
-            self.outputs.push_back(Output::Granted { request, loans: Vec::new() });
-        }
-    }
 }

@@ -250,9 +250,7 @@ fn borrow_prefers_the_most_free_creditor_and_splits_when_needed() {
     assert_eq!(view.loans.iter().map(|l| l.blocks).sum::<u32>(), 55);
     assert!(world.log.contains("Short { wanted: 6, lendable: 5 }"));
     for request in [2, 1] {
-        // Update the mock engine first: the harness compares it with the controller after each input.
-        world.nodes[0].loans.remove(&request);
-        world.input(0, Input::RepayRequest { request });
+        world.repay(0, request);
     }
     world.run_for(ms(300));
     world.check_quiet();
@@ -495,14 +493,13 @@ fn loan_request_times_out_and_a_late_grant_is_repaid() {
 }
 
 #[test]
-fn pending_borrow_rejects_duplicates_and_can_be_canceled() {
+fn pending_borrow_rejects_duplicates_and_is_repaid_if_its_request_has_ended() {
     let mut peer = MockPeer::new();
     peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None, host_tiers: false });
     peer.world.input(0, Input::Borrow { request: 3, blocks: 10, avoid: &[], only: None, host_tiers: false });
     assert_eq!(peer.node().refused, [3], "a duplicate borrow must be refused");
     peer.node().borrowing.insert(3, 10);
-    peer.world.input(0, Input::RepayRequest { request: 3 });
-    assert_eq!(peer.node().refused, [3, 3], "repaying must cancel the pending borrow");
+    peer.world.repay(0, 3);
     peer.grant(1, 5, 10);
     assert!(peer.received(&Message::Repay { loan: LoanId(5), epoch: 1 }));
     assert!(peer.node().control.debts().is_empty());
@@ -617,8 +614,7 @@ fn draining_node_refuses_loans_and_reports_when_drained() {
     world.input(0, Input::Borrow { request: 2, blocks: 1, avoid: &[], only: None, host_tiers: false });
     assert_eq!(world.nodes[0].refused, [2], "the creditor's row shows that it is draining");
     assert!(!world.nodes[1].drained);
-    world.nodes[0].loans.clear();
-    world.input(0, Input::RepayRequest { request: 1 });
+    world.repay(0, 1);
     world.run_for(ms(500));
     assert!(world.nodes[1].drained);
     world.input(1, Input::Leave);

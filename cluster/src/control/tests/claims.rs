@@ -70,8 +70,7 @@ fn a_loan_does_not_close_the_connection_on_which_the_creditor_borrows() {
     [0, 1].into_iter().for_each(|node| world.input(node, borrow(1)));
     world.run_for(ms(100));
     for node in [0, 1] {
-        world.nodes[node].loans.clear();
-        world.input(node, Input::RepayRequest { request: 1 });
+        world.repay(node, 1);
     }
     world.run_for(ms(5000));
     assert_eq!(connections(&world), 2, "both have dialed");

@@ -75,6 +75,8 @@ pub struct Node {
     pub borrowing: BTreeMap<u64, u32>,
     /// Requests with a pin in progress.
     pub pinning: BTreeSet<u64>,
+    /// Requests that ended during a borrow or pin, whose loans are repaid when they arrive.
+    ended: BTreeSet<u64>,
     pub refused: Vec<u64>,
     /// The creditor most recently reported as draining.
     pub leaving: Option<InstanceId>,
@@ -216,6 +218,7 @@ impl World {
             loans: BTreeMap::new(),
             borrowing: BTreeMap::new(),
             pinning: BTreeSet::new(),
+            ended: BTreeSet::new(),
             refused: Vec::new(),
             leaving: None,
             leases: BTreeMap::new(),
@@ -374,6 +377,20 @@ impl World {
             self.output(node, output);
         }
         self.check(node);
+        for request in std::mem::take(&mut self.nodes[node].ended) {
+            self.repay(node, request);
+        }
+    }
+
+    /// Ends a request as an engine does: repays each of its loans, including those that are granted later.
+    pub fn repay(&mut self, node: usize, request: u64) {
+        while let Some(loan) = self.nodes[node].loans.get_mut(&request).and_then(Vec::pop) {
+            self.input(node, Input::RepayLoan { creditor: loan.creditor, loan: loan.loan });
+        }
+        self.nodes[node].loans.remove(&request);
+        if self.nodes[node].is_waiting(request) {
+            self.nodes[node].ended.insert(request);
+        }
     }
 
     fn output(&mut self, node: usize, output: Output) {

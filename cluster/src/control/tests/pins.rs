@@ -36,8 +36,7 @@ fn borrow(world: &mut World, node: usize, request: u64, blocks: u32, host_tiers:
 }
 
 fn repay(world: &mut World, node: usize, request: u64) {
-    world.nodes[node].loans.remove(&request);
-    world.input(node, Input::RepayRequest { request });
+    world.repay(node, request);
     world.run_for(ms(300));
 }
 
@@ -125,7 +124,7 @@ fn invalid_late_and_canceled_pins_are_repaid() {
         assert!(pinned(&peer.world, 0, 1).is_empty() && was_repaid(&peer, ticket as u32), "{blocks:?}");
     }
     pin(&mut peer.world, 0, 1, &names, &[PEER_ID]);
-    peer.world.input(0, Input::RepayRequest { request: 1 });
+    peer.world.repay(0, 1);
     reply(&mut peer, 6, 6, &[(0, 0)]);
     assert!(pinned(&peer.world, 0, 1).is_empty() && was_repaid(&peer, 6));
     pin(&mut peer.world, 0, 1, &names, &[PEER_ID]);

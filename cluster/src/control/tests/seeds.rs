@@ -43,17 +43,7 @@ fn act(world: &mut World, faults: Faults) {
             let requests: Vec<u64> = n.loans.keys().chain(n.borrowing.keys()).chain(&n.pinning).copied().collect();
             if !requests.is_empty() {
                 let request = requests[world.rng.random_range(0..requests.len())];
-                let loans = world.nodes[node].loans.remove(&request).unwrap_or_default();
-                let one_by_one = world.rng.random_bool(0.3) && !loans.is_empty();
-                if one_by_one {
-                    for (i, loan) in loans.iter().enumerate() {
-                        world.nodes[node].loans.insert(request, loans[i + 1..].to_vec());
-                        world.input(node, Input::RepayLoan { creditor: loan.creditor, loan: loan.loan });
-                    }
-                    world.nodes[node].loans.remove(&request);
-                } else {
-                    world.input(node, Input::RepayRequest { request });
-                }
+                world.repay(node, request);
             }
         }
         60..80 => {
@@ -160,9 +150,10 @@ fn run(seed: u64) -> World {
     }
     // After all loans are repaid, every block must be free again.
     for node in 0..world.nodes.len() {
-        while world.nodes[node].alive && !world.nodes[node].loans.is_empty() {
-            let Some((request, _)) = world.nodes[node].loans.pop_first() else { break };
-            world.input(node, Input::RepayRequest { request });
+        while world.nodes[node].alive
+            && let Some((&request, _)) = world.nodes[node].loans.first_key_value()
+        {
+            world.repay(node, request);
         }
     }
     // If a repayment is lost, the lease expires instead.
