@@ -2,7 +2,7 @@
 //!
 //! The sealed request is the body of an HTTP request, and the HTTP response body is a sequence of length-prefixed
 //! sealed frames. All sizes are bounded. The encoding is [derived](crate::codec), so any change to these types, to
-//! [`SamplingParams`], [`TokenLogprobs`], [`Rejected`] or [`FinishReason`] needs a new protocol version.
+//! [`SamplingParams`], [`TokenLogprobs`], [`Flow`], [`Rejected`] or [`FinishReason`] needs a new protocol version.
 
 use serde::{Deserialize, Serialize};
 
@@ -104,17 +104,7 @@ struct WireRequest {
     #[serde(deserialize_with = "at_most::<MAX_TOKENS, _, _>")]
     resume: Vec<u32>,
     salt: Salt,
-    #[serde(with = "WireFlow")]
     flow: Flow,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Flow")]
-struct WireFlow {
-    tenant: u64,
-    priority: i64,
-    request: u64,
-    arrived_us: u64,
 }
 
 fn saturated<S: serde::Serializer>(count: &usize, serializer: S) -> std::result::Result<S::Ok, S::Error> {
