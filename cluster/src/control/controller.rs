@@ -213,7 +213,6 @@ impl Controller {
             Input::Tick => {}
             Input::Drain => {
                 self.draining = true;
-                self.rmanager.drain();
                 self.publish_soon();
             }
             Input::Leave => self.leave(now),

@@ -57,7 +57,6 @@ pub struct RManager {
     lent: u32,
     next_loan: u32,
     epoch: u32,
-    draining: bool,
 }
 
 impl RManager {
@@ -79,7 +78,6 @@ impl RManager {
             lent: 0,
             next_loan: 1,
             epoch: 1,
-            draining: false,
         }
     }
 
@@ -99,11 +97,6 @@ impl RManager {
 
     pub fn lease(&self) -> Duration {
         self.lease
-    }
-
-    /// Refuses all further loan requests.
-    pub fn drain(&mut self) {
-        self.draining = true;
     }
 
     /// Number of blocks currently lent. A block that several loans pin counts once.
@@ -168,9 +161,6 @@ impl RManager {
         blocks: u32,
         shape: &KvShape,
     ) -> Result<Grant, Refusal> {
-        if self.draining {
-            return Err(Refusal::Draining);
-        }
         if blocks == 0 {
             return Err(Refusal::Invalid);
         }
@@ -207,7 +197,7 @@ impl RManager {
         wanted: &[(u32, BlockHash)],
         shape: &KvShape,
     ) -> Option<Pinned> {
-        let pool = self.pool().filter(|_| self.shape() == Some(*shape) && !self.draining)?;
+        let pool = self.pool().filter(|_| self.shape() == Some(*shape))?;
         let loan = self.next_loan_id().ok()?;
         let mut allowed = self.limit_for(pool.blocks()).saturating_sub(self.lent);
         let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());

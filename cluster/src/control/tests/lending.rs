@@ -294,9 +294,6 @@ fn prefix_cache_blocks_are_evicted_for_a_loan() {
     assert!(pool.table().check_invariants().is_ok());
     assert_eq!(manager.reserve(now, InstanceId(1), 1, 1, &shape(2)), Err(Refusal::Shape));
     assert_eq!(manager.pin(now, InstanceId(1), 1, &wanted(&names), &shape(2)), None);
-    manager.drain();
-    assert_eq!(manager.pin(now, InstanceId(1), 1, &wanted(&names), &shape(1)), None);
-    assert_eq!(manager.reserve(now, InstanceId(1), 1, 1, &shape(1)), Err(Refusal::Draining));
     assert_eq!(
         RManager::new(PoolSource::Nothing, 1.0, LEASE).reserve(now, InstanceId(1), 1, 1, &shape(1)),
         Err(Refusal::NotLending)

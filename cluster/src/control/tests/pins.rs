@@ -4,7 +4,7 @@ use super::cases::{MockPeer, PEER_ID};
 use super::network::{LEASE, NodeSpec, World, ms};
 use super::{cache, context, shape, wanted};
 use crate::control::controller::{Input, Loan};
-use crate::control::message::{MAX_PINS, Message};
+use crate::control::message::{MAX_PINS, Message, Refusal};
 use crate::control::plan::{Held, Place, Reason};
 use crate::control::rmanager::Pinned;
 use crate::kv::name::BlockName;
@@ -132,6 +132,18 @@ fn invalid_late_and_canceled_pins_are_repaid() {
     assert!(pinned(&peer.world, 0, 1).is_empty());
     reply(&mut peer, 7, 7, &[(0, 0)]);
     assert!(was_repaid(&peer, 7) && peer.node().control.debts().is_empty());
+}
+
+#[test]
+fn a_draining_creditor_grants_neither_loans_nor_pins() {
+    let mut peer = MockPeer::new();
+    let names = context(1, 3);
+    fill(&peer.world, 0, &names);
+    peer.world.input(0, Input::Drain);
+    peer.send(Message::Pin { ticket: 1, request: 1, shape: shape(2), wanted: wanted(&names) });
+    assert!(peer.received(&Message::Pinned { ticket: 1, lease_ms: LEASE.as_millis() as u32, grant: None }));
+    peer.send(Message::TryMoveKvCache { ticket: 2, request: 1, blocks: 1, shape: shape(2) });
+    assert!(peer.received(&Message::Refused { ticket: 2, reason: Refusal::Draining, free: 0 }));
 }
 
 #[test]
