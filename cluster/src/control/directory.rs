@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::hints::{Advertiser, HintTable};
+use super::hints::HintTable;
 use super::ledger::Ledger;
 use super::message::HintDelta;
 use crate::kv::name::Segment;
@@ -65,16 +65,6 @@ impl Directory {
     /// Replaces the ledger of a directory that has no controller.
     pub fn set_ledger(&self, ledger: Ledger) {
         self.write().ledger = ledger;
-    }
-
-    /// Replaces an instance's hints, given as `(tier, segment, blocks)`, in a directory that has no controller.
-    pub fn set_hints(&self, instance: InstanceId, hints: impl IntoIterator<Item = (CacheTier, Segment, u32)>) {
-        let mut original = Advertiser::default();
-        let slots = hints.into_iter().filter_map(|(tier, segment, blocks)| original.record(tier, segment, blocks));
-        let slots: Vec<_> = slots.collect();
-        let mut contents = self.write();
-        contents.hints.remove(&instance);
-        contents.set_slots(instance, &slots);
     }
 }
 

@@ -154,7 +154,10 @@ fn a_full_table_keeps_the_large_segments_and_the_newest() {
     let small: Vec<_> = (0..4 * SLOTS).map(|_| segment(&mut rng, 0)).collect();
     let directory = Directory::new(instance);
     let hints = large.iter().map(|it| (CacheTier::Disk, *it, 1000));
-    directory.set_hints(instance, hints.chain(small.iter().map(|it| (CacheTier::Main, *it, 4))));
+    let mut advertiser = Advertiser::default();
+    for (tier, segment, blocks) in hints.chain(small.iter().map(|it| (CacheTier::Main, *it, 4))) {
+        directory.write().set_slots(instance, advertiser.record(tier, segment, blocks).as_slice());
+    }
     let contents = directory.read();
     assert!(large.iter().all(|it| contents.holders(*it) == [Hint { instance, tier: CacheTier::Disk, blocks: 1024 }]));
     assert_eq!(contents.holders(small[4 * SLOTS - 1]).len(), 1);
