@@ -7,14 +7,13 @@ use std::time::Instant;
 use distkv_fabric::Address;
 
 use super::handle::Submission;
-use crate::kv::migration::{Held, Migration};
+use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::Loaded;
 pub use crate::lane::iteration::Failure;
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::cooperative;
-use crate::schedule::interface::Action;
-use crate::schedule::interface::Lendable;
+use crate::schedule::interface::{Action, Event, Lendable};
 use crate::schedule::sequence::SeqId;
 
 /// Ends the error message of a request that fails because its node stops. Clients match it to retry on another node.
@@ -25,7 +24,7 @@ pub trait ControlPlane: Send {
     /// Executes an action that concerns loans. The engine handles the others itself.
     fn execute(&mut self, action: Action);
     /// Input for the migration planner: what the running sequences hold, and how many rBlocks the waiting ones need.
-    /// Results in [`Command::Moves`] if anything should move.
+    /// Results in [`Event::Plan`] if anything should move.
     fn report(&mut self, requests: Vec<Held>, queue: Vec<u32>);
     fn creditor_failed(&mut self, failure: Failure);
 }
@@ -87,12 +86,8 @@ pub enum Command {
         creditor: InstanceId,
         until: Instant,
     },
-    /// A creditor is draining.
-    CreditorLeaves(InstanceId),
-    /// A migration plan, which replaces the previous one.
-    Moves(Vec<Migration>),
-    /// A debtor has returned memory of this instance's pool.
-    MemoryReturned,
+    /// Passed to the scheduler as it is.
+    Scheduler(Event<'static>),
     Ring(cooperative::wire::Message),
     /// Fails all requests and ends the engine.
     Stop,
@@ -140,7 +135,7 @@ mod tests {
             GrantedLoan { loan, addresses: Vec::new(), same_host: true }
         };
         let ((commands, inbox), (control, actions)) = (channel(), channel());
-        commands.send(Command::MemoryReturned).unwrap();
+        commands.send(Command::Scheduler(Event::MemoryReturned)).unwrap();
         commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
         commands.send(Command::Stop).unwrap();
         repay_late_grants((inbox, Box::new(control)));

@@ -295,9 +295,7 @@ where
                 self.iteration.scheduler.handle(Event::Lendable(slack));
             }
             Command::LeaseUntil { creditor, until } => self.debtor.set_lease(creditor, until),
-            Command::CreditorLeaves(creditor) => self.iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
-            Command::Moves(plan) => self.iteration.scheduler.handle(Event::Plan(plan)),
-            Command::MemoryReturned => self.iteration.scheduler.handle(Event::MemoryReturned),
+            Command::Scheduler(event) => self.iteration.scheduler.handle(event),
             Command::Ring(message) => self.on_ring_message(message),
             Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
         }

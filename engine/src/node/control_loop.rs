@@ -21,7 +21,7 @@ use crate::kv::migration::Held;
 use crate::kv::rblock::InstanceId;
 use crate::lane::iteration::with_control_input;
 use crate::schedule::block_table::HeldLoan;
-use crate::schedule::interface::Action;
+use crate::schedule::interface::{Action, Event};
 
 /// Interval between checks for newly cached blocks. A conversation's next turn may arrive at another node at once.
 const ADVERTISE_INTERVAL: Duration = Duration::from_millis(10);
@@ -309,12 +309,14 @@ impl ControlLoop {
                 self.leases.renew(creditor, state.start + until);
                 self.send_to_engine(Command::LeaseUntil { creditor, until: state.start + until });
             }
-            Output::CreditorLeaves { creditor } => self.send_to_engine(Command::CreditorLeaves(creditor)),
+            Output::CreditorLeaves { creditor } => {
+                self.send_to_engine(Command::Scheduler(Event::CreditorLeaves(creditor)))
+            }
             Output::Moves(moves) => {
                 for planned in &moves {
                     tracing::debug!(?planned, "planned a migration");
                 }
-                self.send_to_engine(Command::Moves(moves.iter().map(Into::into).collect()));
+                self.send_to_engine(Command::Scheduler(Event::Plan(moves.iter().map(Into::into).collect())));
             }
             Output::LoansLost { loans } => {
                 let loans = loans.iter().map(|l| (l.creditor, l.loan)).collect();
@@ -370,7 +372,7 @@ impl ControlLoop {
             self.send_to_engine(command);
         }
         if lent < state.lent {
-            self.send_to_engine(Command::MemoryReturned);
+            self.send_to_engine(Command::Scheduler(Event::MemoryReturned));
         }
         state.lent = lent;
     }
