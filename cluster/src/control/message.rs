@@ -149,7 +149,7 @@ pub enum Message {
         request: u64,
         shape: KvShape,
         /// `(index in the sequence, hash)`, ascending.
-        #[serde(serialize_with = "encode_wanted", deserialize_with = "decode_wanted")]
+        #[serde(deserialize_with = "at_most::<MAX_PINS, _, _>")]
         wanted: Vec<(u32, BlockHash)>,
     },
     /// Creditor → debtor: the reply to [`Pin`](Self::Pin); `grant` is `None` if nothing was pinned.
@@ -259,15 +259,6 @@ impl Message {
             message => PROTOCOL.encode(&(false, message), out),
         }
     }
-}
-
-fn encode_wanted<S: Serializer>(wanted: &[(u32, BlockHash)], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(wanted.iter().map(|(index, hash)| (index, hash.0)))
-}
-
-fn decode_wanted<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(u32, BlockHash)>, D::Error> {
-    let wanted = at_most::<MAX_PINS, _, _>(deserializer)?;
-    Ok(wanted.into_iter().map(|(index, hash)| (index, BlockHash(hash))).collect())
 }
 
 /// Hint slots are random bits, which varints would lengthen until a full datagram exceeded the MTU.
