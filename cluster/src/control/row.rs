@@ -270,6 +270,11 @@ impl Row {
         Some(PoolRow { id: self.instance.host_tier(), owner: self, usage: *usage, draining, debts, addresses })
     }
 
+    /// The main pool, then the host tier if there is one.
+    pub(super) fn pools(&self) -> impl Iterator<Item = PoolRow<'_>> {
+        std::iter::once(self.main_pool()).chain(self.host_pool())
+    }
+
     /// Size of this ledger row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
         codec::encoded_len(self)

@@ -187,8 +187,7 @@ impl Controller {
 }
 
 fn debt_entries(row: &Row) -> impl Iterator<Item = DebtEntry> {
-    let pools = [Some(row.main_pool()), row.host_pool()].into_iter().flatten();
-    pools.flat_map(|pool| pool.debts.iter().map(move |debt| DebtEntry::new(pool.id, debt)))
+    row.pools().flat_map(|pool| pool.debts.iter().map(move |debt| DebtEntry::new(pool.id, debt)))
 }
 
 impl From<&Row> for RowEntry {
