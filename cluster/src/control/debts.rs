@@ -255,7 +255,8 @@ impl Debts {
     /// Removes and returns the loans from a dead creditor, along with the ids of the loan requests that it never
     /// replied to.
     pub fn creditor_lost(&mut self, creditor: InstanceId) -> (Vec<Loan>, Vec<u64>) {
-        let lost = self.remove_where(|loan| loan.creditor == creditor);
+        let lost = self.loans.values().filter(|loan| loan.creditor == creditor).cloned().collect();
+        self.loans.retain(|_, loan| loan.creditor != creditor);
         let pending = self.tickets.values().filter(|pending| pending.creditor == creditor);
         (lost, pending.map(|pending| pending.ticket).collect())
     }
@@ -348,11 +349,6 @@ impl Debts {
             loan_requests.push(pending);
         }
         loan_requests
-    }
-
-    fn remove_where(&mut self, predicate: impl Fn(&Loan) -> bool) -> Vec<Loan> {
-        let keys: Vec<_> = self.loans.iter().filter(|(_, loan)| predicate(loan)).map(|(key, _)| *key).collect();
-        keys.iter().filter_map(|key| self.loans.remove(key)).collect()
     }
 }
 
