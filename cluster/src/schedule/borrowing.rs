@@ -1,4 +1,4 @@
-//! Borrowing because local memory is needs_replacement: the creditors' replies, replicas, and spills between steps.
+//! Borrowing because local memory is short: the creditors' replies, replicas, and spills between steps.
 
 use super::block_table::{HeldLoan, LoanKey, Role};
 use super::cooperative::decode;
