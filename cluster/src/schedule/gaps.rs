@@ -24,10 +24,6 @@ impl Gaps {
         self.0.iter().any(|gap| gap.start < tokens.end && tokens.start < gap.end)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Range<usize>> {
-        self.0.iter()
-    }
-
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -70,7 +66,7 @@ mod tests {
         for lost in [64..80, 16..32, 96..112, 32..48, 40..40] {
             gaps.add(lost);
         }
-        assert_eq!(gaps.iter().cloned().collect::<Vec<_>>(), [16..48, 64..80, 96..112]);
+        assert_eq!(gaps.0, [16..48, 64..80, 96..112]);
         assert_eq!(gaps.tokens(), 64);
         assert!(gaps.touch(47..50) && !gaps.touch(48..64) && gaps.touch(0..200));
         gaps.fill(16..21);
@@ -78,7 +74,7 @@ mod tests {
         gaps.fill(21..48);
         assert_eq!(gaps.first(), Some(64..80));
         gaps.add(80..96);
-        assert_eq!(gaps.iter().cloned().collect::<Vec<_>>(), std::slice::from_ref(&(64..112)));
+        assert_eq!(gaps.0, std::slice::from_ref(&(64..112)));
         gaps.add(0..200);
         assert_eq!(gaps.first(), Some(0..200));
         gaps.fill(50..60);
