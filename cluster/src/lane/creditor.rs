@@ -22,6 +22,9 @@ use crate::kv::step::AttnSeq;
 use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
 
+/// A short plan can name a large loan many times, so the memory that it expands to needs a limit of its own.
+const MAX_PLAN_BLOCKS: usize = 1 << 24;
+
 /// Lets a debtor write only into blocks that are reserved for it and have not been placed.
 pub struct LoanGuard {
     pub loans: Arc<LentPool>,
@@ -273,6 +276,9 @@ impl<L> Lane<L> {
             let first = ready.runs.len();
             for view in &entry.loans {
                 ready.runs.extend_from_slice(self.visible_blocks(view)?);
+                if ready.runs.len() > MAX_PLAN_BLOCKS {
+                    return Err(Refusal::Violation("a plan attends to too many blocks"));
+                }
             }
             let (row, run, runs) = (ready.rows as u32, first as u32, (ready.runs.len() - first) as u32);
             ready.seqs.push(AttnSeq { row, rows: entry.rows, position: entry.position, run, runs });
@@ -375,7 +381,7 @@ impl<L> Lane<L> {
     }
 
     /// The pool that holds the debtor's KV, in the shape in which kernels read it.
-    pub fn pool(&self) -> &Arc<KvPool> {
+    pub fn pool_view(&self) -> &Arc<KvPool> {
         &self.view
     }
 }

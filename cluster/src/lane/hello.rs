@@ -157,7 +157,9 @@ impl LaneHello {
         ensure(scale.is_finite() && scale > 0.0, "the attention scale is not a positive number")?;
         for &LayerKeys { kv_heads, head_dim, kv, window } in &self.layers {
             ensure(kv_heads > 0 && heads.is_multiple_of(kv_heads), "the KV heads do not divide the query heads")?;
-            let packed = shape.with_heads(kv_heads as usize, head_dim as usize).filter(|_| head_dim <= MAX_HEAD_DIM);
+            let packed = shape
+                .with_heads(kv_heads as usize, head_dim as usize)
+                .filter(|_| (1..=MAX_HEAD_DIM).contains(&head_dim));
             ensure(packed.is_some_and(|(_, count)| kv / count < shape.layers), "a layer's keys do not fit the rBlock")?;
             ensure(window != Some(0), "a sliding window is empty")?;
             let is_whole = (kv_heads, shape.kv_heads, head_dim) == (1, 1, shape.head_dim);

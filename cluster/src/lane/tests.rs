@@ -10,7 +10,7 @@ use super::creditor::{Creditor, Verdict};
 use super::debtor::{BlockMove, Config, Debtor, LaneState, Order, RemotePart};
 use super::error::{LaneError, Refusal};
 use super::hello::LaneHello;
-use super::wire::{Accept, Key, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader};
+use super::wire::{Accept, Key, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader, StepPlan};
 use crate::control::rmanager::{Grant, PoolSource, RManager};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::heads::{AttentionShape, LayerAttention};
@@ -365,4 +365,23 @@ fn a_grant_from_a_new_pool_closes_the_lane_without_a_loss() {
     assert_eq!(rig.debtor.state(CREDITOR), LaneState::Open);
     rig.debtor.set_epoch(CREDITOR, epoch + 2);
     assert_eq!((rig.debtor.state(CREDITOR), rig.debtor.take_lost()), (LaneState::Absent, Vec::new()));
+}
+
+#[test]
+fn a_short_plan_cannot_expand_to_unbounded_memory() {
+    let mut manager = RManager::new(PoolSource::Pool(Arc::new(KvPool::new(SHAPE, 512).unwrap())), 1.0, DEADLINE);
+    let mut creditor = Creditor::new(manager.lent_pool().clone());
+    creditor.open(0, creditor.check_hello(&hello(DEBTOR)).unwrap(), ());
+    let (Grant { loan, .. }, lane) =
+        (manager.reserve(at(0), DEBTOR, 7, 512, &SHAPE).unwrap(), creditor.lane(0).unwrap());
+    let record = manager.lent_pool().loan(loan).unwrap();
+    let name = BlockName::from_bytes([7; BlockName::BYTES]);
+    let placements =
+        record.blocks.iter().zip(0..).map(|(it, at)| Placement { loan, block: it.index, position: 4 * at, name });
+    assert_eq!(lane.handle_message(&LaneMessage::Place(placements.collect()).encode()), Verdict::Placed(512));
+    let entry =
+        PlanEntry { rows: 1, position: 2048, loans: vec![LoanView { loan, epoch: record.epoch, visible: 512 }; 4096] };
+    let plan = LaneMessage::Plan(StepPlan { step: 1, direct: false, entries: vec![entry; 16] });
+    let refusal = Refusal::Violation("a plan attends to too many blocks");
+    assert_eq!(lane.handle_message(&plan.encode()), Verdict::Refused { step: 1, refusal });
 }

@@ -47,7 +47,7 @@ pub use self::orders::{BlockCopy, Order, Place, Slot, Write};
 pub use self::receiver::TransferError;
 use self::receiver::{Finished, Origin, Priority, Receiver};
 use self::sender::Sender;
-use self::wire::{Hello, Lent, Message, Offer, Reason, Selection};
+use self::wire::{Hello, Lent, Message, Reason, Selection};
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use crate::kv::name::BlockName;
@@ -381,7 +381,9 @@ impl<T> Transfers<T> {
     pub fn deadline(&self, now: Duration) -> Option<Duration> {
         let awaits_peer = self.receiver.awaits_any() || self.sender.is_writing() || self.links.awaits_any();
         let polls = awaits_peer.then_some(now + LEDGER_POLL);
-        [polls, self.links.next_idle_timeout(), self.offers.retry_at()].into_iter().flatten().min()
+        let next = [polls, self.links.next_idle_timeout(), self.offers.retry_at()].into_iter().flatten().min();
+        // An overdue action waits for something else, such as a reply.
+        next.map(|at| if at < now { now + LEDGER_POLL } else { at })
     }
 
     fn close(&mut self, now: Duration, link: LinkId, error: Option<LinkError>) {
@@ -432,7 +434,7 @@ impl<T> Transfers<T> {
             Purpose::Task(task) => {
                 match &task {
                     Task::Demotion(_) => self.out.stats.demoted_bytes += bytes,
-                    Task::Accepted { offer: Offer { reason: Reason::Migration { .. }, .. }, .. } => {}
+                    Task::Accepted { offer, .. } if matches!(offer.reason, Reason::Migration { .. }) => {}
                     Task::Accepted { .. } => self.out.stats.accepted_bytes += bytes,
                 }
                 self.offers.finish(now, task, &found, &self.locations, &mut self.out);

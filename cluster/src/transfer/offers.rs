@@ -22,7 +22,7 @@ const MAX_ACCEPTED: usize = 2;
 
 pub(super) enum Task {
     Demotion(Vec<Demotion>),
-    Accepted { link: LinkId, offer: Offer, accepted: Accepted },
+    Accepted { link: LinkId, offer: Box<Offer>, accepted: Accepted },
 }
 
 /// A transfer to start. Its result goes to [`Offers::finish`].
@@ -247,6 +247,6 @@ impl<T> Offers<T> {
         };
         self.accepted += 1;
         let (pool, to) = (accepted.pool.clone(), accepted.blocks.iter().map(|&(_, block)| block).collect());
-        Some(Pull { origin, pool, to, task: Task::Accepted { link, offer, accepted } })
+        Some(Pull { origin, pool, to, task: Task::Accepted { link, offer: offer.into(), accepted } })
     }
 }

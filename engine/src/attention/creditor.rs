@@ -198,7 +198,7 @@ impl Creditor {
         let Some(lane) = self.lanes.lane(peer) else { return };
         let (plan, layers) = (lane.plan(), lane.layers().len() as u64);
         let step = HeldStep { id: lane.link.plan_id, seqs: &plan.seqs, runs: &plan.runs };
-        if let Err(error) = self.kernel.enqueue_step(peer.0, lane.pool(), &step) {
+        if let Err(error) = self.kernel.enqueue_step(peer.0, lane.pool_view(), &step) {
             // Closing the lane ends the wait of the debtor's GPU.
             return self.close(peer, &Refusal::io(error));
         }

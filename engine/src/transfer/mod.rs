@@ -37,6 +37,8 @@ use crate::schedule::cooperative::{self, Turn};
 
 /// One thread copies about 10 GB/s of host memory, and the fastest links carry 50 GB/s.
 const MAX_COPY_THREADS: usize = 4;
+/// How soon write-back notices that a memory-only node has created or replaced its pool.
+const POOL_POLL: Duration = Duration::from_secs(1);
 /// How often an engine that waits for a layer checks whether it should give up.
 const CANCEL_POLL: Duration = Duration::from_millis(5);
 
@@ -136,7 +138,7 @@ impl Shared {
             if state.queues.is_none() {
                 return;
             }
-            state.wakes_at = state.transfers.deadline(now).unwrap_or(Duration::MAX);
+            state.wakes_at = state.transfers.deadline(now).unwrap_or(Duration::MAX).min(now + POOL_POLL);
             let sleep = state.wakes_at.saturating_sub(now);
             drop(state);
             let _ = wake_ups.recv_timeout(sleep);

@@ -96,6 +96,7 @@ fn a_hello_that_cannot_be_served_is_refused() {
         LaneHello { scale: f32::NAN, ..hello() },
         LaneHello { layers: Vec::new(), ..hello() },
         LaneHello { layers: vec![LayerKeys { window: Some(0), ..keys(2, 64, 0) }], ..hello() },
+        LaneHello { layers: vec![keys(2, 0, 0)], ..hello() },
         LaneHello { max_rows: 0, ..hello() },
         LaneHello { max_rows: u32::MAX, ..hello() },
         LaneHello { shape: KvShape { layers: 0, ..shape }, ..hello() },

@@ -262,10 +262,13 @@ impl Drop for GpuCopier {
     }
 }
 
+/// A batch in flight: its job, and the position that it reaches.
+type InFlight = (Arc<Job>, Position);
+
 /// The state of the thread that submits the copies of one direction.
 struct Submitter {
-    /// The stream of the next batch comes first. With each, its batch in flight: the job, and the position it reaches.
-    streams: [(Stream, Option<(Arc<Job>, Position)>); 2],
+    /// The stream of the next batch comes first.
+    streams: [(Stream, Option<InFlight>); 2],
     batch: DmaBatch,
 }
 

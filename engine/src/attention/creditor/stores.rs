@@ -47,7 +47,7 @@ impl Creditor {
     /// Starts copying rBlocks from the ring into the pool.
     pub(super) fn store(&mut self, peer: PeerId, store: &Store) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let (pool, Store { layer, first_slot, blocks }) = (lane.pool(), store);
+        let (pool, Store { layer, first_slot, blocks }) = (lane.pool_view(), store);
         let (layer, layer_bytes) = (*layer as usize, pool.shape().layer_bytes());
         let start = *first_slot as usize * layer_bytes;
         let started = match lane.link.ring.as_ref().filter(|ring| start + blocks.len() * layer_bytes <= ring.bytes) {
