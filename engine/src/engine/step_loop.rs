@@ -165,6 +165,12 @@ where
             lost: lost.clone(),
         });
         let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
+        if host_loads.is_some() && (local_groups.count() > 0 || parts.leader.is_some()) {
+            tracing::info!("host loads do not overlap with steps: there are several ranks, sliding windows or a state");
+        }
+        if config.schedule.replicas > 1 && config.schedule.move_blocks > 0 {
+            tracing::info!("direct migration between creditors is not used: the blocks would arrive without a replica");
+        }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();
         parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));

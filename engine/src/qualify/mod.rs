@@ -192,7 +192,11 @@ impl<'a> Session<'a> {
         let mut qualified = Qualified { on: forced, ..Qualified::default() };
         for feature in wanted.without(Feature::Nccl).iter() {
             let is_preferred = preferred.has(feature);
-            if !rules::applies(feature, self.subject, &self.gpu, qualified.on, is_preferred) {
+            if !rules::applies(feature, self.subject, &self.gpu, qualified.on) {
+                continue;
+            }
+            if let Some(reason) = rules::exclusion(feature, self.subject, is_preferred) {
+                tracing::info!("GPU feature {feature} is not used: {reason}");
                 continue;
             }
             let task = Task::Check { feature, base: qualified.on & rules::builds_on(feature) };

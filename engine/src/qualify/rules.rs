@@ -50,19 +50,33 @@ pub(super) fn builds_on(feature: Feature) -> Features {
     })
 }
 
-/// Whether `feature` is worth checking, given the features that are `on` so far.
-pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on: Features, is_preferred: bool) -> bool {
-    // With --batch-invariant, results must not depend on a timing.
-    if subject.batch_invariant && TIMED.has(feature) && !is_preferred {
-        return false;
-    }
+/// The reason for which the model or an option rules out `feature`; see docs/combinations.md.
+pub(super) fn exclusion(feature: Feature, subject: &Subject, is_preferred: bool) -> Option<&'static str> {
+    let config = &subject.config;
+    let has_local_groups = config.layer_groups().local(&config.kv_shape(16, subject.kv_dtype)).count() > 0;
+    Some(match feature {
+        _ if subject.batch_invariant && TIMED.has(feature) && !is_preferred => {
+            "--batch-invariant rules out timed choices"
+        }
+        F::SharedPrefixes if subject.kv_dtype == KvDtype::Fp8 => "it has no kernel for FP8 KV",
+        F::SharedPrefixes if config.attention.latent.is_some() => "it has no kernel for MLA",
+        F::SplitSteps | F::SharedPrompts | F::ReservedSms if subject.layout.ranks() > 1 => {
+            "the instance has several ranks"
+        }
+        F::SharedPrompts if has_local_groups => "the model has sliding windows or a recurrent state",
+        F::SharedPrompts if subject.batch_invariant => "--batch-invariant is set",
+        _ => return None,
+    })
+}
+
+/// Whether the model and the GPU have a use for `feature`, given the features that are `on` so far.
+pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on: Features) -> bool {
     let has_weights = |of_experts: bool, is_wanted: fn(DType) -> bool| {
         let is_expert = |param| matches!(param, Param::Layer(_, param) if param.expert().is_some());
         subject.formats.iter().any(|&(param, format)| is_expert(param) == of_experts && is_wanted(format.dtype))
     };
     let is_quantized = |dtype| !matches!(dtype, DType::F32 | DType::F16 | DType::Bf16 | DType::F8E4m3);
-    let (config, is_hopper, is_alone) = (&subject.config, gpu.capability == (9, 0), subject.layout.ranks() == 1);
-    let has_local_groups = config.layer_groups().local(&config.kv_shape(16, subject.kv_dtype)).count() > 0;
+    let is_hopper = gpu.capability == (9, 0);
     match feature {
         F::Kernels | F::Graphs | F::Speculation | F::Copies | F::DirectExchanges | F::OverlappedTransfers => true,
         F::GpuRepack => has_weights(false, is_quantized) || has_weights(true, is_quantized),
@@ -70,11 +84,10 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::QuantizedGemm => is_hopper && has_weights(false, is_quantized),
         F::TiledExperts => is_hopper && (on.has(F::Fp8Experts) || has_weights(true, is_quantized)),
         F::Fp8ExpertGemm => is_hopper && on.has(F::Fp8Experts) && subject.math == Math::Fast,
-        F::ChunkedDelta => config.delta_shape().is_some(),
-        F::SharedPrefixes => subject.kv_dtype != KvDtype::Fp8 && config.attention.latent.is_none(),
-        F::SplitSteps => is_alone,
-        F::SharedPrompts => is_alone && on.has(F::Copies) && !has_local_groups && !subject.batch_invariant,
-        F::ReservedSms => is_alone && is_hopper && on.has(F::DirectExchanges),
-        F::Nccl => !is_alone,
+        F::ChunkedDelta => subject.config.delta_shape().is_some(),
+        F::SharedPrefixes | F::SplitSteps => true,
+        F::SharedPrompts => on.has(F::Copies),
+        F::ReservedSms => is_hopper && on.has(F::DirectExchanges),
+        F::Nccl => subject.layout.ranks() > 1,
     }
 }
