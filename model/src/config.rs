@@ -321,7 +321,7 @@ impl ModelConfig {
     }
 
     /// Size of a pool that holds `tokens` tokens in all layers, so that any sequences of that total length fit. A
-    /// hybrid model gets room for one sequence's state and checkpoint; further states take the place of tokens.
+    /// hybrid model gets capacity for one sequence's state and checkpoint; further states take the place of tokens.
     pub fn kv_bytes(&self, tokens: usize, block_tokens: usize, dtype: KvDtype) -> usize {
         let shape = self.kv_shape(block_tokens, dtype);
         self.layer_groups().local(&shape).pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes()

@@ -94,6 +94,10 @@ impl Controller {
 
     fn drop_link(&mut self, conn: u64, reason: String) {
         self.outputs.push_back(Output::Note(Note::Dropped { conn, reason }));
+        self.disconnect(conn);
+    }
+
+    pub(super) fn disconnect(&mut self, conn: u64) {
         self.outputs.push_back(Output::Disconnect { conn });
         self.links.closed(conn);
     }

@@ -250,9 +250,7 @@ impl Controller {
         }
         let fixed = [self.row_next, self.announce_next, self.gossip.deadline()];
         let heartbeat = self.debts.creditors().next().map(|_| self.next_heartbeat);
-        let links = self
-            .links
-            .deadline(self.config.hello_timeout, self.config.lost_after, |peer| self.debts.owes_instance(peer));
+        let links = self.links.expiries(&self.config, &self.debts).map(|(_, at)| at).min();
         let expiry = self.rmanagers().filter_map(|(_, rmanager)| rmanager.next_expiry()).min();
         let rest = [heartbeat, links, self.swim.deadline(), expiry, self.debts.next_overdue(), self.pins.deadline()];
         fixed.into_iter().chain(rest.into_iter().flatten()).min()
@@ -435,11 +433,8 @@ impl Controller {
         let mut changes = Vec::new();
         self.swim.tick(now, &mut changes);
         self.apply_membership_changes(now, changes);
-        let (hello, lost) = (self.config.hello_timeout, self.config.lost_after);
-        for conn in self.links.stale(now, hello, lost, |peer| self.debts.owes_instance(peer)) {
-            self.outputs.push_back(Output::Disconnect { conn });
-            self.links.closed(conn);
-        }
+        let expired = self.links.expiries(&self.config, &self.debts).filter(|(_, at)| *at <= now);
+        expired.collect::<Vec<_>>().into_iter().for_each(|(conn, _)| self.disconnect(conn));
         self.expire_loans(now);
         self.expire_pins(now);
         for pending in self.debts.overdue(now) {

@@ -54,7 +54,7 @@ impl Ledger {
     /// All pools that `debtor` could borrow from if they have its shape: every host tier, and the main pools of the
     /// other instances whose ranks suit it.
     pub fn pools_for(&self, debtor: InstanceId) -> impl Iterator<Item = PoolRow<'_>> {
-        let pools = self.rows().flat_map(|row| [Some(row.main_pool()), row.host_pool()]).flatten();
+        let pools = self.rows().flat_map(Row::pools);
         // An instance's own host tier serves it until its last request has ended.
         let own = move |pool: PoolRow<'_>| pool.id.owner() == debtor;
         let profile = self.get(debtor).map(|row| &row.profile);

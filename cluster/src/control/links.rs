@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::config::Config;
+use super::debts::Debts;
 use super::row::LinkRow;
 use crate::kv::rblock::InstanceId;
 
@@ -146,8 +148,7 @@ impl Links {
             return Err("a different instance is listening at the expected address");
         }
         link.instance = Some(instance);
-        link.last_received = now;
-        link.used = now;
+        self.mark_received(now, conn);
         self.by_instance.entry(instance).or_insert(conn);
         Ok(self.queues.remove(&instance).unwrap_or_default())
     }
@@ -200,47 +201,17 @@ impl Links {
         conns
     }
 
-    /// Returns the connections to close: those without a `Hello` after `hello_timeout`, those that carry heartbeats
-    /// (`sends_heartbeats`) but have received nothing for `lost_after`, and idle ones.
-    pub fn stale(
-        &self,
-        now: Duration,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: impl Fn(InstanceId) -> bool,
-    ) -> Vec<u64> {
-        self.links
-            .keys()
-            .copied()
-            .filter(|conn| now >= self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats))
-            .collect()
-    }
-
-    /// Earliest time at which a connection times out; see [`stale`](Self::stale).
-    pub fn deadline(
-        &self,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: impl Fn(InstanceId) -> bool,
-    ) -> Option<Duration> {
-        self.links.keys().map(|conn| self.expiry(*conn, hello_timeout, lost_after, &sends_heartbeats)).min()
-    }
-
-    fn expiry(
-        &self,
-        conn: u64,
-        hello_timeout: Duration,
-        lost_after: Duration,
-        sends_heartbeats: &impl Fn(InstanceId) -> bool,
-    ) -> Duration {
-        let link = &self.links[&conn];
-        // Instances that have dialed each other have two connections. The other one may be about to carry a request.
-        let carries_heartbeats =
-            |instance| sends_heartbeats(instance) && self.by_instance.get(&instance) == Some(&conn);
-        match link.instance {
-            None => link.opened + hello_timeout,
-            Some(instance) if carries_heartbeats(instance) => link.last_received + lost_after,
-            Some(_) => link.used + IDLE_TIMEOUT,
-        }
+    /// Each connection, with the time at which it must be closed: when its `Hello` is overdue, when it carries
+    /// heartbeats but has received nothing for too long, or when it is idle.
+    pub fn expiries(&self, config: &Config, debts: &Debts) -> impl Iterator<Item = (u64, Duration)> {
+        self.links.iter().map(move |(&conn, link)| {
+            // Instances that have dialed each other have two connections. The other one may be about to carry a request.
+            let carries_heartbeats = |peer| debts.owes_instance(peer) && self.by_instance.get(&peer) == Some(&conn);
+            match link.instance {
+                None => (conn, link.opened + config.hello_timeout),
+                Some(peer) if carries_heartbeats(peer) => (conn, link.last_received + config.lost_after),
+                Some(_) => (conn, link.used + IDLE_TIMEOUT),
+            }
+        })
     }
 }

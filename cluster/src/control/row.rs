@@ -256,7 +256,7 @@ impl Row {
             tier: self.tier(),
             total: self.total(),
             free: self.free(),
-            cached: self.tiers.iter().map(|t| t.cached).sum(),
+            cached: self.sum(|t| t.cached),
             lent: self.lent(),
             lend_cap: self.lend_cap(),
         };
@@ -268,6 +268,15 @@ impl Row {
         let HostTier { usage, creditor: addresses, debts, .. } = self.host_tier.as_ref()?;
         let draining = self.service == Service::Draining;
         Some(PoolRow { id: self.instance.host_tier(), owner: self, usage: *usage, draining, debts, addresses })
+    }
+
+    pub fn pools(&self) -> impl Iterator<Item = PoolRow<'_>> {
+        std::iter::once(self.main_pool()).chain(self.host_pool())
+    }
+
+    /// Saturates, because the counts may come from a peer.
+    fn sum(&self, count: impl Fn(&TierRow) -> u32) -> u32 {
+        self.tiers.iter().map(count).fold(0, u32::saturating_add)
     }
 
     /// Size of this ledger row in a datagram, in bytes.
@@ -297,22 +306,22 @@ impl Row {
 
     /// Total rBlocks of the main pool.
     pub fn total(&self) -> u32 {
-        self.tiers.iter().map(|t| t.total).sum()
+        self.sum(|t| t.total)
     }
 
     /// Free rBlocks of the main pool.
     pub fn free(&self) -> u32 {
-        self.tiers.iter().map(|t| t.free).sum()
+        self.sum(|t| t.free)
     }
 
     /// Lent rBlocks of the main pool.
     pub fn lent(&self) -> u32 {
-        self.tiers.iter().map(|t| t.lent).sum()
+        self.sum(|t| t.lent)
     }
 
     /// Maximum number of rBlocks that may be lent from the main pool.
     pub fn lend_cap(&self) -> u32 {
-        self.tiers.iter().map(|t| t.lend_cap).sum()
+        self.sum(|t| t.lend_cap)
     }
 
     /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
@@ -320,7 +329,7 @@ impl Row {
         if self.service == Service::Draining {
             0
         } else if self.shape.as_ref() == Some(shape) {
-            self.tiers.iter().map(|t| t.free.min(t.lend_cap.saturating_sub(t.lent))).sum()
+            self.sum(|t| t.free.min(t.lend_cap.saturating_sub(t.lent)))
         } else {
             let block = shape.block_bytes() as u64;
             u32::try_from(self.shapeable_bytes.checked_div(block).unwrap_or(0)).unwrap_or(u32::MAX)

@@ -7,7 +7,7 @@ use super::claims::{first_claim, precedence};
 use super::controller::Controller;
 use super::gossip::ROUND;
 use super::message::Role;
-use super::row::{PoolRow, Tier};
+use super::row::{PoolRow, Row, Tier};
 use crate::lendable::{Contention, Lendable, Rival};
 
 /// A cluster is loaded if it has this many requests per engine.
@@ -94,11 +94,7 @@ impl Controller {
 
     fn will_memory_be_released(&self) -> bool {
         let ledger = self.gossip.ledger();
-        let mut debts = ledger
-            .rows()
-            .flat_map(|row| [Some(row.main_pool()), row.host_pool()])
-            .flatten()
-            .flat_map(|pool| pool.debts);
+        let mut debts = ledger.rows().flat_map(Row::pools).flat_map(|pool| pool.debts);
         self.competitors().any(|row| row.running > 0) || debts.any(|debt| ledger.get(debt.debtor).is_none())
     }
 }

@@ -16,8 +16,8 @@ use std::time::Duration;
 use core::net::SocketAddr;
 
 use foca::{
-    Codec, Foca, Header, Identity, Message, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime,
-    State, Timer,
+    Codec, Foca, Header, Identity, Message, NoCustomBroadcast, Notification, OwnedNotification, PeriodicParams,
+    PostcardCodec, Runtime, State, Timer,
 };
 use rand_chacha_next::ChaCha8Rng;
 use rand_chacha_next::rand_core::SeedableRng;
@@ -117,26 +117,12 @@ struct Io {
     datagrams: VecDeque<(SocketAddr, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<Member>>,
     timer_count: u64,
-    notifications: Vec<MemberEvent>,
-}
-
-enum MemberEvent {
-    Up(Member),
-    Down(Member),
-    Rename(Member, Member),
-    Rejoined(Member),
+    notifications: Vec<OwnedNotification<Member>>,
 }
 
 impl Runtime<Member> for &mut Io {
     fn notify(&mut self, notification: Notification<'_, Member>) {
-        self.notifications.push(match notification {
-            Notification::MemberUp(member) => MemberEvent::Up(member.clone()),
-            Notification::MemberDown(member) => MemberEvent::Down(member.clone()),
-            Notification::Rename(before, after) => MemberEvent::Rename(before.clone(), after.clone()),
-            Notification::Rejoin(me) => MemberEvent::Rejoined(me.clone()),
-            // These notifications add nothing to the member count and the `Rejoin` notification.
-            Notification::Active | Notification::Idle | Notification::Defunct => return,
-        });
+        self.notifications.push(notification.to_owned());
     }
 
     fn send_to(&mut self, to: Member, data: &[u8]) {
@@ -335,21 +321,21 @@ impl Swim {
     fn collect(&mut self, changes: &mut Vec<Change>) {
         for notification in self.io.notifications.drain(..) {
             match notification {
-                MemberEvent::Up(member) => {
+                OwnedNotification::MemberUp(member) => {
                     let before = self.dropped.iter().position(|before| before.address == member.address);
                     let before = before.and_then(|at| self.dropped.remove(at));
                     changes.extend(before.filter(|b| b.instance != member.instance).map(Change::Replaced));
                     self.up.insert(member.instance, member.clone());
                     changes.push(Change::Up(member));
                 }
-                MemberEvent::Down(member) => {
+                OwnedNotification::MemberDown(member) => {
                     if self.up.remove(&member.instance).is_some() {
                         changes.push(Change::Down(member));
                     }
                 }
                 // A new process or incarnation at the same address. If the old identity was up, the new one is too, and
                 // foca sends no separate notification.
-                MemberEvent::Rename(before, after) => {
+                OwnedNotification::Rename(before, after) => {
                     let was_up = self.up.remove(&before.instance).is_some();
                     if was_up {
                         changes.push(Change::Down(before.clone()));
@@ -362,11 +348,13 @@ impl Swim {
                         changes.push(Change::Up(after));
                     }
                 }
-                MemberEvent::Rejoined(me) => {
-                    // A member is declared down only after a suspicion, so an earlier declaration is about a predecessor.
+                OwnedNotification::Rejoin(me) => {
+                    // A member is declared down only after a suspicion, so an earlier verdict is about a predecessor.
                     let was_declared_dead = self.accepted_at.is_some_and(|at| at + self.half_suspicion <= self.io.now);
                     changes.push(Change::Rejoined { me, was_declared_dead });
                 }
+                // These notifications add nothing to the member count and the `Rejoin` notification.
+                OwnedNotification::Active | OwnedNotification::Idle | OwnedNotification::Defunct => {}
             }
         }
         let size = (self.up.len() + 1).next_power_of_two().max(2);

@@ -134,27 +134,23 @@ impl Controller {
         let decisions = self.planning.view(now);
         let mut view = LedgerView { control: self.stats(), decisions, ..LedgerView::default() };
         let own = self.row();
-        view.instances.push(InstanceEntry {
-            id: id(me),
-            me: true,
-            life: self.swim.me().incarnation,
-            row: Some(RowEntry::from(&own)),
-            row_age_ms: 0,
-        });
-        view.debts.extend(debt_entries(&own));
-        for member in self.swim.up().values() {
-            let row = self.gossip.ledger().get(member.instance);
+        let peers = self.swim.up().values().map(|member| (member, self.gossip.ledger().get(member.instance)));
+        for (member, row) in [(self.swim.me(), Some(&own))].into_iter().chain(peers) {
             view.instances.push(InstanceEntry {
                 id: id(member.instance),
-                me: false,
+                me: member.instance == me,
                 life: member.incarnation,
                 row: row.map(RowEntry::from),
                 row_age_ms: self.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
             });
-            view.debts.extend(row.into_iter().flat_map(debt_entries));
+            for pool in row.into_iter().flat_map(Row::pools) {
+                let entry =
+                    |debt: &Debt| DebtEntry { creditor: id(pool.id), debtor: id(debt.debtor), blocks: debt.blocks };
+                view.debts.extend(pool.debts.iter().map(entry));
+            }
         }
         for (creditor, rmanager) in self.rmanagers() {
-            // Loans from the own host tier are listed once, with the debts below.
+            // Loans from this instance's host tier are listed once, with the debts below.
             view.loans.extend(rmanager.loans().filter(|record| record.debtor != me).map(|record| LoanEntry {
                 creditor: id(creditor),
                 debtor: id(record.debtor),
@@ -184,11 +180,6 @@ impl Controller {
         }));
         view
     }
-}
-
-fn debt_entries(row: &Row) -> impl Iterator<Item = DebtEntry> {
-    let pools = [Some(row.main_pool()), row.host_pool()].into_iter().flatten();
-    pools.flat_map(|pool| pool.debts.iter().map(move |debt| DebtEntry::new(pool.id, debt)))
 }
 
 impl From<&Row> for RowEntry {
@@ -228,12 +219,6 @@ pub struct DebtEntry {
     pub debtor: String,
     /// Number of rBlocks.
     pub blocks: u32,
-}
-
-impl DebtEntry {
-    pub fn new(creditor: InstanceId, debt: &Debt) -> Self {
-        Self { creditor: id(creditor), debtor: id(debt.debtor), blocks: debt.blocks }
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

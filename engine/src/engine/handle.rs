@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::control::perf::PerfModel;
@@ -36,7 +37,7 @@ pub struct Request {
 }
 
 /// Why a generation ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FinishReason {
     /// A stop token.
     Stop,
@@ -77,7 +78,7 @@ pub enum Output {
 }
 
 /// Why a request was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Rejected {
     /// Longer than this model or cluster can ever hold.
     #[error("the request needs {tokens} tokens of context (prompt + max_tokens at least 1); the limit is {limit}")]

@@ -65,10 +65,7 @@ pub(super) fn read(fields: &Fields<'_>) -> Result<Packing> {
 /// `quantization_config`.
 pub fn check_modelopt(file: &Value) -> Result<()> {
     let fields = Fields::new("hf_quant_config.json", file)?;
-    match fields.object("quantization")? {
-        Some(inner) => check_quant_algo(&inner),
-        None => Err(fields.error("quantization", "the field is missing")),
-    }
+    check_quant_algo(&fields.required("quantization", fields.object("quantization")?)?)
 }
 
 fn require_4_bits(config: &Fields<'_>, name: &str) -> Result<()> {
@@ -111,9 +108,7 @@ fn compressed_format<'a>(fields: &Fields<'a>) -> Result<Option<&'a str>> {
 fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
     reject_transforms(config)?;
     let default_format = compressed_format(config)?;
-    let Some(groups) = config.object("config_groups")? else {
-        return Err(config.error("config_groups", "the field is missing"));
-    };
+    let groups = config.required("config_groups", config.object("config_groups")?)?;
     let mut packing = Packing::None;
     for (name, _) in groups.iter() {
         let Some(group) = groups.object(name)? else { continue };
@@ -123,13 +118,13 @@ fn compressed_tensors(config: &Fields<'_>) -> Result<Packing> {
             Some("pack-quantized") => {
                 match weights.required("num_bits", weights.count("num_bits", 64)?)? {
                     4 => check_4bit_weights(&weights, "int")?,
-                    8 => check_int8_weights(&weights)?,
+                    8 => check_8bit_weights(&weights, "int")?,
                     bits => return Err(weights.error("num_bits", format!("{bits} is not supported; expected 4 or 8"))),
                 }
                 packing = Packing::Compressed;
             }
             Some("nvfp4-pack-quantized" | "mxfp4-pack-quantized") => check_4bit_weights(&weights, "float")?,
-            Some("int-quantized") => check_int8_weights(&weights)?,
+            Some("int-quantized") => check_8bit_weights(&weights, "int")?,
             _ => check_fp8_weights(&weights)?,
         }
     }
@@ -145,29 +140,24 @@ fn check_4bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
     }
 }
 
-/// Requires symmetric INT8 weights. Activations are not quantized.
-fn check_int8_weights(weights: &Fields<'_>) -> Result<()> {
-    let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
-    if (kind, bits) != (Some("int"), Some(8)) {
-        let problem = format!("{bits:?} bits of type {kind:?} do not match the format; expected 8-bit int");
+/// Requires symmetric 8-bit weights of type `kind`.
+fn check_8bit_weights(weights: &Fields<'_>, kind: &str) -> Result<()> {
+    let (found, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
+    if (found, bits) != (Some(kind), Some(8)) {
+        let problem = format!("{bits:?} bits of type {found:?} are not supported; expected 8-bit {kind}");
         return Err(weights.error("num_bits", problem));
     }
     match weights.bool("symmetric")? {
-        Some(false) => Err(weights.error("symmetric", "false is not supported: INT8 weights cannot have a zero point")),
+        Some(false) => {
+            Err(weights.error("symmetric", "false is not supported: 8-bit weights cannot have a zero point"))
+        }
         _ => Ok(()),
     }
 }
 
 /// Requires symmetric FP8 weights with a supported scale granularity.
 fn check_fp8_weights(weights: &Fields<'_>) -> Result<()> {
-    let (kind, bits) = (weights.string("type")?, weights.count("num_bits", 64)?);
-    if (kind, bits) != (Some("float"), Some(8)) {
-        let problem = format!("{bits:?} bits of type {kind:?} are not supported; expected 8-bit float");
-        return Err(weights.error("num_bits", problem));
-    }
-    if weights.bool("symmetric")? == Some(false) {
-        return Err(weights.error("symmetric", "false is not supported: FP8 weights cannot have a zero point"));
-    }
+    check_8bit_weights(weights, "float")?;
     match weights.string("strategy")? {
         Some("tensor" | "channel") => Ok(()),
         Some("block") => check_block_size(weights, "block_structure"),

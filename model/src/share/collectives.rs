@@ -44,7 +44,7 @@ pub struct StageRanks<'a, D: Device> {
 pub struct GatheredLogits<D: Device> {
     /// `[rows, vocab]`.
     pub all: D::Buffer,
-    /// Staging buffer for an all-gather, in which each rank has room for the widest part.
+    /// Staging buffer for an all-gather, in which each rank has space for the widest part.
     pub parts: D::Buffer,
     /// Each rank's columns of `all`.
     pub columns: Vec<Range<usize>>,

@@ -86,7 +86,7 @@ fn check_options(device: &CudaDevice, layout: Layout) -> Result<()> {
 }
 
 impl Nccl {
-    /// Creates the id that all ranks of an instance pass to [`connect`](Self::connect). Whoever knows it can join. This
+    /// Creates the id that all ranks of an instance pass to [`connect`](Self::connect). Any process that has it can join. This
     /// process must live until they have connected.
     pub fn unique_id(device: &CudaDevice, layout: Layout) -> Result<Vec<u8>> {
         check_options(device, layout)?;

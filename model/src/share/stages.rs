@@ -48,7 +48,7 @@ pub(super) struct StageWeights {
     pub head: u64,
 }
 
-/// Divides the layers so that the KV of the most tokens fits into the stages' `memory` beside their weights. If the
+/// Divides the layers so that the KV of the most tokens fits into the stages' `memory` alongside their weights. If the
 /// weights cannot fit, the fullest stage is as empty as possible. The number of stages must have passed [`check`].
 pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u64]) -> Vec<Range<usize>> {
     let count = config.layers;

@@ -1,8 +1,8 @@
 //! Wire format between ingress and runner: one [`ForwardedRequest`], then reply [`Frame`]s up to a final one.
 //!
 //! The sealed request is the body of an HTTP request, and the HTTP response body is a sequence of length-prefixed
-//! sealed frames. All sizes are bounded. The encoding is [derived](crate::codec), so any change to these types, to
-//! [`SamplingParams`] or to [`TokenLogprobs`] needs a new protocol version.
+//! sealed frames. All sizes are bounded. The encoding is [derived](crate::codec), so any change to these types or
+//! to the types of their fields needs a new protocol version.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub enum Event {
     /// The request is queued in the runner's engine.
     Accepted,
     /// The runner's engine rejected the request. Ends the reply.
-    Refused(#[serde(with = "WireRejected")] Rejected),
+    Refused(Rejected),
     /// See [`Output::Started`].
     Started {
         /// Prompt tokens found in the prefix cache.
@@ -73,7 +73,7 @@ pub enum Event {
         logprobs: Option<TokenLogprobs>,
     },
     /// See [`Output::Finished`]. Ends the reply.
-    Finished(#[serde(with = "WireFinishReason")] FinishReason),
+    Finished(FinishReason),
     /// See [`Output::Failed`]. Ends the reply.
     Failed(#[serde(serialize_with = "truncated")] String),
     /// The runner is shutting down, so the request must resume elsewhere. Ends the reply.
@@ -120,21 +120,6 @@ struct WireFlow {
     priority: i64,
     request: u64,
     arrived_us: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Rejected")]
-enum WireRejected {
-    TooLong { tokens: usize, limit: usize },
-    Overloaded { waiting: usize },
-    Draining,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "FinishReason")]
-enum WireFinishReason {
-    Stop,
-    Length,
 }
 
 fn saturated<S: serde::Serializer>(count: &usize, serializer: S) -> std::result::Result<S::Ok, S::Error> {
