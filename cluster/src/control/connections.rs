@@ -114,12 +114,8 @@ impl Controller {
         let address = row.and_then(|row| row.profile.control.first()).cloned();
         match self.links.route(now, instance, address.as_deref(), &bytes) {
             Route::Send(conn) => self.outputs.push_back(Output::Send { conn, bytes }),
-            Route::Connect => {
-                if let Some(address) = address {
-                    self.outputs.push_back(Output::Connect { address });
-                }
-            }
-            Route::Wait | Route::Unreachable => {}
+            Route::Connect => self.outputs.extend(address.map(|address| Output::Connect { address })),
+            Route::Nothing => {}
         }
     }
 

@@ -57,10 +57,8 @@ pub enum Route {
     Send(u64),
     /// The message is queued; the caller must connect to the instance.
     Connect,
-    /// A connection is already being established.
-    Wait,
-    /// The message was dropped because the instance is currently unreachable.
-    Unreachable,
+    /// The message is queued for a connection that is being established, or dropped because the instance is unreachable.
+    Nothing,
 }
 
 /// The reason for closing a connection after its `Hello` handshake message.
@@ -104,16 +102,14 @@ impl Links {
         }
         let queue = self.queues.entry(instance).or_default();
         let handshaking = self.links.values().any(|l| l.wanted == Some(instance) && l.instance.is_none());
-        let Some(address) = address.filter(|_| queue.len() < MAX_QUEUE) else {
-            return if handshaking { Route::Wait } else { Route::Unreachable };
-        };
+        let Some(address) = address.filter(|_| queue.len() < MAX_QUEUE) else { return Route::Nothing };
         let dial = self.dials.get(address);
         if dial.is_some_and(|d| d.retry_at.is_some_and(|again| again > now)) {
-            return Route::Unreachable;
+            return Route::Nothing;
         }
         queue.push(bytes.to_vec());
         if handshaking || dial.is_some_and(|d| d.retry_at.is_none() && d.instance == instance) {
-            return Route::Wait;
+            return Route::Nothing;
         }
         self.dials.insert(address.to_owned(), Dial { instance, retry_at: None });
         Route::Connect

@@ -4,10 +4,12 @@
 //! Shares are counted in running sequences. If every request has one sequence and all have the same tenant and
 //! priority, the order is first come, first served.
 
+use serde::{Deserialize, Serialize};
+
 use crate::lendable::Seniority;
 
 /// The tenant and request towards whose shares a sequence counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     /// Identifies the API key, the same on every node.
     pub tenant: u64,

@@ -105,22 +105,12 @@ struct WireRequest {
     resume: Vec<u32>,
     #[serde(with = "WireSalt")]
     salt: Salt,
-    #[serde(with = "WireFlow")]
     flow: Flow,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Salt")]
 struct WireSalt([u8; 16]);
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Flow")]
-struct WireFlow {
-    tenant: u64,
-    priority: i64,
-    request: u64,
-    arrived_us: u64,
-}
 
 fn saturated<S: serde::Serializer>(count: &usize, serializer: S) -> std::result::Result<S::Ok, S::Error> {
     serializer.serialize_u32(u32::try_from(*count).unwrap_or(u32::MAX))
