@@ -12,8 +12,8 @@
 //!    moved maximizes the pair's combined throughput.
 //! 4. *Repatriation*: remote blocks move home if they fit and the combined throughput improves.
 //!
-//! Step times come from the [cost model](super::cost). A move changes how many requests a batch serves, so the paper's
-//! throughput is compared: the inverse of the time that each token costs all running and waiting requests.
+//! Step times come from the [cost model](super::cost). A move changes how many requests a batch serves, so plans are
+//! compared by tokens per second, as in the paper, rather than by the delay to a given set of requests.
 //!
 //! To avoid oscillation, blocks move home only if this instance is not short of memory afterwards, a creditor always
 //! keeps twice its low watermark free, and gains below the hysteresis threshold are ignored.

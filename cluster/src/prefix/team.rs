@@ -12,8 +12,8 @@ use crate::kv::tiers::CacheTier;
 use crate::schedule::cooperative::wire::MAX_MEMBERS;
 use crate::schedule::locate::{Team, TeamQuery};
 
-/// What forming a ring costs each member, in invitations, a lost round and evicted blocks. The ring must save that much,
-/// and have that much work for each.
+/// The cost of forming a ring: invitations, a lost round and evicted blocks. A new ring must save this much time, and
+/// have this much work for each member.
 const SETUP_NS: f64 = 500e6;
 /// A new ring must also be this much faster. Instances that have only just become idle are likely to get further
 /// requests, each of which would break it.

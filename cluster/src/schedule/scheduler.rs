@@ -6,9 +6,10 @@
 //! 2. [`poll_spills`](Scheduler::poll_spills), write those blocks to creditors, and call [`written`](Scheduler::written).
 //! 3. [`poll_batch`](Scheduler::poll_batch), and execute the [`Action`]s from [`poll_actions`](Scheduler::poll_actions).
 //! 4. Enqueue the step, and [`complete`](Scheduler::complete) it. With several stages, do so after the first.
-//! 5. Once the device has finished the step, [`commit`](Scheduler::commit) it and report its tokens. With several stages,
-//!    call [`discard_invalid`](Scheduler::discard_invalid) first, go from the oldest step on, and do not do this between
-//!    3 and 4.
+//! 5. Once the device has finished the step, [`commit`](Scheduler::commit) it and report its tokens.
+//!
+//! With several stages, steps are committed oldest first, each after [`discard_invalid`](Scheduler::discard_invalid),
+//! and never between `poll_batch` and `complete`.
 //!
 //! A sequence is admitted when its prompt fits, locally or partly at creditors. When decoding sequences outgrow the
 //! pool, blocks of the largest move to a creditor. Only if no instance lends is a sequence preempted.

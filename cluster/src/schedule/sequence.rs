@@ -128,8 +128,8 @@ pub struct Sequence {
     pub(super) hits: Option<Box<CacheStats>>,
     /// Tokens expected to be found in the cache, while the sequence is queued.
     pub(super) expected_hits: usize,
-    /// In a [cooperative prefill](super::cooperative): the tokens of this instance's next turn. The KV from `scheduled` up to them
-    /// arrives during that step.
+    /// In a [cooperative prefill](super::cooperative): the tokens of this instance's next turn. The KV from `scheduled`
+    /// up to them arrives during that step.
     pub(super) chunk: Option<Range<usize>>,
     /// Prefill starts once the invited helpers have replied, or the invitation has timed out.
     pub(super) awaits_helpers: bool,
@@ -139,7 +139,8 @@ pub struct Sequence {
     pub(super) needs_replacement: bool,
     /// The lost blocks had been pinned, so other creditors may have them cached too.
     pub(super) lost_pins: bool,
-    /// Only other instances can give the sequence [memory](super::claims). Set until its next step is scheduled, in the queue too.
+    /// Only other instances can give the sequence [memory](super::claims). Set until its next step is scheduled,
+    /// also while it is queued.
     pub(super) is_starved: bool,
     /// The earlier request whose urgent [claim](super::claims) was open when this sequence was admitted.
     pub(super) backfill_of: Option<Seniority>,
