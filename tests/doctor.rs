@@ -165,11 +165,11 @@ fn require_gpudirect_rejects_devices_without_it() {
 }
 
 #[test]
-fn the_cache_service_opens_every_rail() {
+fn transfers_open_every_rail() {
     let mut node = Command::new(env!("CARGO_BIN_EXE_distkv"));
     node.args(["serve", "--no-model", "--kv-memory", "1MiB", "--listen", "127.0.0.1:0", "--rails", "3"]);
     node.env("DISTKV_LIBIBVERBS", crate::common::hca_path::path()).env("SOFTWARE_HCA_DEVICES", "4");
-    crate::common::server::Server::start(node).wait_for_threads("cache-verbs", 3);
+    crate::common::server::Server::start(node).wait_for_threads("transfer-verbs", 3);
 }
 
 #[test]

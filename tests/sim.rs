@@ -28,7 +28,8 @@ fn seeds(range: std::ops::Range<u64>) -> Vec<Report> {
 #[test]
 fn every_request_gets_the_correct_tokens_under_faults() {
     let count = std::env::var("DISTKV_TEST_SEEDS").map_or(240, |n| n.parse().expect("DISTKV_TEST_SEEDS is a number"));
-    let reports = seeds(0..count);
+    // Fewer seeds may miss the rarest event, a lost loan, which one in about fifteen has.
+    let reports = seeds(0..u64::max(count, 240));
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
         assert_eq!(report.finished + report.too_long, 24, "seed {}", report.seed);

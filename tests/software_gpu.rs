@@ -151,8 +151,9 @@ fn a_driver_for_cuda_12_8_batches_copies() {
 #[test]
 fn a_load_of_32k_tokens_from_the_host_tier_has_a_mean_copy_of_at_least_1_mib() {
     let trace = check_with(AMPERE, &[("FAKE_CUDA_TRACE", "1")], "host_loads --models llama2-mha");
-    let batches =
-        trace.lines().filter_map(|line| line.strip_suffix(" bytes")?.split_once(" copies by thread host-loads, "));
+    let batches = trace
+        .lines()
+        .filter_map(|line| line.strip_suffix(" bytes to the GPU")?.split_once(" copies by thread kv-copy, "));
     let number = |text: &str| text.parse::<usize>().unwrap();
     let (copies, bytes) = batches.fold((0, 0), |sum, (copies, bytes)| (sum.0 + number(copies), sum.1 + number(bytes)));
     println!("{copies} copies of {} KiB on average", (bytes / copies) >> 10);

@@ -17,10 +17,11 @@ fn has_lent_blocks(lender: &Node) -> bool {
 
 /// Asserts that rBlocks were moved for one of the `reasons`, and that nothing was recomputed.
 fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
+    // The engine publishes its counters after the step, and a creditor may see the loan end before that.
+    until("the moves to be counted", || cluster.node.stats().blocks_sent + cluster.node.stats().blocks_fetched > 0);
     let stats = cluster.node.stats();
     let view = cluster.node.view().ledger();
     assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
-    assert!(stats.blocks_sent + stats.blocks_fetched > 0);
     assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
     assert!(view.decisions.iter().any(|d| reasons.contains(&d.why.as_str())), "{:?}", view.decisions);
     println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);

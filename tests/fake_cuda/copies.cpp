@@ -78,7 +78,8 @@ int copy_blocks(const char *call, void *const *to, const void *const *from, cons
     for (size_t i = 0; i < count; i++)
         total += bytes[i];
     if (is_tracing())
-        fprintf(stderr, "%zu copies by thread %s, %zu bytes\n", count, thread_name().c_str(), total);
+        fprintf(stderr, "%zu copies by thread %s, %zu bytes to the %s\n", count, thread_name().c_str(), total,
+                count && place_of(parts.writes[0]) == Place::GPU ? "GPU" : "host");
     return enqueue(stream, copy_operation(Operation::BLOCK_COPY, "a copy of blocks", std::move(parts)));
 }
 

@@ -41,9 +41,6 @@ const CONFIG: SchedulerConfig = SchedulerConfig {
     split_steps: SplitSteps::Never,
 };
 
-/// The loads run on a thread with this name, by which the software GPU's trace tells their copies from write-back.
-const THREAD: &str = "host-loads";
-
 /// Loads whatever the host tier has.
 struct HostTier;
 
@@ -58,11 +55,6 @@ pub fn host_loads(settings: &Settings) -> Result<String, String> {
     let device = gpu(settings, Element::Bf16)?;
     let main = Arc::new(device.pool(SHAPE, BLOCKS + BLOCKS / 8).map_err(text)?);
     let host = Arc::new(KvPool::new(SHAPE, 3 * BLOCKS as u32).map_err(text)?);
-    let thread = std::thread::Builder::new().name(THREAD.into()).spawn(move || take_turns(&main, &host));
-    thread.map_err(text)?.join().expect("the turns do not panic")
-}
-
-fn take_turns(main: &Arc<KvPool>, host: &Arc<KvPool>) -> Result<String, String> {
     let (instance, pools, mut copier) = (InstanceId(1), vec![main.clone(), host.clone()], main.copier().map_err(text)?);
     copier.register(host.memory()).map_err(text)?;
     let parts = ServiceParts {
@@ -86,7 +78,7 @@ fn take_turns(main: &Arc<KvPool>, host: &Arc<KvPool>) -> Result<String, String> 
             // Steps take no time here, and would otherwise evict blocks before they are written back.
             until("write-back to make room", || {
                 let cache = main.cache();
-                cache.spare() >= cache.demand() || cache.dirty().next().is_none() && !cache.writes_back()
+                cache.spare() >= cache.demand() || cache.dirty().next().is_none()
             });
             scheduler.poll_batch(Duration::ZERO, &mut batch);
             scheduler.complete(&mut batch);
@@ -97,7 +89,7 @@ fn take_turns(main: &Arc<KvPool>, host: &Arc<KvPool>) -> Result<String, String> 
                 let transfer = service.load(load, Box::new(drop)).filter(|transfer| transfer.blocks == blocks);
                 let transfer = transfer.ok_or("the host tier has lost blocks")?;
                 let pairs = pairs(&transfer.to, &transfer.from);
-                copy(&mut *copier, Direction::IntoPool, &HostBlocks::of_pool(host), &pairs).map_err(text)?;
+                copy(&mut *copier, Direction::IntoPool, &HostBlocks::of_pool(&host), &pairs).map_err(text)?;
                 (loaded, time) = (loaded + blocks, time + started.elapsed());
                 service.finish_copy(&transfer);
                 scheduler.handle(Event::Loaded(Duration::ZERO, Loaded { ticket, found: vec![true; blocks] }));

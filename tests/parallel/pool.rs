@@ -161,7 +161,13 @@ fn blocks_migrate_away_from_a_draining_creditor() {
         until("a creditor to hold KV", || lent(&first).max(lent(&second)) > 8);
         [&first, &second].into_iter().max_by_key(|creditor| lent(creditor)).unwrap().signal(Signal::TERM);
         assert_eq!(stream.finish().text, expected);
-        assert!(debtor.cluster()["moves"]["fetched_blocks"].as_u64() > Some(0), "{}", debtor.log());
+        // A memory-only node has no pool to pull blocks into before its first loan, so they may go by way of home.
+        let moves = &debtor.cluster()["moves"];
+        assert!(
+            moves["sent_blocks"].as_u64() > Some(0) || moves["fetched_blocks"].as_u64() > Some(0),
+            "{}",
+            debtor.log()
+        );
         assert_eq!(recoveries(&debtor), 0, "{}", debtor.log());
     }
 }

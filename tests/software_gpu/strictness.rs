@@ -233,7 +233,7 @@ fn cached_blocks_move_through_memory_that_was_pinned_before_the_node_was_ready()
     assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
     for (log, at_start) in [(first_log, first_start), (second_log, second_start)] {
         let log = std::fs::read_to_string(log).unwrap();
-        let is_of_cache = |line: &&str| ["cache-", "disk-", "kv-copy"].iter().any(|thread| line.contains(thread));
+        let is_of_cache = |line: &&str| ["transfer-", "disk-", "kv-copy"].iter().any(|thread| line.contains(thread));
         assert_eq!(log[at_start.len()..].lines().find(is_of_cache), None);
     }
 }
