@@ -375,6 +375,16 @@ fn modules_import_downwards_only() {
             if !FABRIC_USERS.contains(&module) {
                 let mut rest = file.code.clone();
                 let known = if ["lane", "sim"].contains(&module) { NAMES_ONLY } else { MEMORY_ONLY };
+                // `use distkv_fabric::{A, B};` counts as `distkv_fabric::A` and `distkv_fabric::B`.
+                for line in
+                    file.code.lines().filter(|line| known == NAMES_ONLY && line.starts_with("use distkv_fabric::{"))
+                {
+                    let names = line.trim_end_matches("};").split(['{', ',']).skip(1);
+                    rest = rest.replace(
+                        line,
+                        &names.map(|name| format!("distkv_fabric::{} ", name.trim())).collect::<String>(),
+                    );
+                }
                 known.iter().for_each(|name| rest = rest.replace(name, ""));
                 let tests = file.path.contains("tests");
                 if rest.contains("distkv_fabric") && !tests {

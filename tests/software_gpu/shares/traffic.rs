@@ -64,8 +64,8 @@ fn the_message_of_a_decode_step_does_not_grow_with_the_context() {
     let log = ranks.server.kill();
     let bytes = log.lines().filter_map(|line| line.split_once("sending a step rows=1 bytes="));
     let bytes: Vec<usize> = bytes.map(|(_, bytes)| bytes.parse().unwrap()).collect();
-    // The context's 26 runs alone have 312 bytes.
-    assert_eq!(bytes, [101; 5], "{log}");
+    // The context's 26 runs alone have over 78 bytes.
+    assert_eq!(bytes, [34; 5], "{log}");
 }
 
 #[test]

@@ -14,7 +14,6 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::schedule::interface::Action;
 use crate::schedule::memory::Memory;
-use crate::transfer;
 
 const RING: RingId = RingId { runner: InstanceId(7), serial: 1 };
 /// An 8B model on an H200.
@@ -57,8 +56,9 @@ fn start(start: u32, rounds: &[u32], position: u32) -> Body {
 #[test]
 fn messages_round_trip_and_invalid_plans_do_not_decode() {
     let round_trip = |body: Body| {
-        let message = transfer::wire::Message::Ring(Message { ring: RING, body });
-        let (bytes, decode) = (message.encode(), transfer::wire::Message::decode);
+        let message = Message { ring: RING, body };
+        let decode = |bytes: &[u8]| crate::codec::decode::<Message>(bytes).and_then(|it| it.check().map(|()| it));
+        let bytes = crate::codec::to_vec(&message);
         assert!((0..bytes.len()).all(|len| decode(&bytes[..len]).is_err()));
         decode(&bytes).map(|decoded| assert_eq!(decoded, message)).is_ok()
     };
