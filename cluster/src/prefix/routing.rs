@@ -25,7 +25,8 @@ use crate::kv::tiers::CacheTier;
 const HEADROOM_TOKENS: usize = 128;
 /// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load.
 const FORWARDING: Delay = 100e6;
-/// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix.
+/// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix,
+/// which delays a whole batch.
 const EVICTION: f64 = 0.25;
 /// The part of the difference between an instance's batch and the cluster's mean that outlasts a new request's wait.
 /// With more, long prompts gather on a few instances, and the others run small batches that leave their compute unused.
@@ -408,7 +409,8 @@ impl Forecast<'_> {
         // A creditor that gets its first request makes its debtors wait for its kernels. A helper needs no such term,
         // because it advertises a backlog.
         let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
-        let eviction = EVICTION * prices.own_speed.prefill_ns(prefix.fetched);
+        let recompute_ns = EVICTION * prices.own_speed.prefill_ns(prefix.fetched);
+        let eviction = recompute_ns * (1.0 + batch);
         let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + FORWARDING };
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + interruption + eviction;
         Estimate { holds, has_capacity, ttft_ns, delay, work, blocks }
