@@ -151,7 +151,7 @@ impl Metrics {
     ///
     /// ```
     /// # use prometheus_client::metrics::counter::Counter;
-    /// # let metrics = distkv::server::Metrics::new(std::sync::Arc::new(Default::default));
+    /// # let metrics = distkv_server::Metrics::new(std::sync::Arc::new(Default::default));
     /// let exchanges = Counter::<u64>::default();
     /// metrics.register(|registry| registry.register("remote_exchanges", "Queries sent", exchanges.clone()));
     /// ```
