@@ -23,7 +23,8 @@ use crate::kv::tiers::CacheTier;
 
 /// Most output tokens that are added to a request's length to estimate the KV memory that it needs.
 const HEADROOM_TOKENS: usize = 128;
-/// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load.
+/// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load. A
+/// quicker request pays about its own time instead, or a flood of them would never leave its node.
 const FORWARDING: Delay = 100e6;
 /// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix,
 /// which delays a whole batch.
@@ -411,7 +412,10 @@ impl Forecast<'_> {
         let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
         let recompute_ns = EVICTION * prices.own_speed.prefill_ns(prefix.fetched);
         let eviction = recompute_ns * (1.0 + batch);
-        let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + FORWARDING };
+        let uncached_ns =
+            alone_ns(prices.own_speed) + prices.own_speed.prefill_ns(Work::prefill(0..demand.prompt_tokens));
+        let forwarding = FORWARDING.min(uncached_ns);
+        let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + forwarding };
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + interruption + eviction;
         Estimate { holds, has_capacity, ttft_ns, delay, work, blocks }
     }
