@@ -26,9 +26,9 @@ const HEADROOM_TOKENS: usize = 128;
 /// The price of forwarding a request: a further hop, a further node that can fail, and a stale view of its load. A
 /// quicker request pays about its own time instead, or a flood of them would never leave its node.
 const FORWARDING: Delay = 100e6;
-/// A second copy of a prefix evicts other cached blocks. That is priced as this fraction of recomputing the prefix,
-/// which delays a whole batch.
-const EVICTION: f64 = 0.25;
+/// A second copy of a prefix evicts other cached blocks. That is priced as these fractions of recomputing the prefix,
+/// once for the evicted request and for each request in the batch that it would delay.
+const EVICTION: (f64, f64) = (0.25, 0.1);
 /// The part of the difference between an instance's batch and the cluster's mean that outlasts a new request's wait.
 /// With more, long prompts gather on a few instances, and the others run small batches that leave their compute unused.
 const IMBALANCE_LEFT: f64 = 0.01;
@@ -410,8 +410,7 @@ impl Forecast<'_> {
         // A creditor that gets its first request makes its debtors wait for its kernels. A helper needs no such term,
         // because it advertises a backlog.
         let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
-        let recompute_ns = EVICTION * prices.own_speed.prefill_ns(prefix.fetched);
-        let eviction = recompute_ns * (1.0 + batch);
+        let eviction = (EVICTION.0 + EVICTION.1 * batch) * prices.own_speed.prefill_ns(prefix.fetched);
         let uncached_ns =
             alone_ns(prices.own_speed) + prices.own_speed.prefill_ns(Work::prefill(0..demand.prompt_tokens));
         let forwarding = FORWARDING.min(uncached_ns);
