@@ -75,13 +75,19 @@ fn kv_moves_between_two_creditors_without_passing_through_the_debtor() {
     // A memory-only node has no pool to pull blocks into before its first loan.
     tokens(cluster.submit(prompt(2, 6_000), 1, false));
     cluster.assert_all_returned();
+    let before = cluster.node.stats();
     let stream = cluster.submit(prompt(1, PROMPT), 4_000, false);
-    until("a creditor to hold KV", || cluster.lenders.iter().any(|lender| held(lender) > 0));
-    let leaving = cluster.lenders.iter().max_by_key(|lender| held(lender)).unwrap();
+    // Write-back of the first prompt's blocks holds some of a creditor's too, but without a loan.
+    let lent = |lender: &Node| lender.lent_pool().map_or(0, |pool| pool.lent());
+    until("the creditors to lend", || cluster.lenders.iter().any(|lender| lent(lender) > 16));
+    let leaving = cluster.lenders.iter().max_by_key(|lender| lent(lender)).unwrap();
     leaving.drain();
     until("the creditor's rBlocks to move away", || leaving.view().drained() && !has_lent_blocks(leaving));
+    until("the moves to be counted", || cluster.node.stats().blocks_sent > before.blocks_sent);
     assert_moved_without_recompute(&cluster, &["creditor_leaves"]);
-    assert_eq!(cluster.node.stats().blocks_fetched, 0);
+    // By way of home, as many would be fetched as sent. The plan may also bring a few blocks home to stay.
+    let stats = cluster.node.stats();
+    assert!(2 * (stats.blocks_fetched - before.blocks_fetched) < stats.blocks_sent - before.blocks_sent, "{stats:?}");
     finish_and_compare(cluster, stream, &[(1, PROMPT)]);
 }
 
