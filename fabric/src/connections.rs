@@ -30,7 +30,7 @@ pub const GRACE: f64 = 0.02;
 
 /// Time limit for the last messages and writes of a connection that either side has closed.
 const LINGER: Duration = Duration::from_secs(2);
-/// Time limit for those of all connections together when the transport is dropped.
+/// The same limit for all connections together, when the transport is dropped.
 const DROP_LINGER: Duration = Duration::from_millis(500);
 
 pub type Sink<'a> = dyn FnMut(Event<'_>) + 'a;
@@ -223,8 +223,8 @@ impl<C: Connection> Connections<C> {
         Ok(peer)
     }
 
-    /// Waits up to `timeout` for epoll events and marks the ready connections active. `other` gets the tokens that are
-    /// not those of a connection.
+    /// Waits up to `timeout` for epoll events and marks the ready connections active. `other` gets the tokens that do
+    /// not belong to a connection.
     pub fn poll_ready(&mut self, timeout: Duration, mut other: impl FnMut(u64)) -> Result<()> {
         self.poller.wait(timeout, |token, flags| match self.peers.get_mut(PeerId(token)) {
             Ok(connection) => {

@@ -109,7 +109,7 @@ impl Sender {
         }
     }
 
-    /// Starts copying those of `parts` into a slot that the link's transport cannot read directly.
+    /// Starts copying into a slot the `parts` that the link's transport cannot read directly.
     fn gather(&mut self, (id, request): (u64, &mut Request), link: LinkId, parts: Vec<Part>, out: &mut Output) {
         let Get { shape, layer, ref selection, .. } = request.get;
         if let Selection::Cached { names, .. } = selection {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Its GGUF files are those of a Llama.
+/// Its GGUF files use the `llama` architecture.
 pub(super) const MISTRAL: Description = Description {
     family: Family::Mistral,
     names: &[("mistral", "MistralForCausalLM")],

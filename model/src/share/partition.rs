@@ -63,7 +63,7 @@ impl Partition {
         Share::new(self.model.clone(), self.stages[layout.stage(rank)].clone(), self.split, layout.tensor_rank(rank))
     }
 
-    /// Identifies the layout of an rBlock's contents across the ranks. It is empty if the layout equals that of a
+    /// Identifies the layout of an rBlock's contents across the ranks. It is empty if the layout is the same as on a
     /// single device.
     pub fn block_format(&self) -> Vec<u64> {
         let kind = |layer: LayerAttention| (layer.heads.kv_heads, layer.heads.head_dim, layer.window);
