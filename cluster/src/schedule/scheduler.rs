@@ -414,20 +414,20 @@ impl Scheduler {
         }
         let may_help = runner::excluded_by(self.memory.mode).is_none() && !self.runner.is_active();
         let is_idle = self.admitted.is_empty() && self.queue.iter().next().is_none() && self.queue.deferred.is_empty();
+        batch.clear();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
             self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory, &*self.admission.locator);
             batch.turn = self.helper.turn();
-            return;
         }
         if self.helper.sequence().is_some() {
-            return batch.clear();
+            return self.update_demand();
         }
         self.displace();
         self.counters.preemptions += u64::from(claims::preempt_backfill(&self.queue, &mut self.admitted, &self.memory));
         loop {
             self.recover();
             self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
-            self.memory.pool.cache().set_demand(self.admitted.iter().map(Sequence::reserved).sum());
+            self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             if self.admitted.iter().any(can_requeue) {
                 continue;
@@ -457,6 +457,12 @@ impl Scheduler {
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         self.admission.time_pins(now, &self.admitted, &mut self.counters.cache.pinned);
         admission::count_hits(&mut self.admitted, &self.memory, &mut self.counters);
+    }
+
+    /// Tells write-back how many blocks are about to be allocated.
+    fn update_demand(&self) {
+        let reserved: usize = self.admitted.iter().map(Sequence::reserved).sum();
+        self.memory.pool.cache().set_demand(reserved + self.helper.demand());
     }
 
     /// Frees a place in a full batch if the head of the queue has a better claim to it. The displaced sequence leaves

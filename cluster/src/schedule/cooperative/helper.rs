@@ -44,11 +44,14 @@ pub(in crate::schedule) struct Helper {
     /// The last invitation that has no reply yet.
     invitation: Option<(RingId, Invitation)>,
     membership: Option<Membership>,
+    /// The blocks of the last prompt that was declined for lack of spare blocks, while the instance stays idle.
+    declined_blocks: usize,
 }
 
 impl Helper {
     pub fn new(fingerprint: &[u8], chunk_rows: usize) -> Self {
-        Self { fingerprint: fingerprint.to_vec(), chunk_rows, prompt: None, invitation: None, membership: None }
+        let fingerprint = fingerprint.to_vec();
+        Self { fingerprint, chunk_rows, prompt: None, invitation: None, membership: None, declined_blocks: 0 }
     }
 
     pub fn sequence(&self) -> Option<&Sequence> {
@@ -57,6 +60,12 @@ impl Helper {
 
     pub fn sequence_mut(&mut self) -> Option<&mut Sequence> {
         self.membership.as_mut().map(|membership| &mut membership.sequence)
+    }
+
+    /// The blocks for which write-back should make room: the rest of the prompt, or a prompt that may be offered again.
+    pub fn demand(&self) -> usize {
+        let rest = |s: &Sequence| s.tokens.len().div_ceil(s.table.block_tokens()) - s.table.local();
+        self.sequence().map_or(self.declined_blocks, rest)
     }
 
     pub fn on_message(&mut self, Message { ring, body }: Message, memory: &mut Memory) {
@@ -102,6 +111,7 @@ impl Helper {
             return None;
         }
         let is_available = is_idle && memory.hold() == 0;
+        self.declined_blocks *= usize::from(is_available);
         let must_leave = |membership: &mut Membership| !is_available || !membership.assign(now, memory);
         if let Some(membership) = self.membership.take_if(must_leave) {
             membership.leave(memory);
@@ -122,7 +132,7 @@ impl Helper {
     }
 
     /// Creates the sequence, with its leading cached blocks, if this instance can compute it.
-    fn admit(&self, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
+    fn admit(&mut self, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
         let (size, len) = (memory.pool.shape().block_tokens as usize, prompt.len());
         let is_valid = invitation.fingerprint == self.fingerprint && len == invitation.tokens as usize && len > 0;
         // A debtor's queries would wait for each turn.
@@ -137,7 +147,15 @@ impl Helper {
         let chain = Chain::new(BlockHash::root(&self.fingerprint, invitation.salt), size);
         let mut s = Sequence::new(new, chain, size, LocalGroups::default());
         let mut cache = memory.pool.cache();
-        for (index, name) in s.chain.names().iter().take(invitation.computed as usize / size).enumerate() {
+        // The first turn allocates the computed part at once, faster than write-back could save what that evicts.
+        let computed = || s.chain.names().iter().take(invitation.computed as usize / size);
+        let missing = computed().skip_while(|name| cache.get(&name.hash).is_some()).count();
+        if cache.writes_back() && missing > cache.spare() {
+            self.declined_blocks = len.div_ceil(size);
+            return None;
+        }
+        self.declined_blocks = 0;
+        for (index, name) in computed().enumerate() {
             let Some(block) = cache.pin(&name.hash) else { break };
             s.table.add_local(index, block);
         }

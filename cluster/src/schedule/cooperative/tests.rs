@@ -9,7 +9,7 @@ use super::helper::Helper;
 use super::plan::{Plan, Sizing};
 use super::wire::{Body, Invitation, Message};
 use super::{Order, RingId};
-use crate::kv::name::Salt;
+use crate::kv::name::{BlockHash, Chain, Salt};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype, KvShape};
 use crate::schedule::interface::Action;
@@ -81,12 +81,17 @@ impl Rig {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let memory = Memory::new(Arc::new(KvPool::new(shape, blocks).unwrap()), 64);
         let mut rig = Self { helper: Helper::new(b"model", 64), memory };
+        let accepted = rig.invite(invitation, is_idle);
+        (rig, accepted)
+    }
+
+    fn invite(&mut self, invitation: Invitation, is_idle: bool) -> bool {
         for body in [Body::Tokens(vec![5; 100]), Body::Tokens(vec![6; 60]), Body::Invite(invitation)] {
-            rig.tell(body);
+            self.tell(body);
         }
-        rig.helper.advance(Duration::ZERO, is_idle, &mut rig.memory);
-        let Some(Action::Ring(Order::Send { message, .. })) = rig.memory.actions.pop() else { panic!("no reply") };
-        (rig, message.body == Body::Reply { candidate: 3, max_rows: 64 })
+        self.helper.advance(Duration::ZERO, is_idle, &mut self.memory);
+        let Some(Action::Ring(Order::Send { message, .. })) = self.memory.actions.pop() else { panic!("no reply") };
+        message.body == Body::Reply { candidate: 3, max_rows: 64 }
     }
 
     fn tell(&mut self, body: Body) {
@@ -110,6 +115,29 @@ fn a_helper_declines_what_it_cannot_compute() {
     assert!(!Rig::invited(invitation(), 10, false).1);
     assert!(!Rig::invited(Invitation { tokens: 176, ..invitation() }, 20, true).1);
     assert!(!Rig::invited(Invitation { fingerprint: b"other".to_vec(), ..invitation() }, 10, true).1);
+}
+
+#[test]
+fn a_helper_declines_until_write_back_has_saved_what_it_would_evict() {
+    let (mut rig, _) = Rig::invited(invitation(), 10, false);
+    let (pool, mut chain) = (rig.memory.pool.clone(), Chain::new(BlockHash::root(b"model", Salt::NONE), 16));
+    chain.extend(&[1; 160]);
+    for &name in chain.names() {
+        let mut cache = pool.cache();
+        let block = cache.allocate().unwrap();
+        assert!(cache.insert(name, block));
+        cache.release(block);
+    }
+    pool.cache().set_writes_back(true);
+    let late = || Invitation { computed: 96, ..invitation() };
+    assert_eq!((rig.invite(late(), true), rig.helper.demand()), (false, 10));
+
+    let saved: Vec<_> = pool.cache().dirty().take(6).collect();
+    saved.into_iter().for_each(|(_, block)| pool.cache().mark_clean(block));
+    assert!(rig.invite(late(), true));
+    rig.tell(start(6, &[1], 0));
+    assert_eq!((rig.chunk_at(0, true), rig.helper.demand()), (Some(96..112), 3));
+    assert_eq!((rig.chunk_at(0, false), rig.helper.demand()), (None, 0));
 }
 
 #[test]
