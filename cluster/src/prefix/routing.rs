@@ -37,6 +37,9 @@ const IMBALANCE_LEFT: f64 = 0.01;
 const EARLY_IMBALANCE: (f64, Delay) = (0.2, 5e9);
 /// The time until all running requests have ended, in mean requests. Output lengths have a heavy tail.
 const DRAIN: f64 = 4.0;
+/// Among more instances than this, a request chooses from a [`sample`].
+const SMALL_CLUSTER: usize = 8;
+const SAMPLE_SIZE: usize = 4;
 /// A placement is remembered this long beyond its predicted first token, until hints advertise its blocks.
 const HINT_DELAY: Duration = Duration::from_secs(2);
 /// Bound on that prediction.
@@ -160,10 +163,13 @@ impl Placement {
 /// The prediction for one instance.
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
+    instance: InstanceId,
     /// The request fits in the instance's pool when that is empty.
     holds: bool,
     /// The request can start at once without borrowing.
     has_capacity: bool,
+    /// The blocks of the prompt that the instance has in any tier, or is computing.
+    present: f64,
     ttft_ns: f64,
     delay: Delay,
     /// The request's prefill, and the keys that it adds to a decode step.
@@ -253,10 +259,15 @@ impl Router {
         let prices = Prices::new(self.sizes, own, ledger);
         let forecast = Forecast { prices, now, demand, spans, prefills: hints.prefills, mean_batch, seed };
         let estimate = |at, load| forecast.estimate(at, load, placed.get(&at).map_or(&[], Vec::as_slice));
-        let (target, instance, best) = loads
-            .map(|(target, instance, load)| (target, instance, estimate(instance, load)))
-            .filter(|(.., estimate)| here.is_some() || estimate.has_capacity)
-            .min_by(|(.., a), (.., b)| b.holds.cmp(&a.holds).then(a.delay.total_cmp(&b.delay)))?;
+        let mut options: Vec<_> = loads.map(|(target, at, load)| (target, estimate(at, load))).collect();
+        let any_holds = options.iter().any(|(_, estimate)| estimate.holds);
+        options
+            .retain(|(_, estimate)| if here.is_some() { estimate.holds == any_holds } else { estimate.has_capacity });
+        if options.len() > SMALL_CLUSTER {
+            sample(&mut options, seed);
+        }
+        let (target, best) = options.into_iter().min_by(|a, b| a.1.delay.total_cmp(&b.1.delay))?;
+        let instance = best.instance;
 
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
@@ -277,6 +288,17 @@ impl Router {
         });
         Some(Route { target, ticket })
     }
+}
+
+/// Keeps a few pseudo-random options, the local instance, and those that have more of the prompt than one of the few.
+///
+/// All ingresses see the same rows, which are older the larger the cluster is. If each chose the best of all instances,
+/// they would all send their requests to the same one until its next row arrives.
+fn sample(options: &mut Vec<(Option<&Candidate>, Estimate)>, seed: u64) {
+    options.sort_by(|a, b| tie_breaker(seed, a.1.instance).total_cmp(&tie_breaker(seed, b.1.instance)));
+    let others = options.split_off(SAMPLE_SIZE);
+    let least = options.iter().map(|(_, estimate)| estimate.present).fold(f64::INFINITY, f64::min);
+    options.extend(others.into_iter().filter(|(target, estimate)| target.is_none() || estimate.present > least));
 }
 
 /// The part of a span that the cluster can supply to any instance.
@@ -319,6 +341,8 @@ struct Prefix {
     fetched: Work,
     /// Blocks that hints place in the main pool already.
     resident: f64,
+    /// Blocks that hints place in any tier of the instance.
+    stored: f64,
 }
 
 impl Forecast<'_> {
@@ -341,8 +365,9 @@ impl Forecast<'_> {
                     prefix.load_ns += more * load_ns;
                     if holder != instance {
                         prefix.fetched = prefix.fetched.plus(more, work);
-                    } else if tier == CacheTier::Main {
-                        prefix.resident += more * blocks;
+                    } else {
+                        prefix.stored += more * blocks;
+                        prefix.resident += if tier == CacheTier::Main { more * blocks } else { 0.0 };
                     }
                 }
             }
@@ -436,6 +461,7 @@ impl Forecast<'_> {
         let early = EARLY_IMBALANCE.0 * (requests - self.mean_batch) * there_ns.max(here_ns);
         let early = early / (1.0 + early.abs() / EARLY_IMBALANCE.1);
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + early + interruption + eviction;
-        Estimate { holds, has_capacity, ttft_ns, delay, work, blocks }
+        let present = shared as f64 + prefix.stored;
+        Estimate { instance, holds, has_capacity, present, ttft_ns, delay, work, blocks }
     }
 }

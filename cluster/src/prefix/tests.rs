@@ -373,6 +373,22 @@ fn a_burst_of_unrelated_requests_spreads_out() {
 }
 
 #[test]
+fn the_ingresses_of_a_large_cluster_do_not_all_choose_the_least_loaded_instance() {
+    let mut cluster = Cluster::new(32);
+    (0..32).for_each(|instance| cluster.load(instance, if instance == 9 { 1 } else { 8 }, 100, 0));
+    cluster.load(0, 1, POOL, 1);
+    // `ask` forgets each placement, so every request finds the same rows, as at separate ingresses.
+    let chosen = (0..200).filter(|&variant| cluster.ask(&prompt(LONG, 8, variant)) == 9).count();
+    assert!((10..50).contains(&chosen), "{chosen} of 200");
+
+    for variant in 0..20 {
+        let names = prompt(LONG, 8, variant);
+        cluster.cache(u64::from(variant) + 10, CacheTier::Main, &names);
+        assert_eq!(cluster.ask(&names), u64::from(variant) + 10, "a holder of the prefix is always considered");
+    }
+}
+
+#[test]
 fn simultaneous_requests_with_a_long_common_prefix_run_together() {
     let mut cluster = Cluster::new(5);
     cluster.load(0, 1, POOL, 1);
