@@ -52,7 +52,7 @@ def plot(groups: Sequence[Group], footnote: str) -> str:
         parts += [rectangle(x, 42, 12, 12, color), text(x + 18, 52, name, anchor="start")]
     for value in (tick * step for tick in range(int(top / step) + 1)):
         parts += [rule(y(value), GRID), text(LEFT - 6, y(value) + 4, f"{value:.2f}", 11, "end", MUTED)]
-    pitch = (RIGHT - LEFT) / len(groups)
+    pitch = (RIGHT - LEFT) / max(1, len(groups))
     width = min(64, 0.8 * pitch / len(SERIES))
     labels = []
     for index, group in enumerate(groups):

@@ -136,6 +136,9 @@ pub struct Args {
     /// Length of long outputs, in tokens.
     #[arg(long, value_name = "A-B", default_value = "30K-60K")]
     long_answer: Tokens,
+    /// Reject requests with more prompt and output tokens [default: those that the memory cannot hold].
+    #[arg(long, value_name = "TOKENS", value_parser = token_count)]
+    max_model_len: Option<u32>,
     /// Number of leading requests that latencies and the steady-state throughput do not include.
     #[arg(long, value_name = "REQUESTS", default_value_t = 0)]
     warm_up: usize,
@@ -208,6 +211,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     ensure!((0.0..=1.0).contains(&args.long_answer_share), "--long-answer-share must be from 0 to 1");
     ensure!(args.speed > 0.0 && args.rate > 0.0, "--speed and --rate must be greater than 0");
     ensure!(args.chunk != Some(0) && args.sequences != Some(0), "--chunk and --sequences must be greater than 0");
+    let has_store = args.host_kv_tokens > 0 || !args.baseline.contains(&Baseline::SharedStore);
+    ensure!(has_store, "--baseline shared-store needs --host-kv-tokens, from which the store gets its memory");
     let mut cost = cost(&args.cost)?;
     if let Some(stages) = args.stages {
         cost = cost.with_stages(stages).map_err(|error| anyhow!("--stages {stages}: {error}"))?;
@@ -380,7 +385,8 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         disk_blocks,
         local_groups: Default::default(),
     };
-    Ok(Config { faults, warm_up: args.warm_up, ..Config::new(seed, args.instances, setup, jobs) })
+    let max_model_len = args.max_model_len.map_or(u64::MAX, u64::from);
+    Ok(Config { faults, max_model_len, warm_up: args.warm_up, ..Config::new(seed, args.instances, setup, jobs) })
 }
 
 /// Ratio of the pooled throughput to the first baseline's, averaged over the seeds.

@@ -55,7 +55,9 @@ class Pooling(unittest.TestCase):
 
         report = self.pooling().stdout
         self.assertEqual(report, (self.out / "results.md").read_text())
-        [row] = rows(report, "Capacity on 1 host")
+        [row, same] = rows(report, "Capacity on 1 host")
+        # No request is too long, so the two searches agree within their precision.
+        self.assertAlmostEqual(float(same["pooled"].split()[0]) / float(row["pooled"].split()[0]), 1, delta=0.03)
         [steps] = rows(report, "What each mechanism adds on 1 host")
         self.assertTrue(all(row.values()) and all(steps.values()), report)
         self.assertEqual(steps["pooled (+ shared prompts)"], row["pooled"])
@@ -67,13 +69,13 @@ class Pooling(unittest.TestCase):
         svg = ElementTree.parse(self.out / "pooling.svg")
         texts = [element.text or "" for element in svg.findall(".//{*}text")]
         self.assertTrue(texts[0].startswith("Simulated, not measured:"), texts)
-        self.assertEqual(texts[-2], row["pooled / best routed"])
+        self.assertEqual(texts[-2], same["pooled / best routed"])
         self.assertRegex(texts[-1], r"^2 H200s per host, .*; 1 seed\.$")
 
         stored = self.stored()
-        self.assertEqual(len(stored), 8)
+        self.assertEqual(len(stored), 9)
         again = self.pooling()
-        self.assertEqual((rows(again.stdout, "Capacity on 1 host"), again.stderr, self.stored()), ([row], "", stored))
+        self.assertEqual((again.stdout, again.stderr, self.stored()), (report, "", stored))
 
         more = self.pooling("--seeds", "2", "--systems", "router-host")
         self.assertRegex(more.stderr, r"^finished agents-hosts1-router-host-seed2 in \d+ s\n$")
@@ -89,6 +91,13 @@ class Pooling(unittest.TestCase):
         prompts = [json.loads(line)["hash_ids"] for line in trace.read_text().splitlines()]
         self.assertEqual([prompt[0] for prompt in prompts], [0] * 4 * USERS)
         self.assertEqual(len({block for prompt in prompts for block in prompt}), 1 + 2 * USERS * (BLOCKS - 1))
+
+    def test_the_pool_can_reject_the_same_requests_as_the_baselines(self) -> None:
+        with (self.folder / "coding_agents.jsonl").open("w") as file:
+            for length in 100, 847_872:
+                print(json.dumps({"timestamp": 0, "input_length": length, "output_length": 1}), file=file)
+        [_, row] = rows(self.pooling("--systems", "same-requests,router-host").stdout, "Capacity on 1 host")
+        self.assertTrue("1 too long" in row["pooled"] and "1 too long" in row["router-host"], row)
 
     def test_a_missing_trace_is_named(self) -> None:
         self.assertIn("conversation_trace.jsonl", self.pooling("--only", "conversation", status=1).stderr)

@@ -82,7 +82,7 @@ fn search(
         report: Report::default(),
     };
     // The step grows, so that a good first guess saves runs and a bad one costs few.
-    let mut step = 1.04;
+    let mut step = PRECISION - 1e-9;
     while (first / RANGE..=first * RANGE).contains(&speed) {
         let mut probe = Config { objectives: Some(objectives), ..config.clone() };
         probe.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(first / speed));

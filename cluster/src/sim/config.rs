@@ -81,6 +81,8 @@ pub struct Config {
     pub store_blocks: u32,
     /// Requests, sorted by arrival time.
     pub jobs: Vec<Job>,
+    /// Requests with more prompt and output tokens are rejected.
+    pub max_model_len: u64,
     /// Number of leading jobs that latencies and the steady state do not include.
     pub warm_up: usize,
     /// Faults, sorted by time.
@@ -113,6 +115,7 @@ impl Config {
             shares_cache: true,
             store_blocks: 0,
             jobs,
+            max_model_len: u64::MAX,
             warm_up: 0,
             faults: Vec::new(),
             keep_log: false,

@@ -403,7 +403,8 @@ impl CostModel {
     pub fn work_ns(&self, prompt: u32, tokens: u32) -> f64 {
         let (prefilled, tokens) = (f64::from(prompt.min(tokens)), f64::from(tokens));
         let pairs = |tokens: f64| tokens * tokens / 2.0;
-        self.row_ns * tokens + self.pair_ns * pairs(prefilled) + self.key_ns * (pairs(tokens) - pairs(prefilled))
+        let decode_ns = self.logit_ns * (tokens - prefilled) + self.key_ns * (pairs(tokens) - pairs(prefilled));
+        self.row_ns * tokens + self.pair_ns * pairs(prefilled) + decode_ns
     }
 }
 

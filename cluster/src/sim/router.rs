@@ -62,7 +62,8 @@ impl Policy {
     pub fn grid() -> Vec<Self> {
         let dynamo = [4.0, 1.0, 2.0, 8.0, 16.0, 64.0].map(Self::Dynamo);
         let affinity = [18.0, 0.5, 3.0].map(Self::LlmDAffinity);
-        [&dynamo[..], &[3.0, 6.0, 12.0].map(Self::LlmD), &affinity, &[64.0, 3.0, 12.0].map(Self::VllmRouter)].concat()
+        [&dynamo[..], &[3.0, 6.0, 12.0, 48.0].map(Self::LlmD), &affinity, &[64.0, 3.0, 12.0].map(Self::VllmRouter)]
+            .concat()
     }
 
     /// The index of the worker for a prompt of `prompt` tokens. A worker computes `prefill_s` tokens per second. Ties go

@@ -8,6 +8,9 @@ use serde::{Deserialize, Deserializer, de::Error};
 
 use super::workload::Job;
 
+/// Bound on the pause before a turn. The simulator steps through all of it.
+const MAX_DELAY_MS: f64 = 86_400e3;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// CSV with `TIMESTAMP,ContextTokens,GeneratedTokens`; timestamps are dates with a time of day.
@@ -214,6 +217,9 @@ fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, String> {
     }
     let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
     let time = |ms: f64| Duration::try_from_secs_f64(ms / 1e3).map_err(|_| "a time is negative or too large");
+    if line.delay.is_some_and(|ms| ms > MAX_DELAY_MS) {
+        return Err("a delay is longer than a day".into());
+    }
     let tokens = |Whole(n)| u32::try_from(n).map_err(|_| format!("{n} is not a number of tokens"));
     let (prompt, output) = (tokens(line.input_length)?, tokens(line.output_length)?);
     let shared_tokens = line.hash_tokens.map_or(Ok(512), tokens)?;
@@ -286,6 +292,8 @@ mod tests {
         assert_eq!(jobs[0].shared_tokens, 16);
         let orphan = read(Format::Mooncake, text.lines().last().unwrap(), 10).unwrap_err();
         assert!(orphan.starts_with("line 1: missing field `timestamp`"), "{orphan}");
+        let endless = read(Format::Mooncake, &text.replace(": 30", ": 1e22"), 10).unwrap_err();
+        assert_eq!(endless, "line 3: a delay is longer than a day");
     }
 
     #[test]

@@ -60,6 +60,8 @@ impl Timing {
     pub fn observe(&mut self, work: &Work, scheduler: &mut Scheduler) {
         let began = self.last_end.replace(Instant::now()).map_or(work.begun, |last| last.max(work.begun));
         let took = began.elapsed().as_nanos() as u64;
+        let Work { decode_rows, keys, prefill_rows, pairs, .. } = *work;
+        tracing::trace!(decode_rows, keys, prefill_rows, pairs, ns = took, "step");
         let model = self.decode.model();
         let expected = model.map(|model| model.step_ns(f64::from(work.decode_rows), work.keys as f64));
         match (work.prefill_rows, work.migrated, expected) {

@@ -22,7 +22,8 @@ impl World {
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
         let slots = 0..if self.config.stages.is_empty() { 1 } else { self.nodes.len() };
-        if slots.into_iter().any(|slot| tokens > self.config.capacity(slot).tokens() as u64) {
+        let limits = slots.map(|slot| self.config.capacity(slot).tokens() as u64);
+        if tokens > limits.fold(self.config.max_model_len, u64::min) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
             return Ok(());
