@@ -25,6 +25,9 @@ class Step:
             fixed, rows = (1, 0) if rows * start["row_ns"] < start["fixed_ns"] else (0, rows)
         return fixed, rows, self.decode_rows, self.keys, self.pairs
 
+    def predicted_ns(self, times: dict[str, float], is_gpu: bool) -> float:
+        return sum(term * times[name] for term, name in zip(self.terms(times, is_gpu), COEFFICIENTS, strict=True))
+
 
 def logged_steps(log: str) -> list[Step]:
     return [Step(*map(int, numbers)) for numbers in STEP.findall(log)]
@@ -40,7 +43,7 @@ def refit(start: dict[str, float], steps: Iterable[Step], is_gpu: bool) -> dict[
     xx, xy = [[0.0] * size for _ in range(size)], [0.0] * size
     for step in steps:
         x = step.terms(start, is_gpu)
-        weight = 1 / sum(a * b for a, b in zip(x, theta, strict=True))
+        weight = 1 / step.predicted_ns(start, is_gpu)
         for i in range(size):
             xy[i] += weight * x[i] * step.ns
             for j in range(size):
