@@ -453,7 +453,11 @@ impl Forecast<'_> {
         let left = if has_capacity { u64::from(load.free) - promised - blocks } else { 0 };
         let in_use = if has_host_tier { 0.0 } else { 1.0 - left as f64 / f64::from(load.total.max(1)) };
         let lost = in_use.powi(4).max(EVICTION.0);
-        let eviction = lost * (1.0 + EVICTION.1 * batch) * prices.own_speed.prefill_ns(prefix.fetched);
+        let fetched_ns = prices.own_speed.prefill_ns(prefix.fetched);
+        // A prefix is fetched only at admission. While the request waits for that, its holder probably evicts it.
+        let missed_ns = if has_capacity || has_host_tier { 0.0 } else { fetched_ns };
+        let eviction =
+            lost * (1.0 + EVICTION.1 * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns);
         let uncached_ns =
             alone_ns(prices.own_speed) + prices.own_speed.prefill_ns(Work::prefill(0..demand.prompt_tokens));
         let forwarding = FORWARDING.min(uncached_ns);

@@ -365,6 +365,17 @@ fn a_conversation_returns_to_its_cache_unless_that_instance_is_overloaded() {
 }
 
 #[test]
+fn a_conversation_rarely_leaves_its_cache_to_wait_for_memory_elsewhere() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(LONG + 4, 0, 0));
+    cluster.cache(1, CacheTier::Main, &names[..LONG]);
+    cluster.load(0, 5, POOL / 5, 0);
+    cluster.load(1, 5, POOL / 5, 16);
+    assert_eq!(cluster.ask(&names), 1);
+    cluster.row(1).waiting = 60;
+    assert_eq!(cluster.ask(&names), 0);
+}
+
+#[test]
 fn a_burst_of_unrelated_requests_spreads_out() {
     let (mut cluster, mut counts) = (Cluster::new(5), [0; 5]);
     cluster.load(0, 1, POOL, 1);
