@@ -23,7 +23,9 @@ fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
     let view = cluster.node.view().ledger();
     assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
     assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
-    assert!(view.decisions.iter().any(|d| reasons.contains(&d.why.as_str())), "{:?}", view.decisions);
+    // The view is a periodic snapshot, and a short move ends before the next one.
+    let is_listed = || cluster.node.view().ledger().decisions.iter().any(|d| reasons.contains(&d.why.as_str()));
+    until("the view to list the decision", is_listed);
     println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);
 }
 
