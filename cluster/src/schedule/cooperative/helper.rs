@@ -111,7 +111,9 @@ impl Helper {
             return None;
         }
         let is_available = is_idle && memory.hold() == 0;
-        self.declined_blocks *= usize::from(is_available);
+        if !is_available {
+            self.declined_blocks = 0;
+        }
         let must_leave = |membership: &mut Membership| !is_available || !membership.assign(now, memory);
         if let Some(membership) = self.membership.take_if(must_leave) {
             membership.leave(memory);
