@@ -801,12 +801,13 @@ struct Combine {
 
 // Kernel `rope_table`: the RoPE cos and sin of a step's positions, computed once for all layers.
 struct RopeTable {
-    const float *inv_freq; // [pairs]
-    float *table;          // [rows, pairs, 2 (cos, sin)]
-    const Slot *slots;     // [rows]
-    const uint32_t *rows;  // active rows
+    const float *inv_freq;     // [pairs]
+    const uint32_t *axes;      // [pairs]: which of a row's positions the pair rotates by
+    float *table;              // [rows, pairs, 2 (cos, sin)]
+    const uint32_t *positions; // [rows, 3]
+    const uint32_t *rows;      // active rows
     uint32_t pairs;
-    float magnitude;       // multiplier of cos and sin
+    float magnitude;           // multiplier of cos and sin
 };
 
 // Kernel `rope_append_<T>`: applies the bias, the per-head RMS norm and RoPE to fused QKV rows. Queries are updated in
@@ -1305,6 +1306,68 @@ struct Logprobs {
     const uint32_t *rows;   // active rows
     uint32_t vocab;         // at most stride
     uint32_t stride;        // row stride in elements
+};
+
+// --- Images ---
+
+// Kernel `place_images`: x[rows[i]] = embeddings[i], or += if `add`.
+struct PlaceImages {
+    const float *embeddings; // [count, stride]; each row starts with `cols` values
+    const uint32_t *rows;    // [count], all different
+    float *x;                // [step.rows, cols]
+    uint32_t count;
+    uint32_t cols;
+    uint32_t stride;
+    uint32_t add;
+};
+
+// Kernel `attend_ahead_<T>`: merges each row's attention to the later rows of a span into its partial.
+struct AttendAhead {
+    const void *qkv;       // T [rows, q_stride]; each row starts with heads * head_dim query elements
+    const void *kv;        // the layer's pool: T, or e4m3 if `fp8`
+    void *o;               // T [rows, heads * head_dim]
+    float *lse;            // [rows, heads], finite
+    const Slot *slots;     // [rows]
+    uint32_t first;        // the span's first row
+    uint32_t end;          // the row after its last
+    uint32_t q_stride;
+    uint32_t heads;
+    uint32_t kv_heads;
+    uint32_t head_dim;     // at most 256
+    uint32_t block_tokens;
+    uint32_t block_stride; // KV block size of the pool, in blocks of this layer's shape
+    float scale;           // softmax scale
+    uint32_t fp8;
+};
+
+// Kernel `layer_norm_<T>`: out[r] = (x[r] - mean) / std * weight + bias.
+struct LayerNorm {
+    const float *x;       // [rows, cols]
+    const float *weight;  // [cols]
+    const float *bias;    // [cols]
+    void *out;            // T [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    float eps;
+};
+
+// Kernel `gelu_<T>`: x[r] = gelu(x[r]).
+struct Gelu {
+    void *x;              // T [rows, cols]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t exact;       // 0: the approximation with tanh
+};
+
+// Kernel `clamp_slice_<T>`: out[r][0 .. cols] = x[r], limited to [low, high].
+struct ClampSlice {
+    const void *x;        // T [rows, cols]
+    void *out;            // T [rows, stride]
+    const uint32_t *rows; // active rows
+    uint32_t cols;
+    uint32_t stride;
+    float low;
+    float high;
 };
 
 } // namespace distkv

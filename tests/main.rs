@@ -12,6 +12,7 @@ mod doctor;
 mod doctor_cluster;
 mod embeddings;
 mod hub;
+mod images;
 mod ingress;
 mod launch;
 mod loading;

@@ -4,6 +4,7 @@
 mod delta;
 mod experts;
 mod fallbacks;
+mod images;
 mod lending;
 mod mixers;
 mod qualification;

@@ -51,6 +51,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/gemm.rs",                     // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/gemv.rs",                     // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/gemv_int8.rs",                // SIMD intrinsics; threads write disjoint columns
+    "compute/src/device/cpu/images.rs",                   // threads write disjoint rows and heads
     "compute/src/device/cpu/kv_view.rs",                  // casts pool bytes to keys and values
     "compute/src/device/cpu/latent.rs",                   // latents in the pool; threads write disjoint rows
     "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
@@ -88,6 +89,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
     "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
     "compute/src/device/cuda/rope.rs",                    // kernel launches with raw pointers
+    "compute/src/device/cuda/vision.rs",                  // kernel launches with raw pointers
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/attention/short.rs",         // kernel launches with raw pointers
     "compute/src/device/cuda/driver/symbols.rs",          // looks up symbols in shared libraries

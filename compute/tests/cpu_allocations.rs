@@ -8,7 +8,9 @@ use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::experts::Gating;
 use distkv_compute::device::prelude::*;
 use distkv_compute::device::tensor::{DType, RawTensor};
-use distkv_compute::device::{AttentionShape, AttnSeq, KvLayer, Norm, PositionEncoding, Rope, RowSlot, StepInput};
+use distkv_compute::device::{
+    AttentionShape, AttnSeq, KvLayer, Norm, PositionEncoding, Rope, RowSlot, StepImages, StepInput,
+};
 use distkv_compute::kv::pool::KvPool;
 use distkv_compute::kv::rblock::{KvDtype, KvRun, KvShape};
 
@@ -74,6 +76,7 @@ fn allocates_nothing(math: Math) {
         eager: false,
         logit_rows: &[],
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();

@@ -32,7 +32,7 @@ __device__ __forceinline__ void sincos_any(float angle, float *sin, float *cos) 
 __device__ __forceinline__ void rope_table(const RopeTable &p) {
     for_each_vec<1>(begin_kernel(p.rows), p.pairs, [&](uint32_t row, uint32_t pair) {
         // The angle is computed in f32, as in training.
-        const float angle = float(p.slots[row].position) * p.inv_freq[pair];
+        const float angle = float(p.positions[3 * row + p.axes[pair]]) * p.inv_freq[pair];
         float sin, cos;
         sincos_any(angle, &sin, &cos);
         p.table[(uint64_t(row) * p.pairs + pair) * 2] = cos * p.magnitude;

@@ -1,5 +1,5 @@
-//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt, the layer group and all
-//! tokens up to the block's end, so it means the same in every process and on every disk.
+//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt, the layer group, and all
+//! tokens and images up to the block's end, so it means the same in every process and on every disk.
 //!
 //! The disk tier stores these names: changing a hash input or the segment boundaries changes its format.
 
@@ -46,6 +46,21 @@ impl BlockHash {
         }
         Self(finish(&hasher))
     }
+
+    /// The hash that precedes the block in which `image` begins.
+    fn with_image(self, image: &ImageSpan) -> Self {
+        let mut hasher = blake3::Hasher::new_derive_key("distkv block image v1");
+        Self(finish(hasher.update(&self.0).update(&(image.tokens.start as u64).to_le_bytes()).update(&image.content)))
+    }
+}
+
+/// The tokens of a prompt that stand for an image. They are the same for all images of one size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageSpan {
+    /// From the first placeholder to the last.
+    pub tokens: Range<usize>,
+    /// Hash of everything that determines the image's embeddings.
+    pub content: [u8; 32],
 }
 
 fn finish(hasher: &blake3::Hasher) -> [u8; 16] {
@@ -123,20 +138,28 @@ impl BlockName {
 pub struct Chain {
     root: BlockHash,
     block_tokens: usize,
+    images: Vec<ImageSpan>,
     names: Vec<BlockName>,
 }
 
 impl Chain {
     pub fn new(root: BlockHash, block_tokens: usize) -> Self {
         assert!(block_tokens > 0);
-        Self { root, block_tokens, names: Vec::new() }
+        Self { root, block_tokens, images: Vec::new(), names: Vec::new() }
+    }
+
+    /// For a sequence with these images, in the order of their tokens. Call it before any block is named.
+    pub fn with_images(self, images: Vec<ImageSpan>) -> Self {
+        Self { images, ..self }
     }
 
     /// Names the full blocks of `tokens`, which must begin with the tokens of all earlier calls.
     pub fn extend(&mut self, tokens: &[u32]) {
         for block in tokens.chunks_exact(self.block_tokens).skip(self.names.len()) {
             let (index, last) = (self.names.len(), self.names.last());
-            let hash = last.map_or(self.root, |last| last.hash).then(block);
+            let before = |index: usize| self.images.partition_point(|it| it.tokens.start < index * self.block_tokens);
+            let images = self.images[before(index)..before(index + 1)].iter();
+            let hash = images.fold(last.map_or(self.root, |last| last.hash), BlockHash::with_image).then(block);
             let segment = match last {
                 Some(last) if Segment::range_of(index).start != index => last.segment,
                 _ => Segment::starting_at(index, hash),
@@ -204,6 +227,21 @@ mod tests {
         }
         assert_ne!(Salt::NONE.with(b"a").with(b"b"), Salt::NONE.with(b"ab"));
         assert_eq!(BlockName::from_bytes(names[1].to_bytes()), names[1]);
+    }
+
+    #[test]
+    fn an_image_changes_the_names_from_its_first_token_on() {
+        let names = |start: usize, content: u8| {
+            let image = ImageSpan { tokens: start..7, content: [content; 32] };
+            let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 2).with_images(vec![image]);
+            chain.extend(&[7; 10]);
+            chain.names().iter().map(|name| name.hash).collect::<Vec<_>>()
+        };
+        let text = chain(b"model", Salt::NONE, &[7; 10]).iter().map(|name| name.hash).collect();
+        for other in [names(3, 2), names(2, 1), text] {
+            let is_shared: Vec<_> = names(3, 1).iter().zip(&other).map(|(a, b)| a == b).collect();
+            assert_eq!(is_shared, [true, false, false, false, false]);
+        }
     }
 
     #[test]

@@ -108,6 +108,12 @@ impl KvShape {
     /// The most that a peer accepts.
     pub const MAX_BLOCK_TOKENS: u32 = 4096;
 
+    /// One layer with these heads, in blocks of the default size.
+    pub fn of_one_layer(heads: &AttentionShape, dtype: KvDtype) -> Self {
+        let (kv_heads, head_dim) = (heads.kv_heads as u32, heads.stored_head_dim() as u32);
+        Self { layers: 1, kv_heads, head_dim, block_tokens: DEFAULT_BLOCK_TOKENS as u32, dtype }
+    }
+
     /// The shape of an instance's rBlocks, which have `layers` layers of this shape in the pools of its ranks. If
     /// `token_parts` ranks divide a block's tokens, it counts all tokens, and correspondingly fewer elements per head.
     /// The size of a layer stays the same.

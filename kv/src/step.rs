@@ -1,6 +1,8 @@
 //! A step's metadata: which tokens are computed, where their KV goes, and which
 //! KV they attend to. Made by the scheduler, taken by the device.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::rblock::{BlockIndex, KvRun};
@@ -108,6 +110,37 @@ impl GroupInput {
     }
 }
 
+/// What images add to a step.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct StepImages {
+    /// For multimodal RoPE: each row's position on three axes. If empty, a row has its index in the sequence on all.
+    pub positions: Vec<[u32; 3]>,
+    /// The rows that take an image's embedding instead of their token's.
+    pub rows: Vec<u32>,
+    /// `[rows, levels, hidden]`. Level 0 is the embedding, and level n is added to the output of layer n − 1.
+    pub embeddings: Vec<f32>,
+    /// Rows of one sequence that attend to each other in both directions.
+    pub spans: Vec<Range<u32>>,
+}
+
+impl StepImages {
+    pub const NONE: &Self =
+        &Self { positions: Vec::new(), rows: Vec::new(), embeddings: Vec::new(), spans: Vec::new() };
+
+    /// 0 if there are no image rows.
+    pub fn levels(&self, hidden: usize) -> usize {
+        self.embeddings.len().checked_div(self.rows.len() * hidden).unwrap_or(0)
+    }
+
+    /// Whether all refers to a step of `rows` rows.
+    pub fn fits(&self, rows: usize) -> bool {
+        [0, rows].contains(&self.positions.len())
+            && self.rows.is_sorted_by(|a, b| a < b)
+            && self.rows.last().is_none_or(|&last| (last as usize) < rows)
+            && self.spans.iter().all(|span| span.start < span.end && span.end as usize <= rows)
+    }
+}
+
 /// The input of one step. `slots`, `seqs` and `runs` describe layer group 0.
 #[derive(Clone, Copy, Debug)]
 pub struct StepInput<'a> {
@@ -129,6 +162,7 @@ pub struct StepInput<'a> {
     pub logit_rows: &'a [u32],
     /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state.
     pub local_groups: &'a [GroupInput],
+    pub images: &'a StepImages,
 }
 
 impl StepInput<'_> {

@@ -18,7 +18,7 @@ pub enum Family {
     Ministral3,
     /// Qwen2 and Qwen2.5.
     Qwen2,
-    /// Qwen3 (dense).
+    /// Qwen3 and Qwen3-VL (dense).
     Qwen3,
     /// Phi-3 and Phi-4.
     Phi3,
@@ -26,14 +26,12 @@ pub enum Family {
     Granite,
     /// Granite 4 without Mamba layers and experts.
     Granite4,
-    /// Gemma 3 (text model only).
     Gemma3,
-    /// Gemma 4 (text model only).
     Gemma4,
     /// GLM-4 of April 2025 (dense).
     Glm4,
     Mixtral,
-    /// Qwen3 and Qwen3-Coder (MoE).
+    /// Qwen3, Qwen3-Coder and Qwen3-VL (MoE).
     Qwen3Moe,
     /// GLM-4.5, GLM-4.5-Air and GLM-4.6.
     Glm4Moe,
@@ -42,13 +40,13 @@ pub enum Family {
     Olmo3,
     SmolLm3,
     Qwen3Next,
-    /// Qwen3.5 and Qwen3.6, dense (text model only).
+    /// Qwen3.5 and Qwen3.6 (dense).
     Qwen35,
     Qwen35Moe,
     DeepseekV2,
     /// DeepSeek-V3, DeepSeek-R1 and Kimi K2.
     DeepseekV3,
-    /// Mistral Small 4 (text model only).
+    /// Mistral Small 4.
     Mistral4,
 }
 
@@ -117,6 +115,14 @@ pub struct TokenInputs {
     pub vocab: usize,
 }
 
+/// The layers in which the tokens of an image attend to each other in both directions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Bidirectional {
+    Never,
+    SlidingLayers,
+    AllLayers,
+}
+
 /// Deviations from the Llama architecture that the loader turns into weights and layer settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Extras {
@@ -152,6 +158,9 @@ pub struct Extras {
     pub token_inputs: Option<TokenInputs>,
     /// Sliding-window layers keep the KV of all tokens (`--sliding-window-kv keep`).
     pub keeps_all_kv: bool,
+    /// See [`PositionEncoding::axes`]; empty without multimodal RoPE.
+    pub rope_axes: Vec<u8>,
+    pub bidirectional: Bidirectional,
 }
 
 impl Default for Extras {
@@ -172,6 +181,8 @@ impl Default for Extras {
             logit_cap: None,
             token_inputs: None,
             keeps_all_kv: false,
+            rope_axes: Vec::new(),
+            bidirectional: Bidirectional::Never,
         }
     }
 }
@@ -226,6 +237,15 @@ impl ModelConfig {
         self.extras.values_are_keys && self.window(layer).is_none()
     }
 
+    /// See [`Bidirectional`].
+    pub fn is_bidirectional(&self, layer: usize) -> bool {
+        match self.extras.bidirectional {
+            Bidirectional::Never => false,
+            Bidirectional::SlidingLayers => self.window(layer).is_some(),
+            Bidirectional::AllLayers => true,
+        }
+    }
+
     /// Returns the heads and sliding window of `layer`, and the model layer whose KV it uses.
     pub fn layer_attention(&self, layer: usize) -> LayerAttention {
         let window = self.window(layer);
@@ -268,7 +288,10 @@ impl ModelConfig {
             ropes.iter().position(|known| known == rope).expect("it was just added")
         };
         let indices = (0..self.layers).map(index).collect();
-        (PositionEncoding { ropes, query_scaling: self.extras.query_scaling }, indices)
+        (
+            PositionEncoding { ropes, query_scaling: self.extras.query_scaling, axes: self.extras.rope_axes.clone() },
+            indices,
+        )
     }
 
     /// Specializes the configuration for sequences of up to `tokens` tokens.

@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+/// The start of the message of a [`ModelError::Image`].
+pub const IMAGE_ERROR: &str = "could not process image";
+
 /// A model could not be read or used. Errors about a file name the file and, where known, the field or tensor.
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
@@ -31,6 +34,9 @@ pub enum ModelError {
     /// A part of the text can only be tokenized as a whole, which would take too much memory.
     #[error("the text has {bytes} bytes in a row without a word boundary; the limit is {limit}")]
     UnbrokenText { bytes: usize, limit: usize },
+    /// An image of a prompt is damaged, too large or of an unsupported format.
+    #[error("{IMAGE_ERROR}: {0}")]
+    Image(String),
     /// The chat template is missing or failed to render.
     #[error("chat template: {0}")]
     Chat(String),

@@ -76,7 +76,7 @@ pub(super) fn hash_digests(
 }
 
 /// An unambiguous encoding into a hash.
-trait Feed {
+pub(crate) trait Feed {
     fn feed(&self, hasher: &mut blake3::Hasher);
 }
 
@@ -92,8 +92,8 @@ macro_rules! feed_numbers {
     )*};
 }
 
-/// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error; [`hash_config`]
-/// covers the ones after a semicolon.
+/// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error. The
+/// ones after a semicolon are covered by [`hash_config`] or, if only images depend on them, by the tower's fingerprint.
 macro_rules! feed_structs {
     ($($type:ty { $($field:ident),* $(; $($later:ident),*)? })*) => {$(
         impl Feed for $type {
@@ -107,6 +107,7 @@ macro_rules! feed_structs {
 
 feed_numbers! {
     bool: |value| value.into();
+    u8: |value| value.into();
     u32: |value| value.into();
     usize: |value| value as u64;
     f32: |value| value.to_bits().into();
@@ -150,7 +151,7 @@ feed_structs! {
     }
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
-        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv
+        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv; rope_axes, bidirectional
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
     Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel }

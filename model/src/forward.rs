@@ -1,7 +1,7 @@
 //! The operations of a forward pass. They know the loaded layers, and nothing of the model's family or configuration.
 
 use crate::device::nvtx::range;
-use crate::device::{self, Device, PositionEncoding};
+use crate::device::{self, Device, PositionEncoding, StepImages};
 use crate::hook::LayerHook;
 use crate::kv::pool::KvPool;
 
@@ -25,6 +25,9 @@ pub(super) struct Weights<D: Device> {
     embedding_scale: f32,
     inputs: Option<PerLayerInputs<D>>,
     pub layers: Vec<Layer<D>>,
+    /// The index of the first of `layers` in the whole model.
+    first_layer: usize,
+    hidden: usize,
     /// Only the last stage has it.
     final_norm: Option<NormWeights<D>>,
     /// Only the last stage has it, and not if it is tied to `embedding` on this rank.
@@ -50,6 +53,8 @@ impl<D: Device> Weights<D> {
             layers: (0..config.layers)
                 .map(|layer| Layer::load(loader, layer, ropes[layer]))
                 .collect::<Result<_, _>>()?,
+            first_layer: share.layers.start,
+            hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
             inputs: PerLayerInputs::load(loader)?,
             logit_cap: config.extras.logit_cap,
@@ -59,8 +64,14 @@ impl<D: Device> Weights<D> {
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
     /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A stage
     /// that is not the last passes on all rows.
-    pub fn gathers_early(&self, rows: usize, logits: usize) -> bool {
-        logits < rows && self.inputs.is_none() && self.is_last_stage()
+    pub fn gathers_early(&self, rows: usize, logits: usize, images: &StepImages) -> bool {
+        let adds_images = self.image_level(self.layers.len() - 1, images).is_some();
+        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage()
+    }
+
+    /// The level of the image embeddings that is added to the output of layer `index`, if there is one.
+    fn image_level(&self, index: usize, images: &StepImages) -> Option<usize> {
+        Some(self.first_layer + index + 1).filter(|&level| level < images.levels(self.hidden))
     }
 
     pub fn is_first_stage(&self) -> bool {
@@ -111,6 +122,7 @@ pub(super) struct Forward<'a, D: Device> {
     pub weights: &'a Weights<D>,
     pub device: &'a mut D,
     pub pool: &'a KvPool,
+    pub images: &'a StepImages,
     pub scratch: &'a mut Scratch<D>,
     /// `None` for a whole model.
     pub collectives: Option<&'a mut dyn Collectives<D>>,
@@ -123,7 +135,7 @@ pub(super) struct Forward<'a, D: Device> {
 impl<D: Device> Forward<'_, D> {
     /// Everything before the first layer's mixer. A later stage has already received its residual stream.
     pub fn embed(&mut self, rows: usize, state: &mut RowState<D>) {
-        let Self { weights, device, scratch, collectives, .. } = self;
+        let Self { weights, device, images, scratch, collectives, .. } = self;
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks: None };
         let Some(embedding) = &weights.embedding else {
             return weights.layers[0].mixer_input().read(*device, stream);
@@ -136,6 +148,9 @@ impl<D: Device> Forward<'_, D> {
         if weights.embedding_scale != 1.0 {
             device.scale(stream.residual, rows, weights.embedding_scale);
         }
+        if !images.rows.is_empty() {
+            device.place_images(images, 0, stream.residual);
+        }
         if let Some(inputs) = &weights.inputs {
             inputs.prepare(*device, stream, &mut scratch.layers, &mut state.layers);
         }
@@ -144,22 +159,27 @@ impl<D: Device> Forward<'_, D> {
 
     /// Runs a layer until it needs the creditors' partials.
     pub fn start_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, scratch, is_local, .. } = self;
-        let pass = &mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local };
+        let Self { weights, device, pool, images, scratch, is_local, .. } = self;
+        let pass = &mut MixerPass { device: *device, pool, hook, rows, images, is_local: *is_local };
         weights.layers[index].mixer.start(pass, &scratch.normed, &mut scratch.layers, &mut state.layers);
     }
 
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, scratch, is_local, collectives, .. } = self;
+        let Self { weights, device, pool, images, scratch, is_local, collectives, .. } = self;
         let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
         let mut ranks = weights.stage_ranks(collectives);
-        let pass = &mut MixerPass { device: *device, pool, hook, rows, is_local: *is_local };
+        let pass = &mut MixerPass { device: *device, pool, hook, rows, images, is_local: *is_local };
         let mixed = layer.mixer.finish(pass, ranks.as_mut(), &mut state.layers);
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
         layer.output.add(*device, mixed, stream, Some(layer.feed_forward_input()));
-        if next.is_some() || !self.gathers_early {
-            feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], next);
+        let buffers = [&mut scratch.layers, &mut state.layers];
+        if let Some(level) = weights.image_level(index, images) {
+            feed_forward(*device, layer, stream, buffers, None);
+            device.place_images(images, level, stream.residual);
+            next.into_iter().for_each(|next| next.read(*device, stream));
+        } else if next.is_some() || !self.gathers_early {
+            feed_forward(*device, layer, stream, buffers, next);
         }
     }
 

@@ -30,6 +30,7 @@ pub mod structured_output;
 pub mod synth;
 pub mod tokenizer;
 pub mod transformer;
+pub mod vision;
 pub mod weights;
 
 use distkv_compute::{device, e4m3, kv};

@@ -317,8 +317,9 @@ impl<D: Device> Transformer<D> {
         let Pass::Run { rows, logits } = device.begin_step(&weights.positions, step, pool, &lanes)? else {
             return Ok(());
         };
-        let (gathers_early, collectives) = (weights.gathers_early(rows, logits), collectives.map(|c| c as _));
-        let mut pass = Forward { weights, device, pool, scratch, collectives, is_local, gathers_early };
+        let (images, collectives) = (step.images, collectives.map(|c| c as _));
+        let gathers_early = weights.gathers_early(rows, logits, images);
+        let mut pass = Forward { weights, device, pool, images, scratch, collectives, is_local, gathers_early };
         pass.embed(rows, state);
         for index in 0..weights.layers.len() {
             let _layer = range(c"layer");
@@ -346,8 +347,10 @@ impl<D: Device> Transformer<D> {
         hook.select_half(0);
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
-        let gathers_early = weights.gathers_early(step.tokens.len(), logits);
-        let mut pass = Forward { weights, device, pool, scratch, collectives: None, is_local: false, gathers_early };
+        assert!(step.images.rows.is_empty(), "a step with image rows is not split");
+        let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step.images));
+        let mut pass =
+            Forward { weights, device, pool, images, scratch, collectives: None, is_local: false, gathers_early };
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
                 let (_layer, rows) = (range(c"layer"), half.tokens.len());

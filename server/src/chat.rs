@@ -8,6 +8,7 @@ use axum::response::Response;
 use serde_json::{Map, Value, json};
 
 use super::conversation::Conversation;
+use super::conversation::images::Attachments;
 use super::error::ApiError;
 use super::fields::{Fields, RawBody};
 use super::generation::{Finish, OutputToken};
@@ -32,6 +33,7 @@ pub(super) struct ChatRequest {
     pub fields: Fields,
     pub names: FieldNames,
     pub tools: ToolExtensions,
+    pub images: Attachments,
     /// A `max_tokens` beyond the context window is lowered instead of refused.
     pub clamps_max_tokens: bool,
 }
@@ -45,7 +47,13 @@ pub(super) async fn chat_completions(
     let fields = Fields::from_body(body).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
-    let request = ChatRequest { fields, names: Vec::new(), tools: ToolExtensions::default(), clamps_max_tokens: false };
+    let request = ChatRequest {
+        fields,
+        names: Vec::new(),
+        tools: ToolExtensions::default(),
+        images: state.attachments(),
+        clamps_max_tokens: false,
+    };
     run(state, caller, request, arrived, |model, options, parser_config| {
         Box::new(ChatFormatter {
             envelope: Envelope::new("chatcmpl", model, options.include_usage),
@@ -107,10 +115,10 @@ async fn generate(
     }
     options.sampling.logprobs = logprobs(fields)?;
     validate_sampling(&options.sampling)?;
-    let conversation = Conversation::with_tools(fields, &request.tools)?;
-    drop(request);
+    let conversation = Conversation::translated(fields, &request.tools, request.images)?;
+    drop(request.fields);
     let text = model.text.clone();
-    let (options, prompt, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
+    let (options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let mut formatter = formatter(model, &options, &parser_config);
     match formatter.details() {
@@ -118,7 +126,7 @@ async fn generate(
         None => options.details.reject()?,
     }
     let job = Job {
-        specs: options.specs(&prompt, max_tokens, false),
+        specs: options.specs(&prompt, &images, max_tokens, false),
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,

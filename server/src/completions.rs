@@ -100,7 +100,7 @@ pub(super) async fn completions(
                 .map_err(|error| tokenize_error("prompt", &error))?;
             let max_tokens =
                 options.resolve_max_tokens(prompt.tokens.len(), "prompt", Some(DEFAULT_MAX_TOKENS), &served)?;
-            specs.extend(options.specs(&prompt.tokens, max_tokens, echo && logprobs));
+            specs.extend(options.specs(&prompt.tokens, &[], max_tokens, echo && logprobs));
             prompts.push(prompt);
         }
         Ok((options, prompts, specs))

@@ -3,6 +3,7 @@
 mod calls;
 pub(super) mod content;
 mod fit;
+pub(super) mod images;
 mod message;
 mod probe;
 
@@ -17,11 +18,14 @@ use super::text::prompt_error;
 use super::tools::{ToolExtensions, Tools};
 use crate::model::chat::{Chat, Ending, Prompt};
 use crate::model::tokenizer::Purpose;
+use crate::model::vision::PromptImage;
+use images::Attachments;
 use probe::Probe;
 
 /// Messages and tools, normalized for the chat template.
 pub(super) struct Conversation {
     chat: Chat,
+    images: Attachments,
     tools: Tools,
     /// Overrides the model's chat template.
     template: Option<String>,
@@ -31,11 +35,16 @@ pub(super) struct Conversation {
 }
 
 impl Conversation {
-    pub(super) fn read(fields: &Fields) -> Result<Self, ApiError> {
-        Self::with_tools(fields, &ToolExtensions::default())
+    pub(super) fn read(fields: &Fields, text: &dyn TextModel) -> Result<Self, ApiError> {
+        Self::translated(fields, &ToolExtensions::default(), Attachments::new(text.images().is_some()))
     }
 
-    pub(super) fn with_tools(fields: &Fields, extensions: &ToolExtensions) -> Result<Self, ApiError> {
+    /// For a request that was translated from another API, and may already have marks for `images`.
+    pub(super) fn translated(
+        fields: &Fields,
+        extensions: &ToolExtensions,
+        mut images: Attachments,
+    ) -> Result<Self, ApiError> {
         let messages =
             fields.array("messages")?.ok_or_else(|| ApiError::field("messages", "`messages` is required"))?;
         if messages.is_empty() {
@@ -54,7 +63,7 @@ impl Conversation {
             _ => Ending::GenerationPrompt,
         };
         let chat = Chat {
-            messages: message::normalize(messages)?,
+            messages: message::normalize(messages, &mut images)?,
             tools: (!tools.definitions.is_empty()).then(|| tools.definitions.clone()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
             variables: variables(fields)?,
@@ -62,6 +71,7 @@ impl Conversation {
         };
         Ok(Self {
             chat,
+            images,
             tools,
             template: fields.string("chat_template")?.map(str::to_owned),
             // Off by default, because the template emits BOS itself.
@@ -76,8 +86,8 @@ impl Conversation {
         mut self,
         mut options: Options,
         text: &dyn TextModel,
-    ) -> Result<(Options, Vec<u32>, ParserConfig), ApiError> {
-        let prompt = self.fit_and_render(text, options.purpose)?;
+    ) -> Result<(Options, Vec<u32>, Vec<PromptImage>, ParserConfig), ApiError> {
+        let (prompt, images) = self.fit_and_render(text, options.purpose)?;
         let template = self.template_source(text);
         let calls = (!self.tools.callable.is_empty()).then(|| text.parsers().call_format(template));
         let parser_config = ParserConfig {
@@ -91,11 +101,11 @@ impl Conversation {
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
         options.stop.reasoning = Some(ParserConfig { tools: Vec::new(), ..parser_config.clone() });
         options.compile(&parser_config, self.tools.required, text)?;
-        Ok((options, prompt.tokens, parser_config))
+        Ok((options, prompt.tokens, images, parser_config))
     }
 
     pub(super) fn prompt(mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
-        self.fit_and_render(text, purpose)
+        Ok(self.fit_and_render(text, purpose)?.0)
     }
 
     fn template_source<'a>(&'a self, text: &'a dyn TextModel) -> &'a str {
@@ -104,7 +114,11 @@ impl Conversation {
 
     /// Renders the prompt. Fails if the template silently ignores `tools` or `documents`, because the model would never
     /// see them.
-    fn fit_and_render(&mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {
+    fn fit_and_render(
+        &mut self,
+        text: &dyn TextModel,
+        purpose: Purpose,
+    ) -> Result<(Prompt, Vec<PromptImage>), ApiError> {
         if self.template.is_some() && !text.trusts_templates() {
             let reason = "the server was started without --trust-request-chat-template";
             return Err(ApiError::unsupported("chat_template", reason));
@@ -112,18 +126,24 @@ impl Conversation {
         let (template, format) = (self.template.as_deref(), ToolCallFormat::detect(self.template_source(text)));
         let probe = Probe::new(text, template, &self.chat);
         fit::fit(&mut self.chat, &probe, format);
-        let prompt =
-            text.prompt(&self.chat, template, self.add_special, purpose).map_err(|error| prompt_error(&error))?;
+        let rendered = match text.images().filter(|_| !self.images.is_empty()) {
+            None => text.prompt(&self.chat, template, self.add_special, purpose).map(|prompt| (prompt, Vec::new())),
+            Some(input) => {
+                let files = std::mem::take(&mut self.images).load(input)?;
+                text.prompt_with_images(&self.chat, &files, template, self.add_special, purpose)
+            }
+        };
+        let (prompt, images) = rendered.map_err(|error| prompt_error(&error))?;
         let ignored = |field| ApiError::unsupported(field, "this model's chat template ignores it");
         if self.chat.tools.is_some() && !probe.uses_tools() {
             return Err(ignored("tools"));
         }
         // An error without the documents means that they are used.
-        let without_documents = || text.render(&Chat { documents: None, ..self.chat.clone() }, template);
-        if self.chat.documents.is_some() && without_documents().is_ok_and(|without| without == prompt.text) {
+        let without_documents = || text.render(&Chat { documents: None, ..self.chat.clone() }, template).ok();
+        if self.chat.documents.is_some() && without_documents() == text.render(&self.chat, template).ok() {
             return Err(ignored("documents"));
         }
-        Ok(prompt)
+        Ok((prompt, images))
     }
 }
 

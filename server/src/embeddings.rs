@@ -118,6 +118,7 @@ fn tokens(
 fn request(prompt: Vec<u32>, salt: Salt, flow: Flow) -> Request {
     let sampling = SamplingParams::default();
     Request {
+        images: Vec::new(),
         prompt,
         sampling,
         max_tokens: 0,

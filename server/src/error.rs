@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::length::prompt_too_long;
 use crate::engine::{NODE_ENDS, Rejected};
+use crate::model::error::IMAGE_ERROR;
 use crate::schedule::PROMPT_TOO_LONG;
 
 /// An HTTP status and the fields of an OpenAI error body.
@@ -94,12 +95,13 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message)
     }
 
-    /// The engine failed a request that it had accepted: 400 if the KV memory turned out too small for it, else 500.
+    /// The engine failed a request that it had accepted: 400 if the KV memory turned out too small for it or an image is
+    /// damaged, else 500.
     pub fn failed(message: String) -> Self {
         if message.starts_with(PROMPT_TOO_LONG) {
             return Self { param: None, ..Self::too_long(message, "") };
         }
-        Self::internal(message)
+        if message.starts_with(IMAGE_ERROR) { Self::invalid(message) } else { Self::internal(message) }
     }
 
     /// 503: shutting down.
@@ -177,6 +179,7 @@ impl From<Rejected> for ApiError {
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
             },
             Rejected::Draining => Self::draining(),
+            Rejected::NoVisionTower => Self::invalid(message),
         }
     }
 }

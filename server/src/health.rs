@@ -101,7 +101,7 @@ pub(super) async fn tokenize(State(state): Shared, RawBody(body): RawBody) -> Re
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
     blocking(move || {
         let tokens = match (fields.get("messages"), fields.string("prompt")) {
-            (Some(_), _) => Conversation::read(&fields)?.prompt(&*text, purpose)?.tokens,
+            (Some(_), _) => Conversation::read(&fields, &*text)?.prompt(&*text, purpose)?.tokens,
             (None, prompt) => {
                 let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
                 text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))?

@@ -58,6 +58,7 @@ use distkv_engine::{codec, control, engine, kv, model, node, prefix, schedule};
 use keys::ApiKeys;
 
 pub use accept::Listener;
+pub use conversation::images::{FetchImage, ImageInput};
 pub use error::ApiError;
 pub use lifecycle::{Server, serve};
 pub use loading::LoadProgress;

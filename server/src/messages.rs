@@ -38,7 +38,7 @@ pub(super) async fn messages(
     }
     require_single_choice(&fields)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    let request = request::translate(&fields)?;
+    let request = request::translate(&fields, state.attachments())?;
     drop(fields);
     chat::run(state, caller, request, arrived, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
@@ -53,8 +53,8 @@ pub(super) async fn count_tokens(
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = state.model(fields.string("model")?)?;
-    let request = request::translate(&fields)?;
-    let conversation = Conversation::with_tools(&request.fields, &request.tools);
+    let request = request::translate(&fields, state.attachments())?;
+    let conversation = Conversation::translated(&request.fields, &request.tools, request.images);
     let conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;

@@ -269,6 +269,7 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
     counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
     counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
     counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.helped_tokens)?;
+    counter("images_encoded", "Images that the vision tower has encoded", s.images_encoded)?;
     counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.split_steps)?;
     counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
     counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;

@@ -16,6 +16,7 @@ use crate::engine::{Flow, Request};
 use crate::kv::name::Salt;
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::tokenizer::Purpose;
+use crate::model::vision::PromptImage;
 
 /// Maximum choices per request (prompts times `n`).
 const MAX_CHOICES: usize = 256;
@@ -195,13 +196,20 @@ impl Options {
     }
 
     /// Builds the engine request and output options of each of the `n` choices for one prompt.
-    pub(super) fn specs(&self, prompt: &[u32], max_tokens: usize, scores_echo: bool) -> Vec<ChoiceSpec> {
+    pub(super) fn specs(
+        &self,
+        prompt: &[u32],
+        images: &[PromptImage],
+        max_tokens: usize,
+        scores_echo: bool,
+    ) -> Vec<ChoiceSpec> {
         // The top logprobs also give the ranks of the prompt's tokens.
         let ranks_prompt = self.details.prompt_logprobs.is_some();
         (0..self.n)
             .map(|index| ChoiceSpec {
                 request: Request {
                     prompt: prompt.to_vec(),
+                    images: images.to_vec(),
                     sampling: SamplingParams {
                         seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
                         logprobs: if ranks_prompt { Some(MAX_LOGPROBS) } else { self.sampling.logprobs },

@@ -56,10 +56,11 @@ pub(super) async fn responses(
         return Err(ApiError::too_long(message, "input"));
     }
     fields.include(stored_bytes).await;
+    let images = state.attachments();
     let (request, toolbox, echoed, entry) = blocking(move || {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
         let input = input(&fields, &referenced)?;
-        let (request, toolbox) = request::translate(&fields, &history, &input)?;
+        let (request, toolbox) = request::translate(&fields, &history, &input, images)?;
         let is_stored = fields.bool("store")?.unwrap_or(true) && store.is_enabled();
         let entry = is_stored.then(|| PendingEntry::new(store, caller, previous, &input));
         Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))

@@ -10,6 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use tokio::sync::watch;
 
+use super::conversation::images::{Attachments, ImageInput, MAX_BODY_BYTES_WITH_IMAGES};
 use super::error::ApiError;
 use super::keys::ApiKeys;
 use super::metrics::Metrics;
@@ -23,6 +24,7 @@ use crate::model::load::EmbeddingConfig;
 use crate::model::sampler::SamplingParams;
 use crate::model::structured_output::Constraint;
 use crate::model::tokenizer::Purpose;
+use crate::model::vision::{ImageFile, PromptImage};
 use crate::node::ClearReport;
 
 /// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
@@ -49,6 +51,22 @@ pub trait TextModel: Send + Sync {
         add_special: bool,
         purpose: Purpose,
     ) -> anyhow::Result<Prompt>;
+    /// Set if the model takes images.
+    fn images(&self) -> Option<&ImageInput> {
+        None
+    }
+    /// Like [`prompt`](Self::prompt), for a chat with marks for `files`. Only for a model that takes images.
+    fn prompt_with_images(
+        &self,
+        chat: &Chat,
+        files: &[Option<ImageFile>],
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<(Prompt, Vec<PromptImage>)> {
+        let _ = (chat, files, template, add_special, purpose);
+        anyhow::bail!("this model takes no images")
+    }
     /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
@@ -149,6 +167,7 @@ impl ServerState {
     pub fn new(model: Option<Model>, stats: Stats, cluster: Cluster, ready: Arc<AtomicBool>) -> Self {
         let name = model.as_ref().map(|model| model.name.as_str()).unwrap_or_default();
         let metrics = Arc::new(Metrics::with_model_name(stats.clone(), name));
+        let takes_images = model.as_ref().is_some_and(|model| model.text.images().is_some());
         Self {
             model,
             stats,
@@ -156,7 +175,7 @@ impl ServerState {
             ready,
             api_keys: ApiKeys::default(),
             origins: Vec::new(),
-            max_body_bytes: 32 << 20,
+            max_body_bytes: if takes_images { MAX_BODY_BYTES_WITH_IMAGES } else { 32 << 20 },
             drain_limit: Duration::from_secs(300),
             keep_alive: Duration::from_secs(15),
             metrics,
@@ -228,7 +247,7 @@ impl ServerState {
         self
     }
 
-    /// Sets the maximum request body size in bytes (default 32 MiB).
+    /// Sets the maximum request body size in bytes (default 32 MiB, or more with images).
     pub fn with_max_body_bytes(mut self, limit: usize) -> Self {
         self.max_body_bytes = limit;
         self
@@ -323,6 +342,11 @@ impl ServerState {
             return Err(ApiError::not_ready("the node has not joined its cluster yet"));
         }
         Ok(())
+    }
+
+    /// An empty list for the images of a request.
+    pub(super) fn attachments(&self) -> Attachments {
+        Attachments::new(self.model.as_ref().is_some_and(|model| model.text.images().is_some()))
     }
 
     /// Returns the model, unless `requested` is not its name, an alias or its path.

@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use anyhow::Context;
 use serde_json::{Map, Value};
 
+use super::conversation::images::ImageInput;
 use super::error::ApiError;
 use super::length::prompt_too_long;
 use super::parser::Parsers;
@@ -13,6 +15,7 @@ use crate::model::chat::{Chat, ChatTemplate, Prompt};
 use crate::model::error::ModelError;
 use crate::model::structured_output::{Constraint, GrammarCompiler};
 use crate::model::tokenizer::{DecodeStream, Purpose, Tokenizer};
+use crate::model::vision::{ImageFile, PromptImage};
 
 /// A model's tokenizer, grammar compiler and optional chat template.
 pub struct ModelText {
@@ -23,15 +26,29 @@ pub struct ModelText {
     variables: Map<String, Value>,
     trusts_templates: bool,
     parsers: Parsers,
+    images: Option<ImageInput>,
 }
 
 impl ModelText {
     pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, compiler: Arc<GrammarCompiler>) -> Self {
-        Self { tokenizer, chat, compiler, variables: Map::new(), trusts_templates: false, parsers: Parsers::default() }
+        Self {
+            tokenizer,
+            chat,
+            compiler,
+            variables: Map::new(),
+            trusts_templates: false,
+            parsers: Parsers::default(),
+            images: None,
+        }
     }
 
     pub fn with_parsers(mut self, parsers: Parsers) -> Self {
         self.parsers = parsers;
+        self
+    }
+
+    pub fn with_images(mut self, images: Option<ImageInput>) -> Self {
+        self.images = images;
         self
     }
 
@@ -109,6 +126,23 @@ impl TextModel for ModelText {
         Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special, purpose)?)
     }
 
+    fn images(&self) -> Option<&ImageInput> {
+        self.images.as_ref()
+    }
+
+    fn prompt_with_images(
+        &self,
+        chat: &Chat,
+        files: &[Option<ImageFile>],
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<(Prompt, Vec<PromptImage>)> {
+        let (vision, template) =
+            (&self.images.as_ref().context("no vision tower")?.vision, self.chat_template(template)?);
+        Ok(vision.prompt((&template, &self.tokenizer), &self.with_defaults(chat), files, add_special, purpose)?)
+    }
+
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String> {
         Ok(self.chat_template(template)?.text(&self.with_defaults(chat))?)
     }
@@ -150,6 +184,7 @@ pub(super) fn tokenize_error(field: &str, error: &anyhow::Error) -> ApiError {
 pub(super) fn prompt_error(error: &anyhow::Error) -> ApiError {
     match error.downcast_ref() {
         Some(ModelError::TooManyTokens { .. } | ModelError::UnbrokenText { .. }) => tokenize_error("messages", error),
+        Some(error @ ModelError::Image(_)) => ApiError::field("messages", error.to_string()),
         _ => ApiError::field("messages", format!("the chat template rejected `messages`: {error:#}")),
     }
 }

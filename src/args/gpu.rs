@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::device::cuda::{Feature, Features, LendingOptions};
-use crate::qualify::{self, DEFAULT_TIME_LIMIT_SECONDS, KERNEL_FEATURES};
+use crate::qualify::{self, DEFAULT_TIME_LIMIT_SECONDS, SOLO_FEATURES};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Computing")]
@@ -20,7 +20,7 @@ pub struct GpuOptions {
     #[arg(long, env = "DISTKV_DISABLE_GPU_FEATURES", value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = optional_feature, hide_short_help = true)]
     disable_gpu_features: Vec<Feature>,
-    /// Use the optional GPU kernels, speculation and shared prefixes even where they are slower or not checked.
+    /// Use the optional GPU kernels, speculation, shared prefixes and images even where they are slower or not checked.
     #[arg(long, env = "DISTKV_EXPERIMENTAL_GPU_KERNELS", hide_short_help = true)]
     experimental_gpu_kernels: bool,
     /// While a GPU lends KV memory, its own steps leave this many SMs to its debtors' attention (half as many above
@@ -55,7 +55,7 @@ impl GpuOptions {
             (Feature::OverlappedTransfers, self.overlap_kv_transfers.then_some(true)),
         ];
         let chosen = |on| choices.iter().chain(&own).filter(|choice| choice.1 == Some(on)).map(|it| it.0).collect();
-        let preferred = KERNEL_FEATURES.with(Feature::Speculation).with(Feature::SharedPrefixes);
+        let preferred = SOLO_FEATURES.with(Feature::SharedPrefixes);
         qualify::Request {
             mode: self.gpu_self_test,
             time_limit: Duration::from_secs(self.gpu_check_seconds.into()),

@@ -7,6 +7,7 @@ pub mod options;
 pub mod requests;
 mod speculation;
 pub mod text_file;
+pub mod tower;
 pub mod web;
 
 use indicatif::ProgressStyle;

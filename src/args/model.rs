@@ -42,6 +42,11 @@ impl ModelArg {
         self.path().filter(|_| self.explicit)
     }
 
+    /// `None` for a local path.
+    pub fn hub_model(&self) -> anyhow::Result<Option<HubModel>> {
+        self.path().map_or(Ok(None), |given| self.revision.hub_model(given))
+    }
+
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
         open(self.path().ok_or_else(|| anyhow!("no model was given"))?, &self.revision)
     }

@@ -355,6 +355,7 @@ impl EngineOptions {
             max_model_len,
             speculation: SpeculationConfig { fixed_costs, ..self.speculation.config() },
             draft: draft.map(Box::new),
+            vision: files.vision.clone(),
             max_waiting: self.max_waiting,
             tap: None,
             progress: Box::new(move |done| {

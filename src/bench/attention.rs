@@ -17,7 +17,7 @@ use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use crate::device::prelude::*;
 use crate::device::{
     AttentionShape, AttnSeq, DeviceError, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Rope, RowSlot,
-    SlotBody, StepInput,
+    SlotBody, StepImages, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -205,6 +205,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize, report: &mut Report) -> a
         eager: false,
         logit_rows: &[],
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope.clone().into(), &step, &pool, &[])?;

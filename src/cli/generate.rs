@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::args::model::ModelArg;
 use crate::args::options::{EngineOptions, FabricOptions};
 use crate::args::text_file;
+use crate::args::tower::TowerOptions;
 use crate::attention::stats::Stage;
 use crate::bench::report::Report;
 use crate::engine::{FinishReason, Output, Request};
@@ -20,6 +21,7 @@ use crate::model::chat::Chat;
 use crate::model::load::ModelFiles;
 use crate::model::sampler::SamplingParams;
 use crate::model::tokenizer::{Purpose, Tokenizer};
+use crate::model::vision::{ImageFile, PromptImage, image_mark};
 use crate::node::device::DeviceName;
 use crate::node::{Node, NodeConfig};
 
@@ -44,6 +46,9 @@ pub struct Args {
     /// Apply the model's chat template to the prompt.
     #[arg(long, display_order = 2)]
     chat: bool,
+    /// An image file that precedes the prompt; may be repeated. Implies --chat.
+    #[arg(long, value_name = "FILE", display_order = 2)]
+    image: Vec<PathBuf>,
     /// Maximum number of tokens to generate.
     #[arg(long, display_order = 3, default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..))]
     max_tokens: u32,
@@ -77,6 +82,8 @@ pub struct Args {
     #[command(flatten)]
     engine: EngineOptions,
     #[command(flatten)]
+    tower: TowerOptions,
+    #[command(flatten)]
     fabric: FabricOptions,
 }
 
@@ -86,9 +93,9 @@ fn logit_bias(text: &str) -> Result<(u32, f32), &'static str> {
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let files = args.model.open()?;
+    let files = if args.image.is_empty() { args.model.open() } else { args.tower.open(&args.model) }?;
     let tokenizer = files.tokenizer.as_ref().ok_or_else(|| anyhow!("the model has no tokenizer"))?;
-    let prompt = prompt(&args, &files, tokenizer)?;
+    let (prompt, images) = prompt(&args, &files, tokenizer)?;
     let sampling = SamplingParams {
         temperature: args.temperature,
         top_p: args.top_p,
@@ -103,6 +110,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let prompt_len = prompt.len();
     let request = Request {
         prompt,
+        images,
         sampling,
         max_tokens: args.max_tokens as usize,
         stop_tokens: if args.ignore_eos { Vec::new() } else { files.config.eos.clone() },
@@ -165,8 +173,19 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Reads and tokenizes the prompt.
-fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Result<Vec<u32>> {
+fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Result<(Vec<u32>, Vec<PromptImage>)> {
     let text = prompt_text(args)?;
+    if !args.image.is_empty() {
+        let vision =
+            files.vision.as_ref().context("--image: the model has no vision tower; for GGUF, pass --mmproj")?;
+        let read = |path: &PathBuf| anyhow::Ok(Some(ImageFile::new(&std::fs::read(path)?)?));
+        let images = args.image.iter().map(|path| read(path).with_context(|| format!("--image {}", path.display())));
+        let content: String = (0..args.image.len()).map(image_mark).chain([text]).collect();
+        let chat = Chat { messages: vec![json!({"role": "user", "content": content})], ..Chat::default() };
+        let images = images.collect::<anyhow::Result<Vec<_>>>()?;
+        let (prompt, images) = vision.prompt((files.chat()?, tokenizer), &chat, &images, false, Purpose::Local)?;
+        return Ok((prompt.tokens, images));
+    }
     let prompt = if args.chat {
         let messages = vec![json!({"role": "user", "content": text})];
         files.chat()?.prompt(tokenizer, &Chat { messages, ..Chat::default() }, false, Purpose::Local)?.tokens
@@ -176,7 +195,7 @@ fn prompt(args: &Args, files: &ModelFiles, tokenizer: &Tokenizer) -> anyhow::Res
     if prompt.is_empty() {
         bail!("the prompt is empty: pass --prompt, --prompt-file or text on stdin");
     }
-    Ok(prompt)
+    Ok((prompt, Vec::new()))
 }
 
 /// An in-process cluster.

@@ -8,6 +8,7 @@ pub mod generate;
 pub mod http;
 pub mod join;
 pub mod launch;
+mod media;
 pub mod model;
 pub mod pmi;
 mod rendezvous;

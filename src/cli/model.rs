@@ -17,6 +17,7 @@ use crate::model::load::ModelFiles;
 use crate::model::rope::RopeScaling;
 use crate::model::synth::{self, Scaling};
 use crate::model::weights::{LayerParam, Param};
+use crate::model::{hf, vision};
 
 /// Download or inspect models, or create models with random weights.
 #[derive(Debug, clap::Args)]
@@ -94,7 +95,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Command::Download { model, revision } => {
             let name = revision.hub_model(&model)?;
             let name = name.with_context(|| format!("{} is a local path, not org/name", model.display()))?;
-            println!("{}", hub::download(&name).with_context(|| name.to_string())?.display());
+            let path = hub::download(&name).with_context(|| name.to_string())?;
+            if !path.is_dir() {
+                hub::locate_mmproj(&name).with_context(|| name.to_string())?;
+            }
+            println!("{}", path.display());
             Ok(())
         }
         Command::Inspect { path, revision, json } => {
@@ -125,7 +130,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let dtype = dtype.as_ref().map_or("", PossibleValue::get_name);
             match tokenizer {
                 Some(from) => copy_tokenizer(&from, &out)?,
-                None => synth::write_tokenizer(&out, config["vocab_size"].as_u64().unwrap_or(0) as usize)?,
+                None => synth::write_tokenizer(&out, hf::parse(&config, None)?.model.vocab)?,
             }
             println!(
                 "{}: {} parameters, {} of {dtype} in {} file(s), seed {seed}",
@@ -222,6 +227,10 @@ pub fn inspect(model: &ModelFiles) -> Value {
         "state_bytes": groups.state_bytes(),
         "kv_bytes_per_token": token_bytes * (1 + groups.windows().groups),
         "kv_bytes_per_token_beyond_window": token_bytes,
+        "vision_tower": match vision::read_config(model) {
+            Ok(tower) => json!(tower.map(|it| json!({"layers": it.layers, "hidden": it.hidden, "patch": it.patch, "merge": it.merge}))),
+            Err(error) => json!({"error": error.to_string()}),
+        },
         "tokenizer": model.tokenizer.as_ref().map(|t| t.vocab_size()),
         "chat_template": model.chat.is_some(),
         "bos": config.bos,
@@ -280,6 +289,11 @@ fn print_report(report: &Value) {
     }
     if number("sliding_layers") > 0 {
         options.push(format!("window {} in {} layers", report["sliding_window"], report["sliding_layers"]));
+    }
+    match (&report["vision_tower"], report["vision_tower"]["error"].as_str()) {
+        (Value::Null, _) => {}
+        (_, Some(error)) => line("images", format!("not supported: {error}")),
+        (tower, None) => line("images", format!("a tower of {} layers, hidden {}", tower["layers"], tower["hidden"])),
     }
     line("options", options.join(", "));
     line("context", format!("{} tokens", report["max_positions"]));

@@ -23,6 +23,8 @@ use super::launch;
 use super::vllm::VllmOptions;
 use crate::args::model::ModelArg;
 use crate::args::options::{Bytes, EngineOptions, FabricOptions};
+use crate::args::tower::TowerOptions;
+use crate::cli::media::MediaOptions;
 use crate::log::status_line;
 use crate::node::rank::{self, Rank};
 
@@ -81,6 +83,10 @@ pub struct Args {
     /// API key that clients must send as a bearer token.
     #[arg(long, env = "DISTKV_API_KEY", hide_env_values = true, display_order = 5)]
     pub(super) api_key: Option<String>,
+    #[command(flatten)]
+    tower: TowerOptions,
+    #[command(flatten)]
+    media: MediaOptions,
     #[command(flatten)]
     clients: ClientOptions,
     /// Request routing policy. With `local`, this node also accepts no requests forwarded by other nodes.

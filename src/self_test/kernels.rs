@@ -32,7 +32,7 @@ const PREFILL: usize = 40;
 const LONG_PREFILL: usize = 130;
 /// No sequence is longer than the first step plus this.
 const LATER_TOKENS: usize = 24;
-const SEQUENCES: usize = 3;
+pub(super) const SEQUENCES: usize = 3;
 /// A context that decode attention splits among thread blocks.
 const LONG_CONTEXT: usize = 40 * BLOCK_TOKENS;
 /// Query rows times GQA group size that fill a tile of decode attention.
@@ -60,7 +60,7 @@ impl Comparison {
         self.errors.iter().map(|(&stage, error)| error / limit(stage)).fold(0.0, f64::max)
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         format!("{} kernels match the CPU within {:.0}% of the limit", self.launched.len(), 100.0 * self.closest())
     }
 }
@@ -106,6 +106,15 @@ fn rows_of_a_chunk(rig: &Rig) -> usize {
 
 /// Runs the steps with `features`, except graphs. A mismatch is an error that names the kernels.
 pub fn compare(rig: &Rig, features: Features) -> Result<Comparison> {
+    compare_steps(rig, features, steps)
+}
+
+/// `steps` takes the arguments of the function of that name.
+pub(super) fn compare_steps(
+    rig: &Rig,
+    features: Features,
+    steps: fn(&ModelConfig, usize, bool) -> Vec<(Step, bool)>,
+) -> Result<Comparison> {
     let (subject, miniature) = (&rig.subject, &**rig.miniature(Size::Probed));
     let layout = Layout { pipeline: 1, ..subject.layout };
     // Only later ranks begin in the middle of the vocabulary and the experts.

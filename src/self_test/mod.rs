@@ -9,6 +9,7 @@ pub mod child;
 pub mod copies;
 pub mod exchange;
 mod graphs;
+mod images;
 pub mod kernels;
 mod lending;
 mod loading;
@@ -77,6 +78,7 @@ impl Rig {
                 lending::check(self, feature, features)
             }
             Feature::ReservedSms => busy::check(self, features),
+            Feature::Images => images::check(self),
             Feature::Nccl => Err(Inconclusive("NCCL is checked by all ranks together".into()).into()),
         })
     }

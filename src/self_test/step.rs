@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::device::{AttnSeq, RowSlot, StepInput};
+use crate::device::{AttnSeq, RowSlot, StepImages, StepInput};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 use crate::kv::step::GroupInput;
@@ -21,6 +21,7 @@ pub fn sequences(config: &ModelConfig, count: usize, len: usize) -> Vec<Vec<u32>
 /// An owned [`StepInput`].
 #[derive(Clone, Default)]
 pub struct Step {
+    images: StepImages,
     pub tokens: Vec<u32>,
     pub slots: Vec<RowSlot>,
     pub seqs: Vec<AttnSeq>,
@@ -88,9 +89,13 @@ impl Step {
         step
     }
 
+    pub fn with_images(self, images: StepImages) -> Self {
+        Self { images, ..self }
+    }
+
     pub fn input(&self) -> StepInput<'_> {
         let Self { tokens, slots, seqs, runs, logit_rows, local_groups, .. } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups }
+        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups, images: &self.images }
     }
 }

@@ -19,6 +19,7 @@ FEATURES = {
     "split steps": "split_steps_total",
     "migrated blocks": "kv_moved_out_blocks_total",
     "accepted tokens": "spec_decode_num_accepted_tokens_total",
+    "images": "images_encoded_total",
     "forwarded": "requests_placed_elsewhere_total",
     **{
         f"{tier} hits": f'prefix_cache_tier_hits_total{{tier="{tier}"}}'

@@ -9,6 +9,7 @@ import re
 import time
 from dataclasses import dataclass
 
+from chats import ROUTE, Chats
 from plan import Divisors, Json
 from processes import Journal, Node
 
@@ -29,6 +30,8 @@ class Completion:
     # From this position on, each token must be the likeliest; None if the request sampled or had a bias.
     greedy_from: int | None
     about: str
+    # The request, if its prompt has images.
+    chat: Json | None = None
 
 
 def divided(lengths: list[int], divisor: int) -> list[int]:
@@ -44,9 +47,10 @@ class Load:
         vocab: int,
         divisors: Divisors,
         journal: Journal,
+        chats: Chats | None,
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
-        self.divisors = divisors
+        self.divisors, self.chats = divisors, chats
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
         self.pool, self.reach = limits
         rng = random.Random(vocab)
@@ -90,6 +94,9 @@ class Load:
         if rng.random() < 0.4:
             # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
             body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
+        if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest)):
+            # The oracle checks these by repeating them.
+            body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}
         return body
 
     def run_client(self, number: int, rng: random.Random, end: float) -> None:
@@ -102,9 +109,9 @@ class Load:
             choices, error = complete(node, body, cancel_at)
             del self.open[number]
             self.record(node, body, sent, choices, error)
-            if error is None:
+            if error is None and "messages" not in body:
                 self.histories.append(body["prompt"] * (not body["echo"]) + [token for token, _ in rng.choice(choices)])
-            elif error != "canceled":
+            elif error not in (None, "canceled"):
                 time.sleep(0.3)
 
     def record(self, node: Node, body: Json, sent: float, choices: list[Scored], error: str | None) -> None:
@@ -118,7 +125,8 @@ class Load:
         self.journal.count("requests")
         known = [] if body["echo"] else prompt
         greedy_from = len(prompt) if body["temperature"] == 0 and "logit_bias" not in body else None
-        self.completions += [Completion(known, choice, greedy_from, about) for choice in choices if choice]
+        chat = body if "messages" in body else None
+        self.completions += [Completion(known, choice, greedy_from, about, chat) for choice in choices if choice]
 
         is_calm = all(other.hurt_until < sent - RECOVERY_S for other in self.nodes)
         certain = self.reach if is_calm else self.pool
@@ -136,12 +144,21 @@ class Load:
                 self.journal.fail(f"{error}: {about}")
 
 
+def scored(logprobs: Json) -> Scored:
+    """Reads the logprobs of a chat completion or of a completion."""
+    if "content" in logprobs:
+        pairs = [(entry["token"], entry["logprob"]) for entry in logprobs["content"]]
+    else:
+        pairs = list(zip(logprobs["tokens"], logprobs["token_logprobs"], strict=True))
+    return [(int(token.removeprefix("token_id:")), logprob) for token, logprob in pairs]
+
+
 def complete(node: Node, body: Json, cancel_at: int | None) -> tuple[list[Scored], str | None]:
     """Returns the tokens and logprobs of each choice, and an error unless all choices were finished."""
     choices: list[Scored] = [[] for _ in range(body["n"])]
     finished = 0
     try:
-        with node.request("/v1/completions", body) as response:
+        with node.request(ROUTE if "messages" in body else "/v1/completions", body) as response:
             if response.status != 200:
                 return choices, f"{response.status} {response.read().decode()}"
             for line in response if body["stream"] else [b"data: " + response.read()]:
@@ -151,9 +168,7 @@ def complete(node: Node, body: Json, cancel_at: int | None) -> tuple[list[Scored
                 if "error" in event:
                     return choices, f"in the stream: {json.dumps(event)}"
                 for choice in event["choices"]:
-                    scores = choice["logprobs"] or {"tokens": [], "token_logprobs": []}
-                    tokens = (int(token.removeprefix("token_id:")) for token in scores["tokens"])
-                    choices[choice["index"]] += zip(tokens, scores["token_logprobs"], strict=True)
+                    choices[choice["index"]] += scored(choice["logprobs"] or {"content": []})
                     finished += choice["finish_reason"] is not None
                 if cancel_at is not None and sum(map(len, choices)) >= cancel_at:
                     return choices, "canceled"

@@ -40,7 +40,7 @@ SIZES: dict[str, Json] = {
     "deepseek-v2-lite": {**LATENT, "n_routed_experts": 2, "num_experts_per_tok": 2},
 }
 QUERIES = re.compile(r"\.q_proj\.weight$")
-FINAL_NORM = re.compile(r"^model\.norm\.weight$")
+FINAL_NORM = re.compile(r"^model\.(language_model\.)?norm\.weight$")
 # The norms to whose weights Gemma and the hybrid models add 1.
 OFFSET_NORMS = re.compile(r"(?<!linear_attn\.)norm\.weight$")
 

@@ -1,13 +1,15 @@
 """A plain node on a CPU, in f32 and without pooling, caching or speculation, that checks every logprob."""
 
 import json
+import math
 import random
 import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from clients import Completion
+from chats import ROUTE
+from clients import Completion, scored
 from plan import MAX_CONTEXT, Plan
 from processes import Broken, Journal, Node
 from weights import rewrite_weights
@@ -31,18 +33,20 @@ class Oracle:
 
     def check(self, completions: list[Completion], journal: Journal) -> None:
         """One score serves all completions that are a prefix of it."""
-        scored: list[tuple[list[int], Scores]] = []
+        known: list[tuple[list[int], Scores]] = []
         for completion in sorted(completions, key=lambda it: -len(it.known) - len(it.scored)):
             tokens = completion.known + [token for token, _ in completion.scored]
-            truth = next((scores for text, scores in scored if text[: len(tokens)] == tokens), None)
-            if truth is None:
+            truth = next((scores for text, scores in known if text[: len(tokens)] == tokens), None)
+            if completion.chat:
+                truth = repeat(self.node, completion.chat, completion)
+            elif truth is None:
                 truth = score(self.node, tokens)
-                scored.append((tokens, truth))
+                known.append((tokens, truth))
             journal.count("checked tokens", len(completion.scored))
             wrong = self.wrong_logprobs(completion, truth)
             if not wrong:
                 journal.largest_error = max([journal.largest_error, *errors(completion, truth).values()])
-            elif any(not self.wrong_logprobs(completion, other) for other in self.scores_with_ties_broken(tokens)):
+            elif any(not self.wrong_logprobs(completion, other) for other in self.scores_with_ties_broken(completion)):
                 journal.count("router ties")
             else:
                 journal.log(f"tokens of the wrong completion: {tokens}")
@@ -60,10 +64,10 @@ class Oracle:
         rng = random.Random(0)
         tokens, foreign = ([rng.randrange(3, vocab) for _ in range(length)] for length in (256 + 8, 16))
         scores = score(self.node, tokens[:128] + foreign + tokens[144:])
-        scored = [(token, own) for token, (own, _) in zip(tokens[256:], scores[256:], strict=True)]
-        return bool(self.wrong_logprobs(Completion(tokens[:256], scored, None, ""), score(self.node, tokens)))
+        last = [(token, own) for token, (own, _) in zip(tokens[256:], scores[256:], strict=True)]
+        return bool(self.wrong_logprobs(Completion(tokens[:256], last, None, ""), score(self.node, tokens)))
 
-    def scores_with_ties_broken(self, tokens: list[int]) -> Iterator[Scores]:
+    def scores_with_ties_broken(self, completion: Completion) -> Iterator[Scores]:
         """For a few tokens in a million, two experts' scores are equal up to rounding, and either choice is right."""
         copy = self.work / "tie-break"
         for change in TIE_BREAKS if self.plan.has_router_ties else []:
@@ -73,7 +77,8 @@ class Oracle:
             node = self.plain_node("tie-break", copy)
             try:
                 node.start([])
-                scores = score(node, tokens)
+                tokens = completion.known + [token for token, _ in completion.scored]
+                scores = repeat(node, completion.chat, completion) if completion.chat else score(node, tokens)
             finally:
                 node.kill()
             yield scores
@@ -99,6 +104,21 @@ def score(node: Node, tokens: list[int]) -> Scores:
     scores = json.loads(text)["choices"][0]["logprobs"]
     pairs = zip(scores["token_logprobs"], scores["top_logprobs"], strict=True)
     return [(own, max(top.values()) if top else 0.0) for own, top in pairs]
+
+
+def repeat(node: Node, chat: Json, completion: Completion) -> Scores:
+    """Repeats a greedy chat request without the cache. After a near tie the texts differ, and nothing is checked."""
+    options = {"n": 1, "stream": False, "top_logprobs": 5, "max_tokens": len(completion.scored)}
+    status, text = node.fetch(ROUTE, chat | options | {"cache_salt": str(random.random())})
+    if status != 200:
+        raise Broken(f"the oracle did not repeat a request: {status} {text}")
+    scores = [(0.0, 0.0)] * len(completion.known)
+    for (token, _), entry in zip(completion.scored, json.loads(text)["choices"][0]["logprobs"]["content"], strict=True):
+        candidates = scored({"content": [entry, *entry["top_logprobs"]]})
+        scores.append((dict(candidates).get(token, -math.inf), candidates[1][1]))
+        if token != candidates[0][0]:
+            break
+    return scores + [(logprob, logprob) for _, logprob in completion.scored[len(scores) - len(completion.known) :]]
 
 
 def perturb_routers(model: Path, change: float) -> bool:

@@ -18,6 +18,8 @@ FAMILIES = {
     "hybrid": ["qwen3.5", "qwen3.5-moe", "qwen3-next"],
     "MLA": ["deepseek-v3", "deepseek-v2-lite"],
 }
+# The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
+TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", "qwen3.5": "qwen3.5"}
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "clear"]
 MAX_CONTEXT = 8192
 DISK_BYTES = 16 << 20
@@ -63,6 +65,7 @@ class Plan:
     always_speculate: bool
     clients: int
     faults: list[str]
+    images: bool
 
     @staticmethod
     def of(seed: int) -> "Plan":
@@ -90,6 +93,7 @@ class Plan:
             always_speculate=rng.random() < 0.6,
             clients=rng.choice([2, 4, 8]),
             faults=FAULTS if rng.random() < 0.55 else [],
+            images=seed // len(FAMILIES) % 2 == 0,
         )
 
     def environment(self) -> dict[str, str]:
@@ -133,7 +137,15 @@ class Plan:
         return golden_config(self.family)
 
     def write_models(self, binary: str, work: Path) -> tuple[Path, Path, int]:
-        return write_models(binary, self.family, work, self.config())
+        if not self.images:
+            return write_models(binary, self.family, work, self.config())
+        golden = json.loads((ROOT / f"tests/golden/vision/{TOWERS.get(self.family, 'mistral3')}.json").read_text())
+        text, lender = self.config(), golden["config"]["text_config"]
+        if "_vl" in lender["model_type"]:
+            text |= {name: lender[name] for name in ("model_type", "rope_theta", "rope_scaling")}
+        written = write_models(binary, self.family, work, golden["config"] | {"text_config": text})
+        (written[0] / "preprocessor_config.json").write_text(json.dumps(golden["processor"]))
+        return written
 
 
 def golden_config(family: str) -> Json:

@@ -158,6 +158,7 @@ impl Setup {
             host_kv_bytes: 0,
             speculation: Default::default(),
             draft: None,
+            vision: files.vision.clone(),
             spare_bytes: 0,
             threads: self.threads,
             math: self.math,
@@ -333,6 +334,7 @@ fn unique_name() -> String {
 
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     Request {
+        images: Vec::new(),
         prompt,
         sampling: SamplingParams { temperature: 0.0, ..SamplingParams::default() },
         max_tokens,

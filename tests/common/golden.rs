@@ -81,12 +81,16 @@ impl GoldenModel {
 
     /// Largest difference to the golden logits at `positions[i]`, as a fraction of their range.
     pub fn difference(&self, i: usize, logits: &[f32]) -> f32 {
-        let golden = &self.logits[i];
-        assert_eq!(golden.len(), logits.len());
-        let high = golden.iter().copied().fold(f32::MIN, f32::max);
-        let low = golden.iter().copied().fold(f32::MAX, f32::min);
-        let worst = golden.iter().zip(logits).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-        // `f32::max` ignores NaN, which must not pass.
-        if logits.iter().all(|x| x.is_finite()) { worst / (high - low) } else { f32::INFINITY }
+        difference(&self.logits[i], logits)
     }
+}
+
+/// Largest difference of `logits` to `golden`, as a fraction of the range of `golden`.
+pub fn difference(golden: &[f32], logits: &[f32]) -> f32 {
+    assert_eq!(golden.len(), logits.len());
+    let high = golden.iter().copied().fold(f32::MIN, f32::max);
+    let low = golden.iter().copied().fold(f32::MAX, f32::min);
+    let worst = golden.iter().zip(logits).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+    // `f32::max` ignores NaN, which must not pass.
+    if logits.iter().all(|x| x.is_finite()) { worst / (high - low) } else { f32::INFINITY }
 }

@@ -10,8 +10,8 @@ use distkv::device::mailbox::LanePort;
 use distkv::device::prelude::*;
 use distkv::device::tensor::RawTensor;
 use distkv::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
-    Result, StateLayer, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
+    Result, StateLayer, StepImages, StepInput,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvShape};
@@ -146,6 +146,18 @@ impl MixerKernels for Hooked {
         fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
         fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
         fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
+    }
+}
+
+impl ImageKernels for Hooked {
+    forward! {
+        fn place_images(images: &StepImages, level: usize, residual: &mut Buffer);
+        fn attend_ahead(shape: &AttentionShape, span: std::ops::Range<u32>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
+            o: &mut Buffer, lse: &mut Buffer);
+        fn layer_norm(x: &Buffer, rows: usize, norm: Norm<'_, Vector>, bias: &Vector, out: &mut Buffer);
+        fn gelu(x: &mut Buffer, rows: usize, kind: Gelu);
+        fn clamp(x: &Buffer, rows: usize, limits: [f32; 2], first: usize, out: &mut Buffer);
+        fn tower_pool(heads: &AttentionShape, patches: usize) -> Result<KvPool>;
     }
 }
 

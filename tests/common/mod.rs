@@ -10,3 +10,4 @@ pub mod server;
 #[allow(dead_code)] // one field is read by the GPU checks only
 pub mod smollm2;
 pub mod tiers;
+pub mod vision;

@@ -4,6 +4,7 @@ mod families;
 mod halves;
 mod helpers;
 mod host_tier;
+mod images;
 mod moves;
 mod paths;
 mod recovery;

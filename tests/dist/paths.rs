@@ -10,7 +10,7 @@ use distkv::attention::probe::PathCost;
 use distkv::attention::stats::ExchangeStats;
 use distkv::device::cpu::{CpuDevice, CpuOptions};
 use distkv::device::prelude::*;
-use distkv::device::{AttentionShape, AttnSeq, LayerAttention, Rope, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, LayerAttention, Rope, RowSlot, StepImages, StepInput};
 use distkv::kv::exchange::QueryDtype;
 use distkv::kv::leases::Leases;
 use distkv::kv::name::BlockName;
@@ -183,6 +183,7 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
         eager: false,
         logit_rows: &[],
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let lanes = LayerHook::<CpuDevice>::begin(&mut debtor, &mut device).unwrap();
     device.begin_step(&rope.clone().into(), &step, &pool, &lanes).unwrap();

@@ -18,6 +18,8 @@ mod golden;
 mod smollm2;
 #[path = "../common/tiers.rs"]
 mod tiers;
+#[path = "../common/vision.rs"]
+mod vision;
 
 mod circle;
 mod copies;
@@ -36,6 +38,7 @@ mod halves;
 mod home;
 mod host_loads;
 mod idle;
+mod images;
 mod invariant;
 mod kernels;
 mod large;
@@ -111,6 +114,9 @@ const CHECKS: &[(&str, Check)] = &[
     ("lent", goldens::gpu_creditors),
     ("tier", goldens::host_tier),
     ("prefix_hits", goldens::prefix_hits),
+    ("images", images::whole),
+    ("image_check", images::qualification),
+    ("pooled_images", images::pooled),
     ("copies", features::copies),
     ("copy_rates", copies::copy_rates),
     ("host_loads", host_loads::host_loads),
@@ -159,7 +165,8 @@ fn main() {
                 let models = arguments.next().expect("--models NAME,NAME");
                 settings.models = models.split(',').map(str::to_owned).collect();
                 let known = models::Model::all();
-                if let Some(name) = settings.models.iter().find(|name| known.iter().all(|model| model.name != **name)) {
+                let is_known = |name: &str| known.iter().any(|it| it.name == name) || vision::MODELS.contains(&name);
+                if let Some(name) = settings.models.iter().find(|name| !is_known(name)) {
                     eprintln!("gpu_check: unknown model {name:?}");
                     std::process::exit(2);
                 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, RowSlot, StepImages, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use half::bf16;
@@ -133,6 +133,7 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
         eager: false,
         logit_rows: &[],
         local_groups: &[],
+        images: StepImages::NONE,
     };
     checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?;
     let mut residual = checked(device.buffer_f32(rows, hidden))?;
@@ -334,6 +335,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             eager: false,
             logit_rows: &logit_rows,
             local_groups: &[],
+            images: StepImages::NONE,
         };
         let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;

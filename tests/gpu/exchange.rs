@@ -10,7 +10,7 @@ use distkv::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use distkv::device::prelude::*;
 use distkv::device::{
     AttentionShape, AttnSeq, DirectEndpoints, HeldStep, HolderKernel, KvLayer, LaneRows, LayerAttention, Pass, RowSlot,
-    StepInput,
+    StepImages, StepInput,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvDtype, KvShape};
@@ -63,6 +63,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         eager: false,
         logit_rows: &logit_rows,
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true, is_eager: false }];

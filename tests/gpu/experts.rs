@@ -9,7 +9,7 @@ use distkv::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv::device::experts::{Expert, ExpertGroups, Experts, Gating, Routing};
 use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor, Scales};
-use distkv::device::{Norm, Pass, StepInput};
+use distkv::device::{Norm, Pass, StepImages, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvShape};
 use distkv::self_test::weights::{TYPES, random_blocks};
@@ -197,6 +197,7 @@ impl Case {
             eager: false,
             logit_rows: &[],
             local_groups: &[],
+            images: StepImages::NONE,
         };
         assert!(matches!(checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?, Pass::Run { .. }));
         // Call the kernels as a model does; see `FeedForward::begins_linear`.

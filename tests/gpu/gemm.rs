@@ -5,7 +5,7 @@ use distkv::device::cuda::fp8_trial::Trial;
 use distkv::device::cuda::{Buffer, CudaDevice, CudaOptions, Element, Features, Matrix, Vector};
 use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttnSeq, Norm, RowSlot, StepInput};
+use distkv::device::{AttnSeq, Norm, RowSlot, StepImages, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvShape};
 use half::{bf16, f16};
@@ -116,6 +116,7 @@ impl GemmCheck {
             eager: false,
             logit_rows: &[],
             local_groups: &[],
+            images: StepImages::NONE,
         };
         self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map(drop).map_err(|e| e.to_string())
     }

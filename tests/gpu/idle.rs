@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use distkv::device::cuda::{CudaDevice, Element};
 use distkv::device::prelude::*;
-use distkv::device::{self, AttnSeq, RowSlot, StepInput, StepTime};
+use distkv::device::{self, AttnSeq, RowSlot, StepImages, StepInput, StepTime};
 use distkv::kv::rblock::{KvDtype, KvShape};
 use distkv::model::sampler::{Sampler, SamplingParams};
 
@@ -40,6 +40,7 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
         eager: false,
         logit_rows: &[0],
         local_groups: &[],
+        images: StepImages::NONE,
     };
 
     let started = Instant::now();

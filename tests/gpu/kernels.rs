@@ -7,7 +7,7 @@ use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::device::cuda::{CudaDevice, CudaOptions, Element, Features};
 use distkv::device::prelude::*;
 use distkv::device::tensor::{DType, RawTensor};
-use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, StepInput};
+use distkv::device::{AttentionShape, AttnSeq, HeadNorms, KvLayer, Norm, Pass, Rope, RowSlot, StepImages, StepInput};
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
 use distkv::model::sampler::SamplingParams;
@@ -195,6 +195,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 eager: false,
                 logit_rows: &[],
                 local_groups: &[],
+                images: StepImages::NONE,
             };
             let begun = device.begin_step(&ROPE(shape.head_dim / 2).into(), &step, &pool, &[]);
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
@@ -316,6 +317,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         eager: false,
         logit_rows: &logit_rows,
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
     device.begin_step(&rope.clone().into(), &step, pool, &[]).expect("the step is valid");

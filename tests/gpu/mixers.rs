@@ -125,6 +125,7 @@ impl LatentCase {
         let positions = PositionEncoding {
             ropes: vec![Rope { interleaved: self.interleaved, ..ROPE(shape.rope_dim / 2) }],
             query_scaling: Some(QueryScaling { beta: 0.3, interval: self.context as u32 }),
+            axes: Vec::new(),
         };
         let mut outputs = Outputs::new();
         for (step, attends) in self.steps() {

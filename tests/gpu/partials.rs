@@ -9,7 +9,7 @@ use distkv::device::cuda::Element;
 use distkv::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
 use distkv::device::prelude::*;
 use distkv::device::{
-    AttentionShape, AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepInput,
+    AttentionShape, AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, RowSlot, SlotBody, StepImages, StepInput,
 };
 use distkv::kv::exchange::QueryDtype;
 use distkv::kv::pool::KvPool;
@@ -112,6 +112,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 eager: false,
                 logit_rows: &[],
                 local_groups: &[],
+                images: StepImages::NONE,
             };
             let lane_rows: Vec<_> = lanes
                 .iter()

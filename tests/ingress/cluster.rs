@@ -98,7 +98,11 @@ impl Node {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        kill_process(self.pid(), signal).unwrap();
+    }
+
+    pub fn pid(&self) -> Pid {
+        Pid::from_child(&self.child)
     }
 
     /// Waits for the process to exit.
@@ -127,8 +131,12 @@ impl Node {
 
     /// Posts a completion request and returns the status and body.
     pub fn post(&self, body: &Value) -> (u16, Value) {
+        self.post_to("/v1/completions", body)
+    }
+
+    pub fn post_to(&self, route: &str, body: &Value) -> (u16, Value) {
         let mut text = String::new();
-        self.open("POST", "/v1/completions", &body.to_string()).read_to_string(&mut text).unwrap();
+        self.open("POST", route, &body.to_string()).read_to_string(&mut text).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
     }

@@ -67,7 +67,14 @@ impl Node {
 fn forwarded(id: u8) -> ForwardedRequest {
     let mut request = request(&[1, 2, 3]);
     request.sampling.seed = Some(1);
-    ForwardedRequest { id: [id; 16], from: InstanceId(1), to: InstanceId(2), model: identity(2).model, request }
+    ForwardedRequest {
+        images: Vec::new(),
+        id: [id; 16],
+        from: InstanceId(1),
+        to: InstanceId(2),
+        model: identity(2).model,
+        request,
+    }
 }
 
 /// A mock engine whose outputs the test sends by hand.

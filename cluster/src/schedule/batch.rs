@@ -6,7 +6,7 @@ use super::cooperative::Turn;
 pub use super::sequence::BlockWrite;
 use super::sequence::SeqId;
 use crate::kv::rblock::KvRun;
-use crate::kv::step::{AttnSeq, GroupInput, RowSlot, StepInput};
+use crate::kv::step::{AttnSeq, GroupInput, RowSlot, StepImages, StepInput};
 
 /// One sequence's part of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,8 @@ pub struct Batch {
     pub decoding: u32,
     pub logit_rows: Vec<u32>,
     pub local_groups: Vec<GroupInput>,
+    /// The driver [sets](Self::set_images) these.
+    pub(super) images: StepImages,
     /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
@@ -70,6 +72,7 @@ impl Batch {
         self.decoding = 0;
         self.logit_rows.clear();
         self.local_groups.iter_mut().for_each(GroupInput::clear);
+        self.images = StepImages::default();
         self.items.clear();
         self.writes.clear();
         (self.turn, self.halves) = (None, None);
@@ -91,6 +94,14 @@ impl Batch {
         [0..cut, cut..rows].into_iter().filter(|rows| !rows.is_empty())
     }
 
+    /// A step with image rows is never split, so its halves need only their positions.
+    pub fn set_images(&mut self, images: StepImages) {
+        for Half { rows, images: own, .. } in self.halves.iter_mut().flatten() {
+            own.positions = images.positions.get(rows.start as usize..rows.end as usize).unwrap_or_default().to_vec();
+        }
+        self.images = images;
+    }
+
     pub fn input(&self) -> StepInput<'_> {
         StepInput {
             tokens: &self.tokens,
@@ -101,6 +112,7 @@ impl Batch {
             eager: false,
             logit_rows: &self.logit_rows,
             local_groups: &self.local_groups,
+            images: &self.images,
         }
     }
 }
@@ -112,6 +124,7 @@ pub struct Half {
     pub rows: Range<u32>,
     /// Layer group 0, then the local groups.
     pub(super) groups: Vec<GroupInput>,
+    pub(super) images: StepImages,
 }
 
 impl Half {
@@ -127,6 +140,7 @@ impl Half {
             eager: false,
             logit_rows: &[],
             local_groups: &self.groups[1..],
+            images: &self.images,
         }
     }
 }

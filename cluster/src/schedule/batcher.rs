@@ -16,7 +16,7 @@ use super::interface::SchedulerConfig;
 use super::locate::Locator;
 use super::memory::Memory;
 use super::queue::Queue;
-use super::sequence::{BlockWrite, Sequence};
+use super::sequence::{BlockWrite, SeqId, Sequence};
 use super::speculation::{self, Budget};
 use crate::kv::step::{AttnSeq, RowSlot};
 
@@ -45,6 +45,11 @@ pub(super) struct Batcher {
     pub prefill_rows: usize,
     /// The last step had too few rows left for a ring's turn, so that goes first in the next.
     turn_is_overdue: bool,
+    /// The same for this sequence's bidirectional image.
+    overdue_image: Option<SeqId>,
+    /// See [`Event::EncodedImages`](super::interface::Event::EncodedImages).
+    pub skips_prefill: bool,
+    pub has_skipped_prefill: bool,
     /// Blocks that the step may still take for checkpoints of recurrent states.
     checkpoint_budget: usize,
     proposal_budget: Budget,
@@ -62,6 +67,9 @@ impl Batcher {
             next_tenant: 0,
             prefill_rows: config.chunk_rows,
             turn_is_overdue: false,
+            overdue_image: None,
+            skips_prefill: false,
+            has_skipped_prefill: false,
             checkpoint_budget: 0,
             proposal_budget: Budget::default(),
         }
@@ -80,6 +88,11 @@ impl Batcher {
             self.checkpoint_budget = memory.available(admitted);
         }
         self.add_decodes(batch, admitted, memory);
+        let skips_prefill = std::mem::take(&mut self.skips_prefill) && batch.decoding > 0;
+        self.has_skipped_prefill = skips_prefill && admitted.iter().any(can_prefill);
+        if skips_prefill {
+            return;
+        }
         self.order_prefills(admitted, queue);
         let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
         let chunk = match batch.decoding as usize {
@@ -95,6 +108,9 @@ impl Batcher {
         self.prefill_rows = chunk;
         if std::mem::take(&mut self.turn_is_overdue) {
             self.order.sort_by_key(|prefill| admitted[prefill.index].chunk.is_none());
+        }
+        if let Some(overdue) = self.overdue_image.take() {
+            self.order.sort_by_key(|prefill| admitted[prefill.index].id != overdue);
         }
         let mut budget = chunk.min(self.config.max_rows - batch.tokens.len());
         let oldest = self.order.iter().map(|prefill| prefill.index).min();
@@ -117,7 +133,13 @@ impl Batcher {
             }
             let rows = (budget - kept).min(most_at(admitted[index].next().start));
             let limit = rows_that_fit(&admitted[index], rows, admitted, memory);
-            budget -= self.add_rows(batch, &mut admitted[index], limit, memory);
+            let added = self.add_rows(batch, &mut admitted[index], limit, memory);
+            if added == 0 && admitted[index].shortest_step().len() > 1 {
+                self.overdue_image.get_or_insert(admitted[index].id);
+            }
+            // A bidirectional image may exceed the budget.
+            budget = budget.saturating_sub(added);
+            kept = kept.min(budget);
         }
     }
 
@@ -162,7 +184,7 @@ impl Batcher {
     fn order_prefills(&mut self, admitted: &[Sequence], queue: &Queue) {
         self.order.clear();
         for (index, s) in admitted.iter().enumerate() {
-            if s.is_runnable() && s.remaining() > 0 && !s.is_decoding() {
+            if can_prefill(s) {
                 // A prefix that a follower waits for is as urgent as a prompt of that length.
                 let awaited = queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
                 let tokens = awaited.unwrap_or(usize::MAX).min(s.remaining());
@@ -200,11 +222,13 @@ impl Batcher {
             if let Some(state) = s.local.state().filter(|state| self.checkpoint_budget >= state.size()) {
                 end = state.step_end(start..end);
             }
+            end = end_for_images(s, start..end, self.config.max_rows - batch.tokens.len(), memory);
         }
         if !fills_gap && end == next.end && batch.logit_rows.len() >= self.config.max_logits {
             return 0;
         }
         end = memory.allocate(s, start..end);
+        end = s.images.cut_by(end).map_or(end, |image| image.start.max(start));
         if end == start {
             return 0;
         }
@@ -266,6 +290,22 @@ impl Batcher {
                 s.write_out(index, None, writes);
             }
         }
+    }
+}
+
+fn can_prefill(s: &Sequence) -> bool {
+    s.is_runnable() && s.remaining() > 0 && !s.is_decoding() && !s.awaits_image()
+}
+
+/// Moves the end of the chunk `tokens` so that it has only encoded images, and cuts no bidirectional one. The step has
+/// `spare_rows` left.
+fn end_for_images(s: &Sequence, tokens: Range<usize>, spare_rows: usize, memory: &Memory) -> usize {
+    let (start, end) = (tokens.start, s.images.computable(tokens));
+    match s.images.cut_by(end).filter(|_| end > start) {
+        None => end,
+        Some(image) if image.start > start => image.start,
+        Some(image) if image.end - start <= spare_rows && s.missing_next() <= memory.pool.obtainable() => image.end,
+        Some(_) => start,
     }
 }
 

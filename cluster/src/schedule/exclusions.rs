@@ -19,6 +19,7 @@ pub(super) const HELPERS_BATCH_INVARIANT: Exclusion =
     no_helpers("--batch-invariant is set, and another device may round differently");
 pub(super) const HELPERS_PROMPT_LOGITS: Exclusion =
     no_helpers("the request needs the logits of its prompt, and helpers return only KV");
+pub(super) const HELPERS_IMAGES: Exclusion = no_helpers("the prompt has images, and helpers receive only tokens");
 pub(super) const HELPERS_BORROWED: Exclusion =
     no_helpers("the prompt has borrowed or pinned KV, and each member needs the whole context in its own pool");
 pub(super) const REPLICAS_PINS: Exclusion = Exclusion {

@@ -22,6 +22,7 @@ use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
 use crate::kv::tiers::Tiers;
 use std::time::Duration;
 
+mod images;
 mod proposals;
 pub mod stages;
 
@@ -103,6 +104,8 @@ pub struct World {
     pub speculates: bool,
     /// Proposed tokens that were accepted, and rejected.
     pub verified: [usize; 2],
+    /// Prompts have images, which are bidirectional if true.
+    images: Option<bool>,
 }
 
 impl World {
@@ -158,6 +161,7 @@ impl World {
             computed: 0,
             speculates: false,
             verified: [0; 2],
+            images: None,
         };
         world.tell();
         world
@@ -172,8 +176,9 @@ impl World {
 
     pub fn add(&mut self, id: SeqId, prompt: Vec<u32>, generate: usize) {
         let limit = prompt.len() + generate;
-        let prompt_logits = self.slow && id.is_multiple_of(4);
-        self.scheduler.add(NewSequence { id, prompt, limit, prompt_logits, ..NewSequence::default() });
+        let prompt_logits = self.slow && id.is_multiple_of(4) && self.images != Some(true);
+        let images = self.images_in(prompt.len());
+        self.scheduler.add(NewSequence { id, prompt, images, limit, prompt_logits, ..NewSequence::default() });
     }
 
     pub fn prompt(id: u64, len: usize) -> Vec<u32> {
@@ -385,6 +390,7 @@ impl World {
     /// Schedules the next step, then delivers the previous step's tokens.
     fn poll_batch(&mut self, batch: &mut Batch) {
         self.propose();
+        self.encode_images();
         self.scheduler.poll_batch(Duration::ZERO, batch);
         let (chosen, previous) = (std::mem::take(&mut self.chosen), std::mem::take(&mut self.uncommitted));
         self.scheduler.commit(&previous);
@@ -510,6 +516,7 @@ impl World {
         self.poll_batch(&mut batch);
         self.answer();
 
+        self.check_images(&batch);
         let contexts = self.contexts(&batch);
         self.compute(&batch, &contexts);
         let spills = batch.writes.clone();
@@ -615,7 +622,11 @@ impl World {
 
 /// Random requests in little memory, with losses at random points of an iteration.
 pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u64)) {
-    let groups = groups.into();
+    one_seed_with_images(seed, groups.into(), None)
+}
+
+/// `images` is as in [`World`].
+pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>) -> (u64, u64, (u64, u64)) {
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = chance.random_range(12..60);
     let pool = blocks + groups.min_blocks(usize::MAX, SIZE) as u32;
@@ -623,7 +634,7 @@ pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u
     let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
     let mode = Mode { batch_invariant: groups.count() > 0 && seed.is_multiple_of(11), ..world.scheduler.memory.mode };
     world.scheduler = world.scheduler.with_mode(mode);
-    world.slow = chance.random_bool(0.5);
+    (world.slow, world.images) = (chance.random_bool(0.5), images);
     (world.ahead, world.speculates) = (seed % 4 > 1, seed % 5 > 2);
     world.planned = [0.0, 0.1, 0.5][(seed % 3) as usize];
     let rate = [0.0, 0.02, 0.1, 0.3][chance.random_range(0..4)];

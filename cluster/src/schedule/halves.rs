@@ -20,11 +20,14 @@ pub fn intersect(a: &Range<u32>, b: &Range<u32>) -> Option<Range<u32>> {
     Some(a.start.max(b.start)..a.end.min(b.end)).filter(|rows| !rows.is_empty())
 }
 
-/// Splits `batch` if `mode` asks for it. The second half is never the larger one.
+/// Splits `batch` if `mode` asks for it, unless it has image rows. The second half is never the larger one.
 pub(super) fn split(batch: &mut Batch, mode: SplitSteps, admitted: &[Sequence], locator: &dyn Locator) {
     let rows = batch.tokens.len();
     let is_remote = |s: &Sequence| !s.step.is_empty() && s.table.loans().iter().any(|loan| loan.attends());
     if mode == SplitSteps::Never || rows < 2 || batch.turn.is_some() || !admitted.iter().any(is_remote) {
+        return;
+    }
+    if admitted.iter().any(|s| !s.images.within(s.step.clone()).is_empty()) {
         return;
     }
     let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;
@@ -54,7 +57,7 @@ fn half(step: &StepInput<'_>, rows: Range<u32>) -> Half {
         }
         group
     };
-    Half { groups: step.groups().map(cut).collect(), rows }
+    Half { groups: step.groups().map(cut).collect(), rows, ..Half::default() }
 }
 
 /// What the given rows of `batch` attend to.

@@ -145,6 +145,11 @@ pub enum Event<'a> {
     Sampling(SeqId, u32),
     /// Draft tokens for a decoding sequence. The next step may verify fewer, or none.
     Proposal(SeqId, Vec<u32>),
+    /// The driver holds the embeddings of this [image](super::sequence::Sequence::next_image) of a sequence, or of none.
+    Image(SeqId, Option<usize>),
+    /// The driver has spent the time of a prefill chunk on encoding images. If sequences decode, the next step has no
+    /// prefill.
+    EncodedImages,
     /// Creditors granted a sequence's request. If the sequence is gone, the loans are repaid.
     Granted(SeqId, Vec<HeldLoan>),
     /// No creditor granted a sequence's request. The reason is for the client, if the sequence fails.

@@ -119,10 +119,24 @@ impl Memory {
 
     /// Fails if the cluster can never hold the current tokens of `s` and the next one.
     pub fn check_fits(&self, s: &Sequence) -> Result<(), String> {
-        self.capacity().check(s.tokens.len() + 1).map_err(|reason| match s.tokens.len() {
+        let checked = match s.images.longest_step() {
+            0 => self.capacity().check(s.tokens.len() + 1),
+            tokens => self.check_image_fits(s, tokens),
+        };
+        checked.map_err(|reason| match s.tokens.len() {
             tokens if tokens > s.prompt_len => format!("out of KV memory at {tokens} tokens: {reason}"),
             _ => format!("{PROMPT_TOO_LONG}: {reason}"),
         })
+    }
+
+    /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.
+    fn check_image_fits(&self, s: &Sequence, tokens: usize) -> Result<(), String> {
+        let blocks = tokens.div_ceil(s.table.block_tokens()) + 1;
+        let (windows, local) = (s.local.chunk_need(blocks), self.blocks());
+        match blocks + windows + s.local_need() {
+            need if need > local => Err(format!("an image needs {need} local rBlocks; this instance has {local}")),
+            _ => Capacity { local: local - windows, ..self.capacity() }.check(s.tokens.len() + 1),
+        }
     }
 
     /// The most blocks that one sequence could ever have.

@@ -36,6 +36,7 @@ pub mod fairness;
 mod flight;
 pub mod gaps;
 pub mod halves;
+pub mod images;
 pub mod interface;
 mod loads;
 pub mod local;
@@ -71,6 +72,8 @@ mod exclusion_tests;
 mod fairness_tests;
 #[cfg(test)]
 mod fake_model;
+#[cfg(test)]
+mod image_tests;
 #[cfg(test)]
 mod overlap_tests;
 #[cfg(test)]

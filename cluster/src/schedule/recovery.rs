@@ -53,6 +53,14 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
     undone || undone_in_flight || tokens > 0
 }
 
+/// A gap cannot end within a bidirectional image, because its rows attend to later tokens only in their own step. The
+/// sequence continues from the start of that gap instead.
+pub(super) fn avoid_gap_in_image(s: &mut Sequence) {
+    if let Some(gap) = s.gaps.first().filter(|gap| s.is_runnable() && s.images.cut_by(gap.end).is_some()) {
+        s.look_up_again(gap.start / s.table.block_tokens());
+    }
+}
+
 /// Finds memory for what a sequence lost. `available` local blocks are unpromised. Returns false if it must restart.
 pub(super) fn replace_memory(s: &mut Sequence, available: usize, alone: bool, memory: &mut Memory) -> bool {
     let shortfall = s.shortfall();

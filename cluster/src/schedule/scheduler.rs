@@ -172,6 +172,8 @@ impl Scheduler {
                     s.proposal = tokens;
                 }
             }
+            Event::Image(seq, index) => find(admitted, seq).into_iter().for_each(|s| s.images.ready = index),
+            Event::EncodedImages => self.batcher.skips_prefill = true,
             Event::Granted(seq, loans) => self.granted(seq, loans),
             Event::Refused(seq, reason) => self.refused(seq, reason),
             Event::Lost(creditor, loan) => {
@@ -360,6 +362,11 @@ impl Scheduler {
         self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost_tokens == 0)
     }
 
+    /// True if the last step left out prefill because of [`Event::EncodedImages`], so that the next should have it.
+    pub fn owes_prefill(&self) -> bool {
+        self.batcher.has_skipped_prefill
+    }
+
     /// True if a sequence waits for write-back or spills, which only polling notices.
     pub fn needs_polling(&self) -> bool {
         let awaits_blocks = |s: &Sequence| s.loading.as_ref().is_some_and(|plan| plan.ticket.is_none());
@@ -429,6 +436,7 @@ impl Scheduler {
             self.admission.admit(now, &mut self.queue, &mut self.admitted, &mut self.memory);
             self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
+            self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
             if self.admitted.iter().any(can_requeue) {
                 continue;
             }
@@ -442,6 +450,7 @@ impl Scheduler {
                 s.pending.is_some()
                     || s.loading.is_some()
                     || s.awaits_helpers
+                    || s.awaits_image()
                     || s.remaining() == 0
                     || s.awaits_token()
                     || !s.flight.is_empty()

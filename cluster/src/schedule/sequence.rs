@@ -8,6 +8,7 @@ use super::block_table::{BlockTable, LoanKey};
 use super::fairness::Flow;
 use super::flight::Flight;
 use super::gaps::Gaps;
+use super::images::Images;
 use super::local::LocalTable;
 use crate::kv::groups::LocalGroups;
 use crate::kv::name::{BlockName, Chain, Salt};
@@ -25,6 +26,7 @@ pub type SeqId = u64;
 pub struct NewSequence {
     pub id: SeqId,
     pub prompt: Vec<u32>,
+    pub images: Images,
     /// Tokens that were generated before the request was resumed here.
     pub generated: Vec<u32>,
     /// Maximum length, prompt included.
@@ -99,6 +101,7 @@ pub struct Sequence {
     /// Prompt and generated tokens. The last may be a [`CHOSEN`] placeholder.
     pub tokens: Vec<u32>,
     pub prompt_len: usize,
+    pub images: Images,
     /// Maximum length, prompt included.
     pub limit: usize,
     pub prompt_logits: bool,
@@ -176,17 +179,19 @@ pub struct Sequence {
 }
 
 impl Sequence {
-    pub(super) fn new(new: NewSequence, mut chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence { id, prompt: mut tokens, generated, limit, prompt_logits, flow, salt } = new;
+    pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
+        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logits, flow, salt } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         tokens.extend(generated);
+        let mut chain = chain.with_images(images.spans().to_vec());
         chain.extend(&tokens);
         Self {
             id,
             flow,
             tokens,
             prompt_len,
+            images,
             limit,
             prompt_logits,
             scheduled: 0,
@@ -257,7 +262,7 @@ impl Sequence {
             (false, false, None, 0..0, 0);
         self.gaps.clear();
         self.proposal.clear();
-        self.replay_end = 0;
+        (self.replay_end, self.images.ready) = (0, None);
         (self.chunk, self.awaits_helpers, self.helper_shares) = (None, false, Vec::new());
         self.hits.iter_mut().for_each(|hits| **hits = CacheStats::default());
     }
@@ -296,6 +301,23 @@ impl Sequence {
     /// The consecutive tokens to compute next: its turn in a ring, the first gap, or else the new tokens.
     pub fn next(&self) -> Range<usize> {
         self.chunk.clone().or(self.gaps.first()).unwrap_or(self.scheduled..self.tokens.len())
+    }
+
+    /// The fewest tokens that its next step can compute: one, or the rest of a bidirectional image.
+    pub(super) fn shortest_step(&self) -> Range<usize> {
+        let start = self.next().start;
+        start..self.images.cut_by(start + 1).map_or(start + 1, |image| image.end)
+    }
+
+    /// The first image within the next `rows` tokens to compute.
+    pub fn next_image(&self, rows: usize) -> Option<usize> {
+        let next = self.next();
+        self.images.within(next.start..next.end.min(next.start + rows)).next().filter(|_| self.is_runnable())
+    }
+
+    /// Its next token belongs to an image that is not encoded yet.
+    pub(super) fn awaits_image(&self) -> bool {
+        self.next_image(1).is_some_and(|index| self.images.ready != Some(index))
     }
 
     /// Block `index` is full, and its KV exists.
@@ -373,9 +395,10 @@ impl Sequence {
             + self.local.missing(self.next().start / self.table.block_tokens(), index)
     }
 
-    /// The blocks that must be allocated for the next token to compute.
+    /// The blocks that must be allocated for the [shortest step](Self::shortest_step).
     pub(super) fn missing_next(&self) -> usize {
-        self.missing(self.next().start / self.table.block_tokens())
+        let (tokens, size) = (self.shortest_step(), self.table.block_tokens());
+        (tokens.start / size..tokens.end.div_ceil(size)).map(|index| self.missing(index)).sum()
     }
 
     /// Blocks that the sequence needs beyond those that it holds, its local quota and its unfilled loans.

@@ -41,6 +41,8 @@ pub enum Wait {
     Loan,
     /// The replies of the instances that are invited to compute its prompt.
     Helpers,
+    /// The vision tower encodes its next image.
+    Image,
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
     WriteBack,
@@ -66,6 +68,7 @@ impl Wait {
             Self::Deferral => ("deferral", "other long requests to leave it enough KV memory".into()),
             Self::Loan => ("loan", "creditors to reply".into()),
             Self::Helpers => ("helpers", "invited helpers to reply".into()),
+            Self::Image => ("image", "its next image to be encoded".into()),
             Self::Load(Source::Host) => ("load", "cached KV from host memory".into()),
             Self::Load(Source::Disk) => ("load", "cached KV from the disk".into()),
             Self::Load(Source::Peer(peer)) => ("load", format!("cached KV from {}", peer.owner())),
@@ -101,6 +104,8 @@ fn of_admitted(scheduler: &Scheduler, s: &Sequence) -> Wait {
         Wait::WriteBack
     } else if s.awaits_helpers {
         Wait::Helpers
+    } else if s.awaits_image() {
+        Wait::Image
     } else if s.is_starved {
         of_starved(scheduler, s)
     } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
@@ -130,7 +135,7 @@ fn of_starved(scheduler: &Scheduler, s: &Sequence) -> Wait {
 fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
     match wait {
         // Transfers have deadlines for each chunk. A claimant that is stuck itself says so on its own node.
-        Wait::Device | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
+        Wait::Device | Wait::Image | Wait::Load(_) | Wait::EarlierClaim(_) => Some(true),
         Wait::ClusterMemory => Some(scheduler.memory.cluster.will_be_released),
         // Otherwise it waits for another oversized prompt of this instance to start.
         Wait::Deferral => {

@@ -6,6 +6,7 @@
 //! | [`Steps`] | the start and end of a forward pass |
 //! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, experts |
 //! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
+//! | [`ImageKernels`] | the kernels that only images need |
 //! | [`Exchange`] | queries to creditors, and their partials |
 //! | [`Sampling`] | the next tokens |
 //!
@@ -25,6 +26,7 @@ pub mod experts;
 pub mod fp8;
 pub mod gpudirect;
 mod holder;
+mod images;
 pub mod inbox;
 mod layers;
 pub mod mailbox;
@@ -39,9 +41,10 @@ pub mod tensor;
 use crate::kv::error::MemoryError;
 pub use crate::kv::groups::KvLayer;
 pub use crate::kv::heads::{AttentionShape, LayerAttention};
-pub use crate::kv::step::{AttnSeq, RowSlot, StepInput};
+pub use crate::kv::step::{AttnSeq, RowSlot, StepImages, StepInput};
 pub use exchange::{Exchange, LaneRows, LayerCopier};
 pub use holder::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
+pub use images::{Gelu, ImageKernels};
 pub use layers::{LayerKernels, Norm};
 pub use mixers::{
     DeltaBuffers, DeltaNet, DeltaShape, HeadNorms, Latent, LatentBuffers, LatentOf, LatentShape, MixerKernels,
@@ -89,11 +92,11 @@ impl From<MemoryError> for DeviceError {
 pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
-pub trait Device: Steps + LayerKernels + MixerKernels + Exchange + Sampling {}
+pub trait Device: Steps + LayerKernels + MixerKernels + ImageKernels + Exchange + Sampling {}
 
-impl<D: Steps + LayerKernels + MixerKernels + Exchange + Sampling> Device for D {}
+impl<D: Steps + LayerKernels + MixerKernels + ImageKernels + Exchange + Sampling> Device for D {}
 
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
-    pub use super::{Exchange, LayerKernels, MixerKernels, Sampling, Steps, Storage};
+    pub use super::{Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, Steps, Storage};
 }

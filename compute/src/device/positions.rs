@@ -3,17 +3,26 @@
 use serde::{Deserialize, Serialize};
 
 /// All that a model derives from the positions of a step's rows.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PositionEncoding {
     /// Layers refer to these by index. One without frequencies rotates nothing.
     pub ropes: Vec<Rope>,
     /// Applied to the queries of every layer.
     pub query_scaling: Option<QueryScaling>,
+    /// For multimodal RoPE: which of a row's [three positions](super::StepImages::positions) each pair rotates by.
+    /// Pairs that are not listed take the first.
+    pub axes: Vec<u8>,
+}
+
+impl PositionEncoding {
+    pub fn axis(&self, pair: usize) -> usize {
+        self.axes.get(pair).map_or(0, |&axis| axis.into())
+    }
 }
 
 impl From<Rope> for PositionEncoding {
     fn from(rope: Rope) -> Self {
-        Self { ropes: vec![rope], query_scaling: None }
+        Self { ropes: vec![rope], ..Self::default() }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::device::nvtx::range;
-use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, SampledToken, StepInput};
+use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, SampledToken, StepImages, StepInput};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 use crate::model::hook::LocalOnly;
@@ -75,6 +75,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             eager: false,
             logit_rows: &[last],
             local_groups: &[],
+            images: StepImages::NONE,
         })
     }
 
@@ -107,6 +108,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             eager: false,
             logit_rows: &wanted,
             local_groups: &[],
+            images: StepImages::NONE,
         })
     }
 

@@ -89,6 +89,8 @@ pub enum Command {
     /// Passed to the scheduler as it is.
     Scheduler(Event<'static>),
     Ring(cooperative::wire::Message),
+    /// Ends the engine's wait: an image has been decoded.
+    Wake,
     /// Fails all requests and ends the engine.
     Stop,
 }

@@ -12,6 +12,7 @@ use crate::control::row::Backlog;
 use crate::kv::name::Salt;
 use crate::kv::tiers::CacheStats;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
+use crate::model::vision::PromptImage;
 use crate::schedule::fairness::Flow;
 use crate::schedule::waits::Waiter;
 
@@ -20,6 +21,8 @@ use crate::schedule::waits::Waiter;
 pub struct Request {
     /// Prompt, at least one token.
     pub prompt: Vec<u32>,
+    /// The prompt's images, as [located](crate::model::vision::Vision::locate) with this node's tower.
+    pub images: Vec<PromptImage>,
     /// Sampling parameters.
     pub sampling: SamplingParams,
     /// Most tokens to generate. 0 embeds the prompt, and such a request is never forwarded.
@@ -97,6 +100,9 @@ pub enum Rejected {
     /// The engine is shutting down.
     #[error("draining: this node takes no new requests")]
     Draining,
+    /// The request has images.
+    #[error("this instance has no vision tower for these images")]
+    NoVisionTower,
 }
 
 /// One accepted request's outputs. Dropping it cancels the request.
@@ -206,6 +212,8 @@ pub struct EngineStats {
     pub recomputed_tokens: u64,
     /// Tokens computed for other nodes' long prompts since start.
     pub helped_tokens: u64,
+    /// Images that the vision tower has encoded since start.
+    pub images_encoded: u64,
     /// Steps computed in two halves since start.
     pub split_steps: u64,
     pub speculation: super::speculation::SpeculationStats,

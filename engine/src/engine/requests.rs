@@ -147,6 +147,10 @@ impl Clients {
         self.by_seq.keys().copied().collect()
     }
 
+    pub(super) fn has(&self, seq: SeqId) -> bool {
+        self.by_seq.contains_key(&seq)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.by_seq.len()
     }

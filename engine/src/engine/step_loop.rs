@@ -3,6 +3,7 @@
 
 mod ranks;
 mod tokens;
+mod tower;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
@@ -14,6 +15,7 @@ use self::ranks::Ranks;
 use super::command::{Command, ControlPlane, NODE_ENDS, repay_late_grants};
 use super::handle::{EngineHandle, Request, Submission};
 use super::host_loads::HostLoads;
+use super::images::{ImageParts, Images};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
 use super::requests::{Clients, LogitTap};
@@ -31,8 +33,10 @@ use crate::kv::error::MemoryError;
 use crate::kv::pool::KvPool;
 use crate::kv::tiers::{Load, Loaded, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
+use crate::model::error::IMAGE_ERROR;
 use crate::model::transformer::Transformer;
 use crate::parallel::Leader;
+use crate::schedule;
 use crate::schedule::batch::BatchItem;
 use crate::schedule::cooperative::Order;
 use crate::schedule::cooperative::helper::HELPED;
@@ -79,6 +83,8 @@ pub struct Engine<D: Device> {
     timing: Timing,
     watchdog: Watchdog,
     speculation: Speculation,
+    /// `None` without a vision tower.
+    images: Option<Images>,
     next_seq: SeqId,
     /// Requests received since the statistics were last published.
     received: usize,
@@ -137,6 +143,7 @@ pub struct Parts<D: Device> {
     pub control: Box<dyn ControlPlane>,
     pub tap: Option<LogitTap>,
     pub drafter: Option<Box<dyn Drafter>>,
+    pub images: Option<ImageParts>,
     /// Set if `model` is the first share of an instance with several ranks.
     pub leader: Option<Leader<D>>,
 }
@@ -180,7 +187,9 @@ where
         let decode_rows = |layer: LayerAttention| parts.device.max_decode_rows(&layer.heads);
         let most = parts.model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
         let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
+        let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
         let engine = Self {
+            images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
             speculation: Speculation::new(
                 speculation,
                 parts.drafter,
@@ -222,8 +231,7 @@ where
         };
         let thread =
             std::thread::Builder::new().name("engine".into()).spawn(move || engine.run().map_or((), repay_late_grants));
-        let thread = thread.map_err(|error| DeviceError::System(format!("cannot start the engine thread: {error}")))?;
-        Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread })
+        Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread: thread.map_err(no_thread)? })
     }
 
     /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
@@ -238,7 +246,7 @@ where
             }
             let advanced = if self.ranks.is_some() { self.advance_ranks() } else { self.advance() };
             self.publish();
-            if !advanced && !self.stopped {
+            if !self.advance_images(advanced) && !advanced && !self.stopped {
                 self.idle();
             }
         }
@@ -303,6 +311,7 @@ where
             Command::LeaseUntil { creditor, until } => self.debtor.set_lease(creditor, until),
             Command::Scheduler(event) => self.iteration.scheduler.handle(event),
             Command::Ring(message) => self.on_ring_message(message),
+            Command::Wake => {}
             Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
         }
     }
@@ -320,7 +329,7 @@ where
     }
 
     /// Validates a request.
-    fn sequence(&self, id: SeqId, request: Request) -> Result<NewSequence, String> {
+    fn sequence(&mut self, id: SeqId, request: Request) -> Result<NewSequence, String> {
         let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
         let vocab = self.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
@@ -333,7 +342,19 @@ where
             return Err(format!("all {} tokens have been generated already", generated.len()));
         }
         let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
-        Ok(NewSequence { id, prompt, generated, limit, prompt_logits, salt, flow })
+        let spans = request.images.iter().map(|image| image.span.clone()).collect();
+        let images = match &mut self.images {
+            _ if request.images.is_empty() => Default::default(),
+            None => return Err("this instance has no vision tower".into()),
+            Some(images) if prompt_logits && images.vision.is_bidirectional() => {
+                return Err(format!("{IMAGE_ERROR}: this model has no prompt logprobs for a prompt with images"));
+            }
+            Some(images) => {
+                images.add(id, request.images, salt);
+                schedule::images::Images::new(spans, images.vision.is_bidirectional())
+            }
+        };
+        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logits, salt, flow })
     }
 
     /// Computes a step if there is one. Returns false if the engine should wait.
@@ -397,6 +418,7 @@ where
         }
         let computing = Instant::now();
         let _step = range(c"step");
+        self.images.iter().for_each(|images| images.fill(&mut self.iteration.batch));
         self.iteration.begin_step(&mut self.debtor);
         let (computed, waited) = self.forward();
         self.deliver_sampled();
@@ -588,6 +610,7 @@ where
         stats.cached_tokens = counters.cached_tokens;
         stats.cache = counters.cache;
         stats.helped_tokens = counters.helped_tokens;
+        stats.images_encoded = self.images.as_ref().map_or(0, |images| images.encoded);
         stats.split_steps = counters.split_steps;
         stats.speculation = self.speculation.stats;
         stats.recoveries = counters.recoveries;

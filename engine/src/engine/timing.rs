@@ -1,6 +1,6 @@
 //! Fits the engine's performance models to the measured step times.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::control::perf::{Fit, PerfModel};
 use crate::schedule::batch::Batch;
@@ -44,6 +44,8 @@ pub(super) struct Timing {
     prefill: Fit,
     /// When the previous step's tokens were delivered.
     last_end: Option<Instant>,
+    /// The time of the last step without prefill.
+    pub last_decode: Duration,
 }
 
 impl Timing {
@@ -62,6 +64,9 @@ impl Timing {
         let took = began.elapsed().as_nanos() as u64;
         let Work { decode_rows, keys, prefill_rows, pairs, .. } = *work;
         tracing::trace!(decode_rows, keys, prefill_rows, pairs, ns = took, "step");
+        if prefill_rows == 0 {
+            self.last_decode = Duration::from_nanos(took);
+        }
         let model = self.decode.model();
         let expected = model.map(|model| model.step_ns(f64::from(work.decode_rows), work.keys as f64));
         match (work.prefill_rows, work.migrated, expected) {

@@ -230,6 +230,7 @@ impl Assembly {
             pages: None,
             ranks: Vec::new(),
             gpu_features: Vec::new(),
+            vision: None,
             model,
             block_fingerprint: None,
             peer_key: *peer_key.finalize().as_bytes(),

@@ -141,6 +141,11 @@ where
         Ok(None)
     }
 
+    /// The memory that a KV pool could take now; `None` for host memory.
+    fn free_bytes(&mut self) -> Result<Option<usize>, DeviceError> {
+        Ok(None)
+    }
+
     /// Allocates a KV pool of `blocks` rBlocks after the weights are loaded.
     fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError>;
 
@@ -233,6 +238,11 @@ impl EngineDevice for CudaDevice {
     ) -> Result<Box<dyn HolderKernel>, NodeError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         Ok(Box::new(TierHolder::new(ordinal, engine, Element::for_kv(model.kv_dtype)?, cpu_holder(config)?)?))
+    }
+
+    fn free_bytes(&mut self) -> Result<Option<usize>, DeviceError> {
+        self.finish_loading()?;
+        self.stream().context().free_memory().map(Some)
     }
 
     fn pool(&mut self, shape: KvShape, blocks: usize) -> Result<KvPool, NodeError> {

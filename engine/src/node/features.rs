@@ -33,6 +33,7 @@ impl ModelParts {
 
     fn subject(&self, layout: Layout) -> Result<Subject, NodeError> {
         Ok(Subject {
+            tower: self.vision.as_ref().map(|vision| vision.config.clone()),
             kv_dtype: self.kv_dtype,
             math: self.math,
             batch_invariant: self.batch_invariant,
@@ -60,6 +61,7 @@ impl ModelParts {
         if !on.has(Feature::Speculation) {
             (self.speculation.tokens, self.draft) = (0, None);
         }
+        self.vision.take_if(|_| !on.has(Feature::Images));
         if !on.has(Feature::Copies) {
             (self.host_kv_bytes, config.shares_cache) = (0, false);
         }

@@ -27,6 +27,7 @@ mod running;
 mod sockets;
 mod start;
 mod status;
+mod tower;
 pub mod transports;
 mod warm_up;
 pub mod weights;

@@ -130,6 +130,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         pool,
         fingerprint,
         drafter,
+        images,
         partition,
         share,
         local_groups,
@@ -152,8 +153,19 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
     let mut leader = Leader::new(Rank { group, collectives }, &partition, local_groups, pools.is_some());
     leader.step_timeout = step_timeout;
     let (block_fingerprint, leader) = (block_fingerprint(fingerprint, &partition.block_format()), Some(leader));
-    let loaded =
-        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, drafter, leader, pools };
+    let loaded = Loaded {
+        device,
+        transformer,
+        pool,
+        fingerprint,
+        instance,
+        block_fingerprint,
+        whole,
+        drafter,
+        images,
+        leader,
+        pools,
+    };
     Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
 }
 
@@ -218,6 +230,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             rows: model.schedule.max_rows,
             logits: model.schedule.max_logits,
             vocab: model.config.vocab,
+            hidden: model.config.hidden,
             placeholders: rank.runs_ahead(),
             positions: model.max_model_len,
             blocks: pool.blocks(),

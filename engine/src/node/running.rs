@@ -19,6 +19,7 @@ use crate::control::seal::KEY_BYTES;
 use crate::engine::{Command, EngineHandle, EngineStats, Lost, Running};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
+use crate::model::vision::Vision;
 use crate::qualify::FeatureStatus;
 
 /// A running node.
@@ -44,6 +45,7 @@ pub struct Node {
     pub(super) peer_key: [u8; KEY_BYTES],
     pub(super) ranks: Vec<RankInfo>,
     pub(super) gpu_features: Vec<FeatureStatus>,
+    pub(super) vision: Option<Arc<Vision>>,
 }
 
 impl Node {
@@ -63,6 +65,11 @@ impl Node {
     /// Handle for submitting requests; `None` on a lender.
     pub fn handle(&self) -> Option<&EngineHandle> {
         self.engine.as_ref().map(|e| &e.handle)
+    }
+
+    /// Set if the engine takes images.
+    pub fn vision(&self) -> Option<&Arc<Vision>> {
+        self.vision.as_ref()
     }
 
     /// Engine statistics; on a lender, only the block counts are set.

@@ -28,7 +28,7 @@ use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::{CudaDevice, Features, LendingOptions};
 use crate::device::{DeviceError, nvtx};
 use crate::engine::speculation::{Drafter, SpeculationConfig};
-use crate::engine::{Engine, EngineConfig, LogitTap, Parts};
+use crate::engine::{Engine, EngineConfig, ImageParts, LogitTap, Parts};
 use crate::kv::groups::LocalGroups;
 use crate::kv::leases::Leases;
 use crate::kv::pool::KvPool;
@@ -39,6 +39,7 @@ use crate::model::config::ModelConfig;
 use crate::model::share::{Layout, LayoutError, Share};
 use crate::model::stream::{ChunkSource, WeightStream};
 use crate::model::transformer::{LoadError, Transformer};
+use crate::model::vision::Vision;
 use crate::model::weights::WeightSource;
 use crate::parallel::{Ending, Leader};
 use crate::prefix::locator::ClusterLocator;
@@ -213,6 +214,8 @@ pub struct ModelParts {
     pub speculation: SpeculationConfig,
     /// A smaller model that proposes tokens.
     pub draft: Option<Box<ModelParts>>,
+    /// Without it, the node takes no images.
+    pub vision: Option<Arc<Vision>>,
     /// Maximum context length, in tokens.
     pub max_model_len: usize,
     /// Maximum number of queued requests.
@@ -322,6 +325,7 @@ impl ModelParts {
             schedule,
             speculation: SpeculationConfig::default(),
             draft: None,
+            vision: None,
             max_waiting: 1,
             tap: None,
             progress: Box::new(drop),
@@ -390,6 +394,7 @@ pub(super) struct Loaded<D: EngineDevice> {
     /// The pool of whole rBlocks: `pool`, or the view of all ranks' pools.
     pub whole: Arc<KvPool>,
     pub drafter: Option<Box<dyn Drafter>>,
+    pub images: Option<ImageParts>,
     pub leader: Option<Leader<D>>,
     /// If several ranks lend and borrow: the pools of all, and the leader's part of a block.
     pub pools: Option<(RankPools, BlockPart)>,
@@ -412,6 +417,7 @@ impl Node {
     /// Like [`engine`](Self::engine), but on device type `D` regardless of `model.device`.
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
+        model.make_room_for_images();
         model.check_pool(&model.config, model.kv_bytes)?;
         let sockets = Sockets::open(config, model.lends_host_tier(config))?;
         nvtx::open();
@@ -426,6 +432,7 @@ impl Node {
             transformer.reserve_halves(&mut device)?;
         }
         let drafter = super::draft::load::<D>(config.pin, &mut model)?;
+        let images = super::tower::load(config.pin, &mut device, &model);
         let bytes = model.pool_bytes(&shape, transformer.groups().local(&shape));
         let pool = Arc::new(device.warm_pool(&mut transformer, &model, shape, bytes)?);
         let (instance, block_fingerprint, whole) = (new_instance(), fingerprint, pool.clone());
@@ -438,6 +445,7 @@ impl Node {
             block_fingerprint,
             whole,
             drafter,
+            images,
             leader: None,
             pools: None,
         };
@@ -448,7 +456,19 @@ impl Node {
         config: &NodeConfig,
         model: ModelParts,
         mut sockets: Sockets,
-        Loaded { device, transformer, pool, fingerprint, instance, block_fingerprint, whole, drafter, leader, pools }: Loaded<D>,
+        Loaded {
+            device,
+            transformer,
+            pool,
+            fingerprint,
+            instance,
+            block_fingerprint,
+            whole,
+            drafter,
+            images,
+            leader,
+            pools,
+        }: Loaded<D>,
     ) -> Result<Self, NodeError> {
         let (host_listeners, cache_listeners) = (sockets.host_creditors.take(), std::mem::take(&mut sockets.cache));
         if let Some(buffers) = device.inbox_allocator().filter(|_| config.rdma.require_gpu_direct) {
@@ -494,6 +514,7 @@ impl Node {
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
         let sizes = Sizes::of(&shape, &transformer.config().layer_attention(0).heads);
+        let vision = images.as_ref().map(|images| images.vision.clone());
         let parts = Parts {
             device,
             model: transformer,
@@ -506,12 +527,13 @@ impl Node {
             control: Box::new(assembly.link.clone()),
             tap: model.tap,
             drafter,
+            images,
             leader,
         };
         let running = Engine::start(engine_config, parts)?;
         let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
-        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, ..node })
+        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node })
     }
 
     /// Starts a node that only lends `bytes` of memory.

@@ -6,7 +6,7 @@ use super::page_tables::{PageTables, Piece};
 use crate::codec::{Result, ensure};
 use crate::kv::groups::LocalGroups;
 use crate::kv::rblock::KvRun;
-use crate::kv::step::{AttnSeq, CHOSEN, GroupInput, RowSlot, StepInput};
+use crate::kv::step::{AttnSeq, CHOSEN, GroupInput, RowSlot, StepImages, StepInput};
 
 /// What a follower can compute.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +14,7 @@ pub struct Limits {
     pub rows: usize,
     pub logits: usize,
     pub vocab: usize,
+    pub hidden: usize,
     /// Tokens may be placeholders for those that the device has sampled last.
     pub placeholders: bool,
     pub positions: usize,
@@ -23,13 +24,14 @@ pub struct Limits {
 }
 
 /// An owned [`StepInput`].
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Step {
     tokens: Vec<u32>,
     decoding: u32,
     logit_rows: Vec<u32>,
     /// Group 0, then the local groups.
     groups: Vec<GroupInput>,
+    images: StepImages,
 }
 
 /// A [`Step`] with its page tables as changes to earlier ones.
@@ -39,6 +41,7 @@ pub(super) struct PackedStep {
     decoding: u32,
     logit_rows: Vec<u32>,
     groups: Vec<PackedGroup>,
+    images: StepImages,
 }
 
 /// The arrays hold the fields of a [`RowSlot`] and of an [`AttnSeq`].
@@ -56,13 +59,19 @@ pub(super) fn pack(step: &StepInput<'_>, tables: &mut PageTables) -> PackedStep 
         runs: tables.pack(index, seqs, runs),
     };
     let groups = step.groups().enumerate().map(group).collect();
-    PackedStep { tokens: step.tokens.into(), decoding: step.decoding, logit_rows: step.logit_rows.into(), groups }
+    PackedStep {
+        tokens: step.tokens.into(),
+        decoding: step.decoding,
+        logit_rows: step.logit_rows.into(),
+        groups,
+        images: step.images.clone(),
+    }
 }
 
 impl Step {
     /// Accepts only a step that stays within `limits`.
     pub fn unpack(step: PackedStep, limits: &Limits, tables: &mut PageTables) -> Result<Self> {
-        let (rows, PackedStep { tokens, decoding, logit_rows, groups }) = (step.tokens.len(), step);
+        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images }) = (step.tokens.len(), step);
         ensure(rows <= limits.rows && logit_rows.len() <= limits.logits, "a step has too many rows")?;
         ensure(groups.len() == 1 + limits.local_groups.inputs(), "a step has the wrong number of layer groups")?;
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;
@@ -73,6 +82,8 @@ impl Step {
         ensure(tokens.iter().all(is_known), "a token is outside the vocabulary")?;
         let is_ascending = logit_rows.is_sorted_by(|a, b| a < b);
         ensure(is_ascending && logit_rows.iter().all(|row| (*row as usize) < rows), "logit rows are not in the step")?;
+        let values = images.rows.len() * images.levels(limits.hidden).max(1) * limits.hidden;
+        ensure(images.fits(rows) && images.embeddings.len() == values, "the images do not match the step")?;
         let unpack =
             |(index, packed): (_, PackedGroup)| group(tables.unpack(index, &packed.runs)?, packed, rows, limits);
         let groups = groups.into_iter().enumerate().map(unpack).collect::<Result<Vec<_>>>()?;
@@ -80,11 +91,11 @@ impl Step {
             let is_whole = |seq: &AttnSeq| [blocks, 2 * blocks].contains(&(seq.runs as usize));
             ensure(groups[1].seqs.iter().all(is_whole), "a recurrent state has the wrong size")?;
         }
-        Ok(Self { tokens, decoding, logit_rows, groups })
+        Ok(Self { tokens, decoding, logit_rows, groups, images })
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, decoding, logit_rows, groups, .. } = self;
+        let Self { tokens, decoding, logit_rows, groups, images } = self;
         let GroupInput { slots, seqs, runs } = &groups[0];
         StepInput {
             tokens,
@@ -95,6 +106,7 @@ impl Step {
             eager: false,
             logit_rows,
             local_groups: &groups[1..],
+            images,
         }
     }
 }
@@ -134,6 +146,7 @@ mod tests {
         rows: 8,
         logits: 2,
         vocab: 100,
+        hidden: 2,
         placeholders: true,
         positions: 64,
         blocks: 6,
@@ -150,7 +163,8 @@ mod tests {
         };
         let mut state = GroupInput::default();
         state.add_state(seq, 4..6, std::iter::empty());
-        Step { tokens: vec![CHOSEN | 1, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state] }
+        let images = StepImages { rows: vec![1], embeddings: vec![0.5; 4], ..StepImages::default() };
+        Step { tokens: vec![CHOSEN | 1, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state], images }
     }
 
     fn encoded() -> Vec<u8> {
@@ -171,6 +185,7 @@ mod tests {
             Limits { logits: 1, ..LIMITS },
             Limits { placeholders: false, ..LIMITS },
             Limits { vocab: 99, ..LIMITS },
+            Limits { hidden: 3, ..LIMITS },
             Limits { positions: 16, ..LIMITS },
             Limits { blocks: 5, ..LIMITS },
             Limits { block_tokens: 15, ..LIMITS },

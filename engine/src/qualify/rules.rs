@@ -21,7 +21,7 @@ pub const KERNEL_FEATURES: Features = Features::of(&[
 ]);
 
 /// The features of use to a node that runs one request at a time and has no peers.
-pub const SOLO_FEATURES: Features = KERNEL_FEATURES.with(F::Speculation);
+pub const SOLO_FEATURES: Features = KERNEL_FEATURES.with(F::Speculation).with(F::Images);
 
 /// The features that are used only where they are faster than their fallback.
 const TIMED: Features = Features::of(&[
@@ -41,7 +41,7 @@ pub fn reserved_sms(gpu: &Properties) -> usize {
 /// The features that the check of `feature` runs with, as far as they are on.
 pub(super) fn builds_on(feature: Feature) -> Features {
     Features::of(match feature {
-        F::Kernels | F::Graphs | F::GpuRepack | F::Fp8Experts | F::Nccl => &[],
+        F::Kernels | F::Graphs | F::GpuRepack | F::Fp8Experts | F::Nccl | F::Images => &[],
         F::QuantizedGemm | F::ChunkedDelta | F::Speculation | F::SharedPrefixes | F::Copies => &[F::Graphs],
         F::TiledExperts | F::Fp8ExpertGemm => &[F::Graphs, F::Fp8Experts],
         F::DirectExchanges => &[F::Graphs],
@@ -89,5 +89,6 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::SharedPrompts => on.has(F::Copies),
         F::ReservedSms => is_hopper && on.has(F::DirectExchanges),
         F::Nccl => subject.layout.ranks() > 1,
+        F::Images => subject.tower.is_some(),
     }
 }

@@ -8,6 +8,7 @@ use crate::kv::rblock::KvDtype;
 use crate::model::config::ModelConfig;
 use crate::model::params::possible_params;
 use crate::model::share::{Layout, LayoutError, Partition};
+use crate::model::vision::TowerConfig;
 use crate::model::weights::{Param, WeightSource};
 use crate::model::{hf, synth};
 
@@ -30,6 +31,7 @@ pub struct Subject {
     pub rank_config: ModelConfig,
     /// The format in which each parameter reaches the device. The first expert of a layer stands for all.
     pub formats: Vec<(Param, Format)>,
+    pub tower: Option<TowerConfig>,
     pub layout: Layout,
     pub kv_dtype: KvDtype,
     pub math: Math,
@@ -47,6 +49,7 @@ impl Subject {
             config: config.clone(),
             rank_config: config.clone(),
             formats,
+            tower: None,
             layout: Layout::SINGLE,
             kv_dtype: KvDtype::Bf16,
             math: Math::Fast,

@@ -8,7 +8,7 @@ mod python;
 
 use std::borrow::Cow;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use minijinja::value::{Kwargs, Rest, Value as Jinja, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, FormatStyle, Output, State, format_filter};
@@ -41,6 +41,8 @@ struct Shared {
     source: String,
     /// Template variables for special tokens: `bos_token`, `eos_token`, etc.
     special: Map<String, Value>,
+    /// See [`ChatTemplate::needs_parts`].
+    needs_parts: OnceLock<bool>,
 }
 
 impl ChatTemplate {
@@ -136,7 +138,7 @@ impl ChatTemplate {
                 )
                 .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
-        Ok(Self { shared: Arc::new(Shared { environment, source, special }) })
+        Ok(Self { shared: Arc::new(Shared { environment, source, special, needs_parts: OnceLock::new() }) })
     }
 
     /// Compiles `template` with this template's special tokens.

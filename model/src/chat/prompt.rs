@@ -1,7 +1,7 @@
 //! Tokenizes a chat. Special tokens written by the template are encoded as such; the same strings inside messages are
 //! encoded as plain text.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::ChatTemplate;
 use crate::error::{ModelError, Result};
@@ -19,6 +19,22 @@ pub struct Chat {
     /// Extra template variables, e.g. `enable_thinking`.
     pub variables: Map<String, Value>,
     pub ending: Ending,
+}
+
+impl Chat {
+    /// The chat with a [`MARK`] before each special token in it; `None` if it has none.
+    pub(crate) fn escaped(&self, tokenizer: &Tokenizer) -> Option<Self> {
+        let has_special = |value: &Value| any_string(value, &|text| tokenizer.contains_special(text));
+        let lists = [Some(&self.messages), self.tools.as_ref(), self.documents.as_ref()];
+        let mark = |value: &Value| map_strings(value, &|text| tokenizer.mark_specials(text));
+        lists.into_iter().flatten().flatten().chain(self.variables.values()).any(has_special).then(|| Self {
+            messages: self.messages.iter().map(mark).collect(),
+            tools: self.tools.as_ref().map(|tools| tools.iter().map(mark).collect()),
+            documents: self.documents.as_ref().map(|documents| documents.iter().map(mark).collect()),
+            variables: self.variables.iter().map(|(name, value)| (name.clone(), mark(value))).collect(),
+            ending: self.ending,
+        })
+    }
 }
 
 /// How a prompt ends.
@@ -40,28 +56,32 @@ pub struct Prompt {
     pub tokens: Vec<u32>,
 }
 
+impl Prompt {
+    /// Tokenizes the `text` of a chat that may have been [escaped](Chat::escaped).
+    pub(crate) fn encode(
+        tokenizer: &Tokenizer,
+        text: String,
+        is_escaped: bool,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> Result<Self> {
+        Ok(match is_escaped {
+            true => {
+                Self { tokens: tokenizer.encode_marked(purpose, &text, add_special)?, text: text.replace(MARK, "") }
+            }
+            false => Self { tokens: tokenizer.encode_for(purpose, &text, add_special)?, text },
+        })
+    }
+}
+
 impl ChatTemplate {
     /// Renders and tokenizes `chat`. `add_special` also adds the tokenizer's BOS token, which most templates write
     /// themselves.
     ///
     /// A template may reject the messages, e.g. two in a row with the same role; the error carries its message.
     pub fn prompt(&self, tokenizer: &Tokenizer, chat: &Chat, add_special: bool, purpose: Purpose) -> Result<Prompt> {
-        let has_special = |value: &Value| any_string(value, &|text| tokenizer.contains_special(text));
-        let lists = [Some(&chat.messages), chat.tools.as_ref(), chat.documents.as_ref()];
-        if !lists.into_iter().flatten().flatten().chain(chat.variables.values()).any(has_special) {
-            let text = self.text(chat)?;
-            return Ok(Prompt { tokens: tokenizer.encode_for(purpose, &text, add_special)?, text });
-        }
-        let mark = |value: &Value| map_strings(value, &|text| tokenizer.mark_specials(text));
-        let marked = Chat {
-            messages: chat.messages.iter().map(mark).collect(),
-            tools: chat.tools.as_ref().map(|tools| tools.iter().map(mark).collect()),
-            documents: chat.documents.as_ref().map(|documents| documents.iter().map(mark).collect()),
-            variables: chat.variables.iter().map(|(name, value)| (name.clone(), mark(value))).collect(),
-            ending: chat.ending,
-        };
-        let text = self.text(&marked)?;
-        Ok(Prompt { tokens: tokenizer.encode_marked(purpose, &text, add_special)?, text: text.replace(MARK, "") })
+        let escaped = chat.escaped(tokenizer);
+        Prompt::encode(tokenizer, self.text(escaped.as_ref().unwrap_or(chat))?, escaped.is_some(), add_special, purpose)
     }
 
     /// Renders `chat` without tokenizing it.
@@ -69,7 +89,9 @@ impl ChatTemplate {
         let mut variables = chat.variables.clone();
         variables.insert("documents".into(), chat.documents.clone().map_or(Value::Null, Value::Array));
         let add_generation_prompt = chat.ending == Ending::GenerationPrompt;
-        let mut text = self.render_with(&chat.messages, chat.tools.as_deref(), add_generation_prompt, &variables)?;
+        let in_parts = self.needs_parts().then(|| chat.messages.iter().map(with_parts).collect::<Vec<_>>());
+        let messages = in_parts.as_deref().unwrap_or(&chat.messages);
+        let mut text = self.render_with(messages, chat.tools.as_deref(), add_generation_prompt, &variables)?;
         if chat.ending == Ending::ContinueMessage {
             let last = chat.messages.last().and_then(|message| message["content"].as_str()).unwrap_or_default().trim();
             let end = text.rfind(last).filter(|_| !last.is_empty()).map(|at| at + last.len());
@@ -80,6 +102,21 @@ impl ChatTemplate {
         }
         Ok(text)
     }
+
+    /// Some templates of multimodal models show a message's content only if it is a list of parts.
+    fn needs_parts(&self) -> bool {
+        let message = json!({"role": "user", "content": "@probe"});
+        let shows = |message: Value| self.render(&[message], None, true).is_ok_and(|text| text.contains("@probe"));
+        *self.shared.needs_parts.get_or_init(|| !shows(message.clone()) && shows(with_parts(&message)))
+    }
+}
+
+fn with_parts(message: &Value) -> Value {
+    let mut message = message.clone();
+    if let Some(content) = message.get_mut("content").filter(|content| content.is_string()) {
+        *content = json!([{"type": "text", "text": content.take()}]);
+    }
+    message
 }
 
 /// Returns true if `predicate` holds for any string in `value`, including object keys.

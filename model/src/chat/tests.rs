@@ -116,3 +116,11 @@ fn values_behave_as_in_python() {
         assert_eq!(render(template), text, "{template}");
     }
 }
+
+#[test]
+fn a_template_that_reads_only_parts_is_given_parts() {
+    let source = "{% for m in messages %}{% for part in m.content %}{{ part.text }}{% endfor %};{% endfor %}";
+    let messages = vec![json!({"role": "user", "content": "a"}), json!({"role": "assistant", "content": "b"})];
+    let template = ChatTemplate::new("test", source, Map::new()).unwrap();
+    assert_eq!(template.text(&Chat { messages, ..Chat::default() }).unwrap(), "a;b;");
+}

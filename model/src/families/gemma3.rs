@@ -1,6 +1,7 @@
 //! Gemma 3: norms before and after each block, GeGLU, and sliding windows with their own RoPE.
 
 use super::*;
+use crate::config::Bidirectional;
 
 pub(super) const GEMMA3: Description = Description {
     family: Family::Gemma3,
@@ -44,7 +45,7 @@ pub(super) const GEMMA3: Description = Description {
             .nullable(if is_public { "sliding_window_pattern" } else { "_sliding_window_pattern" }, MAX_LAYERS)?;
         config.model.windows = reader.periodic_windows(period.unwrap_or(6))?;
         config.model.attention.scale = reader.positive("query_pre_attn_scalar", 256.0)?.powf(-0.5) as f32;
-        config.model.extras.norm_offset = 1.0;
+        (config.model.extras.norm_offset, config.model.extras.bidirectional) = (1.0, Bidirectional::AllLayers);
         gemma(reader, config)
     },
     ..BASE

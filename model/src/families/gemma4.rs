@@ -2,7 +2,7 @@
 
 use super::gemma3::{GEMMA3, gemma};
 use super::*;
-use crate::config::{Extras, Mixture, TokenInputs};
+use crate::config::{Bidirectional, Extras, Mixture, TokenInputs};
 use crate::device::AttentionShape;
 use crate::device::experts::Gating;
 use crate::fields::{Fields, show};
@@ -106,10 +106,14 @@ fn windows(reader: &Reader<'_>) -> Result<Vec<Option<u32>>> {
 
 /// `heads` describes the sliding-window layers; `windows` has one entry per layer.
 fn extras(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>], vocab: usize) -> Result<Extras> {
-    if fields.string("use_bidirectional_attention")? == Some("all") {
-        let problem = "\"all\" is not supported: only causal attention is implemented";
-        return Err(fields.error("use_bidirectional_attention", problem));
-    }
+    let bidirectional = match fields.string("use_bidirectional_attention")? {
+        Some("all") => {
+            let problem = "\"all\" is not supported: only causal attention is implemented for text";
+            return Err(fields.error("use_bidirectional_attention", problem));
+        }
+        Some("vision") => Bidirectional::SlidingLayers,
+        _ => Bidirectional::Never,
+    };
     let layers = windows.len();
     let shared_kv = fields.count_or_zero("num_kv_shared_layers", MAX_LAYERS)?.unwrap_or(0);
     let kv_windows = windows.get(..layers.saturating_sub(shared_kv)).unwrap_or_default();
@@ -125,6 +129,7 @@ fn extras(fields: &Fields<'_>, heads: AttentionShape, windows: &[Option<u32>], v
         wide_ffn: fields.bool("use_double_wide_mlp")?.unwrap_or(false),
         logit_cap: fields.positive("final_logit_softcapping")?.map(|cap| cap as f32),
         token_inputs: per_layer_inputs(fields, vocab)?,
+        bidirectional,
         ..Extras::default()
     })
 }
@@ -223,6 +228,8 @@ fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
         "global_head_dim": reader.count("global_head_dim", MAX_HEAD_DIM)?,
         "attention_k_eq_v": windows[..kv_layers].iter().position(Option::is_none).is_some_and(|layer| !has_v(layer)),
         "vocab_size_per_layer_input": table.and_then(|table| table.dims.get(1)),
+        // No key holds this. The published models have it unless they have per-layer inputs.
+        "use_bidirectional_attention": table.is_none().then_some("vision"),
         "enable_moe_block": reader.is_set("expert_count"),
     }))
 }

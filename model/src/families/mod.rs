@@ -31,7 +31,7 @@ use crate::rope::RopeScaling;
 use crate::safetensors::{ExpertTensors, Naming};
 use crate::weights::LayerParam as P;
 pub(crate) use reader::Reader;
-use rope::QUERY_SCALING_FIELDS;
+use rope::{MULTIMODAL_ROPE_FIELDS, QUERY_SCALING_FIELDS};
 
 /// Sanity limit on the number of layers.
 pub(crate) const MAX_LAYERS: usize = 4096;
@@ -134,6 +134,8 @@ pub(crate) static ALL: &[Description] = &[
     qwen::QWEN2,
     qwen::QWEN3,
     qwen::QWEN3_MOE,
+    qwen::QWEN3_VL,
+    qwen::QWEN3_VL_MOE,
     qwen3_5::QWEN3_NEXT,
     qwen3_5::QWEN3_5,
     qwen3_5::QWEN3_5_MOE,

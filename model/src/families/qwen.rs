@@ -1,4 +1,4 @@
-//! Qwen2, Qwen2.5 and Qwen3.
+//! Qwen2, Qwen2.5, Qwen3 and Qwen3-VL.
 
 use super::*;
 
@@ -57,6 +57,36 @@ pub(super) const QWEN3_MOE: Description = Description {
     },
     ..QWEN2
 };
+
+pub(super) const QWEN3_VL: Description = Description {
+    names: &[("qwen3_vl_text", "Qwen3VLForCausalLM")],
+    rope_fields: MULTIMODAL_ROPE_FIELDS,
+    defaults: &[("num_key_value_heads", 32.0), ("head_dim", 128.0), ("rope_theta", 5e5)],
+    gguf_names: &["qwen3vl"],
+    gguf_keys: &[VL_KEYS],
+    describe: |reader| with_rope_axes(reader, (QWEN3.describe)(reader)?),
+    ..QWEN3
+};
+
+pub(super) const QWEN3_VL_MOE: Description = Description {
+    names: &[("qwen3_vl_moe_text", "Qwen3VLMoeForCausalLM")],
+    rope_fields: MULTIMODAL_ROPE_FIELDS,
+    defaults: &[("num_key_value_heads", 16.0), ("rope_theta", 5e5), ("norm_topk_prob", 1.0)],
+    gguf_names: &["qwen3vlmoe"],
+    gguf_keys: &[VL_KEYS],
+    describe: |reader| {
+        reader.require("norm_topk_prob", true)?;
+        with_rope_axes(reader, (QWEN3_MOE.describe)(reader)?)
+    },
+    ..QWEN3_MOE
+};
+
+const VL_KEYS: &[GgufKey] = &[("", "rope.dimension_sections"), ("", "n_deepstack_layers")];
+
+fn with_rope_axes(reader: &Reader<'_>, mut config: ParsedConfig) -> Result<ParsedConfig> {
+    config.model.extras.rope_axes = reader.rope_axes(&config.model.rope, [20, 20])?;
+    Ok(config)
+}
 
 fn window(reader: &Reader<'_>) -> Result<Option<u32>> {
     let is_used = reader.flag("use_sliding_window")?;

@@ -8,8 +8,7 @@ pub(super) const QWEN3_5: Description = Description {
     names: &[("qwen3_5_text", "Qwen3_5ForCausalLM")],
     // The state is f32 whatever `mamba_ssm_dtype` says.
     fields: &[&["mamba_ssm_dtype"]],
-    // Multimodal RoPE is plain RoPE for text.
-    rope_fields: &["mrope_section", "mrope_interleaved"],
+    rope_fields: MULTIMODAL_ROPE_FIELDS,
     defaults: &[
         ("head_dim", 256.0),
         ("partial_rotary_factor", 0.25),
@@ -71,7 +70,6 @@ const KEYS: &[GgufKey] = &[
     ("", "ssm.inner_size"),
     ("", "full_attention_interval"),
     ("", "nextn_predict_layers"),
-    // Multimodal RoPE is plain RoPE for text.
     ("", "rope.dimension_sections"),
 ];
 
@@ -105,6 +103,7 @@ fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
     config.model.mixers =
         is_recurrent.into_iter().map(|is_recurrent| if is_recurrent { delta } else { attention }).collect();
     (config.model.extras.norm_offset, config.params.qk_norm) = (1.0, true);
+    config.model.extras.rope_axes = reader.rope_axes(&config.model.rope, [11, 10])?;
     config.params.delta_rates = reader.is_gguf();
     Ok(config)
 }

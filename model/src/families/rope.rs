@@ -3,7 +3,7 @@
 use super::{MAX_DIM, Reader};
 use crate::device::{QueryScaling, Rope};
 use crate::error::Result;
-use crate::fields::Fields;
+use crate::fields::{Fields, show};
 use crate::rope::{self, RopeScaling};
 use crate::{gguf, hf};
 
@@ -89,6 +89,25 @@ impl<'a> Reader<'a> {
         Ok(rope::resolve(theta.unwrap_or(default_theta), dims, &scaling, false))
     }
 
+    /// The axis of each pair of interleaved multimodal RoPE, whose fields are [`MULTIMODAL_ROPE_FIELDS`]. The pairs take
+    /// turns among time, height and width, until height and width have their sections, which are `default` if the file
+    /// has none.
+    pub fn rope_axes(&self, rope: &Rope, default: [u64; 2]) -> Result<Vec<u8>> {
+        let name = if self.is_gguf() { "rope.dimension_sections" } else { "mrope_section" };
+        let sections = match self.rope_fields()?.and_then(|fields| Some((fields.raw(name)?, fields))) {
+            None => default,
+            Some((list, fields)) => match [1, 2].map(|axis| list[axis].as_u64()) {
+                [Some(height), Some(width)] => [height, width],
+                _ => return Err(fields.error(name, format!("expected three integers, found {}", show(list)))),
+            },
+        };
+        let axis = |pair: usize| match pair % 3 {
+            axis @ 1.. if (pair as u64) / 3 < sections[axis - 1] => axis as u8,
+            _ => 0,
+        };
+        Ok((0..rope.inv_freq.len()).map(axis).collect())
+    }
+
     /// Llama 4's query scaling, whose fields are [`QUERY_SCALING_FIELDS`]. `gguf_beta` applies to a GGUF file without
     /// the key; 0 turns the scaling off.
     pub fn query_scaling(&self, gguf_beta: f64) -> Result<Option<QueryScaling>> {
@@ -103,4 +122,5 @@ impl<'a> Reader<'a> {
     }
 }
 
+pub const MULTIMODAL_ROPE_FIELDS: &[&str] = &["mrope_section", "mrope_interleaved"];
 pub const QUERY_SCALING_FIELDS: &[&str] = &["llama_4_scaling_beta", "max_position_embeddings"];

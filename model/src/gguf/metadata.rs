@@ -146,7 +146,7 @@ impl Reader<'_> {
 }
 
 /// A value that no field can have, such as NaN or a huge array, becomes a string that describes it.
-fn to_json(value: Value<'_>) -> Json {
+pub(crate) fn to_json(value: Value<'_>) -> Json {
     let scalar = |value: Value<'_>| match value {
         Value::U64(n) => n.into(),
         Value::I64(n) => n.into(),

@@ -18,6 +18,7 @@ mod tests;
 
 pub use config::{GgufConfig, read_config, read_sampling, supported};
 pub(crate) use config::{id as token_id, token_type};
+pub(crate) use metadata::to_json;
 pub use parse::{Array, Gguf, Tensor, Value, parse};
 pub use source::GgufWeights;
 

@@ -12,7 +12,7 @@ use crate::config::{Family, Mixer};
 use crate::device::cpu::reference::dequantize;
 use crate::device::cpu::{CpuDevice, CpuOptions, Math};
 use crate::device::tensor::DType;
-use crate::device::{AttnSeq, DeltaShape, RowSlot, StepInput};
+use crate::device::{AttnSeq, DeltaShape, RowSlot, StepImages, StepInput};
 use crate::hook::LocalOnly;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun};
@@ -46,6 +46,7 @@ fn logits(files: &ModelFiles) -> Vec<f32> {
         eager: false,
         logit_rows: &(0..TOKENS).collect::<Vec<_>>(),
         local_groups: &[],
+        images: StepImages::NONE,
     };
     let local_groups = &groups.unscheduled(&step, pool.blocks(), 0..1);
     model.forward(&mut device, &pool, &StepInput { local_groups, ..step }, &mut LocalOnly).unwrap();

@@ -14,6 +14,10 @@ const MULTIMODAL: &[(&str, &str)] = &[
     ("gemma4_unified", "Gemma4UnifiedForConditionalGeneration"),
     ("qwen3_5", "Qwen3_5ForConditionalGeneration"),
     ("qwen3_5_moe", "Qwen3_5MoeForConditionalGeneration"),
+    ("qwen3_vl", "Qwen3VLForConditionalGeneration"),
+    ("qwen3_vl_moe", "Qwen3VLMoeForConditionalGeneration"),
+    ("idefics3", "Idefics3ForConditionalGeneration"),
+    ("smolvlm", "SmolVLMForConditionalGeneration"),
     ("kimi_k25", "KimiK25ForConditionalGeneration"),
 ];
 
@@ -26,13 +30,10 @@ pub fn supported() -> impl Iterator<Item = &'static (&'static str, &'static str)
 pub fn read<'a>(root: &Fields<'a>) -> Result<(&'static Description, Option<Fields<'a>>)> {
     let class = architecture(root)?;
     let kind = root.string("model_type")?;
-    let Some((kind, _)) =
-        MULTIMODAL.iter().find(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of))
-    else {
+    if !MULTIMODAL.iter().any(|(name, of)| kind == Some(*name) || kind.is_none() && class == Some(*of)) {
         return Ok((family(root, class)?, None));
-    };
+    }
     let text = root.required("text_config", root.object("text_config")?)?;
-    tracing::info!("{kind} is multimodal; serving only its language model");
     Ok((family(&text, None)?, Some(text)))
 }
 

@@ -20,12 +20,13 @@ use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{SafetensorsWeights, has_lm_head};
 use crate::tokenizer::Tokenizer;
+use crate::vision::{PROCESSOR_FILES, Vision, is_mmproj};
 use crate::weights::{Param, WeightSource};
 
 pub use sentence_transformers::EmbeddingConfig;
 
-/// The files of a Hugging Face directory that [`open`] reads, other than the tokenizer and the weights.
-pub const METADATA_FILES: [&str; 11] = [
+/// The files of a Hugging Face directory that are read, other than the tokenizer and the weights.
+pub const METADATA_FILES: [&str; 13] = [
     "config.json",
     "generation_config.json",
     "hf_quant_config.json",
@@ -37,6 +38,8 @@ pub const METADATA_FILES: [&str; 11] = [
     "config_sentence_transformers.json",
     "sentence_bert_config.json",
     "1_Pooling/config.json",
+    PROCESSOR_FILES[0],
+    PROCESSOR_FILES[1],
 ];
 /// The first of these that exists is the tokenizer.
 pub const TOKENIZER_FILES: [&str; 2] = ["tokenizer.json", "tiktoken.model"];
@@ -51,12 +54,16 @@ pub struct ModelFiles {
     pub weights: Arc<dyn WeightSource>,
     pub tokenizer: Option<Tokenizer>,
     pub chat: Option<ChatTemplate>,
+    /// The directory or the GGUF file; empty for a model that has no files.
+    pub path: PathBuf,
     /// The file or directory name without extension; `org/name` for a snapshot in the Hugging Face cache.
     pub name: String,
     /// Sampling defaults recommended by the model's author.
     pub generation: GenerationDefaults,
     /// Set for an embedding model.
     pub embedding: Option<EmbeddingConfig>,
+    /// The tower, if the caller has [opened](crate::vision::open) it.
+    pub vision: Option<Arc<Vision>>,
 }
 
 impl ModelFiles {
@@ -64,7 +71,19 @@ impl ModelFiles {
     pub(crate) fn new(name: String, parsed: ParsedConfig, weights: Arc<dyn WeightSource>) -> Self {
         let ParsedConfig { model, params, scaling } = parsed;
         let generation = GenerationDefaults::default();
-        Self { config: model, params, scaling, weights, tokenizer: None, chat: None, name, generation, embedding: None }
+        Self {
+            config: model,
+            params,
+            scaling,
+            weights,
+            tokenizer: None,
+            chat: None,
+            name,
+            generation,
+            embedding: None,
+            vision: None,
+            path: PathBuf::new(),
+        }
     }
 
     /// Returns the chat template, or an error if the model has none.
@@ -88,7 +107,7 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
         let is = |extension: &str| file.extension().is_some_and(|e| e.eq_ignore_ascii_case(extension));
         safetensors |= is("safetensors");
         // Count a split model once, by its first file.
-        if is("gguf") && split_part(&file).is_none_or(|part| part.index == 1) {
+        if is("gguf") && !is_mmproj(&file) && split_part(&file).is_none_or(|part| part.index == 1) {
             files.push(file);
         }
     }
@@ -172,7 +191,14 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         false => Arc::new(NoWeights),
     };
     let generation = generation.as_ref().map(hf::parse_generation).transpose()?.unwrap_or_default();
-    Ok(ModelFiles { tokenizer, chat, generation, embedding, ..ModelFiles::new(name(dir), parsed, weights) })
+    Ok(ModelFiles {
+        tokenizer,
+        chat,
+        generation,
+        embedding,
+        path: dir.into(),
+        ..ModelFiles::new(name(dir), parsed, weights)
+    })
 }
 
 /// All files of the GGUF model that `path` is a part of, in order.
@@ -218,9 +244,11 @@ fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
         weights,
         tokenizer,
         chat,
+        path: path.into(),
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
         embedding: config.is_embedding.then(EmbeddingConfig::default),
+        vision: None,
     })
 }
 

@@ -15,6 +15,8 @@ pub struct Attention<D: Device> {
     /// Layout of the fused QKV row. A KV-sharing layer has no KV heads.
     row: AttentionShape,
     window: Option<u32>,
+    /// See [`Bidirectional`](crate::config::Bidirectional).
+    is_bidirectional: bool,
     rope: usize,
     kv: KvLayer,
     pooled: Option<usize>,
@@ -60,6 +62,7 @@ impl<D: Device> Attention<D> {
             heads,
             row,
             window,
+            is_bidirectional: config.is_bidirectional(layer),
             rope,
             kv: loader.groups.kv(layer),
             pooled: loader.groups.pooled_index(layer),
@@ -108,6 +111,9 @@ impl<D: Device> Attention<D> {
         pass.send(self.pooled, qkv);
         let (_attention, [o, lse]) = (range(c"attention"), kept.get(self.partial));
         pass.device.attention(&self.heads, self.window, self.kv, pass.pool, qkv, o, lse);
+        for span in pass.images.spans.iter().filter(|_| self.is_bidirectional) {
+            pass.device.attend_ahead(&self.heads, span.clone(), self.kv, pass.pool, qkv, o, lse);
+        }
     }
 
     pub(super) fn finish(&self, pass: &mut MixerPass<'_, D, impl LayerHook<D>>, kept: &mut Buffers<D>) -> Slot {

@@ -4,8 +4,8 @@ mod attention;
 mod delta;
 mod latent;
 
-use crate::device::Device;
 use crate::device::nvtx::range;
+use crate::device::{Device, StepImages};
 use crate::hook::LayerHook;
 use crate::kv::pool::KvPool;
 
@@ -29,6 +29,7 @@ pub(super) struct MixerPass<'a, D: Device, H> {
     pub pool: &'a KvPool,
     pub hook: &'a mut H,
     pub rows: usize,
+    pub images: &'a StepImages,
     /// No row has keys on a creditor.
     pub is_local: bool,
 }

@@ -1,5 +1,5 @@
-//! Fused expert tensors of gpt-oss. One tensor holds all experts of a layer, with gate and up features interleaved.
-//! Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are 16 bytes in `…_blocks` (two
+//! Fused expert tensors of gpt-oss and Qwen3-VL. One tensor holds all experts of a layer, in gpt-oss with gate and up
+//! features interleaved. Unquantized tensors are transposed (`[experts, in, out]`). In MXFP4, each 32 values are 16 bytes in `…_blocks` (two
 //! adjacent elements per byte) and one exponent in `…_scales`.
 
 use safetensors::Dtype;
@@ -34,7 +34,7 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return None };
     let (prefix, transposed) = match naming.experts {
-        ExpertTensors::Interleaved => ("mlp.experts", true),
+        ExpertTensors::Transposed | ExpertTensors::Interleaved => ("mlp.experts", true),
         ExpertTensors::Stacked(module) => (module, false),
         ExpertTensors::Separate(..) => return None,
     };
@@ -56,13 +56,14 @@ pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Optio
 
 pub(super) fn find(
     tensors: &Tensors<'_>,
+    layout: ExpertTensors,
     config: &ModelConfig,
     param: Param,
     (rows, ins): (usize, usize),
 ) -> Result<Option<RepackPlan>> {
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return Ok(None) };
-    let (expert, tensor, first, step, bias) = match param {
+    let (expert, tensor, part, parts, bias) = match param {
         P::ExpertGate(e) => (e, "gate_up_proj", 0, 2, false),
         P::ExpertUp(e) => (e, "gate_up_proj", 1, 2, false),
         P::ExpertDown(e) => (e, "down_proj", 0, 1, false),
@@ -75,7 +76,8 @@ pub(super) fn find(
     let name = |end: &str| format!("model.layers.{layer}.mlp.experts.{tensor}{end}");
     // Treat a bias as a matrix with one column.
     let (rows, ins) = if bias { (ins, 1) } else { (rows, ins) };
-    let outs = rows * step;
+    let outs = rows * parts;
+    let (first, step) = if layout == ExpertTensors::Interleaved { (part, parts) } else { (part * rows, 1) };
     let (values, exponents, used) = if bias {
         (tensors.required(&name("_bias"), &FLOATS, &[experts, outs])?, None, vec![name("_bias")])
     } else if let Some(values) = tensors.optional(&name(""), &FLOATS, &[experts, ins, outs])? {
@@ -88,10 +90,9 @@ pub(super) fn find(
     };
     let expert = expert as usize;
     let slice = ExpertSlice { expert, outs, first, step, rows, ins, values, exponents };
-    // Gate and up features are interleaved, so the parameter has no contiguous byte range. Assign it an equal share of
-    // the expert's bytes.
-    let (expert_len, len) = (values.len / experts, values.len / experts / step);
-    let start = expert * expert_len + first * len;
+    // The parameter has no contiguous byte range. Assign it an equal share of the expert's bytes.
+    let (expert_len, len) = (values.len / experts, values.len / experts / parts);
+    let start = expert * expert_len + part * len;
     let shape = if bias { (1, rows) } else { (rows, ins) };
     let (file, extent) = values.extent(slice.dtype(), shape, start..start + len);
     Ok(Some(RepackPlan { repack: Repack::FusedExpert(slice), file, extent, used }))

@@ -205,7 +205,7 @@ fn assign(
     mut params: OptionalParams,
 ) -> Result<Assigned> {
     let mut assigned = Assigned::default();
-    if found.keys().any(|name| name.starts_with("language_model.") || name.starts_with("model.language_model.")) {
+    if found.keys().any(|name| name != "lm_head.weight" && names::language_model_name(name).is_some()) {
         found =
             found.into_iter().filter_map(|(name, tensor)| Some((names::language_model_name(&name)?, tensor))).collect();
     }
@@ -214,10 +214,11 @@ fn assign(
         found = found.into_iter().map(|(name, tensor)| (format!("model.{name}"), tensor)).collect();
     }
     if let ExpertTensors::Separate(module, _) = params.naming.experts
-        && found.contains_key(&format!("model.layers.{}.{module}.gate_up_proj", config.layers - 1))
+        && let Some(down) = found.get(&format!("model.layers.{}.{module}.down_proj", config.layers - 1))
     {
         // This is how transformers holds the experts of every family, and how some checkpoints store them.
-        params.naming.experts = ExpertTensors::Stacked(module);
+        let is_transposed = down.shape.get(1).is_some_and(|&rows| rows != config.hidden);
+        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::Stacked(module) };
     }
     let kv_scales = |layer| scales::of_kv(files, &found, layer);
     assigned.kv_scales = (0..config.layers).map(kv_scales).collect();

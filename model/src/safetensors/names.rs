@@ -24,6 +24,8 @@ pub enum ExpertTensors {
     Separate(&'static str, [&'static str; 3]),
     /// `gate_up_proj [experts, 2 · ffn, hidden]` and `down_proj [experts, hidden, ffn]` in this module.
     Stacked(&'static str),
+    /// Like `Stacked("mlp.experts")`, with each expert's matrices transposed (Qwen3-VL).
+    Transposed,
     /// Transposed, with gate and up features interleaved (gpt-oss).
     Interleaved,
 }
@@ -126,7 +128,7 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> 
             format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
         }
         ExpertTensors::Stacked(module) => format!("model.layers.{layer}.{module}.{stacked}"),
-        ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
+        ExpertTensors::Transposed | ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
     }
 }
 
@@ -166,7 +168,7 @@ pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows:
 /// Maps a tensor name in a multimodal checkpoint to its name in a text-only one. Returns `None` for tensors outside the
 /// language model, such as the vision tower.
 pub fn language_model_name(name: &str) -> Option<String> {
-    if let Some(rest) = name.strip_prefix("model.language_model.") {
+    if let Some(rest) = name.strip_prefix("model.language_model.").or(name.strip_prefix("model.text_model.")) {
         return Some(format!("model.{rest}"));
     }
     name.strip_prefix("language_model.").or((name == "lm_head.weight").then_some(name)).map(str::to_owned)

@@ -81,7 +81,7 @@ pub(super) enum Repack {
     Int4(int4::Int4Weight),
     Int8(int8::Int8Weight),
     Fp4(fp4::Fp4Weight),
-    /// A slice of a gpt-oss tensor that holds all experts.
+    /// A slice of a tensor that holds all experts.
     FusedExpert(fused_experts::ExpertSlice),
 }
 
@@ -157,8 +157,8 @@ pub(super) fn find(
     location: &Location,
     shape: (usize, usize),
 ) -> Result<Option<RepackPlan>> {
-    if params.naming.experts == ExpertTensors::Interleaved
-        && let Some(plan) = fused_experts::find(tensors, config, param, shape)?
+    if let layout @ (ExpertTensors::Transposed | ExpertTensors::Interleaved) = params.naming.experts
+        && let Some(plan) = fused_experts::find(tensors, layout, config, param, shape)?
     {
         return Ok(Some(plan));
     }

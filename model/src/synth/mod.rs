@@ -23,6 +23,7 @@ mod int4;
 mod memory;
 mod shapes;
 mod text;
+pub(crate) mod tower;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -37,10 +38,10 @@ use serde_json::{Map, Value, json};
 
 use crate::device::tensor::DType;
 use crate::error::{ModelError, Result};
-use crate::hf;
 use crate::params::Location;
 use crate::safetensors::{fused_tensor, locate};
 use crate::weights::{LayerParam, Param};
+use crate::{hf, vision};
 
 pub use fp8::Scaling;
 pub use memory::synth_in_memory;
@@ -220,8 +221,7 @@ fn write_model(
     }
     let config = hf::parse(&config_json, None)?;
     std::fs::create_dir_all(dir).map_err(|e| ModelError::io(dir, e))?;
-    let mut shards: Vec<Vec<Planned>> = vec![Vec::new()];
-    let (mut filled, mut total) = (0u64, 0u64);
+    let mut planned = Vec::new();
     let mut written = Synthesized { parameters: 0, bytes: 0, files: 0 };
     let mut names = BTreeSet::new();
     for (param, (rows, cols)) in config.params.all(&config.model) {
@@ -252,20 +252,34 @@ fn write_model(
             Some(Quantization::Fp8(scaling)) => fp8::tensors(&name, generator, scaling, shape[0], cols),
         };
         written.bytes += tensors[0].bytes();
-        for tensor in tensors {
-            if filled > 0 && filled + tensor.bytes() > SHARD_BYTES {
-                shards.push(Vec::new());
-                filled = 0;
-            }
-            filled += tensor.bytes();
-            total += tensor.bytes();
-            if let Some(shard) = shards.last_mut() {
-                shard.push(tensor);
-            }
+        planned.extend(tensors);
+    }
+    // A tower that is not supported is left out.
+    if let Ok(Some((_, tower))) = vision::describe(&config_json, &config.model) {
+        for tensor in &mut planned {
+            tensor.name = tensor.name.replacen("model.", "model.language_model.", 1);
+        }
+        for tensor in tower.into_iter().map(|(name, shape)| tower::tensor(&name, shape, seed, dtype)) {
+            (written.parameters, written.bytes) =
+                (written.parameters + tensor.elements(), written.bytes + tensor.bytes());
+            planned.push(tensor);
         }
     }
-
     write_json(&dir.join("config.json"), &config_json)?;
+    Ok(Synthesized { files: write_tensors(dir, planned)?, ..written })
+}
+
+/// Writes `tensors` to safetensors files, and returns their number.
+fn write_tensors(dir: &Path, tensors: Vec<Planned>) -> Result<usize> {
+    let (mut shards, mut filled, total) = (vec![Vec::new()], 0, tensors.iter().map(Planned::bytes).sum::<u64>());
+    for tensor in tensors {
+        if filled > 0 && filled + tensor.bytes() > SHARD_BYTES {
+            shards.push(Vec::new());
+            filled = 0;
+        }
+        filled += tensor.bytes();
+        shards.last_mut().expect("there is a shard").push(tensor);
+    }
     let file = |i| match shards.len() {
         1 => "model.safetensors".to_owned(),
         n => format!("model-{:05}-of-{n:05}.safetensors", i + 1),
@@ -280,7 +294,7 @@ fn write_model(
         let index = json!({"metadata": {"total_size": total}, "weight_map": weight_map});
         write_json(&dir.join("model.safetensors.index.json"), &index)?;
     }
-    Ok(Synthesized { files: shards.len(), ..written })
+    Ok(shards.len())
 }
 
 fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {

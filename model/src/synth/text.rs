@@ -5,20 +5,34 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use crate::error::{ModelError, Result};
+use crate::load::read_json;
 use crate::synth::write_json;
 use crate::tokenizer::char_of;
+use crate::{hf, vision};
 
 /// Special tokens of the toy tokenizer, from id 256 on: BOS, EOS, message start and message end.
 pub const TOY_SPECIALS: [&str; 4] = ["<|bos|>", "<|eos|>", "<|im_start|>", "<|im_end|>"];
 
 const CHAT: &str = "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n\
                     {% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}";
+const CONTENT_PARTS: &str = "{% if message['content'] is string %}{{ message['content'] }}{% else %}\
+                             {% for part in message['content'] %}{{ part['text'] if 'text' in part else 'MARKER' }}\
+                             {% endfor %}{% endif %}";
 
 /// Writes `tokenizer.json`, `tokenizer_config.json` and `generation_config.json` to `dir` for a vocabulary of `vocab`
 /// tokens, at least 260. Ids 0–255 are bytes, followed by the special tokens and then by one made-up word per id, which
-/// the encoder never produces.
+/// the encoder never produces. If `dir` has a model with a vision tower, the special tokens include those of images.
 pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
-    let min_vocab = 256 + TOY_SPECIALS.len();
+    let model = read_json(&dir.join("config.json"))?;
+    let tower = model.and_then(|model| vision::describe(&model, &hf::parse(&model, None).ok()?.model).ok()?);
+    let (specials, chat) = match tower {
+        None => (TOY_SPECIALS.to_vec(), CHAT.into()),
+        Some((family, _)) => {
+            let content = CONTENT_PARTS.replace("MARKER", family.marker);
+            ([&TOY_SPECIALS[..], &family.tokens].concat(), CHAT.replace("{{ message['content'] }}", &content))
+        }
+    };
+    let min_vocab = 256 + specials.len();
     if vocab < min_vocab {
         let problem = format!("{vocab} is too small for the toy tokenizer, which needs {min_vocab}; give another one");
         return Err(ModelError::field("config.json", "vocab_size", problem));
@@ -27,13 +41,13 @@ pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
     for byte in 0..=255u8 {
         ids.insert(char_of(byte).to_string(), json!(byte));
     }
-    for (i, special) in TOY_SPECIALS.iter().enumerate() {
+    for (i, special) in specials.iter().enumerate() {
         ids.insert((*special).to_owned(), json!(256 + i));
     }
     for id in min_vocab..vocab {
         ids.insert(format!("Ġw{id}"), json!(id));
     }
-    let added: Vec<Value> = TOY_SPECIALS
+    let added: Vec<Value> = specials
         .iter()
         .enumerate()
         .map(|(i, special)| {
@@ -54,7 +68,7 @@ pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
         }
     });
     let config = json!({
-        "tokenizer_class": "PreTrainedTokenizerFast", "chat_template": CHAT,
+        "tokenizer_class": "PreTrainedTokenizerFast", "chat_template": chat,
         "bos_token": TOY_SPECIALS[0], "eos_token": TOY_SPECIALS[1]
     });
     write_json(&dir.join("tokenizer.json"), &tokenizer)?;

@@ -1,4 +1,4 @@
-//! Reads the content parts of all three APIs as text.
+//! Reads the content parts of all three APIs as text, in which a mark stands for each image.
 //!
 //! Agents resend their history unchanged, so a part that was refused once would be refused in every later turn. Only
 //! the newest user message can therefore fail for what it contains.
@@ -7,10 +7,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+use super::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::type_error;
 
-/// What to do with a part that is not text.
+/// What to do with a part that the model cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Media {
     Refuse,
@@ -18,20 +19,35 @@ pub(crate) enum Media {
     Replace,
 }
 
-/// Flattens `content`, a string or an array of parts, joining the parts with newlines.
+/// Like [`with_images`], where images are not expected.
 pub(crate) fn text(field: &str, content: &Value, media: Media) -> Result<String, ApiError> {
+    with_images(field, content, media, &mut Attachments::default())
+}
+
+/// Flattens `content`, a string or an array of parts, joining adjacent texts with newlines.
+pub(crate) fn with_images(
+    field: &str,
+    content: &Value,
+    media: Media,
+    images: &mut Attachments,
+) -> Result<String, ApiError> {
     match content {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text.clone()),
         Value::Array(parts) => {
-            let texts: Result<Vec<_>, _> = parts.iter().map(|one| part(field, one, media)).collect();
-            Ok(texts?.join("\n"))
+            let (mut text, mut follows_text) = (String::new(), false);
+            for one in parts {
+                let is_image = images.takes_images && one["type"].as_str().and_then(medium) == Some("image");
+                text.extend((std::mem::replace(&mut follows_text, !is_image) && !is_image).then_some('\n'));
+                text += &if is_image { images.add(field, one, media) } else { part(field, one, media, images)? };
+            }
+            Ok(text)
         }
         other => Err(type_error(field, "a string or an array of parts", other)),
     }
 }
 
-fn part(field: &str, part: &Value, media: Media) -> Result<String, ApiError> {
+fn part(field: &str, part: &Value, media: Media, images: &mut Attachments) -> Result<String, ApiError> {
     let kind = part["type"].as_str().ok_or_else(|| type_error(field, "an array of parts with a `type`", part))?;
     if let "text" | "input_text" | "output_text" | "refusal" = kind {
         let name = if kind == "refusal" { "refusal" } else { "text" };
@@ -41,19 +57,23 @@ fn part(field: &str, part: &Value, media: Media) -> Result<String, ApiError> {
     let is_typed = |parts: &[Value]| parts.iter().all(|part| part["type"].is_string());
     let body = match (&part["text"], part.get("content").unwrap_or(&part["source"]["content"])) {
         (Value::String(text), _) | (_, Value::String(text)) => Some(text.clone()),
-        (_, content @ Value::Array(parts)) if is_typed(parts) => Some(text(field, content, media)?),
+        (_, content @ Value::Array(parts)) if is_typed(parts) => Some(with_images(field, content, media, images)?),
         _ => text_file(part),
     };
     if let Some(body) = body {
         let labels = [&part["title"], &part["source"], &part["context"], &part["filename"], &part["file"]["filename"]];
         return Ok(labels.into_iter().filter_map(Value::as_str).chain([body.as_str()]).collect::<Vec<_>>().join("\n"));
     }
+    let readable = if images.takes_images { "text and image" } else { "text" };
     match (media, medium(kind)) {
         (Media::Refuse, medium) => {
             // After "could not process image", Claude Code drops the image from its history.
             let what = medium.map_or_else(String::new, |medium| format!("; could not process {medium}"));
-            let reason = format!("only text input is supported, not content parts of type {kind:?}{what}");
+            let reason = format!("only {readable} input is supported, not content parts of type {kind:?}{what}");
             Err(ApiError::unsupported(field, &reason))
+        }
+        (Media::Replace, Some(medium)) if images.takes_images => {
+            Ok(format!("[{medium} omitted: this model reads only text and images]"))
         }
         (Media::Replace, Some(medium)) => Ok(format!("[{medium} omitted: this model reads only text]")),
         (Media::Replace, None) => Ok(as_json(part)),

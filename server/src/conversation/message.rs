@@ -4,6 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use super::content::{self, Media};
+use super::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::type_error;
 
@@ -12,16 +13,16 @@ pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 /// Claude Code starts its system prompt with this line. It changes between requests and means nothing to the model.
 const BILLING_LINE: &str = "x-anthropic-billing-header:";
 
-pub(super) fn normalize(messages: &[Value]) -> Result<Vec<Value>, ApiError> {
+pub(super) fn normalize(messages: &[Value], images: &mut Attachments) -> Result<Vec<Value>, ApiError> {
     let last_turn = messages.iter().rposition(|message| message["role"] == "user" || message["role"] == "assistant");
     let one = |(index, message): (usize, &Value)| {
         let is_newest = last_turn == Some(index) && message["role"] == "user";
-        self::message(index, message, if is_newest { Media::Refuse } else { Media::Replace })
+        self::message(index, message, if is_newest { Media::Refuse } else { Media::Replace }, images)
     };
     messages.iter().enumerate().map(one).collect()
 }
 
-fn message(index: usize, value: &Value, media: Media) -> Result<Value, ApiError> {
+fn message(index: usize, value: &Value, media: Media, images: &mut Attachments) -> Result<Value, ApiError> {
     let field = |name: &str| format!("messages[{index}]{name}");
     let Value::Object(given) = value else { return Err(type_error(&field(""), "an object", value)) };
     let role = match value["role"].as_str() {
@@ -38,9 +39,9 @@ fn message(index: usize, value: &Value, media: Media) -> Result<Value, ApiError>
             for part in reasoning_parts {
                 reasoning += &content::text(&field(".content"), &part["thinking"], Media::Replace)?;
             }
-            content::text(&field(".content"), &parts.into(), media)?
+            content::with_images(&field(".content"), &parts.into(), media, images)?
         }
-        content => content::text(&field(".content"), content, media)?,
+        content => content::with_images(&field(".content"), content, media, images)?,
     };
     if role == "system" && text.starts_with(BILLING_LINE) {
         text = text.split_once('\n').map_or("", |(_, rest)| rest).to_owned();

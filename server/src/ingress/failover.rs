@@ -13,6 +13,7 @@ use super::wire::Event;
 use super::{Placed, Remote, Shared};
 use crate::engine::{FinishReason, NODE_ENDS, Output, Rejected, Request, Submission};
 use crate::kv::rblock::InstanceId;
+use crate::model::error::IMAGE_ERROR;
 use crate::model::sampler::TokenLogprobs;
 use crate::prefix::resumption::{Rejection, Resumption};
 
@@ -143,6 +144,10 @@ impl Failover {
                 self.send(Output::Finished { reason });
                 return Ok(true);
             }
+            Event::Failed(message) if message.starts_with(IMAGE_ERROR) => {
+                self.send(Output::Failed { message });
+                return Ok(true);
+            }
             // Another instance may succeed. Only a failure of the local engine is final.
             Event::Failed(message) => return Err(Loss::Failed(message)),
             Event::Leaving => return Err(Loss::Leaving),
@@ -203,7 +208,7 @@ impl Failover {
                     let rejection = match rejected {
                         Rejected::Overloaded { .. } => Rejection::Busy,
                         Rejected::TooLong { .. } => Rejection::TooLong,
-                        Rejected::Draining => Rejection::Draining,
+                        Rejected::Draining | Rejected::NoVisionTower => Rejection::Draining,
                     };
                     if !self.resumption.waits_after(rejection) {
                         break rejected;

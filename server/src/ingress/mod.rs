@@ -228,9 +228,10 @@ impl Shared {
         if others.is_empty() {
             return Placed::Here(None);
         }
-        let Request { prompt, resume, max_tokens, salt, .. } = request;
+        let Request { prompt, images, resume, max_tokens, salt, .. } = request;
         let tokens = if resume.is_empty() { Cow::from(prompt) } else { Cow::from([&prompt[..], resume].concat()) };
-        let mut chain = Chain::new(BlockHash::root(&self.identity.blocks, *salt), self.identity.block_tokens);
+        let chain = Chain::new(BlockHash::root(&self.identity.blocks, *salt), self.identity.block_tokens);
+        let mut chain = chain.with_images(images.iter().map(|image| image.span.clone()).collect());
         // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
         if !request.prompt_logprobs {
             chain.extend(&tokens[..tokens.len().saturating_sub(1)]);
@@ -253,6 +254,7 @@ impl Shared {
             to: at,
             model: self.identity.model,
             request: request.clone(),
+            images: request.images.iter().map(|image| image.file.clone()).collect(),
         };
         let guard = PlacedGuard(self.clone(), ticket);
         match Connection::open(&target.address, &forwarded, &self.keys).await {

@@ -12,8 +12,10 @@ use super::seal::{Keys, ReplyCodec};
 use super::wire::{Event, ForwardedRequest, MAX_REQUEST};
 use super::{Directory, Identity, IngressStats};
 use crate::codec::DecodeError;
+use crate::conversation::images::MAX_IMAGE_BYTES;
 use crate::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
 use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
+use crate::model::vision::Vision;
 
 /// Number of request ids remembered for replay protection.
 const REPLAY_WINDOW: usize = 1 << 14;
@@ -42,6 +44,7 @@ pub struct Runner {
     stats: IngressStats,
     seen: Mutex<Seen>,
     compiler: Option<Arc<GrammarCompiler>>,
+    vision: Option<Arc<Vision>>,
 }
 
 #[derive(Default)]
@@ -75,13 +78,28 @@ impl Runner {
         directory: Arc<dyn Directory>,
         stats: IngressStats,
     ) -> Self {
-        Self { identity, engine, keys, directory, stats, seen: Mutex::default(), compiler: None }
+        Self { identity, engine, keys, directory, stats, seen: Mutex::default(), compiler: None, vision: None }
     }
 
     /// Enables grammar compilation for structured output. Without it, such requests fail here and fail over.
     pub fn with_guides(mut self, compiler: Arc<GrammarCompiler>) -> Self {
         self.compiler = Some(compiler);
         self
+    }
+
+    /// Without the engine's tower, requests with images are refused.
+    pub fn with_vision(mut self, vision: Option<Arc<Vision>>) -> Self {
+        self.vision = vision;
+        self
+    }
+
+    fn locate_images(&self, ForwardedRequest { request, images, .. }: &mut ForwardedRequest) -> Result<(), Rejected> {
+        if !images.is_empty() {
+            // A tower that gives an image other tokens is of no more use than none.
+            let located = self.vision.as_ref().and_then(|vision| vision.locate(&request.prompt, images).ok());
+            request.images = located.ok_or(Rejected::NoVisionTower)?;
+        }
+        Ok(())
     }
 
     /// Compiles the request's grammar, which arrives as text.
@@ -97,7 +115,8 @@ impl Runner {
     /// Maximum size in bytes of a valid request for this node. No more is read from an unauthenticated peer.
     pub fn max_request_bytes(&self) -> usize {
         let Identity { max_model_len, vocab, .. } = self.identity;
-        MAX_REQUEST.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab)
+        let images = self.vision.as_ref().map_or(0, |_| MAX_IMAGE_BYTES);
+        MAX_REQUEST.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab) + images
     }
 
     /// Authenticates and decodes the request in an HTTP body.
@@ -150,7 +169,7 @@ impl Runner {
         let submitted = if tokens > limit {
             Err(Rejected::TooLong { tokens, limit })
         } else {
-            self.engine.submit(forwarded.request)
+            self.locate_images(&mut forwarded).and_then(|()| self.engine.submit(forwarded.request))
         };
         let mut stream = match submitted {
             Ok(stream) => stream,

@@ -7,14 +7,16 @@
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, Protocol, Result, at_most, ensure};
+use crate::conversation::images::MAX_IMAGES;
 use crate::engine::{FinishReason, Flow, Output, Rejected, Request};
 use crate::kv::name::Salt;
 use crate::kv::rblock::InstanceId;
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::structured_output::MAX_GRAMMAR;
+use crate::model::vision::{ImageFile, PromptImage};
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 6 };
-/// Maximum size of an encrypted request in bytes.
+const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 7 };
+/// Maximum size of an encrypted request in bytes, without its images.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
 pub const MAX_FRAME: usize = 512 << 10;
@@ -41,6 +43,9 @@ pub struct ForwardedRequest {
     /// The request itself, whose sampling seed is always set.
     #[serde(with = "WireRequest")]
     pub request: Request,
+    /// The files of the request's images, which the runner locates in the prompt again.
+    #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
+    pub images: Vec<ImageFile>,
 }
 
 /// An event that the runner reports for a forwarded request.
@@ -95,6 +100,8 @@ pub struct Frame {
 struct WireRequest {
     #[serde(deserialize_with = "at_most::<MAX_TOKENS, _, _>")]
     prompt: Vec<u32>,
+    #[serde(skip)]
+    images: Vec<PromptImage>,
     sampling: SamplingParams,
     #[serde(serialize_with = "saturated")]
     max_tokens: usize,

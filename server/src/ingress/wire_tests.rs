@@ -42,7 +42,9 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                 from: InstanceId(from),
                 to: InstanceId(to),
                 model,
+                images: Vec::new(),
                 request: Request {
+                    images: Vec::new(),
                     salt: Salt(salt),
                     flow: Flow { tenant, priority, request, arrived_us: !request },
                     prompt,
@@ -155,8 +157,8 @@ proptest! {
 
 #[test]
 fn a_request_of_the_previous_release_is_refused_by_its_version() {
-    let error = ForwardedRequest::decode(&[5; 200]).unwrap_err().to_string();
-    assert!(error.contains("version 5 of the protocol between ingress and runner"), "{error}");
+    let error = ForwardedRequest::decode(&[6; 200]).unwrap_err().to_string();
+    assert!(error.contains("version 6 of the protocol between ingress and runner"), "{error}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::chat::{ChatRequest, FieldNames};
 use crate::conversation::content::{self, Media};
+use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
 use crate::tools::ToolExtensions;
@@ -22,7 +23,7 @@ const TRANSLATED: [&str; 9] = [
     "output_format",
 ];
 
-pub(super) fn translate(fields: &Fields) -> Result<ChatRequest, ApiError> {
+pub(super) fn translate(fields: &Fields, mut images: Attachments) -> Result<ChatRequest, ApiError> {
     // Fields common to both APIs, and this server's extensions, pass through unchanged.
     let passthrough = fields.iter().filter(|(name, _)| !TRANSLATED.contains(&name.as_str()));
     let mut chat: Map<String, Value> = passthrough.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -35,7 +36,7 @@ pub(super) fn translate(fields: &Fields) -> Result<ChatRequest, ApiError> {
     let given = fields.array("messages")?.ok_or_else(|| ApiError::field("messages", "`messages` is required"))?;
     for (i, message) in given.iter().enumerate() {
         let (field, before) = (format!("messages[{i}]"), history.messages.len());
-        history.push(&field, message)?;
+        history.push(&field, message, &mut images)?;
         names.extend((before..history.messages.len()).map(|at| (format!("messages[{at}]"), field.clone())));
     }
     let History { mut messages, tools, deferred, .. } = history;
@@ -57,7 +58,7 @@ pub(super) fn translate(fields: &Fields) -> Result<ChatRequest, ApiError> {
     tool_choice(fields, &mut chat)?;
     output_options(fields, &mut chat, &mut names)?;
     let tools = ToolExtensions { deferred, ..ToolExtensions::default() };
-    Ok(ChatRequest { fields: fields.translated(chat), names, tools, clamps_max_tokens: true })
+    Ok(ChatRequest { fields: fields.translated(chat), names, tools, images, clamps_max_tokens: true })
 }
 
 fn tool_choice(fields: &Fields, chat: &mut Map<String, Value>) -> Result<(), ApiError> {
@@ -127,7 +128,7 @@ impl History {
     }
 
     /// Appends one message. Each tool result becomes a separate `tool` message.
-    fn push(&mut self, field: &str, message: &Value) -> Result<(), ApiError> {
+    fn push(&mut self, field: &str, message: &Value, images: &mut Attachments) -> Result<(), ApiError> {
         let role = message["role"].as_str().filter(|role| !role.is_empty());
         let role = role.ok_or_else(|| type_error(&format!("{field}.role"), "user or assistant", &message["role"]))?;
         let Value::Array(blocks) = &message["content"] else {
@@ -147,9 +148,9 @@ impl History {
                     let mut content = match &block["content"] {
                         Value::Array(blocks) => {
                             let parts = blocks.iter().map(|block| self.part(block)).collect();
-                            content::text(&field, &parts, Media::Replace)?
+                            content::with_images(&field, &parts, Media::Replace, images)?
                         }
-                        other => content::text(&field, other, Media::Replace)?,
+                        other => content::with_images(&field, other, Media::Replace, images)?,
                     };
                     if block["is_error"] == true {
                         content.insert_str(0, "Error: ");
@@ -167,7 +168,7 @@ impl History {
         let mut content = Value::from(parts);
         // Agents put what a tool has read next to its result, too.
         if has_results {
-            content = content::text(&field, &content, Media::Replace)?.into();
+            content = content::with_images(&field, &content, Media::Replace, images)?.into();
         }
         self.messages
             .push(json!({"role": role, "content": content, "tool_calls": (!calls.is_empty()).then_some(calls)}));

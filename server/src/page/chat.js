@@ -5,6 +5,8 @@ let messages = [];
 let model = null;
 /** AbortController of the response in progress, or null. */
 let ending = null;
+/** The data URLs of the images that were pasted for the next message. */
+let pasted = [];
 
 const store = (name, value) => {
   // If session storage is unavailable, the page works without persistence.
@@ -45,11 +47,25 @@ function showOtherModels() {
   }, () => {});
 }
 
+const picture = (url) => h("img", { src: url, alt: "A pasted image" });
+
+function showPasted() {
+  const remove = (index) => () => {
+    pasted.splice(index, 1);
+    showPasted();
+  };
+  const button = (url, index) => h("button", { type: "button", title: "Remove", onclick: remove(index) }, picture(url));
+  $("pasted").replaceChildren(...pasted.map(button));
+  $("pasted").hidden = pasted.length === 0;
+}
+
 function add(role, content) {
   const talk = $("talk");
   // Auto-scroll only if the user has not scrolled up.
   const follows = talk.scrollHeight - talk.scrollTop - talk.clientHeight < 40;
-  const entry = h("p", { className: role, textContent: content });
+  const parts = Array.isArray(content) ? content : [{ text: content }];
+  const show = (part) => (part.image_url ? picture(part.image_url.url) : text(part.text));
+  const entry = h("p", { className: role }, ...parts.map(show));
   talk.append(entry);
   if (follows) talk.scrollTop = talk.scrollHeight;
   return entry;
@@ -86,8 +102,11 @@ async function* events(response) {
 
 async function send(question) {
   const conversation = messages;
-  conversation.push({ role: "user", content: question });
-  add("user", question);
+  const images = pasted.splice(0).map((url) => ({ type: "image_url", image_url: { url } }));
+  const content = images.length ? [...images, { type: "text", text: question }] : question;
+  showPasted();
+  conversation.push({ role: "user", content });
+  add("user", content);
   const entry = add("assistant", "");
   const started = performance.now();
   let [answer, thoughtful, first, usage, reason, note] = ["", false, null, null, null, ""];
@@ -152,7 +171,7 @@ async function send(question) {
 $("ask").addEventListener("submit", (event) => {
   event.preventDefault();
   const question = $("say").value.trim();
-  if (!question || ending || model === null) return;
+  if (!(question || pasted.length) || ending || model === null) return;
   $("say").value = "";
   send(question);
 });
@@ -162,6 +181,18 @@ $("say").addEventListener("keydown", (event) => {
     $("ask").requestSubmit();
   } else if (event.key === "Escape") {
     ending?.abort();
+  }
+});
+$("say").addEventListener("paste", (event) => {
+  for (const file of event.clipboardData?.files ?? []) {
+    if (!file.type.startsWith("image/")) continue;
+    event.preventDefault();
+    const reader = new FileReader();
+    reader.onload = () => {
+      pasted.push(reader.result);
+      showPasted();
+    };
+    reader.readAsDataURL(file);
   }
 });
 $("stop").addEventListener("click", () => {
@@ -179,7 +210,7 @@ $("fresh").addEventListener("click", () => {
 
 try {
   messages = list(JSON.parse(store("distkv.chat") ?? "[]"));
-  for (const { role, content } of messages) add(role === "user" ? "user" : "assistant", text(content));
+  for (const { role, content } of messages) add(role === "user" ? "user" : "assistant", content);
 } catch {
   messages = [];
 }

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use super::tools::{SEARCH, ToolReader, Toolbox, flat_name};
 use crate::chat::{ChatRequest, FieldNames};
 use crate::conversation::content::{self, Media};
+use crate::conversation::images::Attachments;
 use crate::error::ApiError;
 use crate::fields::{Fields, type_error};
 use crate::parser::Tool;
@@ -33,6 +34,7 @@ pub(super) fn translate(
     fields: &Fields,
     history: &[Value],
     input: &[Value],
+    images: Attachments,
 ) -> Result<(ChatRequest, Toolbox), ApiError> {
     if fields.count("top_logprobs")?.is_some_and(|count| count > 0) {
         return Err(ApiError::unsupported("top_logprobs", "this API has no logprobs; use /v1/chat/completions"));
@@ -78,7 +80,13 @@ pub(super) fn translate(
         );
     }
     Ok((
-        ChatRequest { fields: fields.translated(chat), names, tools: tools.extensions, clamps_max_tokens: true },
+        ChatRequest {
+            fields: fields.translated(chat),
+            names,
+            tools: tools.extensions,
+            images,
+            clamps_max_tokens: true,
+        },
         tools.toolbox,
     ))
 }

@@ -21,6 +21,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use crate::log::status_line;
 use crate::model::load::{self, ModelFiles};
 use crate::model::safetensors::weight_files;
+use crate::model::vision::preferred_mmproj;
 use cache::{Check, Repository};
 use client::{Client, Listing, RemoteFile, Unreachable};
 pub use name::HubModel;
@@ -74,6 +75,25 @@ fn complete(model: &HubModel, check: Check) -> Result<PathBuf> {
         _ => return downloaded,
     }
     Ok(cached.accept())
+}
+
+/// Returns the vision tower that accompanies a cached GGUF model, if its repository has one. It is downloaded unless it
+/// is cached.
+pub fn locate_mmproj(model: &HubModel) -> Result<Option<PathBuf>> {
+    let settings = Settings::read(|name| std::env::var_os(name))?;
+    let repository = Repository::new(&settings.cache, &model.repository);
+    let Some(commit) = repository.commit(&model.revision) else { return Ok(None) };
+    let Some(listing) = repository.listing(&commit) else {
+        return Ok(preferred_mmproj(repository.files(&commit)).map(|path| repository.snapshot(&commit).join(path)));
+    };
+    let Some(path) = preferred_mmproj(listing.files.iter().map(|file| &file.path)) else { return Ok(None) };
+    let file = listing.file(path)?;
+    if !repository.has(file, Check::Size) {
+        let Remote { client, .. } = Remote::connect(&settings, &repository, model, &commit)?;
+        download::announce(model, &repository, &[file])?;
+        download::fetch(&client, &repository, &[file], Check::Size)?;
+    }
+    Ok(Some(repository.in_snapshot(file)))
 }
 
 /// Opens the model for inspection. Weights are included only if they are cached.

@@ -10,6 +10,7 @@ use crate::device::tensor::DType;
 use crate::log::status_line;
 use crate::model::load::ModelFiles;
 use crate::model::share::Layout;
+use crate::model::vision;
 use crate::qualify::subject::Format;
 use crate::qualify::{self, FeatureStatus, KERNEL_FEATURES, Mode, Request, Session, Subject, Verdict};
 
@@ -35,10 +36,15 @@ pub struct ModelReport {
 
 /// Checks GPU `ordinal` with the shape of `model`, or else with the built-in shapes. Cached verdicts are replaced.
 pub fn check(ordinal: usize, model: Option<&ModelFiles>, time_limit: std::time::Duration) -> Result<Vec<ModelReport>> {
-    let built_in =
-        |(name, format): &(&str, Format)| (format!("{name}, {}", format.dtype), Subject::of_shape(name, *format));
+    let built_in = |(name, format): &(&str, Format)| {
+        let subject = Subject::of_shape(name, *format);
+        (format!("{name}, {}", format.dtype), Subject { tower: vision::built_in(&subject.config), ..subject })
+    };
     let subjects = match model {
-        Some(files) => vec![(files.name.clone(), Subject::of_model(&files.config, &*files.weights, Layout::SINGLE)?)],
+        Some(files) => {
+            let subject = Subject::of_model(&files.config, &*files.weights, Layout::SINGLE)?;
+            vec![(files.name.clone(), Subject { tower: vision::read_config(files).unwrap_or_default(), ..subject })]
+        }
         None => SHAPES.iter().map(built_in).collect(),
     };
     let check = |(index, (model, subject)): (usize, (String, Subject))| {

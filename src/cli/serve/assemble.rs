@@ -42,7 +42,7 @@ pub fn start(
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     let launcher = rank.and_then(|_| Launcher::find());
 
-    let files = args.model.path().map(|_| args.model.open()).transpose()?;
+    let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
     let node = match &files {
         Some(files) => {
             let parts = model_parts(args, rank, files, loaders)?;

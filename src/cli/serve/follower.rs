@@ -26,7 +26,7 @@ pub fn run(args: Args, instance: Instance) -> anyhow::Result<ExitCode> {
         let parts = || {
             let mut config = assemble::node_config(&args, Some(&rank), &bootstrap, None)?;
             config.host_tier = assemble::host_tier_config(&args, 1);
-            anyhow::Ok((config, assemble::model_parts(&args, Some(&rank), &args.model.open()?, loaders)?))
+            anyhow::Ok((config, assemble::model_parts(&args, Some(&rank), &args.tower.open(&args.model)?, loaders)?))
         };
         match parts() {
             Ok((config, mut model)) => {

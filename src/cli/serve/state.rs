@@ -12,7 +12,7 @@ use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
 use crate::model::{load::ModelFiles, structured_output::GrammarCompiler};
 use crate::node::{ControlMetrics, Node, RankMetrics};
 use crate::prefix::routing::Router;
-use crate::server::{Model, ModelText, ServerState};
+use crate::server::{ImageInput, Model, ModelText, ServerState};
 
 /// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
 const REQUEST_DRAIN_FRACTION: f64 = 0.8;
@@ -71,14 +71,18 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
         let directory = Arc::new(node.view().clone());
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
-        runner = Some(Arc::new(remote.with_guides(guides.clone())));
+        runner = Some(Arc::new(remote.with_guides(guides.clone()).with_vision(node.vision().cloned())));
         let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), &files.config.attention));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));
     }
     let mut names = args.served_model_name.iter().cloned().chain([files.name]);
     let name = names.next().unwrap_or_default();
-    let text = ModelText::new(tokenizer, chat, guides).with_variables(variables).with_parsers(parsers);
+    let media = args.media.clone();
+    let fetch = Arc::new(move |url: &str, deadline| media.fetch(url, deadline).map_err(|error| format!("{error:#}")));
+    let images = node.vision().cloned().map(|vision| ImageInput { vision, fetch });
+    let text =
+        ModelText::new(tokenizer, chat, guides).with_variables(variables).with_parsers(parsers).with_images(images);
     let model = Model {
         engine,
         text: Arc::new(text.with_trusted_templates(args.clients.trust_request_chat_template)),

@@ -57,7 +57,7 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--disable-log-requests", Rule::Switch),
     ("--disable-log-stats", Rule::Switch),
     ("--disable-uvicorn-access-log", Rule::Switch),
-    ("--language-model-only", Rule::Switch),
+    ("--no-language-model-only", Rule::Switch),
     // No code from a model's repository is ever run.
     ("--trust-remote-code", Rule::Switch),
     // vLLM's internals.
@@ -81,14 +81,12 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--swap-space", Rule::Tuning),
     ("--uvicorn-log-level", Rule::Tuning),
     // Requests with images, audio or video are rejected.
-    ("--allowed-local-media-path", Rule::Tuning),
     ("--limit-mm-per-prompt", Rule::Tuning),
     ("--media-io-kwargs", Rule::Tuning),
     ("--mm-encoder-attn-backend", Rule::Tuning),
     ("--mm-encoder-tp-mode", Rule::Tuning),
     ("--mm-processor-cache-gb", Rule::Tuning),
     ("--mm-processor-cache-type", Rule::Tuning),
-    ("--mm-processor-kwargs", Rule::Tuning),
     ("--config-format", Rule::Only(&["auto", "hf"], HF_FILES_ONLY)),
     (
         "--load-format",

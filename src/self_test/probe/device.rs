@@ -1,5 +1,7 @@
 //! The device traits of a [`Probe`]: each call goes to the wrapped device, and some end a stage.
 
+use std::ops::Range;
+
 use super::{Probe, Probed, Shared, Stage};
 use crate::device::cuda::driver::launch_log;
 use crate::device::experts::{Experts, Gating};
@@ -7,8 +9,8 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
-    PositionEncoding, Result, StateLayer, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
+    PositionEncoding, Result, StateLayer, StepImages, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -321,6 +323,23 @@ impl<D: Probed> MixerKernels for Probe<D> {
             => Elementwise(o);
         fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
             values: &mut Self::Buffer [write]);
+    }
+}
+
+impl<D: Probed> ImageKernels for Probe<D> {
+    forward! {
+        fn place_images(images: &StepImages, level: usize, residual: &mut Self::Buffer [write]) => Elementwise(residual);
+        fn attend_ahead(shape: &AttentionShape, span: Range<u32>, layer: KvLayer, pool: &KvPool,
+            qkv: &Self::Buffer [read], o: &mut Self::Buffer [write], lse: &mut Self::Buffer [write]) => Elementwise(o);
+        fn layer_norm(x: &Self::Buffer [read], rows: usize, norm: Norm<'_, D::Vector>, bias: &D::Vector,
+            out: &mut Self::Buffer [write]) => Norm(out);
+        fn gelu(x: &mut Self::Buffer [write], rows: usize, kind: Gelu) => Elementwise(x);
+        fn clamp(x: &Self::Buffer [read], rows: usize, limits: [f32; 2], first: usize, out: &mut Self::Buffer [write])
+            => Elementwise(out);
+    }
+
+    forward! {
+        fn tower_pool(heads: &AttentionShape, patches: usize) -> Result<KvPool>;
     }
 }
 

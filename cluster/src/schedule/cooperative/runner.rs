@@ -70,7 +70,8 @@ pub(in crate::schedule) fn excluded_by(mode: Mode) -> Option<Exclusion> {
 /// The reason why `s` cannot have helpers, if there is one.
 fn exclusion(s: &Sequence, mode: Mode) -> Option<Exclusion> {
     let borrows = (!s.table.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
-    excluded_by(mode).or(s.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
+    let has_images = (!s.images.spans().is_empty()).then_some(exclusions::HELPERS_IMAGES);
+    excluded_by(mode).or(s.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(has_images).or(borrows)
 }
 
 /// True if `s` has the KV before its next token, and local memory for the rest.

@@ -60,6 +60,7 @@ impl Instance {
         self.next_seq += 1;
         let limit = prompt.len() + want;
         self.iteration.scheduler.add(NewSequence {
+            images: Default::default(),
             id: seq,
             prompt,
             limit,

@@ -8,7 +8,7 @@ use super::*;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::tensor::{DType, Scales};
-use crate::device::{Rope, StepInput};
+use crate::device::{Rope, StepImages, StepInput};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvShape};
 use crate::kv::step::AttnSeq;
@@ -314,6 +314,7 @@ fn embedding_lookup_returns_table_rows() {
             eager: false,
             logit_rows: &[],
             local_groups: &[],
+            images: StepImages::NONE,
         };
         device.begin_step(&rope.clone().into(), &step, &pool, &[]).unwrap();
         let mut out = device.buffer(5, 256).unwrap();

@@ -6,7 +6,7 @@ use crate::device::prelude::*;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{
     AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding, Rope,
-    RowSlot, StateLayer, StepInput,
+    RowSlot, StateLayer, StepImages, StepInput,
 };
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun, KvShape};
@@ -76,6 +76,7 @@ fn begin(
         eager: false,
         logit_rows: &[],
         local_groups,
+        images: StepImages::NONE,
     };
     let encoding = PositionEncoding::from(Rope { inv_freq: Vec::new(), magnitude: 1.0, interleaved: true });
     device.begin_step(&encoding, &step, pool, &[]).unwrap();

@@ -31,6 +31,7 @@ mod gemm_int8;
 mod gemv;
 mod gemv_int8;
 mod holder;
+mod images;
 mod kv_view;
 mod lanes;
 mod latent;

@@ -223,7 +223,7 @@ pub(super) fn merge(
 }
 
 /// Merges the partial `(b, b_lse)` into `(a, a_lse)`. If one is empty, the result is bitwise the other.
-fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
+pub(super) fn merge_head(isa: Isa, a: &mut [f32], a_lse: &mut f32, b: &[f32], b_lse: f32) {
     if b_lse == f32::NEG_INFINITY {
         return;
     }

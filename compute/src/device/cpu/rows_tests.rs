@@ -12,7 +12,7 @@ use super::*;
 use crate::device::experts::Gating;
 use crate::device::mailbox::{Geometry, LanePort, LaneWords, Mailbox};
 use crate::device::prelude::*;
-use crate::device::{AttentionShape, HeadNorms, Norm, Rope, StepInput};
+use crate::device::{AttentionShape, HeadNorms, Norm, Rope, StepImages, StepInput};
 use crate::device::{LaneRows, RowSlot};
 use crate::kv::exchange::QueryDtype;
 use crate::kv::pool::KvPool;
@@ -47,6 +47,7 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
         eager: false,
         logit_rows: &[],
         local_groups: &[],
+        images: StepImages::NONE,
     };
     device
         .begin_step(
@@ -143,7 +144,7 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[] };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[], images: StepImages::NONE };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
@@ -285,6 +286,7 @@ fn an_inconsistent_step_is_rejected() {
                     eager: false,
                     logit_rows: &[],
                     local_groups: &[],
+                    images: StepImages::NONE,
                 },
                 &pool,
                 &[],

@@ -53,7 +53,7 @@ impl Step {
             refill(&mut to.runs, from.runs);
         }
         self.decoding = step.decoding as usize;
-        self.fill_tables();
+        self.fill_tables(&step.images.positions);
         Ok(())
     }
 
@@ -65,14 +65,15 @@ impl Step {
         }
     }
 
-    fn fill_tables(&mut self) {
+    fn fill_tables(&mut self, positions: &[[u32; 3]]) {
         for (rope, [cosines, sines]) in self.encoding.ropes.iter().zip(&mut self.tables) {
             cosines.clear();
             sines.clear();
-            for slot in &self.groups[0].slots {
-                for &f in &rope.inv_freq {
+            for (row, slot) in self.groups[0].slots.iter().enumerate() {
+                let position = positions.get(row).copied().unwrap_or([slot.position; 3]);
+                for (pair, &f) in rope.inv_freq.iter().enumerate() {
                     // Compute the angle in f32, as in training.
-                    let (sin, cos) = (slot.position as f32 * f).sin_cos();
+                    let (sin, cos) = (position[self.encoding.axis(pair)] as f32 * f).sin_cos();
                     cosines.push(cos * rope.magnitude);
                     sines.push(sin * rope.magnitude);
                 }
@@ -104,6 +105,9 @@ fn check(step: &StepInput<'_>, max_rows: usize) -> Result<()> {
     }
     if step.slots.len() != rows {
         return bad(format!("step has {rows} rows but {} KV slots", step.slots.len()));
+    }
+    if !step.images.fits(rows) {
+        return bad(format!("step has {rows} rows, which its images do not match"));
     }
     let mut row = 0;
     for seq in step.seqs {

@@ -69,6 +69,8 @@ features! {
     ReservedSms = "reserved-sms", Some("debtors wait for this GPU's kernels");
     /// NCCL between the ranks of an instance.
     Nccl = "nccl", None;
+    /// The vision tower, and steps with image rows.
+    Images = "images", Some("the node takes no images");
 }
 
 impl fmt::Display for Feature {

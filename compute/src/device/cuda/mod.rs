@@ -26,6 +26,7 @@ mod rope;
 mod rows;
 mod sampling;
 mod step;
+mod vision;
 
 use std::sync::Arc;
 
@@ -66,6 +67,7 @@ use rope::RopeTables;
 use rows::RowKernels;
 use sampling::sampler::GpuSampler;
 use step::{Addresses, Capacity, StepInfo, StepMemory};
+use vision::Images;
 
 use super::{AttentionShape, DeviceError, KvLayer, Result};
 use crate::kv::pool::KvPool;
@@ -97,6 +99,7 @@ pub struct CudaDevice {
     sharing: Option<Sharing>,
     expansion: Option<Expansion>,
     delta: DeltaKernels,
+    images: Images,
     lanes: Lanes,
     step_lock: StepLock,
     sm_reserve: Option<Arc<SmReserve>>,
@@ -188,6 +191,7 @@ impl CudaDevice {
             sharing,
             expansion: None,
             delta: DeltaKernels::new(&kernels, &options)?,
+            images: Images::new(&context, &kernels)?,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,
             sm_reserve: (reserved_sms > 0).then(|| SmReserve::new(&context, reserved_sms).map(Arc::new)).transpose()?,

@@ -33,6 +33,11 @@ impl CudaDevice {
             self.graphs.clear_remote();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        let has_images = !step.images.rows.is_empty();
+        if has_images {
+            self.images.stage(&self.stream, step.images)?;
+        }
+        let is_eager = step.eager || has_images || lanes.iter().any(|lane| lane.is_eager);
         if let Some(sharing) = &mut self.sharing
             && sharing.plan(&self.stream, step.seqs, step.runs, pool)?
         {
@@ -52,11 +57,11 @@ impl CudaDevice {
         let shares = self
             .attention
             .short_split(padded, &self.info)
-            .filter(|_| fits && lanes.is_empty() && !scaled && !shares_prefixes);
+            .filter(|_| fits && lanes.is_empty() && !is_eager && !scaled && !shares_prefixes);
         self.short = shares.map(|shares| ShortStep { split: shares, rope: 0, norms: NormAddresses::default() });
         let small_batch = padded <= MAX_GRAPH_ROWS.min(self.options.max_seqs);
         let seq_rows = self.info.max_seq_rows;
-        let (features, is_eager) = (self.options.features, step.eager || lanes.iter().any(|lane| lane.is_eager));
+        let features = self.options.features;
         let verifies = features.has(Feature::Speculation) && logits == rows && self.attention.decodes_all(seq_rows);
         let use_graph =
             features.has(Feature::Graphs) && !is_eager && fits && (self.info.plain_decode || verifies) && small_batch;

@@ -24,7 +24,8 @@ pub struct RopeTable {
 
 /// One RoPE in GPU memory.
 struct Resident {
-    inv_freq: GpuMemory,
+    /// f32 `[pairs]` inverse frequencies, then u32 `[pairs]` axes.
+    pairs: GpuMemory,
     table: GpuMemory,
 }
 
@@ -49,20 +50,22 @@ impl RopeTables {
             return Ok(false);
         }
         stream.synchronize()?;
-        self.ropes = encoding.ropes.iter().map(|rope| self.upload(stream, rope)).collect::<Result<_>>()?;
+        self.ropes = encoding.ropes.iter().map(|rope| self.upload(stream, rope, encoding)).collect::<Result<_>>()?;
         self.encoding = encoding.clone();
         Ok(true)
     }
 
-    fn upload(&self, stream: &Stream, rope: &Rope) -> Result<Resident> {
+    fn upload(&self, stream: &Stream, rope: &Rope, encoding: &PositionEncoding) -> Result<Resident> {
+        let axes = (0..rope.inv_freq.len()).map(|pair| encoding.axis(pair) as u32);
+        let words: Vec<u32> = rope.inv_freq.iter().map(|f| f.to_bits()).chain(axes).collect();
         // Allocations cannot be empty.
-        let bytes: &[u8] = if rope.inv_freq.is_empty() { &[0; 4] } else { bytemuck::cast_slice(&rope.inv_freq) };
+        let bytes: &[u8] = if words.is_empty() { &[0; 8] } else { bytemuck::cast_slice(&words) };
         let mut staging = Pinned::new(&self.context, bytes.len())?;
         staging.bytes_mut()[..bytes.len()].copy_from_slice(bytes);
-        let inv_freq = GpuMemory::new(&self.context, bytes.len(), "RoPE tables")?;
-        inv_freq.upload(stream, 0, &staging, 0..bytes.len())?;
+        let pairs = GpuMemory::new(&self.context, bytes.len(), "RoPE tables")?;
+        pairs.upload(stream, 0, &staging, 0..bytes.len())?;
         stream.synchronize()?;
-        Ok(Resident { inv_freq, table: GpuMemory::new(&self.context, self.max_rows * 2 * bytes.len(), "RoPE tables")? })
+        Ok(Resident { pairs, table: GpuMemory::new(&self.context, self.max_rows * bytes.len(), "RoPE tables")? })
     }
 
     pub fn query_scaling(&self) -> Option<QueryScaling> {
@@ -73,12 +76,13 @@ impl RopeTables {
     pub fn fill(&self, stream: &Stream, at: &Addresses, rows: usize) -> Result<()> {
         assert!(rows <= self.max_rows, "step has more rows than the RoPE tables");
         let ropes = self.encoding.ropes.iter().zip(&self.ropes);
-        for (rope, Resident { inv_freq, table }) in ropes.filter(|(rope, _)| !rope.inv_freq.is_empty()) {
+        for (rope, Resident { pairs: constants, table }) in ropes.filter(|(rope, _)| !rope.inv_freq.is_empty()) {
             let pairs = rope.inv_freq.len();
             let arguments = api::RopeTable {
-                inv_freq: inv_freq.address(),
+                inv_freq: constants.address(),
+                axes: constants.address() + 4 * pairs as u64,
                 table: table.address(),
-                slots: at.slots,
+                positions: at.positions,
                 rows: at.step,
                 pairs: pairs as u32,
                 magnitude: rope.magnitude,

@@ -556,7 +556,7 @@ impl RowKernels {
     }
 }
 
-fn elementwise_grid(rows: usize, cols: usize) -> Grid {
+pub fn elementwise_grid(rows: usize, cols: usize) -> Grid {
     Grid::new((rows * cols).div_ceil(2048), 256)
 }
 

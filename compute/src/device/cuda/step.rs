@@ -6,7 +6,7 @@ use super::api;
 use super::driver::memory::{GpuMemory, Pinned};
 use super::driver::{Context, Event, Stream};
 use crate::device::nvtx::range;
-use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepInput};
+use crate::device::{AttnSeq, DeviceError, Result, RowSlot, StepImages, StepInput};
 use crate::kv::rblock::KvRun;
 use crate::kv::step::CHOSEN;
 use crate::kv::step::NOT_STORED;
@@ -33,6 +33,7 @@ pub struct Capacity {
 struct Layout {
     capacity: Capacity,
     tokens: usize,
+    positions: usize,
     slots: usize,
     seqs: usize,
     logit_rows: usize,
@@ -44,12 +45,13 @@ impl Layout {
     fn new(capacity: Capacity) -> Self {
         let align = |at: usize| at.next_multiple_of(16);
         let tokens = size_of::<api::Step>();
-        let slots = align(tokens + 4 * capacity.rows);
+        let positions = align(tokens + 4 * capacity.rows);
+        let slots = align(positions + size_of::<[u32; 3]>() * capacity.rows);
         let seqs = align(slots + size_of::<api::Slot>() * capacity.rows * capacity.groups);
         let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs * capacity.groups);
         let pages = align(logit_rows + 4 * capacity.logits);
         let end = align(pages + size_of::<api::Page>() * capacity.pages);
-        Self { capacity, tokens, slots, seqs, logit_rows, pages, end }
+        Self { capacity, tokens, positions, slots, seqs, logit_rows, pages, end }
     }
 
     fn slots_of(&self, group: usize) -> usize {
@@ -69,6 +71,8 @@ pub struct Addresses {
     pub step: u64,
     /// u32 `[rows]`.
     pub tokens: u64,
+    /// u32 `[rows, 3]`, for RoPE.
+    pub positions: u64,
     /// [`api::Slot`] `[rows]`.
     pub slots: u64,
     /// [`api::Seq`] `[seqs]`.
@@ -193,6 +197,8 @@ impl StepMemory {
             api::Step { rows: info.rows as u32, seqs: info.seqs as u32, logits: info.logits as u32, reserved: 0 };
         bytes[..size_of::<api::Step>()].copy_from_slice(bytemuck::bytes_of(&header));
         put(bytes, layout.tokens, step.tokens.iter().copied());
+        let position = |(row, slot): (usize, &RowSlot)| *step.images.positions.get(row).unwrap_or(&[slot.position; 3]);
+        put(bytes, layout.positions, step.slots.iter().enumerate().map(position));
         put(bytes, layout.logit_rows, step.logit_rows.iter().copied());
         let page_at = |page: u32| layout.pages + size_of::<api::Page>() * page as usize;
         let mut first = 0;
@@ -253,6 +259,7 @@ impl StepMemory {
             eager: false,
             logit_rows: &[],
             local_groups: &[],
+            images: StepImages::NONE,
         };
         let info = self.upload(stream, &step, blocks, block_tokens);
         self.dummy_slots = slots;
@@ -287,6 +294,7 @@ impl StepMemory {
             group,
             step: at(0),
             tokens: at(layout.tokens),
+            positions: at(layout.positions),
             slots: at(layout.slots_of(group)),
             seqs: at(layout.seqs_of(group)),
             logit_rows: at(layout.logit_rows),
@@ -324,6 +332,9 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
     }
     if step.tokens.iter().any(|&token| token & CHOSEN != 0 && (token & !CHOSEN) as usize >= capacity.logits) {
         return bad("a sampled-token placeholder refers to a logit row out of range".into());
+    }
+    if !step.images.fits(rows) {
+        return bad(format!("its images do not match its {rows} rows"));
     }
     if step.logit_rows.iter().any(|&row| row as usize >= rows) {
         return bad(format!("a logit row is out of range for {rows} rows"));
@@ -405,7 +416,17 @@ mod tests {
         fn checked(&self) -> Result<StepInfo> {
             let Self { tokens, slots, seqs, runs, logit_rows } = self;
             check(
-                &StepInput { tokens, slots, seqs, runs, decoding: 0, eager: false, logit_rows, local_groups: &[] },
+                &StepInput {
+                    tokens,
+                    slots,
+                    seqs,
+                    runs,
+                    decoding: 0,
+                    eager: false,
+                    logit_rows,
+                    local_groups: &[],
+                    images: StepImages::NONE,
+                },
                 &CAPACITY,
                 3,
                 16,

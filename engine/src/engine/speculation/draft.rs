@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, StepInput};
+use crate::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, StepImages, StepInput};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 use crate::model::hook::LocalOnly;
@@ -96,7 +96,17 @@ impl<D: Device> DraftModel<D> {
         }
         let (decoding, logit_rows) = (if samples { tokens.len() as u32 } else { 0 }, &last_rows);
         let (tokens, slots, seqs, runs) = (&tokens, &slots, &seqs, &runs);
-        let step = StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups: &[] };
+        let step = StepInput {
+            tokens,
+            slots,
+            seqs,
+            runs,
+            decoding,
+            eager: false,
+            logit_rows,
+            local_groups: &[],
+            images: StepImages::NONE,
+        };
         self.model.forward(&mut self.device, &self.pool, &step, &mut LocalOnly)?;
         for ((index, _), token) in parts.iter().zip(self.sample_greedily(last_rows.len())?) {
             self.slots[*index].tokens.push(token);

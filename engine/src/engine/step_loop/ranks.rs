@@ -49,9 +49,23 @@ impl<D: Device + 'static> Engine<D> {
             Some(newest) => newest.detached.append(&mut self.detached),
             None => self.release_detached(),
         }
+        self.watched(ranks, |engine, ranks| Ok(engine.start_step(ranks)? || engine.finish_step(ranks)?))
+    }
+
+    pub(super) fn deliver_steps_in_flight(&mut self) {
+        while let Some(ranks) = self.ranks.take()
+            && self.watched(ranks, Self::finish_step)
+        {}
+    }
+
+    /// Calls `advance` within the time limit of a step, and puts `ranks` back. A failure ends the engine.
+    fn watched(
+        &mut self,
+        mut ranks: Ranks<D>,
+        advance: impl FnOnce(&mut Self, &mut Ranks<D>) -> Result<bool, Ending>,
+    ) -> bool {
         let (watch, limit) = (ranks.leader.watch().clone(), ranks.leader.step_timeout);
-        let advanced = watch
-            .within(limit, "a step", || Ok::<_, Ending>(self.start_step(&mut ranks)? || self.finish_step(&mut ranks)?));
+        let advanced = watch.within(limit, "a step", || advance(self, &mut ranks));
         self.ranks = Some(ranks);
         advanced.unwrap_or_else(|ending| {
             self.lose_device(&ending.to_string());
@@ -77,6 +91,7 @@ impl<D: Device + 'static> Engine<D> {
             // Such a step is enqueued layer by layer, which would delay the previous tokens.
             self.deliver_oldest(leader, in_flight)?;
         }
+        self.images.iter().for_each(|images| images.fill(&mut self.iteration.batch));
         let batch = &self.iteration.batch;
         let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
         let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));

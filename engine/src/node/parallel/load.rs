@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::collectives::RankDevice;
 use super::fit::{gib, too_large};
 use crate::device::{DeviceError, nvtx};
+use crate::engine::ImageParts;
 use crate::engine::speculation::Drafter;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
@@ -16,6 +17,7 @@ use crate::model::share::{Collectives, Lockstep, Partition, Share};
 use crate::model::transformer::{LoadError, Transformer};
 use crate::node::device::{DeviceName, MIN_BLOCKS};
 use crate::node::identity::fingerprint;
+use crate::node::tower;
 use crate::node::{ModelParts, NodeConfig, NodeError, draft};
 use crate::parallel::formation::Member;
 use crate::parallel::{Ending, Group};
@@ -34,6 +36,7 @@ pub(super) struct LoadedShare<D: RankDevice> {
     pub fingerprint: [u8; 32],
     /// Only on the leader.
     pub drafter: Option<Box<dyn Drafter>>,
+    pub images: Option<ImageParts>,
     pub partition: Partition,
     pub share: Share,
     pub local_groups: LocalGroups,
@@ -47,6 +50,7 @@ pub(super) fn agree_on_settings(
     model: &mut ModelParts,
     group: &Group,
 ) -> Result<(), NodeError> {
+    model.make_room_for_images();
     (model.schedule.max_rows, model.schedule.max_logits) = compare_settings(model, group)?;
     model.qualify_ranks(config, group)
 }
@@ -95,6 +99,7 @@ pub(super) fn load<D: RankDevice>(
     let fingerprint = fingerprint(model, weights);
     drop(stream);
     let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
+    let images = if group.is_leader() { tower::load(config.pin, &mut device, model) } else { None };
     let bytes = model.pool_bytes(&shape, local_groups);
     let (pool, Lockstep { collectives, .. }) = transformer
         .run_in_lockstep(Lockstep { peers: group.peers(), collectives }, |share| {
@@ -109,6 +114,7 @@ pub(super) fn load<D: RankDevice>(
         pool,
         fingerprint,
         drafter,
+        images,
         partition,
         share,
         local_groups,

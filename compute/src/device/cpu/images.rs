@@ -1,0 +1,156 @@
+//! The kernels of [`ImageKernels`] on the CPU.
+#![allow(unsafe_code)]
+
+use std::ops::Range;
+
+use super::buffer::Shared;
+use super::row_kernels::Glu;
+use super::rows::{grain, merge_head, norm_in_place};
+use super::simd::dispatch;
+use super::threads::ThreadPool;
+use super::{Buffer, CpuDevice, Vector, reference};
+use crate::device::experts::Gating;
+use crate::device::{AttentionShape, DeviceError, Gelu, ImageKernels, KvLayer, Norm, Result};
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::{KvDtype, KvShape};
+use crate::kv::step::{RowSlot, StepImages};
+
+/// Independent sums in a reduction, so that the compiler can vectorize it.
+const SUMS: usize = 16;
+
+impl ImageKernels for CpuDevice {
+    fn place_images(&mut self, images: &StepImages, level: usize, residual: &mut Buffer) {
+        let cols = residual.cols();
+        let stride = images.levels(cols) * cols;
+        for (&row, levels) in images.rows.iter().zip(images.embeddings.chunks_exact(stride)) {
+            let to = &mut residual.as_mut_slice()[row as usize * cols..][..cols];
+            match level {
+                0 => to.copy_from_slice(&levels[..cols]),
+                _ => to.iter_mut().zip(&levels[level * cols..]).for_each(|(to, value)| *to += value),
+            }
+        }
+    }
+
+    fn attend_ahead(
+        &mut self,
+        shape: &AttentionShape,
+        span: Range<u32>,
+        layer: KvLayer,
+        pool: &KvPool,
+        qkv: &Buffer,
+        o: &mut Buffer,
+        lse: &mut Buffer,
+    ) {
+        let (span, d, isa) = (span.start as usize..span.end as usize, shape.head_dim, self.isa);
+        let slots = &self.step.groups[layer.group].slots[span.clone()];
+        let (group, o_cols, lse_cols) = (shape.heads / shape.kv_heads, o.cols(), lse.cols());
+        let (o, lse) = (Shared::new(o.as_mut_slice()), Shared::new(lse.as_mut_slice()));
+        self.threads.run(shape.heads, group.min(2), &|_, heads| {
+            let (mut scores, mut sum) = (Vec::new(), vec![0.0; d]);
+            for head in heads {
+                let read = |is_value| -> Vec<f32> {
+                    let element = |RowSlot { block, offset, .. }, index| {
+                        reference::kv_at(
+                            pool,
+                            shape,
+                            layer.index,
+                            block,
+                            is_value,
+                            head / group,
+                            offset as usize,
+                            index,
+                        )
+                    };
+                    slots.iter().flat_map(|&slot| (0..d).map(move |index| element(slot, index))).collect()
+                };
+                let (keys, values) = (read(false), read(true));
+                for (index, row) in span.clone().enumerate().take(span.len().saturating_sub(1)) {
+                    let (query, later) = (&qkv.row(row)[head * d..][..d], (index + 1) * d);
+                    scores.clear();
+                    scores.extend(keys[later..].chunks_exact(d).map(|key| dot(query, key) * shape.scale));
+                    let own_lse = weighted_sum(&scores, &values[later..], &mut sum);
+                    let (o_at, lse_at) = (row * o_cols + head * d, row * lse_cols + head);
+                    // SAFETY: only this chunk of the parallel loop accesses this head's columns.
+                    let (o, lse) = unsafe { (o.range(o_at..o_at + d), lse.range(lse_at..lse_at + 1)) };
+                    merge_head(isa, o, &mut lse[0], &sum, own_lse);
+                }
+            }
+        });
+    }
+
+    fn layer_norm(&mut self, x: &Buffer, rows: usize, norm: Norm<'_, Vector>, bias: &Vector, out: &mut Buffer) {
+        let isa = self.isa;
+        for_each_row(&mut self.threads, rows, out, &|row, out| {
+            let (x, (whole, rest)) = (x.row(row), x.row(row).as_chunks::<SUMS>());
+            let sums = whole.iter().fold([0.0; SUMS], |sums, x| std::array::from_fn(|i| sums[i] + x[i]));
+            let mean = sums.iter().chain(rest).sum::<f32>() / x.len() as f32;
+            out.iter_mut().zip(x).for_each(|(out, x)| *out = x - mean);
+            norm_in_place(isa, out, norm);
+            out.iter_mut().zip(bias.as_slice()).for_each(|(out, bias)| *out += bias);
+        });
+    }
+
+    fn gelu(&mut self, x: &mut Buffer, rows: usize, kind: Gelu) {
+        let (isa, ones) = (self.isa, vec![1.0; x.cols()]);
+        for_each_row(&mut self.threads, rows, x, &|_, x| match kind {
+            Gelu::Exact => x.iter_mut().for_each(|x| *x *= normal_cdf(*x)),
+            Gelu::Tanh => {
+                let (cols, out) = (x.len(), x.as_mut_ptr());
+                // SAFETY: each pointer is valid for `cols` elements, and the kernel reads an element before it writes it.
+                unsafe { dispatch(isa, Glu { gate: out, up: ones.as_ptr(), cols, gating: Gating::Gelu, out }) };
+            }
+        });
+    }
+
+    fn clamp(&mut self, x: &Buffer, rows: usize, [min, max]: [f32; 2], first: usize, out: &mut Buffer) {
+        for_each_row(&mut self.threads, rows, out, &|row, out| {
+            out[first..first + x.cols()].iter_mut().zip(x.row(row)).for_each(|(out, x)| *out = x.max(min).min(max));
+        });
+    }
+
+    fn tower_pool(&mut self, heads: &AttentionShape, patches: usize) -> Result<KvPool> {
+        let shape = KvShape::of_one_layer(heads, KvDtype::F32);
+        KvPool::new(shape, shape.blocks_for(patches) as u32)
+            .map_err(|error| DeviceError::OutOfMemory(error.to_string()))
+    }
+}
+
+/// Calls `compute` in parallel with the index and the elements of each of the first `rows` rows of `out`.
+fn for_each_row(threads: &mut ThreadPool, rows: usize, out: &mut Buffer, compute: &(dyn Fn(usize, &mut [f32]) + Sync)) {
+    assert!(rows <= out.rows(), "too many rows");
+    let cols = out.cols();
+    let target = Shared::new(out.as_mut_slice());
+    threads.run(rows, grain(cols), &|_, range| {
+        for row in range {
+            // SAFETY: only this chunk of the parallel loop accesses the row.
+            compute(row, unsafe { target.range(row * cols..(row + 1) * cols) });
+        }
+    });
+}
+
+fn dot(a: &[f32], b: &[f32]) -> f32 {
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<SUMS>(), b.as_chunks::<SUMS>());
+    let sums = a.iter().zip(b).fold([0.0; SUMS], |sums, (a, b)| std::array::from_fn(|i| sums[i] + a[i] * b[i]));
+    sums.iter().sum::<f32>() + a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum::<f32>()
+}
+
+/// Sets `sum` to the rows of `values` weighted by the softmax of `scores`, and returns their log-sum-exp.
+fn weighted_sum(scores: &[f32], values: &[f32], sum: &mut [f32]) -> f32 {
+    let max = scores.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+    let lse = max + scores.iter().map(|score| (score - max).exp()).sum::<f32>().ln();
+    sum.fill(0.0);
+    for (score, value) in scores.iter().zip(values.chunks_exact(sum.len())) {
+        let weight = (score - lse).exp();
+        sum.iter_mut().zip(value).for_each(|(sum, value)| *sum += weight * value);
+    }
+    lse
+}
+
+/// The standard normal distribution function, within 1e-7 (Abramowitz and Stegun, formula 7.1.26).
+fn normal_cdf(x: f32) -> f32 {
+    const COEFFICIENTS: [f32; 5] = [1.061_405_4, -1.453_152_1, 1.421_413_8, -0.284_496_72, 0.254_829_6];
+    let z = x.abs() * std::f32::consts::FRAC_1_SQRT_2;
+    let t = 1.0 / (1.0 + 0.327_591_1 * z);
+    let tail = 0.5 * COEFFICIENTS.iter().fold(0.0, |sum, coefficient| (sum + coefficient) * t) * (-z * z).exp();
+    if x < 0.0 { tail } else { 1.0 - tail }
+}

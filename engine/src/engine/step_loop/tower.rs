@@ -1,0 +1,59 @@
+//! Gives the vision tower its turns between steps.
+
+use std::time::Duration;
+
+use super::Engine;
+use crate::device::{Device, DeviceError};
+use crate::engine::images::Failure;
+use crate::schedule::interface::Event;
+
+/// The length of a turn if the steps have no latency target.
+const DEFAULT_TURN: Duration = Duration::from_millis(25);
+/// The part of the latency target that a turn and a decode step may take together. The rest is for variation.
+const TARGET_SHARE: f64 = 0.75;
+
+impl<D: Device + 'static> Engine<D> {
+    /// Returns false if the engine may wait. The iteration has had a step if `has_advanced`.
+    pub(super) fn advance_images(&mut self, has_advanced: bool) -> bool {
+        let Self { images: Some(images), iteration, clients, config, .. } = self else { return false };
+        let has_news = images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));
+        let result = match images.poll() {
+            Ok(false) => return has_news,
+            Ok(true) if has_advanced && iteration.scheduler.owes_prefill() => return true,
+            Ok(true) => self.encode_images(),
+            Err(failure) => Err(failure),
+        };
+        let (failed, message) = match result {
+            Ok(()) => return true,
+            Err(Failure::Device(_, error @ DeviceError::Lost(_))) => {
+                self.lose_device(&error.to_string());
+                return true;
+            }
+            Err(Failure::Device(failed, error)) => (failed, format!("the vision tower failed: {error}")),
+            Err(Failure::File(failed, message)) => (failed, message),
+        };
+        for seq in failed {
+            self.detach(seq);
+            self.clients.fail(seq, message.clone());
+        }
+        true
+    }
+
+    fn encode_images(&mut self) -> Result<(), Failure> {
+        // The tower must not delay tokens that are already computed.
+        self.deliver_sampled();
+        self.deliver_steps_in_flight();
+        // With several stages, a sequence is in one of every so many steps.
+        let stages = self.ranks.as_ref().map_or(1, |ranks| ranks.leader.stages()) as f64;
+        let turn = self.config.schedule.longest_step.map_or(DEFAULT_TURN, |target| {
+            let share = target.mul_f64(TARGET_SHARE / stages);
+            share.saturating_sub(self.timing.last_decode).max(share / 4)
+        });
+        let Self { images: Some(images), iteration, clients, config, stopped: false, .. } = self else { return Ok(()) };
+        images.encode(turn)?;
+        iteration.scheduler.handle(Event::EncodedImages);
+        images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));
+        self.continues = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,59 @@
+//! Loads the vision tower.
+
+use super::device::{DeviceName, EngineDevice};
+use super::{ModelParts, NodeError};
+use crate::device::DeviceError;
+use crate::device::cuda::{Feature, Features};
+use crate::engine::ImageParts;
+use crate::model::vision::{Tower, Vision};
+use crate::qualify::Qualified;
+
+/// The patches in one piece of the tower's work: few enough for a short piece, and enough for efficient GEMMs.
+const CPU_ROWS: usize = 256;
+const GPU_ROWS: usize = 4096;
+
+impl ModelParts {
+    /// Raises the rows of a step, so that a bidirectional image fits alongside all decodes.
+    pub(super) fn make_room_for_images(&mut self) {
+        if let Some(vision) = self.vision.as_ref().filter(|vision| vision.is_bidirectional()) {
+            let schedule = &mut self.schedule;
+            schedule.max_rows = schedule.max_rows.max(vision.max_frame_tokens() + schedule.max_logits);
+        }
+    }
+}
+
+/// Call this after the model is loaded on `device`, and before its KV pool takes the remaining memory. A tower that does
+/// not fit is left out, with a warning.
+pub(super) fn load<D: EngineDevice>(pin: bool, device: &mut D, model: &ModelParts) -> Option<ImageParts> {
+    let vision = model.vision.clone()?;
+    let warn = |error: &NodeError| {
+        tracing::warn!("this node takes no images: {error}; --language-model-only silences this warning");
+    };
+    let tower = Box::new(load_beside(pin, device, model, &vision).inspect_err(warn).ok()?);
+    Some(ImageParts { vision, tower })
+}
+
+fn load_beside<D: EngineDevice>(
+    pin: bool,
+    device: &mut D,
+    model: &ModelParts,
+    vision: &Vision,
+) -> Result<Tower<D>, NodeError> {
+    let rows = if model.device == DeviceName::Cpu { CPU_ROWS } else { GPU_ROWS }.max(vision.config.group());
+    let parts = ModelParts {
+        threads: model.threads,
+        math: model.math,
+        gpu: Qualified { on: Features::of(&[Feature::Kernels]), ..Qualified::default() },
+        ..ModelParts::small(model.config.clone(), model.weights.clone(), model.device, model.kv_dtype, rows)
+    };
+    let before = device.free_bytes()?;
+    let tower = Tower::load(D::create(pin, &parts)?, vision, rows)?;
+    if let Some((before, left)) = before.zip(device.free_bytes()?)
+        && left < model.kv_bytes.map_or(before / 2, |bytes| bytes + model.spare_bytes)
+    {
+        let taken = before.saturating_sub(left) >> 20;
+        let problem = format!("the vision tower would take {taken} MiB and leave only {} for KV", left >> 20);
+        return Err(DeviceError::OutOfMemory(problem).into());
+    }
+    Ok(tower)
+}

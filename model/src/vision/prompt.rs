@@ -1,0 +1,93 @@
+//! Renders a chat with images. In its messages, a [mark](image_mark) stands for each image.
+
+use serde_json::{Value, json};
+
+use super::{ImageFile, PromptImage, Vision};
+use crate::chat::{Chat, ChatTemplate, Prompt};
+use crate::error::{ModelError, Result};
+use crate::tokenizer::{MARK, Purpose, Tokenizer};
+
+/// Encloses the index of an image. A Unicode noncharacter, reserved for internal use.
+const DELIMITER: char = '\u{fdd2}';
+
+/// The text that stands for the image with this index among a chat's files.
+pub fn image_mark(index: usize) -> String {
+    format!("{DELIMITER}{index}{DELIMITER}")
+}
+
+enum Part<'a> {
+    Text(&'a str),
+    Image(usize),
+}
+
+/// Splits `text` at the marks of the first `images` images.
+fn parts(text: &str, images: usize) -> impl Iterator<Item = Part<'_>> {
+    let pieces = text.split(DELIMITER).zip([false, true].into_iter().cycle()).filter(|(piece, _)| !piece.is_empty());
+    pieces.map(move |(piece, is_enclosed)| match piece.parse() {
+        Ok(index) if is_enclosed && index < images => Part::Image(index),
+        _ => Part::Text(piece),
+    })
+}
+
+impl Vision {
+    /// Like [`ChatTemplate::prompt`], for a chat whose marks refer to `files`. The prompt has the images of the messages
+    /// that the template renders, and a note for each that is `None`.
+    pub fn prompt(
+        &self,
+        (template, tokenizer): (&ChatTemplate, &Tokenizer),
+        chat: &Chat,
+        files: &[Option<ImageFile>],
+        add_special: bool,
+        purpose: Purpose,
+    ) -> Result<(Prompt, Vec<PromptImage>)> {
+        let escaped = chat.escaped(tokenizer);
+        let chat = escaped.as_ref().unwrap_or(chat);
+        let rendered = self.render_parts(template, chat, files.len()).map_or_else(|| template.text(chat), Ok)?;
+        let (mut text, mut shown, mut is_seen) = (String::new(), Vec::new(), vec![false; files.len()]);
+        for part in parts(&rendered, files.len()) {
+            match part {
+                Part::Text(piece) => text += piece,
+                // Only text that imitates a mark repeats an image.
+                Part::Image(index) if std::mem::replace(&mut is_seen[index], true) => {
+                    return Err(ModelError::Image("the text contains the reserved character U+FDD2".into()));
+                }
+                Part::Image(index) => match &files[index] {
+                    None => text += "[image omitted: the server could not read it]",
+                    Some(file) => {
+                        text += &(self.family.expand)(&self.geometry(file)?, self.placeholder.1);
+                        shown.push(file.clone());
+                    }
+                },
+            }
+        }
+        let prompt = Prompt::encode(tokenizer, text, escaped.is_some(), add_special, purpose)?;
+        let images = self.locate(&prompt.tokens, &shown)?;
+        Ok((prompt, images))
+    }
+
+    /// Renders `chat` with the images of user messages as content parts, so that the template decides their place and
+    /// the white space around them, and then restores their marks. Returns `None` if the template does not write one
+    /// marker for each. Few templates accept images in other messages.
+    fn render_parts(&self, template: &ChatTemplate, chat: &Chat, images: usize) -> Option<String> {
+        let (mut chat, mut indices) = (chat.clone(), Vec::new());
+        for message in chat.messages.iter_mut().filter(|message| message["role"] == "user") {
+            let Some(text) = message["content"].as_str().filter(|text| text.contains(DELIMITER)) else { continue };
+            let part = |part| match part {
+                Part::Text(text) => json!({"type": "text", "text": text}),
+                Part::Image(index) => {
+                    indices.push(index);
+                    json!({"type": "image"})
+                }
+            };
+            message["content"] = parts(text, images).map(part).collect::<Value>();
+        }
+        let (rendered, mut indices) = (template.text(&chat).ok()?, indices.into_iter());
+        let mut pieces = rendered.split(self.family.marker);
+        let mut text = pieces.next()?.to_owned();
+        for piece in pieces {
+            text += &if text.ends_with(MARK) { self.family.marker.into() } else { image_mark(indices.next()?) };
+            text += piece;
+        }
+        indices.next().is_none().then_some(text)
+    }
+}
