@@ -72,7 +72,7 @@ fn refusal(node: &Node, part: Value) -> String {
 fn images_encoded(node: &Node) -> u64 {
     until("the node to be idle", || node.busy() == 0);
     let metrics = node.get("/metrics");
-    let line = metrics.lines().find(|line| line.contains("images_encoded_total")).unwrap();
+    let line = metrics.lines().find(|line| line.contains("images_encoded_total") && !line.starts_with('#')).unwrap();
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 

@@ -59,7 +59,7 @@ const UNSUPPORTED_FIELDS: [(&str, f64, &str); 25] = [
     ("logits_processors", 0.0, "this server does not run client-supplied code"),
     ("lora", 0.0, "LoRA adapters are not implemented"),
     ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
-    ("mm_processor_kwargs", 0.0, "only text input is supported"),
+    ("mm_processor_kwargs", 0.0, "only the server's --mm-processor-kwargs applies"),
     ("prompt_embeds", 0.0, "prompts must be text or token ids"),
     ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
     ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),

@@ -2,6 +2,10 @@
 //!
 //! `--clients` runs a closed loop: each client waits for its response before sending again. `--rate` and `--trace` run
 //! an open loop and measure latency from the scheduled arrival time, which avoids coordinated omission.
+//!
+//! TTFT ends at the first event with text, and inter-token latency is the time between two such events. Time per output
+//! token is a request's mean after its first token. Token counts come from the server's `usage`. Prompts are random
+//! words, new in every run, so they miss a prefix cache. A load generator that falls behind needs its own core.
 
 mod client;
 mod events;

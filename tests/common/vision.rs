@@ -115,7 +115,7 @@ impl VisionModel {
     pub fn run_after_hit(&self, trial: &Trial, tier: Tier) -> f32 {
         let (request, dir) = (self.request(trial), tempfile::tempdir().unwrap());
         // A planned move into the small pool could evict a hybrid model's checkpoint.
-        let setup = Setup { tokens: vec![2048], move_blocks: 0, ..trial.setup.clone() };
+        let setup = Setup { tokens: vec![1024], move_blocks: 0, ..trial.setup.clone() };
         let setup = tier.add_to(setup, dir.path());
         let cluster = if tier == Tier::Creditor { self.start_small(setup) } else { setup.start(&self.files) };
         let prompt = request.prompt[..request.images[1].span.tokens.end].to_vec();
