@@ -87,17 +87,17 @@ template <class A> std::vector<Range> planned_pages(const Launch &launch, const 
     return pages_of(heads_layer(p.kv, p, plan->second.head_dim, launch.is_fp8(), p.block_stride), plan->second.batch);
 }
 
-// The first bytes of the blocks of each sequence's state, and of a checkpoint that the step takes.
-std::vector<Range> states_of(const GatedDelta &p) {
+// Each sequence writes its state, and may read a checkpoint. The first bytes of a block stand for all of it.
+Accesses state_accesses(const GatedDelta &p) {
     const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_lines * p.value_dim};
-    std::vector<Range> ranges;
+    Accesses accesses;
     for (const Seq *seq = p.seqs; seq < p.seqs + p.step->seqs; seq++) {
         const Page *pages = p.pages + seq->page;
         const bool has_checkpoint = seq->pages > p.blocks && pages[p.blocks].position == seq->position;
         for (uint32_t i = 0; i < (has_checkpoint ? seq->pages : std::min(p.blocks, seq->pages)); i++)
-            ranges.push_back(layer.tokens(pages[i].block, 0, 1));
+            (i < p.blocks ? accesses.writes : accesses.reads).push_back(layer.tokens(pages[i].block, 0, 1));
     }
-    return ranges;
+    return accesses;
 }
 
 std::vector<Range> kv_reads(const Launch &launch, const software_grid &grid) {
@@ -126,8 +126,6 @@ std::vector<Range> kv_writes(const Launch &launch) {
         return slots_of(heads_layer(p->pool, *p, p->head_dim, p->fp8, p->block_stride), p->slots, *p->rows);
     if (const auto *p = launch.of<LatentAppend>("latent_append_"))
         return slots_of(latent_layer(p->pool, *p, p->rank + p->rope_dim, p->fp8), p->slots, *p->rows);
-    if (const auto *p = launch.of<GatedDelta>("delta_convolve_"))
-        return states_of(*p);
     return {};
 }
 
@@ -143,6 +141,8 @@ Accesses kv_accesses(const software_kernel &kernel, const software_grid &grid, c
         const Layer layer = heads_layer(p->pool, *p, atoi(kernel.name + strlen("decode_short_d")), false, 1);
         return {pages_of(layer, {p->step, p->seqs, p->pages}), slots_of(layer, p->slots, p->step->rows)};
     }
+    if (const auto *p = launch.of<GatedDelta>("delta_convolve_"))
+        return state_accesses(*p);
     if (const auto *p = launch.of<CopyParts>("copy_parts")) {
         Accesses accesses;
         for (uint32_t i = 0; i < grid.blocks[1]; i++)

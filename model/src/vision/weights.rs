@@ -168,8 +168,8 @@ impl<'a, D: Device> Loader<'a, '_, D> {
             };
             cols = self.config.width_after(stage, cols);
             let buffer = match stages.get(index + 1) {
-                None | Some(config::Stage::Norm { .. }) => self.device.buffer_f32(rows, cols)?,
-                Some(_) => self.device.buffer(rows, cols)?,
+                Some(config::Stage::Norm { .. }) => self.device.buffer_f32(rows, cols)?,
+                _ => self.device.buffer(rows, cols)?,
             };
             loaded.push((on_device, buffer));
         }
