@@ -215,7 +215,8 @@ def next_logits(model: Any, inputs: Any, more: list[int]) -> Any:
 
 def golden_of(config: dict[str, Any], inputs: Any, seed: int) -> dict[str, Any] | None:
     """None if a greedy token's lead is too small, or if the model would generate a placeholder."""
-    model, greedy, length = build(config, seed), [], inputs["input_ids"].shape[1]
+    model, length = build(config, seed), inputs["input_ids"].shape[1]
+    greedy: list[int] = []
     for _ in range(GREEDY_TOKENS):
         logits = next_logits(model, inputs, greedy)[-1]
         top = torch.topk(logits, 2)

@@ -336,6 +336,16 @@ fn gguf(architecture: &str) -> [Vec<u8>; 2] {
 }
 
 #[test]
+fn a_gguf_model_is_downloaded_with_its_16_bit_tower() {
+    let ([first, second], towers) = (gguf("llama"), ["mmproj-F32.gguf", "mmproj-f16.gguf"]);
+    let files = [("m-Q8_0-00001-of-00002.gguf", first), ("m-Q8_0-00002-of-00002.gguf", second)];
+    let files = files.into_iter().chain(towers.map(|name| (name, name.into())));
+    let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).collect());
+    stdout(&mut setup.download());
+    assert_eq!(towers.map(|name| setup.cached(name).exists()), [false, true]);
+}
+
+#[test]
 fn a_gguf_model_is_selected_by_its_type_and_checked_by_its_header() {
     let ([first, second], [unsupported, _]) = (gguf("llama"), gguf("gpt9"));
     let parts = ["F32/a model-F32-00001-of-00002.gguf", "F32/a model-F32-00002-of-00002.gguf"];

@@ -15,7 +15,7 @@ pub struct TowerOptions {
     /// Do not load the model's vision tower, and take no images.
     #[arg(long, env = "DISTKV_LANGUAGE_MODEL_ONLY", help_heading = "Images")]
     language_model_only: bool,
-    /// The vision tower of a GGUF model [default: the one in the model's directory or repository, if that is given].
+    /// The vision tower of a GGUF model [default: the one in its directory or repository].
     #[arg(long, env = "DISTKV_MMPROJ", value_name = "FILE", help_heading = "Images")]
     mmproj: Option<PathBuf>,
     /// Overrides fields of the model's preprocessor_config.json, e.g. '{"max_pixels": 1048576}'.

@@ -6,7 +6,7 @@ import json
 import random
 
 from plan import ROOT, Json
-from processes import Node
+from processes import Broken, Node
 
 PICTURES = ["circle", "flag", "stripes", "triangle"]
 ROUTE = "/v1/chat/completions"
@@ -18,9 +18,9 @@ def image(name: str) -> Json:
 
 
 class Chats:
-    def __init__(self, counter: Node) -> None:
+    def __init__(self, counter: Node, reserve: int) -> None:
         """`counter` counts the tokens of prompts, and must not fail."""
-        self.counter = counter
+        self.counter, self.reserve = counter, reserve
         self.histories: collections.deque[list[Json]] = collections.deque([[]], maxlen=6)
 
     def continued(self, rng: random.Random, longest: int) -> tuple[list[Json], list[int]] | None:
@@ -29,7 +29,10 @@ class Chats:
         parts = [image(rng.choice(PICTURES)) for _ in range(rng.choice([1, 1, 2]))]
         parts.insert(rng.randint(0, len(parts)), {"type": "text", "text": "look " * rng.choice([0, 1, 9])})
         messages = [*history[: rng.choice([0, 2, len(history), len(history)])], {"role": "user", "content": parts}]
-        tokens = json.loads(self.counter.fetch("/tokenize", {"messages": messages})[1])["tokens"]
+        status, text = self.counter.fetch("/tokenize", {"messages": messages})
+        if status != 200:
+            raise Broken(f"{self.counter.name} did not tokenize a chat: {status} {text}")
+        tokens = json.loads(text)["tokens"]
         if len(tokens) > longest:
             return None
         self.histories.append([*messages, {"role": "assistant", "content": "I see."}])

@@ -94,7 +94,7 @@ class Load:
         if rng.random() < 0.4:
             # A few favored tokens make any model repeat itself. Logprobs are those before the bias.
             body["logit_bias"] = {str(token): 50 for token in prompt[-rng.randint(1, 3) :]}
-        if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest)):
+        if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}
         return body
@@ -129,7 +129,7 @@ class Load:
         self.completions += [Completion(known, choice, greedy_from, about, chat) for choice in choices if choice]
 
         is_calm = all(other.hurt_until < sent - RECOVERY_S for other in self.nodes)
-        certain = self.reach if is_calm else self.pool
+        certain = (self.reach if is_calm else self.pool) - (self.chats.reserve if self.chats and chat else 0)
         if error is None:
             wanted = len(prompt) + body["max_tokens"]
             self.journal.count("exhausted", len(known) + min(lengths) < wanted)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from chats import ROUTE
 from clients import Completion, scored
-from plan import MAX_CONTEXT, Plan
+from plan import MAX_CONTEXT, Json, Plan
 from processes import Broken, Journal, Node
 from weights import rewrite_weights
 

@@ -19,7 +19,8 @@ FAMILIES = {
     "MLA": ["deepseek-v3", "deepseek-v2-lite"],
 }
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
-TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3", "qwen3.5": "qwen3.5"}
+TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
+TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "clear"]
 MAX_CONTEXT = 8192
 DISK_BYTES = 16 << 20
@@ -127,6 +128,11 @@ class Plan:
         options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and not layout)
         options += ["--split-steps", "always"] * (self.split_steps and not layout)
         return options + self.block_options()
+
+    @property
+    def image_reserve(self) -> int:
+        """By how many tokens an image shortens the longest context: each of Gemma's 3 windows must also hold its 36."""
+        return 3 * (-(-36 // self.block_tokens) + 1) * self.block_tokens if self.family == "gemma3" else 0
 
     def capacity_alone(self, of_first: int) -> int:
         """The tokens that every instance can hold alone, given those of the first."""

@@ -369,15 +369,21 @@ impl ModelParts {
         }
     }
 
-    /// `kv_bytes`, raised if necessary to hold one sliding window or recurrent state, which cannot be borrowed.
+    /// `kv_bytes`, raised if necessary to hold what cannot be borrowed: one sliding window or recurrent state, and an
+    /// image that is computed in one step.
     pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
         let given = self.kv_bytes?;
+        let image = self.image_step_tokens().map_or(0, |tokens| groups.pool_blocks(shape.blocks_for(tokens) + 1, 0));
         let local = groups.min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
-        let minimum = (local + MIN_BLOCKS) * shape.block_bytes();
-        if local == 0 || given >= minimum {
+        let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
+        if local + image == 0 || given >= minimum {
             return Some(given);
         }
-        tracing::warn!(given, minimum, "the KV pool is enlarged to hold the model's sliding window or recurrent state");
+        tracing::warn!(
+            given,
+            minimum,
+            "the KV pool is enlarged to hold a sliding window, a recurrent state or an image"
+        );
         Some(minimum)
     }
 }

@@ -13,11 +13,15 @@ const CPU_ROWS: usize = 256;
 const GPU_ROWS: usize = 4096;
 
 impl ModelParts {
-    /// Raises the rows of a step, so that a bidirectional image fits alongside all decodes.
+    /// The most tokens of an image, if they attend to each other in both directions and so must be in one step.
+    pub(super) fn image_step_tokens(&self) -> Option<usize> {
+        self.vision.as_ref().filter(|vision| vision.is_bidirectional()).map(|vision| vision.max_frame_tokens())
+    }
+
+    /// Raises the rows of a step, so that such an image fits alongside all decodes.
     pub(super) fn make_room_for_images(&mut self) {
-        if let Some(vision) = self.vision.as_ref().filter(|vision| vision.is_bidirectional()) {
-            let schedule = &mut self.schedule;
-            schedule.max_rows = schedule.max_rows.max(vision.max_frame_tokens() + schedule.max_logits);
+        if let Some(tokens) = self.image_step_tokens() {
+            self.schedule.max_rows = self.schedule.max_rows.max(tokens + self.schedule.max_logits);
         }
     }
 }
