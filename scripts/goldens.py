@@ -111,6 +111,8 @@ def model_configs():
             "mixtral": "Mixtral",
             "qwen3_moe": "Qwen3Moe",
             "glm4_moe": "Glm4Moe",
+            "glm4_moe_lite": "Glm4MoeLite",
+            "minimax_m2": "MiniMaxM2",
             "gpt_oss": "GptOss",
             "olmo2": "Olmo2",
             "olmo3": "Olmo3",
@@ -224,6 +226,24 @@ def model_configs():
             q_lora_rank=32,
             rope_interleave=False,
             rope_parameters=latent_yarn | dict(llama_4_scaling_beta=0.3),
+        ),
+        "glm4-moe-lite": config(
+            "glm4_moe_lite",
+            **latent | dict(qk_nope_head_dim=48, v_head_dim=64),
+            q_lora_rank=32,
+            topk_method="noaux_tc",
+            partial_rotary_factor=1.0,
+            rope_theta=1000000.0,
+        ),
+        "minimax-m2": config(
+            "minimax_m2",
+            intermediate_size=32,
+            head_dim=32,
+            rotary_dim=16,
+            partial_rotary_factor=0.5,
+            num_local_experts=8,
+            num_experts_per_tok=3,
+            rope_theta=5000000.0,
         ),
         "llama2-mha": config("llama", num_key_value_heads=4, rope_theta=10000.0),
         "llama3-scaled-tied": config(
@@ -470,7 +490,7 @@ def stored(kind, name, shape, seed):
     """A parameter out of the tensors that a checkpoint has for it: each expert's are apart."""
     import numpy as np
 
-    mixtral = kind == "mixtral"
+    mixtral = kind in ("mixtral", "minimax_m2")
     if mixtral:
         name = name.replace(".mlp.", ".block_sparse_moe.")
     if kind in ("gpt_oss", "gemma4_text") or not name.endswith((".experts.gate_up_proj", ".experts.down_proj")):

@@ -208,7 +208,7 @@ fn every_family_gives_the_logits_of_one_device() {
         refused.extend((!layouts.contains(&(2, 2))).then_some(model.name));
     }
     // Shared KV, a QK-norm over all heads, and a single attention layer.
-    assert_eq!(refused, ["gemma4-e", "olmo2", "olmo3", "qwen3.5"]);
+    assert_eq!(refused, ["gemma4-e", "minimax-m2", "olmo2", "olmo3", "qwen3.5"]);
 }
 
 #[test]

@@ -44,10 +44,11 @@ pub enum Family {
     Qwen35,
     Qwen35Moe,
     DeepseekV2,
-    /// DeepSeek-V3, DeepSeek-R1 and Kimi K2.
+    /// DeepSeek-V3, DeepSeek-R1, Kimi K2 and GLM-4.7-Flash.
     DeepseekV3,
     /// Mistral Small 4.
     Mistral4,
+    MinimaxM2,
 }
 
 /// How a layer mixes tokens.

@@ -141,6 +141,7 @@ feed_numbers! {
         Family::DeepseekV2 => 21,
         Family::DeepseekV3 => 22,
         Family::Mistral4 => 23,
+        Family::MinimaxM2 => 24,
     };
 }
 

@@ -12,11 +12,13 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 11] = [
+const MODELS: [&str; 13] = [
     "deepseek-v2",
     "deepseek-v2-lite",
     "deepseek-v3",
+    "glm4-moe-lite",
     "granite4",
+    "minimax-m2",
     "mistral4",
     "olmo2",
     "olmo3",

@@ -94,7 +94,7 @@ mod long {
 
     #[test]
     fn requests_continue_after_prefix_hits_and_a_lost_creditor() {
-        for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3"] {
+        for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3", "glm4-moe-lite", "minimax-m2"] {
             check(AMPERE, &format!("prefix_hits bereft --models {model}"));
         }
     }

@@ -57,6 +57,39 @@ pub(super) const V3: Description = Description {
     ..V2
 };
 
+/// GLM-4.7-Flash has DeepSeek-V3's architecture, which is also what its GGUF files name.
+pub(super) const GLM4_MOE_LITE: Description = Description {
+    names: &[("glm4_moe_lite", "Glm4MoeLiteForCausalLM")],
+    defaults: &[
+        ("rms_norm_eps", 1e-5),
+        ("q_lora_rank", 768.0),
+        ("n_shared_experts", 1.0),
+        ("rope_interleave", 1.0),
+        ("first_k_dense_replace", 1.0),
+        ("topk_group", 1.0),
+        ("norm_topk_prob", 1.0),
+        ("routed_scaling_factor", 1.8),
+    ],
+    gguf_names: &[],
+    describe: |reader| {
+        reader.require("partial_rotary_factor", 1)?;
+        let mut config = (V3.describe)(reader)?;
+        let is_dense = |kind: &Value| ["sparse", "dense"].iter().position(|name| kind == name).map(|index| index == 1);
+        if let Some((types, mixture)) =
+            reader.layer_flags("mlp_layer_types", is_dense)?.zip(config.model.mixture.as_mut())
+        {
+            mixture.dense_layers = types.iter().take_while(|is_dense| **is_dense).count();
+            if types[mixture.dense_layers..].contains(&true) {
+                return Err(reader
+                    .fields
+                    .error("mlp_layer_types", "a dense layer after a sparse one is not supported"));
+            }
+        }
+        Ok(config)
+    },
+    ..V3
+};
+
 pub(super) const MISTRAL4: Description = Description {
     family: Family::Mistral4,
     names: &[("mistral4", "Mistral4ForCausalLM")],

@@ -10,6 +10,7 @@ mod gemma4;
 mod glm;
 mod gpt_oss;
 mod granite;
+mod minimax;
 mod mistral;
 mod moe;
 mod olmo;
@@ -141,6 +142,7 @@ pub(crate) static ALL: &[Description] = &[
     qwen3_5::QWEN3_5_MOE,
     deepseek::V2,
     deepseek::V3,
+    deepseek::GLM4_MOE_LITE,
     deepseek::MISTRAL4,
     phi3::PHI3,
     granite::GRANITE,
@@ -150,6 +152,7 @@ pub(crate) static ALL: &[Description] = &[
     glm::GLM4,
     glm::GLM4_MOE,
     gpt_oss::GPT_OSS,
+    minimax::M2,
     olmo::OLMO2,
     olmo::OLMO3,
     smollm3::SMOLLM3,

@@ -95,6 +95,7 @@ impl Conversion {
             Family::DeepseekV2 | Family::DeepseekV3 => "deepseek2",
             Family::Mistral4 => "mistral4",
             Family::Glm4Moe => "glm4moe",
+            Family::MinimaxM2 => "minimax-m2",
             other => panic!("no GGUF conversion for {other:?}"),
         };
         let mut this = Self { files, layout, arch, keys: BTreeMap::new(), tensors: BTreeMap::new(), dir };
@@ -158,7 +159,9 @@ impl Conversion {
             ("expert_used_count", mixture.routing.chosen),
             ("expert_feed_forward_length", mixture.ffn),
         ]);
-        if !self.arch.starts_with("qwen") {
+        if self.arch == "minimax-m2" {
+            self.add_counts([("expert_gating_func", 2)]);
+        } else if !self.arch.starts_with("qwen") {
             self.add_counts([("expert_shared_count", mixture.shared / mixture.ffn)]);
             self.keys.insert("expert_weights_norm", Field::Bool(mixture.routing.normalised));
             if self.layout != Layout::Legacy {
@@ -364,7 +367,7 @@ fn hybrid_models_match_their_checkpoints() {
 
 #[test]
 fn latent_attention_models_match_their_checkpoints() {
-    for golden in ["deepseek-v2-lite", "deepseek-v2", "deepseek-v3"] {
+    for golden in ["deepseek-v2-lite", "deepseek-v2", "deepseek-v3", "glm4-moe-lite"] {
         assert_same_logits(golden, &json!({}), &[Layout::Usual, Layout::Legacy]);
     }
     // GGUF has no key for either value.
@@ -375,6 +378,11 @@ fn latent_attention_models_match_their_checkpoints() {
 #[test]
 fn glm_with_expert_groups_matches_its_checkpoint() {
     assert_same_logits("glm4-moe", &json!({"n_group": 3, "topk_group": 2}), &[Layout::Usual]);
+}
+
+#[test]
+fn minimax_matches_its_checkpoint() {
+    assert_same_logits("minimax-m2", &json!({}), &[Layout::Usual]);
 }
 
 #[test]

@@ -30,6 +30,37 @@ fn read(kind: &str, changes: Value) -> ParsedConfig {
 }
 
 #[test]
+fn minimax_rotates_the_dimensions_that_either_field_gives() {
+    let rotated = |changes| parse(&config("minimax_m2", changes), None).map(|it| 2 * it.model.rope.inv_freq.len());
+    assert_eq!(rotated(json!({})).unwrap(), 16);
+    assert_eq!(rotated(json!({"rotary_dim": 8, "attn_type_list": [1, 1, 1, 1]})).unwrap(), 8);
+    assert_eq!(rotated(json!({"partial_rotary_factor": 0.25})).unwrap(), 4);
+    for (changes, field) in [
+        (json!({"rotary_dim": 8, "partial_rotary_factor": 0.25}), "rotary_dim"),
+        (json!({"rotary_dim": 7}), "rotary_dim"),
+        (json!({"attn_type_list": [1, 0, 1, 1]}), "attn_type_list"),
+        (json!({"qk_norm_type": "per_head"}), "qk_norm_type"),
+    ] {
+        let error = rotated(changes).unwrap_err().to_string();
+        assert!(error.contains(field), "{error}");
+    }
+}
+
+#[test]
+fn glm_flash_may_list_its_dense_layers() {
+    let dense_layers = |types: Value| {
+        let changes = json!({
+            "kv_lora_rank": 16, "qk_nope_head_dim": 8, "qk_rope_head_dim": 8, "v_head_dim": 8, "n_routed_experts": 4,
+            "num_experts_per_tok": 2, "moe_intermediate_size": 32, "mlp_layer_types": types
+        });
+        parse(&config("glm4_moe_lite", changes), None).map(|it| it.model.mixture.unwrap().dense_layers)
+    };
+    assert_eq!(dense_layers(json!("absent")).unwrap(), 1);
+    assert_eq!(dense_layers(json!(["dense", "dense", "sparse", "sparse"])).unwrap(), 2);
+    assert!(dense_layers(json!(["dense", "sparse", "dense", "sparse"])).is_err());
+}
+
+#[test]
 fn families_have_their_own_biases_norms_and_defaults() {
     let llama = read("llama", json!({}));
     assert_eq!((llama.model.family, llama.params), (Family::Llama, OptionalParams::default()));

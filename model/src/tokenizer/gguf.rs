@@ -46,7 +46,7 @@ fn pre_tokenizer(name: &str) -> Option<PreTokenizer> {
         "deepseek-llm" => plain(&DEEPSEEK_V2),
         "deepseek-v3" => plain(&DEEPSEEK_V3),
         "kimi-k2" => PreTokenizer { splits: &[KIMI], ignore_merges: true, add_bos: false },
-        "gpt-4o" | "llama4" => plain(&[GPT4O]),
+        "gpt-4o" | "llama4" | "minimax-m2" => plain(&[GPT4O]),
         "qwen2" | "deepseek-r1-qwen" | "stablelm2" => plain(&[QWEN2]),
         "llama3" | "llama-v3" | "llama-bpe" | "falcon3" | "falcon-h1" | "pixtral" | "lfm2" => {
             PreTokenizer { splits: &[LLAMA3], ignore_merges: true, add_bos: true }

@@ -9,6 +9,7 @@ pub(super) type Markers = (&'static str, &'static str);
 pub(super) const THINK: Markers = ("<think>", "</think>");
 pub(super) const MISTRAL: Markers = ("[THINK]", "[/THINK]");
 pub(super) const GEMMA: Markers = ("<|channel>", "<channel|>");
+const MINIMAX: [&str; 2] = ["<minimax:tool_call>", "</minimax:tool_call>"];
 const MARKERS: [Markers; 3] = [THINK, MISTRAL, GEMMA];
 
 /// Whether the output starts with a reasoning block.
@@ -90,6 +91,9 @@ pub(crate) enum ToolCallFormat {
     DeepSeekFenced,
     /// A section of `<|tool_call_begin|>functions.f:0<|tool_call_argument_begin|>{}<|tool_call_end|>`: Kimi K2.
     Kimi,
+    /// `<minimax:tool_call>` around all calls, each `<invoke name="f"><parameter name="a">1</parameter></invoke>`:
+    /// MiniMax M2.
+    Invoke,
 }
 
 impl ToolCallFormat {
@@ -98,6 +102,8 @@ impl ToolCallFormat {
         let has = |text: &str| template.contains(text);
         if has("<function=") && has("<parameter=") {
             Self::Tagged
+        } else if has(MINIMAX[0]) {
+            Self::Invoke
         } else if has(DEEPSEEK[0]) {
             if has("```json") { Self::DeepSeekFenced } else { Self::DeepSeek }
         } else if has(KIMI[0]) || has("tool_declare<|im_middle|>") {
@@ -140,6 +146,7 @@ impl ToolCallFormat {
             Self::PythonLines => "<function_calls>",
             Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[0],
             Self::Kimi => KIMI[0],
+            Self::Invoke => MINIMAX[0],
         }
     }
 
@@ -162,6 +169,7 @@ impl ToolCallFormat {
             Self::PythonLines => "</function_calls>",
             Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[1],
             Self::Kimi => KIMI[1],
+            Self::Invoke => MINIMAX[1],
             _ => "",
         }
     }
@@ -187,6 +195,7 @@ impl ToolCallFormat {
             Self::PythonLines => &["<function_calls>", "</function_calls>"],
             Self::DeepSeek | Self::DeepSeekFenced => &DEEPSEEK,
             Self::Kimi => &KIMI,
+            Self::Invoke => &MINIMAX,
         }
     }
 }

@@ -52,6 +52,7 @@ impl ToolCallFormat {
             Self::Llama => one.clone() + &more("\"; \""),
             Self::Python | Self::MistralList | Self::GraniteList => format!("\"[\" {one}{} \"]\"", more("\", \"")),
             Self::MistralNamed | Self::Gemma => one.clone() + &more(&open),
+            Self::Invoke => format!("\"\\n\" {one}{} {}", more(""), marker(self.closing())),
             Self::PythonLines | Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
                 let separator = self.call_syntax().map_or("\n", |syntax| syntax.separator);
                 let separator = if separator.is_empty() { String::new() } else { literal(separator) };
@@ -110,6 +111,9 @@ impl ToolCallFormat {
                 (format!("{function} {rule} \"</function>\\n\" {}", close()), rules::tagged(rule, tool, &tags))
             }
             Self::KeyValue => (format!("{} {rule} \"\\n\"? {}", name("", ""), close()), key_values(tool, rule, text)),
+            Self::Invoke => {
+                (format!("{} {rule} \"</invoke>\\n\"", name("<invoke name=\"", "\">\n")), parameters(tool, rule))
+            }
             Self::Tagged => (format!("{function} {rule}"), until(self.closing(), rule, text)),
             Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
                 (self.call_syntax().map(|syntax| syntax.rule(tool, text)).unwrap_or_default(), String::new())
@@ -141,6 +145,17 @@ fn key_values(tool: &Tool, rule: &str, text: &dyn TextModel) -> String {
         return rules::tagged(rule, tool, &Tags { start: &|name| start(&literal(name)), end, any_value });
     }
     format!("{rule}: ({} {rule}-value)*\n{}", start("/[^<\\n]+/"), any_value(&format!("{rule}-value")))
+}
+
+/// Rules in which `rule` matches arguments in MiniMax's format.
+fn parameters(tool: &Tool, rule: &str) -> String {
+    let start = |name: &str| format!("{} {name} {}", literal("<parameter name=\""), literal("\">"));
+    let any_value = &|rule: &str| format!("{rule}[lazy]: /(?s:.*)<\\/parameter>\\n/\n");
+    if tool.strict {
+        let tags = Tags { start: &|name| start(&literal(name)), end: literal("</parameter>\n"), any_value };
+        return rules::tagged(rule, tool, &tags);
+    }
+    format!("{rule}: ({} {rule}-value)*\n{}", start("/[^\"<>\\n]+/"), any_value(&format!("{rule}-value")))
 }
 
 /// The ID of `marker` if it is a single control token.

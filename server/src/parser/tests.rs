@@ -63,6 +63,7 @@ fn tool_calls_are_parsed_in_every_format() {
         (ToolCallFormat::MistralList, format!("[TOOL_CALLS] [{{\"name\": \"f\", \"arguments\": {arguments}, \"id\": \"a]}}\"}}, {{\"name\": \"g\", \"arguments\": {{}}}}]")),
         (ToolCallFormat::MistralNamed, format!("[TOOL_CALLS]f[ARGS]{arguments}[TOOL_CALLS]g[CALL_ID]123456789[ARGS]{{}}")),
         (ToolCallFormat::KeyValue, "\n<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>}\"</arg_value>\n<arg_key>y</arg_key><arg_value>[1, {\"z\": null}]</arg_value>\n</tool_call>\n<tool_call>g</tool_call>".into()),
+        (ToolCallFormat::Invoke, "<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"x\">}\"</parameter>\n<parameter name='y'>[1, {\"z\": null}]</parameter>\n</invoke>\n<invoke name=g></invoke>\n</minimax:tool_call>".into()),
         (ToolCallFormat::NameLine, format!("f\n{arguments}<|assistant|>g\n{{}}")),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>{list}")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>{list}<|/tool_call|>")),
@@ -92,6 +93,7 @@ fn text_that_resembles_a_call_stays_content() {
         (ToolCallFormat::KeyValue, "<tool_call>never <b>mind"),
         (ToolCallFormat::NameLine, "\nf\nis a letter"),
         (ToolCallFormat::NameLine, "h\n{}"),
+        (ToolCallFormat::Invoke, "<minimax:tool_call><invoke name=\"f\">never mind"),
         (ToolCallFormat::PythonLines, "f(x=1)"),
         (ToolCallFormat::PythonLines, "<function_calls>never mind"),
         (ToolCallFormat::DeepSeek, "<｜tool▁calls▁begin｜>never mind"),
@@ -164,6 +166,7 @@ fn formats_are_detected_from_the_chat_template() {
         ("<｜tool▁calls▁begin｜>", ToolCallFormat::DeepSeek),
         ("<｜tool▁calls▁begin｜> ```json", ToolCallFormat::DeepSeekFenced),
         ("<|tool_calls_section_begin|>", ToolCallFormat::Kimi),
+        ("<minimax:tool_call><invoke name=", ToolCallFormat::Invoke),
         ("[func_name1(params_name1=params_value1)]", ToolCallFormat::Python),
         (
             "<|python_tag|> {\"name\": function name, \"parameters\": dictionary of argument name and its value}",
@@ -241,6 +244,10 @@ fn optional_strict_calls_must_match_their_schema() {
         (ToolCallFormat::Python, "[f(x=#)]"),
         (ToolCallFormat::KeyValue, "<tool_call>f<arg_key>x</arg_key><arg_value>#</arg_value></tool_call>"),
         (ToolCallFormat::NameLine, "f\n{\"x\": #}"),
+        (
+            ToolCallFormat::Invoke,
+            "<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"x\">#</parameter>\n</invoke>\n</minimax:tool_call>",
+        ),
         (ToolCallFormat::PhiList, "<|tool_call|>[{\"name\": \"f\", \"arguments\": {\"x\": #}}]<|/tool_call|>"),
         (ToolCallFormat::PythonLines, "<function_calls>f(x=1)\nf(x=#)</function_calls>"),
         (
@@ -277,7 +284,7 @@ fn harmony_enforces_structured_output_with_strict_tools() {
 }
 
 /// A call of `name` in each format. Arguments are JSON values other than strings.
-fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 15] {
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 16] {
     fn gemma(value: &Value) -> String {
         let Value::Object(map) = value else { return value.to_string() };
         format!(
@@ -289,6 +296,9 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 15] {
     let tags: String = pairs().map(|(key, value)| format!("<parameter={key}>\n{value}\n</parameter>\n")).collect();
     let keys: String =
         pairs().map(|(key, value)| format!("\n<arg_key>{key}</arg_key>\n<arg_value>{value}</arg_value>")).collect();
+    let parameters: String =
+        pairs().map(|(key, value)| format!("<parameter name=\"{key}\">{value}</parameter>\n")).collect();
+    let invocation = format!("<invoke name=\"{name}\">\n{parameters}</invoke>\n");
     let python = pairs().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
     let object = json!({"name": name, "arguments": arguments});
     let section = |format: ToolCallFormat, name: &str| {
@@ -309,6 +319,7 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 15] {
         (ToolCallFormat::Python, format!("[{name}({python})]")),
         (ToolCallFormat::KeyValue, format!("<tool_call>{name}{keys}\n</tool_call>")),
         (ToolCallFormat::NameLine, format!("{name}\n{arguments}")),
+        (ToolCallFormat::Invoke, format!("<minimax:tool_call>\n{}</minimax:tool_call>", invocation.repeat(2))),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>[{object}]")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>[{object}]<|/tool_call|>")),
     ]

@@ -183,6 +183,7 @@ impl ToolCallParser {
                 None => false,
             },
             ToolCallFormat::KeyValue => self.accept(arguments::parse_key_values(&self.held, &self.tools), 0, parts),
+            ToolCallFormat::Invoke => self.accept(arguments::parse_invocation(&self.held, &self.tools), 0, parts),
             ToolCallFormat::PythonLines => self.accept(python::parse_call(&self.held), 0, parts),
             ToolCallFormat::DeepSeek | ToolCallFormat::DeepSeekFenced | ToolCallFormat::Kimi => {
                 let head = self.format.call_syntax().map(|syntax| syntax.parse_head(&self.held));
@@ -283,7 +284,7 @@ impl ToolCallParser {
             self.state = State::Done;
             return true;
         }
-        if self.format == ToolCallFormat::PythonLines {
+        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke) {
             self.state = State::BetweenCalls;
             return true;
         }

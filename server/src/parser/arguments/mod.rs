@@ -146,6 +146,32 @@ pub(super) fn parse_key_values(text: &str, tools: &[Tool]) -> Head {
     }
 }
 
+/// Parses `<invoke name="f"><parameter name="a">1</parameter></invoke>`.
+pub(super) fn parse_invocation(text: &str, tools: &[Tool]) -> Head {
+    const END: &str = "</invoke>";
+    let unquoted = |name: &str| name.trim().trim_matches(['"', '\'']).to_owned();
+    let parse = || -> Result<Head, Head> {
+        let (name, mut rest) = element(text, "<invoke name=", ">").map(|(name, rest)| (unquoted(name), rest))?;
+        let (tool, mut arguments) = (tools.iter().find(|tool| tool.name == name), Map::new());
+        loop {
+            rest = rest.trim_start();
+            match rest.strip_prefix(END) {
+                Some(_) if name.is_empty() => return Err(Head::Invalid),
+                Some(after) => {
+                    return Ok(Head::Complete { call: (name, arguments.into()), len: text.len() - after.len() });
+                }
+                None if END.starts_with(rest) => return Err(Head::Incomplete),
+                None => {}
+            }
+            let (parameter, after) = element(rest, "<parameter name=", "</parameter>")?;
+            let (key, value) = parameter.split_once('>').ok_or(Head::Invalid)?;
+            arguments.insert(unquoted(key), argument(tool, &unquoted(key), value));
+            rest = after;
+        }
+    };
+    parse().unwrap_or_else(|head| head)
+}
+
 /// The content of the element that `text` starts with, and the text after it.
 fn element<'a>(text: &'a str, start: &str, end: &str) -> Result<(&'a str, &'a str), Head> {
     match text.trim_start().strip_prefix(start) {
