@@ -246,6 +246,10 @@ fn converted_gguf_matches_its_hf_checkpoint() {
             // GGUF has no key for this value and assumes the head size.
             json["query_pre_attn_scalar"] = json["head_dim"].clone();
         }
+        if ["gemma4", "gemma4-moe"].contains(&name) {
+            // GGUF has no key for this either, and assumes it for all but the E models.
+            json["use_bidirectional_attention"] = "vision".into();
+        }
         let dir = tempfile::tempdir().unwrap();
         synth_to(dir.path(), &json, 1, DType::F32).unwrap();
         let files = load::open(dir.path()).unwrap();

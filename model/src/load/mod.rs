@@ -62,6 +62,8 @@ pub struct ModelFiles {
     pub generation: GenerationDefaults,
     /// Set for an embedding model.
     pub embedding: Option<EmbeddingConfig>,
+    /// `config.json`, if it describes a vision tower.
+    pub multimodal_config: Option<serde_json::Value>,
     /// The tower, if the caller has [opened](crate::vision::open) it.
     pub vision: Option<Arc<Vision>>,
 }
@@ -81,6 +83,7 @@ impl ModelFiles {
             name,
             generation,
             embedding: None,
+            multimodal_config: None,
             vision: None,
             path: PathBuf::new(),
         }
@@ -197,6 +200,7 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         generation,
         embedding,
         path: dir.into(),
+        multimodal_config: Some(config).filter(|config| !config["vision_config"].is_null()),
         ..ModelFiles::new(name(dir), parsed, weights)
     })
 }
@@ -248,6 +252,7 @@ fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
         embedding: config.is_embedding.then(EmbeddingConfig::default),
+        multimodal_config: None,
         vision: None,
     })
 }

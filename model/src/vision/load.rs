@@ -29,8 +29,7 @@ const MAX_LAYERS: usize = 256;
 pub fn open(model: &ModelFiles, mmproj: Option<&Path>, overrides: Map<String, Value>) -> Result<Option<Vision>> {
     let described = match mmproj {
         Some(file) => Some(mmproj::open(file, &model.config, overrides)?),
-        None if model.path.is_dir() => open_hf(&model.path, &model.config, overrides)?,
-        None => None,
+        None => open_hf(model, overrides)?,
     };
     described.map(|described| Vision::new(described, model)).transpose()
 }
@@ -53,16 +52,15 @@ pub fn preferred_mmproj<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> O
 /// A tower, before it is matched with a language model's tokenizer.
 pub(super) type Described = (&'static Description, TowerConfig, Processor, Tensors);
 
-fn open_hf(dir: &Path, text: &ModelConfig, overrides: Map<String, Value>) -> Result<Option<Described>> {
-    let Some((family, tower, processor)) = read_directory(dir, text, overrides)? else { return Ok(None) };
-    let tensors = Tensors::of_safetensors(dir, family, &tower)?;
+fn open_hf(model: &ModelFiles, overrides: Map<String, Value>) -> Result<Option<Described>> {
+    let Some((family, tower, processor)) = read_directory(model, overrides)? else { return Ok(None) };
+    let tensors = Tensors::of_safetensors(&model.path, family, &tower)?;
     Ok(Some((family, tower, processor, tensors)))
 }
 
 /// The configuration of the tower in a model's safetensors files, which need not be downloaded.
 pub fn read_config(model: &ModelFiles) -> Result<Option<TowerConfig>> {
-    let configured = model.path.is_dir().then(|| read_directory(&model.path, &model.config, Map::new())).transpose()?;
-    Ok(configured.flatten().map(|(_, tower, _)| tower))
+    Ok(read_directory(model, Map::new())?.map(|(_, tower, _)| tower))
 }
 
 /// The tower of Qwen3-VL 8B, for any language model.
@@ -70,16 +68,13 @@ pub fn built_in(text: &ModelConfig) -> Option<TowerConfig> {
     read_hf(&json!({"model_type": "qwen3_vl", "vision_config": {}}), &json!({}), text).ok()?.map(|(_, tower, _)| tower)
 }
 
-fn read_directory(dir: &Path, text: &ModelConfig, overrides: Map<String, Value>) -> Result<Option<Configured>> {
-    let config = read_json(&dir.join("config.json"))?.unwrap_or_default();
-    if config["vision_config"].is_null() {
-        return Ok(None);
-    }
-    let [separate, combined] = PROCESSOR_FILES.map(|name| read_json(&dir.join(name)));
+fn read_directory(model: &ModelFiles, overrides: Map<String, Value>) -> Result<Option<Configured>> {
+    let Some(config) = &model.multimodal_config else { return Ok(None) };
+    let [separate, combined] = PROCESSOR_FILES.map(|name| read_json(&model.path.join(name)));
     let settings = combined?.and_then(|mut all| all.get_mut("image_processor").map(Value::take)).or(separate?);
     let mut settings = settings.and_then(|settings| settings.as_object().cloned()).unwrap_or_default();
     settings.extend(overrides);
-    read_hf(&config, &settings.into(), text)
+    read_hf(config, &settings.into(), &model.config)
 }
 
 type Configured = (&'static Description, TowerConfig, Processor);
