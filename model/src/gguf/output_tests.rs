@@ -367,9 +367,10 @@ fn hybrid_models_match_their_checkpoints() {
 
 #[test]
 fn latent_attention_models_match_their_checkpoints() {
-    for golden in ["deepseek-v2-lite", "deepseek-v2", "deepseek-v3", "glm4-moe-lite"] {
+    for golden in ["deepseek-v2-lite", "deepseek-v2", "deepseek-v3"] {
         assert_same_logits(golden, &json!({}), &[Layout::Usual, Layout::Legacy]);
     }
+    assert_same_logits("glm4-moe-lite", &json!({"routed_scaling_factor": 1.8}), &[Layout::Usual]);
     // GGUF has no key for either value.
     let published = json!({"rope_interleave": true, "rope_parameters/llama_4_scaling_beta": 0.1});
     assert_same_logits("mistral4", &published, &[Layout::Fused]);

@@ -63,7 +63,7 @@ pub struct ModelFiles {
     /// Set for an embedding model.
     pub embedding: Option<EmbeddingConfig>,
     /// `config.json`, if it describes a vision tower.
-    pub multimodal_config: Option<serde_json::Value>,
+    pub multimodal_config: Option<Value>,
     /// The tower, if the caller has [opened](crate::vision::open) it.
     pub vision: Option<Arc<Vision>>,
 }

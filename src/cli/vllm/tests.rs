@@ -79,7 +79,7 @@ fn refusals_give_their_reason() {
         ("--hf-overrides.a 1", "--hf-overrides: the model's configuration is not overridden"),
         ("--tokenizer_mode mistral", "--tokenizer-mode mistral: only the model's tokenizer.json"),
         ("--kv-cache-dtype fp8_e5m2", "--kv-cache-dtype: `fp8_e5m2` is not implemented"),
-        ("--tool-call-parser minimax_m2", "this parser is not implemented"),
+        ("--tool-call-parser hunyuan_a13b", "this parser is not implemented"),
         ("--reasoning-parser step3p5", "this parser is not implemented"),
         (r#"--override-generation-config {"max_new_tokens":1}"#, "unknown field `max_new_tokens`"),
         ("--max-model-len 1.5K", "is not a number"),
