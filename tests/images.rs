@@ -227,10 +227,11 @@ fn bad_images_are_refused_within_a_memory_cap() {
         let message = refusal(&node, at(&data_url(&file)));
         assert!(message.contains(expected) && message.contains("could not process image"), "{message}");
     }
+    let own_server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for (part, expected) in [
         (at("data:image/png;base64,???"), "not valid base64"),
-        (at("http://127.0.0.1:1/a.png"), "--allowed-media-domains"),
-        (at("file:///etc/hostname"), "--allowed-local-media-path"),
+        (at(&format!("http://{}/a.png", own_server.local_addr().unwrap())), "--allowed-media-domains"),
+        (at(&format!("file://{}", path("circle.png").display())), "--allowed-local-media-path"),
         (json!({"type": "input_image", "file_id": "file-1"}), "stores no files"),
         (json!({"type": "video_url", "video_url": {"url": "data:,"}}), "only text and image input"),
         (json!({"type": "input_audio", "input_audio": {"data": ""}}), "could not process audio"),

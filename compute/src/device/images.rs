@@ -16,7 +16,7 @@ pub enum Gelu {
 
 pub trait ImageKernels: Storage {
     /// Writes level 0 of the embeddings to the image rows of `residual`, or adds a later `level` to them. `images` are
-    /// those of the current step.
+    /// the current step's images.
     fn place_images(&mut self, images: &StepImages, level: usize, residual: &mut Self::Buffer);
 
     /// Makes attention among the rows of `span` bidirectional: merges each row's attention to the later rows into the

@@ -4,6 +4,7 @@
 //! runs the tower on the previous image, in slices between steps.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::command::Command;
 use crate::device::{DeviceError, StepImages};
 use crate::kv::name::Salt;
-use crate::model::error::Result as ModelResult;
+use crate::model::error::{ModelError, Result as ModelResult};
 use crate::model::vision::{Encoder, ImageFile, Pixels, PromptImage, Vision};
 use crate::schedule::batch::Batch;
 use crate::schedule::interface::Event;
@@ -73,8 +74,11 @@ impl Images {
         let ((files, undecoded), (results, decoded), own) = (channel(), channel(), vision.clone());
         std::thread::Builder::new().name("images".into()).spawn(move || {
             for file in undecoded {
+                // Requests would wait forever if an image made the resizer panic and ended this thread.
+                let pixels = catch_unwind(AssertUnwindSafe(|| own.pixels(&file)))
+                    .unwrap_or_else(|_| Err(ModelError::Image("it cannot be resized".into())));
                 // A full inbox wakes the engine too, and a stopped engine needs nothing.
-                _ = (results.send(own.pixels(&file)), inbox.try_send(Command::Wake));
+                _ = (results.send(pixels), inbox.try_send(Command::Wake));
             }
         })?;
         Ok(Self {

@@ -21,7 +21,7 @@ const CONTENT_PARTS: &str = "{% if message['content'] is string %}{{ message['co
 
 /// Writes `tokenizer.json`, `tokenizer_config.json` and `generation_config.json` to `dir` for a vocabulary of `vocab`
 /// tokens, at least 260. Ids 0–255 are bytes, followed by the special tokens and then by one made-up word per id, which
-/// the encoder never produces. If `dir` has a model with a vision tower, the special tokens include those of images.
+/// the encoder never produces. If `dir` has a model with a vision tower, the image tokens are added too.
 pub fn write_tokenizer(dir: &Path, vocab: usize) -> Result<()> {
     let model = read_json(&dir.join("config.json"))?;
     let tower = model.and_then(|model| vision::describe(&model, &hf::parse(&model, None).ok()?.model).ok()?);

@@ -65,7 +65,7 @@ impl Vision {
         self.is_bidirectional
     }
 
-    /// The most tokens that the tower computes at once: those of an image, or of one tile.
+    /// The maximum number of tokens per frame, which is a whole image or one tile.
     pub fn max_frame_tokens(&self) -> usize {
         self.processor.max_frame_tokens()
     }
@@ -103,7 +103,7 @@ impl Vision {
     }
 
     /// Adds the rows of a sequence with these `images` to a step. They compute `tokens` and start at
-    /// `first_row`. `embeddings` are those of the one image among `tokens`, if there is any.
+    /// `first_row`. At most one image overlaps `tokens`, and `embeddings` belong to it.
     pub fn add_rows(
         &self,
         step: &mut StepImages,

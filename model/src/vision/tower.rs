@@ -2,7 +2,7 @@
 //!
 //! A frame's patches are divided into chunks, and a piece is one [pass](Pass) over one chunk. To its device, each piece
 //! is a step of one sequence that follows all the patches, so that causal attention sees them all. The patches are
-//! ordered by token, which keeps those of a token in one chunk.
+//! ordered by token, so the patches that merge into one token are in the same chunk.
 
 use std::ops::Range;
 

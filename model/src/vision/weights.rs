@@ -91,7 +91,7 @@ impl<'a, D: Device> Loader<'a, '_, D> {
         }
     }
 
-    /// The linear layer whose output is that of each of `modules` in turn.
+    /// One linear layer that concatenates the outputs of `modules`.
     fn linear(&mut self, modules: &[(String, Heads)]) -> Result<Linear<D>> {
         let (weights, biases): (Vec<_>, Vec<_>) =
             modules.iter().map(|(module, heads)| self.matrix(module, *heads)).unzip();

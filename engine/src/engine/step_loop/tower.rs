@@ -43,7 +43,7 @@ impl<D: Device + 'static> Engine<D> {
         // The tower must not delay tokens that are already computed.
         self.deliver_sampled();
         self.deliver_steps_in_flight();
-        // With several stages, a sequence is in one of every so many steps.
+        // With several stages, a sequence takes part in only one step out of `stages`.
         let stages = self.ranks.as_ref().map_or(1, |ranks| ranks.leader.stages()) as f64;
         let turn = self.config.schedule.longest_step.map_or(DEFAULT_TURN, |target| {
             let share = target.mul_f64(TARGET_SHARE / stages);
