@@ -77,6 +77,7 @@ fn main() {
                 Held { request, tokens: (local + away) * 16 + 3, local, remote }
             });
             let own = LocalState {
+                top_k: None,
                 instance: InstanceId(1),
                 shape,
                 total: BLOCKS,

@@ -262,7 +262,79 @@ struct LatentExpansion {
     uint32_t absorbed_rows;
 };
 
-// --- Gated delta net ---
+// --- Sparse attention ---
+//
+// compute/src/device/sparse.rs defines a selection, and kv/src/index.rs the layout of the index keys.
+
+constexpr uint32_t INDEX_MAX_HEADS = 64;
+constexpr uint32_t INDEX_MAX_DIM = 128;
+constexpr uint32_t INDEX_MAX_TOP_K = 2048;
+constexpr uint32_t INDEX_THREADS = 256;
+constexpr uint32_t INDEX_SHARED = 49424; // bytes of dynamic shared memory of `index_select`
+
+// The index keys of one layer; mirrors `IndexLayer`.
+struct IndexKeys {
+    void *pool;            // all layers of the pool
+    uint64_t layer_stride; // bytes per pool layer
+    uint32_t layer_bytes;  // bytes per KV block and pool layer
+    uint32_t first_tile;
+    uint32_t span;
+    uint32_t tile_bytes;
+    uint32_t page_tiles;
+    uint32_t tokens;       // keys per tile
+    uint32_t part;         // this rank among the `parts` that divide the tokens
+    uint32_t parts;
+    uint32_t dim;          // elements per key, a multiple of 16
+    uint32_t fp8;          // 1: keys are e4m3 with a scale; 0: T
+};
+
+// Kernel `index_append_<T>`: rotates the queries in place, and appends the rotated key.
+struct IndexAppend {
+    IndexKeys keys;
+    void *q;              // T [rows, heads, dim]
+    const void *k;        // T [rows, dim]
+    const float *table;   // output of `rope_table`
+    const Slot *slots;    // [rows]; `block` is the index block
+    const uint32_t *rows; // active rows
+    uint32_t heads;
+    uint32_t pairs;       // as in RopeAppend
+    uint32_t interleaved; // as in RopeAppend
+    uint32_t reserved;    // 0
+};
+
+// Kernel `index_select_<T>`: scores and selects. With several splits it leaves candidates, and `index_merge` follows. That
+// kernel also merges the selections of ranks.
+struct IndexSelect {
+    IndexKeys keys;
+    const void *q;        // T [rows, heads, dim]
+    const float *weights; // [rows, heads]
+    const float *all;     // `index_merge` of ranks: [rows, parts, 2 * top_k]; otherwise null
+    float *selection;     // [rows, 2 * top_k]
+    uint64_t *candidates; // [rows, splits, top_k]; used if splits > 1
+    const Step *step;     // [1]
+    const Seq *seqs;      // [step.seqs]
+    const Page *pages;    // per sequence: all its index blocks
+    uint32_t heads;
+    uint32_t top_k;
+    uint32_t splits;      // most thread blocks per row
+    uint32_t reserved;    // 0
+};
+
+// Kernel `selected_pages`: describes the selected tokens that are in the pool as a step with one sequence per row and one
+// page per token, for the latent kernels with block_tokens = 1.
+struct SelectedPages {
+    const float *selection; // [rows, 2 * top_k]
+    const Step *step;       // [1]
+    const Seq *seqs;        // [step.seqs]
+    const Page *pages;      // all pages of the sequences
+    Step *token_step;       // [1]
+    Seq *token_seqs;        // [rows]
+    Page *token_pages;      // [rows, top_k]
+    uint32_t top_k;
+    uint32_t block_tokens;  // tokens per KV block
+};
+
+// --- Gated delta net and Mamba-2 ---
 
 constexpr uint32_t DELTA_MAX_KEY_DIM = 128; // most rows of a head's matrix
 constexpr uint32_t DELTA_MAX_TAPS = 4;      // longest convolution
@@ -277,17 +349,20 @@ constexpr uint32_t DELTA_PREPARE_SHARED = 51456; // bytes of dynamic shared memo
 constexpr uint32_t DELTA_SCAN_SHARED = 86016;    // and of `delta_chunk_scan`
 
 // Kernels `delta_convolve_<T>`, `delta_recur_<T>`, `delta_chunk_prepare_<T>`, `delta_chunk_scan_<T>` and `delta_norm_<T>`,
-// launched in this order. `DeltaShape` in compute/src/device/mixers.rs defines the state, which kernels address in *lines*
+// launched in this order; for Mamba-2 the last is `mamba_norm_<T>`.
+// `DeltaShape` in compute/src/device/mixers.rs defines the state, which kernels address in *lines*
 // of value_dim floats. C, the number of convolved channels, is 2 * key_heads * key_dim + value_heads * value_dim.
 struct GatedDelta {
     const void *qkvz;       // T [rows, C + value_heads * value_dim]
-    const float *gates;     // [rows, gates_stride]: b of all value heads, then a
+    const float *gates;     // [rows, gates_stride]: b of all value heads, then a; Mamba-2 has no b
     void *convolved;        // T [rows, C]
     void *out;              // T [rows, value_heads * value_dim]
     const float *conv;      // [taps, C]
     const float *rate;      // [value_heads]
     const float *time_bias; // [value_heads]
-    const float *norm;      // [value_dim]
+    const float *norm;      // [value_dim]; Mamba-2: [value_heads * value_dim]
+    const float *conv_bias; // [C]; or null
+    const float *skip;      // [value_heads] for Mamba-2; null selects the delta rule
     float *pool;            // [pool_layers, layer_stride]
     void *chunks;           // scratch of the chunked form: [rows / DELTA_SLOT_ROWS, value_heads, DELTA_CHUNK_BYTES]
     const Step *step;       // [1]
@@ -506,15 +581,17 @@ struct WeighPartial {
 };
 
 // Kernel `qk_norm_<T>`: in-place RMS norm of all query heads of a row as one vector, and likewise of all key heads.
+// `qk_mean_squares_<T>` only stores the two mean squares, times `factor`.
 struct QkNorm {
     void *qkv;            // T [rows, q_width + 2 * k_width]
     const float *q_norm;  // [q_width]
     const float *k_norm;  // [k_width]
+    float *mean_squares;  // [rows, 2]; if it is null, `qk_norm` computes them
     const uint32_t *rows; // active rows
     uint32_t q_width;
     uint32_t k_width;
     float eps;
-    uint32_t reserved;    // 0
+    float factor;
 };
 
 // Kernel `scale`: x[r] *= factor. A factor of 0 clears x, even if it holds NaN.
@@ -575,21 +652,24 @@ struct AddBias {
     uint32_t reserved;    // 0
 };
 
-// Gated activations; mirrors `Gating` in compute/src/device/experts.rs.
+// Activations; mirrors `Gating` in compute/src/device/experts.rs.
 constexpr uint32_t GATING_SILU = 0;    // silu(gate) * up
 constexpr uint32_t GATING_GELU = 1;    // gelu(gate) * up, with the tanh approximation
 constexpr uint32_t GATING_CLAMPED = 2; // gate * sigmoid(1.702 * gate) * (up + 1), with gate <= 7 and |up| <= 7
+constexpr uint32_t GATING_RELU2 = 3;   // max(up, 0)^2; this and the next have no gate, and only `glu` supports them
+constexpr uint32_t GATING_XIELU = 4;
 
 // Kernel `glu_<T>`: adds the bias, then out[r] = activation(gate[r]) * up[r].
 struct Glu {
-    const void *gate_up;  // T [rows, 2 * cols]: gate, then up, in each row
-    const float *bias;    // [2 * cols]; or null
+    const void *gate_up;  // T [rows, 2 * cols]: gate, then up, in each row; without a gate, [rows, cols]
+    const float *bias;    // [2 * cols]; or null, as always without a gate
     void *out;            // T [rows, cols]
     const uint32_t *rows; // active rows
     uint32_t cols;
     uint32_t gating;      // GATING_...
     uint32_t copies;      // rows of gate_up per row of the step
     uint32_t reserved;    // 0
+    float xielu[4];       // positive, negative, beta, eps
 };
 
 // --- Mixture of experts (MoE) ---

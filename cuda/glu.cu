@@ -1,4 +1,4 @@
-// Gated activations (SwiGLU, GeGLU) between the two projections of a feed-forward layer, and sigmoid output gates.
+// The activations between the two projections of a feed-forward layer, and sigmoid output gates.
 #include "gemm/activation.cuh"
 #include "driver/rows.cuh"
 
@@ -31,9 +31,33 @@ __device__ __forceinline__ void glu_vec(const Glu &p, uint32_t gating) {
     });
 }
 
+__device__ __forceinline__ float ungated(const Glu &p, float x) {
+    if (p.gating == GATING_RELU2) {
+        return fmaxf(x, 0.0f) * x;
+    }
+    return p.xielu[2] * x + (x > 0.0f ? p.xielu[0] * x * x : p.xielu[1] * (expm1f(fminf(x, p.xielu[3])) - x));
+}
+
+template <uint32_t W, class T>
+__device__ __forceinline__ void ungated_vec(const Glu &p) {
+    for_each_vec<W>(begin_kernel(p.rows) * p.copies, p.cols, [&](uint32_t row, uint32_t c) {
+        const uint64_t at = uint64_t(row) * p.cols + c;
+        float x[W];
+        load(static_cast<const T *>(p.gate_up) + at, x);
+#pragma unroll
+        for (uint32_t i = 0; i < W; i++) {
+            x[i] = ungated(p, x[i]);
+        }
+        store(static_cast<T *>(p.out) + at, x);
+    });
+}
+
 template <class T>
 __device__ __forceinline__ void glu(const Glu &p) {
-    if (p.cols % VEC == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out)) {
+    const bool vectorized = p.cols % VEC == 0 && is_aligned(p.gate_up) && is_aligned(p.bias) && is_aligned(p.out);
+    if (p.gating >= GATING_RELU2) {
+        vectorized ? ungated_vec<VEC, T>(p) : ungated_vec<1, T>(p);
+    } else if (vectorized) {
         // With a compile-time activation, the elements of a vector are computed without branches between them.
         p.gating == GATING_SILU ? glu_vec<VEC, T>(p, GATING_SILU) : glu_vec<VEC, T>(p, p.gating);
     } else {

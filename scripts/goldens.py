@@ -72,13 +72,13 @@ def weights(name, shape, seed):
     with np.errstate(over="ignore"):
         index = key + np.arange(int(np.prod(shape)), dtype=np.uint64)
     u = (splitmix64(index) >> np.uint64(40)).astype(np.float32) * np.float32(2.0**-23) - np.float32(1)
-    if "norm" in name or name.endswith(("scale", "layer_scalar")):
+    if "norm" in name or name.endswith(("scale", "layer_scalar", ".D")):
         base, amplitude = 1.0, 0.5
     elif name.endswith("A_log"):
         base, amplitude = -3.0, 2.0
-    elif name.endswith("bias"):
+    elif name.endswith("bias") or ".act_fn." in name:
         base, amplitude = 0.0, 0.2
-    elif "embed_tokens" in name or name.endswith("sinks"):
+    elif "embed_tokens" in name or name == "model.embeddings.weight" or name.endswith("sinks"):
         base, amplitude = 0.0, EMBEDDING
     else:
         gain = 4.0 if ".q_proj." in name or ".k_proj." in name else 1.0
@@ -123,6 +123,10 @@ def model_configs():
             "deepseek_v2": "DeepseekV2",
             "deepseek_v3": "DeepseekV3",
             "mistral4": "Mistral4",
+            "deepseek_v32": "DeepseekV32",
+            "glm_moe_dsa": "GlmMoeDsa",
+            "apertus": "Apertus",
+            "nemotron_h": "NemotronH",
         }
         common = dict(
             architectures=[names[kind] + "ForCausalLM"],
@@ -181,7 +185,78 @@ def model_configs():
         pad_token_id=None,
     )
     latent_yarn = yarn | dict(rope_theta=10000.0, beta_fast=32.0, beta_slow=1.0, mscale=0.707, mscale_all_dim=0.707)
+    # With few heads, many keys would tie at a score of 0, and torch breaks ties in no defined order.
+    indexer = dict(q_lora_rank=32, index_n_heads=32, index_head_dim=32, index_topk=12)
+    nemotron = dict(
+        head_dim=32,
+        mamba_num_heads=8,
+        mamba_head_dim=16,
+        ssm_state_size=16,
+        n_groups=2,
+        chunk_size=32,
+        layer_norm_epsilon=1e-5,
+        pad_token_id=None,
+    )
     return {
+        "deepseek-v3.2": config(
+            "deepseek_v32",
+            **latent,
+            **indexer,
+            n_group=4,
+            topk_group=2,
+            routed_scaling_factor=1.5,
+            rope_parameters=latent_yarn | dict(mscale=1.0, mscale_all_dim=1.0),
+        ),
+        "glm5": config(
+            "glm_moe_dsa",
+            **latent | dict(qk_nope_head_dim=48, v_head_dim=64),
+            **indexer,
+            num_hidden_layers=4,
+            indexer_types=["full", "shared", "full", "full"],
+            rope_theta=1000000.0,
+        ),
+        "apertus": config(
+            "apertus",
+            hidden_act="xielu",
+            rope_theta=12000000.0,
+            rope_scaling=dict(
+                rope_type="llama3",
+                factor=8.0,
+                original_max_position_embeddings=64,
+                low_freq_factor=1.0,
+                high_freq_factor=4.0,
+            ),
+            pad_token_id=None,
+        ),
+        "nemotron-h": config("nemotron_h", **nemotron, num_hidden_layers=7, hybrid_override_pattern="M-*M-*-"),
+        "nemotron3": config(
+            "nemotron_h",
+            **nemotron,
+            num_hidden_layers=7,
+            layers_block_type=["mamba", "moe", "attention", "moe", "mamba", "attention", "moe"],
+            n_routed_experts=8,
+            num_experts_per_tok=3,
+            moe_intermediate_size=32,
+            moe_shared_expert_intermediate_size=64,
+            moe_latent_size=32,
+            routed_scaling_factor=1.5,
+        ),
+        "granite4-h": config(
+            "granitemoehybrid",
+            layer_types=["mamba", "attention", "mamba"],
+            position_embedding_type="nope",
+            intermediate_size=32,
+            shared_intermediate_size=64,
+            num_local_experts=8,
+            num_experts_per_tok=3,
+            mamba_n_heads=8,
+            mamba_d_state=16,
+            mamba_chunk_size=32,
+            attention_multiplier=0.125,
+            embedding_multiplier=2.0,
+            residual_multiplier=0.7,
+            logits_scaling=4.0,
+        ),
         "olmo2": config("olmo2", rope_theta=500000.0, pad_token_id=None),
         "olmo3": config(
             "olmo3",
@@ -477,12 +552,12 @@ def build_model(config, seed):
     hf = AutoConfig.for_model(config["model_type"], **json.loads(json.dumps(fields)))
     # Mistral Small 4's language model is not among the auto classes.
     build = Mistral4ForCausalLM._from_config if config["model_type"] == "mistral4" else AutoModelForCausalLM.from_config
-    model = build(hf, attn_implementation="eager", dtype=torch.float32).eval()
+    model = build(hf, attn_implementation="eager", dtype=torch.float32).float().eval()
     with torch.no_grad():
-        kept = ("e_score_correction_bias", "layer_scalar")
+        kept = ("e_score_correction_bias", "layer_scalar", "act_fn.beta", "act_fn.eps")
         buffers = [(n, b) for n, b in model.named_buffers() if n.endswith(kept)]
         for name, parameter in [*model.named_parameters(), *buffers]:
-            parameter.copy_(torch.from_numpy(stored(config["model_type"], name, tuple(parameter.shape), seed)))
+            parameter.copy_(torch.as_tensor(stored(config["model_type"], name, tuple(parameter.shape), seed)))
     return model
 
 
@@ -493,12 +568,18 @@ def stored(kind, name, shape, seed):
     mixtral = kind in ("mixtral", "minimax_m2")
     if mixtral:
         name = name.replace(".mlp.", ".block_sparse_moe.")
-    if kind in ("gpt_oss", "gemma4_text") or not name.endswith((".experts.gate_up_proj", ".experts.down_proj")):
+    if kind == "granitemoehybrid":
+        name = name.replace("experts.gate_up_proj", "input_linear.weight").replace("router.", "router.layer.")
+        name = name.replace("experts.down_proj", "output_linear.weight")
+    stacked = (".experts.gate_up_proj", ".experts.up_proj", ".experts.down_proj")
+    if kind in ("gpt_oss", "gemma4_text") or not name.endswith(stacked):
         return weights(name, shape, seed)
     experts, rows, cols = shape
     parts = ("w1", "w3") if mixtral else ("gate_proj", "up_proj")
     if name.endswith("down_proj"):
         parts = ("w2",) if mixtral else ("down_proj",)
+    if name.endswith(".up_proj"):
+        parts = ("up_proj",)
     prefix = name.rsplit(".", 1)[0]
     return np.stack(
         [
@@ -540,10 +621,7 @@ def golden_model(config, seed):
         "config": config,
         "seed": seed,
         "weights": {"name": sample, "first": floats(tensor.ravel()[:4])},
-        "rope": {
-            "inv_freq": floats(rotary(model, "inv_freq")),
-            "magnitude": float(rotary(model, "attention_scaling")),
-        },
+        "rope": rope(model),
         "windows": [window(model.config, getattr(layer, "self_attn", None)) for layer in model.model.layers],
         "prompt": prompt,
         "greedy": greedy,
@@ -551,6 +629,13 @@ def golden_model(config, seed):
         "positions": positions + [len(ids) - 1],
         "logits": [floats(first[p]) for p in positions] + [floats(last)],
     }, min(margins)
+
+
+def rope(model):
+    """None for a model without RoPE."""
+    if getattr(model.model, "rotary_emb", None) is None:
+        return None
+    return {"inv_freq": floats(rotary(model, "inv_freq")), "magnitude": float(rotary(model, "attention_scaling"))}
 
 
 def rotary(model, name):
@@ -578,7 +663,10 @@ def make_models():
     torch.set_num_threads(int(os.environ.get("DISTKV_GOLDENS_THREADS", "1")))
     folder = GOLDEN / "models"
     folder.mkdir(parents=True, exist_ok=True)
+    only = os.environ.get("DISTKV_GOLDENS_MODELS")
     for name, config in model_configs().items():
+        if only and name not in only.split(","):
+            continue
         path = folder / f"{name}.json"
         # The seed that was found last time is likely to be as good today.
         known = [json.loads(path.read_text())["seed"]] if path.exists() else []

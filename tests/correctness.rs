@@ -24,6 +24,8 @@ fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: boo
     let dir = tempfile::tempdir().unwrap();
     let mut files = model.open(dir.path(), DType::F32);
     files.config.extras.keeps_all_kv = keeps_all_kv;
+    // A sparse model's pool is sized for the index keys of this length.
+    files.config.max_positions = model.prompt.len() + model.greedy.len() + 1;
     let mut setup = Setup::new(FabricChoice::Shm, KvDtype::F32, nodes);
     (setup.chunk, setup.split_steps) = (48, split_steps);
     let cluster = setup.start(&files);

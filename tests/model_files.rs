@@ -3,6 +3,7 @@
 use crate::common::golden::GoldenModel;
 use distkv::device::cpu::{CpuDevice, CpuOptions};
 use distkv::device::tensor::DType;
+use distkv::model::config::{AttentionKind, Mixer};
 use distkv::model::hf;
 use distkv::model::load;
 use distkv::model::safetensors::locate;
@@ -36,12 +37,18 @@ fn rope_and_sliding_windows_match_transformers() {
     for model in GoldenModel::all() {
         let config = hf::parse(&model.config, None).unwrap().model;
         let close = |a: f32, b: f32| (a - b).abs() <= 1e-6 * b.abs();
-        assert_eq!(config.rope.inv_freq.len(), model.rope.inv_freq.len());
-        for (actual, expected) in config.rope.inv_freq.iter().zip(&model.rope.inv_freq) {
-            assert!(close(*actual, *expected), "{}: got {actual}, expected {expected}", model.name);
+        let rotates =
+            |mixer: &Mixer| !matches!(mixer, Mixer::Recurrent(_) | Mixer::Attention(AttentionKind { rope: false, .. }));
+        assert_eq!(config.mixers.iter().any(rotates), model.rope.is_some(), "{}", model.name);
+        if let Some(rope) = &model.rope {
+            assert_eq!(config.rope.inv_freq.len(), rope.inv_freq.len());
+            for (actual, expected) in config.rope.inv_freq.iter().zip(&rope.inv_freq) {
+                assert!(close(*actual, *expected), "{}: got {actual}, expected {expected}", model.name);
+            }
+            assert!(close(config.rope.magnitude, rope.magnitude), "{}", model.name);
         }
-        assert!(close(config.rope.magnitude, model.rope.magnitude), "{}", model.name);
-        let windows: Vec<Option<u32>> = (0..config.layers).map(|layer| config.window(layer)).collect();
+        // Nemotron's feed-forward blocks have entries of their own.
+        let windows: Vec<_> = (0..config.stored_block(config.layers)).map(|layer| config.window(layer)).collect();
         assert_eq!(windows, model.windows, "{}", model.name);
     }
 }

@@ -36,11 +36,13 @@ struct Channels {
     rank: usize,
     to: Vec<Sender<Vec<f32>>>,
     from: Vec<Receiver<Vec<f32>>>,
+    /// A planted bug: buffers of this width are not reduced.
+    unreduced: Option<usize>,
 }
 
 impl Channels {
-    fn connect(layout: Layout) -> Vec<Self> {
-        let unconnected = |rank| Self { layout, rank, to: Vec::new(), from: Vec::new() };
+    fn connect(layout: Layout, unreduced: Option<usize>) -> Vec<Self> {
+        let unconnected = |rank| Self { layout, rank, to: Vec::new(), from: Vec::new(), unreduced };
         let mut ranks: Vec<_> = (0..layout.ranks()).map(unconnected).collect();
         for from in 0..ranks.len() {
             for to in 0..ranks.len() {
@@ -62,6 +64,9 @@ impl Channels {
 impl Collectives<CpuDevice> for Channels {
     fn all_reduce(&mut self, device: &mut CpuDevice, x: &mut Buffer, rows: usize, cols: Option<usize>) {
         assert!(cols.is_none_or(|cols| cols == x.cols()));
+        if self.unreduced == Some(x.cols()) {
+            return;
+        }
         let first = self.layout.stage(self.rank) * self.layout.tensor;
         let (stage, mut sum) = (first..first + self.layout.tensor, vec![0.0; rows * x.cols()]);
         stage.clone().for_each(|to| self.send(to, device, x, rows));
@@ -148,10 +153,14 @@ fn logits_of_rank(partition: &Partition, weights: &dyn WeightSource, mut channel
 
 /// The largest difference between the instance's logits and `want`, as a fraction of the largest logit.
 fn difference(partition: &Partition, weights: &dyn WeightSource, want: &[Vec<f32>]) -> f32 {
+    difference_over(Channels::connect(partition.layout(), None), partition, weights, want)
+}
+
+fn difference_over(ranks: Vec<Channels>, partition: &Partition, weights: &dyn WeightSource, want: &[Vec<f32>]) -> f32 {
     let mut got = vec![Vec::new(); want.len()];
     std::thread::scope(|scope| {
         let start = |channels| scope.spawn(move || logits_of_rank(partition, weights, channels));
-        for rank in Channels::connect(partition.layout()).into_iter().map(start).collect::<Vec<_>>() {
+        for rank in ranks.into_iter().map(start).collect::<Vec<_>>() {
             got.iter_mut().zip(rank.join().unwrap()).for_each(|(row, columns)| row.extend(columns));
         }
     });
@@ -207,8 +216,25 @@ fn every_family_gives_the_logits_of_one_device() {
         assert_same_logits(&model.name, &config, &*weights, &layouts);
         refused.extend((!layouts.contains(&(2, 2))).then_some(model.name));
     }
-    // Shared KV, a QK-norm over all heads, and a single attention layer.
-    assert_eq!(refused, ["gemma4-e", "minimax-m2", "olmo2", "olmo3", "qwen3.5"]);
+    // Shared KV, a single group of Mamba-2 heads, and a single attention layer.
+    assert_eq!(refused, ["gemma4-e", "granite4-h", "qwen3.5"]);
+}
+
+/// Proves that the sparse golden models are sensitive to the selection, at the tolerance of the tests of goldens.
+#[test]
+fn dense_attention_and_each_holders_own_best_keys_give_other_logits() {
+    for name in ["deepseek-v3.2", "glm5"] {
+        let (_dir, ModelFiles { config, weights, .. }) = golden(name, json!({}));
+        let (want, index) = (logits_of_one_device(&config, &*weights), config.index_shape().unwrap());
+        assert!(4 * index.top_k <= LENGTH);
+        let (_dir, dense) = golden(name, json!({"index_topk": LENGTH}));
+        let all_keys = difference(&even(&dense.config, &*weights, (1, 1)), &*weights, &want);
+        // Each of two ranks holds half of the tokens, and does not learn of the other's selection.
+        let halves = even(&config, &*weights, (2, 1));
+        let isolated = Channels::connect(halves.layout(), Some(2 * index.selection_width()));
+        let own_best = difference_over(isolated, &halves, &*weights, &want);
+        assert!(all_keys > 0.02 && own_best > 0.02, "{name}: {all_keys} and {own_best}");
+    }
 }
 
 #[test]
@@ -295,7 +321,7 @@ fn kv_scales_tiled_value_heads_and_kept_windows_are_divided() {
     }
     let (_dir, ModelFiles { mut config, weights, .. }) = golden("qwen3.5-moe", json!({}));
     for mixer in &mut config.mixers {
-        if let Mixer::GatedDelta(shape) = mixer {
+        if let Mixer::Recurrent(shape) = mixer {
             shape.tiled_heads = true;
         }
     }
@@ -367,7 +393,7 @@ fn a_refused_size_says_why_and_lists_those_that_work() {
             "it does not divide the model's 2 delta net key heads",
             "1, 2",
         ),
-        ("olmo2", json!({}), (2, 1), "the model's QK-norm spans all heads", "1"),
+        ("granite4-h", json!({}), (2, 1), "it does not divide the model's 1 Mamba groups", "1"),
         ("qwen3", json!({}), (1, 0), "an instance needs at least one stage", "1 to 3"),
         ("qwen3-next", json!({}), (1, 3), "each stage needs an attention layer, and the model has 2", "1 to 2"),
         ("gemma4-e", json!({}), (1, 2), "the model's last layers share the KV of earlier layers", "1"),

@@ -52,6 +52,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cpu/gemv.rs",                     // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/gemv_int8.rs",                // SIMD intrinsics; threads write disjoint columns
     "compute/src/device/cpu/images.rs",                   // threads write disjoint rows and heads
+    "compute/src/device/cpu/index.rs",                    // index keys in the pool; SIMD intrinsics
     "compute/src/device/cpu/kv_view.rs",                  // casts pool bytes to keys and values
     "compute/src/device/cpu/latent.rs",                   // latents in the pool; threads write disjoint rows
     "compute/src/device/cpu/matrix.rs",                   // threads pack disjoint panels
@@ -96,6 +97,8 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/exchange/host_tier.rs",      // kernel launches with raw pointers
     "compute/src/device/cuda/attention/expansion.rs",     // kernel launches with raw pointers
     "compute/src/device/cuda/attention/head512.rs",       // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/index.rs",         // kernel launches with raw pointers
+    "compute/src/device/cuda/attention/qk_norm.rs",       // kernel launches with raw pointers
     "compute/src/device/cuda/attention/latent.rs",        // kernel launches with raw pointers
     "compute/src/device/cuda/delta.rs",                   // kernel launches with raw pointers
     "compute/src/device/cuda/attention/dequantize_kv.rs", // kernel launches with raw pointers

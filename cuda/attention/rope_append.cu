@@ -214,6 +214,34 @@ __device__ __forceinline__ void rope_append(const RopeAppend &p) {
     }
 }
 
+// A thread block takes a row's queries, or with blockIdx.y = 1 its keys.
+template <class T>
+__device__ __forceinline__ T *heads_of(const QkNorm &p) {
+    return static_cast<T *>(p.qkv) + uint64_t(blockIdx.x) * (p.q_width + 2 * p.k_width) + blockIdx.y * p.q_width;
+}
+
+template <class T>
+__device__ __forceinline__ float mean_square(const QkNorm &p) {
+    const uint32_t width = blockIdx.y == 1 ? p.k_width : p.q_width;
+    float x[2], sum = 0.0f;
+    for (uint32_t i = 2 * threadIdx.x; i < width; i += 2 * blockDim.x) {
+        load(heads_of<T>(p) + i, x);
+        sum += x[0] * x[0] + x[1] * x[1];
+    }
+    return block_sum(sum) / float(width);
+}
+
+template <class T>
+__device__ __forceinline__ void qk_mean_squares(const QkNorm &p) {
+    if (blockIdx.x >= begin_kernel(p.rows)) {
+        return;
+    }
+    const float mean = mean_square<T>(p);
+    if (threadIdx.x == 0) {
+        p.mean_squares[2 * blockIdx.x + blockIdx.y] = p.factor * mean;
+    }
+}
+
 template <class T>
 __device__ __forceinline__ void qk_norm(const QkNorm &p) {
     if (blockIdx.x >= begin_kernel(p.rows)) {
@@ -222,13 +250,9 @@ __device__ __forceinline__ void qk_norm(const QkNorm &p) {
     const bool keys = blockIdx.y == 1;
     const uint32_t width = keys ? p.k_width : p.q_width;
     const float *const weight = keys ? p.k_norm : p.q_norm;
-    T *const heads = static_cast<T *>(p.qkv) + uint64_t(blockIdx.x) * (p.q_width + 2 * p.k_width) + (keys ? p.q_width : 0);
-    float x[2], w[2], sum = 0.0f;
-    for (uint32_t i = 2 * threadIdx.x; i < width; i += 2 * blockDim.x) {
-        load(heads + i, x);
-        sum += x[0] * x[0] + x[1] * x[1];
-    }
-    const float factor = rsqrtf(block_sum(sum) / float(width) + p.eps);
+    T *const heads = heads_of<T>(p);
+    const float factor = rsqrtf((p.mean_squares ? p.mean_squares[2 * blockIdx.x + blockIdx.y] : mean_square<T>(p)) + p.eps);
+    float x[2], w[2];
     for (uint32_t i = 2 * threadIdx.x; i < width; i += 2 * blockDim.x) {
         load(heads + i, x);
         load(weight + i, w);
@@ -300,5 +324,6 @@ extern "C" __global__ void __launch_bounds__(256) rope_table(const __grid_consta
 DISTKV_KERNELS(rope_append, RopeAppend, 256)
 // Grid: rows along x; queries and keys along y.
 DISTKV_KERNELS(qk_norm, QkNorm, 1024)
+DISTKV_KERNELS(qk_mean_squares, QkNorm, 1024)
 // Grid: rows along x. Along y, one thread block for the latent, then a thread for each rotary pair of the queries.
 DISTKV_KERNELS(latent_append, LatentAppend, 256)

@@ -10,6 +10,8 @@
 // The inverse and P do not depend on S, so `delta_chunk_prepare` computes them for all chunks at once. The columns of S
 // are independent, so a thread block of `delta_chunk_scan` takes 16 of them through a sequence's chunks.
 //
+// Mamba-2 has no correction, so A = 0 and D = diag(beta) V, and it does not normalize Q and K.
+//
 // No exponent is positive, so no decay can overflow. Q and K enter the MMAs as they are stored, and their normalization is
 // applied in f32. Every other operand is *split* into a rounded value and its rounding error: with repeated keys the rows
 // of D cancel each other, and their rounding errors would not.
@@ -101,7 +103,7 @@ struct StoredTile {
 
 // A token's factors. |q| includes the scale sqrt(key_dim).
 struct alignas(16) Gains {
-    float key;   // exp(g) / |k|
+    float key;   // exp(g) / |k|; 0 for Mamba-2
     float query; // exp(g) / |q|
     float carry; // exp(g_last - g) / |k|
     float decay; // exp(g_last)
@@ -215,10 +217,11 @@ template <class T>
 __device__ __forceinline__ void prepare_tokens(const GatedDelta &p, Preparation &s, uint32_t first_row, uint32_t count, uint32_t head) {
     const uint32_t token = threadIdx.x % DELTA_CHUNK;
     if (threadIdx.x < DELTA_CHUNK) {
-        const float *const gates = p.gates + uint64_t(first_row + min(token, count - 1)) * p.gates_stride + head;
-        const float decay = log_decay(p, head, gates[p.value_heads]);
+        Gates gates;
+        gates.fetch(p, first_row + min(token, count - 1), head);
+        const float decay = gates.log_decay(p, head);
         s.log_decays[token] = token >= count ? 0.0f : decay < MIN_LOG_DECAY ? MIN_LOG_DECAY : decay;
-        s.beta[token] = token >= count ? 0.0f : sigmoid(gates[0]);
+        s.beta[token] = token >= count ? 0.0f : gates.beta(p, head);
     }
     cp_async_wait_all();
     __syncthreads();
@@ -228,7 +231,9 @@ __device__ __forceinline__ void prepare_tokens(const GatedDelta &p, Preparation 
             g += s.log_decays[i];
         }
         s.g[token] = g;
-        s.query_factors[token] = rsqrtf((s.inputs.queries.squared_length<T>(token) + p.length_eps) * float(p.key_dim));
+        s.query_factors[token] = is_mamba(p) ? 1.0f : rsqrtf((s.inputs.queries.squared_length<T>(token) + p.length_eps) * float(p.key_dim));
+    } else if (is_mamba(p)) {
+        s.key_factors[token] = 1.0f;
     } else {
         // A key of zeros gets no factor, which could overflow its update in f16.
         const float squared = s.inputs.keys.squared_length<T>(token);
@@ -238,7 +243,7 @@ __device__ __forceinline__ void prepare_tokens(const GatedDelta &p, Preparation 
 }
 
 // Computes tile (warp, tile) of A and of P.
-template <class T> __device__ __forceinline__ void prepare_tile(Preparation &s, uint32_t tile, Chunk &chunk) {
+template <class T> __device__ __forceinline__ void prepare_tile(const GatedDelta &p, Preparation &s, uint32_t tile, Chunk &chunk) {
     const uint32_t warp = threadIdx.x / 32;
     Sums by_key, by_query;
 #pragma unroll
@@ -251,7 +256,7 @@ template <class T> __device__ __forceinline__ void prepare_tile(Preparation &s, 
     for (uint32_t e = 0; e < 8; e++) {
         const uint32_t i = warp * 16 + Sums::row(e), j = tile * 16 + Sums::column(e);
         const float factor = j <= i ? expf(s.g[i] - s.g[j]) * s.key_factors[j] : 0.0f;
-        s.matrix[j][i] = by_key[e] * factor * s.key_factors[i] * s.beta[i];
+        s.matrix[j][i] = is_mamba(p) ? 0.0f : by_key[e] * factor * s.key_factors[i] * s.beta[i];
         by_query[e] *= factor * s.query_factors[i];
     }
     chunk.scores[in_triangle(warp, tile)].put(split<T>(by_query));
@@ -415,10 +420,10 @@ template <class T> __device__ __forceinline__ void delta_chunk_prepare(const Gat
     prepare_tokens<T>(p, s, seq.row + first, min(seq.rows - first, DELTA_CHUNK), head);
     if (threadIdx.x < DELTA_CHUNK) {
         const float g = s.g[threadIdx.x], last = s.g[DELTA_CHUNK - 1], key = s.key_factors[threadIdx.x];
-        chunk.gains[threadIdx.x] = {expf(g) * key, expf(g) * s.query_factors[threadIdx.x], expf(last - g) * key, expf(last)};
+        chunk.gains[threadIdx.x] = {is_mamba(p) ? 0.0f : expf(g) * key, expf(g) * s.query_factors[threadIdx.x], expf(last - g) * key, expf(last)};
     }
     for (uint32_t tile = 0; tile <= warp; tile++) {
-        prepare_tile<T>(s, tile, chunk);
+        prepare_tile<T>(p, s, tile, chunk);
     }
     __syncthreads();
     invert(s);

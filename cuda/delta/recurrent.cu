@@ -1,5 +1,6 @@
-// The gated delta net between its projections: the causal convolution, the recurrence, and the gated norm. The recurrence
-// goes token by token, so its results do not depend on the batch. delta/chunked.cu replaces it for long sequences.
+// The gated delta net and Mamba-2 between their projections: the causal convolution, the recurrence, and the gated norm.
+// The recurrence goes token by token, so its results do not depend on the batch. delta/chunked.cu replaces it for long
+// sequences.
 #include "delta/state.cuh"
 
 namespace distkv {
@@ -78,6 +79,9 @@ template <class T> __device__ __forceinline__ void delta_convolve(const GatedDel
     for (uint32_t row = 0; row < DELTA_CONV_ROWS; row++) {
         if (first + row < seq.rows) {
             float y[4] = {};
+            if (p.conv_bias != nullptr) {
+                load(p.conv_bias + c, y);
+            }
 #pragma unroll
             for (uint32_t e = 0; e < 4; e++) {
 #pragma unroll
@@ -91,12 +95,12 @@ template <class T> __device__ __forceinline__ void delta_convolve(const GatedDel
     }
 }
 
-// The staged tokens of the recurrence. Queries and keys are normalized.
+// The staged tokens of the recurrence. The delta rule's queries and keys are normalized.
 struct alignas(16) DeltaTokens {
     float q[DELTA_TOKENS][DELTA_MAX_KEY_DIM];
     float k[DELTA_TOKENS][DELTA_MAX_KEY_DIM];
     float v[DELTA_TOKENS][DELTA_COLUMNS];
-    float scalars[DELTA_TOKENS][4]; // alpha, beta, q . k
+    float scalars[DELTA_TOKENS][4]; // alpha, beta, q . k, and the factor on S^T k in the update
 };
 
 // The rows of a head's matrix in the pool, before and after the step.
@@ -109,7 +113,7 @@ struct DeltaLines {
 template <class T> struct DeltaInputs {
     static constexpr uint32_t VALUE_RUNS = DELTA_COLUMNS / KEY_LANES / 4;
     Vec<T, 4> q[KEY_RUNS], k[KEY_RUNS], v[VALUE_RUNS];
-    float a, b;
+    Gates gates;
 
     static __device__ __forceinline__ uint32_t element(uint32_t run) { return (run * KEY_LANES + threadIdx.x % KEY_LANES) * 4; }
 
@@ -127,7 +131,7 @@ template <class T> struct DeltaInputs {
             const uint32_t column = min(first_column + element(run), p.value_dim - 4);
             v[run] = *reinterpret_cast<const Vec<T, 4> *>(x + 2 * key_width + head * p.value_dim + column);
         }
-        b = p.gates[uint64_t(row) * p.gates_stride + head], a = p.gates[uint64_t(row) * p.gates_stride + p.value_heads + head];
+        gates.fetch(p, row, head);
     }
 
     __device__ __forceinline__ void stage(const GatedDelta &p, uint32_t head, DeltaTokens &to) const {
@@ -141,8 +145,8 @@ template <class T> struct DeltaInputs {
             const float x = wide(q, i / 4, i % 4), y = wide(k, i / 4, i % 4);
             qq += x * x, kk += y * y, qk += x * y;
         }
-        const float q_factor = rsqrtf((warp_reduce_sum(qq, KEY_LANES) + p.length_eps) * float(p.key_dim));
-        const float k_factor = rsqrtf(warp_reduce_sum(kk, KEY_LANES) + p.length_eps);
+        const float q_factor = is_mamba(p) ? 1.0f : rsqrtf((warp_reduce_sum(qq, KEY_LANES) + p.length_eps) * float(p.key_dim));
+        const float k_factor = is_mamba(p) ? 1.0f : rsqrtf(warp_reduce_sum(kk, KEY_LANES) + p.length_eps);
         qk = warp_reduce_sum(qk, KEY_LANES) * q_factor * k_factor;
 #pragma unroll
         for (uint32_t run = 0; run < KEY_RUNS; run++) {
@@ -161,7 +165,8 @@ template <class T> struct DeltaInputs {
             store(&to.v[token][element(run)], values);
         }
         if (threadIdx.x % KEY_LANES == 0) {
-            const float scalars[4] = {expf(log_decay(p, head, a)), sigmoid(b), qk, 0.0f};
+            const float alpha = expf(gates.log_decay(p, head));
+            const float scalars[4] = {alpha, gates.beta(p, head), qk, is_mamba(p) ? 0.0f : alpha};
             store(to.scalars[token], scalars);
         }
     }
@@ -188,7 +193,7 @@ __device__ __forceinline__ void delta_step(const DeltaTokens &tokens, uint32_t t
     const float alpha = scalars[0], beta = scalars[1], qk = scalars[2];
 #pragma unroll
     for (uint32_t c = 0; c < 4; c++) {
-        const float delta = beta * (v[c] - alpha * warp_reduce_sum(by_key[c], KEY_LANES));
+        const float delta = beta * (v[c] - scalars[3] * warp_reduce_sum(by_key[c], KEY_LANES));
         out[c] = alpha * warp_reduce_sum(by_query[c], KEY_LANES) + qk * delta;
 #pragma unroll
         for (uint32_t i = 0; i < KEY_RUNS * 4; i++) {
@@ -277,6 +282,41 @@ template <class T> __device__ __forceinline__ void delta_norm(const GatedDelta &
     }
 }
 
+// out = rms_norm((out + skip * v) * silu(z)), with one thread block per row and key head.
+template <class T> __device__ __forceinline__ void mamba_norm(const GatedDelta &p) {
+    if (blockIdx.x >= begin_kernel(&p.step->rows)) {
+        return;
+    }
+    const uint32_t channels = channels_of(p), width = p.value_heads * p.value_dim, group = width / p.key_heads;
+    const uint32_t first = blockIdx.y * group + threadIdx.x * 4, end = (blockIdx.y + 1) * group;
+    T *const out = static_cast<T *>(p.out) + uint64_t(blockIdx.x) * width;
+    const T *const v = static_cast<const T *>(p.convolved) + uint64_t(blockIdx.x) * channels + channels - width;
+    const T *const z = static_cast<const T *>(p.qkvz) + uint64_t(blockIdx.x) * (channels + width) + channels;
+    const auto load_gated = [&](uint32_t c, float (&x)[4]) {
+        float value[4], gate[4];
+        load(out + c, x), load(v + c, value), load(z + c, gate);
+#pragma unroll
+        for (uint32_t e = 0; e < 4; e++) {
+            x[e] = (x[e] + p.skip[c / p.value_dim] * value[e]) * gate[e] * sigmoid(gate[e]);
+        }
+    };
+    float x[4], weight[4], sum = 0.0f;
+    for (uint32_t c = first; c < end; c += DELTA_THREADS * 4) {
+        load_gated(c, x);
+        sum += x[0] * x[0] + x[1] * x[1] + x[2] * x[2] + x[3] * x[3];
+    }
+    const float factor = rsqrtf(block_sum(sum) / float(group) + p.eps);
+    for (uint32_t c = first; c < end; c += DELTA_THREADS * 4) {
+        load_gated(c, x);
+        load(p.norm + c, weight);
+#pragma unroll
+        for (uint32_t e = 0; e < 4; e++) {
+            x[e] *= factor * weight[e];
+        }
+        store(out + c, x);
+    }
+}
+
 } // namespace distkv
 
 // Grid: tiles of rows along x, groups of 512 channels along y.
@@ -285,3 +325,5 @@ DISTKV_KERNELS(delta_convolve, GatedDelta, distkv::DELTA_THREADS)
 DISTKV_KERNELS(delta_recur, GatedDelta, distkv::DELTA_THREADS, 3)
 // Grid: one warp per row and value head.
 DISTKV_KERNELS(delta_norm, GatedDelta, distkv::DELTA_THREADS)
+// Grid: rows along x, key heads along y.
+DISTKV_KERNELS(mamba_norm, GatedDelta, distkv::DELTA_THREADS)

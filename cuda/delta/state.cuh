@@ -27,10 +27,26 @@ __device__ __forceinline__ uint32_t key_head_of(const GatedDelta &p, uint32_t he
     return p.tiled_heads != 0 ? head % p.key_heads : head / (p.value_heads / p.key_heads);
 }
 
-// The logarithm of alpha, the factor by which a token with gate `a` decays the state.
-__device__ __forceinline__ float log_decay(const GatedDelta &p, uint32_t head, float a) {
-    const float time = a + p.time_bias[head];
-    return p.rate[head] * (fmaxf(time, 0.0f) + log1pf(expf(-fabsf(time))));
-}
+__device__ __forceinline__ bool is_mamba(const GatedDelta &p) { return p.skip != nullptr; }
+
+// A token's gates of one head, as they are stored.
+struct Gates {
+    float a, b;
+
+    __device__ __forceinline__ void fetch(const GatedDelta &p, uint32_t row, uint32_t head) {
+        const float *const gates = p.gates + uint64_t(row) * p.gates_stride + head;
+        b = gates[0], a = gates[is_mamba(p) ? 0 : p.value_heads];
+    }
+
+    __device__ __forceinline__ float time_step(const GatedDelta &p, uint32_t head) const {
+        const float time = a + p.time_bias[head];
+        return fmaxf(time, 0.0f) + log1pf(expf(-fabsf(time)));
+    }
+
+    // The logarithm of alpha, the factor by which the token decays the state.
+    __device__ __forceinline__ float log_decay(const GatedDelta &p, uint32_t head) const { return p.rate[head] * time_step(p, head); }
+
+    __device__ __forceinline__ float beta(const GatedDelta &p, uint32_t head) const { return is_mamba(p) ? time_step(p, head) : sigmoid(b); }
+};
 
 } // namespace distkv

@@ -8,6 +8,9 @@ pub const SLOTS: usize = 2;
 /// Queries that ask for a key, on average, from which on keys in the host's memory are better taken to a GPU.
 pub const MANY_QUERIES: u64 = 8;
 
+/// The most keys that a row of sparse attention selects.
+pub const MAX_SELECTED: usize = 1 << 14;
+
 /// In which steps a creditor's device takes queries where the debtor's has put them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joins {

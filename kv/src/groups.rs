@@ -8,8 +8,11 @@
 //!
 //! The recurrent layers of a hybrid model have one state of fixed size, an array of f32 that is laid over as many local
 //! rBlocks as it needs. Each of these blocks is named and cached as a group of its own.
+//!
+//! The [index keys](super::index) of sparse attention are group 1. They stay in the local pool for the whole context.
 
 use super::heads::{AttentionShape, LayerAttention};
+use super::index::IndexKeys;
 use super::rblock::{KvDtype, KvRun, KvShape};
 use super::step::{GroupInput, RowSlot, StepInput};
 
@@ -61,6 +64,10 @@ pub enum LocalGroups {
     Windows(Windows),
     /// A recurrent state of this many blocks.
     State(usize),
+    /// Index keys, of which one block covers `span` blocks of group 0.
+    Index {
+        span: usize,
+    },
 }
 
 impl Default for LocalGroups {
@@ -80,6 +87,7 @@ impl LocalGroups {
         match *self {
             Self::Windows(windows) => windows.groups,
             Self::State(blocks) => blocks,
+            Self::Index { .. } => 1,
         }
     }
 
@@ -87,7 +95,7 @@ impl LocalGroups {
     pub fn inputs(&self) -> usize {
         match self {
             Self::Windows(windows) => windows.groups,
-            Self::State(_) => 1,
+            Self::State(_) | Self::Index { .. } => 1,
         }
     }
 
@@ -97,6 +105,7 @@ impl LocalGroups {
         match *self {
             Self::Windows(windows) => windows.groups * length.min(windows.decode_blocks(block_tokens)),
             Self::State(blocks) => 2 * blocks,
+            Self::Index { span } => length.div_ceil(span),
         }
     }
 
@@ -105,15 +114,25 @@ impl LocalGroups {
         match *self {
             Self::Windows(windows) => windows.longest(blocks, block_tokens),
             Self::State(_) => blocks.saturating_sub(self.min_blocks(blocks, block_tokens)),
+            Self::Index { span } => blocks - blocks.div_ceil(span + 1),
+        }
+    }
+
+    /// The size of a pool that a scheduler needs for `sequences` sequences with `full` blocks of group 0 in all.
+    pub fn scheduled_blocks(&self, full: usize, sequences: usize) -> usize {
+        match *self {
+            Self::Index { span } => full + full.div_ceil(span),
+            _ => self.pool_blocks(full, sequences),
         }
     }
 
     /// The size of a pool that holds `full` blocks of group 0 and, without releasing any, the other blocks of the
-    /// `sequences` that they belong to.
+    /// `sequences` that they belong to, in [`unscheduled`](Self::unscheduled) steps.
     pub fn pool_blocks(&self, full: usize, sequences: usize) -> usize {
         match *self {
             Self::Windows(windows) => full * (1 + windows.groups),
             Self::State(blocks) => full + sequences * blocks,
+            Self::Index { .. } => 2 * full,
         }
     }
 
@@ -122,11 +141,12 @@ impl LocalGroups {
         match *self {
             Self::Windows(windows) => pool / (1 + windows.groups),
             Self::State(blocks) => pool.saturating_sub(sequences * blocks),
+            Self::Index { .. } => pool / 2,
         }
     }
 
     /// The inputs of a step that is built without a scheduler, in a pool of `pool` blocks. `sequences` numbers the step's
-    /// sequences. Each sliding-window group has an equal part of the pool; states are at its end.
+    /// sequences. Each group of sliding windows or index keys has an equal part of the pool; states are at its end.
     pub fn unscheduled(
         &self,
         step: &StepInput<'_>,
@@ -138,6 +158,15 @@ impl LocalGroups {
             let mut input = GroupInput::default();
             for (seq, number) in step.seqs.iter().zip(sequences) {
                 input.add_state(*seq, pool - (number + 1) * count..pool - number * count, std::iter::empty());
+            }
+            return vec![input];
+        }
+        if let Self::Index { span } = *self {
+            let mut input = GroupInput::default();
+            for seq in step.seqs {
+                let firsts = step.runs[seq.run as usize..][..seq.runs as usize].iter().step_by(span);
+                let tokens = firsts.clone().nth(1).map_or(u32::MAX, |run| run.position);
+                input.add_index(*seq, firsts.map(|run| run.block + pool / 2), tokens, 0);
             }
             return vec![input];
         }
@@ -161,6 +190,7 @@ pub struct LayerGroups {
     windows: Windows,
     /// Size of a sequence's recurrent state in all layers.
     state_bytes: usize,
+    index: Option<IndexKeys>,
 }
 
 impl LayerGroups {
@@ -196,7 +226,7 @@ impl LayerGroups {
             tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
         };
         let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
-        Self { layers, widest, pool_layers, windows, state_bytes: 0 }
+        Self { layers, widest, pool_layers, windows, state_bytes: 0, index: None }
     }
 
     /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
@@ -208,7 +238,7 @@ impl LayerGroups {
         };
         let pool_layers = layers.iter().map(|layer| layer.kv + 1).max().unwrap_or(0);
         let layers = layers.iter().map(assign).collect();
-        Self { layers, widest, pool_layers, windows: Windows::default(), state_bytes: 0 }
+        Self { layers, widest, pool_layers, windows: Windows::default(), state_bytes: 0, index: None }
     }
 
     /// For a hybrid model: `None` is a recurrent layer with a state of `state_bytes`. The other layers must have the same
@@ -228,7 +258,13 @@ impl LayerGroups {
             pool_layers: counts[0],
             windows: Windows::default(),
             state_bytes: counts[1] * state_bytes,
+            index: None,
         }
+    }
+
+    /// For a model with sparse attention, whose layers have no windows.
+    pub fn sparse(layers: &[LayerAttention], index: IndexKeys) -> Self {
+        Self { index: Some(index), ..Self::single(layers) }
     }
 
     pub fn shape(&self, block_tokens: usize, dtype: KvDtype) -> KvShape {
@@ -251,9 +287,10 @@ impl LayerGroups {
 
     /// The local groups in a pool of this [`shape`](Self::shape).
     pub fn local(&self, shape: &KvShape) -> LocalGroups {
-        match self.state_bytes {
-            0 => LocalGroups::Windows(self.windows),
-            bytes => LocalGroups::State(bytes.div_ceil(shape.block_bytes())),
+        match (self.index, self.state_bytes) {
+            (Some(index), _) => LocalGroups::Index { span: index.span(shape) },
+            (None, 0) => LocalGroups::Windows(self.windows),
+            (None, bytes) => LocalGroups::State(bytes.div_ceil(shape.block_bytes())),
         }
     }
 

@@ -120,6 +120,33 @@ impl KvPool {
         self.view(shape, self.store.clone())
     }
 
+    /// A view of a pool of latents in which every token is a block of its own. Only kernels may use it, because the table
+    /// is the same. `None` if there are too many tokens to number.
+    pub fn by_token(&self) -> Option<Self> {
+        let blocks = self.blocks.checked_mul(self.shape.block_tokens)?;
+        Some(Self { blocks, ..self.view(KvShape { block_tokens: 1, ..self.shape }, self.store.clone()) })
+    }
+
+    /// True for a view [by tokens](Self::by_token), whose steps have selected keys and not prefixes.
+    pub fn is_by_token(&self) -> bool {
+        self.shape.block_tokens == 1
+    }
+
+    /// Copies one layer of `blocks` of a pool in host memory, one after another, to offset `at` of `to`.
+    pub fn gather(
+        &self,
+        layer: usize,
+        blocks: impl Iterator<Item = BlockIndex>,
+        to: &Memory,
+        at: usize,
+    ) -> distkv_fabric::Result<()> {
+        let mut bytes = vec![0; self.shape.layer_bytes()];
+        blocks.enumerate().try_for_each(|(index, block)| {
+            self.memory().read(self.offset(layer, block), &mut bytes)?;
+            to.write(at + index * bytes.len(), &bytes)
+        })
+    }
+
     fn view(&self, shape: KvShape, store: Store) -> Self {
         let (table, cache, lent) = (self.table.clone(), self.cache.clone(), self.lent.clone());
         Self { shape, blocks: self.blocks, store, table, cache, lent }

@@ -11,7 +11,8 @@ use super::rblock::{BlockIndex, KvRun};
 /// logits from which it was chosen last (`Device::choose`).
 pub const CHOSEN: u32 = 1 << 31;
 
-/// The [block](RowSlot::block) of a row whose latent another rank stores. Only latent attention accepts it.
+/// The [block](RowSlot::block) of a row whose latent another rank stores, or whose index key is stored already. Only
+/// the kernels that append those accept it.
 pub const NOT_STORED: BlockIndex = BlockIndex::MAX;
 
 /// One of the ranks that divide the tokens of every rBlock into equal, consecutive parts.
@@ -77,6 +78,8 @@ pub struct AttnSeq {
 /// For a recurrent state, a sequence's runs are the blocks that receive its state, optionally followed by as many blocks
 /// of a checkpoint. The rows start from zeros at position 0, from the checkpoint if its runs have the position of the
 /// first row, and otherwise from what the receiving blocks hold.
+///
+/// For index keys, a sequence's runs are all its [index blocks](super::index) in order, and a slot has only its block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupInput {
     pub slots: Vec<RowSlot>,
@@ -107,6 +110,62 @@ impl GroupInput {
             offset: 0,
         }));
         self.seqs.push(AttnSeq { run: run as u32, runs: (self.runs.len() - run) as u32, ..seq });
+    }
+
+    /// Adds the rows of `seq`, whose index `blocks` have `tokens` tokens each. The keys before position `stored` exist.
+    pub fn add_index(&mut self, seq: AttnSeq, blocks: impl Iterator<Item = BlockIndex>, tokens: u32, stored: u32) {
+        let (run, end) = (self.runs.len(), seq.position + seq.rows);
+        let positions = (0..end).step_by(tokens as usize);
+        self.runs.extend(blocks.zip(positions).map(|(block, position)| KvRun { block, position, tokens: 1 }));
+        let block =
+            |position| if position < stored { NOT_STORED } else { self.runs[run + (position / tokens) as usize].block };
+        self.slots.extend((seq.position..end).map(|position| RowSlot { position, block: block(position), offset: 0 }));
+        self.seqs.push(AttnSeq { run: run as u32, runs: (self.runs.len() - run) as u32, ..seq });
+    }
+}
+
+/// The keys that rows of sparse attention attend to, as a step on a [pool by tokens](super::pool::KvPool::by_token). Each
+/// row is a sequence. Its keys are numbered from 0 in place of their positions, so that kernels fill their tiles.
+#[derive(Clone, Debug, Default)]
+pub struct TokenLists {
+    pub seqs: Vec<AttnSeq>,
+    pub runs: Vec<KvRun>,
+}
+
+impl TokenLists {
+    pub fn clear(&mut self) {
+        self.seqs.clear();
+        self.runs.clear();
+    }
+
+    /// Adds a row that attends to these tokens of the pool.
+    pub fn add_tokens(&mut self, row: u32, tokens: impl Iterator<Item = BlockIndex>) {
+        let run = self.runs.len() as u32;
+        self.runs.extend(tokens.zip(0..).map(|(block, position)| KvRun { block, position, tokens: 1 }));
+        let runs = self.runs.len() as u32 - run;
+        self.seqs.push(AttnSeq { row, rows: 1, position: runs, run, runs });
+    }
+
+    /// Adds a row that attends to the `positions` that are in `runs`, and returns their number. Both are in ascending
+    /// order.
+    pub fn add_row(
+        &mut self,
+        row: u32,
+        mut runs: &[KvRun],
+        block_tokens: u32,
+        positions: impl Iterator<Item = u32>,
+    ) -> usize {
+        let before = self.runs.len();
+        let token = |position: u32| {
+            runs = &runs[runs.partition_point(|run| run.position <= position).saturating_sub(1)..];
+            let run = runs.first()?;
+            position
+                .checked_sub(run.position)
+                .filter(|offset| *offset < run.tokens)
+                .map(|offset| run.block * block_tokens + offset)
+        };
+        self.add_tokens(row, positions.filter_map(token));
+        self.runs.len() - before
     }
 }
 
@@ -160,7 +219,8 @@ pub struct StepInput<'a> {
     pub eager: bool,
     /// Rows whose logits are wanted, ascending.
     pub logit_rows: &'a [u32],
-    /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state.
+    /// The [local groups](super::groups::LocalGroups): one input per sliding-window group, or one for the recurrent state
+    /// or the index keys.
     pub local_groups: &'a [GroupInput],
     pub images: &'a StepImages,
 }

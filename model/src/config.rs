@@ -4,9 +4,13 @@
 use serde::{Deserialize, Serialize};
 
 use crate::device::experts::{Gating, Routing};
-use crate::device::{AttentionShape, DeltaShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope};
+use crate::device::{
+    AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope,
+};
 use crate::kv::groups::LayerGroups;
+use crate::kv::index::IndexKeys;
 use crate::kv::rblock::{KvDtype, KvShape};
+use crate::weights::LayerParam;
 
 /// Model family. Selects parsing rules and tensor names, and is shown by `inspect`. The forward pass depends only on
 /// the other fields of [`ModelConfig`].
@@ -24,7 +28,7 @@ pub enum Family {
     Phi3,
     /// Granite 3 (dense).
     Granite,
-    /// Granite 4 without Mamba layers and experts.
+    /// Granite 4 and 4 H.
     Granite4,
     Gemma3,
     Gemma4,
@@ -49,6 +53,12 @@ pub enum Family {
     /// Mistral Small 4.
     Mistral4,
     MinimaxM2,
+    Apertus,
+    /// Nemotron-H, Nemotron Nano 2 and Nemotron 3.
+    NemotronH,
+    DeepseekV32,
+    /// GLM-5.
+    GlmMoeDsa,
 }
 
 /// How a layer mixes tokens.
@@ -57,14 +67,51 @@ pub enum Mixer {
     /// With the heads of [`ModelConfig::layer_attention`].
     Attention(AttentionKind),
     /// Multi-head latent attention. With `query_rank`, queries too pass through a bottleneck of that size.
-    Latent { shape: LatentShape, query_rank: Option<usize> },
-    /// A recurrent layer, which stores no KV.
-    GatedDelta(DeltaShape),
+    Latent { shape: LatentShape, query_rank: Option<usize>, sparse: Option<Sparse> },
+    /// A gated delta net or a Mamba-2 layer, which stores no KV.
+    Recurrent(DeltaShape),
+}
+
+/// A layer attends only to the keys that an indexer selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sparse {
+    pub index: IndexShape,
+    /// The layer has no indexer, and uses the previous layer's selection.
+    pub is_shared: bool,
+}
+
+/// What follows a layer's mixer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FeedForwardKind {
+    Absent,
+    Dense,
+    Experts,
+}
+
+/// The activation of the dense MLPs and shared experts, if it has no gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ungated {
+    SquaredRelu,
+    /// Each layer has its own parameters.
+    Xielu,
 }
 
 impl Mixer {
     /// Llama's attention.
     pub const ATTENTION: Self = Self::Attention(AttentionKind::PLAIN);
+
+    /// The shape of the layer's own indexer.
+    pub fn indexer(&self) -> Option<IndexShape> {
+        match *self {
+            Self::Latent { sparse: Some(Sparse { index, is_shared: false }), .. } => Some(index),
+            _ => None,
+        }
+    }
+
+    /// True if the layer depends on the previous layer's selection.
+    pub fn shares_selection(&self) -> bool {
+        matches!(self, Self::Latent { sparse: Some(Sparse { is_shared: true, .. }), .. })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +144,7 @@ pub struct Mixture {
     pub ffn: usize,
     /// How the router selects and weights experts.
     pub routing: Routing,
-    /// Gated activation function of the experts.
+    /// Activation function of the experts.
     pub gating: Gating,
     /// Number of leading layers that have a dense MLP instead of experts.
     pub dense_layers: usize,
@@ -105,6 +152,8 @@ pub struct Mixture {
     pub shared: usize,
     /// The shared expert and the routed experts have separate pre- and post-norms (Gemma 4).
     pub parallel: bool,
+    /// The routed experts work on a projection of the residual stream to this size.
+    pub latent: Option<usize>,
 }
 
 /// Dimensions of the per-layer input embeddings (Gemma 3n and 4).
@@ -133,8 +182,13 @@ pub struct Extras {
     pub logit_scale: f32,
     /// The MLP uses GeGLU instead of SwiGLU.
     pub gelu: bool,
+    pub ungated: Option<Ungated>,
+    /// One entry for each layer if the checkpoint numbers mixers and feed-forward blocks separately; otherwise none.
+    pub feed_forwards: Vec<FeedForwardKind>,
     /// Added to the weights of every RMSNorm (1 for Gemma 3).
     pub norm_offset: f32,
+    /// Epsilon of the norm within a recurrent layer, if it differs from [`ModelConfig::norm_eps`].
+    pub recurrent_norm_eps: Option<f32>,
     /// RoPE of the sliding-window layers, if it differs from that of the full-attention layers.
     pub local_rope: Option<Rope>,
     /// LongRoPE's original context length and its short-context RoPE, which all layers use if no sequence can be
@@ -170,7 +224,10 @@ impl Default for Extras {
             embedding_scale: 1.0,
             logit_scale: 1.0,
             gelu: false,
+            ungated: None,
+            feed_forwards: Vec::new(),
             norm_offset: 0.0,
+            recurrent_norm_eps: None,
             local_rope: None,
             short_rope: None,
             query_scaling: None,
@@ -266,13 +323,18 @@ impl ModelConfig {
     }
 
     fn attention_by_layer(&self) -> impl Iterator<Item = Option<LayerAttention>> + '_ {
-        let attends = |layer: usize| !matches!(self.mixers[layer], Mixer::GatedDelta(_));
+        let attends = |layer: usize| !matches!(self.mixers[layer], Mixer::Recurrent(_));
         (0..self.layers).map(move |layer| attends(layer).then(|| self.layer_attention(layer)))
     }
 
     /// The shape of the recurrent layers of a hybrid model.
     pub fn delta_shape(&self) -> Option<DeltaShape> {
-        self.mixers.iter().find_map(|mixer| if let Mixer::GatedDelta(shape) = mixer { Some(*shape) } else { None })
+        self.mixers.iter().find_map(|mixer| if let Mixer::Recurrent(shape) = mixer { Some(*shape) } else { None })
+    }
+
+    /// The shape of the indexers of a model with sparse attention.
+    pub fn index_shape(&self) -> Option<IndexShape> {
+        self.mixers.iter().find_map(Mixer::indexer)
     }
 
     /// The distinct RoPEs of the layers, and the index of each layer's among them.
@@ -309,11 +371,31 @@ impl ModelConfig {
 
     /// Returns the MoE configuration if `layer` is a MoE layer.
     pub fn experts(&self, layer: usize) -> Option<&Mixture> {
-        self.mixture.as_ref().filter(|mixture| layer >= mixture.dense_layers)
+        self.mixture.as_ref().filter(|mixture| match self.extras.feed_forwards.get(layer) {
+            Some(kind) => *kind == FeedForwardKind::Experts,
+            None => layer >= mixture.dense_layers,
+        })
+    }
+
+    pub fn has_feed_forward(&self, layer: usize) -> bool {
+        self.extras.feed_forwards.get(layer) != Some(&FeedForwardKind::Absent)
+    }
+
+    /// The number that the checkpoint gives to the mixer of `layer`; for `self.layers`, the count of its blocks.
+    pub fn stored_block(&self, layer: usize) -> usize {
+        layer + self.extras.feed_forwards.iter().take(layer).filter(|kind| **kind != FeedForwardKind::Absent).count()
+    }
+
+    /// The number that the checkpoint gives to the block with `param` of `layer`.
+    pub fn stored_block_of(&self, layer: usize, param: LayerParam) -> usize {
+        self.stored_block(layer) + usize::from(!self.extras.feed_forwards.is_empty() && param.is_feed_forward())
     }
 
     /// Intermediate size of the dense MLP or shared expert of `layer`; 0 if it has neither.
     pub fn dense_ffn(&self, layer: usize) -> usize {
+        if !self.has_feed_forward(layer) {
+            return 0;
+        }
         let wide = self.extras.wide_ffn && layer >= self.kv_layers();
         self.experts(layer).map_or(if wide { 2 * self.ffn } else { self.ffn }, |mixture| mixture.shared)
     }
@@ -324,6 +406,10 @@ impl ModelConfig {
             return LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>());
         }
         let layers: Vec<_> = self.attention_layers().collect();
+        if let Some(shape) = self.index_shape() {
+            let indexers = self.mixers.iter().filter_map(Mixer::indexer).count();
+            return LayerGroups::sparse(&layers, IndexKeys { layers: indexers, dim: shape.dim });
+        }
         if self.extras.keeps_all_kv { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) }
     }
 
@@ -336,6 +422,6 @@ impl ModelConfig {
     /// hybrid model gets capacity for one sequence's state and checkpoint; further states take the place of tokens.
     pub fn kv_bytes(&self, tokens: usize, block_tokens: usize, dtype: KvDtype) -> usize {
         let shape = self.kv_shape(block_tokens, dtype);
-        self.layer_groups().local(&shape).pool_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes()
+        self.layer_groups().local(&shape).scheduled_blocks(shape.blocks_for(tokens), 2) * shape.block_bytes()
     }
 }

@@ -5,7 +5,7 @@ use crate::device::experts::{Expert, Experts, Gating};
 use crate::device::tensor::RawTensor;
 
 use super::buffers::{Buffers, Slot};
-use super::config::Mixture;
+use super::config::{Mixture, Ungated};
 use super::layer::{Input, Projection, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::owned::OwnedTensor;
@@ -15,9 +15,10 @@ use super::weights::{LayerParam as P, Param};
 const GATE_COPIES: usize = 32;
 
 pub(super) enum FeedForward<D: Device> {
+    /// The next layer's mixer follows directly.
+    Absent,
     Dense(DenseMlp<D>),
-    /// Routed experts, an optional shared expert, and a buffer for their sum if ranks reduce it in the compute dtype.
-    Experts(Box<Experts<D::Matrix, D::Vector>>, Option<DenseMlp<D>>, Option<Slot>),
+    Experts(Box<Moe<D>>),
     /// A dense MLP in parallel with routed experts (Gemma 4).
     Parallel(Box<ParallelMoe<D>>),
 }
@@ -25,14 +26,10 @@ pub(super) enum FeedForward<D: Device> {
 impl<D: Device> FeedForward<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize) -> Result<Self, LoadError> {
         Ok(match loader.config.experts(layer) {
+            None if !loader.config.has_feed_forward(layer) => Self::Absent,
             None => Self::Dense(DenseMlp::load(loader, layer, Some(P::MlpPostNorm))?),
             Some(mixture) if mixture.parallel => Self::Parallel(Box::new(ParallelMoe::load(loader, layer, mixture)?)),
-            Some(mixture) => {
-                let shared = (mixture.shared > 0).then(|| DenseMlp::load(loader, layer, None)).transpose()?;
-                let is_reduced = loader.share.tensor_rank().is_some() && loader.device.reduces_in_compute_dtype();
-                let sum = is_reduced.then(|| loader.scratch.buffer_f32("experts", loader.config.hidden));
-                Self::Experts(Box::new(load_experts(loader, layer, mixture)?), shared, sum)
-            }
+            Some(mixture) => Self::Experts(Box::new(Moe::load(loader, layer, mixture)?)),
         })
     }
 
@@ -41,8 +38,10 @@ impl<D: Device> FeedForward<D> {
     pub fn accepts_fused_norm(&self) -> bool {
         match self {
             Self::Dense(_) => true,
-            Self::Experts(experts, None, _) => experts.total.is_multiple_of(4),
-            Self::Experts(..) | Self::Parallel(_) => false,
+            Self::Experts(moe) => {
+                moe.shared.is_none() && moe.experts.gating.has_gate() && moe.experts.total.is_multiple_of(4)
+            }
+            Self::Absent | Self::Parallel(_) => false,
         }
     }
 
@@ -52,40 +51,75 @@ impl<D: Device> FeedForward<D> {
         device: &mut D,
         stream: &mut Stream<'_, D>,
         scratch: &mut Buffers<D>,
+        kept: &mut Buffers<D>,
         next: Option<Input<'_, D>>,
     ) {
         match self {
+            Self::Absent => {}
             Self::Dense(dense) => {
-                let activated = dense.activate(device, stream, scratch);
+                let activated = dense.activate(device, stream.normed, stream.rows, scratch);
                 return dense.down.add(device, activated, stream, next);
             }
-            Self::Experts(experts, shared, Some(slot)) => {
-                let ([sum], rows) = (scratch.get([*slot]), stream.rows);
-                device.scale(sum, rows, 0.0);
-                device.experts(stream.normed, stream.normed, rows, experts, sum);
-                if let Some(shared) = shared {
-                    shared.activate(device, stream, scratch);
-                    let [activated, sum] = scratch.get([shared.slots[1], *slot]);
-                    device.linear_add(activated, rows, &shared.down.weight, shared.down.bias.as_ref(), sum);
+            Self::Experts(moe) => {
+                if let Some(slot) = moe.sum {
+                    let ([sum], rows) = (kept.get([slot]), stream.rows);
+                    device.scale(sum, rows, 0.0);
+                    moe.add(device, stream.normed, rows, scratch, sum);
+                    device.copy(sum, rows, stream.normed);
+                    return stream.add_reduced(device, next);
                 }
-                device.copy(scratch.get([*slot])[0], rows, stream.normed);
-                return stream.add_reduced(device, next);
+                stream.add_partial(device, |device, stream| {
+                    moe.add(device, stream.normed, stream.rows, scratch, stream.residual);
+                });
             }
-            Self::Experts(experts, shared, None) => stream.add_partial(device, |device, stream| {
-                device.experts(stream.normed, stream.normed, stream.rows, experts, stream.residual);
-                if let Some(shared) = shared {
-                    let activated = shared.activate(device, stream, scratch);
-                    let Projection { weight, bias, .. } = &shared.down;
-                    device.linear_add(activated, stream.rows, weight, bias.as_ref(), stream.residual);
-                }
-            }),
             Self::Parallel(parallel) => parallel.run(device, stream, scratch),
         }
         next.into_iter().for_each(|next| next.read(device, stream));
     }
 }
 
-/// A gated MLP.
+/// Routed experts, and optionally a shared one.
+pub(super) struct Moe<D: Device> {
+    experts: Experts<D::Matrix, D::Vector>,
+    /// The projections to and from the experts' latent space, and the experts' input and output.
+    latent: Option<([D::Matrix; 2], [Slot; 2])>,
+    shared: Option<DenseMlp<D>>,
+    /// A buffer for the block's output, if ranks reduce it in the compute dtype.
+    sum: Option<Slot>,
+}
+
+impl<D: Device> Moe<D> {
+    fn load(loader: &mut Loader<'_, D>, layer: usize, mixture: &Mixture) -> Result<Self, LoadError> {
+        let shared = (mixture.shared > 0).then(|| DenseMlp::load(loader, layer, None)).transpose()?;
+        let latent = mixture.latent.map(|width| {
+            let slots =
+                [loader.scratch.buffer("expert latent", width), loader.scratch.buffer_f32("expert latent", width)];
+            let [down, up] = [P::ExpertsIn, P::ExpertsOut].map(|param| loader.matrix(&[Param::Layer(layer, param)]));
+            Ok::<_, LoadError>(([down?, up?], slots))
+        });
+        let is_reduced = loader.share.tensor_rank().is_some() && loader.device.reduces_in_compute_dtype();
+        let sum = is_reduced.then(|| loader.kept.buffer_f32("experts", loader.config.hidden));
+        Ok(Self { latent: latent.transpose()?, experts: load_experts(loader, layer, mixture)?, shared, sum })
+    }
+
+    fn add(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &mut Buffers<D>, out: &mut D::Buffer) {
+        if let Some(([down, up], slots)) = &self.latent {
+            let [latent, sum] = scratch.get(*slots);
+            device.linear(x, rows, down, None, latent);
+            device.scale(sum, rows, 0.0);
+            device.experts(latent, x, rows, &self.experts, sum);
+            device.copy(sum, rows, latent);
+            device.linear_add(latent, rows, up, None, out);
+        } else {
+            device.experts(x, x, rows, &self.experts, out);
+        }
+        if let Some(shared) = &self.shared {
+            let activated = shared.activate(device, x, rows, scratch);
+            device.linear_add(activated, rows, &shared.down.weight, shared.down.bias.as_ref(), out);
+        }
+    }
+}
+
 pub(super) struct DenseMlp<D: Device> {
     gate_up: D::Matrix,
     gate_up_bias: Option<D::Vector>,
@@ -107,19 +141,23 @@ impl<D: Device> DenseMlp<D> {
                 device.load_matrix(&[OwnedTensor::gather(&gate[0], &rows).view()])
             })
         });
+        let gating = dense_gating(loader, layer)?;
         Ok(Self {
-            gate_up: loader.matrix(&[at(P::Gate), at(P::Up)])?,
+            gate_up: loader.matrix(inputs(gating, &[at(P::Gate), at(P::Up)]))?,
             gate_up_bias: loader.optional(&[at(P::GateBias), at(P::UpBias)])?,
-            gating: if loader.config.extras.gelu { Gating::Gelu } else { Gating::Silu },
-            slots: [loader.scratch.buffer("gate and up", 2 * width), loader.scratch.buffer("activated", width)],
+            gating,
+            slots: [
+                loader.scratch.buffer("gate and up", gating.inputs() * width),
+                loader.scratch.buffer("activated", width),
+            ],
             output_gate: output_gate.transpose()?.map(|gate| (gate, loader.scratch.buffer("output gate", copies))),
             down: Projection::load(loader, [P::Down, P::DownBias].map(at), post_norm.map(at))?,
         })
     }
 
     /// Returns the input of the down projection.
-    fn activate<'a>(&self, device: &mut D, stream: &Stream<'_, D>, scratch: &'a mut Buffers<D>) -> &'a D::Buffer {
-        let (x, rows, bias) = (&*stream.normed, stream.rows, self.gate_up_bias.as_ref());
+    fn activate<'a>(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &'a mut Buffers<D>) -> &'a D::Buffer {
+        let bias = self.gate_up_bias.as_ref();
         let [gate_up, activated] = scratch.get(self.slots);
         if self.gating == Gating::Silu {
             device.linear_swiglu(x, rows, &self.gate_up, bias, gate_up, activated);
@@ -137,6 +175,25 @@ impl<D: Device> DenseMlp<D> {
     }
 }
 
+/// The projections that an activation reads.
+fn inputs(gating: Gating, gate_and_up: &[Param; 2]) -> &[Param] {
+    &gate_and_up[2 - gating.inputs()..]
+}
+
+fn dense_gating<D: Device>(loader: &mut Loader<'_, D>, layer: usize) -> Result<Gating, LoadError> {
+    Ok(match loader.config.extras.ungated {
+        None if loader.config.extras.gelu => Gating::Gelu,
+        None => Gating::Silu,
+        Some(Ungated::SquaredRelu) => Gating::SquaredRelu,
+        Some(Ungated::Xielu) => {
+            let params = [P::XieluPositive, P::XieluNegative, P::XieluBeta, P::XieluEps];
+            let [positive, negative, beta, eps] = params.map(|param| loader.scalar(Param::Layer(layer, param)));
+            let (softplus, beta) = (|x: f32| x.max(0.0) + (-x.abs()).exp().ln_1p(), beta?);
+            Gating::Xielu { positive: softplus(positive?), negative: beta + softplus(negative?), beta, eps: eps? }
+        }
+    })
+}
+
 fn load_experts<D: Device>(
     loader: &mut Loader<'_, D>,
     layer: usize,
@@ -148,7 +205,7 @@ fn load_experts<D: Device>(
     let load = |device: &mut D, parts: &[RawTensor<'_>]| device.load_expert(layer, held.len(), parts);
     for e in held.start as u32..held.end as u32 {
         experts.push(Expert {
-            gate_up: loader.load(&[at(P::ExpertGate(e)), at(P::ExpertUp(e))], load)?,
+            gate_up: loader.load(inputs(mixture.gating, &[at(P::ExpertGate(e)), at(P::ExpertUp(e))]), load)?,
             down: loader.load(&[at(P::ExpertDown(e))], load)?,
             gate_up_bias: loader.optional(&[at(P::ExpertGateBias(e)), at(P::ExpertUpBias(e))])?,
             down_bias: loader.optional(&[at(P::ExpertDownBias(e))])?,
@@ -203,7 +260,7 @@ impl<D: Device> ParallelMoe<D> {
     }
 
     fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
-        let activated = self.dense.activate(device, stream, scratch);
+        let activated = self.dense.activate(device, stream.normed, stream.rows, scratch);
         let (rows, Stream { residual, normed, ranks, .. }) = (stream.rows, stream);
         device.linear(activated, rows, &self.dense.down.weight, self.dense.down.bias.as_ref(), normed);
         all_reduce(ranks, device, normed, rows);

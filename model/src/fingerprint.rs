@@ -1,10 +1,12 @@
 //! Hashes of a model's configuration and weights, for the model fingerprint. Disk caches depend on their values, so
 //! they are computed from explicit encodings and never from Rust names.
 
-use crate::config::{AttentionKind, Extras, Family, KvScales, Mixer, Mixture, ModelConfig, TokenInputs};
+use crate::config::{
+    AttentionKind, Extras, Family, FeedForwardKind, KvScales, Mixer, Mixture, ModelConfig, Sparse, TokenInputs,
+};
 use crate::device::experts::{ExpertGroups, Gating, Routing};
 use crate::device::tensor::{RawTensor, Scales};
-use crate::device::{AttentionShape, DeltaShape, LatentShape, QueryScaling, Rope};
+use crate::device::{AttentionShape, DeltaShape, IndexShape, LatentShape, QueryScaling, Rope, UpdateRule};
 use crate::params::possible_params;
 use crate::share::Share;
 use crate::stream::WeightStream;
@@ -28,6 +30,14 @@ pub fn hash_config(config: &ModelConfig) -> [u8; 32] {
     if !config.kv_scales.is_empty() {
         "kv scales".feed(&mut hasher);
         config.kv_scales.feed(&mut hasher);
+    }
+    if let Some(eps) = config.extras.recurrent_norm_eps {
+        "recurrent norm".feed(&mut hasher);
+        eps.feed(&mut hasher);
+    }
+    if !config.extras.feed_forwards.is_empty() {
+        "feed-forward blocks".feed(&mut hasher);
+        config.extras.feed_forwards.feed(&mut hasher);
     }
     *hasher.finalize().as_bytes()
 }
@@ -93,7 +103,8 @@ macro_rules! feed_numbers {
 }
 
 /// Implements [`Feed`] for structs, in the listed order of fields. A field that is not listed is a compile error. The
-/// ones after a semicolon are covered by [`hash_config`] or, if only images depend on them, by the tower's fingerprint.
+/// ones after a semicolon are covered by [`hash_config`], follow from the family or the weights' shapes, or, if only images
+/// depend on them, are covered by the tower's fingerprint.
 macro_rules! feed_structs {
     ($($type:ty { $($field:ident),* $(; $($later:ident),*)? })*) => {$(
         impl Feed for $type {
@@ -115,6 +126,13 @@ feed_numbers! {
         Gating::Silu => 0,
         Gating::Gelu => 1,
         Gating::Clamped => 2,
+        Gating::SquaredRelu => 3,
+        Gating::Xielu { .. } => 4,
+    };
+    FeedForwardKind: |kind| match kind {
+        FeedForwardKind::Absent => 0,
+        FeedForwardKind::Dense => 1,
+        FeedForwardKind::Experts => 2,
     };
     Family: |family| match family {
         Family::Llama => 0,
@@ -142,6 +160,10 @@ feed_numbers! {
         Family::DeepseekV3 => 22,
         Family::Mistral4 => 23,
         Family::MinimaxM2 => 24,
+        Family::Apertus => 25,
+        Family::NemotronH => 26,
+        Family::DeepseekV32 => 27,
+        Family::GlmMoeDsa => 28,
     };
 }
 
@@ -152,17 +174,20 @@ feed_structs! {
     }
     Extras {
         embedding_scale, logit_scale, gelu, norm_offset, local_rope, short_rope, query_scaling, full_heads, shared_kv,
-        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv; rope_axes, bidirectional
+        wide_ffn, normed_values, values_are_keys, logit_cap, token_inputs, keeps_all_kv;
+        rope_axes, bidirectional, ungated, feed_forwards, recurrent_norm_eps
     }
     AttentionShape { heads, kv_heads, head_dim, scale; latent }
-    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel }
+    Mixture { experts, ffn, routing, gating, dense_layers, shared, parallel; latent }
     Routing { chosen, logistic, normalised, scale; groups }
     Rope { inv_freq, magnitude, interleaved }
     QueryScaling { beta, interval }
     TokenInputs { width, vocab }
     AttentionKind { rope, gated, norm_spans_heads }
     LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale }
-    DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads }
+    DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, tiled_heads; rule }
+    IndexShape { heads, dim, top_k, interleaved }
+    Sparse { index, is_shared }
     ExpertGroups { count, chosen, by_top_two }
     KvScales { key, value }
     std::ops::Range<usize> { start, end }
@@ -172,8 +197,12 @@ impl Feed for Mixer {
     fn feed(&self, hasher: &mut blake3::Hasher) {
         match *self {
             Self::Attention(kind) => (0u32, kind).feed(hasher),
-            Self::Latent { shape, query_rank } => (1u32, (shape, query_rank)).feed(hasher),
-            Self::GatedDelta(shape) => (2u32, shape).feed(hasher),
+            Self::Latent { shape, query_rank, sparse: None } => (1u32, (shape, query_rank)).feed(hasher),
+            Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::Delta, .. }) => (2u32, shape).feed(hasher),
+            Self::Recurrent(shape @ DeltaShape { rule: UpdateRule::Mamba2, .. }) => (3u32, shape).feed(hasher),
+            Self::Latent { shape, query_rank, sparse: Some(sparse) } => {
+                (4u32, ((shape, query_rank), sparse)).feed(hasher);
+            }
         }
     }
 }
@@ -245,6 +274,7 @@ mod tests {
                 dense_layers: 0,
                 shared: 3,
                 parallel: false,
+                latent: None,
             }),
             vocab: 100,
             norm_eps: 1e-5,

@@ -3,6 +3,7 @@
 use crate::device::nvtx::range;
 use crate::device::{self, Device, PositionEncoding, StepImages};
 use crate::hook::LayerHook;
+use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 
 use super::buffers::{Buffers, Plan};
@@ -122,6 +123,7 @@ pub(super) struct Forward<'a, D: Device> {
     pub weights: &'a Weights<D>,
     pub device: &'a mut D,
     pub pool: &'a KvPool,
+    pub local_groups: LocalGroups,
     pub images: &'a StepImages,
     pub scratch: &'a mut Scratch<D>,
     /// `None` for a whole model.
@@ -159,20 +161,43 @@ impl<D: Device> Forward<'_, D> {
 
     /// Runs a layer until it needs the creditors' partials.
     pub fn start_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, images, scratch, is_local, .. } = self;
-        let pass = &mut MixerPass { device: *device, pool, hook, rows, images, is_local: *is_local };
-        weights.layers[index].mixer.start(pass, &scratch.normed, &mut scratch.layers, &mut state.layers);
+        let Self { weights, device, pool, local_groups, images, scratch, is_local, collectives, .. } = self;
+        let mut ranks = weights.stage_ranks(collectives);
+        let pass = &mut MixerPass {
+            device: *device,
+            pool,
+            local_groups: *local_groups,
+            hook,
+            rows,
+            images,
+            is_local: *is_local,
+        };
+        weights.layers[index].mixer.start(
+            pass,
+            ranks.as_mut(),
+            &scratch.normed,
+            &mut scratch.layers,
+            &mut state.layers,
+        );
     }
 
     /// Merges the creditors' partials, and runs everything up to the next layer's mixer.
     pub fn finish_layer(&mut self, index: usize, rows: usize, state: &mut RowState<D>, hook: &mut impl LayerHook<D>) {
-        let Self { weights, device, pool, images, scratch, is_local, collectives, .. } = self;
+        let Self { weights, device, pool, local_groups, images, scratch, is_local, collectives, .. } = self;
         let (layer, next) = (&weights.layers[index], weights.layers.get(index + 1).map(Layer::mixer_input));
         let mut ranks = weights.stage_ranks(collectives);
-        let pass = &mut MixerPass { device: *device, pool, hook, rows, images, is_local: *is_local };
+        let pass = &mut MixerPass {
+            device: *device,
+            pool,
+            local_groups: *local_groups,
+            hook,
+            rows,
+            images,
+            is_local: *is_local,
+        };
         let mixed = layer.mixer.finish(pass, ranks.as_mut(), &mut state.layers);
         let stream = &mut Stream { rows, residual: &mut state.residual, normed: &mut scratch.normed, ranks };
-        layer.output.add(*device, mixed, stream, Some(layer.feed_forward_input()));
+        layer.output.add(*device, mixed, stream, layer.feed_forward_input());
         let buffers = [&mut scratch.layers, &mut state.layers];
         if let Some(level) = weights.image_level(index, images) {
             feed_forward(*device, layer, stream, buffers, None);
@@ -192,7 +217,7 @@ impl<D: Device> Forward<'_, D> {
         let stream = &mut Stream { rows: count, residual: &mut scratch.selected, normed: &mut scratch.normed, ranks };
         device.gather(&state.residual, logit_rows, stream.residual);
         if let Some(layer) = weights.layers.last().filter(|_| self.gathers_early) {
-            layer.feed_forward_input().read(*device, stream);
+            layer.feed_forward_input().into_iter().for_each(|input| input.read(*device, stream));
             feed_forward(*device, layer, stream, [&mut scratch.layers, &mut state.layers], None);
         }
         device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
@@ -216,9 +241,9 @@ fn feed_forward<D: Device>(
     next: Option<Input<'_, D>>,
 ) {
     if layer.per_layer_input.is_none() && layer.scale.is_none() {
-        return layer.feed_forward.run(device, stream, scratch, next);
+        return layer.feed_forward.run(device, stream, scratch, kept, next);
     }
-    layer.feed_forward.run(device, stream, scratch, None);
+    layer.feed_forward.run(device, stream, scratch, kept, None);
     if let Some(per_layer) = &layer.per_layer_input {
         per_layer.run(device, stream, scratch, kept);
     }

@@ -9,6 +9,10 @@ pub trait LayerHook<D: Device> {
     /// that have keys at its creditor.
     fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>>;
 
+    /// Sparse attention has selected the keys of the following layers, up to the next call. The queries go only to the
+    /// creditors that hold some of them.
+    fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize);
+
     /// The step's K and V of `layer` are in the pool and its queries are in `qkv`. Sends the queries to the creditors,
     /// along with the new KV that they store.
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer);
@@ -35,6 +39,7 @@ impl<D: Device> LayerHook<D> for LocalOnly {
         Ok(Vec::new())
     }
 
+    fn keys_selected(&mut self, _: &mut D, _: &D::Buffer, _: usize) {}
     fn queries_ready(&mut self, _: usize, _: &mut D, _: &D::Buffer) {}
     fn local_done(&mut self, _: usize, _: &mut D, _: &mut D::Buffer, _: &mut D::Buffer) {}
     fn launched(&mut self, _: bool) {}

@@ -1,7 +1,6 @@
 //! A layer on a device: a mixer and a feed-forward block, each of which is added to the residual stream.
 
 use crate::device::Device;
-use crate::device::cpu::reference::dequantize;
 
 use super::feed_forward::FeedForward;
 use super::loader::{LoadError, Loader, NormWeights};
@@ -27,7 +26,6 @@ impl<D: Device> Layer<D> {
     pub fn load(loader: &mut Loader<'_, D>, index: usize, rope: usize) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(index, param);
         let output = if loader.has(at(P::DeltaOut)) { P::DeltaOut } else { P::O };
-        let scale = |loader: &mut Loader<'_, D>| loader.load(&[at(P::Scale)], |_, parts| Ok(dequantize(&parts[0])[0]));
         Ok(Self {
             mixer_norm: loader.optional_norm(at(P::AttentionNorm))?,
             mixer: Mixer::load(loader, index, rope)?,
@@ -35,7 +33,7 @@ impl<D: Device> Layer<D> {
             feed_forward_norm: loader.optional_norm(at(P::MlpNorm))?,
             feed_forward: FeedForward::load(loader, index)?,
             per_layer_input: PerLayerInputBlock::load(loader, index)?,
-            scale: loader.has(at(P::Scale)).then(|| scale(loader)).transpose()?,
+            scale: loader.has(at(P::Scale)).then(|| loader.scalar(at(P::Scale))).transpose()?,
         })
     }
 
@@ -43,8 +41,10 @@ impl<D: Device> Layer<D> {
         Input { norm: self.mixer_norm.as_ref(), may_fuse: self.mixer.accepts_fused_norm() }
     }
 
-    pub fn feed_forward_input(&self) -> Input<'_, D> {
-        Input { norm: self.feed_forward_norm.as_ref(), may_fuse: self.feed_forward.accepts_fused_norm() }
+    /// `None` if the layer has no feed-forward block.
+    pub fn feed_forward_input(&self) -> Option<Input<'_, D>> {
+        let input = Input { norm: self.feed_forward_norm.as_ref(), may_fuse: self.feed_forward.accepts_fused_norm() };
+        (!matches!(self.feed_forward, FeedForward::Absent)).then_some(input)
     }
 }
 

@@ -107,6 +107,10 @@ impl<'a, D: Device> Loader<'a, D> {
         self.load(params, D::load_vector)
     }
 
+    pub fn scalar(&mut self, param: Param) -> Result<f32, LoadError> {
+        self.load(&[param], |_, parts| Ok(dequantize(&parts[0])[0]))
+    }
+
     /// Loads `params` as one vector. Returns `None` if the first is absent; otherwise all must be present.
     pub fn optional(&mut self, params: &[Param]) -> Result<Option<D::Vector>, LoadError> {
         self.has(params[0]).then(|| self.vector(params)).transpose()

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::config::{AttentionKind, Mixer, ModelConfig};
+use crate::config::{AttentionKind, Mixer, ModelConfig, Ungated};
+use crate::device::UpdateRule;
 use crate::device::disk::Stored;
 use crate::device::tensor::RawTensor;
 use crate::mapping::Mapping;
@@ -32,6 +33,8 @@ pub struct OptionalParams {
     pub grouped_delta_gates: bool,
     /// A delta net has [`LayerParam::DeltaRate`] instead of [`LayerParam::DeltaLogRate`].
     pub delta_rates: bool,
+    /// The bias of Mamba-2's convolution.
+    pub conv_bias: bool,
     /// Latent attention has [`LayerParam::KeyUp`] and [`LayerParam::ValueUp`] instead of [`LayerParam::KvUp`].
     pub split_kv_up: bool,
     /// Bias on the router scores, used only to select experts (`e_score_correction_bias`).
@@ -107,6 +110,22 @@ const LATER_PARAMS: &[LayerParam] = &[
     LayerParam::KeyUp,
     LayerParam::ValueUp,
     LayerParam::DeltaRate,
+    LayerParam::MambaC,
+    LayerParam::MambaB,
+    LayerParam::MambaX,
+    LayerParam::MambaConvBias,
+    LayerParam::MambaSkip,
+    LayerParam::IndexQ,
+    LayerParam::IndexK,
+    LayerParam::IndexWeights,
+    LayerParam::IndexNorm,
+    LayerParam::IndexNormBias,
+    LayerParam::ExpertsIn,
+    LayerParam::ExpertsOut,
+    LayerParam::XieluPositive,
+    LayerParam::XieluNegative,
+    LayerParam::XieluBeta,
+    LayerParam::XieluEps,
 ];
 
 fn expert_params(expert: u32) -> [LayerParam; 6] {
@@ -148,7 +167,15 @@ impl OptionalParams {
         }
         let ffn = config.dense_ffn(layer);
         let experts = config.experts(layer);
+        let expert_input = experts.and_then(|mixture| mixture.latent).unwrap_or(hidden);
         match param {
+            LayerParam::MlpNorm if !config.has_feed_forward(layer) => None,
+            LayerParam::Gate | LayerParam::ExpertGate(_) if config.extras.ungated.is_some() => None,
+            LayerParam::XieluPositive | LayerParam::XieluNegative | LayerParam::XieluBeta | LayerParam::XieluEps => {
+                (config.extras.ungated == Some(Ungated::Xielu)).then_some((1, 1))
+            }
+            LayerParam::ExpertsIn => experts?.latent.map(|latent| (latent, hidden)),
+            LayerParam::ExpertsOut => experts?.latent.map(|latent| (hidden, latent)),
             LayerParam::AttentionNorm | LayerParam::MlpNorm => (!self.no_pre_norms).then_some((1, hidden)),
             LayerParam::AttentionPostNorm | LayerParam::MlpPostNorm => self.post_norms.then_some((1, hidden)),
             LayerParam::Gate | LayerParam::Up => (ffn > 0).then_some((ffn, hidden)),
@@ -160,8 +187,8 @@ impl OptionalParams {
                 experts.filter(|_| self.router_correction).map(|mixture| (1, mixture.experts))
             }
             LayerParam::RouterBias => experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.experts)),
-            LayerParam::ExpertGate(_) | LayerParam::ExpertUp(_) => experts.map(|mixture| (mixture.ffn, hidden)),
-            LayerParam::ExpertDown(_) => experts.map(|mixture| (hidden, mixture.ffn)),
+            LayerParam::ExpertGate(_) | LayerParam::ExpertUp(_) => experts.map(|mixture| (mixture.ffn, expert_input)),
+            LayerParam::ExpertDown(_) => experts.map(|mixture| (expert_input, mixture.ffn)),
             LayerParam::ExpertGateBias(_) | LayerParam::ExpertUpBias(_) => {
                 experts.filter(|_| self.expert_bias).map(|mixture| (1, mixture.ffn))
             }
@@ -201,7 +228,11 @@ impl OptionalParams {
                     _ => None,
                 }
             }
-            Mixer::Latent { shape, query_rank } => match param {
+            mixer @ Mixer::Latent { shape, query_rank, .. } => match param {
+                P::IndexQ => mixer.indexer().map(|index| (index.heads * index.dim, query_rank.unwrap_or(hidden))),
+                P::IndexK => mixer.indexer().map(|index| (index.dim, hidden)),
+                P::IndexWeights => mixer.indexer().map(|index| (index.heads, hidden)),
+                P::IndexNorm | P::IndexNormBias => mixer.indexer().map(|index| (1, index.dim)),
                 P::QDown => query_rank.map(|rank| (rank, hidden)),
                 P::QDownNorm => query_rank.map(|rank| (1, rank)),
                 P::Q => Some((shape.heads * shape.qk_dim(), query_rank.unwrap_or(hidden))),
@@ -213,7 +244,12 @@ impl OptionalParams {
                 P::O => Some((hidden, shape.heads * shape.value_dim)),
                 _ => None,
             },
-            Mixer::GatedDelta(shape) => match (param, self.grouped_delta_inputs) {
+            Mixer::Recurrent(shape) => match (param, self.grouped_delta_inputs) {
+                (P::MambaC | P::MambaB, _) if shape.rule == UpdateRule::Mamba2 => Some((shape.key_width(), hidden)),
+                (P::MambaX, _) if shape.rule == UpdateRule::Mamba2 => Some((shape.value_width(), hidden)),
+                (P::MambaSkip, _) if shape.rule == UpdateRule::Mamba2 => Some((1, shape.value_heads)),
+                (P::MambaConvBias, _) if self.conv_bias => Some((1, shape.channels())),
+                (P::DeltaQkv | P::DeltaB, _) if shape.rule == UpdateRule::Mamba2 => None,
                 (P::DeltaQkv, false) => Some((shape.channels(), hidden)),
                 (P::DeltaZ, false) => Some((shape.value_width(), hidden)),
                 (P::DeltaB | P::DeltaA, false) if !self.grouped_delta_gates => Some((shape.value_heads, hidden)),
@@ -223,7 +259,7 @@ impl OptionalParams {
                 (P::DeltaLogRate, _) if !self.delta_rates => Some((1, shape.value_heads)),
                 (P::DeltaRate, _) if self.delta_rates => Some((1, shape.value_heads)),
                 (P::DeltaTimeBias, _) => Some((1, shape.value_heads)),
-                (P::DeltaNorm, _) => Some((1, shape.value_dim)),
+                (P::DeltaNorm, _) => Some((1, shape.norm_len())),
                 (P::DeltaOut, _) => Some((hidden, shape.value_width())),
                 _ => None,
             },

@@ -311,6 +311,7 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl LayerHook<D>,
         collectives: Option<&mut dyn Collectives<D>>,
     ) -> device::Result<()> {
+        let local_groups = self.local_groups(pool.shape());
         let Self { weights, scratch, state, .. } = self;
         let lanes = hook.begin(device)?;
         let is_local = lanes.is_empty();
@@ -319,7 +320,8 @@ impl<D: Device> Transformer<D> {
         };
         let (images, collectives) = (step.images, collectives.map(|c| c as _));
         let gathers_early = weights.gathers_early(rows, logits, images);
-        let mut pass = Forward { weights, device, pool, images, scratch, collectives, is_local, gathers_early };
+        let mut pass =
+            Forward { weights, device, pool, local_groups, images, scratch, collectives, is_local, gathers_early };
         pass.embed(rows, state);
         for index in 0..weights.layers.len() {
             let _layer = range(c"layer");
@@ -341,6 +343,7 @@ impl<D: Device> Transformer<D> {
         self.check(step, pool);
         assert!(self.weights.is_first_stage() && self.weights.is_last_stage(), "a stage's steps are not split");
         assert!(halves[1].tokens.len() <= halves[0].tokens.len(), "the second half is the smaller one");
+        let local_groups = self.local_groups(pool.shape());
         let Self { weights, scratch, state, second_half, .. } = self;
         let mut states = [state, second_half.as_mut().expect("the halves' activations are reserved")];
         let (layers, logits) = (weights.layers.len(), step.logit_rows.len());
@@ -349,8 +352,17 @@ impl<D: Device> Transformer<D> {
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
         assert!(step.images.rows.is_empty(), "a step with image rows is not split");
         let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step.images));
-        let mut pass =
-            Forward { weights, device, pool, images, scratch, collectives: None, is_local: false, gathers_early };
+        let mut pass = Forward {
+            weights,
+            device,
+            pool,
+            local_groups,
+            images,
+            scratch,
+            collectives: None,
+            is_local: false,
+            gathers_early,
+        };
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
                 let (_layer, rows) = (range(c"layer"), half.tokens.len());

@@ -102,6 +102,29 @@ pub enum LayerParam {
     DeltaTimeBias,
     DeltaNorm,
     DeltaOut,
+    /// Mamba-2's projections to C, B and x. It also has `DeltaZ`, `DeltaA` and the parameters from `DeltaConv` on, whose
+    /// channels it orders x, B, C.
+    MambaC,
+    MambaB,
+    MambaX,
+    MambaConvBias,
+    /// Mamba-2's D `[value_heads]`.
+    MambaSkip,
+    /// An indexer's projections: from the query bottleneck to its queries, and to its key and its heads' weights.
+    IndexQ,
+    IndexK,
+    IndexWeights,
+    /// LayerNorm of the index key.
+    IndexNorm,
+    IndexNormBias,
+    /// Projections to and from the [latent space](crate::config::Mixture::latent) of the routed experts.
+    ExpertsIn,
+    ExpertsOut,
+    /// The scalars of xIELU. The first two are stored before a softplus.
+    XieluPositive,
+    XieluNegative,
+    XieluBeta,
+    XieluEps,
     /// Multiplier of the layer's output `[1]`. This and all later variants are specific to Gemma 4.
     Scale,
     /// RMSNorm of the output of the dense MLP that runs in parallel with the experts.
@@ -130,6 +153,14 @@ impl LayerParam {
             _ => None,
         }
     }
+
+    /// True for the parameters of a feed-forward block that a checkpoint [numbers
+    /// separately](crate::config::Extras::feed_forwards).
+    pub fn is_feed_forward(self) -> bool {
+        self.expert().is_some()
+            || matches!(self, Self::MlpNorm | Self::Up | Self::Down | Self::Router | Self::RouterCorrection)
+            || matches!(self, Self::ExpertsIn | Self::ExpertsOut)
+    }
 }
 
 impl Param {
@@ -143,6 +174,8 @@ impl Param {
                 matches!(param, P::Q | P::K | P::V | P::O | P::Gate | P::Up | P::Down)
                     || matches!(param, P::QDown | P::KvDown | P::KvUp | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
                     || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA)
+                    || matches!(param, P::MambaC | P::MambaB | P::MambaX | P::ExpertsIn | P::ExpertsOut)
+                    || matches!(param, P::IndexQ | P::IndexK | P::IndexWeights)
                     || matches!(param, P::InputGate | P::InputProjection)
                     || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
             }

@@ -4,7 +4,7 @@ pub mod attention;
 pub mod cache;
 pub mod fabric;
 pub mod gossip;
-mod kv;
+pub mod kv;
 pub mod model;
 pub mod report;
 pub mod serve;

@@ -253,7 +253,7 @@ fn flops(ModelFiles { config, params, .. }: &ModelFiles, tokens: usize) -> f64 {
     let per_pair = |mixer: &Mixer| match mixer {
         Mixer::Attention(_) => 4 * config.attention.q_width(),
         Mixer::Latent { shape, .. } => 2 * shape.heads * (shape.qk_dim() + shape.value_dim),
-        Mixer::GatedDelta(_) => 0,
+        Mixer::Recurrent(_) => 0,
     };
     let pairs = tokens as f64 * (tokens as f64 + 1.0) / 2.0;
     2.0 * (mixers + config.hidden * features) as f64 * tokens as f64

@@ -151,6 +151,10 @@ pub struct Args {
     /// Size of each instance's host tier, in tokens.
     #[arg(long, value_name = "TOKENS", default_value = "0", value_parser = token_count)]
     host_kv_tokens: u32,
+    /// Add memory-only nodes with pools of these sizes, in tokens.
+    #[arg(long, value_name = "TOKENS", value_delimiter = ',', value_parser = token_count)]
+    #[arg(conflicts_with_all = ["small", "baseline", "longest"])]
+    memory_nodes: Vec<u32>,
     /// Size of each instance's disk tier, in tokens.
     #[arg(long, value_name = "TOKENS", default_value = "0", value_parser = token_count)]
     disk_kv_tokens: u32,
@@ -383,10 +387,16 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         schedule,
         host_blocks,
         disk_blocks,
-        local_groups: Default::default(),
+        local_groups: cost.local_groups(),
     };
     let max_model_len = args.max_model_len.map_or(u64::MAX, u64::from);
-    Ok(Config { faults, max_model_len, warm_up: args.warm_up, ..Config::new(seed, args.instances, setup, jobs) })
+    let memory_nodes: Vec<u32> = args.memory_nodes.iter().map(|tokens| tokens / cost.block_tokens).collect();
+    let nodes = args.instances + memory_nodes.len();
+    ensure!(
+        nodes <= 256 && !memory_nodes.contains(&0),
+        "--memory-nodes need at least one rBlock each, and at most 256 nodes in all"
+    );
+    Ok(Config { faults, memory_nodes, max_model_len, warm_up: args.warm_up, ..Config::new(seed, nodes, setup, jobs) })
 }
 
 /// Ratio of the pooled throughput to the first baseline's, averaged over the seeds.
@@ -461,6 +471,10 @@ fn print(r: &Report) {
     println!("  throughput   {:.1} tokens/s ({:.1} generated) over {:.1} s", r.tokens_s, r.generated_s, r.seconds);
     println!("  steady state {:.3} requests/s; the ceiling is {:.3}", r.steady.requests_s, r.steady.ceiling_s);
     println!("  context      up to {} tokens", r.longest);
+    println!(
+        "  decode       up to {} requests in a step of {:.1} ms",
+        r.largest_batch.requests, r.largest_batch.step_ms
+    );
     for (name, t) in [("TTFT", r.first_token_ms), ("end to end", r.whole_ms), ("TPOT", r.between_ms)] {
         println!("  {name:<12} p50 {:.1}  p90 {:.1}  p99 {:.1}  max {:.1} ms", t.p50, t.p90, t.p99, t.max);
     }

@@ -9,10 +9,11 @@ use super::system;
 use crate::device::Exchange as _;
 use crate::device::cuda::CudaDevice;
 use crate::device::mailbox::{Geometry, HEADER, LanePort, LaneWords, Mailbox};
-use crate::device::{AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, Result, SlotBody};
+use crate::device::{AttnSeq, HeldStep, HolderKernel, LaneRows, LayerAttention, Result, SlotBody, selected_positions};
 use crate::kv::exchange::SLOTS;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvRun};
+use crate::kv::step::TokenLists;
 use crate::model::config::ModelConfig;
 use crate::model::hook::LayerHook;
 use crate::model::transformer::Transformer;
@@ -57,22 +58,21 @@ impl Creditor {
         Ok(Self { dropped_layer: None, id, kernel: Box::new(kernel), port, queries, partials })
     }
 
-    /// Attends to the rBlocks of `step` with the queries in the lane's outbox, and puts the partials into its inbox.
+    /// Attends to the keys of `held` with the queries in the lane's outbox, and puts the partials into its inbox.
     fn attend(
         &mut self,
         layers: &[LayerAttention],
         layer: usize,
         pool: &Arc<KvPool>,
-        id: u64,
-        step: &Step,
+        held: HeldStep<'_>,
     ) -> Result<()> {
-        let (attention, geometry, rows) = (layers[layer], *self.queries.geometry(), step.slots.len());
+        let (attention, geometry) = (layers[layer], *self.queries.geometry());
+        let rows: usize = held.seqs.iter().map(|seq| seq.rows as usize).sum();
         let query_bytes = rows * attention.heads.q_width() * geometry.dtype.size();
         let partial_bytes = query_bytes + rows * geometry.heads * size_of::<f32>();
         let slot = (layer % SLOTS) as u8;
         self.queries.body_mut(slot, query_bytes).copy_from_slice(self.port.outbox.body(slot, query_bytes));
         let (queries, partials) = (self.queries.body(slot, query_bytes), self.partials.body_mut(slot, partial_bytes));
-        let held = HeldStep { id, seqs: &step.seqs, runs: &step.runs };
         let body = SlotBody { dtype: geometry.dtype, queries, partials };
         self.kernel.micro_attention(&attention, pool, &held, body)?;
         let (inbox, partials) = (self.port.inbox.memory(), self.partials.body(slot, partial_bytes));
@@ -86,10 +86,13 @@ impl Creditor {
 struct Exchange<'a> {
     layers: &'a [LayerAttention],
     pool: &'a Arc<KvPool>,
-    step_id: u64,
+    /// Identifies the step, or its current selection.
+    plan_id: u64,
     rows: Range<u32>,
     /// Each with its part of the step's KV. Empty in a local step.
     creditors: Vec<(&'a mut Creditor, Step)>,
+    /// With sparse attention: the selected keys of each creditor, and the pool by tokens.
+    selected: Option<(Vec<TokenLists>, Arc<KvPool>)>,
 }
 
 impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
@@ -100,6 +103,26 @@ impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
             .iter()
             .map(|(creditor, _)| LaneRows { creditor: creditor.id, rows, peer_mapped: false, is_eager: false })
             .collect())
+    }
+
+    fn keys_selected(&mut self, probe: &mut Probe<D>, selection: &Shared<D::Buffer>, rows: usize) {
+        probe.attempt(|probe| {
+            let values = probe.read(selection)?;
+            let of_rows: Vec<_> = values.chunks_exact(values.len() / rows).collect();
+            let held = |(_, step): &(_, Step)| {
+                let mut tokens = TokenLists::default();
+                for seq in &step.seqs {
+                    let runs = &step.runs[seq.run as usize..][..seq.runs as usize];
+                    for row in seq.row..seq.row + seq.rows {
+                        tokens.add_row(row, runs, BLOCK_TOKENS as u32, selected_positions(of_rows[row as usize]));
+                    }
+                }
+                tokens
+            };
+            let pool = Arc::new(self.pool.by_token().expect("the pool is small"));
+            (self.selected, self.plan_id) = (Some((self.creditors.iter().map(held).collect(), pool)), self.plan_id + 1);
+            Ok(())
+        });
     }
 
     fn queries_ready(&mut self, layer: usize, probe: &mut Probe<D>, qkv: &Shared<D::Buffer>) {
@@ -118,8 +141,12 @@ impl<D: Probed> LayerHook<Probe<D>> for Exchange<'_> {
         probe.attempt(|probe| {
             // Waits until the queries are in the outboxes.
             probe.read(lse)?;
-            for (creditor, step) in &mut self.creditors {
-                creditor.attend(self.layers, layer, self.pool, self.step_id, step)?;
+            for (index, (creditor, step)) in self.creditors.iter_mut().enumerate() {
+                let (pool, seqs, runs) = match &self.selected {
+                    Some((tokens, pool)) => (pool, &tokens[index].seqs, &tokens[index].runs),
+                    None => (self.pool, &step.seqs, &step.runs),
+                };
+                creditor.attend(self.layers, layer, pool, HeldStep { id: self.plan_id, seqs, runs })?;
                 if creditor.dropped_layer != Some(layer) {
                     probe.merge_partials(&self.layers[layer].heads, creditor.id, layer, o, lse);
                 }
@@ -142,14 +169,23 @@ pub fn run_steps<D: Probed>(
 ) -> Result<()> {
     let config = &model.config().clone();
     let layers = &config.layer_groups().pooled().collect::<Vec<_>>();
-    for (step_id, (step, borrows)) in (1..).zip(steps) {
+    let mut plan_id = 0;
+    for (step, borrows) in steps {
         let step = step.with_local_groups(config, pool);
         let borrows = borrows && !creditors.is_empty();
         let held_by = |holder| step.with_runs(|seq, run| creditor_of(seq, run).filter(|_| borrows) == holder);
         let creditors = creditors.iter_mut().enumerate().filter(|_| borrows);
         let creditors = creditors.map(|(index, creditor)| (creditor, held_by(Some(index)))).collect();
-        let mut exchange = Exchange { layers, pool, step_id, rows: 0..step.slots.len() as u32, creditors };
+        let mut exchange = Exchange {
+            layers,
+            pool,
+            plan_id: plan_id + 1,
+            rows: 0..step.slots.len() as u32,
+            creditors,
+            selected: None,
+        };
         model.forward(probe, pool, &held_by(None).input(), &mut exchange)?;
+        plan_id = exchange.plan_id;
         let rows = step.logit_rows.len();
         model.logits(probe, rows, &mut vec![0.0; rows * model.logit_columns()])?;
     }

@@ -32,6 +32,8 @@ const SPAN: u32 = 24;
 const LEADING_LAYERS: usize = 3;
 /// Attention averages random values, so next to the recurrent layers an error in it would hardly show in the logits.
 const HYBRID_ATTENTION_GAIN: f32 = 16.0;
+/// Among this many selected keys, one that a near-tie exchanges for another hardly changes the logits.
+const CONDITIONED_TOP_K: usize = 2048;
 /// A full-size layer has only as many experts as have this many weights together.
 const MAX_EXPERT_WEIGHTS: usize = 1 << 29;
 
@@ -91,6 +93,7 @@ impl Miniature {
             grouped_delta_inputs: has(LayerParam::DeltaQkvz),
             grouped_delta_gates: has(LayerParam::DeltaBa),
             delta_rates: has(LayerParam::DeltaRate),
+            conv_bias: has(LayerParam::MambaConvBias),
             split_kv_up: has(LayerParam::KeyUp),
             ..OptionalParams::default()
         };
@@ -159,8 +162,9 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
     let is_new = |&layer: &usize| {
         let experts_on_host = config.experts(layer).map(|_| layer < subject.host_experts);
         let mixer = config.mixers.iter().position(|mixer| *mixer == config.mixers[layer]);
-        let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), experts_on_host));
-        let dense = [P::Q, P::K, P::V, P::O, P::KvDown, P::DeltaQkv, P::DeltaOut, P::Gate, P::Up, P::Down]
+        let feed_forward = (config.has_feed_forward(layer), experts_on_host);
+        let mut is_new = kinds.insert((mixer, config.window(layer), layer < config.kv_layers(), feed_forward));
+        let dense = [P::Q, P::K, P::V, P::O, P::KvDown, P::DeltaQkv, P::MambaX, P::DeltaOut, P::Gate, P::Up, P::Down]
             .map(|param| (param, false));
         let experts = [P::ExpertGate(0), P::ExpertUp(0), P::ExpertDown(0)].map(|param| (param, true));
         for (param, is_expert) in dense.into_iter().chain(experts) {
@@ -171,22 +175,32 @@ fn kept_layers(subject: &Subject, formats: &HashMap<Param, Format>, leading: usi
     (0..config.layers).filter(is_new).collect()
 }
 
-/// The configuration with only `layers`, short sliding windows and a small vocabulary.
+/// The configuration with only `layers`, short sliding windows and selections, and a small vocabulary.
 fn with_layers(model: &ModelConfig, layers: &[usize]) -> ModelConfig {
     let count_before = |end: usize| layers.partition_point(|&layer| layer < end);
     let mut config = model.clone();
     config.layers = layers.len();
     config.mixers = layers.iter().map(|&layer| model.mixers[layer]).collect();
     config.kv_scales.clear();
+    set_top_k(&mut config, SPAN as usize);
     config.windows = layers.iter().map(|&layer| model.window(layer).map(|window| window.min(SPAN))).collect();
     config.mixture.iter_mut().for_each(|mixture| mixture.dense_layers = count_before(mixture.dense_layers));
     reduce(&mut config.vocab, VOCAB, 1);
     let extras = &mut config.extras;
     extras.shared_kv = layers.len() - count_before(model.kv_layers());
+    extras.feed_forwards = layers.iter().filter_map(|&layer| model.extras.feed_forwards.get(layer).copied()).collect();
     extras.norm_offset = 0.0;
     extras.query_scaling.iter_mut().for_each(|scaling| scaling.interval = scaling.interval.min(SPAN));
     extras.token_inputs.iter_mut().for_each(|inputs| reduce(&mut inputs.vocab, VOCAB, 1));
     config
+}
+
+fn set_top_k(config: &mut ModelConfig, top_k: usize) {
+    for mixer in &mut config.mixers {
+        if let Mixer::Latent { sparse: Some(sparse), .. } = mixer {
+            sparse.index.top_k = top_k;
+        }
+    }
 }
 
 /// Reduces `size` to about `to` for each of `ranks`.
@@ -215,6 +229,7 @@ fn condition(config: &mut ModelConfig) {
     // Limits on logits assume a standard deviation of about 1, and a near-tie of groups has no equal outcomes.
     (config.extras.logit_scale, config.max_positions) = (1.0, 1 << 20);
     config.mixture.iter_mut().for_each(|mixture| mixture.routing.groups = None);
+    set_top_k(config, CONDITIONED_TOP_K);
     // Attention scores get a standard deviation of at most 1. A lane carries one scale for all layers.
     let mut dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for mixer in &mut config.mixers {
@@ -249,14 +264,14 @@ fn random_tensor(
         Param::Layer(_, P::RouterBias | P::RouterCorrection) => vec![0.0; cols],
         _ if rows > 1 => return Tensor::matrix(random, format, shape, 1.0),
         Param::Layer(_, P::QBias | P::KBias | P::VBias | P::OBias | P::GateBias | P::UpBias | P::DownBias)
-        | Param::Layer(_, P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) | P::Sinks) => {
-            noise(random, cols, 0.5)
-        }
+        | Param::Layer(_, P::ExpertGateBias(_) | P::ExpertUpBias(_) | P::ExpertDownBias(_) | P::Sinks)
+        | Param::Layer(_, P::MambaConvBias | P::IndexNormBias) => noise(random, cols, 0.5),
         // With a fast decay, a head's output is one token's, times a q . k that may cancel. The gated norm would then
         // magnify rounding errors.
         Param::Layer(_, P::DeltaLogRate) => (0..cols).map(|_| random.random_range(-4.0..-2.0)).collect(),
         Param::Layer(_, P::DeltaRate) => (0..cols).map(|_| random.random_range(-0.14..-0.02)).collect(),
-        Param::Layer(_, P::Scale) => vec![0.5],
+        Param::Layer(_, P::Scale | P::XieluBeta) => vec![0.5],
+        Param::Layer(_, P::XieluEps) => vec![-1e-6],
         // Norm weights and other factors.
         _ => (0..cols).map(|_| random.random_range(0.75..1.25)).collect(),
     };

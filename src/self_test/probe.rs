@@ -21,13 +21,15 @@ use crate::device::cuda::CudaDevice;
 use crate::device::cuda::driver::launch_log;
 use crate::device::experts::Experts;
 use crate::device::prelude::*;
-use crate::device::{AttentionShape, Device, DeviceError, KvLayer, Norm, Result, RowSlot};
+use crate::device::{AttentionShape, Device, DeviceError, KvLayer, Norm, Result, RowSlot, selected_positions};
 use crate::e4m3;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvDtype;
 
 /// In steps of more rows, `Math::Fast` quantizes the activations of GEMMs with FP8 weights.
 const FP8_ACTIVATIONS_ABOVE: usize = 32;
+/// The fraction of the reference's selected keys that rounding may replace with others.
+const MAX_MISSED_KEYS: f64 = 0.125;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
@@ -37,9 +39,11 @@ pub enum Stage {
     Queries,
     /// The keys and values that were appended to the KV cache.
     Kv,
+    /// The scores of the keys that an indexer has selected. The index keys are not forced, and are checked through these.
+    Selection,
     /// The attention output, after all partials are merged.
     Attention,
-    /// The output of a gated delta net. Its state is not forced, and is checked through later steps.
+    /// The output of a recurrent layer. Its state is not forced, and is checked through later steps.
     Recurrence,
     /// The router's scores, from the GPU's own input.
     Router,
@@ -353,6 +357,26 @@ impl<D: Probed> Probe<D> {
             bytes[at..at + dtype.size()].copy_from_slice(&encode(dtype, value)[..dtype.size()]);
         }
         pool.write(start, &bytes).map_err(system)
+    }
+
+    /// Checks and forces a selection. Near-ties may fall differently, which changes few positions and hardly any of the
+    /// scores in their sorted order.
+    fn check_selection(&mut self, selection: &Shared<D::Buffer>) -> Result<()> {
+        let (got, width) = (self.read(selection)?, selection.cols);
+        let mut scores: Vec<f32> = got.chunks_exact(width).flat_map(|row| &row[..width / 2]).copied().collect();
+        scores.chunks_exact_mut(width / 2).for_each(|row| row.sort_by(f32::total_cmp));
+        // A row's scores may nearly cancel, so the whole step is measured as one.
+        self.measure(Stage::Selection, (&scores, KvDtype::F32), &[], scores.len(), scores.len())?;
+        let (want, mut wanted, mut missed) = (self.expected(&got, KvDtype::F32), 0, 0);
+        for (got, want) in got.chunks_exact(width).zip(want.exact.chunks_exact(width)) {
+            let got: BTreeSet<_> = selected_positions(got).collect();
+            wanted += selected_positions(want).count();
+            missed += selected_positions(want).filter(|position| !got.contains(position)).count();
+        }
+        if missed as f64 > MAX_MISSED_KEYS * wanted as f64 {
+            return Err(DeviceError::System(format!("the indexer has missed {missed} of {wanted} keys")));
+        }
+        self.device.write(&mut selection.lock(), &want.exact)
     }
 
     /// The reference adds on the host, because a CPU has no such kernel.

@@ -20,6 +20,8 @@ LATENT = {"num_hidden_layers": 2, "num_attention_heads": 2, "num_key_value_heads
 # Every token is routed to all experts. In 16 bits, two experts would be tied up to rounding in most completions.
 EXPERTS = {"num_experts": 2, "num_experts_per_tok": 2}
 LOCAL_EXPERTS = {"num_local_experts": 2, "num_experts_per_tok": 2, "intermediate_size": 32}
+# For the same reason, all keys are selected.
+SPARSE = {**LATENT, "first_k_dense_replace": 2, "index_n_heads": 2, "index_topk": 2048}
 # Overrides of the golden models' configurations. A layer with experts takes five times as long as a dense one.
 SIZES: dict[str, Json] = {
     "qwen3": ONE_KV_HEAD,
@@ -38,6 +40,10 @@ SIZES: dict[str, Json] = {
     "qwen3-next": {**ONE_KV_HEAD, **DELTA, **EXPERTS},
     "deepseek-v3": {**LATENT, "first_k_dense_replace": 2},
     "deepseek-v2-lite": {**LATENT, "n_routed_experts": 2, "num_experts_per_tok": 2},
+    "deepseek-v3.2": SPARSE,
+    "glm5": {**SPARSE, "indexer_types": ["full", "full"]},
+    "nemotron-h": {**ONE_KV_HEAD, "hybrid_override_pattern": "M*-*"},
+    "nemotron3": {**TWO_HEADS, "layers_block_type": ["mamba", "attention", "moe", "attention"], "n_routed_experts": 3},
 }
 QUERIES = re.compile(r"\.q_proj\.weight$")
 FINAL_NORM = re.compile(r"^model\.(language_model\.)?norm\.weight$")

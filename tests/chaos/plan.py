@@ -17,6 +17,8 @@ FAMILIES = {
     "sliding-window": ["gemma3", "gpt-oss"],
     "hybrid": ["qwen3.5", "qwen3.5-moe", "qwen3-next"],
     "MLA": ["deepseek-v3", "deepseek-v2-lite"],
+    "sparse": ["deepseek-v3.2", "glm5"],
+    "Mamba-2": ["nemotron-h", "nemotron3"],
 }
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
@@ -181,10 +183,10 @@ def write_models(binary: str, family: str, work: Path, config: Json | None = Non
 
     config = config or golden_config(family)
     model, vocab = synth("model", config), text_config(config)["vocab_size"]
-    if family not in FAMILIES["hybrid"]:
+    if family not in FAMILIES["hybrid"] + FAMILIES["Mamba-2"] + FAMILIES["sparse"]:
         # A model that drafts for itself has most of its proposals accepted.
         return model, model, vocab
-    # A draft model cannot have recurrent state.
+    # A draft model cannot have recurrent state or index keys.
     draft = {
         "model_type": "llama",
         "architectures": ["LlamaForCausalLM"],

@@ -11,6 +11,7 @@ use distkv::device::cpu::Math;
 use distkv::device::cuda::{Feature, Features, LendingOptions};
 use distkv::device::tensor::DType;
 use distkv::engine::{FinishReason, LogitTap, Output, Request, Stream};
+use distkv::kv::groups::LocalGroups;
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::sampler::SamplingParams;
@@ -77,7 +78,7 @@ pub struct Setup {
     pub device: DeviceName,
     pub fabric: FabricChoice,
     pub kv_dtype: KvDtype,
-    /// KV capacity in tokens of node 0, then of each lender. Node 0 also has room for one sliding window.
+    /// KV capacity in tokens of node 0, then of each lender. Node 0 also has room for one sequence's local groups.
     pub tokens: Vec<usize>,
     pub chunk: usize,
     /// Maximum number of sequences per step.
@@ -198,8 +199,15 @@ impl Setup {
             })
         });
         let local_groups = files.config.layer_groups().local(&files.config.kv_shape(16, self.kv_dtype));
-        let local_tokens = local_groups.min_blocks(usize::MAX, 16) * 16;
-        let parts = parts((!self.whole_device).then(|| bytes(self.tokens[0] + local_tokens)), tap);
+        let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
+        let pool_tokens = match local_groups {
+            // The index keys of the longest context take most of a small pool, so that its latents are borrowed.
+            LocalGroups::Index { span } => {
+                self.tokens[0].max(16 * (reach.min(files.config.max_positions).div_ceil(16 * span) + 2))
+            }
+            groups => self.tokens[0] + 16 * groups.min_blocks(usize::MAX, 16),
+        };
+        let parts = parts((!self.whole_device).then(|| bytes(pool_tokens)), tap);
         let name = config.cluster.clone();
         let node = engine(
             &NodeConfig { join, disk: self.disk.clone(), ..config.clone() },
@@ -211,8 +219,10 @@ impl Setup {
             cluster.node.view().ledger().instances.iter().filter(|i| !i.me && i.row.is_some()).count() == members
         });
         // The engine learns about the lenders' capacity slightly later.
-        let reach = self.tokens.iter().sum::<usize>() + self.host_tier;
-        until("the engine to see all lendable memory", || cluster.node.stats().reach_tokens >= reach);
+        until("the engine to see all lendable memory", || match local_groups {
+            LocalGroups::Index { .. } => 16 * cluster.node.stats().reach_blocks >= reach - self.tokens[0] + pool_tokens,
+            _ => cluster.node.stats().reach_tokens >= reach,
+        });
         Ok(cluster)
     }
 

@@ -19,7 +19,8 @@ pub struct GoldenModel {
     pub seed: u64,
     /// A sample of the weights, to verify that we generate the same ones.
     pub weights: SomeWeights,
-    pub rope: GoldenRope,
+    /// `None` for a model without position encoding.
+    pub rope: Option<GoldenRope>,
     /// Sliding window of each layer.
     pub windows: Vec<Option<u32>>,
     pub prompt: Vec<u32>,

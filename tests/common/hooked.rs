@@ -10,9 +10,10 @@ use distkv::device::mailbox::LanePort;
 use distkv::device::prelude::*;
 use distkv::device::tensor::RawTensor;
 use distkv::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, KvLayer, LaneRows, LatentOf, Norm, Pass, PositionEncoding,
-    Result, StateLayer, StepImages, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentOf, Norm, Pass,
+    PositionEncoding, Result, StateLayer, StepImages, StepInput,
 };
+use distkv::kv::index::IndexLayer;
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{InstanceId, KvShape};
 use distkv::kv::step::TokenPart;
@@ -139,6 +140,9 @@ impl MixerKernels for Hooked {
             pool: &KvPool, qkv: &mut Buffer);
         fn attention(shape: &AttentionShape, window: Option<u32>, layer: KvLayer, pool: &KvPool, qkv: &Buffer,
             o: &mut Buffer, lse: &mut Buffer);
+        fn qk_mean_squares(shape: &AttentionShape, qkv: &Buffer, rows: usize, factor: f32, out: &mut Buffer);
+        fn qk_norm(shape: &AttentionShape, rows: usize, norms: [Norm<'_, Vector>; 2], mean_squares: Option<&Buffer>,
+            qkv: &mut Buffer);
         fn apply_sinks(rows: usize, sinks: &Vector, lse: &Buffer, o: &mut Buffer);
         fn latent_append(latent: &LatentOf<Self>, rope: usize, layer: KvLayer, pool: &KvPool, q: &mut Buffer,
             kv: &mut Buffer);
@@ -146,6 +150,18 @@ impl MixerKernels for Hooked {
         fn absorb_queries(latent: &LatentOf<Self>, q: &Buffer, rows: usize, absorbed: &mut Buffer);
         fn project_values(latent: &LatentOf<Self>, o: &Buffer, rows: usize, values: &mut Buffer);
         fn gated_delta(net: &DeltaNet<Vector>, layer: StateLayer, pool: &KvPool, buffers: DeltaBuffers<'_, Buffer>);
+    }
+}
+
+impl SparseKernels for Hooked {
+    forward! {
+        fn reserve_index(rows: usize, shape: &IndexShape) -> Result<()>;
+        fn index_append(shape: &IndexShape, rope: usize, layer: &IndexLayer, pool: &KvPool, q: &mut Buffer, k: &Buffer);
+        fn select_keys(shape: &IndexShape, layer: &IndexLayer, pool: &KvPool, q: &Buffer, weights: &Buffer,
+            selection: &mut Buffer);
+        fn merge_selections(layer: &IndexLayer, all: &Buffer, rows: usize, selection: &mut Buffer);
+        fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Buffer, selection: &Buffer,
+            o: &mut Buffer, lse: &mut Buffer);
     }
 }
 

@@ -12,14 +12,20 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 13] = [
+const MODELS: [&str; 19] = [
+    "apertus",
     "deepseek-v2",
     "deepseek-v2-lite",
     "deepseek-v3",
+    "deepseek-v3.2",
     "glm4-moe-lite",
+    "glm5",
     "granite4",
+    "granite4-h",
     "minimax-m2",
     "mistral4",
+    "nemotron-h",
+    "nemotron3",
     "olmo2",
     "olmo3",
     "qwen3-next",

@@ -93,6 +93,7 @@ fn debtor_with(kinds: &[Kind], deadline: Duration, leases: Leases, stats: Arc<Ex
         exchanges_directly: false,
         inboxes: None,
         layer_copier: None,
+        sparse: None,
         deadline,
         spin: Duration::ZERO,
         leases,
@@ -167,7 +168,8 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
     leases.renew(CREDITOR, Instant::now() + Duration::from_secs(600));
     let loans = vec![LoanView { loan: LoanId(1), epoch: 0, visible: 1 }];
     let entry = PlanEntry { rows: 1, position: 16, loans };
-    debtor.begin_step([RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry }].into_iter(), &[]);
+    debtor
+        .begin_step([RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry, held: Vec::new() }].into_iter(), &[]);
 
     let mut device = CpuDevice::new(CpuOptions { threads: 1, pin: false, max_rows: 8, ..Default::default() }).unwrap();
     let pool = KvPool::new(SHAPE, 4).unwrap();

@@ -100,6 +100,9 @@ Accesses state_accesses(const GatedDelta &p) {
     return accesses;
 }
 
+// The first bytes of an index block stand for all of it.
+Layer index_layer(const IndexKeys &keys) { return {keys.pool, 1, keys.layer_bytes}; }
+
 std::vector<Range> kv_reads(const Launch &launch, const software_grid &grid) {
     if (const auto *p = launch.of<Decode>("attention_decode_"))
         return planned_pages(launch, *p, p->items);
@@ -111,6 +114,8 @@ std::vector<Range> kv_reads(const Launch &launch, const software_grid &grid) {
         return pages_of(heads_layer(p->kv, *p, 512, launch.is_fp8(), p->block_stride), {p->step, p->seqs, p->pages});
     if (const auto *p = launch.of<LatentAttention>("attention_latent_"))
         return pages_of(latent_layer(p->kv, *p, p->head_dim, launch.is_fp8()), {p->step, p->seqs, p->pages});
+    if (const auto *p = launch.of<IndexSelect>("index_select_"))
+        return pages_of(index_layer(p->keys), {p->step, p->seqs, p->pages});
     if (const auto *p = launch.of<DequantizeKv>("widen_pages_"))
         return pages_of({p->kv, 1, size_t(p->block_elements) * p->block_stride}, p->seqs, grid.blocks[1], p->pages);
     if (const auto *p = launch.of<LatentExpansion>("latent_gather_")) {
@@ -126,6 +131,8 @@ std::vector<Range> kv_writes(const Launch &launch) {
         return slots_of(heads_layer(p->pool, *p, p->head_dim, p->fp8, p->block_stride), p->slots, *p->rows);
     if (const auto *p = launch.of<LatentAppend>("latent_append_"))
         return slots_of(latent_layer(p->pool, *p, p->rank + p->rope_dim, p->fp8), p->slots, *p->rows);
+    if (const auto *p = launch.of<IndexAppend>("index_append_"))
+        return slots_of(index_layer(p->keys), p->slots, *p->rows);
     return {};
 }
 

@@ -1,4 +1,4 @@
-//! Latent attention and the gated delta net at published sizes, against the CPU device.
+//! Latent attention, the gated delta net and Mamba-2 at published sizes, against the CPU device.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use distkv::device::cuda::{CudaDevice, CudaOptions, Element, Feature};
 use distkv::device::tensor::{DType, RawTensor};
 use distkv::device::{
     self, AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding,
-    QueryScaling, Rope, StateLayer, StepInput,
+    QueryScaling, Rope, StateLayer, StepInput, UpdateRule,
 };
 use distkv::kv::pool::KvPool;
 use distkv::kv::rblock::{KvDtype, KvRun, KvShape};
@@ -254,10 +254,10 @@ impl DeltaCase {
     fn projections(&self, random: &mut ChaCha8Rng, rows: usize) -> [Vec<f32>; 2] {
         let (shape, heads) = (self.shape, self.shape.value_heads);
         let width = shape.channels() + shape.value_width();
-        let (mut qkvz, mut gates) = (noise(random, rows * width, 1.0), noise(random, rows * 2 * heads, 3.0));
+        let (mut qkvz, mut gates) = (noise(random, rows * width, 1.0), noise(random, rows * shape.gates(), 3.0));
         let repeated = noise(&mut ChaCha8Rng::seed_from_u64(3), 2 * shape.key_width(), 1.0);
-        for (qkvz, gates) in qkvz.chunks_mut(width).zip(gates.chunks_mut(2 * heads)) {
-            let (b, a) = gates.split_at_mut(heads);
+        for (qkvz, gates) in qkvz.chunks_mut(width).zip(gates.chunks_mut(shape.gates())) {
+            let (b, a) = gates.split_at_mut(shape.gates() - heads);
             match self.inputs {
                 DeltaInputs::Random => {}
                 DeltaInputs::StrongDecay => {
@@ -276,12 +276,15 @@ impl DeltaCase {
     /// Runs sequences through one layer's state: from zeros, in place, and from checkpoints.
     fn run<D: TestDevice>(&self, device: &mut D, pool: &KvPool, layer: StateLayer) -> device::Result<Outputs> {
         let (random, shape, heads) = (&mut ChaCha8Rng::seed_from_u64(2), self.shape, self.shape.value_heads);
+        let is_mamba = shape.rule == UpdateRule::Mamba2;
         let net = DeltaNet {
             shape,
             conv: vector(device, &noise(random, shape.taps * shape.channels(), 1.0))?,
             rate: vector(device, &(0..heads).map(|head| -0.002 * 8f32.powi(head as i32 % 4)).collect::<Vec<_>>())?,
             time_bias: vector(device, &noise(random, heads, 1.0))?,
-            norm: vector(device, &noise(random, shape.value_dim, 2.0))?,
+            norm: vector(device, &noise(random, shape.norm_len(), 2.0))?,
+            conv_bias: is_mamba.then(|| vector(device, &noise(random, shape.channels(), 0.5))).transpose()?,
+            skip: is_mamba.then(|| vector(device, &noise(random, heads, 1.0))).transpose()?,
             eps: 1e-6,
         };
         // The states' blocks are interleaved, in descending order.
@@ -296,7 +299,7 @@ impl DeltaCase {
             }
             device.reserve_delta(rows, &shape)?;
             let (qkvz, gates) =
-                (&mut device.buffer(rows, shape.channels() + width)?, &mut device.buffer_f32(rows, 2 * heads)?);
+                (&mut device.buffer(rows, shape.channels() + width)?, &mut device.buffer_f32(rows, shape.gates())?);
             let (convolved, out) = (&mut device.buffer(rows, shape.channels())?, &mut device.buffer(rows, width)?);
             let projections = self.projections(random, rows);
             device.put(qkvz, &projections[0]);
@@ -356,19 +359,29 @@ pub fn delta(settings: &Settings) -> Result<String, String> {
         value_dim: 128,
         taps: 4,
         tiled_heads,
+        rule: UpdateRule::Delta,
     };
+    let mamba =
+        |groups, heads, value_dim| DeltaShape { value_dim, rule: UpdateRule::Mamba2, ..qwen(groups, heads, false) };
     let odd = DeltaShape { key_dim: 20, value_dim: 96, taps: 3, ..qwen(2, 4, true) };
     let narrow = DeltaShape { key_dim: 40, value_dim: 24, ..qwen(2, 4, true) };
     let (cases, long) = match settings.is_short() {
         true => (
-            vec![(qwen(2, 4, false), Random), (odd, Random), (qwen(1, 2, false), RepeatedKeys), (narrow, StrongDecay)],
+            vec![
+                (qwen(2, 4, false), Random),
+                (odd, Random),
+                (qwen(1, 2, false), RepeatedKeys),
+                (narrow, StrongDecay),
+                (mamba(2, 4, 64), Random),
+            ],
             135,
         ),
         false => {
             let shapes =
                 [qwen(16, 32, false), odd, qwen(16, 48, true), qwen(16, 64, false), qwen(16, 16, false), narrow];
+            let shapes = [&shapes[..], &[mamba(8, 64, 64), mamba(8, 128, 80), mamba(1, 48, 64)]].concat();
             let hard = [RepeatedKeys, RepeatedKeys, StrongDecay, StrongDecay].map(|inputs| (qwen(2, 8, false), inputs));
-            (shapes.map(|shape| (shape, Random)).into_iter().chain(hard).collect(), 700)
+            (shapes.into_iter().map(|shape| (shape, Random)).chain(hard).collect(), 700)
         }
     };
     let (mut worst, mut apart) = (0f64, Vec::new());

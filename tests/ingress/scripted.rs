@@ -156,7 +156,7 @@ impl Harness {
     pub fn new() -> Self {
         let engine = Arc::new(Engine { waiting: 1, ..Engine::default() });
         let (ledger, stats) = (Arc::new(Ledger::default()), IngressStats::default());
-        let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10 };
+        let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
         let router = Router::new(directory::Directory::new(InstanceId(1)), sizes);
         let ingress = Ingress::new(identity(1), engine.clone(), keys(), ledger.clone(), router, stats.clone());
         Self { handle: EngineHandle::new(Arc::new(ingress)), engine, ledger, stats }

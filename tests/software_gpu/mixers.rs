@@ -1,4 +1,4 @@
-//! Hybrid models, latent attention and OLMo.
+//! Hybrid models, latent and sparse attention, OLMo and Apertus.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -52,6 +52,16 @@ fn latent_attention_matches_the_reference() {
 }
 
 #[test]
+fn sparse_attention_matches_the_reference() {
+    check(AMPERE, "goldens lent --models glm5");
+}
+
+#[test]
+fn mamba_and_ungated_activations_match_the_reference() {
+    check(AMPERE, "goldens --models apertus,nemotron3");
+}
+
+#[test]
 fn kernels_are_self_tested_on_hopper_too() {
     let folder = tempfile::tempdir().unwrap();
     let model = olmo(folder.path());
@@ -74,7 +84,11 @@ mod long {
         let folder = tempfile::tempdir().unwrap();
         let hybrid = ["delta_convolve", "delta_recur", "delta_norm", "sigmoid_gate"];
         let latent = ["latent_append", "multiply_heads", "attention_latent", "latent_scatter"];
-        for (name, kernels) in [("qwen3-next", &hybrid[..]), ("deepseek-v2-lite", &latent)] {
+        let (sparse, mamba) =
+            (["index_append", "index_select", "selected_pages"], ["delta_recur", "mamba_norm", "glu"]);
+        for (name, kernels) in
+            [("qwen3-next", &hybrid[..]), ("deepseek-v2-lite", &latent), ("glm5", &sparse), ("nemotron3", &mamba)]
+        {
             let model = golden(folder.path(), name, json!({}));
             assert_covers(&model, &[]);
             assert_each_is_blamed(&model, &[], kernels);
@@ -89,12 +103,19 @@ mod long {
 
     #[test]
     fn kv_can_reside_anywhere_and_steps_can_be_split() {
-        check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite");
+        check(AMPERE, "borrowed tier halves --models qwen3.5,deepseek-v2-lite,deepseek-v3.2,granite4-h");
     }
 
     #[test]
     fn requests_continue_after_prefix_hits_and_a_lost_creditor() {
-        for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3", "glm4-moe-lite", "minimax-m2"] {
+        for model in ["olmo3", "smollm3", "qwen3.5", "deepseek-v3", "glm4-moe-lite", "minimax-m2"].into_iter().chain([
+            "apertus",
+            "deepseek-v3.2",
+            "glm5",
+            "granite4-h",
+            "nemotron-h",
+            "nemotron3",
+        ]) {
             check(AMPERE, &format!("prefix_hits bereft --models {model}"));
         }
     }

@@ -144,6 +144,16 @@ impl Controller {
         self.reachable_creditors().map(|pool| (pool.id, lender(&pool))).collect()
     }
 
+    /// Like [`lendable`](Self::lendable), for a loan of `blocks`, of whose keys sparse attention reads only a part.
+    fn lendable_for(&self, blocks: u32) -> Lenders {
+        let mut lenders = self.lendable();
+        if let Some((top_k, shape)) = self.config.top_k.zip(self.config.shape) {
+            let share = (top_k as f64 / (f64::from(blocks) * f64::from(shape.block_tokens))).min(1.0);
+            lenders.values_mut().for_each(|lender| lender.block_ns *= share);
+        }
+        lenders
+    }
+
     pub(super) fn borrow(
         &mut self,
         now: Duration,
@@ -162,7 +172,14 @@ impl Controller {
                 let others = self.announced.keys().filter(|creditor| only.is_some_and(|only| only != **creditor));
                 let avoid: Vec<_> = avoid.iter().chain(others).copied().collect();
                 let host_tiers = host_tiers || only.is_some_and(InstanceId::is_host_tier);
-                self.debts.borrow(now + self.config.ask_timeout, request, blocks, &self.lendable(), &avoid, host_tiers)
+                self.debts.borrow(
+                    now + self.config.ask_timeout,
+                    request,
+                    blocks,
+                    &self.lendable_for(blocks),
+                    &avoid,
+                    host_tiers,
+                )
             }
         };
         match loan_requests {

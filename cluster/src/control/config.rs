@@ -23,6 +23,8 @@ pub struct Config {
     pub profile: Profile,
     /// KV shape of the model; `None` for an instance that only lends memory.
     pub shape: Option<KvShape>,
+    /// See [`Sizes::top_k`](super::cost::Sizes::top_k).
+    pub top_k: Option<usize>,
     /// UDP address for membership and gossip that is advertised to other cluster members.
     pub gossip: SocketAddr,
     /// Seed addresses to contact in order to join the cluster.
@@ -63,6 +65,7 @@ impl Config {
             key: [0; KEY_BYTES],
             profile,
             shape: None,
+            top_k: None,
             gossip,
             join: Vec::new(),
             job: None,

@@ -59,15 +59,17 @@ pub struct Sizes {
     pub token_bytes: u64,
     /// Bytes of one token's 16-bit attention queries, over all layers. A partial has about the same size.
     pub query_bytes: u64,
+    /// With sparse attention, the most keys that a row attends to.
+    pub top_k: Option<usize>,
 }
 
 impl Sizes {
-    /// The sizes of a model with these `heads` in each layer.
+    /// The sizes of a dense model with these `heads` in each layer.
     pub fn of(shape: &KvShape, heads: &AttentionShape) -> Self {
         let head_dim = if heads.latent.is_some() { heads.head_dim as u64 } else { shape.head_dim.into() };
         let query_bytes = 2 * u64::from(shape.layers) * heads.heads as u64 * head_dim;
         let token_bytes = shape.token_bytes() as u64;
-        Self { block_tokens: shape.block_tokens, layers: shape.layers, token_bytes, query_bytes }
+        Self { block_tokens: shape.block_tokens, layers: shape.layers, token_bytes, query_bytes, top_k: None }
     }
 
     /// Roofline estimate for a dense transformer, which has about 12 × hidden² weights per layer.
@@ -111,6 +113,13 @@ impl Work {
     /// An instance's outstanding prefill, and the keys of one of its decode steps.
     pub fn backlog(backlog: &Backlog) -> Self {
         Self { rows: backlog.prefill_rows as f64, pairs: backlog.prefill_pairs as f64, keys: backlog.keys as f64 }
+    }
+
+    /// What is left of this work for the holder of the keys, if each row attends to at most `top_k`. The indexer runs on
+    /// the debtor wherever the keys are.
+    pub fn selected(self, top_k: Option<usize>) -> Self {
+        let most = top_k.map_or(f64::INFINITY, |keys| keys as f64 * self.rows);
+        Self { pairs: self.pairs.min(most), keys: self.keys.min(most), ..self }
     }
 
     pub fn plus(self, times: f64, other: Self) -> Self {
@@ -257,7 +266,7 @@ impl<'a> Prices<'a> {
     /// The time that `steps` steps wait for the creditor `pool` to attend to `work`, from query to partial.
     pub fn remote_attention_ns(&self, pool: InstanceId, steps: f64, work: Work) -> f64 {
         let rtt_us = self.links(self.own, pool.owner()).next().map_or(NOMINAL_RTT_US, |link| link.rtt_us);
-        let speed = self.speed(pool);
+        let (speed, work) = (self.speed(pool), work.selected(self.sizes.top_k));
         let latency_ns = self.ledger.pool(pool).map_or(0.0, |row| speed.latency_ns(&row, self.sizes.layers, rtt_us));
         let bytes = 2.0 * work.rows * self.sizes.query_bytes as f64;
         steps * latency_ns + bytes / self.link_bytes_s(self.own, pool.owner()) * 1e9 + speed.attention_ns(work)
@@ -281,6 +290,7 @@ impl<'a> Prices<'a> {
 
     /// The delay from `steps` steps that attend to `work` in `pool`, which may be the main pool of `own`.
     pub fn attend(&self, pool: InstanceId, steps: f64, work: Work) -> Delay {
+        let work = work.selected(self.sizes.top_k);
         if pool == self.own {
             return self.stall(self.own_speed.attention_ns(work));
         }

@@ -59,6 +59,8 @@ impl Default for Limits {
 pub struct LocalState {
     pub instance: InstanceId,
     pub shape: KvShape,
+    /// See [`Sizes::top_k`](super::cost::Sizes::top_k).
+    pub top_k: Option<usize>,
     /// KV pool size in rBlocks.
     pub total: u32,
     /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
@@ -218,6 +220,8 @@ struct Planner<'a> {
     free: u32,
     requests: BTreeMap<u64, Held>,
     creditors: BTreeMap<InstanceId, Creditor>,
+    /// The tokens of the running requests.
+    all_keys: f64,
     /// The keys of the running requests that are stored locally.
     local_keys: f64,
     /// rBlocks that the running requests will fill within the next [`Limits::horizon`] tokens.
@@ -242,6 +246,7 @@ impl<'a> Planner<'a> {
             free: own.free,
             requests: own.requests.iter().map(|r| (r.request, r.clone())).collect(),
             creditors: ledger.pools_for(own.instance).map(|pool| (pool.id, creditor(&pool))).collect(),
+            all_keys: tokens,
             local_keys: (tokens - remote_blocks * f64::from(own.shape.block_tokens)).max(0.0),
             growth: (own.requests.len() as u32).saturating_mul(own.limits.horizon) / own.shape.block_tokens.max(1),
             cancelled: BTreeMap::new(),
@@ -293,9 +298,14 @@ impl<'a> Planner<'a> {
         blocks.into() * f64::from(self.own.shape.block_tokens)
     }
 
+    /// The fraction of the keys that a decode step attends to.
+    fn selected_share(&self) -> f64 {
+        self.own.top_k.map_or(1.0, |keys| ((keys * self.own.requests.len()) as f64 / self.all_keys).min(1.0))
+    }
+
     /// Time in ns per step that `creditor` needs for this instance's keys after receiving `more` blocks.
     fn remote_ns(&self, creditor: &Creditor, more: f64) -> f64 {
-        let keys = self.keys(f64::from(creditor.borrowed) + more);
+        let keys = self.keys(f64::from(creditor.borrowed) + more) * self.selected_share();
         if keys > 0.0 { creditor.latency_ns + f64::from(creditor.perf.key_ns) * keys } else { 0.0 }
     }
 
@@ -307,10 +317,18 @@ impl<'a> Planner<'a> {
         let others_ns = others.map(|(_, c)| self.remote_ns(c, 0.0)).fold(0.0, f64::max);
         let throughput = |blocks: f64| {
             let (batch, filled) = self.batch_with((f64::from(self.free) + blocks) as u32);
-            let local_ns = f64::from(perf.key_ns) * (self.local_keys + self.keys(filled - blocks)).max(0.0);
-            // Local and remote attention run in parallel.
-            let step_ns = perf.step_ns(batch, 0.0) + local_ns.max(self.remote_ns(c, blocks)).max(others_ns);
-            (batch / step_ns + c.batch / c.perf.step_ns(c.batch, c.keys + self.keys(blocks))) * 1e9
+            let remote_ns = self.remote_ns(c, blocks).max(others_ns);
+            let attention_ns = match self.own.top_k {
+                // Local and remote attention run in parallel.
+                None => {
+                    (f64::from(perf.key_ns) * (self.local_keys + self.keys(filled - blocks)).max(0.0)).max(remote_ns)
+                }
+                // The indexer scores all keys first, wherever their latents are.
+                Some(_) => f64::from(perf.key_ns) * (self.all_keys + self.keys(filled)) + remote_ns,
+            };
+            let lent_keys = self.keys(blocks) * self.selected_share();
+            (batch / (perf.step_ns(batch, 0.0) + attention_ns) + c.batch / c.perf.step_ns(c.batch, c.keys + lent_keys))
+                * 1e9
         };
         let (blocks, after) =
             counts.map(|blocks| (blocks.abs(), throughput(blocks))).min_by(|a, b| b.1.total_cmp(&a.1))?;
@@ -417,7 +435,9 @@ impl<'a> Planner<'a> {
                 }
                 Some((creditor, self.best_move(creditor, counts.range(1..=limit).map(|count| f64::from(*count)))?))
             };
-            let creditors = self.ranked(local.min(self.wanted() - self.free), |id, c| !c.leaves && !id.is_host_tier());
+            // A host tier is fast enough only for sparse attention.
+            let suits = |id: InstanceId, c: &Creditor| !c.leaves && (!id.is_host_tier() || self.own.top_k.is_some());
+            let creditors = self.ranked(local.min(self.wanted() - self.free), suits);
             let Some((creditor, (blocks, why))) = creditors.into_iter().take(TRIES).find_map(try_creditor) else {
                 return;
             };

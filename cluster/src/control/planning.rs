@@ -55,6 +55,7 @@ impl Controller {
             reserved,
             instance: self.config.instance,
             shape,
+            top_k: self.config.top_k,
             total: self.rmanager.pool().map_or(0, |pool| pool.blocks()),
             free: self.rmanager.free(),
             requests,

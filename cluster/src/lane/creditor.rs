@@ -13,17 +13,20 @@ use std::sync::Arc;
 
 use super::error::Refusal;
 use super::hello::LaneHello;
-use super::wire::{LaneMessage, LoanView, Placement, SlotHeader, StepPlan, Store};
+use super::selection;
+use super::wire::{LaneMessage, LoanView, Placement, SelectedRows, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
 use crate::kv::heads::LayerAttention;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, KvRun, KvShape, LoanId};
-use crate::kv::step::AttnSeq;
+use crate::kv::step::{AttnSeq, TokenLists};
 use crate::kv::table::BlockRef;
 use crate::planted::{Bug, planted};
 
 /// A short plan can name a large loan many times, so the memory that it expands to needs a limit of its own.
 const MAX_PLAN_BLOCKS: usize = 1 << 24;
+/// The most keys of sparse attention in one query: 2,048 for each of 32,768 rows.
+const MAX_SELECTED_KEYS: usize = 1 << 26;
 
 /// Lets a debtor write only into blocks that are reserved for it and have not been placed.
 pub struct LoanGuard {
@@ -81,16 +84,26 @@ pub struct ReadyPlan {
     pub runs: Vec<KvRun>,
     /// See [`StepPlan::direct`].
     pub direct: bool,
+    /// For sparse attention: the selected keys among `runs`.
+    selected: Option<TokenLists>,
     /// The parts of loans that `runs` came from.
     views: Vec<LoanView>,
     /// The value of [`LentPool::ended`] before the plan was validated.
     revision: u64,
 }
 
+impl ReadyPlan {
+    /// The sequences and runs that a query attends to, in [its pool](Query::pool).
+    pub fn attended(&self) -> (&[AttnSeq], &[KvRun]) {
+        self.selected.as_ref().map_or((&self.seqs, &self.runs), |selected| (&selected.seqs, &selected.runs))
+    }
+}
+
 /// What the driver has to do after a debtor's message.
 #[derive(Debug, PartialEq)]
 pub enum Verdict {
-    /// The plan is valid. If it is direct, enqueue all its layers on the GPU.
+    /// The plan or selection is valid, and changes what queries attend to. If the plan is direct, enqueue all its
+    /// layers on the GPU.
     Planned,
     /// This many rBlocks were placed. Reply with [`LaneMessage::Placed`].
     Placed(u64),
@@ -98,7 +111,7 @@ pub enum Verdict {
     Mapped,
     /// Copy these slots of the staging ring into the pool.
     Store(Store),
-    /// The plan is invalid. Reply with [`LaneMessage::StepRefused`].
+    /// The plan or selection is invalid. Reply with [`LaneMessage::StepRefused`].
     Refused { step: u64, refusal: Refusal },
     /// Close the lane.
     Close(Refusal),
@@ -119,7 +132,7 @@ pub struct Lane<L> {
     /// The debtor's attention layers, with the indices of their KV in this pool.
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
-    /// `pool` with the debtor's number of tokens per block, for the kernels.
+    /// `pool` with the debtor's number of tokens per block, or by tokens for sparse attention, for the kernels.
     view: Arc<KvPool>,
     loans: Arc<LentPool>,
     /// The rBlocks of each loan that may be attended to, in the order of their placement.
@@ -149,6 +162,9 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
         if debtor != creditor {
             return Err(NoLane::Refused(Refusal::Shape { debtor, creditor }));
         }
+        if hello.top_k.is_some() && pool.by_token().is_none() {
+            return Err(NoLane::Refused(Refusal::Violation("sparse attention in a pool with too many tokens")));
+        }
         let (wanted, ranks) = (hello.pool_layers(), self.loans.ranks());
         let holds = |layers: &Range<u32>| layers.start <= wanted.start && wanted.end <= layers.end;
         let own = ranks.map_or(0..creditor.layers, |ranks| ranks.own.clone());
@@ -177,11 +193,15 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
             LayerAttention { kv: layer.kv + first_layer as usize * packed.map_or(1, |(_, n)| n as usize), ..layer }
         };
         let shape = KvShape { layers: pool.shape().layers, ..hello.shape };
+        let mut view = if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) };
+        if hello.top_k.is_some() {
+            view = Arc::new(view.by_token().expect("the hello was checked against this pool"));
+        }
         let lane = Lane {
             link,
             layers: hello.attention().into_iter().map(in_pool).collect(),
             hello,
-            view: if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) },
+            view,
             pool,
             loans: self.loans.clone(),
             placed: BTreeMap::new(),
@@ -207,13 +227,14 @@ impl<L> Lane<L> {
     /// Handles an untrusted message from the debtor.
     pub fn handle_message(&mut self, bytes: &[u8]) -> Verdict {
         match LaneMessage::decode(bytes) {
-            Ok(LaneMessage::Plan(plan)) => match self.prepare(&plan) {
-                Ok(()) => Verdict::Planned,
-                Err(refusal) => {
-                    self.plan = ReadyPlan::default();
-                    Verdict::Refused { step: plan.step, refusal }
-                }
-            },
+            Ok(LaneMessage::Plan(plan)) => {
+                let prepared = self.prepare(&plan);
+                self.verdict(plan.step, prepared)
+            }
+            Ok(LaneMessage::Select(rows)) => {
+                let selected = self.select(&rows);
+                self.verdict(rows.step, selected)
+            }
             Ok(LaneMessage::Place(placements)) => self.place(&placements).map_or_else(Verdict::Close, Verdict::Placed),
             // A second mapping would replace memory that the GPUs may be using.
             Ok(LaneMessage::Mapped) if !std::mem::replace(&mut self.is_mapped, true) => Verdict::Mapped,
@@ -222,6 +243,13 @@ impl<L> Lane<L> {
             Ok(_) => Verdict::Close(Refusal::Violation("an unexpected message")),
             Err(error) => Verdict::Close(error.into()),
         }
+    }
+
+    /// After a refusal no query is admitted until the next plan.
+    fn verdict(&mut self, step: u64, result: Result<(), Refusal>) -> Verdict {
+        let Err(refusal) = result else { return Verdict::Planned };
+        self.plan = ReadyPlan::default();
+        Verdict::Refused { step, refusal }
     }
 
     // ---- queries ----------------------------------------------------------------------
@@ -249,7 +277,13 @@ impl<L> Lane<L> {
 
     fn check_query(&self, header: &SlotHeader) -> Result<LayerAttention, Refusal> {
         let is_planned = header.step == self.plan.step && header.rows as usize == self.plan.rows;
-        let layer = self.layers.get(header.layer as usize).filter(|_| is_planned);
+        let is_selected = match &self.plan.selected {
+            Some(selected) => {
+                selected.seqs.len() == self.plan.rows && (!header.gathers || self.pool.on_host().is_some())
+            }
+            None => !header.gathers,
+        };
+        let layer = self.layers.get(header.layer as usize).filter(|_| is_planned && is_selected);
         layer.copied().ok_or(Refusal::Violation("a query that does not match its plan"))
     }
 
@@ -262,6 +296,9 @@ impl<L> Lane<L> {
         }
         let rows: u64 = plan.entries.iter().map(|entry| u64::from(entry.rows)).sum();
         let is_invalid = plan.entries.iter().any(|it| it.rows == 0 || it.position.checked_add(it.rows).is_none());
+        if plan.direct && self.hello.top_k.is_some() {
+            return Err(Refusal::Violation("a direct step with sparse attention"));
+        }
         if is_invalid || rows > u64::from(self.hello.max_rows) {
             return Err(Refusal::Violation("a plan has too many rows, or an entry with invalid positions"));
         }
@@ -271,6 +308,9 @@ impl<L> Lane<L> {
         ready.seqs.clear();
         ready.runs.clear();
         ready.views.clear();
+        if self.hello.top_k.is_some() {
+            ready.selected.get_or_insert_default().clear();
+        }
         self.forget_ended_loans();
         for entry in &plan.entries {
             let first = ready.runs.len();
@@ -280,6 +320,9 @@ impl<L> Lane<L> {
                     return Err(Refusal::Violation("a plan attends to too many blocks"));
                 }
             }
+            if ready.selected.is_some() {
+                ready.runs[first..].sort_by_key(|run| run.position);
+            }
             let (row, run, runs) = (ready.rows as u32, first as u32, (ready.runs.len() - first) as u32);
             ready.seqs.push(AttnSeq { row, rows: entry.rows, position: entry.position, run, runs });
             ready.views.extend(&entry.loans);
@@ -287,6 +330,18 @@ impl<L> Lane<L> {
         }
         debug_assert!(ready.runs.iter().all(|run| run.block < self.pool.blocks()) || skips_loan_checks());
         self.plan = ready;
+        Ok(())
+    }
+
+    fn select(&mut self, rows: &SelectedRows) -> Result<(), Refusal> {
+        let ReadyPlan { step, seqs, runs, selected, .. } = &mut self.plan;
+        let Some((tokens, top_k)) = selected.as_mut().zip(self.hello.top_k).filter(|_| *step == rows.step) else {
+            return Err(Refusal::Violation("a selection without a plan for sparse attention"));
+        };
+        selection::resolve(rows, (seqs, runs), (top_k, self.hello.shape.block_tokens), tokens)?;
+        if tokens.runs.len() > MAX_SELECTED_KEYS {
+            return Err(Refusal::Violation("a selection has too many keys"));
+        }
         Ok(())
     }
 

@@ -8,7 +8,8 @@
 //!
 //! A step is [`begin_step`](Debtor::begin_step) and [`send_plans`](Debtor::send_plans). Then, in each layer, call
 //! [`Lane::post`] on the [`queried`](Debtor::queried) lanes, and pass each partial that arrives to
-//! [`Lane::accept_partial`] until no lane is [`awaited`](Debtor::awaited).
+//! [`Lane::accept_partial`] until no lane is [`awaited`](Debtor::awaited). With sparse attention, call [`Lane::select`]
+//! and `send_plans` before that.
 //!
 //! # Failures
 //!
@@ -83,6 +84,8 @@ pub struct RemotePart {
     /// The sequence's rows in that half.
     pub rows: Range<u32>,
     pub entry: PlanEntry,
+    /// For sparse attention: the positions that the creditor holds, ascending. Otherwise empty.
+    pub held: Vec<Range<u32>>,
 }
 
 /// The destination of one layer of an rBlock.
@@ -374,7 +377,7 @@ impl<L> Debtor<L> {
         self.lanes.values_mut().for_each(Lane::begin_step);
         for part in parts {
             match self.lanes.get_mut(&part.creditor).filter(|lane| lane.is_open()) {
-                Some(lane) => lane.add(part.half, part.rows, part.entry),
+                Some(lane) => lane.add(part),
                 None => self.lost.push((part.creditor, LaneError::NotOpen)),
             }
         }
@@ -392,25 +395,29 @@ impl<L> Debtor<L> {
         self.half
     }
 
-    /// Sends each creditor the plan of the step or of the selected half, unless it has that. Returns true on the step's
-    /// first call. If the step `may_be_direct`, it is so on the lanes whose GPUs have mapped each other's inbox.
+    /// Sends each creditor the plan of the step or of the selected half, and its selected keys, unless it has them.
+    /// Returns true on the step's first call. If the step `may_be_direct`, it is so on the lanes whose GPUs have mapped
+    /// each other's inbox.
     pub fn send_plans(
         &mut self,
         may_be_direct: bool,
         send: impl FnMut(&mut L, &[u8]) -> Result<(), LaneError>,
     ) -> bool {
         let is_first = !std::mem::replace(&mut self.has_sent_plans, true);
-        if is_first || self.half.is_some() {
+        if is_first || self.half.is_some() || self.lanes.values().any(Lane::is_sparse) {
             self.step += 1;
             let step = self.step;
-            self.send_to_each(|_, lane| lane.take_plan(step, may_be_direct), send);
+            self.send_to_each(
+                |_, lane| lane.take_plan(step, may_be_direct).into_iter().chain(lane.take_selection()),
+                send,
+            );
         }
         is_first
     }
 
-    /// The lanes that get queries in this step, or in its selected half.
+    /// The lanes that get queries in this step, or in its selected half. With sparse attention, in the current layer.
     pub fn queried(&mut self) -> impl Iterator<Item = (InstanceId, &mut Lane<L>)> {
-        self.lanes_mut().filter(|(_, lane)| !lane.rows().is_empty())
+        self.lanes_mut().filter(|(_, lane)| lane.has_keys())
     }
 
     /// True if the step attends only to local keys.

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use distkv_fabric::RemoteKey;
 
+use super::debtor::RemotePart;
 use super::paths::Route;
+use super::selection::HeldSelection;
 use super::staging::StagingRing;
 use super::wire::{Accept, LaneMessage, PlanEntry, SlotHeader, StepPlan};
 use crate::kv::exchange::{Joins, MANY_QUERIES, SLOTS};
@@ -62,6 +64,13 @@ struct Half {
     /// For each entry, its rows in the batch.
     rows: Vec<Range<u32>>,
     row_count: u32,
+    /// For sparse attention: each entry's [held positions](RemotePart::held), and the selected ones among them.
+    held: Vec<Vec<Range<u32>>>,
+    selection: HeldSelection,
+    /// The creditor has `selection`.
+    has_sent_selection: bool,
+    /// See [`Lane::set_gathers`].
+    gathers: Option<bool>,
     /// The mailbox slot of the last query.
     slot: u8,
     query: Option<InFlight>,
@@ -125,14 +134,15 @@ impl<L> Lane<L> {
         for half in &mut self.halves {
             half.entries.clear();
             half.rows.clear();
-            half.row_count = 0;
+            half.held.clear();
+            half.selection.clear();
+            (half.row_count, half.gathers) = (0, None);
         }
         (self.selected, self.planned) = (None, None);
         (self.mapped_in_step, self.is_direct) = (self.mapped, self.mapped == Some(Joins::Always));
     }
 
-    /// Adds a sequence, with its `rows` in `half` of the step.
-    pub(super) fn add(&mut self, half: u8, rows: Range<u32>, entry: PlanEntry) {
+    pub(super) fn add(&mut self, RemotePart { half, rows, entry, held, .. }: RemotePart) {
         let half = &mut self.halves[usize::from(half)];
         assert!(self.planned.is_none(), "the plan has been sent already");
         assert_eq!(rows.len(), entry.rows as usize, "an entry has one query per row");
@@ -140,6 +150,7 @@ impl<L> Lane<L> {
         half.row_count += entry.rows;
         half.rows.push(rows);
         half.entries.push(entry);
+        half.held.extend((!held.is_empty()).then_some(held));
     }
 
     /// The hosts relay all exchanges of a split step.
@@ -151,15 +162,46 @@ impl<L> Lane<L> {
     pub(super) fn take_plan(&mut self, step: u64, may_be_direct: bool) -> Option<Vec<u8>> {
         self.is_direct &= may_be_direct;
         let index = self.index();
-        if self.halves[index].entries.is_empty() || self.planned.replace(index) == Some(index) {
+        if !self.has_keys() || self.planned.replace(index) == Some(index) {
             return None;
         }
         assert!(std::mem::replace(&mut self.step, step) < step, "the numbers of plans increase");
+        self.halves[index].has_sent_selection = false;
         let entries = self.halves[index].entries.clone();
         Some(LaneMessage::Plan(StepPlan { step, direct: self.is_direct, entries }).encode())
     }
 
     // ---- one layer --------------------------------------------------------------------
+
+    /// Keeps the keys that the creditor holds of those that are `selected` for each row of the batch.
+    pub fn select<P: Iterator<Item = u32>>(&mut self, selected: impl Fn(u32) -> P) {
+        let half = &mut self.halves[self.index()];
+        half.selection.clear();
+        half.has_sent_selection = false;
+        for (rows, held) in half.rows.iter().zip(&half.held) {
+            rows.clone().for_each(|row| half.selection.add_row(selected(row), held));
+        }
+    }
+
+    pub fn selection(&self) -> &HeldSelection {
+        &self.half().selection
+    }
+
+    /// The messages with the selected keys, unless there are none or the creditor has them.
+    pub(super) fn take_selection(&mut self) -> Vec<Vec<u8>> {
+        let half = &mut self.halves[self.index()];
+        let is_due = half.selection.keys() > 0 && !std::mem::replace(&mut half.has_sent_selection, true);
+        if is_due { half.selection.messages(self.step) } else { Vec::new() }
+    }
+
+    /// Sets [`SlotHeader::gathers`] for the next query; `None` if there is no choice, and the creditor attends.
+    pub fn set_gathers(&mut self, gathers: Option<bool>) {
+        self.halves[self.index()].gathers = gathers;
+    }
+
+    pub fn gathers(&self) -> Option<bool> {
+        self.half().gathers
+    }
 
     /// Records that the query of `layer` is being sent. Consecutive layers use different mailbox slots, so that a query
     /// never overwrites one whose transmission may not have finished.
@@ -169,7 +211,8 @@ impl<L> Lane<L> {
         let half = &mut self.halves[self.index()];
         half.slot = self.selected.unwrap_or((layer as usize % SLOTS) as u8);
         half.query = Some(InFlight { step, layer, posted_ns });
-        let header = SlotHeader { step, layer, rows: half.row_count, peer_mapped, received_ns: 0, replied_ns: 0 };
+        let (rows, gathers) = (half.row_count, half.gathers == Some(true));
+        let header = SlotHeader { step, layer, rows, peer_mapped, gathers, received_ns: 0, replied_ns: 0 };
         Post { link: &mut self.link, key: &self.exports.queries, slot: half.slot, header }
     }
 
@@ -202,6 +245,17 @@ impl<L> Lane<L> {
     /// True if either half of the step attends to keys at this creditor.
     pub fn is_used(&self) -> bool {
         self.halves.iter().any(|half| half.row_count > 0)
+    }
+
+    /// True if the step attends only to selected keys at this creditor.
+    pub fn is_sparse(&self) -> bool {
+        self.halves.iter().any(|half| !half.held.is_empty())
+    }
+
+    /// True if the selected half attends to keys at this creditor, in the current layer.
+    pub(super) fn has_keys(&self) -> bool {
+        let half = self.half();
+        if half.held.is_empty() { half.row_count > 0 } else { half.selection.keys() > 0 }
     }
 
     /// See [`StepPlan::direct`].

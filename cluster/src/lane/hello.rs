@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::Key;
 use crate::codec::{self, DecodeError, Protocol, Result, at_most, check_shape, ensure};
-use crate::kv::exchange::QueryDtype;
+use crate::kv::exchange::{MAX_SELECTED, QueryDtype};
 use crate::kv::heads::{AttentionShape, LayerAttention};
 use crate::kv::rblock::{InstanceId, KvShape};
 use crate::kv::step::TokenPart;
 
 const MAGIC: [u8; 4] = *b"DKvL";
 /// Changes with the hello and with any message of [`wire`](super::wire).
-const PROTOCOL: Protocol = Protocol { name: "lane protocol", version: 12 };
+const PROTOCOL: Protocol = Protocol { name: "lane protocol", version: 13 };
 pub(super) const MAX_LAYERS: usize = 4096;
 const MAX_HEADS: u32 = 4096;
 const MAX_HEAD_DIM: u32 = 1024;
@@ -35,6 +35,8 @@ pub struct LaneHello {
     pub scale: f32,
     /// See [`AttentionShape::latent`].
     pub latent: Option<u32>,
+    /// Set for sparse attention: the most keys that a row selects.
+    pub top_k: Option<u32>,
     #[serde(deserialize_with = "at_most::<MAX_LAYERS, _, _>")]
     pub layers: Vec<LayerKeys>,
     /// The most query rows in a step, which determines the size of the mailboxes.
@@ -72,7 +74,7 @@ pub struct LayerKeys {
 }
 
 impl LaneHello {
-    /// The hello of a debtor with these attention `layers`, which has one rank and offers no device path.
+    /// The hello of a debtor with these attention `layers`, which are dense. It has one rank and offers no device path.
     pub fn new(
         debtor: InstanceId,
         (shape, layers): (KvShape, &[LayerAttention]),
@@ -89,7 +91,20 @@ impl LaneHello {
             window,
         };
         let (layers, device_key, part) = (layers.iter().map(keys).collect(), None, None);
-        Self { debtor, shape, heads, scale, latent, layers, max_rows, queries, partial_key, device_key, part }
+        Self {
+            debtor,
+            shape,
+            heads,
+            scale,
+            latent,
+            top_k: None,
+            layers,
+            max_rows,
+            queries,
+            partial_key,
+            device_key,
+            part,
+        }
     }
 
     /// The attention layers of the debtor's model.
@@ -155,6 +170,8 @@ impl LaneHello {
         ensure((1..=MAX_HEADS).contains(&heads), "the number of query heads is out of range")?;
         ensure((1..=MAX_ROWS).contains(&self.max_rows), "the number of query rows is out of range")?;
         ensure(scale.is_finite() && scale > 0.0, "the attention scale is not a positive number")?;
+        let is_sparse_latent = |top_k| self.latent.is_some() && (1..=MAX_SELECTED as u32).contains(&top_k);
+        ensure(self.top_k.is_none_or(is_sparse_latent), "the number of selected keys is out of range")?;
         for &LayerKeys { kv_heads, head_dim, kv, window } in &self.layers {
             ensure(kv_heads > 0 && heads.is_multiple_of(kv_heads), "the KV heads do not divide the query heads")?;
             let packed = shape

@@ -353,7 +353,8 @@ fn remote_parts(scheduler: &Scheduler, item: &BatchItem, half: u8, half_rows: &R
     let mut parts: Vec<RemotePart> = Vec::new();
     let Some(rows) = intersect(&item.rows, half_rows) else { return parts };
     let position = item.position + (rows.start - item.rows.start);
-    for held in scheduler.get(item.seq).into_iter().flat_map(|s| s.table.loans()).filter(|loan| loan.attends()) {
+    let Some(s) = scheduler.get(item.seq) else { return parts };
+    for held in s.table.loans().iter().filter(|loan| loan.attends()) {
         let view = LoanView { loan: held.loan, epoch: held.epoch, visible: held.placed as u32 };
         match parts.iter_mut().find(|part| part.creditor == held.creditor) {
             Some(part) => part.entry.loans.push(view),
@@ -362,6 +363,7 @@ fn remote_parts(scheduler: &Scheduler, item: &BatchItem, half: u8, half_rows: &R
                 half,
                 rows: rows.start - half_rows.start..rows.end - half_rows.start,
                 entry: PlanEntry { rows: rows.len() as u32, position, loans: vec![view] },
+                held: if s.local.is_sparse() { s.table.held_by(held.creditor) } else { Vec::new() },
             }),
         }
     }

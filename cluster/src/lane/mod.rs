@@ -21,6 +21,7 @@ pub mod hello;
 pub mod iteration;
 mod moves;
 mod paths;
+pub mod selection;
 mod staging;
 mod suspects;
 pub mod wire;

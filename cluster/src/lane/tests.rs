@@ -9,7 +9,7 @@ use distkv_fabric::Address;
 use super::creditor::{Creditor, Verdict};
 use super::debtor::{BlockMove, Config, Debtor, LaneState, Order, RemotePart};
 use super::error::{LaneError, Refusal};
-use super::hello::LaneHello;
+use super::hello::{LaneHello, LayerKeys};
 use super::wire::{Accept, Key, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader, StepPlan};
 use crate::control::rmanager::{Grant, PoolSource, RManager};
 use crate::kv::exchange::QueryDtype;
@@ -28,9 +28,13 @@ fn at(ms: u64) -> Duration {
 }
 
 fn hello(debtor: InstanceId) -> Vec<u8> {
+    dense_hello(debtor).encode()
+}
+
+fn dense_hello(debtor: InstanceId) -> LaneHello {
     let heads = AttentionShape { heads: 1, kv_heads: 1, head_dim: 8, scale: 1.0, latent: None };
     let layers = [0, 1, 2].map(|kv| LayerAttention { heads, window: (kv == 1).then_some(6), kv });
-    LaneHello::new(debtor, (SHAPE, &layers), (16, QueryDtype::F32), Key(vec![9])).encode()
+    LaneHello::new(debtor, (SHAPE, &layers), (16, QueryDtype::F32), Key(vec![9]))
 }
 
 fn accepted() -> Vec<u8> {
@@ -98,7 +102,7 @@ impl Rig {
     /// Begins a step of two rows that attends to `view`.
     fn step(&mut self, view: LoanView) -> Verdict {
         let entry = PlanEntry { rows: 2, position: 4, loans: vec![view] };
-        let part = RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry };
+        let part = RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry, held: Vec::new() };
         self.debtor.begin_step(at(2), [part]);
         let sent = self.debtor.send_plans(true, |(), plan| {
             self.sent.push_back(plan.to_vec());
@@ -156,12 +160,42 @@ fn a_query_is_answered_from_what_was_placed_and_its_partial_merged_once() {
 }
 
 #[test]
+fn a_creditor_gets_only_its_own_selected_keys_and_no_query_without_any() {
+    let mut rig = Rig::new();
+    let dense = dense_hello(DEBTOR);
+    let layers = dense.layers.iter().map(|&layer| LayerKeys { window: None, ..layer }).collect();
+    let valid =
+        rig.creditor.check_hello(&LaneHello { top_k: Some(3), latent: Some(12), layers, ..dense }.encode()).unwrap();
+    rig.creditor.open(0, valid, ());
+    let (grant, moved) = rig.lend();
+    let entry = PlanEntry { rows: 2, position: 8, loans: vec![view(&grant)] };
+    let held = std::iter::once(0..4).collect();
+    rig.debtor.begin_step(at(2), [RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry, held }]);
+    for (layer, selected, expected) in [(0, [[4, 6, 8], [5, 6, 9]], &[][..]), (1, [[1, 3, 8], [2, 6, 9]], &[1, 3, 2])] {
+        rig.debtor.lanes_mut().for_each(|(_, lane)| lane.select(|row| selected[row as usize - 3].into_iter()));
+        rig.debtor.send_plans(false, |(), message| {
+            assert!(!expected.is_empty(), "nothing is sent for layer {layer}");
+            assert_eq!(rig.creditor.lane(0).unwrap().handle_message(message), Verdict::Planned);
+            Ok(())
+        });
+        if expected.is_empty() {
+            assert_eq!(rig.debtor.queried().count(), 0);
+            continue;
+        }
+        let (_, header) = rig.post(layer);
+        let (seqs, runs) = rig.creditor.lane(0).unwrap().admit(&header).unwrap().plan.attended();
+        assert_eq!(seqs.iter().map(|seq| seq.runs).collect::<Vec<_>>(), [2, 1]);
+        assert_eq!(runs.iter().map(|run| run.block - 4 * moved.placement.block).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
 fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
     let mut rig = Rig::new();
     let (grant, _) = rig.lend();
     let part = |half, rows, position| {
         let entry = PlanEntry { rows, position, loans: vec![view(&grant)] };
-        RemotePart { creditor: CREDITOR, half, rows: 0..rows, entry }
+        RemotePart { creditor: CREDITOR, half, rows: 0..rows, entry, held: Vec::new() }
     };
     rig.debtor.begin_step(at(2), [part(0, 2, 4), part(1, 1, 6)]);
     let mut in_flight = VecDeque::new();
@@ -256,7 +290,10 @@ fn a_host_tier_maps_the_rows_of_prefill_steps_and_has_no_direct_steps() {
         debtor.handle_message(at(0), CREDITOR, &accepted_with(Some(Key(vec![2]))));
         let begin = |debtor: &mut Debtor<()>, rows: u32| {
             let entry = PlanEntry { rows, position: 4, loans: Vec::new() };
-            debtor.begin_step(at(1), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..rows, entry }]);
+            debtor.begin_step(
+                at(1),
+                [RemotePart { creditor: CREDITOR, half: 0, rows: 0..rows, entry, held: Vec::new() }],
+            );
         };
         let ways = |debtor: &mut Debtor<()>| {
             debtor.queried().next().map(|(_, lane)| (lane.is_peer_mapped(), lane.is_direct()))
@@ -290,7 +327,7 @@ fn nothing_is_written_or_queried_after_a_lease_may_have_expired() {
     assert!(rig.debtor.target(at(2), &moved, 0).is_none());
     assert_eq!(rig.lost(), LaneError::LeaseExpired);
     let entry = PlanEntry { rows: 1, position: 4, loans: vec![view(&grant)] };
-    rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry }]);
+    rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry, held: Vec::new() }]);
     rig.debtor.send_plans(true, |(), _| panic!("sent"));
     assert!(rig.debtor.is_local());
     assert_eq!(rig.debtor.take_lost(), [(CREDITOR, LaneError::NotOpen)]);

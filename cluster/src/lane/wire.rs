@@ -18,6 +18,8 @@ const MAX_ENTRY_LOANS: usize = 1 << 12;
 pub const MAX_PLACEMENTS: usize = 1 << 14;
 /// The most slots in a creditor's staging ring.
 pub const MAX_RING_SLOTS: usize = 1 << 12;
+/// The most rows in one [`LaneMessage::Select`].
+pub const MAX_SELECTED_ROWS: usize = 1 << 10;
 /// The most bytes in the reason for a refusal.
 const MAX_REASON: usize = 1 << 10;
 
@@ -64,6 +66,20 @@ pub enum LaneMessage {
     /// A host tier's reply to `Mapped` from the engine in its own process. No step is direct, but prefill steps, which
     /// the GPU computes for the host tier, exchange their rows through the mapped inboxes.
     MappedForPrefill,
+    /// From the debtor of a model with sparse attention, between a plan and a query.
+    Select(SelectedRows),
+}
+
+/// The keys that some rows of the following queries attend to; see [`selection`](super::selection).
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SelectedRows {
+    /// See [`StepPlan::step`].
+    pub step: u64,
+    /// Row 0 begins a new selection, and later rows continue it.
+    pub first_row: u32,
+    /// For each row and key, the number of positions that are skipped before it.
+    #[serde(deserialize_with = "at_most::<MAX_SELECTED_ROWS, _, _>")]
+    pub gaps: Vec<Vec<u32>>,
 }
 
 /// The memory that a creditor lets a debtor write to.
@@ -200,6 +216,8 @@ pub struct SlotHeader {
     pub rows: u32,
     /// The rows are in the inbox that the sender's GPU has [mapped](LaneMessage::Mapped), instead of after the header.
     pub peer_mapped: bool,
+    /// The query has no rows, and the reply has the selected keys, row after row, instead of a partial.
+    pub gathers: bool,
     /// When the creditor began to serve the query, in nanoseconds of its monotonic clock.
     pub received_ns: u64,
     /// When the creditor had computed the partial, on the same clock.
@@ -218,6 +236,7 @@ impl SlotHeader {
         out[8..16].copy_from_slice(&self.step.to_le_bytes());
         out[16..20].copy_from_slice(&self.rows.to_le_bytes());
         out[20] = self.peer_mapped.into();
+        out[21] = self.gathers.into();
         out[24..32].copy_from_slice(&self.received_ns.to_le_bytes());
         out[32..40].copy_from_slice(&self.replied_ns.to_le_bytes());
         out
@@ -227,8 +246,8 @@ impl SlotHeader {
         let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let long = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         ensure(word(0) == Self::MAGIC, "a mailbox slot has no valid header")?;
-        let (layer, step, rows, peer_mapped) = (word(4), long(8), word(16), word(20) != 0);
-        Ok(Self { step, layer, rows, peer_mapped, received_ns: long(24), replied_ns: long(32) })
+        let (layer, step, rows, peer_mapped, gathers) = (word(4), long(8), word(16), bytes[20] != 0, bytes[21] != 0);
+        Ok(Self { step, layer, rows, peer_mapped, gathers, received_ns: long(24), replied_ns: long(32) })
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn pays(prices: &Prices<'_>, halves: &[HalfWork; 2]) -> bool {
         attention_ns = attention_ns.max(remote_ns(a.plus(1.0, b)));
         // Each half waits for its own partials, and the creditor serves one half at a time.
         split_ns = split_ns.max(first_ns + remote_ns(a)).max(second_ns + remote_ns(b));
-        split_ns = split_ns.max(prices.speed(creditor).attention_ns(a.plus(1.0, b)));
+        split_ns = split_ns.max(prices.speed(creditor).attention_ns(a.plus(1.0, b).selected(prices.sizes.top_k)));
     }
     split_ns * EAGER_SLOWDOWN < gemms_ns(halves[0].rows + halves[1].rows) + attention_ns
 }

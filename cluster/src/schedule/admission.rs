@@ -56,7 +56,8 @@ impl Headroom {
             hold: claims::hold_against(s, alone, memory),
             alone,
             must_borrow: alone || s.footprint() > memory.blocks(),
-            may_borrow: memory.cluster.spare,
+            // Sparse attention is cheap at a creditor only in decode, so the prompt waits for decoding sequences to migrate.
+            may_borrow: if s.local.is_sparse() { 0 } else { memory.cluster.spare },
         }
     }
 

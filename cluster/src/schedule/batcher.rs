@@ -254,7 +254,7 @@ impl Batcher {
         let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
         let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
         batch.seqs.push(seq);
-        s.local.add_rows(seq, memory.mode.batch_invariant, &mut batch.local_groups);
+        s.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
         if !fills_gap && s.prompt_logits && start < s.prompt_len || !proposal.is_empty() {

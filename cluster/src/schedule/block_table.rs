@@ -198,6 +198,15 @@ impl BlockTable {
         })
     }
 
+    /// The positions whose KV `creditor` attends to, as ascending ranges.
+    pub fn held_by(&self, creditor: InstanceId) -> Vec<Range<u32>> {
+        let loans = self.loans.iter().filter(|loan| loan.creditor == creditor && loan.attends());
+        let mut indices: Vec<u32> = loans.flat_map(|loan| &loan.indices[..loan.placed]).copied().collect();
+        indices.sort_unstable();
+        let size = self.block_tokens as u32;
+        indices.chunk_by(|a, b| a + 1 == *b).map(|run| run[0] * size..(run[run.len() - 1] + 1) * size).collect()
+    }
+
     // ---- adding locations ---------------------------------------------------------
 
     pub(super) fn add_local(&mut self, index: usize, block: BlockRef) {

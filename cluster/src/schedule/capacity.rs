@@ -2,7 +2,7 @@
 //!
 //! The limit is for a sequence that has all memory to itself:
 //!
-//! - Its windows, or its recurrent state together with one checkpoint, must fit in the local pool.
+//! - Its windows, its index keys, or its recurrent state together with one checkpoint, must fit in the local pool.
 //! - Only pools that can lend to this instance's shape and ranks count. The control plane knows which.
 //! - Replicas count as free, because a sequence gives them up before it waits or ends.
 
@@ -28,10 +28,12 @@ impl Capacity {
         // A borrowing sequence passes its blocks through what its local groups leave of the pool.
         let borrowing = match self.local.checked_sub(MIN_LOCAL_BLOCKS) {
             Some(left) if self.unlendable(usize::MAX) <= left => longest(self.reach()),
-            Some(left) if matches!(self.groups, LocalGroups::Windows(_)) => {
-                longest(self.reach()).min(left / self.groups.count())
-            }
-            _ => 0,
+            Some(left) => match self.groups {
+                LocalGroups::Windows(windows) => longest(self.reach()).min(left / windows.groups),
+                LocalGroups::Index { span } => longest(self.reach()).min(left * span),
+                LocalGroups::State(_) => 0,
+            },
+            None => 0,
         };
         borrowing.max(longest(self.local)) * self.block_tokens
     }
@@ -52,8 +54,11 @@ impl Capacity {
                 format!("it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}")
             }
             (Some(_), groups) => {
-                let subject =
-                    if let LocalGroups::State(_) = groups { "recurrent state needs" } else { "sliding windows need" };
+                let subject = match groups {
+                    LocalGroups::Windows(_) => "sliding windows need",
+                    LocalGroups::State(_) => "recurrent state needs",
+                    LocalGroups::Index { .. } => "index keys need",
+                };
                 format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}")
             }
         })

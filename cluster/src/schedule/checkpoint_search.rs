@@ -1,7 +1,7 @@
 //! Finds the checkpoint that goes with a cached prefix; see [`local`](super::local).
 //!
-//! A model with local groups continues from a prefix without gaps whose checkpoint is cached. If the longest prefix has
-//! none, the sequence is looked up again with a shorter one.
+//! A model with local groups continues from a prefix whose checkpoint is cached. Only with index keys may that prefix
+//! have gaps. If the longest prefix has no checkpoint, the sequence is looked up again with a shorter one.
 
 use std::collections::VecDeque;
 
@@ -24,7 +24,7 @@ pub(super) enum Next {
 /// `s` has all the full-attention blocks that it could get.
 pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
     let size = s.table.block_tokens();
-    if let Some(gap) = s.gaps.first() {
+    if let Some(gap) = s.gaps.first().filter(|_| !s.local.allows_gaps()) {
         return Next::Rewind(s.local.round_down(gap.start / size));
     }
     let names = &s.chain.names()[..s.scheduled / size];
@@ -37,8 +37,8 @@ pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator
         return Next::Run;
     }
     // Touching keeps the load from evicting the blocks that are here already.
-    let checkpoint = in_groups(&names[s.local.checkpoint(names.len())], s.local.groups());
-    let missing: Vec<_> = checkpoint.filter(|name| !cache.touch(&name.hash)).collect();
+    let mut missing = s.local.checkpoint_names(names);
+    missing.retain(|name| !cache.touch(&name.hash));
     drop(cache);
     let sources = plan.checkpoint_sources.get_or_insert_with(|| sources(s, names, &missing, tiers, locator));
     if let Some(source) = sources.pop_front() {
@@ -78,6 +78,12 @@ fn sources(
     let mut sources: VecDeque<_> = own.chain(peers).collect();
     // The cost model weighs a load against recomputing its own blocks, but the whole prefix depends on this one.
     sources.extend(s.supplier.filter(|peer| !sources.contains(peer)));
+    if s.local.is_sparse() {
+        // A creditor that has computed the pinned latents itself has their index keys too.
+        for creditor in s.table.loans().iter().filter(|loan| loan.pinned).map(|loan| loan.creditor.owner()) {
+            sources.extend(Some(Source::Peer(creditor)).filter(|peer| !sources.contains(peer)));
+        }
+    }
     sources
 }
 
@@ -95,6 +101,9 @@ fn on_this_node(names: impl Iterator<Item = BlockName>, tiers: &Tiers) -> Vec<bo
 /// The length of the longest prefix of `names` whose checkpoint is in this node's tiers.
 fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
     let groups = s.local.groups();
+    if let LocalTable::Index(table) = &s.local {
+        return on_this_node(table.names(names), tiers).into_iter().take_while(|found| *found).count() * table.span();
+    }
     if let LocalTable::State(state) = &s.local {
         // A state has many blocks, so its first is looked up alone.
         let lengths: Vec<_> = (state.grid()..=names.len()).step_by(state.grid()).collect();

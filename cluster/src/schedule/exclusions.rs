@@ -13,7 +13,7 @@ const fn no_helpers(reason: &'static str) -> Exclusion {
 }
 
 pub(super) const HELPERS_LOCAL_GROUPS: Exclusion =
-    no_helpers("the model has sliding windows or a recurrent state, which helpers do not pass on");
+    no_helpers("the model has sliding windows, a recurrent state or index keys, which helpers do not pass on");
 pub(super) const HELPERS_RANKS: Exclusion = no_helpers("the instance has several ranks, and a ring links single pools");
 pub(super) const HELPERS_BATCH_INVARIANT: Exclusion =
     no_helpers("--batch-invariant is set, and another device may round differently");

@@ -19,10 +19,12 @@ use crate::kv::groups::{LocalGroups, Windows};
 use crate::kv::migration::Migration;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
+use crate::kv::step::NOT_STORED;
 use crate::kv::tiers::Tiers;
 use std::time::Duration;
 
 mod images;
+mod local_groups;
 mod proposals;
 pub mod stages;
 
@@ -46,6 +48,11 @@ fn names(tokens: &[u32]) -> Vec<u64> {
         last
     };
     tokens.iter().map(next).collect()
+}
+
+/// The blocks to add to a pool for the local groups of one sequence.
+fn local_blocks(groups: LocalGroups) -> usize {
+    groups.min_blocks(if matches!(groups, LocalGroups::Index { .. }) { 40 } else { usize::MAX }, SIZE)
 }
 
 /// The fake model's next token after `tokens`.
@@ -414,6 +421,7 @@ impl World {
         match self.groups {
             LocalGroups::Windows(windows) => self.attend_in_windows(batch, contexts, windows),
             LocalGroups::State(size) => self.advance_states(batch, contexts, size),
+            LocalGroups::Index { span } => self.score_index_keys(batch, contexts, span),
         }
         self.attend(batch, contexts);
     }
@@ -422,7 +430,9 @@ impl World {
     fn spoil(&mut self, batch: &Batch, item: &BatchItem) {
         for row in item.rows.clone() {
             for slot in batch.input().groups().map(|group| group.slots[row as usize]) {
-                self.local[slot.block as usize][slot.offset as usize] = RUBBISH;
+                if slot.block != NOT_STORED {
+                    self.local[slot.block as usize][slot.offset as usize] = RUBBISH;
+                }
             }
         }
     }
@@ -454,49 +464,6 @@ impl World {
                 }
             }
             assert!(found == names[..end], "sequence {} attends to wrong KV", item.seq);
-        }
-    }
-
-    /// Writes and checks the KV of the sliding-window groups.
-    fn attend_in_windows(&mut self, batch: &Batch, contexts: &[Context], windows: Windows) {
-        for (group, input) in (1..).zip(&batch.local_groups) {
-            let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
-            for ((item, attn), Context { names, .. }) in items {
-                for slot in &input.slots[attn.row as usize..][..attn.rows as usize] {
-                    self.local[slot.block as usize][slot.offset as usize] = name(names[slot.position as usize], group);
-                }
-                let visible =
-                    (attn.position as usize + 1).saturating_sub(windows.tokens)..(attn.position + attn.rows) as usize;
-                let runs = &input.runs[attn.run as usize..][..attn.runs as usize];
-                let found = runs.iter().flat_map(|run| {
-                    (run.position as usize..).zip(self.local[run.block as usize]).take(run.tokens as usize)
-                });
-                let expected = visible.clone().map(|position| (position, name(names[position], group)));
-                assert!(
-                    found.filter(|(at, _)| *at >= visible.start).eq(expected),
-                    "sequence {} has a wrong window",
-                    item.seq
-                );
-            }
-        }
-    }
-
-    /// Checks and advances the recurrent states. Each block holds a hash of the tokens so far and of its place.
-    fn advance_states(&mut self, batch: &Batch, contexts: &[Context], size: usize) {
-        for input in &batch.local_groups {
-            let items = batch.items.iter().zip(&input.seqs).zip(contexts).filter(|(_, context)| !context.lost);
-            for ((item, attn), Context { names, .. }) in items {
-                let (blocks, checkpoint) = input.runs[attn.run as usize..][..attn.runs as usize].split_at(size);
-                let before = if checkpoint.is_empty() { blocks } else { checkpoint };
-                for ((from, to), place) in before.iter().zip(blocks).zip(1..) {
-                    if let Some(last) = (attn.position as usize).checked_sub(1) {
-                        let found = self.local[from.block as usize];
-                        assert!(found == [name(names[last], place); SIZE], "sequence {} has a wrong state", item.seq);
-                    }
-                    self.local[to.block as usize] =
-                        [name(names[(attn.position + attn.rows) as usize - 1], place); SIZE];
-                }
-            }
         }
     }
 
@@ -629,7 +596,7 @@ pub fn one_seed(seed: u64, groups: impl Into<LocalGroups>) -> (u64, u64, (u64, u
 pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>) -> (u64, u64, (u64, u64)) {
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = chance.random_range(12..60);
-    let pool = blocks + groups.min_blocks(usize::MAX, SIZE) as u32;
+    let pool = blocks + local_blocks(groups) as u32;
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool, &lenders, 1 + usize::from(seed.is_multiple_of(3)), groups);
     let mode = Mode { batch_invariant: groups.count() > 0 && seed.is_multiple_of(11), ..world.scheduler.memory.mode };
@@ -669,7 +636,7 @@ pub fn one_seed_with_images(seed: u64, groups: LocalGroups, images: Option<bool>
 pub fn competing_flows(seed: u64, groups: impl Into<LocalGroups>) -> u64 {
     let groups = groups.into();
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
-    let blocks = [40, 200][chance.random_range(0..2)] + 8 * groups.min_blocks(usize::MAX, SIZE);
+    let blocks = [40, 200][chance.random_range(0..2)] + 8 * local_blocks(groups);
     let mut world = World::with_groups(seed, blocks as u32, &[30, 30], 1, groups);
     (world.slow, world.ahead, world.planned) = (chance.random_bool(0.3), seed.is_multiple_of(2), 0.1);
     let rate = [0.0, 0.05][chance.random_range(0..2)];

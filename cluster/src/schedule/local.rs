@@ -1,12 +1,13 @@
-//! A sequence's rBlocks in the [local groups](LocalGroups): its sliding [windows](super::windows), or its recurrent
-//! [state](super::state).
+//! A sequence's rBlocks in the [local groups](LocalGroups): its sliding [windows](super::windows), its recurrent
+//! [state](super::state), or its [index keys](super::index).
 //!
-//! Neither can be rebuilt for a gap in the context. A sequence continues only from a *checkpoint*: a prefix for which
-//! the cache also has these blocks.
+//! None can be rebuilt from the blocks of group 0. A sequence continues only from a *checkpoint*: a prefix for which the
+//! cache also has these blocks.
 
 use std::ops::Range;
 
-use super::checkpoint::PROMPT_SUFFIX_TOKENS;
+use super::checkpoint::{PROMPT_SUFFIX_TOKENS, in_groups};
+use super::index::IndexTable;
 use super::state::StateTable;
 use super::windows::WindowTable;
 use crate::kv::cache::PrefixCache;
@@ -20,14 +21,16 @@ use crate::kv::table::BlockRef;
 pub enum LocalTable {
     Windows(WindowTable),
     State(StateTable),
+    Index(IndexTable),
 }
 
-/// Calls the method of the same name on either table.
-macro_rules! either {
+/// Calls the method of the same name on any table.
+macro_rules! any_table {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self {
             Self::Windows(table) => table.$method($($argument),*),
             Self::State(table) => table.$method($($argument),*),
+            Self::Index(table) => table.$method($($argument),*),
         }
     };
 }
@@ -37,6 +40,7 @@ impl LocalTable {
         match groups {
             LocalGroups::Windows(windows) => Self::Windows(WindowTable::new(windows, block_tokens, prompt_tokens)),
             LocalGroups::State(blocks) => Self::State(StateTable::new(blocks, block_tokens, prompt_tokens)),
+            LocalGroups::Index { span } => Self::Index(IndexTable::new(span, block_tokens)),
         }
     }
 
@@ -45,13 +49,25 @@ impl LocalTable {
         match self {
             Self::Windows(windows) => windows.groups(),
             Self::State(state) => state.size(),
+            Self::Index(_) => 1,
         }
+    }
+
+    /// True if blocks of group 0 can be recomputed although later ones exist.
+    pub(super) fn allows_gaps(&self) -> bool {
+        self.groups() == 0 || self.is_sparse()
+    }
+
+    /// True if the model attends only to selected keys.
+    pub fn is_sparse(&self) -> bool {
+        matches!(self, Self::Index(_))
     }
 
     pub fn blocks(&self) -> Vec<BlockRef> {
         match self {
             Self::Windows(windows) => windows.blocks().collect(),
             Self::State(state) => state.blocks().collect(),
+            Self::Index(table) => table.blocks().to_vec(),
         }
     }
 
@@ -60,26 +76,27 @@ impl LocalTable {
         match self {
             Self::Windows(windows) => windows.blocks().len(),
             Self::State(state) => state.held(),
+            Self::Index(table) => table.blocks().len(),
         }
     }
 
     pub(super) fn state(&mut self) -> Option<&mut StateTable> {
         match self {
-            Self::Windows(_) => None,
+            Self::Windows(_) | Self::Index(_) => None,
             Self::State(state) => Some(state),
         }
     }
 
     /// The blocks that a sequence of `length` blocks is guaranteed.
     pub(super) fn need(&self, length: usize) -> usize {
-        either!(self.need(length))
+        any_table!(self.need(length))
     }
 
     /// The blocks that a prefill chunk of `length` blocks takes for one step.
     pub(super) fn chunk_need(&self, length: usize) -> usize {
         match self {
             Self::Windows(windows) => windows.groups() * length,
-            Self::State(_) => 0,
+            Self::State(_) | Self::Index(_) => 0,
         }
     }
 
@@ -89,6 +106,7 @@ impl LocalTable {
             Self::Windows(windows) => windows.missing(index),
             Self::State(state) if index == first => state.missing(),
             Self::State(_) => 0,
+            Self::Index(table) => table.missing(index),
         }
     }
 
@@ -97,6 +115,7 @@ impl LocalTable {
         match self {
             Self::Windows(_) => length,
             Self::State(state) => state.round_down(length),
+            Self::Index(table) => length / table.span() * table.span(),
         }
     }
 
@@ -105,35 +124,50 @@ impl LocalTable {
         match self {
             Self::Windows(windows) => windows.window_before(length),
             Self::State(_) => length.saturating_sub(1)..length,
+            Self::Index(_) => 0..length,
+        }
+    }
+
+    /// The names of the blocks of the checkpoint after the prefix `names`.
+    pub(super) fn checkpoint_names(&self, names: &[BlockName]) -> Vec<BlockName> {
+        match self {
+            Self::Index(table) => table.names(names).collect(),
+            _ => in_groups(&names[self.checkpoint(names.len())], self.groups()).collect(),
         }
     }
 
     /// A prefix shorter than `length` for which a peer is likely to have a checkpoint, or 0 after too many `attempts`.
     pub(super) fn guess(&self, length: usize, attempts: u8, block_tokens: usize) -> usize {
-        let interval = either!(self.interval());
+        let regular = |interval: usize| (length - 1) / interval * interval;
         match (self, attempts) {
             (Self::State(state), 0) => {
                 state.round_down(length.saturating_sub(PROMPT_SUFFIX_TOKENS.div_ceil(block_tokens)))
             }
-            (Self::State(_), 1) | (Self::Windows(_), 0) => (length - 1) / interval * interval,
+            (Self::State(state), 1) => regular(state.interval()),
+            (Self::Windows(windows), 0) => regular(windows.interval()),
             _ => 0,
         }
     }
 
     /// Another prompt diverges from this one after `length` blocks.
     pub(super) fn add_checkpoint(&mut self, length: usize) {
-        either!(self.add_checkpoint(length));
+        match self {
+            Self::Windows(windows) => windows.add_checkpoint(length),
+            Self::State(state) => state.add_checkpoint(length),
+            Self::Index(_) => {}
+        }
     }
 
     /// Starts after the cached prefix `names`. Returns false, and holds nothing, unless the pool has its checkpoint.
     pub(super) fn pin(&mut self, names: &[BlockName], cache: &mut PrefixCache) -> bool {
-        either!(self.pin(names, cache))
+        any_table!(self.pin(names, cache))
     }
 
     /// Allocates the blocks for `tokens`. Returns the position up to which that succeeded.
     pub(super) fn allocate(&mut self, tokens: Range<usize>, cache: &mut PrefixCache) -> usize {
         match self {
             Self::Windows(windows) => windows.allocate(tokens, cache),
+            Self::Index(table) => table.allocate(tokens, cache),
             Self::State(state) => {
                 if !tokens.is_empty() && state.allocate(cache) {
                     tokens.end
@@ -145,10 +179,11 @@ impl LocalTable {
     }
 
     /// Adds the rows of `seq` to the step's inputs; see [`WindowTable::add_rows`].
-    pub(super) fn add_rows(&self, seq: AttnSeq, whole_context: bool, inputs: &mut Vec<GroupInput>) {
+    pub(super) fn add_rows(&self, seq: AttnSeq, whole_context: bool, fills_gap: bool, inputs: &mut Vec<GroupInput>) {
         match self {
             Self::Windows(windows) => windows.add_rows(seq, whole_context, inputs),
             Self::State(state) => state.add_rows(seq, inputs),
+            Self::Index(table) => table.add_rows(seq, fills_gap, inputs),
         }
     }
 
@@ -157,12 +192,17 @@ impl LocalTable {
         match self {
             Self::Windows(windows) => windows.commit(names, cache),
             Self::State(state) => state.commit(tokens, names, cache),
+            Self::Index(table) => table.commit(names, cache),
         }
     }
 
     /// Call this for each index of an ending sequence, from the last, or from [`end`](Self::end), to the first.
     pub(super) fn release(&mut self, index: usize, name: Option<&BlockName>, cache: &mut PrefixCache) {
-        either!(self.release(index, name, cache));
+        match self {
+            Self::Windows(windows) => windows.release(index, name, cache),
+            Self::State(state) => state.release(index, name, cache),
+            Self::Index(table) => table.release(index, cache),
+        }
     }
 
     /// The indices below this must be [released](Self::release).
@@ -170,6 +210,7 @@ impl LocalTable {
         match self {
             Self::Windows(windows) => windows.end(),
             Self::State(state) => usize::from(state.held() > 0),
+            Self::Index(table) => table.end(),
         }
     }
 }

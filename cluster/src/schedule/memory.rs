@@ -161,13 +161,13 @@ impl Memory {
     }
 
     /// CPUs attend to a host tier, which slows every step of the batch far more than waiting for memory in main pools or
-    /// reloading after preemption.
+    /// reloading after preemption. Decoding with sparse attention is the exception.
     pub fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
         let is_oversized = s.footprint() > self.blocks();
         match s.hits {
             // Until its first step, a sequence loses nothing by waiting.
             Some(_) => alone && s.footprint() > self.main_reach(),
-            None => is_oversized || alone && !self.mode.batch_invariant,
+            None => is_oversized || (alone || s.local.is_sparse()) && !self.mode.batch_invariant,
         }
     }
 

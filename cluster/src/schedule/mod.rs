@@ -37,6 +37,9 @@ mod flight;
 pub mod gaps;
 pub mod halves;
 pub mod images;
+mod index;
+#[cfg(test)]
+mod index_tests;
 pub mod interface;
 mod loads;
 pub mod local;

@@ -28,7 +28,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.committed = s.committed.min(index);
     }
     let tokens = s.tokens_of(dropped.missing.len()).start;
-    s.must_requeue |= tokens > 0 && s.local.groups() > 0 && s.loading.is_none();
+    s.must_requeue |= tokens > 0 && !s.local.allows_gaps() && s.loading.is_none();
     match &mut s.hits {
         // Cached blocks that are lost before the first step were no hits.
         Some(hits) => {

@@ -64,6 +64,7 @@ fn groups(seed: u64) -> LocalGroups {
     match seed % 4 {
         0 => Windows { groups: 2, tokens: 40 }.into(),
         1 => LocalGroups::State([1, 3, 16][seed as usize / 4 % 3]),
+        2 if seed % 8 == 2 => LocalGroups::Index { span: [1, 4, 14][seed as usize / 8 % 3] },
         _ => LocalGroups::default(),
     }
 }

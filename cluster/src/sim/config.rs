@@ -10,6 +10,7 @@ use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::router::Policy;
 use super::workload::{self, Job, Synthetic};
+use crate::control::row::Tier;
 use crate::kv::groups::{LocalGroups, Windows};
 use crate::schedule::capacity::Capacity;
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
@@ -66,6 +67,8 @@ pub struct Config {
     pub mode: String,
     pub seed: u64,
     pub instances: usize,
+    /// The pool sizes in rBlocks of the memory-only nodes, which are the last of the `instances`.
+    pub memory_nodes: Vec<u32>,
     /// Configuration shared by all instances.
     pub setup: Setup,
     /// For a tensor-parallel instance, the cost model of one of its devices and their number.
@@ -106,6 +109,7 @@ impl Config {
             mode: "pooled".into(),
             seed,
             instances,
+            memory_nodes: Vec::new(),
             every_event: setup.cost.blocks <= 512 && setup.cost.block_tokens <= 16,
             setup,
             devices: None,
@@ -151,11 +155,15 @@ impl Config {
             Synthetic { requests: SMALL_REQUESTS, rate: 1.5, prompt, output, long_share: 0.25, long }.jobs(seed)
         };
         let local_groups = match seed % 5 {
+            2 if seed % 10 == 2 => LocalGroups::Index { span: [4, 1, 3][seed as usize / 10 % 3] },
             3 => LocalGroups::State([2, 16, 1, 5][seed as usize / 5 % 4]),
             4 => Windows { groups: 1 + seed as usize / 5 % 3, tokens: 2 + seed as usize % 11 }.into(),
             _ => LocalGroups::default(),
         };
-        let unlendable = local_groups.min_blocks(usize::MAX, cost.block_tokens as usize);
+        let unlendable = match local_groups {
+            LocalGroups::Index { span } => (2 * blocks as usize).div_ceil(span),
+            groups => groups.min_blocks(usize::MAX, cost.block_tokens as usize),
+        };
         let setup = Setup {
             cost: CostModel { blocks: blocks + unlendable as u32, ..cost },
             local_groups,
@@ -208,14 +216,26 @@ impl Config {
         self.stages.get(slot).copied().unwrap_or(self.setup.cost.stages)
     }
 
+    /// The number of instances that run the model.
+    pub fn engines(&self) -> usize {
+        self.instances - self.memory_nodes.len()
+    }
+
+    pub fn setup_of(&self, slot: usize) -> Setup {
+        let Some(index) = slot.checked_sub(self.engines()) else { return self.setup.clone() };
+        let cost = CostModel { tier: Tier::Host, blocks: self.memory_nodes[index], ..self.setup.cost.clone() };
+        Setup { cost, lend: 1.0, host_blocks: 0, ..self.setup.clone() }
+    }
+
     /// The memory available to a request on the node `slot` while all nodes are up.
     pub fn capacity(&self, slot: usize) -> Capacity {
         let setup = &self.setup;
         let main = (f64::from(setup.cost.blocks) * setup.lend) as usize;
         let host = (f64::from(setup.host_blocks) * setup.host_lend()) as usize;
-        let peers = (0..self.instances).filter(|peer| *peer != slot && self.routing == Routing::Pooled);
+        let peers = (0..self.engines()).filter(|peer| *peer != slot && self.routing == Routing::Pooled);
         let lends = |peer| host + if self.stages_of(slot).is_multiple_of(self.stages_of(peer)) { main } else { 0 };
-        setup.capacity(host + peers.map(lends).sum::<usize>())
+        let memory_nodes = self.memory_nodes.iter().map(|blocks| *blocks as usize);
+        setup.capacity(host + peers.map(lends).chain(memory_nodes).sum::<usize>())
     }
 
     /// The baseline's router, if it has one.
@@ -226,7 +246,7 @@ impl Config {
     /// The cost model of one device, and the number of devices.
     pub fn hardware(&self) -> (&CostModel, usize) {
         let (cost, count) =
-            self.devices.as_ref().map_or((&self.setup.cost, self.instances), |(cost, count)| (cost, *count));
+            self.devices.as_ref().map_or((&self.setup.cost, self.engines()), |(cost, count)| (cost, *count));
         (cost, count * cost.stages as usize)
     }
 }

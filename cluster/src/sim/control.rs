@@ -31,6 +31,8 @@ pub enum EngineEvent {
 #[derive(Clone)]
 pub struct Identity {
     pub instance: InstanceId,
+    pub role: Role,
+    pub top_k: Option<usize>,
     pub slot: Slot,
     pub host: u64,
     /// Cluster size, from which the seed addresses are derived; 0 for an isolated instance.
@@ -78,8 +80,8 @@ impl Control {
         let cache = format!("{}://node-{}", super::transfers::ADAPTER.scheme, identity.slot);
         let profile = Profile {
             cache: Vec::from_iter(identity.shares_cache.then_some(cache)),
-            role: Role::Engine,
-            model: Some([7; 32]),
+            role: identity.role,
+            model: (identity.role == Role::Engine).then_some([7; 32]),
             host: identity.host,
             rank: 0,
             layout: identity.layout.clone(),
@@ -92,6 +94,7 @@ impl Control {
         let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);
         let config = Config {
             shape: Some(identity.shape),
+            top_k: identity.top_k,
             tier: identity.tier,
             disk: identity.disk.clone().map(|disk| disk as Arc<dyn DiskIndex>),
             cleared_at: identity.disk.as_ref().map_or(0, |disk| disk.cleared_at()),

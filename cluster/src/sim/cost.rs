@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::control::row::Tier;
+use crate::kv::groups::LocalGroups;
 use crate::kv::rblock::{KvDtype, KvShape};
 
 /// Performance parameters of one instance's device, model and network links. Times and bytes are those of
@@ -80,6 +81,29 @@ pub struct CostModel {
     /// How many times its share of the memory bandwidth an SM can draw.
     #[serde(default = "default_sm_bandwidth_boost")]
     pub sm_bandwidth_boost: f64,
+    /// Set for a model with sparse attention. `token_bytes`, `key_ns` and `pair_ns` then refer to its latents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sparse: Option<Indexer>,
+}
+
+/// The indexer of a model with sparse attention.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Indexer {
+    /// The most keys that a row attends to.
+    pub top_k: usize,
+    /// The rBlocks whose index keys fill one rBlock.
+    pub span: usize,
+    /// Time in ns to read one index key, over all layers.
+    pub key_ns: f64,
+    /// Time in ns to score one key for one row.
+    pub pair_ns: f64,
+}
+
+impl Indexer {
+    fn divided(self, devices: f64) -> Self {
+        Self { key_ns: self.key_ns / devices, pair_ns: self.pair_ns / devices, ..self }
+    }
 }
 
 fn default_tier() -> Tier {
@@ -162,6 +186,7 @@ impl CostModel {
             chain_rows: 0,
             reserved_sms: 0.0,
             sm_bandwidth_boost: default_sm_bandwidth_boost(),
+            sparse: None,
         };
         match name {
             "a100" | "a100-7b" => Some(a100),
@@ -242,6 +267,7 @@ impl CostModel {
             chain_rows: 0,
             reserved_sms: 0.0,
             sm_bandwidth_boost: default_sm_bandwidth_boost(),
+            sparse: None,
         }
     }
 
@@ -264,6 +290,14 @@ impl CostModel {
         }
         if !(0.0..=0.5).contains(&self.reserved_sms) {
             return Err("reserved_sms must be from 0 to 0.5".into());
+        }
+        let is_time = |ns: f64| ns.is_finite() && ns >= 0.0;
+        let is_valid =
+            |it: Indexer| it.top_k > 0 && (1..=4096).contains(&it.span) && is_time(it.key_ns) && is_time(it.pair_ns);
+        if !self.sparse.is_none_or(is_valid) {
+            return Err(
+                "sparse needs a top_k of at least 1, a span from 1 to 4096, and finite, non-negative times".into()
+            );
         }
         if self.host_instances == 0 {
             return Err("host_instances must be at least 1".into());
@@ -310,6 +344,7 @@ impl CostModel {
             logit_ns: self.logit_ns / n,
             key_ns: self.key_ns / n,
             pair_ns: self.pair_ns / n,
+            sparse: self.sparse.map(|indexer| indexer.divided(n)),
             ..self.clone()
         }
     }
@@ -336,6 +371,7 @@ impl CostModel {
             logit_ns: self.logit_ns / split,
             key_ns: self.key_ns / n,
             pair_ns: self.pair_ns / n,
+            sparse: self.sparse.map(|indexer| indexer.divided(n)),
             bus_bytes_s: self.bus_bytes_s * n,
             disk_bytes_s: self.disk_bytes_s * n,
             ..self.clone()
@@ -398,13 +434,30 @@ impl CostModel {
         (self.key_ns * keys as f64).max(self.pair_ns * keys as f64 * rows as f64)
     }
 
+    /// The part of `keys` of a sequence's `context` tokens that a row attends to. A selection is taken to be uniform.
+    pub fn selected(&self, keys: u64, context: u32) -> u64 {
+        self.sparse.map_or(keys, |indexer| (keys * indexer.top_k as u64).div_ceil(context.into()).min(keys))
+    }
+
+    /// The time in ns in which the debtor selects the keys of `rows` query tokens.
+    pub fn indexer_ns(&self, rows: usize, context: u32) -> f64 {
+        self.sparse.map_or(0.0, |indexer| indexer.key_ns.max(indexer.pair_ns * rows as f64) * f64::from(context))
+    }
+
+    pub fn local_groups(&self) -> LocalGroups {
+        self.sparse.map_or_else(LocalGroups::default, |Indexer { span, .. }| LocalGroups::Index { span })
+    }
+
     /// The least device time in ns in which the first `tokens` tokens of a request with `prompt` prompt tokens can be
     /// computed: in batches so large that reading the weights is free, and without exchanges.
     pub fn work_ns(&self, prompt: u32, tokens: u32) -> f64 {
         let (prefilled, tokens) = (f64::from(prompt.min(tokens)), f64::from(tokens));
         let pairs = |tokens: f64| tokens * tokens / 2.0;
-        let decode_ns = self.logit_ns * (tokens - prefilled) + self.key_ns * (pairs(tokens) - pairs(prefilled));
-        self.row_ns * tokens + self.pair_ns * pairs(prefilled) + decode_ns
+        let top_k = self.sparse.map_or(f64::INFINITY, |indexer| indexer.top_k as f64);
+        let attended = |tokens: f64| pairs(tokens) - pairs((tokens - top_k).max(0.0));
+        let indexer_ns = |it: Indexer| it.pair_ns * pairs(prefilled) + it.key_ns * (pairs(tokens) - pairs(prefilled));
+        let decode_ns = self.logit_ns * (tokens - prefilled) + self.key_ns * (attended(tokens) - attended(prefilled));
+        self.row_ns * tokens + self.pair_ns * attended(prefilled) + decode_ns + self.sparse.map_or(0.0, indexer_ns)
     }
 }
 

@@ -282,10 +282,12 @@ impl Lanes for Debtor {
         let parts = parts.inspect(|part| {
             let rows = part.rows.len();
             let blocks: u32 = part.entry.loans.iter().map(|view| view.visible).sum();
-            remote_time += cost.attention_ns(rows, u64::from(blocks) * u64::from(cost.block_tokens));
+            let keys = u64::from(blocks) * u64::from(cost.block_tokens);
+            remote_time += cost.attention_ns(rows, cost.selected(keys, part.entry.position + part.entry.rows));
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
-        lanes.begin_step(self.now, parts);
+        // The toy model attends to all keys, so no selection is sent.
+        lanes.begin_step(self.now, parts.map(|part| RemotePart { held: Vec::new(), ..part }));
         (self.busy_until, self.first_half_time) = (Duration::ZERO, None);
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
         self.execute_orders();

@@ -22,10 +22,12 @@ use super::lender::{Lender, Work};
 use super::network::{Arrival, Port, Slot};
 use super::oracle::FINGERPRINT;
 use super::packet::Packet;
+use super::report::LargestBatch;
 use super::toy;
 use super::transfers::{self, Driver, TRANSFER_ASK, Timer, Token};
 use crate::control::controller::{Input, Loan, LocalStats, Output};
 use crate::control::cost::Sizes;
+use crate::control::message::Role;
 use crate::control::perf::PerfModel;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::{Backlog, RankLayout};
@@ -163,6 +165,7 @@ pub struct Start {
     pub disk: Option<Arc<Disk>>,
     /// The number of stages of each node.
     pub stages: Vec<u32>,
+    pub role: Role,
 }
 
 /// The toy model divides evenly into any number of stages, up to 16.
@@ -197,6 +200,7 @@ pub struct Instance {
     /// Number of steps started, and their rows.
     pub steps: u64,
     pub rows: u64,
+    pub largest_batch: LargestBatch,
     pub stages: stages::Stages,
     /// Its cost model describes a single pipeline stage.
     setup: Setup,
@@ -223,7 +227,7 @@ pub struct Instance {
 
 impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
-    pub fn new(setup: Setup, Start { slot, life, peers, shares_cache, seed, disk, stages }: Start) -> Self {
+    pub fn new(setup: Setup, Start { slot, life, peers, shares_cache, seed, disk, stages, role }: Start) -> Self {
         // As on real nodes, the shape is the same with any number of stages.
         let shape = setup.cost.of_stage().shape();
         let chunk_bytes = transfers::chunk_bytes(&shape, setup.cost.blocks);
@@ -235,12 +239,16 @@ impl Instance {
         let (rmanager, host_rmanager) =
             (manage(&main, setup.lend), host.as_ref().map(|pool| manage(pool, setup.host_lend())));
         let mut lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
+        lender.is_memory_only = role == Role::Lender;
         lender.mismatched = (0..stages.len()).filter(|&other| !stages[other].is_multiple_of(cost.stages)).collect();
         let host_lender = host_rmanager.as_ref().map(|host| Lender::of_host_tier(slot, host.lent_pool().clone(), cost));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id = InstanceId::from_bits(toy::mix(seed, 1) << 16 | life << 8 & 0xff00 | slot as u64 & SLOT_BITS);
+        let top_k = cost.sparse.map(|indexer| indexer.top_k);
         let identity = Identity {
             instance: id,
+            role,
+            top_k,
             slot,
             host: cost.host(slot) as u64,
             instances: peers,
@@ -256,7 +264,7 @@ impl Instance {
         let pools: Vec<_> = std::iter::once(&main).chain(&host).cloned().collect();
         let tiers = Tiers { main, host, disk: disk.clone().map(|disk| disk as Arc<dyn DiskIndex>) };
         let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
-        let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes };
+        let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes, top_k };
         let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
         let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).with_mode(Mode {
             local_groups: setup.local_groups,
@@ -283,6 +291,7 @@ impl Instance {
             iteration: Iteration::new(scheduler, setup.schedule.move_blocks > 0),
             steps: 0,
             rows: 0,
+            largest_batch: LargestBatch::default(),
             stages: stages::Stages::default(),
             debtor: Debtor::new(id, life, shape, cost),
             lender,
@@ -332,7 +341,10 @@ impl Instance {
         let stats = self.iteration.scheduler.stats();
         let (running, waiting) = (stats.running as u32, (stats.waiting - stats.deferred) as u32);
         let cost = &self.setup.cost;
-        let (perf, host_key_ns) = (Some(self.perf(cost.key_ns)), Some((cost.key_ns * cost.cpu_slowdown) as f32));
+        let host_key_ns = (cost.key_ns * cost.cpu_slowdown) as f32;
+        let own = self.perf(cost.sparse.map_or(cost.key_ns, |indexer| indexer.key_ns));
+        let (perf, host_key_ns) =
+            (Some(if self.lender.is_memory_only { PerfModel::of_memory(host_key_ns) } else { own }), Some(host_key_ns));
         let stats = LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
         self.control.tick(now, stats);
         if let Some((requests, queue)) = self.iteration.report(now) {
@@ -348,7 +360,11 @@ impl Instance {
     }
 
     fn backlog(&self) -> Backlog {
-        Backlog { prefill: Some(self.perf(self.setup.cost.pair_ns)), ..self.iteration.backlog() }
+        let cost = &self.setup.cost;
+        Backlog {
+            prefill: Some(self.perf(cost.sparse.map_or(cost.pair_ns, |indexer| indexer.pair_ns))),
+            ..self.iteration.backlog()
+        }
     }
 
     /// Asks the cluster to clear its cache.
@@ -579,7 +595,9 @@ impl Instance {
         let (cost, batch) = (&self.setup.cost, &self.iteration.batch);
         let attention = |seq: &AttnSeq| {
             let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
-            cost.attention_ns(seq.rows as usize, runs.iter().map(|run| u64::from(run.tokens)).sum())
+            let (rows, context) = (seq.rows as usize, seq.position + seq.rows);
+            let keys = cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), context);
+            cost.indexer_ns(rows, context) + cost.attention_ns(rows, keys)
         };
         let local: f64 = batch.seqs.iter().map(attention).sum();
         let decode_ns = match batch.decoding as usize {
@@ -623,6 +641,9 @@ impl Instance {
         if let rows @ 1.. = batch.tokens.len() - batch.decoding as usize {
             let took_ns = (now - begun).as_nanos() as f64;
             self.iteration.scheduler.handle(Event::PrefillTimed { rows, took_ns, without_ns });
+        } else {
+            let step_ms = (now - begun).as_secs_f64() * 1e3;
+            self.largest_batch.observe(LargestBatch { requests: batch.items.len(), step_ms });
         }
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
         let tokens: BTreeMap<SeqId, u32> =

@@ -13,6 +13,7 @@ use super::packet::Packet;
 use super::toy::Memory;
 use crate::control::rmanager::LentPool;
 use crate::kv::exchange::MANY_QUERIES;
+use crate::kv::gathering::MAX_GATHERED_ROWS;
 use crate::kv::rblock::KvRun;
 use crate::lane::creditor::{Creditor, LoanGuard, NoLane, ReadyPlan, Verdict};
 use crate::lane::error::Refusal;
@@ -46,6 +47,8 @@ pub struct Lender {
     slot: Slot,
     cost: CostModel,
     is_host_tier: bool,
+    /// The node has no GPU.
+    pub is_memory_only: bool,
     /// Debtors whose pipeline stages span several of this node's. The lane protocol cannot detect this mismatch here,
     /// because only one stage is simulated.
     pub mismatched: Vec<Slot>,
@@ -66,6 +69,7 @@ impl Lender {
             slot,
             cost: cost.clone(),
             is_host_tier: false,
+            is_memory_only: false,
             mismatched: Vec::new(),
             lanes,
             conns,
@@ -166,8 +170,9 @@ impl Lender {
             Ok(query) => {
                 query.link.query = Some((header, slot));
                 let (mut attention_ns, mut keys, mut pairs, mut blocks) = (0.0, 0, 0, 0);
-                for (_, rows, runs) in entries(query.plan) {
-                    let tokens: u64 = runs.iter().map(|run| u64::from(run.tokens)).sum();
+                for (position, rows, runs) in entries(query.plan) {
+                    let tokens =
+                        self.cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
                     attention_ns += self.cost.attention_ns(rows as usize, tokens);
                     (keys, pairs, blocks) = (keys + tokens, pairs + tokens * u64::from(rows), blocks + runs.len());
                 }
@@ -177,14 +182,22 @@ impl Lender {
                 let (rows, attention) = (header.rows as usize, ns(attention_ns));
                 let query = Query { rows, is_decode: pairs == keys, attention, exchanges };
                 let on_gpu = Work { query, cpu: Duration::ZERO, streamed: 0 };
-                // The rule of the CUDA backend's `TierHolder`.
-                Some(match self.is_host_tier {
-                    false => on_gpu,
-                    true if pairs >= MANY_QUERIES * keys => Work { streamed: blocks, ..on_gpu },
-                    true => {
-                        let query = Query { attention: Duration::ZERO, ..query };
-                        Work { query, cpu: ns(attention_ns * self.cost.cpu_slowdown), streamed: 0 }
+                let on_host =
+                    |time| Work { query: Query { attention: Duration::ZERO, ..query }, cpu: ns(time), streamed: 0 };
+                let cpu_ns = attention_ns * self.cost.cpu_slowdown;
+                // The rules of the CUDA backend's `TierHolder`, and of a debtor that gathers.
+                Some(match self.cost.sparse {
+                    _ if !self.is_host_tier && !self.is_memory_only => on_gpu,
+                    Some(_) if self.is_host_tier || rows <= MAX_GATHERED_ROWS => {
+                        let bytes_s = self.cost.bus_bytes_s.min(if self.is_host_tier {
+                            f64::INFINITY
+                        } else {
+                            self.cost.link_bytes_s
+                        });
+                        on_host(cpu_ns.min((pairs * self.cost.token_bytes) as f64 / bytes_s * 1e9 + attention_ns))
                     }
+                    None if self.is_host_tier && pairs >= MANY_QUERIES * keys => Work { streamed: blocks, ..on_gpu },
+                    _ => on_host(cpu_ns),
                 })
             }
             Err(refusal) => {

@@ -1,13 +1,14 @@
-//! The toy model's sliding-window and recurrent layers.
+//! The toy model's sliding-window and recurrent layers, and its index keys.
 //!
 //! Each slot of a window holds the sum of all KV up to its token, masked by the group. A window is right if each slot
 //! follows from the one before, and the last agrees with full attention. Each block of a recurrent state holds the same
-//! sum for the last token, masked by the block's place.
+//! sum for the last token, masked by the block's place. An index block holds a hash of the last token of its span, and
+//! that sum.
 
 use super::toy::{self, Memory};
 use crate::kv::groups::LocalGroups;
 use crate::kv::rblock::KvRun;
-use crate::kv::step::GroupInput;
+use crate::kv::step::{GroupInput, NOT_STORED};
 
 fn mask(group: usize) -> u64 {
     toy::mix(group as u64, 3)
@@ -29,6 +30,7 @@ impl Rows<'_> {
         match groups {
             LocalGroups::Windows(windows) => self.slide(memory, inputs, windows.tokens),
             LocalGroups::State(size) => self.recur(memory, &inputs[0], size),
+            LocalGroups::Index { span } => self.index(memory, &inputs[0], span),
         }
     }
 
@@ -45,6 +47,24 @@ impl Rows<'_> {
             memory.write(to.block, 0, &[after ^ mask(place)]);
         }
         is_right
+    }
+
+    /// Checks the token of each full index block, and its sum where the rows continue from there.
+    fn index(&self, memory: &mut Memory, input: &GroupInput, span: usize) -> bool {
+        let (seq, tokens) = (input.seqs[self.index], (span * memory.block_tokens()) as u32);
+        let key = |position: u32| toy::mix(self.tokens[position as usize].into(), position.into());
+        let mut total = self.before;
+        for slot in &input.slots[seq.row as usize..][..seq.rows as usize] {
+            total = self.advance(total, slot.position);
+            if slot.block != NOT_STORED && (slot.position + 1) % tokens == 0 {
+                memory.write(slot.block, 0, &[key(slot.position), total]);
+            }
+        }
+        let full = input.runs[seq.run as usize..].iter().take((seq.position / tokens) as usize);
+        full.zip((1..).map(|count| count * tokens)).all(|(run, end)| {
+            let stored = memory.values(run.block);
+            stored[0] == key(end - 1) && (end < seq.position || stored[1] == self.before)
+        })
     }
 
     fn slide(&self, memory: &mut Memory, groups: &[GroupInput], window: usize) -> bool {

@@ -85,6 +85,7 @@ pub struct Report {
     pub between_ms: Times,
     /// Engine steps over all instances.
     pub steps: u64,
+    pub largest_batch: LargestBatch,
     /// Loans granted.
     pub loans: u64,
     /// Loan requests refused.
@@ -149,6 +150,21 @@ impl Report {
             sum.bytes += more.bytes;
             sum.operations += more.operations;
             sum.nanoseconds += more.nanoseconds;
+        }
+    }
+}
+
+/// The most requests that any step without prefill has decoded, and the time of the last such step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct LargestBatch {
+    pub requests: usize,
+    pub step_ms: f64,
+}
+
+impl LargestBatch {
+    pub fn observe(&mut self, other: Self) {
+        if other.requests >= self.requests {
+            *self = other;
         }
     }
 }

@@ -141,6 +141,14 @@ impl Memory {
         }
     }
 
+    pub fn block_tokens(&self) -> usize {
+        self.block_tokens
+    }
+
+    pub fn values(&self, block: u32) -> &[u64] {
+        &self.blocks[block as usize].values
+    }
+
     pub fn set_tenant(&mut self, block: u32, tenant: u64) {
         self.blocks[block as usize].tenant = tenant;
     }

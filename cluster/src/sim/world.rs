@@ -26,6 +26,7 @@ use super::oracle::Oracle;
 use super::report::{Report, Violation};
 use super::toy::Digest;
 use super::transfers::Packet;
+use crate::control::message::Role;
 use crate::control::row::Stamp;
 use crate::kv::rblock::InstanceId;
 use crate::transfer::wire::Message;
@@ -549,8 +550,9 @@ impl World {
         node.seen.clear();
         let peers = if self.config.routing == Routing::Pooled { self.config.instances } else { 0 };
         let shares_cache = self.config.shares_cache;
-        let start = Start { slot, life: node.life, peers, shares_cache, seed, disk: node.disk.clone(), stages };
-        node.instance = Some(Instance::new(self.config.setup.clone(), start));
+        let role = if slot < self.config.engines() { Role::Engine } else { Role::Lender };
+        let start = Start { slot, life: node.life, peers, shares_cache, seed, disk: node.disk.clone(), stages, role };
+        node.instance = Some(Instance::new(self.config.setup_of(slot), start));
         self.drive(slot, |it, now| it.tick(now))
     }
 
@@ -561,6 +563,7 @@ impl World {
         let (complete, refused, rejected) = it.exchanges();
         let report = &mut self.report;
         report.steps += it.steps;
+        report.largest_batch.observe(it.largest_batch);
         report.discarded += it.stages.discarded;
         report.loans += control.granted;
         report.refused += control.refused;

@@ -32,8 +32,8 @@ impl ExpertGroups {
     pub const MAX: usize = 64;
 }
 
-/// The gated activation that combines the gate and up projections.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The activation between the projections of a feed-forward block. Most combine a gate and an up projection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum Gating {
     /// `silu(gate) · up`.
     #[default]
@@ -42,6 +42,22 @@ pub enum Gating {
     Gelu,
     /// `gate · sigmoid(1.702 · gate) · (up + 1)`, with the gate clamped to at most 7 and up to ±7.
     Clamped,
+    /// `max(up, 0)²`, without a gate.
+    SquaredRelu,
+    /// xIELU (arXiv 2411.13010), without a gate: `beta · up`, plus `positive · up²` above 0 and
+    /// `negative · (exp(min(up, eps)) − 1 − up)` otherwise.
+    Xielu { positive: f32, negative: f32, beta: f32, eps: f32 },
+}
+
+impl Gating {
+    pub fn has_gate(self) -> bool {
+        matches!(self, Self::Silu | Self::Gelu | Self::Clamped)
+    }
+
+    /// The number of inputs for each output.
+    pub fn inputs(self) -> usize {
+        1 + usize::from(self.has_gate())
+    }
 }
 
 /// The weights of an MoE layer.
@@ -63,7 +79,7 @@ pub struct Experts<M, V> {
 
 /// The feed-forward weights of one expert.
 pub struct Expert<M, V> {
-    /// The gate projection stacked on the up projection.
+    /// The gate projection, if there is one, stacked on the up projection.
     pub gate_up: M,
     pub gate_up_bias: Option<V>,
     pub down: M,

@@ -104,7 +104,7 @@ pub trait LayerKernels: Storage {
         self.rms_norm(out, rows, norm, normed);
     }
 
-    /// Gated activation (SwiGLU, GeGLU): the gate is the first half of `gate_up[r]`, the up projection the second.
+    /// Applies an activation. If it has a gate, that is the first half of `gate_up[r]`, and the up projection the second.
     fn glu(&mut self, gate_up: &Self::Buffer, rows: usize, gating: Gating, out: &mut Self::Buffer);
 
     /// `out[r] = gelu(gate[r]) · up[r][part]`, where a row of `up` consists of slices as wide as `gate`.

@@ -2,13 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttentionShape, KvLayer, Storage};
+use super::{AttentionShape, KvLayer, Norm, Storage};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
 use crate::kv::step::TokenPart;
 
-/// RMSNorm weights for each head of Q and K (QK-norm) and optionally V, `[head_dim]` each. If `q` is as long as all query
-/// heads together, `q` and `k` each normalize all their heads as one vector.
+/// RMSNorm weights for each head of Q and K (QK-norm) and optionally V, `[head_dim]` each.
 #[derive(Debug)]
 pub struct HeadNorms<'a, V> {
     pub q: &'a V,
@@ -99,13 +98,23 @@ pub struct LatentBuffers<'a, B> {
     pub values: &'a mut B,
 }
 
-/// The sizes of a gated delta net (arXiv 2412.06464).
+/// How a recurrent layer updates its state; see [`DeltaNet`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum UpdateRule {
+    /// The gated delta rule (arXiv 2412.06464).
+    Delta,
+    /// Mamba-2 (arXiv 2405.21060), whose C, B and x are the queries, keys and values, and whose groups are the key heads.
+    Mamba2,
+}
+
+/// The sizes of a gated delta net or of a Mamba-2 layer.
 ///
 /// A sequence's state is an array of f32. Each layer has [`state_len`](Self::state_len) of them: a matrix
 /// `[key_dim, value_dim]` per value head, then the convolution's last inputs, `[taps − 1, padded channels]`, oldest first.
 /// The array fills the pool layers of the state's first block, then its second block, and so on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeltaShape {
+    pub rule: UpdateRule,
     /// Query and key heads; divides `value_heads`.
     pub key_heads: usize,
     pub value_heads: usize,
@@ -136,6 +145,22 @@ impl DeltaShape {
         2 * self.key_width() + self.value_width()
     }
 
+    /// Elements of [`DeltaBuffers::gates`].
+    pub const fn gates(&self) -> usize {
+        match self.rule {
+            UpdateRule::Delta => 2 * self.value_heads,
+            UpdateRule::Mamba2 => self.value_heads,
+        }
+    }
+
+    /// Elements of [`DeltaNet::norm`].
+    pub const fn norm_len(&self) -> usize {
+        match self.rule {
+            UpdateRule::Delta => self.value_dim,
+            UpdateRule::Mamba2 => self.value_width(),
+        }
+    }
+
     /// The stride of the convolution's inputs in the state.
     pub const fn padded_channels(&self) -> usize {
         self.channels().next_multiple_of(self.value_dim)
@@ -160,15 +185,21 @@ impl DeltaShape {
 /// After the convolution and SiLU, `q` and `k` are scaled to unit length, and `q` by `key_dim^-½`. Each token then
 /// updates a head's matrix: `S ← α S`, `S ← S + β k (v − Sᵀ k)ᵀ`, with `α = exp(rate · softplus(a + time_bias))` and
 /// `β = sigmoid(b)`. The output is `rms_norm(Sᵀ q) · silu(z)`.
+///
+/// Mamba-2 is the same without the scaling and without the correction `Sᵀ k`, and with `β = softplus(a + time_bias)`. Its
+/// output is `rms_norm((Sᵀ q + skip · v) · silu(z))`, where the norm spans the value heads of a key head.
 pub struct DeltaNet<V> {
     pub shape: DeltaShape,
     /// `[taps, channels]`; the last tap applies to the current token.
     pub conv: V,
+    /// `[channels]`.
+    pub conv_bias: Option<V>,
+    /// `[value_heads]`; Mamba-2 has it, and the delta rule does not.
+    pub skip: Option<V>,
     /// `[value_heads]`, negative.
     pub rate: V,
     /// `[value_heads]`.
     pub time_bias: V,
-    /// `[value_dim]`.
     pub norm: V,
     pub eps: f32,
 }
@@ -191,7 +222,7 @@ pub struct StateLayer {
 pub struct DeltaBuffers<'a, B> {
     /// `[channels + value_width]`: all heads of `q`, then of `k`, `v` and `z`.
     pub qkvz: &'a mut B,
-    /// f32, at least `[2 · value_heads]`: all `b`, then all `a`.
+    /// f32: `b` of all value heads, unless the rule has none, and then `a`.
     pub gates: &'a mut B,
     /// Scratch space, `[channels]`.
     pub convolved: &'a mut B,
@@ -200,6 +231,27 @@ pub struct DeltaBuffers<'a, B> {
 }
 
 pub trait MixerKernels: Storage {
+    /// Sets `out`, f32 `[2]`, to `factor` times the mean squares of a fused QKV row's queries and of its keys.
+    fn qk_mean_squares(
+        &mut self,
+        shape: &AttentionShape,
+        qkv: &Self::Buffer,
+        rows: usize,
+        factor: f32,
+        out: &mut Self::Buffer,
+    );
+
+    /// Normalizes all query heads of a fused QKV row as one vector, and likewise all key heads. If other ranks have some
+    /// of the heads, `mean_squares` has the [mean squares](Self::qk_mean_squares) of all.
+    fn qk_norm(
+        &mut self,
+        shape: &AttentionShape,
+        rows: usize,
+        norms: [Norm<'_, Self::Vector>; 2],
+        mean_squares: Option<&Self::Buffer>,
+        qkv: &mut Self::Buffer,
+    );
+
     /// On the step's fused QKV rows: applies `norms`, applies the step's RoPE with index `rope` to Q and K and its query
     /// scaling to Q, in place, and appends each row's K and V to `layer` of `pool`. If `shape` has no KV heads, only the
     /// queries are processed.
@@ -286,7 +338,7 @@ pub trait MixerKernels: Storage {
         self.project_values(latent, o, rows, values);
     }
 
-    /// A gated delta net between its projections: the causal convolution, the recurrence over each sequence's rows, and
+    /// A [`DeltaNet`] between its projections: the causal convolution, the recurrence over each sequence's rows, and
     /// the gated norm. Advances the sequences' states in `pool`; see [`GroupInput`](crate::kv::step::GroupInput).
     fn gated_delta(
         &mut self,

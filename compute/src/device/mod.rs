@@ -6,6 +6,7 @@
 //! | [`Steps`] | the start and end of a forward pass |
 //! | [`LayerKernels`] | the kernels that treat each row by itself: linear layers, norms, experts |
 //! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
+//! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
 //! | [`ImageKernels`] | the kernels that only images need |
 //! | [`Exchange`] | queries to creditors, and their partials |
 //! | [`Sampling`] | the next tokens |
@@ -34,6 +35,7 @@ mod mixers;
 pub mod nvtx;
 mod positions;
 mod sampling;
+mod sparse;
 mod steps;
 mod storage;
 pub mod tensor;
@@ -48,10 +50,11 @@ pub use images::{Gelu, ImageKernels};
 pub use layers::{LayerKernels, Norm};
 pub use mixers::{
     DeltaBuffers, DeltaNet, DeltaShape, HeadNorms, Latent, LatentBuffers, LatentOf, LatentShape, MixerKernels,
-    StateLayer,
+    StateLayer, UpdateRule,
 };
 pub use positions::{PositionEncoding, QueryScaling, Rope};
 pub use sampling::{Logprobs, SampleRequest, SampledToken, Sampling};
+pub use sparse::{INDEX_GROUP, IndexShape, SparseKernels, selected_positions};
 pub use steps::{Pass, StepTime, Steps};
 pub use storage::Storage;
 
@@ -92,11 +95,11 @@ impl From<MemoryError> for DeviceError {
 pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
-pub trait Device: Steps + LayerKernels + MixerKernels + ImageKernels + Exchange + Sampling {}
+pub trait Device: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + Exchange + Sampling {}
 
-impl<D: Steps + LayerKernels + MixerKernels + ImageKernels + Exchange + Sampling> Device for D {}
+impl<D: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + Exchange + Sampling> Device for D {}
 
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
-    pub use super::{Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, Steps, Storage};
+    pub use super::{Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels, Steps, Storage};
 }

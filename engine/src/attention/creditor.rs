@@ -25,7 +25,7 @@ use super::slots::SlotWriter;
 use super::stats::monotonic_ns;
 use crate::control::rmanager::LentPool;
 use crate::device::mailbox::{HEADER, Mailbox};
-use crate::device::{self, HeldStep, HolderKernel, SlotBody};
+use crate::device::{self, DeviceError, HeldStep, HolderKernel, SlotBody};
 use crate::event::OwnedEvent;
 use crate::kv::exchange::SLOTS;
 use crate::kv::pool::KvPool;
@@ -60,7 +60,7 @@ struct Link {
     writer: SlotWriter,
     /// Opens the debtor's inbox.
     partial_key: RemoteKey,
-    /// Identifies the current plan to the kernel, which uploads a plan's block list once for all layers.
+    /// Identifies the current plan or selection to the kernel, which uploads its block list once for all its layers.
     plan_id: u64,
     /// Receives the debtor's KV if the pool is on a GPU.
     ring: Option<Ring>,
@@ -237,7 +237,7 @@ impl Creditor {
 }
 
 /// MicroAttention: attends to the plan's rBlocks with the queries in `slot`, and leaves the partial in the same slot of
-/// the outbox. Returns the size of the reply in bytes.
+/// the outbox; or copies the selected keys there, if the debtor asks for that. Returns the size of the reply in bytes.
 fn attend(
     kernel: &mut dyn HolderKernel,
     query: Query<'_, Link>,
@@ -245,7 +245,17 @@ fn attend(
     header: &SlotHeader,
 ) -> device::Result<usize> {
     let Query { link: Link { inbox, outbox, writer, plan_id, .. }, pool, plan, layer } = query;
-    let step = HeldStep { id: *plan_id, seqs: &plan.seqs, runs: &plan.runs };
+    let (seqs, runs) = plan.attended();
+    if header.gathers {
+        let len = HEADER + runs.len() * pool.shape().layer_bytes();
+        if len > outbox.geometry().stride() || writer.row_buffer().is_some() || header.peer_mapped {
+            return Err(DeviceError::Unsupported("the selected keys do not fit the lane's mailbox".into()));
+        }
+        let (tokens, at) = (runs.iter().map(|run| run.block), outbox.geometry().offset(slot) + HEADER);
+        pool.gather(layer.kv, tokens, outbox.memory(), at).map_err(|error| DeviceError::System(error.to_string()))?;
+        return Ok(len);
+    }
+    let step = HeldStep { id: *plan_id, seqs, runs };
     let layout = inbox.geometry().row_layout(layer.heads.head_dim);
     let len = layout.partial_bytes(plan.rows);
     if let Some(buffer) = writer.row_buffer() {
@@ -291,8 +301,9 @@ impl CreditorStats {
         self.rows.fetch_add(plan.rows as u64, Relaxed);
         self.attention_ns.fetch_add(ns, Relaxed);
         // Prefill is bound by arithmetic, so only queries with one row per sequence measure the time to read a key.
-        if plan.rows == plan.seqs.len() && !plan.runs.is_empty() {
-            self.keys.fetch_add(plan.runs.iter().map(|run| u64::from(run.tokens)).sum(), Relaxed);
+        let (_, runs) = plan.attended();
+        if plan.rows == plan.seqs.len() && !runs.is_empty() && !header.gathers {
+            self.keys.fetch_add(runs.iter().map(|run| u64::from(run.tokens)).sum(), Relaxed);
             self.keys_ns.fetch_add(ns * layers as u64, Relaxed);
         }
     }

@@ -9,6 +9,7 @@
 mod connect;
 mod graph;
 mod source;
+mod sparse;
 mod writes;
 
 use std::sync::Arc;
@@ -19,14 +20,17 @@ use distkv_fabric::{Notify, RegionId, Transport};
 pub use self::connect::DebtorConfig;
 use self::connect::PeerMapping;
 use self::graph::Launch;
+use self::sparse::Sparse;
+pub use self::sparse::SparseConfig;
 use self::writes::Writes;
 use super::fallback::Fallback;
 use super::slots::SlotWriter;
 use super::stats::{ExchangeStats, Stage, monotonic_ns};
-use crate::device::mailbox::LanePort;
+use crate::device::mailbox::{HEADER, LanePort};
 use crate::device::{self, Device, LaneRows};
 use crate::event::OwnedEvent;
 use crate::kv::exchange::SLOTS;
+use crate::kv::gathering::GatherChoice;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 use crate::lane::debtor::{self, BlockMove, RemotePart};
@@ -48,6 +52,7 @@ pub struct Debtor {
     /// The origin of the clock that `lanes` uses.
     start: Instant,
     writes: Writes,
+    sparse: Sparse,
     /// Set from the launch of a step on a GPU until [`finish`](Self::finish).
     launch: Option<Launch>,
     /// The creditors from which this instance held leases when the step began.
@@ -72,6 +77,9 @@ pub struct Link {
     is_registered_with_device: bool,
     /// The number of layers whose queries the host has sent. It trails the GPU's count in `port`.
     relayed: u32,
+    /// How long the last reply took.
+    round_trip_ns: u64,
+    gather_choice: GatherChoice,
     mapping: PeerMapping,
     /// The address of the creditor's staging ring, if this GPU has mapped it.
     mapped_ring: Option<u64>,
@@ -90,6 +98,10 @@ impl<D: Device> LayerHook<D> for Debtor {
         Ok(self.remote_rows())
     }
 
+    fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
+        self.distribute_selection(device, selection, rows);
+    }
+
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
         // Copy the rows that each creditor needs into the outbox of its lane.
         for (creditor, _) in self.lanes.queried() {
@@ -100,6 +112,7 @@ impl<D: Device> LayerHook<D> for Debtor {
             return;
         }
         self.send_plans(false);
+        self.choose_gathers();
         if D::IS_ASYNC {
             self.write_marked_layer();
             self.post_queries_when_ready(layer, device);
@@ -115,6 +128,7 @@ impl<D: Device> LayerHook<D> for Debtor {
         if is_running {
             self.mark_layer(layer);
             has_waited = self.await_partials();
+            self.attend_gathered(layer);
         }
         let (arrived, mut has_merged) = (Instant::now(), false);
         // A lost creditor is no longer among these. The scheduler discards the rows that needed its keys.
@@ -151,7 +165,8 @@ impl Debtor {
             rows: lane.rows(),
             peer_mapped: lane.is_peer_mapped(),
             // Only the creditor's GPU opens the gates of a mapped inbox, so a graph can wait there only in a direct step.
-            is_eager: lane.is_peer_mapped() && !lane.is_direct(),
+            // With sparse attention, the host decides in each layer whom to ask.
+            is_eager: lane.is_peer_mapped() && !lane.is_direct() || lane.is_sparse(),
         });
         rows.collect()
     }
@@ -172,7 +187,8 @@ impl Debtor {
             let Post { link, key, slot, header } = lane.post(layer as u32, posted_ns);
             link.relayed = link.relayed.wrapping_add(1);
             let (transport, outbox) = (&mut *self.transports[link.transport], &*link.port.outbox);
-            let len = outbox.geometry().row_layout(head_dim).query_bytes(header.rows as usize);
+            let query_bytes = outbox.geometry().row_layout(head_dim).query_bytes(header.rows as usize);
+            let len = if header.gathers { HEADER } else { query_bytes };
             let written = link.writer.write(transport, (outbox, key), (SlotNotify::Query(slot), &header, len));
             failed.extend(written.err().map(|error| (creditor, LaneError::io(error))));
             self.stats.record(Stage::Post, monotonic_ns() - posted_ns);
@@ -266,6 +282,7 @@ impl Debtor {
         if !lane.is_peer_mapped() {
             lane.link.port.words.open(header.layer as usize);
         }
+        lane.link.round_trip_ns = arrived_ns.saturating_sub(posted_ns);
         self.stats.record_round_trip(posted_ns, &header, arrived_ns, lane.same_host());
     }
 

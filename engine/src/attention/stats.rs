@@ -58,6 +58,7 @@ impl Stage {
 pub struct ExchangeStats {
     stages: Mutex<[Histogram<u64>; Stage::ALL.len()]>,
     rejected: AtomicU64,
+    gathers: AtomicU64,
     /// The transports to each creditor, and the one that its lane uses.
     pub paths: PathTable,
 }
@@ -71,6 +72,7 @@ impl Default for ExchangeStats {
         Self {
             stages: Mutex::new(std::array::from_fn(|_| empty())),
             rejected: AtomicU64::new(0),
+            gathers: AtomicU64::new(0),
             paths: PathTable::default(),
         }
     }
@@ -101,6 +103,15 @@ impl ExchangeStats {
     /// The number of partials so far that were late, unexpected or malformed.
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
+    }
+
+    pub fn record_gather(&self) {
+        self.gathers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of exchanges so far in which a creditor returned selected keys instead of a partial.
+    pub fn gathers(&self) -> u64 {
+        self.gathers.load(Ordering::Relaxed)
     }
 
     /// A copy of the histograms, in [`Stage::ALL`]'s order.

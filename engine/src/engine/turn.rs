@@ -119,6 +119,10 @@ impl<D: Device> LayerHook<D> for TurnHook<'_> {
         self.debtor.begin(device)
     }
 
+    fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
+        self.debtor.keys_selected(device, selection, rows);
+    }
+
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
         self.debtor.queries_ready(layer, device, qkv);
         if self.by_layer {

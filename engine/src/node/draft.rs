@@ -11,6 +11,9 @@ pub(super) fn load<D: EngineDevice>(pin: bool, model: &mut ModelParts) -> Result
     let Some(mut draft) = model.draft.take() else { return Ok(None) };
     draft.config.extras.keeps_all_kv = !draft.config.windows.is_empty();
     let (shape, rows) = (draft.kv_shape(), draft.schedule.max_rows.max(DRAFT_SEQUENCES));
+    if draft.config.index_shape().is_some() {
+        return Err(DeviceError::Unsupported("a draft model with sparse attention".into()).into());
+    }
     if draft.config.layer_groups().local(&shape).count() > 0 {
         let problem = "a draft model with recurrent state, because rejected tokens cannot be taken out of it";
         return Err(DeviceError::Unsupported(problem.into()).into());

@@ -218,7 +218,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             group.serve_blocks(pool.clone())?;
         }
         let (leases, (instance, _)) = (group.follow_leases()?, exchange_addresses(&group, addresses)?);
-        let debtor = debtor_config(config, (device, transformer), instance, leases.leases.clone())?;
+        let debtor = debtor_config(config, (device, transformer, &model), instance, leases.leases.clone())?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, Arc::default())?;
         Ok((loaded, debtor, leases))
     };

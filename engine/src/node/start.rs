@@ -16,7 +16,7 @@ use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
 use super::identity::{derive, fingerprint, new_instance};
 use super::sockets::Sockets;
 use super::transports::{FabricChoice, Ports, Transports, security};
-use crate::attention::debtor::{Debtor, DebtorConfig};
+use crate::attention::debtor::{Debtor, DebtorConfig, SparseConfig};
 use crate::attention::stats::ExchangeStats;
 use crate::control::controller::ConfigError;
 use crate::control::cost::Sizes;
@@ -26,7 +26,7 @@ use crate::control::row::{RankLayout, Tier};
 use crate::control::seal::KEY_BYTES;
 use crate::device::cpu::{CpuDevice, Math};
 use crate::device::cuda::{CudaDevice, Features, LendingOptions};
-use crate::device::{DeviceError, nvtx};
+use crate::device::{DeviceError, IndexShape, nvtx};
 use crate::engine::speculation::{Drafter, SpeculationConfig};
 use crate::engine::{Engine, EngineConfig, ImageParts, LogitTap, Parts};
 use crate::kv::groups::LocalGroups;
@@ -373,8 +373,11 @@ impl ModelParts {
     /// image that is computed in one step.
     pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
         let given = self.kv_bytes?;
-        let image = self.image_step_tokens().map_or(0, |tokens| groups.pool_blocks(shape.blocks_for(tokens) + 1, 0));
-        let local = groups.min_blocks(shape.blocks_for(self.max_model_len + 1), self.block_tokens);
+        let image =
+            self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(shape.blocks_for(tokens) + 1, 0));
+        // Index keys grow with the context, so a small pool only limits its length.
+        let longest = if matches!(groups, LocalGroups::Index { .. }) { 0 } else { self.max_model_len + 1 };
+        let local = groups.min_blocks(shape.blocks_for(longest), self.block_tokens);
         let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
         if local + image == 0 || given >= minimum {
             return Some(given);
@@ -495,12 +498,13 @@ impl Node {
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
         }
-        assembly.config.shape = Some(shape);
+        let top_k = transformer.config().index_shape().map(|index| index.top_k);
+        (assembly.config.shape, assembly.config.top_k) = (Some(shape), top_k);
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
         let exchange = Arc::new(ExchangeStats::default());
-        let debtor = debtor_config(config, (&device, &transformer), instance, assembly.link.leases.clone())?;
+        let debtor = debtor_config(config, (&device, &transformer, &model), instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;
         let debtor = Debtor::new(DebtorConfig { part, ..debtor }, pool.clone(), transports, exchange.clone())?;
         // The cache pins its memory last, because it can do without.
@@ -519,7 +523,7 @@ impl Node {
         };
         let describe = device.describe();
         let holders = assembly.creditors.iter().map(|_| device.holder(config)).collect::<Result<_, _>>()?;
-        let sizes = Sizes::of(&shape, &transformer.config().layer_attention(0).heads);
+        let sizes = Sizes { top_k, ..Sizes::of(&shape, &transformer.config().layer_attention(0).heads) };
         let vision = images.as_ref().map(|images| images.vision.clone());
         let parts = Parts {
             device,
@@ -565,10 +569,16 @@ pub(super) fn spin<D: EngineDevice>(config: &NodeConfig) -> Duration {
 
 pub(super) fn debtor_config<D: EngineDevice>(
     config: &NodeConfig,
-    (device, model): (&D, &Transformer<D>),
+    (device, model, parts): (&D, &Transformer<D>, &ModelParts),
     instance: InstanceId,
     leases: Leases,
-) -> Result<DebtorConfig, DeviceError> {
+) -> Result<DebtorConfig, NodeError> {
+    // A CPU is no faster than the creditor's. The choice depends on timing, and with it the order of sums.
+    let gathers = matches!(parts.device, DeviceName::Cuda(_)) && !parts.batch_invariant;
+    let sparse = |IndexShape { top_k, .. }| {
+        let gather_kernel = gathers.then(|| D::host_holder(config, parts, instance)).transpose();
+        gather_kernel.map(|gather_kernel| SparseConfig { top_k, gather_kernel })
+    };
     Ok(DebtorConfig {
         instance,
         part: None,
@@ -578,6 +588,7 @@ pub(super) fn debtor_config<D: EngineDevice>(
         exchanges_directly: device.exchanges_directly(),
         inboxes: device.inbox_allocator(),
         layer_copier: device.layer_copier()?,
+        sparse: model.config().index_shape().map(sparse).transpose()?,
         deadline: config.tuning.deadline,
         spin: spin::<D>(config),
         leases,

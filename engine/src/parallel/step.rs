@@ -6,7 +6,7 @@ use super::page_tables::{PageTables, Piece};
 use crate::codec::{Result, ensure};
 use crate::kv::groups::LocalGroups;
 use crate::kv::rblock::KvRun;
-use crate::kv::step::{AttnSeq, CHOSEN, GroupInput, RowSlot, StepImages, StepInput};
+use crate::kv::step::{AttnSeq, CHOSEN, GroupInput, NOT_STORED, RowSlot, StepImages, StepInput};
 
 /// What a follower can compute.
 #[derive(Clone, Copy, Debug)]
@@ -84,12 +84,20 @@ impl Step {
         ensure(is_ascending && logit_rows.iter().all(|row| (*row as usize) < rows), "logit rows are not in the step")?;
         let values = images.rows.len() * images.levels(limits.hidden).max(1) * limits.hidden;
         ensure(images.fits(rows) && images.embeddings.len() == values, "the images do not match the step")?;
-        let unpack =
-            |(index, packed): (_, PackedGroup)| group(tables.unpack(index, &packed.runs)?, packed, rows, limits);
+        let unpack = |(index, packed): (_, PackedGroup)| {
+            let is_index = index > 0 && matches!(limits.local_groups, LocalGroups::Index { .. });
+            group(tables.unpack(index, &packed.runs)?, packed, rows, is_index, limits)
+        };
         let groups = groups.into_iter().enumerate().map(unpack).collect::<Result<Vec<_>>>()?;
         if let LocalGroups::State(blocks) = limits.local_groups {
             let is_whole = |seq: &AttnSeq| [blocks, 2 * blocks].contains(&(seq.runs as usize));
             ensure(groups[1].seqs.iter().all(is_whole), "a recurrent state has the wrong size")?;
+        }
+        if let LocalGroups::Index { span } = limits.local_groups {
+            let blocks = |seq: &AttnSeq| {
+                (seq.position as usize + seq.rows as usize).div_ceil(span * limits.block_tokens as usize)
+            };
+            ensure(groups[1].seqs.iter().all(|seq| seq.runs as usize == blocks(seq)), "index blocks are missing")?;
         }
         Ok(Self { tokens, decoding, logit_rows, groups, images })
     }
@@ -111,7 +119,7 @@ impl Step {
     }
 }
 
-fn group(runs: Vec<KvRun>, packed: PackedGroup, rows: usize, limits: &Limits) -> Result<GroupInput> {
+fn group(runs: Vec<KvRun>, packed: PackedGroup, rows: usize, is_index: bool, limits: &Limits) -> Result<GroupInput> {
     let slot = |[position, block, offset]: [u32; 3]| RowSlot { position, block, offset };
     let seq = |[row, rows, position, run, runs]: [u32; 5]| AttnSeq { row, rows, position, run, runs };
     let slots: Vec<_> = packed.slots.into_iter().map(slot).collect();
@@ -120,7 +128,8 @@ fn group(runs: Vec<KvRun>, packed: PackedGroup, rows: usize, limits: &Limits) ->
     let is_in_pool = |block: u32, offset: u32, position: u32| {
         block < blocks && offset < block_tokens && (position as usize) < positions
     };
-    ensure(slots.iter().all(|slot| is_in_pool(slot.block, slot.offset, slot.position)), "a slot is outside the pool")?;
+    let block = |slot: &RowSlot| if is_index && slot.block == NOT_STORED { 0 } else { slot.block };
+    ensure(slots.iter().all(|slot| is_in_pool(block(slot), slot.offset, slot.position)), "a slot is outside the pool")?;
     let is_valid = |run: &KvRun| is_in_pool(run.block, run.tokens.wrapping_sub(1), run.position);
     ensure(runs.iter().all(is_valid), "a run is outside the pool")?;
     let mut next = 0;

@@ -63,7 +63,7 @@ pub(super) fn exclusion(feature: Feature, subject: &Subject, is_preferred: bool)
         F::SplitSteps | F::SharedPrompts | F::ReservedSms if subject.layout.ranks() > 1 => {
             "the instance has several ranks"
         }
-        F::SharedPrompts if has_local_groups => "the model has sliding windows or a recurrent state",
+        F::SharedPrompts if has_local_groups => "the model has sliding windows, a recurrent state or index keys",
         F::SharedPrompts if subject.batch_invariant => "--batch-invariant is set",
         _ => return None,
     })

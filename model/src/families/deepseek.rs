@@ -73,19 +73,7 @@ pub(super) const GLM4_MOE_LITE: Description = Description {
     gguf_names: &[],
     describe: |reader| {
         reader.require("partial_rotary_factor", 1)?;
-        let mut config = (V3.describe)(reader)?;
-        let is_dense = |kind: &Value| ["sparse", "dense"].iter().position(|name| kind == name).map(|index| index == 1);
-        if let Some((types, mixture)) =
-            reader.layer_flags("mlp_layer_types", is_dense)?.zip(config.model.mixture.as_mut())
-        {
-            mixture.dense_layers = types.iter().take_while(|is_dense| **is_dense).count();
-            if types[mixture.dense_layers..].contains(&true) {
-                return Err(reader
-                    .fields
-                    .error("mlp_layer_types", "a dense layer after a sparse one is not supported"));
-            }
-        }
-        Ok(config)
+        with_listed_mlps(reader)
     },
     ..V3
 };
@@ -110,7 +98,7 @@ pub(super) const MISTRAL4: Description = Description {
     ..V2
 };
 
-const KEYS: &[GgufKey] = &[
+pub(super) const KEYS: &[GgufKey] = &[
     ("q_lora_rank", "attention.q_lora_rank"),
     ("kv_lora_rank", "attention.kv_lora_rank"),
     ("qk_rope_head_dim", "rope.dimension_count"),
@@ -120,6 +108,20 @@ const KEYS: &[GgufKey] = &[
     ("", "attention.temperature_length"),
     ("", "rope.scaling.yarn_log_multiplier"),
 ];
+
+/// DeepSeek-V3's architecture, in which `mlp_layer_types` may say which layers are dense.
+pub(super) fn with_listed_mlps(reader: &Reader<'_>) -> Result<ParsedConfig> {
+    let mut config = (V3.describe)(reader)?;
+    let is_dense = |kind: &Value| ["sparse", "dense"].iter().position(|name| kind == name).map(|index| index == 1);
+    if let Some((types, mixture)) = reader.layer_flags("mlp_layer_types", is_dense)?.zip(config.model.mixture.as_mut())
+    {
+        mixture.dense_layers = types.iter().take_while(|is_dense| **is_dense).count();
+        if types[mixture.dense_layers..].contains(&true) {
+            return Err(reader.fields.error("mlp_layer_types", "a dense layer after a sparse one is not supported"));
+        }
+    }
+    Ok(config)
+}
 
 fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
     // In a file with split up-projections, `key_length` and `value_length` describe the absorbed form.
@@ -165,7 +167,11 @@ fn latent(reader: &Reader<'_>, mut mixture: Mixture) -> Result<ParsedConfig> {
         (reader.count("num_attention_heads", MAX_HEAD_DIM)?, reader.count("v_head_dim", MAX_HEAD_DIM)?);
     let shape = LatentShape { heads, rank, nope_dim, rope_dim, value_dim, scale: scale as f32 };
     let mut config = reader.decoder(shape.absorbed(), rotary)?;
-    config.model.mixers.fill(Mixer::Latent { shape, query_rank: reader.nullable("q_lora_rank", MAX_DIM)? });
+    config.model.mixers.fill(Mixer::Latent {
+        shape,
+        query_rank: reader.nullable("q_lora_rank", MAX_DIM)?,
+        sparse: None,
+    });
     if reader.is_gguf() {
         config.params.router_correction = has_correction(reader);
         config.params.split_kv_up = reader.is_set("attention.key_length_mla");

@@ -19,7 +19,7 @@ pub(super) const GEMMA4: Description = Description {
         ("rope_theta", 1e6),
         ("tie_word_embeddings", 1.0),
     ],
-    naming: Naming { shared_expert: "mlp", experts: ExpertTensors::Stacked("experts"), ..GEMMA3.naming },
+    naming: Naming { shared_expert: "mlp", experts: ExpertTensors::stacked("experts"), ..GEMMA3.naming },
     gguf_names: &["gemma4"],
     gguf_keys: &[WINDOW_KEY, KEYS],
     gguf_fields,

@@ -1,7 +1,9 @@
-//! Granite 3 and 4: Llama with multipliers. Granite 4's architecture also allows Mamba layers and experts.
+//! Granite 3 and 4: Llama with multipliers. Granite 4 H has Mamba-2 layers, no RoPE, and may have experts.
 
+use super::mamba::{FUSED_INPUTS, MambaFields};
 use super::*;
-use crate::fields::{Fields, show};
+use crate::config::Mixture;
+use crate::device::DeltaShape;
 
 const MULTIPLIERS: &[&str] = &["embedding_multiplier", "residual_multiplier", "attention_multiplier", "logits_scaling"];
 
@@ -11,12 +13,11 @@ const KEYS: &[GgufKey] = &[
     ("attention_multiplier", "attention.scale"),
     ("logits_scaling", "logit_scale"),
     ("shared_intermediate_size", "expert_shared_feed_forward_length"),
-    // No effect without Mamba layers.
-    ("", "ssm.conv_kernel"),
-    ("", "ssm.state_size"),
-    ("", "ssm.group_count"),
+    ("mamba_d_conv", "ssm.conv_kernel"),
+    ("mamba_d_state", "ssm.state_size"),
+    ("mamba_n_groups", "ssm.group_count"),
+    ("mamba_n_heads", "ssm.time_step_rank"),
     ("", "ssm.inner_size"),
-    ("", "ssm.time_step_rank"),
 ];
 
 pub(super) const GRANITE: Description = Description {
@@ -26,7 +27,10 @@ pub(super) const GRANITE: Description = Description {
     gguf_names: &["granite"],
     gguf_keys: &[KEYS],
     gguf_interleaves_rope: true,
-    describe: granite,
+    describe: |reader| {
+        reader.reject_windows()?;
+        granite(reader)
+    },
     ..BASE
 };
 
@@ -34,26 +38,33 @@ pub(super) const GRANITE4: Description = Description {
     family: Family::Granite4,
     names: &[("granitemoehybrid", "GraniteMoeHybridForCausalLM")],
     fields: &[MULTIPLIERS, HYBRID_FIELDS],
-    defaults: &[("intermediate_size", 11008.0)],
+    defaults: &[
+        ("intermediate_size", 11008.0),
+        ("num_local_experts", 8.0),
+        ("num_experts_per_tok", 2.0),
+        ("mamba_n_heads", 128.0),
+        ("mamba_n_groups", 1.0),
+        ("mamba_d_state", 256.0),
+        ("mamba_d_conv", 4.0),
+        ("mamba_expand", 2.0),
+        ("mamba_conv_bias", 1.0),
+    ],
     naming: Naming {
-        renamed: &[(P::Down, "shared_mlp.output_linear.weight")],
-        fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up])],
+        renamed: &[(P::Down, "shared_mlp.output_linear.weight"), (P::Router, "block_sparse_moe.router.layer.weight")],
+        fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up]), FUSED_INPUTS],
+        shared_expert: "mlp",
+        experts: ExpertTensors::Stacked("block_sparse_moe", ["input_linear.weight", "output_linear.weight"]),
+        modules: &[("linear_attn", "mamba")],
         ..Naming::LLAMA
     },
+    gguf_names: &["granite", "granitehybrid"],
     gguf_matches: |reader| reader.is_set("shared_intermediate_size"),
-    describe: |reader| {
-        if !reader.is_gguf() {
-            reject_hybrids(reader.fields)?;
-        }
-        let mut config = granite(reader)?;
-        config.model.ffn = reader.fields.count("shared_intermediate_size", MAX_DIM)?.unwrap_or(1024);
-        Ok(config)
-    },
+    gguf_fields,
+    describe: granite4,
     ..GRANITE
 };
 
 fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
-    reader.reject_windows()?;
     let (mut config, factor) = (reader.llama()?, |name| reader.positive(name, 1.0));
     let (embedding, residual) = (factor("embedding_multiplier")?, factor("residual_multiplier")?);
     config.model.extras.logit_scale = (1.0 / factor("logits_scaling")?) as f32;
@@ -70,7 +81,6 @@ fn granite(reader: &Reader<'_>) -> Result<ParsedConfig> {
 const HYBRID_FIELDS: &[&str] = &[
     "shared_intermediate_size",
     "num_local_experts",
-    // No effect without experts and Mamba layers.
     "num_experts_per_tok",
     "mamba_chunk_size",
     "mamba_conv_bias",
@@ -83,31 +93,73 @@ const HYBRID_FIELDS: &[&str] = &[
     "mamba_proj_bias",
 ];
 
-/// Rejects the variants that cannot run.
-fn reject_hybrids(fields: &Fields<'_>) -> Result<()> {
-    let unsupported = |name: &str, what: &str, why: &str| {
-        Err(fields.error(name, format!("unsupported: Granite 4 {what}, because {why}")))
+const MAMBA: MambaFields = MambaFields {
+    heads: "mamba_n_heads",
+    groups: "mamba_n_groups",
+    state: "mamba_d_state",
+    taps: "mamba_d_conv",
+    conv_bias: "mamba_conv_bias",
+};
+
+/// The field with a flag for each layer of a GGUF file, which is true for Mamba-2.
+const RECURRENT: &str = "recurrent_layers";
+
+fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
+    if reader.fields.string("model_type")? == Some("granite") {
+        return Ok(json!({RECURRENT: vec![false; reader.layers()?], "position_embedding_type": "rope"}));
+    }
+    let (kv_heads, attends) = reader.gguf_by_block("attention.head_count_kv")?;
+    // The converter uses this key to say whether there is RoPE.
+    let has_rope = reader.fields.bool("rope.scaling.finetuned")?.unwrap_or(true);
+    Ok(json!({
+        RECURRENT: attends.iter().map(|attends| !attends).collect::<Vec<_>>(),
+        "num_key_value_heads": kv_heads,
+        "position_embedding_type": if has_rope { "rope" } else { "nope" },
+    }))
+}
+
+fn granite4(reader: &Reader<'_>) -> Result<ParsedConfig> {
+    reader.require("normalization_function", "rmsnorm")?;
+    reader.require("sliding_window", Value::Null)?;
+    let is_mamba = |kind: &Value| match kind.as_str()? {
+        "mamba" | "linear_attention" => Some(true),
+        kind => ["attention", "full_attention"].contains(&kind).then_some(false),
     };
     // Without `layer_types`, transformers makes every layer a Mamba layer.
-    let is_mamba = |kind: &Value| kind == "mamba" || kind == "linear_attention";
-    if fields.raw("layer_types").is_none_or(|types| types.as_array().is_some_and(|types| types.iter().any(is_mamba))) {
-        return unsupported(
-            "layer_types",
-            "with Mamba layers",
-            "the only recurrent layer implemented is the gated delta net",
-        );
+    let recurrent = reader.layer_flags(if reader.is_gguf() { RECURRENT } else { "layer_types" }, is_mamba)?;
+    let Some(recurrent) = recurrent.filter(|recurrent| recurrent.contains(&false)) else {
+        return Err(reader.fields.error("layer_types", "a model without attention layers is not supported"));
+    };
+    let mut config = granite(reader)?;
+    let model = &mut config.model;
+    model.ffn = reader.fields.count("shared_intermediate_size", MAX_DIM)?.unwrap_or(1024);
+    if reader.count_or_zero("num_local_experts", MAX_DIM)? > 0 {
+        let mixture = reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?;
+        model.mixture = Some(Mixture { shared: model.ffn, ..mixture });
     }
-    // An absent field means 8 experts.
-    if fields.number("num_local_experts")? != Some(0.0) {
-        return unsupported("num_local_experts", "with experts", "only its dense MLP is implemented; expected 0");
+    let rope = reader.fields.string("position_embedding_type")? == Some("rope");
+    model.mixers.fill(Mixer::Attention(AttentionKind { rope, ..AttentionKind::PLAIN }));
+    if recurrent.contains(&true) {
+        // With more groups, transformers and the model's own kernels normalize the output differently.
+        reader.require("mamba_n_groups", 1)?;
+        // The residual stream is kept divided by the multiplier, but this layer's own norm does not read it.
+        model.extras.recurrent_norm_eps = Some(reader.positive("rms_norm_eps", 1e-6)? as f32);
+        let hidden = model.hidden;
+        reader.add_mamba_layers(&mut config, &recurrent, &MAMBA, |heads| mamba_head_dim(reader, hidden, heads))?;
     }
-    if fields.string("position_embedding_type")? != Some("rope") {
-        return unsupported("position_embedding_type", "without RoPE", "only its variant with RoPE is implemented");
+    Ok(config)
+}
+
+fn mamba_head_dim(reader: &Reader<'_>, hidden: usize, heads: usize) -> Result<usize> {
+    let width = reader.count("mamba_expand", MAX_HEAD_DIM)? * hidden;
+    if !width.is_multiple_of(heads) || width / heads > DeltaShape::MAX_DIM {
+        let problem = format!("{width} channels do not form {heads} heads of up to {}", DeltaShape::MAX_DIM);
+        return Err(reader.fields.error("mamba_n_heads", problem));
     }
-    if let Some(norm) = fields.raw("normalization_function").filter(|norm| *norm != "rmsnorm") {
-        return unsupported("normalization_function", &format!("with {}", show(norm)), "only RMSNorm is implemented");
+    if reader.fields.raw("mamba_d_head").is_some_and(|size| size != "auto") {
+        reader.require("mamba_d_head", width / heads)?;
     }
-    Ok(())
+    Ok(width / heads)
 }
 
 #[cfg(test)]
@@ -131,23 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn hybrid_variants_are_refused_with_the_reason() {
-        for (field, value, what) in [
-            ("layer_types", json!(["attention", "mamba"]), "with Mamba layers"),
-            ("layer_types", json!(["linear_attention", "full_attention"]), "with Mamba layers"),
-            ("layer_types", Value::Null, "with Mamba layers"),
-            ("num_local_experts", json!(64), "with experts"),
-            ("num_local_experts", Value::Null, "with experts"),
-            ("position_embedding_type", json!("nope"), "without RoPE"),
-            ("normalization_function", json!("layernorm"), "with \"layernorm\""),
+    fn unsupported_variants_are_refused_by_field() {
+        for (field, value) in [
+            ("layer_types", json!(["mamba", "mamba"])),
+            ("layer_types", Value::Null),
+            ("mamba_n_groups", json!(2)),
+            ("mamba_n_heads", json!(3)),
+            ("mamba_d_head", json!(8)),
+            ("normalization_function", json!("layernorm")),
         ] {
             let mut config = dense();
+            (config["layer_types"], config["mamba_n_heads"]) = (json!(["mamba", "attention"]), json!(8));
+            parse(&config, None).unwrap();
             config[field] = value;
             let error = parse(&config, None).unwrap_err().to_string();
-            assert!(
-                error.contains(field) && error.contains(&format!("unsupported: Granite 4 {what}, because ")),
-                "{error}"
-            );
+            assert!(error.contains(field), "{error}");
         }
     }
 }

@@ -4,15 +4,18 @@
 //! A family is described once, in terms of the fields of Hugging Face's `config.json`. For GGUF it only says which keys
 //! hold those fields, and derives the fields that have no key.
 
+mod apertus;
 mod deepseek;
 mod gemma3;
 mod gemma4;
 mod glm;
 mod gpt_oss;
 mod granite;
+mod mamba;
 mod minimax;
 mod mistral;
 mod moe;
+mod nemotron;
 mod olmo;
 mod phi3;
 mod qwen;
@@ -20,6 +23,7 @@ mod qwen3_5;
 mod reader;
 mod rope;
 mod smollm3;
+mod sparse;
 
 use serde_json::{Value, json};
 
@@ -31,6 +35,7 @@ use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{ExpertTensors, Naming};
 use crate::weights::LayerParam as P;
+pub(crate) use mamba::MAMBA_INPUTS;
 pub(crate) use reader::Reader;
 use rope::{MULTIMODAL_ROPE_FIELDS, QUERY_SCALING_FIELDS};
 
@@ -65,6 +70,8 @@ pub(crate) struct Description {
     pub rope_fields: &'static [&'static str],
     /// `rope_parameters` has an entry for each layer type.
     pub rope_by_layer_type: bool,
+    /// The entries of `layer_types` for a layer that sees the whole context.
+    pub full_attention: &'static [&'static str],
     /// What transformers assumes for absent fields; 1 is true. These defaults do not apply to GGUF.
     pub defaults: &'static [(&'static str, f64)],
     /// The default token ids of `config.json`.
@@ -112,6 +119,7 @@ const BASE: Description = Description {
     fields: &[],
     rope_fields: &[],
     rope_by_layer_type: false,
+    full_attention: &["full_attention", "attention"],
     defaults: &[("mlp_bias", 0.0)],
     bos: Some(1),
     eos: &[2],
@@ -144,6 +152,8 @@ pub(crate) static ALL: &[Description] = &[
     deepseek::V3,
     deepseek::GLM4_MOE_LITE,
     deepseek::MISTRAL4,
+    sparse::DEEPSEEK_V32,
+    sparse::GLM_MOE_DSA,
     phi3::PHI3,
     granite::GRANITE,
     granite::GRANITE4,
@@ -156,4 +166,6 @@ pub(crate) static ALL: &[Description] = &[
     olmo::OLMO2,
     olmo::OLMO3,
     smollm3::SMOLLM3,
+    apertus::APERTUS,
+    nemotron::NEMOTRON_H,
 ];

@@ -53,7 +53,16 @@ impl Reader<'_> {
             if self.fields.has("moe_intermediate_size") { "moe_intermediate_size" } else { "intermediate_size" };
         let ffn = self.count(if self.is_gguf() { gguf_ffn } else { ffn }, MAX_DIM)?;
         let routing = Routing { chosen, logistic: false, normalised: true, scale: 1.0, groups: None };
-        Ok(Mixture { experts, ffn, routing, gating: Gating::Silu, dense_layers: 0, shared: 0, parallel: false })
+        Ok(Mixture {
+            experts,
+            ffn,
+            routing,
+            gating: Gating::Silu,
+            dense_layers: 0,
+            shared: 0,
+            parallel: false,
+            latent: None,
+        })
     }
 
     pub fn qwen_experts(&self) -> Result<Mixture> {

@@ -1,7 +1,7 @@
 //! Qwen3-Next, Qwen3.5 and Qwen3.6: gated delta nets between gated attention layers.
 
 use super::*;
-use crate::device::DeltaShape;
+use crate::device::{DeltaShape, UpdateRule};
 
 pub(super) const QWEN3_5: Description = Description {
     family: Family::Qwen35,
@@ -75,12 +75,7 @@ const KEYS: &[GgufKey] = &[
 
 fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
     let heads = reader.count("linear_num_value_heads", MAX_HEAD_DIM)?;
-    let width = reader.count("ssm.inner_size", heads * DeltaShape::MAX_DIM)?;
-    if !width.is_multiple_of(heads) {
-        let problem = format!("{width} is not a multiple of ssm.time_step_rank ({heads})");
-        return Err(reader.fields.error("ssm.inner_size", problem));
-    }
-    Ok(json!({"linear_value_head_dim": width / heads}))
+    Ok(json!({"linear_value_head_dim": reader.gguf_value_dim(heads)?}))
 }
 
 fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
@@ -110,6 +105,7 @@ fn hybrid(reader: &Reader<'_>) -> Result<ParsedConfig> {
 
 fn delta(reader: &Reader<'_>) -> Result<Mixer> {
     let shape = DeltaShape {
+        rule: UpdateRule::Delta,
         key_heads: reader.count("linear_num_key_heads", MAX_HEAD_DIM)?,
         value_heads: reader.count("linear_num_value_heads", MAX_HEAD_DIM)?,
         key_dim: reader.count("linear_key_head_dim", DeltaShape::MAX_DIM)?,
@@ -123,7 +119,7 @@ fn delta(reader: &Reader<'_>) -> Result<Mixer> {
         let problem = format!("{} does not divide {name} ({})", shape.key_heads, shape.value_heads);
         return Err(reader.fields.error("linear_num_key_heads", problem));
     }
-    Ok(Mixer::GatedDelta(shape))
+    Ok(Mixer::Recurrent(shape))
 }
 
 fn with_experts(reader: &Reader<'_>) -> Result<ParsedConfig> {

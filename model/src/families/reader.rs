@@ -144,7 +144,7 @@ impl Reader<'_> {
     /// Parses `layer_types`: true for each layer of type `other`, false for full attention.
     pub fn layer_types(&self, other: &str) -> Result<Option<Vec<bool>>> {
         let is_other = |kind: &Value| match kind.as_str()? {
-            "full_attention" | "attention" => Some(false),
+            kind if self.family.full_attention.contains(&kind) => Some(false),
             kind => (kind == other).then_some(true),
         };
         self.layer_flags("layer_types", is_other)

@@ -38,6 +38,8 @@ const END_OF_TURN_TOKENS: &[&str] = &[
     "<|return|>",
     "<|call|>",
     "<|observation|>",
+    "<|assistant_end|>",
+    "<|tools_suffix|>",
 ];
 
 /// The values of `tokenizer.ggml.token_type`.

@@ -1,6 +1,7 @@
 //! Tensor names in GGUF files, and the location of parameters within fused tensors.
 
 use crate::config::ModelConfig;
+use crate::families::MAMBA_INPUTS;
 use crate::params::{Location, OptionalParams};
 use crate::weights::{LayerParam as P, Param};
 
@@ -18,6 +19,17 @@ impl Naming {
     pub const POST_ATTENTION_NORM: Self =
         Self { renamed: &[(P::MlpNorm, "post_attention_norm.weight")], ..Self::LLAMA };
     pub const FUSED_GATE_UP: Self = Self { fused_gate_up: true, ..Self::LLAMA };
+}
+
+/// The key of the array that holds `param` of every layer, if that is not a tensor.
+pub fn metadata_key(param: P) -> Option<&'static str> {
+    match param {
+        P::XieluPositive => Some("xielu.alpha_p"),
+        P::XieluNegative => Some("xielu.alpha_n"),
+        P::XieluBeta => Some("xielu.beta"),
+        P::XieluEps => Some("xielu.eps"),
+        _ => None,
+    }
 }
 
 /// Finds the parameters of a model in a file.
@@ -47,12 +59,14 @@ impl Locator<'_> {
     }
 
     fn in_layer(&self, layer: usize, param: P, rows: usize) -> Location {
-        let in_block = |name: &str| format!("blk.{layer}.{name}");
+        let block = self.config.stored_block_of(layer, param);
+        let in_block = |name: &str| format!("blk.{block}.{name}");
         let rows_of = |part: &P| self.params.shape(self.config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
         let fused: Option<(&str, &[P])> = match param {
             P::Q | P::K | P::V => Some(("attn_qkv.weight", &[P::Q, P::K, P::V])),
             P::Gate | P::Up if self.naming.fused_gate_up => Some(("ffn_up.weight", &[P::Gate, P::Up])),
             P::ExpertGate(_) | P::ExpertUp(_) => Some(("ffn_gate_up_exps.weight", &[P::ExpertGate(0), P::ExpertUp(0)])),
+            _ if MAMBA_INPUTS.contains(&param) && rows_of(&P::MambaX) > 0 => Some(("ssm_in.weight", MAMBA_INPUTS)),
             P::DeltaQkv | P::DeltaZ => Some(("attn_qkv_gate.weight", &[P::DeltaQkv, P::DeltaZ])),
             P::DeltaB | P::DeltaA => Some(("ssm_beta_alpha.weight", &[P::DeltaB, P::DeltaA])),
             _ => None,
@@ -138,7 +152,19 @@ impl Locator<'_> {
             P::DeltaZ => "attn_gate.weight",
             P::DeltaB => "ssm_beta.weight",
             P::DeltaA => "ssm_alpha.weight",
-            P::DeltaQkvz => "ssm_in.weight",
+            P::DeltaQkvz | P::MambaC | P::MambaB | P::MambaX => "ssm_in.weight",
+            P::MambaConvBias => "ssm_conv1d.bias",
+            P::MambaSkip => "ssm_d",
+            P::IndexQ => "indexer.attn_q_b.weight",
+            P::IndexK => "indexer.attn_k.weight",
+            P::IndexWeights => "indexer.proj.weight",
+            P::IndexNorm => "indexer.k_norm.weight",
+            P::IndexNormBias => "indexer.k_norm.bias",
+            P::ExpertsIn => "ffn_latent_down.weight",
+            P::ExpertsOut => "ffn_latent_up.weight",
+            P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps => {
+                unreachable!("{param:?} is in the metadata")
+            }
             P::DeltaBa => "ssm_ba.weight",
             P::DeltaConv => "ssm_conv1d.weight",
             P::DeltaRate | P::DeltaLogRate => "ssm_a",

@@ -1,7 +1,7 @@
 //! Converts Hugging Face checkpoints to GGUF by the rules of llama.cpp's converter, in each layout that it has written,
 //! and checks that both give the same logits. The tensor names and transformations are independent of the loader's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::config::{Family, Mixer};
 use crate::device::cpu::reference::dequantize;
 use crate::device::cpu::{CpuDevice, CpuOptions, Math};
 use crate::device::tensor::DType;
-use crate::device::{AttnSeq, DeltaShape, RowSlot, StepImages, StepInput};
+use crate::device::{AttnSeq, DeltaShape, RowSlot, StepImages, StepInput, UpdateRule};
 use crate::hook::LocalOnly;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun};
@@ -72,6 +72,8 @@ struct Conversion {
     keys: BTreeMap<&'static str, Field<'static>>,
     /// The row length and the values.
     tensors: BTreeMap<String, (usize, Vec<f32>)>,
+    /// The parameters of xIELU, by layer.
+    scalars: HashMap<P, Vec<f32>>,
     dir: tempfile::TempDir,
 }
 
@@ -88,7 +90,13 @@ impl Conversion {
         let arch = match files.config.family {
             Family::Olmo2 | Family::Olmo3 => "olmo2",
             Family::SmolLm3 => "smollm3",
+            Family::Granite4 if files.config.delta_shape().is_some() => "granitehybrid",
             Family::Granite4 => "granite",
+            Family::Apertus => "apertus",
+            Family::NemotronH if files.config.mixture.is_some() => "nemotron_h_moe",
+            Family::NemotronH => "nemotron_h",
+            Family::DeepseekV32 => "deepseek32",
+            Family::GlmMoeDsa => "glm-dsa",
             Family::Qwen35 => "qwen35",
             Family::Qwen35Moe => "qwen35moe",
             Family::Qwen3Next => "qwen3next",
@@ -98,7 +106,8 @@ impl Conversion {
             Family::MinimaxM2 => "minimax-m2",
             other => panic!("no GGUF conversion for {other:?}"),
         };
-        let mut this = Self { files, layout, arch, keys: BTreeMap::new(), tensors: BTreeMap::new(), dir };
+        let mut this =
+            Self { files, layout, arch, keys: BTreeMap::new(), tensors: BTreeMap::new(), scalars: HashMap::new(), dir };
         this.add_common_keys(&json);
         this.add_mixer_keys(&json);
         let all: Vec<_> = this.files.params.all(&this.files.config).collect();
@@ -145,6 +154,11 @@ impl Conversion {
             ("expert_shared_feed_forward_length", "shared_expert_intermediate_size"),
             ("leading_dense_block_count", "first_k_dense_replace"),
             ("ssm.time_step_rank", "mamba_n_heads"),
+            ("expert_shared_feed_forward_length", "moe_shared_expert_intermediate_size"),
+            ("moe_latent_size", "moe_latent_size"),
+            ("attention.indexer.head_count", "index_n_heads"),
+            ("attention.indexer.key_length", "index_head_dim"),
+            ("attention.indexer.top_k", "index_topk"),
         ] {
             self.keys.extend(json[field].as_u64().map(|n| (key, Field::U32(n as u32))));
         }
@@ -161,7 +175,10 @@ impl Conversion {
         ]);
         if self.arch == "minimax-m2" {
             self.add_counts([("expert_gating_func", 2)]);
-        } else if !self.arch.starts_with("qwen") {
+        } else if self.arch == "nemotron_h_moe" {
+            self.add_counts([("expert_shared_count", 1)]);
+            self.keys.insert("expert_weights_norm", Field::Bool(true));
+        } else if !self.arch.starts_with("qwen") && self.arch != "granitehybrid" {
             self.add_counts([("expert_shared_count", mixture.shared / mixture.ffn)]);
             self.keys.insert("expert_weights_norm", Field::Bool(mixture.routing.normalised));
             if self.layout != Layout::Legacy {
@@ -182,6 +199,10 @@ impl Conversion {
             self.add_counts([(key, shape.qk_dim()), (value, shape.value_dim)]);
             let all_dims = json["rope_parameters"]["mscale_all_dim"].as_f64();
             self.keys.extend(all_dims.map(|x| ("rope.scaling.yarn_log_multiplier", Field::F32(0.1 * x as f32))));
+            let has_indexer = config.mixers.iter().map(|mixer| mixer.indexer().is_some());
+            list = (self.arch == "glm-dsa").then(|| ("attention.indexer.types", has_indexer.collect()));
+        } else if let Some(shape) = config.delta_shape().filter(|shape| shape.rule == UpdateRule::Mamba2) {
+            self.add_mamba_keys(shape);
         } else if let Some(shape) = config.delta_shape() {
             self.add_counts([
                 ("ssm.conv_kernel", shape.taps),
@@ -193,7 +214,7 @@ impl Conversion {
                 ("nextn_predict_layers", 1),
             ]);
             self.tensors.insert(format!("blk.{}.nextn.enorm.weight", config.layers), (1, vec![1.0]));
-            let is_recurrent = config.mixers.iter().map(|mixer| matches!(mixer, Mixer::GatedDelta(_)));
+            let is_recurrent = config.mixers.iter().map(|mixer| matches!(mixer, Mixer::Recurrent(_)));
             list = Some(("attention.recurrent_layers", is_recurrent.chain([false]).collect()));
         } else if let Some(has_rope) = json["no_rope_layers"].as_array() {
             list = Some(("attention.rope_pattern", has_rope.iter().map(|entry| entry == 1).collect()));
@@ -203,12 +224,40 @@ impl Conversion {
         self.keys.extend(list.filter(|_| !is_legacy).map(|(key, flags)| (key, Field::Bools(flags))));
     }
 
+    fn add_mamba_keys(&mut self, shape: DeltaShape) {
+        let config = self.files.config.clone();
+        let blocks = config.stored_block(config.layers);
+        self.add_counts([
+            ("ssm.conv_kernel", shape.taps),
+            ("ssm.state_size", shape.key_dim),
+            ("ssm.group_count", shape.key_heads),
+            ("ssm.time_step_rank", shape.value_heads),
+            ("ssm.inner_size", shape.value_width()),
+            ("block_count", blocks),
+        ]);
+        let (mut kv_heads, mut widths) = (vec![0; blocks], vec![0; blocks]);
+        for (layer, mixer) in config.mixers.iter().enumerate() {
+            if let Mixer::Attention(_) = mixer {
+                kv_heads[config.stored_block(layer)] = config.attention.kv_heads as i32;
+            }
+            if config.has_feed_forward(layer) {
+                widths[config.stored_block_of(layer, P::Up)] =
+                    config.mixture.as_ref().map_or(config.ffn, |it| it.ffn) as i32;
+            }
+        }
+        self.keys.insert("attention.head_count_kv", Field::I32s(kv_heads));
+        self.keys.insert("rope.scaling.finetuned", Field::Bool(false));
+        if config.family == Family::NemotronH {
+            self.keys.insert("feed_forward_length", Field::I32s(widths));
+        }
+    }
+
     /// Appends rows to a tensor.
     fn append(&mut self, name: String, cols: usize, values: Vec<f32>) {
         self.tensors.entry(name).or_insert((cols, Vec::new())).1.extend(values);
     }
 
-    fn add_param(&mut self, param: Param, cols: usize) {
+    fn add_param(&mut self, param: Param, mut cols: usize) {
         let (config, mut values) = (self.files.config.clone(), dequantize(&self.files.weights.get(param).unwrap()));
         if matches!(param, Param::FinalNorm | Param::Layer(_, P::AttentionNorm | P::MlpNorm | P::QNorm | P::KNorm)) {
             values.iter_mut().for_each(|value| *value += config.extras.norm_offset);
@@ -219,9 +268,25 @@ impl Conversion {
             Param::FinalNorm => return self.append("output_norm.weight".into(), cols, values),
             _ => return self.append("output.weight".into(), cols, values),
         };
-        let (at, is_legacy) = (|name: &str| format!("blk.{layer}.{name}"), self.layout == Layout::Legacy);
+        let block = config.stored_block_of(layer, param);
+        let (at, is_legacy) = (|name: &str| format!("blk.{block}.{name}"), self.layout == Layout::Legacy);
         match (param, config.mixers[layer]) {
-            (P::Q | P::K, _) if matches!(self.arch, "smollm3" | "granite") => {
+            (P::XieluPositive | P::XieluNegative | P::XieluBeta | P::XieluEps, _) => {
+                return self.scalars.entry(param).or_default().extend(values);
+            }
+            (P::DeltaZ | P::MambaB | P::MambaC | P::DeltaA, Mixer::Recurrent(shape))
+                if shape.rule == UpdateRule::Mamba2 =>
+            {
+                return;
+            }
+            (P::MambaX, _) => {
+                let part = |part| dequantize(&self.files.weights.get(Param::Layer(layer, part)).unwrap());
+                let fused = [P::DeltaZ, P::MambaX, P::MambaB, P::MambaC, P::DeltaA].map(part).concat();
+                return self.append(at("ssm_in.weight"), cols, fused);
+            }
+            (P::MambaSkip | P::DeltaLogRate, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => cols = 1,
+            (P::DeltaNorm, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => cols /= shape.key_heads,
+            (P::Q | P::K, _) if matches!(self.arch, "smollm3" | "granite" | "granitehybrid") => {
                 values = interleave_rows(&values, cols, config.attention.head_dim);
             }
             (P::KvUp, Mixer::Latent { shape, .. }) if !is_legacy => {
@@ -233,7 +298,7 @@ impl Conversion {
                 }
                 return;
             }
-            (P::DeltaQkvz, Mixer::GatedDelta(shape)) if !is_legacy => {
+            (P::DeltaQkvz, Mixer::Recurrent(shape)) if !is_legacy => {
                 let (k, v) = (shape.key_dim * cols, shape.value_width() / shape.key_heads * cols);
                 for (name, first, len) in [("qkv", 0, k), ("qkv", k, k), ("qkv", 2 * k, v), ("gate", 2 * k + v, v)] {
                     let part = values.chunks(2 * (k + v)).flat_map(|group| &group[first..][..len]);
@@ -241,7 +306,7 @@ impl Conversion {
                 }
                 return;
             }
-            (_, Mixer::GatedDelta(shape)) if self.arch != "qwen3next" => tile(param, shape, cols, &mut values),
+            (_, Mixer::Recurrent(shape)) if self.arch.starts_with("qwen35") => tile(param, shape, cols, &mut values),
             _ => {}
         }
         if param == P::DeltaLogRate {
@@ -259,6 +324,16 @@ impl Conversion {
             P::RouterCorrection => return "exp_probs_b.bias".into(),
             P::DeltaTimeBias => return "ssm_dt.bias".into(),
             P::DeltaLogRate => return "ssm_a".into(),
+            P::MambaSkip => return "ssm_d".into(),
+            P::MambaConvBias => return "ssm_conv1d.bias".into(),
+            P::IndexNormBias => return "indexer.k_norm.bias".into(),
+            P::IndexNorm => "indexer.k_norm",
+            P::IndexQ => "indexer.attn_q_b",
+            P::IndexK => "indexer.attn_k",
+            P::IndexWeights => "indexer.proj",
+            P::ExpertsIn => "ffn_latent_down",
+            P::ExpertsOut => "ffn_latent_up",
+            P::MlpNorm if self.arch.starts_with("nemotron") => "attn_norm",
             P::Q | P::K | P::V if is_fused && self.arch.starts_with("qwen") => "attn_qkv",
             P::ExpertGate(_) | P::ExpertUp(_) if is_fused => "ffn_gate_up_exps",
             P::DeltaQkv | P::DeltaZ if is_fused => "attn_qkv_gate",
@@ -309,6 +384,10 @@ impl Conversion {
         let keys: Vec<_> = self.keys.iter().map(|(key, value)| (format!("{}.{key}", self.arch), value)).collect();
         let mut fields = vec![("general.architecture", Field::Str(self.arch))];
         fields.extend(keys.iter().map(|(key, value)| (key.as_str(), (*value).clone())));
+        let xielu = [P::XieluPositive, P::XieluNegative, P::XieluBeta, P::XieluEps];
+        for (key, param) in ["xielu.alpha_p", "xielu.alpha_n", "xielu.beta", "xielu.eps"].into_iter().zip(xielu) {
+            fields.extend(self.scalars.get(&param).map(|values| (key, Field::F32s(values.clone()))));
+        }
         let tensors = self.tensors.iter().map(|(name, (cols, values))| {
             let dims = vec![*cols as u64, (values.len() / cols) as u64];
             (name.as_str(), dims, 0, values.iter().flat_map(|x| x.to_le_bytes()).collect())
@@ -387,6 +466,24 @@ fn minimax_matches_its_checkpoint() {
 }
 
 #[test]
+fn apertus_matches_its_checkpoint() {
+    assert_same_logits("apertus", &json!({"rope_scaling": null}), &[Layout::Usual]);
+}
+
+#[test]
+fn mamba_hybrids_match_their_checkpoints() {
+    for golden in ["granite4-h", "nemotron-h", "nemotron3"] {
+        assert_same_logits(golden, &json!({}), &[Layout::Usual]);
+    }
+}
+
+#[test]
+fn sparse_models_match_their_checkpoints() {
+    assert_same_logits("deepseek-v3.2", &json!({}), &[Layout::Usual]);
+    assert_same_logits("glm5", &json!({"routed_scaling_factor": 2.5}), &[Layout::Usual]);
+}
+
+#[test]
 fn invalid_metadata_names_the_key() {
     for (golden, key, value, expected) in [
         ("deepseek-v3", "attention.kv_lora_rank", Field::U32(63), "63 is not an even number"),
@@ -398,7 +495,8 @@ fn invalid_metadata_names_the_key() {
         ("qwen3.5", "ssm.inner_size", Field::U32(4), "not a multiple"),
         ("qwen3.5", "attention.recurrent_layers", Field::Bools(vec![true; 5]), "without attention layers"),
         ("smollm3", "attention.rope_pattern", Field::Bools(vec![true]), "expected 3 booleans"),
-        ("granite4", "expert_count", Field::U32(8), "has no experts"),
+        ("nemotron-h", "attention.head_count_kv", Field::I32s(vec![1, 2]), "0 or one other size per block"),
+        ("glm5", "attention.indexer.types", Field::Bools(vec![false; 4]), "the first full"),
     ] {
         let mut conversion = Conversion::new(golden, &json!({}), Layout::Usual);
         conversion.keys.insert(key, value);

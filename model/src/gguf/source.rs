@@ -4,16 +4,16 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::config::ModelConfig;
+use crate::config::{Mixer, ModelConfig};
 use crate::device::tensor::{DType, RawTensor};
 use crate::error::{ModelError, Result};
 use crate::families;
-use crate::gguf::names::Locator;
+use crate::gguf::names::{Locator, metadata_key};
 use crate::gguf::nvfp4;
 use crate::gguf::parse::{Gguf, Tensor};
 use crate::mapping::Mapping;
 use crate::params::{Extent, Extents, Location, OptionalParams};
-use crate::weights::{Param, RepackInput, WeightSource};
+use crate::weights::{LayerParam as P, Param, RepackInput, WeightSource};
 
 /// A model's weights in one or more memory-mapped GGUF files.
 pub struct GgufWeights {
@@ -26,6 +26,8 @@ pub(crate) struct Located {
     tensors: Extents,
     /// The NVFP4 parameters, which are repacked when they are loaded.
     nvfp4: HashMap<Param, nvfp4::Matrix>,
+    /// The parameters that the metadata holds, as little-endian f32.
+    scalars: HashMap<Param, [u8; 4]>,
     total: u64,
 }
 
@@ -43,6 +45,9 @@ impl GgufWeights {
 
 impl WeightSource for GgufWeights {
     fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+        if let Some(bytes) = self.located.scalars.get(&param) {
+            return Some(RawTensor { dtype: DType::F32, rows: 1, cols: 1, bytes, stored: None, scales: None });
+        }
         let (file, extent) = self.located.tensors.get(&param)?;
         extent.view(self.files.get(*file)?)
     }
@@ -68,7 +73,7 @@ impl WeightSource for GgufWeights {
 
 /// Locates and validates every parameter. Rejects unused tensors if ignoring them would change the model's output.
 pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalParams) -> Result<Located> {
-    let (mut tensors, mut nvfp4) = (HashMap::new(), HashMap::new());
+    let (mut tensors, mut nvfp4, mut scalars) = (HashMap::new(), HashMap::new(), HashMap::new());
     let (mut packed, mut companions) = (Vec::new(), HashSet::new());
     let mut total = 0u64;
     let mut used: HashSet<&str> =
@@ -76,11 +81,18 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
     let naming = families::of(config.family).gguf_naming;
     let locator = Locator { naming, config, params: &params, has_tensor: &|name| gguf.tensor(name).is_some() };
     for (param, shape) in params.all(config) {
+        if let Param::Layer(layer, of) = param
+            && let Some(key) = metadata_key(of)
+        {
+            scalars.insert(param, scalar(gguf, key, layer)?.to_le_bytes());
+            total += size_of::<f32>() as u64;
+            continue;
+        }
         let Location { tensor: name, first, rows } = locator.locate(param, shape.0);
         let Some(tensor) = gguf.tensor(&name) else {
             return Err(ModelError::tensor(gguf.file, name, "the tensor is missing"));
         };
-        let extent = check(gguf.file, tensor, (rows, shape.1), param.is_linear())?.slice_rows(first, shape.0);
+        let extent = check(gguf.file, tensor, (rows, shape.1), param)?.slice_rows(first, shape.0);
         total += extent.len as u64;
         used.insert(tensor.name);
         if tensor.kind == nvfp4::KIND {
@@ -101,7 +113,12 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
             continue;
         }
         let layer = tensor.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-        if layer.is_some_and(|layer| (config.layers..blocks).contains(&layer)) {
+        if layer.is_some_and(|layer| (config.stored_block(config.layers)..blocks).contains(&layer)) {
+            continue;
+        }
+        // Some converters give an indexer to the layers that share a selection, too.
+        let shares_selection = layer.and_then(|layer| config.mixers.get(layer)).is_some_and(Mixer::shares_selection);
+        if shares_selection && tensor.name.contains(".indexer.") {
             continue;
         }
         if layer.is_some() || tensor.name.ends_with(".bias") || tensor.name.contains("norm") {
@@ -110,11 +127,18 @@ pub(crate) fn check_all(gguf: &Gguf<'_>, config: &ModelConfig, params: OptionalP
         }
         tracing::debug!(file = gguf.file, tensor = tensor.name, "ignoring unused tensor");
     }
-    Ok(Located { tensors, nvfp4, total })
+    Ok(Located { tensors, nvfp4, scalars, total })
 }
 
-fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linear: bool) -> Result<Extent> {
-    let repacked = (is_linear && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
+/// Reads the value of `layer` from a key with one number for each layer, or one for all.
+fn scalar(gguf: &Gguf<'_>, key: &str, layer: usize) -> Result<f32> {
+    let value = gguf.get(key).and_then(|value| value.as_array().map_or(Some(value), |array| array.iter().nth(layer)));
+    let number = value.and_then(|value| value.as_f64()).map(|x| x as f32).filter(|x| x.is_finite());
+    number.ok_or_else(|| ModelError::field(gguf.file, key, format!("expected a finite number for layer {layer}")))
+}
+
+fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), param: Param) -> Result<Extent> {
+    let repacked = (param.is_linear() && tensor.kind == nvfp4::KIND).then_some(DType::Nvfp4);
     let (Some(dtype), Some(len)) = (repacked.or(tensor.dtype()), tensor.len) else {
         let problem = format!(
             "type {} is not supported; supported: F32, F16, BF16, MXFP4, Q1_0, Q4_0 to Q8_0, Q2_K to Q6_K, \
@@ -125,6 +149,10 @@ fn check(file: &str, tensor: &Tensor<'_>, (rows, cols): (usize, usize), is_linea
     };
     let fits = match *tensor.dims.as_slice() {
         [c] => rows == 1 && c == cols,
+        // Mamba-2 has these vectors by head or by group.
+        [c, r] if matches!(param, Param::Layer(_, P::DeltaRate | P::MambaSkip | P::DeltaNorm)) => {
+            c.checked_mul(r) == Some(cols)
+        }
         [c, r] => r == rows && c == cols,
         [c, r, experts] => r.checked_mul(experts) == Some(rows) && c == cols,
         _ => false,

@@ -8,6 +8,7 @@ use crate::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
+use crate::share::StageRanks;
 use crate::weights::{LayerParam as P, Param};
 
 pub struct Attention<D: Device> {
@@ -24,6 +25,10 @@ pub struct Attention<D: Device> {
     qkv_bias: Option<D::Vector>,
     q_norm: Option<NormWeights<D>>,
     k_norm: Option<NormWeights<D>>,
+    /// The two norms each span all heads.
+    norm_spans_heads: bool,
+    /// If other ranks have some of those heads: the number of ranks, and the buffer for the mean squares.
+    mean_squares: Option<(usize, Slot)>,
     v_norm: Option<D::Vector>,
     /// Attention sinks: per head, the score of an extra key whose value is zero.
     sinks: Option<D::Vector>,
@@ -58,6 +63,7 @@ impl<D: Device> Attention<D> {
         })?;
         let ones = OwnedTensor::vector(&vec![1.0; heads.head_dim]);
         let v_norm = (has_kv && config.extras.normed_values).then(|| loader.device.load_vector(&[ones.view()]));
+        let ranks = loader.share.tensor_ranks();
         Ok(Self {
             heads,
             row,
@@ -70,6 +76,9 @@ impl<D: Device> Attention<D> {
             qkv_bias: loader.optional(&[P::QBias, P::KBias, P::VBias].map(at)[..parts])?,
             q_norm: loader.optional_norm(at(P::QNorm))?,
             k_norm: loader.optional_norm(at(P::KNorm))?,
+            norm_spans_heads: kind.norm_spans_heads,
+            mean_squares: (kind.norm_spans_heads && ranks > 1)
+                .then(|| (ranks, loader.scratch.buffer_f32("mean squares", 2))),
             v_norm: v_norm.transpose()?,
             sinks: loader.optional(&[at(P::Sinks)])?,
             gate: gate.map(|gate| (gate, loader.kept.buffer("attention gate", heads.q_width()))),
@@ -83,7 +92,7 @@ impl<D: Device> Attention<D> {
     }
 
     fn norms(&self) -> Option<HeadNorms<'_, D::Vector>> {
-        let q = self.q_norm.as_ref()?;
+        let q = self.q_norm.as_ref().filter(|_| !self.norm_spans_heads)?;
         Some(HeadNorms {
             q: &q.weight,
             k: &self.k_norm.as_ref().unwrap_or(q).weight,
@@ -92,9 +101,29 @@ impl<D: Device> Attention<D> {
         })
     }
 
+    /// Ranks have equally many heads, even where they replicate KV heads, so the mean square is the mean of theirs.
+    fn normalize_all_heads(
+        &self,
+        device: &mut D,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        rows: usize,
+        scratch: &mut Buffers<D>,
+    ) {
+        let Some((q, k)) = self.q_norm.as_ref().zip(self.k_norm.as_ref()) else { return };
+        let norms = [q.view(), k.view()];
+        let Some(((count, slot), ranks)) = self.mean_squares.zip(ranks) else {
+            return device.qk_norm(&self.row, rows, norms, None, scratch.get([self.qkv_slot])[0]);
+        };
+        let [qkv, mean_squares] = scratch.get([self.qkv_slot, slot]);
+        device.qk_mean_squares(&self.row, qkv, rows, (count as f32).recip(), mean_squares);
+        ranks.collectives.all_reduce(device, mean_squares, rows, Some(2));
+        device.qk_norm(&self.row, rows, norms, Some(mean_squares), qkv);
+    }
+
     pub(super) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
@@ -105,6 +134,10 @@ impl<D: Device> Attention<D> {
             let [gate] = kept.get([*slot]);
             pass.device.linear(x, pass.rows, weight, None, gate);
         }
+        if self.norm_spans_heads {
+            self.normalize_all_heads(pass.device, ranks, pass.rows, scratch);
+        }
+        let [qkv] = scratch.get([self.qkv_slot]);
         // A KV-sharing layer appends nothing.
         let appended = if self.row.kv_heads > 0 { self.kv } else { KvLayer::full(0) };
         pass.device.rope_append(&self.row, self.rope, self.norms(), appended, pass.pool, qkv);

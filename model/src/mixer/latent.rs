@@ -1,13 +1,16 @@
 //! Multi-head latent attention (MLA); see [`LatentShape`].
 //!
 //! Creditors have no weights, so a step with remote keys uses the absorbed form: its queries are projected into the
-//! latent space before they leave, and the merged partials are projected back. In a local step the device chooses.
+//! latent space before they leave, and the merged partials are projected back. In a local step the device chooses,
+//! unless attention is sparse: selected keys differ from row to row, so expanding them would not pay.
 //!
 //! Tensor-parallel ranks divide the latents by tokens. Each attends with all heads to its own, and they merge their
 //! partials after the projection to values, which has a quarter of the elements of the latent space.
 
 use super::MixerPass;
+use super::indexer::Indexer;
 use crate::buffers::{Buffers, Slot};
+use crate::config::Sparse;
 use crate::device::cpu::reference::dequantize;
 use crate::device::nvtx::range;
 use crate::device::tensor::RawTensor;
@@ -31,6 +34,9 @@ pub struct LatentAttention<D: Device> {
     q: D::Matrix,
     kv_down: D::Matrix,
     latent: LatentOf<D>,
+    /// For sparse attention: the selection, which stays in its buffer for the layers that share it.
+    selection: Option<Slot>,
+    indexer: Option<Indexer<D>>,
     /// The queries, the latent with the rotated key, and the absorbed queries.
     inputs: [Slot; 3],
     /// The output in the latent space, its log-sum-exp, and the values.
@@ -45,6 +51,7 @@ impl<D: Device> LatentAttention<D> {
         layer: usize,
         shape: LatentShape,
         query_rank: Option<usize>,
+        sparse: Option<Sparse>,
         rope: usize,
     ) -> Result<Self, LoadError> {
         let (at, heads, absorbed) = (|param| Param::Layer(layer, param), shape.heads, shape.absorbed());
@@ -63,6 +70,9 @@ impl<D: Device> LatentAttention<D> {
                 (device.load_heads(heads, absorb.view())?, device.load_heads(heads, project.view())?);
             Ok(Latent { shape, norm, eps: BOTTLENECK_EPS, expand: device.load_matrix(&[expand])?, absorb, project })
         })?;
+        let indexer =
+            sparse.filter(|sparse| !sparse.is_shared).map(|sparse| Indexer::load(loader, layer, sparse.index));
+        let indexer = indexer.transpose()?;
         loader.device.reserve_latent(loader.rows, &latent)?;
         let ranks = loader.share.token_part().count as usize;
         let Loader { scratch, kept, .. } = loader;
@@ -76,6 +86,8 @@ impl<D: Device> LatentAttention<D> {
                     ],
                 )
             }),
+            selection: sparse.map(|sparse| kept.buffer_f32("selection", sparse.index.selection_width())),
+            indexer,
             inputs: [
                 scratch.buffer("queries", heads * shape.qk_dim()),
                 scratch.buffer("latent", absorbed.head_dim),
@@ -96,9 +108,15 @@ impl<D: Device> LatentAttention<D> {
         })
     }
 
+    /// True if the device cannot choose the form.
+    fn is_absorbed(&self, is_local: bool) -> bool {
+        !is_local || self.selection.is_some()
+    }
+
     pub(super) fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
@@ -114,15 +132,23 @@ impl<D: Device> LatentAttention<D> {
         } else {
             pass.device.linear(x, rows, &self.q, None, q);
         }
-        let ([q, kv, absorbed], [o, lse, values]) = (scratch.get(self.inputs), kept.get(self.outputs));
+        if let (Some(indexer), Some(selection), Some((.., [_, normed]))) = (&self.indexer, self.selection, &self.q_down)
+        {
+            indexer.select(pass, ranks, self.rope, (x, *normed), scratch, kept.get([selection])[0]);
+        }
+        let [q, kv, absorbed] = scratch.get(self.inputs);
         pass.device.latent_append(&self.latent, self.rope, self.kv, pool, q, kv);
-        if !pass.is_local {
+        if self.is_absorbed(pass.is_local) {
             pass.device.absorb_queries(&self.latent, q, rows, absorbed);
         }
         // A local step sends no queries, but may send KV.
         pass.send(self.pooled, absorbed);
         let _attention = range(c"attention");
-        if pass.is_local {
+        let [o, lse, values] = kept.get(self.outputs);
+        if let Some(selection) = self.selection {
+            let [selection, o, lse] = kept.get([selection, self.outputs[0], self.outputs[1]]);
+            pass.device.attend_selected(&self.latent.shape.absorbed(), self.kv, pool, absorbed, selection, o, lse);
+        } else if pass.is_local {
             pass.device.latent_attention(
                 &self.latent,
                 self.kv,
@@ -144,7 +170,7 @@ impl<D: Device> LatentAttention<D> {
     ) -> Slot {
         let [o, lse, values] = kept.get(self.outputs);
         pass.merge(self.pooled, o, lse);
-        if !pass.is_local {
+        if self.is_absorbed(pass.is_local) {
             pass.device.project_values(&self.latent, o, pass.rows, values);
         }
         let Some(((count, [all_lse, own_values]), ranks)) = self.divided.zip(ranks) else { return self.outputs[2] };

@@ -1,12 +1,14 @@
 //! The part of a layer that mixes tokens. It runs in two phases, between which its queries are at creditors.
 
 mod attention;
-mod delta;
+mod indexer;
 mod latent;
+mod recurrent;
 
 use crate::device::nvtx::range;
 use crate::device::{Device, StepImages};
 use crate::hook::LayerHook;
+use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 
 use super::buffers::Buffers;
@@ -14,19 +16,20 @@ use super::config;
 use super::loader::{LoadError, Loader};
 use super::share::StageRanks;
 use attention::Attention;
-use delta::GatedDelta;
 use latent::LatentAttention;
+use recurrent::Recurrent;
 
 pub(super) enum Mixer<D: Device> {
     Attention(Attention<D>),
     Latent(LatentAttention<D>),
-    GatedDelta(GatedDelta<D>),
+    Recurrent(Recurrent<D>),
 }
 
 /// The context of a mixer during a step.
 pub(super) struct MixerPass<'a, D: Device, H> {
     pub device: &'a mut D,
     pub pool: &'a KvPool,
+    pub local_groups: LocalGroups,
     pub hook: &'a mut H,
     pub rows: usize,
     pub images: &'a StepImages,
@@ -55,10 +58,10 @@ impl<D: Device> Mixer<D> {
     pub fn load(loader: &mut Loader<'_, D>, layer: usize, rope: usize) -> Result<Self, LoadError> {
         Ok(match loader.config.mixers[layer] {
             config::Mixer::Attention(kind) => Self::Attention(Attention::load(loader, layer, kind, rope)?),
-            config::Mixer::Latent { shape, query_rank } => {
-                Self::Latent(LatentAttention::load(loader, layer, shape, query_rank, rope)?)
+            config::Mixer::Latent { shape, query_rank, sparse } => {
+                Self::Latent(LatentAttention::load(loader, layer, shape, query_rank, sparse, rope)?)
             }
-            config::Mixer::GatedDelta(shape) => Self::GatedDelta(GatedDelta::load(loader, layer, shape)?),
+            config::Mixer::Recurrent(shape) => Self::Recurrent(Recurrent::load(loader, layer, shape)?),
         })
     }
 
@@ -71,14 +74,15 @@ impl<D: Device> Mixer<D> {
     pub fn start(
         &self,
         pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
         x: &D::Buffer,
         scratch: &mut Buffers<D>,
         kept: &mut Buffers<D>,
     ) {
         match self {
-            Self::Attention(attention) => attention.start(pass, x, scratch, kept),
-            Self::Latent(latent) => latent.start(pass, x, scratch, kept),
-            Self::GatedDelta(delta) => delta.run(pass, x, scratch, kept),
+            Self::Attention(attention) => attention.start(pass, ranks, x, scratch, kept),
+            Self::Latent(latent) => latent.start(pass, ranks, x, scratch, kept),
+            Self::Recurrent(recurrent) => recurrent.run(pass, x, scratch, kept),
         }
     }
 
@@ -92,7 +96,7 @@ impl<D: Device> Mixer<D> {
         let output = match self {
             Self::Attention(attention) => attention.finish(pass, kept),
             Self::Latent(latent) => latent.finish(pass, ranks, kept),
-            Self::GatedDelta(delta) => delta.out,
+            Self::Recurrent(recurrent) => recurrent.out,
         };
         let [output] = kept.get([output]);
         output

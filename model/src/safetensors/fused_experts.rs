@@ -33,18 +33,18 @@ pub(super) struct ExpertSlice {
 pub fn fused_tensor(naming: Naming, config: &ModelConfig, param: Param) -> Option<Option<(String, Vec<usize>)>> {
     use LayerParam as P;
     let Param::Layer(layer, param) = param else { return None };
-    let (prefix, transposed) = match naming.experts {
-        ExpertTensors::Transposed | ExpertTensors::Interleaved => ("mlp.experts", true),
-        ExpertTensors::Stacked(module) => (module, false),
+    let (prefix, [gate_up, down], transposed) = match naming.experts {
+        ExpertTensors::Transposed | ExpertTensors::Interleaved => ("mlp.experts", ["gate_up_proj", "down_proj"], true),
+        ExpertTensors::Stacked(module, names) => (module, names, false),
         ExpertTensors::Separate(..) => return None,
     };
     let mixture = config.experts(layer)?;
     let (experts, ffn, hidden) = (mixture.experts, mixture.ffn, config.hidden);
     let (name, shape) = match param {
-        P::ExpertGate(0) if !transposed => ("gate_up_proj", vec![experts, 2 * ffn, hidden]),
-        P::ExpertDown(0) if !transposed => ("down_proj", vec![experts, hidden, ffn]),
-        P::ExpertGate(0) => ("gate_up_proj", vec![experts, hidden, 2 * ffn]),
-        P::ExpertDown(0) => ("down_proj", vec![experts, ffn, hidden]),
+        P::ExpertGate(0) if !transposed => (gate_up, vec![experts, 2 * ffn, hidden]),
+        P::ExpertDown(0) if !transposed => (down, vec![experts, hidden, ffn]),
+        P::ExpertGate(0) => (gate_up, vec![experts, hidden, 2 * ffn]),
+        P::ExpertDown(0) => (down, vec![experts, ffn, hidden]),
         P::ExpertGateBias(0) => ("gate_up_proj_bias", vec![experts, 2 * ffn]),
         P::ExpertDownBias(0) => ("down_proj_bias", vec![experts, hidden]),
         P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_) => return Some(None),

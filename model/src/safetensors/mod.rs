@@ -213,12 +213,16 @@ fn assign(
         // Embedding models are saved without the causal LM wrapper and its `model.` prefix.
         found = found.into_iter().map(|(name, tensor)| (format!("model.{name}"), tensor)).collect();
     }
+    if let Some(root) = params.naming.root {
+        let usual = |name: String| name.strip_prefix(root).map(|rest| format!("model.{rest}")).unwrap_or(name);
+        found = found.into_iter().map(|(name, tensor)| (usual(name), tensor)).collect();
+    }
     if let ExpertTensors::Separate(module, _) = params.naming.experts
         && let Some(down) = found.get(&format!("model.layers.{}.{module}.down_proj", config.layers - 1))
     {
         // This is how transformers holds the experts of every family, and how some checkpoints store them.
         let is_transposed = down.shape.get(1).is_some_and(|&rows| rows != config.hidden);
-        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::Stacked(module) };
+        params.naming.experts = if is_transposed { ExpertTensors::Transposed } else { ExpertTensors::stacked(module) };
     }
     let kv_scales = |layer| scales::of_kv(files, &found, layer);
     assigned.kv_scales = (0..config.layers).map(kv_scales).collect();
@@ -278,6 +282,7 @@ fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usiz
         }
     };
     let fits = match *tensor.shape.as_slice() {
+        [] => (rows, cols) == (1, 1),
         [n] => rows == 1 && n == cols,
         [r, c] => r == rows && c == cols,
         [n, r, c] => n.checked_mul(r) == Some(rows) && c == cols,
@@ -297,7 +302,8 @@ fn check(file: &str, name: &str, tensor: &TensorInfo, (rows, cols): (usize, usiz
 /// Ignores an unused tensor, unless that would change the model's output: a bias, a norm or an extra layer.
 fn reject_unexpected(file: &str, name: &str, config: &ModelConfig) -> Result<()> {
     if names::is_beyond_last_layer(config, name) {
-        let problem = format!("the configuration has only {} layers (num_hidden_layers)", config.layers);
+        let problem =
+            format!("the configuration has only {} layers (num_hidden_layers)", config.stored_block(config.layers));
         return Err(ModelError::tensor(file, name, problem));
     }
     if name.ends_with(".bias") || name.contains("norm") {

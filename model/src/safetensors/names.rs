@@ -13,6 +13,12 @@ pub struct Naming {
     /// The module of the dense MLP in a layer that also has experts.
     pub shared_expert: &'static str,
     pub experts: ExpertTensors,
+    /// Modules of a layer that have another name. This applies after everything above.
+    pub modules: &'static [(&'static str, &'static str)],
+    /// The embedding and the final norm, relative to the model.
+    pub ends: [&'static str; 2],
+    /// What names begin with instead of `model.`.
+    pub root: Option<&'static str>,
     /// Layers after the last are for multi-token prediction (MTP), and are skipped.
     pub has_mtp_layers: bool,
 }
@@ -22,12 +28,19 @@ pub struct Naming {
 pub enum ExpertTensors {
     /// A module per expert below this one, with these names for its gate, up and down projections.
     Separate(&'static str, [&'static str; 3]),
-    /// `gate_up_proj [experts, 2 · ffn, hidden]` and `down_proj [experts, hidden, ffn]` in this module.
-    Stacked(&'static str),
-    /// Like `Stacked("mlp.experts")`, with each expert's matrices transposed (Qwen3-VL).
+    /// Two tensors with these names in this module: `[experts, 2 · ffn, hidden]` and `[experts, hidden, ffn]`.
+    Stacked(&'static str, [&'static str; 2]),
+    /// Like `stacked("mlp.experts")`, with each expert's matrices transposed (Qwen3-VL).
     Transposed,
     /// Transposed, with gate and up features interleaved (gpt-oss).
     Interleaved,
+}
+
+impl ExpertTensors {
+    /// [`Stacked`](Self::Stacked), with the names that transformers uses.
+    pub const fn stacked(module: &'static str) -> Self {
+        Self::Stacked(module, ["gate_up_proj", "down_proj"])
+    }
 }
 
 impl Naming {
@@ -36,6 +49,9 @@ impl Naming {
         fused: &[],
         shared_expert: "mlp.shared_experts",
         experts: ExpertTensors::Separate("mlp.experts", ["gate_proj", "up_proj", "down_proj"]),
+        modules: &[],
+        ends: ["embed_tokens.weight", "norm.weight"],
+        root: None,
         has_mtp_layers: false,
     };
 }
@@ -49,8 +65,8 @@ impl Default for Naming {
 /// Returns the tensor name of a parameter that is not fused with others.
 pub fn tensor_name(naming: Naming, param: Param) -> String {
     let (layer, param) = match param {
-        Param::Embedding => return "model.embed_tokens.weight".into(),
-        Param::FinalNorm => return "model.norm.weight".into(),
+        Param::Embedding => return format!("model.{}", naming.ends[0]),
+        Param::FinalNorm => return format!("model.{}", naming.ends[1]),
         Param::LmHead => return "lm_head.weight".into(),
         Param::TokenInputs => return "model.embed_tokens_per_layer.weight".into(),
         Param::ContextInputs => return "model.per_layer_model_projection.weight".into(),
@@ -107,6 +123,20 @@ pub fn tensor_name(naming: Naming, param: Param) -> String {
         P::DeltaTimeBias => "linear_attn.dt_bias",
         P::DeltaNorm => "linear_attn.norm.weight",
         P::DeltaOut => "linear_attn.out_proj.weight",
+        P::MambaC | P::MambaB | P::MambaX => "linear_attn.in_proj.weight",
+        P::MambaConvBias => "linear_attn.conv1d.bias",
+        P::MambaSkip => "linear_attn.D",
+        P::IndexQ => "self_attn.indexer.wq_b.weight",
+        P::IndexK => "self_attn.indexer.wk.weight",
+        P::IndexWeights => "self_attn.indexer.weights_proj.weight",
+        P::IndexNorm => "self_attn.indexer.k_norm.weight",
+        P::IndexNormBias => "self_attn.indexer.k_norm.bias",
+        P::ExpertsIn => "mlp.fc1_latent_proj.weight",
+        P::ExpertsOut => "mlp.fc2_latent_proj.weight",
+        P::XieluPositive => "mlp.act_fn.alpha_p",
+        P::XieluNegative => "mlp.act_fn.alpha_n",
+        P::XieluBeta => "mlp.act_fn.beta",
+        P::XieluEps => "mlp.act_fn.eps",
         P::Scale => "layer_scalar",
         P::PlainPostNorm => "post_feedforward_layernorm_1.weight",
         P::ExpertsNorm => "pre_feedforward_layernorm_2.weight",
@@ -127,41 +157,52 @@ fn expert_name(naming: Naming, layer: usize, expert: u32, projection: usize) -> 
         ExpertTensors::Separate(module, names) => {
             format!("model.layers.{layer}.{module}.{expert}.{}.weight", names[projection])
         }
-        ExpertTensors::Stacked(module) => format!("model.layers.{layer}.{module}.{stacked}"),
+        ExpertTensors::Stacked(module, names) => format!("model.layers.{layer}.{module}.{}", names[projection / 2]),
         ExpertTensors::Transposed | ExpertTensors::Interleaved => format!("model.layers.{layer}.mlp.experts.{stacked}"),
     }
 }
 
 /// Locates `param`, which has `rows` rows.
 pub fn locate(params: &OptionalParams, config: &ModelConfig, param: Param, rows: usize) -> Location {
-    let (naming, name) = (params.naming, |param| tensor_name(params.naming, param));
+    let Param::Layer(layer, param) = param else {
+        return Location { tensor: tensor_name(params.naming, param), first: 0, rows };
+    };
+    let mut location = locate_in_layer(params, config, layer, param, rows);
+    for (usual, own) in params.naming.modules {
+        location.tensor = location.tensor.replace(&format!(".{usual}."), &format!(".{own}."));
+    }
+    location
+}
+
+fn locate_in_layer(params: &OptionalParams, config: &ModelConfig, layer: usize, of: P, rows: usize) -> Location {
+    let (naming, block) = (params.naming, config.stored_block_of(layer, of));
+    let name = |param| tensor_name(naming, Param::Layer(block, param));
     let whole = |tensor| Location { tensor, first: 0, rows };
-    let Param::Layer(layer, of) = param else { return whole(name(param)) };
     if let Some((tensor, parts)) = naming.fused.iter().find(|(_, parts)| parts.contains(&of)) {
         let rows_of = |part: &P| params.shape(config, Param::Layer(layer, *part)).map_or(0, |(rows, _)| rows);
         let first = parts.iter().take_while(|part| **part != of).map(rows_of).sum();
         return Location {
-            tensor: format!("model.layers.{layer}.{tensor}"),
+            tensor: format!("model.layers.{block}.{tensor}"),
             first,
             rows: parts.iter().map(rows_of).sum(),
         };
     }
     let experts = config.experts(layer).map_or(0, |mixture| mixture.experts);
     let stacked = |expert: u32, part: usize, parts: usize| Location {
-        tensor: name(param),
+        tensor: name(of),
         first: (expert as usize * parts + part) * rows,
         rows: experts * parts * rows,
     };
     match (of, naming.experts) {
-        (P::ExpertGate(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 2),
-        (P::ExpertUp(e), ExpertTensors::Stacked(_)) => stacked(e, 1, 2),
-        (P::ExpertDown(e), ExpertTensors::Stacked(_)) => stacked(e, 0, 1),
-        (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(param).replace("mlp", naming.shared_expert)),
-        (P::V, _) if config.values_are_keys(layer) => whole(name(Param::Layer(layer, P::K))),
+        (P::ExpertGate(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 2),
+        (P::ExpertUp(e), ExpertTensors::Stacked(..)) => stacked(e, 1, 2),
+        (P::ExpertDown(e), ExpertTensors::Stacked(..)) => stacked(e, 0, 1),
+        (P::Gate | P::Up | P::Down, _) if experts > 0 => whole(name(of).replace("mlp", naming.shared_expert)),
+        (P::V, _) if config.values_are_keys(layer) => whole(name(P::K)),
         (P::Q, _) if params.shape(config, Param::Layer(layer, P::QDown)).is_some() => {
-            whole(name(param).replace("q_proj", "q_b_proj"))
+            whole(name(of).replace("q_proj", "q_b_proj"))
         }
-        _ => whole(name(param)),
+        _ => whole(name(of)),
     }
 }
 
@@ -181,5 +222,5 @@ pub fn is_mtp_tensor(naming: Naming, config: &ModelConfig, name: &str) -> bool {
 
 pub fn is_beyond_last_layer(config: &ModelConfig, name: &str) -> bool {
     let layer = name.strip_prefix("model.layers.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-    layer.is_some_and(|layer| layer >= config.layers)
+    layer.is_some_and(|layer| layer >= config.stored_block(config.layers))
 }

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use super::Share;
-use crate::config::Mixer;
-use crate::device::DeltaShape;
+use crate::config::{AttentionKind, Mixer};
 use crate::device::tensor::{DType, RawTensor};
+use crate::device::{DeltaShape, UpdateRule};
 use crate::weights::{LayerParam as P, Param};
 
 /// A part of a tensor: these ranges of its rows or columns, one after another.
@@ -71,13 +71,23 @@ impl Share {
             (P::O | P::QBias | P::Sinks, _) => Cut::Columns(heads(&[cols])),
             (P::K | P::V, _) => Cut::Rows(kv_heads(rows)),
             (P::KBias | P::VBias, _) => Cut::Columns(kv_heads(cols)),
-            (P::DeltaQkv | P::DeltaConv, Mixer::GatedDelta(shape)) => {
+            (P::QNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => Cut::Columns(heads(&[cols])),
+            (P::KNorm, Mixer::Attention(AttentionKind { norm_spans_heads: true, .. })) => Cut::Columns(kv_heads(cols)),
+            (P::MambaC | P::MambaB | P::MambaX, _) => Cut::Rows(heads(&[rows])),
+            (P::DeltaConv | P::MambaConvBias, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => {
+                let channels = heads(&[shape.value_width(), shape.key_width(), shape.key_width()]);
+                if param == P::DeltaConv { Cut::Rows(channels) } else { Cut::Columns(channels) }
+            }
+            (P::DeltaNorm | P::MambaSkip, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => {
+                Cut::Columns(heads(&[cols]))
+            }
+            (P::DeltaQkv | P::DeltaConv, Mixer::Recurrent(shape)) => {
                 Cut::Rows(heads(&[vec![shape.key_width(); 2], value_sections(&shape, shape.value_width())].concat()))
             }
-            (P::DeltaZ | P::DeltaB | P::DeltaA, Mixer::GatedDelta(shape)) => {
+            (P::DeltaZ | P::DeltaB | P::DeltaA, Mixer::Recurrent(shape)) => {
                 Cut::Rows(heads(&value_sections(&shape, rows)))
             }
-            (P::DeltaLogRate | P::DeltaRate | P::DeltaTimeBias | P::DeltaOut, Mixer::GatedDelta(shape)) => {
+            (P::DeltaLogRate | P::DeltaRate | P::DeltaTimeBias | P::DeltaOut, Mixer::Recurrent(shape)) => {
                 Cut::Columns(heads(&value_sections(&shape, cols)))
             }
             _ => return None,

@@ -77,6 +77,11 @@ impl Share {
         (self.split.ranks > 1).then_some(self.tensor_rank)
     }
 
+    /// The number of ranks in the stage.
+    pub(super) fn tensor_ranks(&self) -> usize {
+        self.split.ranks
+    }
+
     /// The tokens of each rBlock that the rank stores. Its pool's blocks hold only these tokens, so they are smaller
     /// than the blocks that a step refers to.
     pub fn token_part(&self) -> TokenPart {

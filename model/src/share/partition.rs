@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::stages::{self, StageWeights};
 use super::tensor::TensorSplit;
 use super::{Layout, LayoutError, Share, max_stages, tensor_sizes};
-use crate::config::ModelConfig;
+use crate::config::{Mixer, ModelConfig};
 use crate::device::LayerAttention;
 use crate::kv::groups::{LocalGroups, Windows};
 use crate::kv::rblock::KvDtype;
@@ -69,14 +69,16 @@ impl Partition {
         let kind = |layer: LayerAttention| (layer.heads.kv_heads, layer.heads.head_dim, layer.window);
         let kinds: Vec<_> = self.model.attention_layers().map(kind).collect();
         // Otherwise each stage has its own layer groups.
-        let is_uniform = kinds.len() == self.model.layers && kinds.iter().all(|kind| *kind == kinds[0]);
+        let is_uniform = kinds.len() == self.model.layers
+            && kinds.iter().all(|kind| *kind == kinds[0])
+            && !self.model.mixers.iter().any(Mixer::shares_selection);
         let cuts = self.stages.iter().skip(1).filter(|_| !is_uniform).map(|layers| layers.start as u64);
         let format: Vec<_> = std::iter::once(self.split.ranks as u64).chain(cuts).collect();
         if format == [1] { Vec::new() } else { format }
     }
 
     /// The local groups that the instance's scheduler works with: the most window groups or state blocks that any stage
-    /// needs. A stage that needs fewer uses the first ones.
+    /// needs. A stage that needs fewer uses the first ones. Index keys have the shortest span of any stage.
     pub fn local_groups(&self, block_tokens: usize, dtype: KvDtype) -> LocalGroups {
         let of_stage = |stage| {
             let groups = self.share(stage * self.split.ranks).config.layer_groups();
@@ -86,6 +88,8 @@ impl Partition {
             (LocalGroups::Windows(a), LocalGroups::Windows(b)) => {
                 Windows { groups: a.groups.max(b.groups), tokens: a.tokens.max(b.tokens) }.into()
             }
+            (LocalGroups::Index { span: a }, LocalGroups::Index { span: b }) => LocalGroups::Index { span: a.min(b) },
+            (_, index @ LocalGroups::Index { .. }) => index,
             // A hybrid model has no window groups.
             (a, b) => LocalGroups::State(a.count().max(b.count())),
         })

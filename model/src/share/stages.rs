@@ -6,7 +6,8 @@ use crate::config::{Mixer, ModelConfig};
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
-    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() }
+    let shared = config.mixers.iter().filter(|mixer| mixer.shares_selection()).count();
+    if why_indivisible(config).is_some() { 1 } else { config.attention_layers().count() - shared }
 }
 
 /// The error says why the model cannot have this many stages.
@@ -14,7 +15,10 @@ pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), String> {
     match (stages, why_indivisible(config), max_stages(config)) {
         (0, ..) => Err("an instance needs at least one stage".into()),
         (2.., Some(reason), _) => Err(reason.into()),
-        (_, _, max) if stages > max => Err(format!("each stage needs an attention layer, and the model has {max}")),
+        (_, _, max) if stages > max => {
+            let needed = if config.index_shape().is_some() { "an indexer" } else { "an attention layer" };
+            Err(format!("each stage needs {needed}, and the model has {max}"))
+        }
         _ => Ok(()),
     }
 }
@@ -32,9 +36,10 @@ pub(super) fn narrow(model: &ModelConfig, layers: Range<usize>) -> ModelConfig {
     let mut config = model.clone();
     config.layers = layers.len();
     config.mixers = model.mixers[layers.clone()].to_vec();
-    // These two have an entry for each layer, or none.
+    // These three have an entry for each layer, or none.
     config.windows = model.windows.get(layers.clone()).unwrap_or_default().to_vec();
     config.kv_scales = model.kv_scales.get(layers.clone()).unwrap_or_default().to_vec();
+    config.extras.feed_forwards = model.extras.feed_forwards.get(layers.clone()).unwrap_or_default().to_vec();
     if let Some(mixture) = &mut config.mixture {
         mixture.dense_layers = mixture.dense_layers.saturating_sub(layers.start);
     }
@@ -54,13 +59,15 @@ pub(super) fn balance(config: &ModelConfig, weights: &StageWeights, memory: &[u6
     let count = config.layers;
     // Every layer counts, even if its size is unknown.
     let bytes = prefix_sums(weights.layers.iter().map(|&bytes| bytes.max(1)));
-    let attending = prefix_sums(config.mixers.iter().map(|mixer| u64::from(!matches!(mixer, Mixer::GatedDelta(_)))));
+    let attending = prefix_sums(config.mixers.iter().map(|mixer| u64::from(!matches!(mixer, Mixer::Recurrent(_)))));
     let memory: Vec<f64> = memory.iter().map(|&bytes| bytes.max(1) as f64).collect();
     // A stage's weight bytes and attention layers.
     let contents = |Range { start, end }: Range<usize>| {
         let ends = u64::from(start == 0) * weights.embedding + u64::from(end == count) * weights.head;
         let attention = attending[end] - attending[start];
-        (attention > 0).then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
+        // A selection does not pass from one stage to the next.
+        (attention > 0 && !config.mixers[start].shares_selection())
+            .then(|| ((bytes[end] - bytes[start] + ends) as f64, attention as f64))
     };
     let kv_load = |stage: usize, layers| {
         contents(layers)

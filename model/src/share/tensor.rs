@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::cut::block_len;
-use crate::config::{AttentionKind, Mixer, ModelConfig};
-use crate::device::AttentionShape;
+use crate::config::{Mixer, ModelConfig};
+use crate::device::{AttentionShape, UpdateRule};
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 /// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
@@ -62,7 +62,7 @@ impl TensorSplit {
         for mixer in &mut config.mixers {
             match mixer {
                 Mixer::Attention(_) | Mixer::Latent { .. } => {}
-                Mixer::GatedDelta(shape) => {
+                Mixer::Recurrent(shape) => {
                     shape.key_heads /= ranks;
                     shape.value_heads /= ranks;
                 }
@@ -119,10 +119,8 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), S
         false => Err(format!("it does not divide the model's {count} {what}")),
     };
     match config.mixers[layer] {
-        Mixer::Attention(AttentionKind { norm_spans_heads: true, .. }) => {
-            return Err("the model's QK-norm spans all heads".into());
-        }
-        Mixer::GatedDelta(shape) => divides(shape.key_heads, "delta net key heads")?,
+        Mixer::Recurrent(shape) if shape.rule == UpdateRule::Mamba2 => divides(shape.key_heads, "Mamba groups")?,
+        Mixer::Recurrent(shape) => divides(shape.key_heads, "delta net key heads")?,
         Mixer::Attention(_) | Mixer::Latent { .. } => {
             let shape @ AttentionShape { heads, kv_heads, latent, .. } = config.layer_attention(layer).heads;
             divides(heads, "attention heads")?;

@@ -6,7 +6,7 @@
 //! uniform in [−1, 1). Its value, computed in f32 and then rounded to the dtype, is
 //! - `1 + 0.5·u` for norm weights and scale factors,
 //! - `−3 + 2·u` for the logarithms of decay rates, so that a recurrent state lasts from a few tokens to hundreds,
-//! - `0.2·u` for biases (names that end with `bias`),
+//! - `0.2·u` for biases (names that end with `bias`) and the parameters of activations,
 //! - `0.5·u` for the token embedding and attention sinks,
 //! - `a·u` with `a = √(3·g / in)` for all other matrices, giving a standard deviation of `√(g / in)`. `g` is 4 for Q
 //!   and K, to make attention selective, and 1 otherwise, including for fused QKV tensors.
@@ -66,7 +66,7 @@ fn fnv1a64(text: &str) -> u64 {
 }
 
 /// Name suffixes of tensors that hold scale factors.
-const FACTORS: [&str; 2] = ["scale", "layer_scalar"];
+const FACTORS: [&str; 3] = ["scale", "layer_scalar", ".D"];
 
 /// Generates `base + amplitude · u` for each element of one tensor.
 #[derive(Clone, Copy, Debug)]
@@ -81,8 +81,13 @@ impl Generator {
         let (base, amplitude) = match tensor {
             _ if tensor.contains("norm") || FACTORS.iter().any(|name| tensor.ends_with(name)) => (1.0, 0.5),
             _ if tensor.ends_with("A_log") => (-3.0, 2.0),
-            _ if tensor.ends_with("bias") => (0.0, 0.2),
-            _ if tensor.contains("embed_tokens") || tensor.ends_with("sinks") => (0.0, 0.5),
+            _ if tensor.ends_with("bias") || tensor.contains(".act_fn.") => (0.0, 0.2),
+            _ if tensor.contains("embed_tokens")
+                || tensor == "model.embeddings.weight"
+                || tensor.ends_with("sinks") =>
+            {
+                (0.0, 0.5)
+            }
             _ if [".q_proj.", ".k_proj."].iter().any(|part| tensor.contains(part)) => (0.0, spread(4.0, cols)),
             _ => (0.0, spread(1.0, cols)),
         };
@@ -254,6 +259,9 @@ fn write_model(
         written.bytes += tensors[0].bytes();
         planned.extend(tensors);
     }
+    if let Some(root) = config.params.naming.root {
+        planned.iter_mut().for_each(|tensor| tensor.name = tensor.name.replacen("model.", root, 1));
+    }
     // A tower that is not supported is left out.
     if let Ok(Some((_, tower))) = vision::describe(&config_json, &config.model) {
         for tensor in &mut planned {
@@ -300,6 +308,7 @@ fn write_tensors(dir: &Path, tensors: Vec<Planned>) -> Result<usize> {
 fn stored_shape(param: Param, rows: usize, cols: usize) -> Vec<usize> {
     match param {
         Param::Layer(_, LayerParam::DeltaConv) => vec![rows, 1, cols],
+        Param::Layer(_, LayerParam::XieluBeta | LayerParam::XieluEps) => Vec::new(),
         Param::Embedding | Param::TokenInputs | Param::Layer(_, LayerParam::Router | LayerParam::SharedGate) => {
             vec![rows, cols]
         }

@@ -1,6 +1,6 @@
 //! Reasoning and tool call formats: their markers, and their detection from the chat template.
 
-use super::arguments::gemma;
+use super::arguments::{dsml, gemma};
 use super::sections::{DEEPSEEK, KIMI};
 
 /// The start and end markers of a reasoning block.
@@ -10,7 +10,9 @@ pub(super) const THINK: Markers = ("<think>", "</think>");
 pub(super) const MISTRAL: Markers = ("[THINK]", "[/THINK]");
 pub(super) const GEMMA: Markers = ("<|channel>", "<channel|>");
 const MINIMAX: [&str; 2] = ["<minimax:tool_call>", "</minimax:tool_call>"];
-const MARKERS: [Markers; 3] = [THINK, MISTRAL, GEMMA];
+pub(super) const INNER: Markers = ("<|inner_prefix|>", "<|inner_suffix|>");
+const APERTUS: [&str; 2] = ["<|tools_prefix|>", "<|tools_suffix|>"];
+const MARKERS: [Markers; 4] = [THINK, MISTRAL, GEMMA, INNER];
 
 /// Whether the output starts with a reasoning block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +49,11 @@ impl ReasoningMode {
     /// The label that Gemma writes after the reasoning start marker; it is not part of the reasoning.
     pub(super) fn label(self) -> &'static str {
         if self.markers() == GEMMA { "thought" } else { "" }
+    }
+
+    /// A marker that ends the reasoning too, and belongs to what follows. Apertus calls tools from within its reasoning.
+    pub(super) fn interruption(self) -> Option<&'static str> {
+        (self.markers() == INNER).then_some(APERTUS[0])
     }
 
     pub(super) fn markers(self) -> Markers {
@@ -94,6 +101,10 @@ pub(crate) enum ToolCallFormat {
     /// `<minimax:tool_call>` around all calls, each `<invoke name="f"><parameter name="a">1</parameter></invoke>`:
     /// MiniMax M2.
     Invoke,
+    /// Like `Invoke`, in [DSML](dsml): DeepSeek-V3.2.
+    Dsml,
+    /// `<|tools_prefix|>[{"f": {}}]<|tools_suffix|>`: Apertus.
+    KeyedList,
 }
 
 impl ToolCallFormat {
@@ -104,6 +115,10 @@ impl ToolCallFormat {
             Self::Tagged
         } else if has(MINIMAX[0]) {
             Self::Invoke
+        } else if has(dsml::TOKEN) {
+            Self::Dsml
+        } else if has(APERTUS[0]) {
+            Self::KeyedList
         } else if has(DEEPSEEK[0]) {
             if has("```json") { Self::DeepSeekFenced } else { Self::DeepSeek }
         } else if has(KIMI[0]) || has("tool_declare<|im_middle|>") {
@@ -147,6 +162,8 @@ impl ToolCallFormat {
             Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[0],
             Self::Kimi => KIMI[0],
             Self::Invoke => MINIMAX[0],
+            Self::Dsml => dsml::OPENING,
+            Self::KeyedList => APERTUS[0],
         }
     }
 
@@ -170,13 +187,15 @@ impl ToolCallFormat {
             Self::DeepSeek | Self::DeepSeekFenced => DEEPSEEK[1],
             Self::Kimi => KIMI[1],
             Self::Invoke => MINIMAX[1],
+            Self::Dsml => dsml::CLOSING,
+            Self::KeyedList => APERTUS[1],
             _ => "",
         }
     }
 
     /// Whether the calls are the elements of one JSON array.
     pub(crate) fn is_list(self) -> bool {
-        matches!(self, Self::MistralList | Self::GraniteList | Self::PhiList)
+        matches!(self, Self::MistralList | Self::GraniteList | Self::PhiList | Self::KeyedList)
     }
 
     /// The tool call markers of this format that are control tokens in some models.
@@ -196,6 +215,8 @@ impl ToolCallFormat {
             Self::DeepSeek | Self::DeepSeekFenced => &DEEPSEEK,
             Self::Kimi => &KIMI,
             Self::Invoke => &MINIMAX,
+            Self::Dsml => &[dsml::TOKEN],
+            Self::KeyedList => &APERTUS,
         }
     }
 }

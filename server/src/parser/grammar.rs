@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::arguments::gemma;
 use super::arguments::rules::{self, Tags};
+use super::arguments::{dsml, gemma};
 use super::{ParserConfig, ReasoningMode, Tool, ToolCallFormat, channels};
 use crate::constraint::{json_rule, literal, schema};
 use crate::state::TextModel;
@@ -27,6 +27,12 @@ impl ToolCallFormat {
             let begins = self.bare_prefix();
             return format!("answer: (calls | OTHER)?\nOTHER: /[ \\n]*[^ \\n\\{begins}](?s:.*)/\n");
         }
+        if self == Self::Dsml {
+            return format!(
+                "answer: TEXT | until begun\nTEXT: /(?s:.*)/\n{}",
+                dsml_grammar(text).until("until", dsml::OPENING)
+            );
+        }
         match marker_terminal(self.opening(), text) {
             // A regex never matches a control token, so `TEXT` stops at the marker.
             open if open.starts_with('<') => "answer: TEXT calls?\nTEXT: /(?s:.*)/\n".into(),
@@ -42,7 +48,9 @@ impl ToolCallFormat {
     fn rules(self, tools: &[Tool], parallel: bool, text: &dyn TextModel) -> String {
         let names: Vec<String> = (0..tools.len()).map(|i| format!("call-{i}")).collect();
         let one = format!("({})", names.join(" | "));
-        let marker = |marker: &str| marker_terminal(marker, text);
+        let marker = |marker: &str| {
+            if self == Self::Dsml { dsml_grammar(text).tag(marker) } else { marker_terminal(marker, text) }
+        };
         let open = if self.is_marked() { marker(self.opening()) } else { String::new() };
         let more = |before: &str| if parallel { format!(" ({before} {one})*") } else { String::new() };
         let begun = match self {
@@ -50,9 +58,12 @@ impl ToolCallFormat {
             Self::PhiList => format!("\"[\" {one}{} \"]\" {}", more("\", \""), marker(self.closing())),
             Self::Hermes | Self::Tagged | Self::KeyValue => one.clone() + &more(&format!("\"\\n\" {open}")),
             Self::Llama => one.clone() + &more("\"; \""),
-            Self::Python | Self::MistralList | Self::GraniteList => format!("\"[\" {one}{} \"]\"", more("\", \"")),
+            // The closing marker of Apertus is an EOS token.
+            Self::Python | Self::MistralList | Self::GraniteList | Self::KeyedList => {
+                format!("\"[\" {one}{} \"]\"", more("\", \""))
+            }
             Self::MistralNamed | Self::Gemma => one.clone() + &more(&open),
-            Self::Invoke => format!("\"\\n\" {one}{} {}", more(""), marker(self.closing())),
+            Self::Invoke | Self::Dsml => format!("\"\\n\" {one}{} {}", more(""), marker(self.closing())),
             Self::PythonLines | Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
                 let separator = self.call_syntax().map_or("\n", |syntax| syntax.separator);
                 let separator = if separator.is_empty() { String::new() } else { literal(separator) };
@@ -114,6 +125,11 @@ impl ToolCallFormat {
             Self::Invoke => {
                 (format!("{} {rule} \"</invoke>\\n\"", name("<invoke name=\"", "\">\n")), parameters(tool, rule))
             }
+            Self::Dsml => dsml_grammar(text).call(tool, rule),
+            Self::KeyedList => {
+                let head = literal(&format!("{{{}:", literal(&tool.name)));
+                (format!("{head} \" \"? {} \"}}\"", tool.json_arguments()), String::new())
+            }
             Self::Tagged => (format!("{function} {rule}"), until(self.closing(), rule, text)),
             Self::DeepSeek | Self::DeepSeekFenced | Self::Kimi => {
                 (self.call_syntax().map(|syntax| syntax.rule(tool, text)).unwrap_or_default(), String::new())
@@ -124,6 +140,10 @@ impl ToolCallFormat {
             }
         }
     }
+}
+
+fn dsml_grammar(text: &dyn TextModel) -> dsml::Grammar {
+    dsml::Grammar(marker_terminal(dsml::TOKEN, text))
 }
 
 /// A rule that matches anything up to and including `marker`.

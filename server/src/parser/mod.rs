@@ -188,16 +188,20 @@ impl OutputParser {
             self.state = State::Reasoning;
         }
         if self.state == State::Reasoning {
-            let (reasoning, closed) = match self.held.find(end_marker) {
-                Some(at) => {
-                    let after = self.held.split_off(at + end_marker.len());
+            let interruption = self.reasoning_mode.interruption();
+            let ends = [(Some(end_marker), end_marker.len()), (interruption, 0)];
+            let first_end = ends.into_iter().filter_map(|(marker, len)| Some((self.held.find(marker?)?, len))).min();
+            let (reasoning, closed) = match first_end {
+                Some((at, len)) => {
+                    let after = self.held.split_off(at + len);
                     let mut reasoning = std::mem::replace(&mut self.held, after);
                     reasoning.truncate(at);
                     (reasoning.trim_end().to_owned(), true)
                 }
                 None => {
                     // Hold back trailing whitespace: it is dropped if the end marker follows.
-                    let mark = if end { 0 } else { scan::overlap(&self.held, end_marker) };
+                    let overlap = |marker| scan::overlap(&self.held, marker);
+                    let mark = if end { 0 } else { overlap(end_marker).max(interruption.map_or(0, overlap)) };
                     let text = &self.held[..self.held.len() - mark];
                     let keep = if end { text.len() } else { text.trim_end().len() };
                     let rest = self.held.split_off(keep);

@@ -2,13 +2,15 @@
 
 use std::str::FromStr;
 
-use super::format::{GEMMA, MISTRAL, Markers, THINK};
+use super::format::{GEMMA, INNER, MISTRAL, Markers, THINK};
 use super::{ReasoningMode, ToolCallFormat};
 
 /// `None` stands for gpt-oss channels.
 const TOOL_PARSERS: &[(&str, Option<ToolCallFormat>)] = &[
+    ("apertus", Some(ToolCallFormat::KeyedList)),
     ("deepseek_v3", Some(ToolCallFormat::DeepSeekFenced)),
     ("deepseek_v31", Some(ToolCallFormat::DeepSeek)),
+    ("deepseek_v32", Some(ToolCallFormat::Dsml)),
     ("gemma4", Some(ToolCallFormat::Gemma)),
     ("glm45", Some(ToolCallFormat::KeyValue)),
     ("glm47", Some(ToolCallFormat::KeyValue)),
@@ -29,6 +31,7 @@ const TOOL_PARSERS: &[(&str, Option<ToolCallFormat>)] = &[
 ];
 
 const REASONING_PARSERS: &[(&str, Option<Markers>)] = &[
+    ("apertus", Some(INNER)),
     ("deepseek_r1", Some(THINK)),
     ("deepseek_v3", Some(THINK)),
     ("gemma4", Some(GEMMA)),
@@ -36,6 +39,7 @@ const REASONING_PARSERS: &[(&str, Option<Markers>)] = &[
     ("kimi_k2", Some(THINK)),
     ("minimax_m2", Some(THINK)),
     ("mistral", Some(MISTRAL)),
+    ("nemotron_v3", Some(THINK)),
     ("olmo3", Some(THINK)),
     ("openai_gptoss", None),
     ("qwen3", Some(THINK)),

@@ -48,6 +48,22 @@ fn config_for(format: ToolCallFormat) -> ParserConfig {
     ParserConfig { call_format: Some(format), tools, parallel: true, ..ParserConfig::default() }
 }
 
+/// Replaces each `@` with the DSML token.
+fn dsml(text: &str) -> String {
+    text.replace('@', arguments::dsml::TOKEN)
+}
+
+#[test]
+fn a_dsml_string_stays_a_string_and_apertus_calls_from_its_reasoning() {
+    let output =
+        dsml("<@function_calls><@invoke name=\"f\"><@parameter name=\"x\" string=\"true\">5</@parameter></@invoke>");
+    check(&config_for(ToolCallFormat::Dsml), &output, "", "", &[("f", json!({"x": "5"}))]);
+    let reasoning_mode = ReasoningMode::detect("<|inner_prefix|><|inner_suffix|>", "");
+    let config = ParserConfig { reasoning_mode, ..config_for(ToolCallFormat::KeyedList) };
+    check(&config, "<|inner_prefix|>I look.<|tools_prefix|>[{\"f\": {}}]", "", "I look.", &[("f", json!({}))]);
+    check(&config, "<|inner_prefix|>I know.<|inner_suffix|>Yes.", "Yes.", "I know.", &[]);
+}
+
 #[test]
 fn tool_calls_are_parsed_in_every_format() {
     let a = || json!({"x": "}\"", "y": [1, {"z": null}]});
@@ -64,6 +80,8 @@ fn tool_calls_are_parsed_in_every_format() {
         (ToolCallFormat::MistralNamed, format!("[TOOL_CALLS]f[ARGS]{arguments}[TOOL_CALLS]g[CALL_ID]123456789[ARGS]{{}}")),
         (ToolCallFormat::KeyValue, "\n<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>}\"</arg_value>\n<arg_key>y</arg_key><arg_value>[1, {\"z\": null}]</arg_value>\n</tool_call>\n<tool_call>g</tool_call>".into()),
         (ToolCallFormat::Invoke, "<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"x\">}\"</parameter>\n<parameter name='y'>[1, {\"z\": null}]</parameter>\n</invoke>\n<invoke name=g></invoke>\n</minimax:tool_call>".into()),
+        (ToolCallFormat::Dsml, dsml("\n\n<@function_calls>\n<@invoke name=\"f\">\n<@parameter name=\"x\" string=\"true\">}\"</@parameter>\n<@parameter name=\"y\" string=\"false\">[1, {\"z\": null}]</@parameter>\n</@invoke>\n<@invoke name=\"g\">\n\n</@invoke>\n</@function_calls>")),
+        (ToolCallFormat::KeyedList, format!("<|tools_prefix|>[{{\"f\": {arguments}}}, {{ \"g\" : {{}}}}]<|tools_suffix|>")),
         (ToolCallFormat::NameLine, format!("f\n{arguments}<|assistant|>g\n{{}}")),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>{list}")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>{list}<|/tool_call|>")),
@@ -94,6 +112,8 @@ fn text_that_resembles_a_call_stays_content() {
         (ToolCallFormat::NameLine, "\nf\nis a letter"),
         (ToolCallFormat::NameLine, "h\n{}"),
         (ToolCallFormat::Invoke, "<minimax:tool_call><invoke name=\"f\">never mind"),
+        (ToolCallFormat::Dsml, "<｜DSML｜function_calls>never mind"),
+        (ToolCallFormat::KeyedList, "<|tools_prefix|>[{never mind}]"),
         (ToolCallFormat::PythonLines, "f(x=1)"),
         (ToolCallFormat::PythonLines, "<function_calls>never mind"),
         (ToolCallFormat::DeepSeek, "<｜tool▁calls▁begin｜>never mind"),
@@ -167,6 +187,8 @@ fn formats_are_detected_from_the_chat_template() {
         ("<｜tool▁calls▁begin｜> ```json", ToolCallFormat::DeepSeekFenced),
         ("<|tool_calls_section_begin|>", ToolCallFormat::Kimi),
         ("<minimax:tool_call><invoke name=", ToolCallFormat::Invoke),
+        ("set dsml_token = '｜DSML｜'", ToolCallFormat::Dsml),
+        ("<|tools_prefix|>[", ToolCallFormat::KeyedList),
         ("[func_name1(params_name1=params_value1)]", ToolCallFormat::Python),
         (
             "<|python_tag|> {\"name\": function name, \"parameters\": dictionary of argument name and its value}",
@@ -199,8 +221,16 @@ impl Grammars {
     const EOS: u32 = 257;
 
     fn new() -> Self {
+        Self::with_control_token(None)
+    }
+
+    /// `token` replaces one of the tokenizer's own.
+    fn with_control_token(token: Option<&str>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         write_tokenizer(dir.path(), 320).unwrap();
+        let file = dir.path().join("tokenizer.json");
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(&file, token.map_or(text.clone(), |token| text.replace("<|im_start|>", token))).unwrap();
         let tokenizer = Tokenizer::open(dir.path()).unwrap().unwrap();
         let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), 320, vec![Self::EOS]));
         let text = ModelText::new(tokenizer.clone(), None, compiler.clone());
@@ -227,6 +257,21 @@ impl Grammars {
     }
 }
 
+const DSML_CALL: &str = "<@function_calls>\n<@invoke name=\"f\">\n<@parameter name=\"x\" string=\"false\">#</@parameter>\n\
+                         </@invoke>\n</@function_calls>";
+
+#[test]
+fn dsml_tags_may_contain_a_control_token() {
+    let grammars = Grammars::with_control_token(Some(arguments::dsml::TOKEN));
+    assert!(grammar::control_token(&grammars.text, arguments::dsml::TOKEN).is_some());
+    for (kind, is_text_allowed) in [("integer", false), ("string", true)] {
+        let tools = vec![strict(json!({"type": "object", "properties": {"x": {"type": kind}}}))];
+        let config = ParserConfig { tools, strict_auto: true, ..config_for(ToolCallFormat::Dsml) };
+        let [number, text] = ["12", "a </b>"].map(|value| dsml(&format!("I look. {}", DSML_CALL.replace('#', value))));
+        assert_eq!(grammars.accepts(&config, None, ["a < b", &number, &text]), [true, true, is_text_allowed]);
+    }
+}
+
 #[test]
 fn optional_strict_calls_must_match_their_schema() {
     let grammars = Grammars::new();
@@ -248,6 +293,8 @@ fn optional_strict_calls_must_match_their_schema() {
             ToolCallFormat::Invoke,
             "<minimax:tool_call>\n<invoke name=\"f\">\n<parameter name=\"x\">#</parameter>\n</invoke>\n</minimax:tool_call>",
         ),
+        (ToolCallFormat::KeyedList, "<|tools_prefix|>[{\"f\": {\"x\": #}}]"),
+        (ToolCallFormat::Dsml, &dsml(DSML_CALL)),
         (ToolCallFormat::PhiList, "<|tool_call|>[{\"name\": \"f\", \"arguments\": {\"x\": #}}]<|/tool_call|>"),
         (ToolCallFormat::PythonLines, "<function_calls>f(x=1)\nf(x=#)</function_calls>"),
         (
@@ -284,7 +331,7 @@ fn harmony_enforces_structured_output_with_strict_tools() {
 }
 
 /// A call of `name` in each format. Arguments are JSON values other than strings.
-fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 16] {
+fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 18] {
     fn gemma(value: &Value) -> String {
         let Value::Object(map) = value else { return value.to_string() };
         format!(
@@ -299,6 +346,10 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 16] {
     let parameters: String =
         pairs().map(|(key, value)| format!("<parameter name=\"{key}\">{value}</parameter>\n")).collect();
     let invocation = format!("<invoke name=\"{name}\">\n{parameters}</invoke>\n");
+    let marked: String = pairs()
+        .map(|(key, value)| format!("<@parameter name=\"{key}\" string=\"false\">{value}</@parameter>\n"))
+        .collect();
+    let marked = dsml(&format!("<@function_calls>\n<@invoke name=\"{name}\">\n{marked}</@invoke>\n</@function_calls>"));
     let python = pairs().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(", ");
     let object = json!({"name": name, "arguments": arguments});
     let section = |format: ToolCallFormat, name: &str| {
@@ -320,6 +371,8 @@ fn calls(name: &str, arguments: &Value) -> [(ToolCallFormat, String); 16] {
         (ToolCallFormat::KeyValue, format!("<tool_call>{name}{keys}\n</tool_call>")),
         (ToolCallFormat::NameLine, format!("{name}\n{arguments}")),
         (ToolCallFormat::Invoke, format!("<minimax:tool_call>\n{}</minimax:tool_call>", invocation.repeat(2))),
+        (ToolCallFormat::Dsml, marked),
+        (ToolCallFormat::KeyedList, format!("<|tools_prefix|>{}", json!([{name: arguments}]))),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>[{object}]")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>[{object}]<|/tool_call|>")),
     ]

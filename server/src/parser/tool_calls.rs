@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::arguments::{self, gemma, parse_tagged, python};
+use super::arguments::{self, dsml, gemma, parse_tagged, python};
 use super::format::ToolCallFormat;
 use super::{Part, Tool, scan};
 
@@ -184,6 +184,7 @@ impl ToolCallParser {
             },
             ToolCallFormat::KeyValue => self.accept(arguments::parse_key_values(&self.held, &self.tools), 0, parts),
             ToolCallFormat::Invoke => self.accept(arguments::parse_invocation(&self.held, &self.tools), 0, parts),
+            ToolCallFormat::Dsml => self.accept(dsml::parse_call(&self.held, &self.tools), 0, parts),
             ToolCallFormat::PythonLines => self.accept(python::parse_call(&self.held), 0, parts),
             ToolCallFormat::DeepSeek | ToolCallFormat::DeepSeekFenced | ToolCallFormat::Kimi => {
                 let head = self.format.call_syntax().map(|syntax| syntax.parse_head(&self.held));
@@ -225,9 +226,12 @@ impl ToolCallParser {
             | ToolCallFormat::Llama
             | ToolCallFormat::MistralList
             | ToolCallFormat::GraniteList
-            | ToolCallFormat::PhiList => {
+            | ToolCallFormat::PhiList
+            | ToolCallFormat::KeyedList => {
                 let text = self.held.trim_start_matches(|c: char| c.is_whitespace() || ['[', ',', ';'].contains(&c));
-                self.accept(arguments::parse_head(text), self.held.len() - text.len(), parts)
+                let is_keyed = self.format == ToolCallFormat::KeyedList;
+                let head = if is_keyed { arguments::parse_keyed_head(text) } else { arguments::parse_head(text) };
+                self.accept(head, self.held.len() - text.len(), parts)
             }
         }
     }
@@ -284,7 +288,7 @@ impl ToolCallParser {
             self.state = State::Done;
             return true;
         }
-        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke) {
+        if matches!(self.format, ToolCallFormat::PythonLines | ToolCallFormat::Invoke | ToolCallFormat::Dsml) {
             self.state = State::BetweenCalls;
             return true;
         }

@@ -9,10 +9,11 @@ use crate::device::mailbox::LanePort;
 use crate::device::prelude::*;
 use crate::device::tensor::RawTensor;
 use crate::device::{
-    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, KvLayer, LaneRows, LatentBuffers, LatentOf, Norm, Pass,
-    PositionEncoding, Result, StateLayer, StepImages, StepInput,
+    AttentionShape, DeltaBuffers, DeltaNet, Gelu, HeadNorms, IndexShape, KvLayer, LaneRows, LatentBuffers, LatentOf,
+    Norm, Pass, PositionEncoding, Result, StateLayer, StepImages, StepInput,
 };
 use crate::kv::exchange::QueryDtype;
+use crate::kv::index::IndexLayer;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{InstanceId, KvDtype};
 use crate::kv::step::TokenPart;
@@ -184,6 +185,22 @@ impl<D: Probed> LayerKernels for Probe<D> {
 }
 
 impl<D: Probed> MixerKernels for Probe<D> {
+    fn qk_norm(
+        &mut self,
+        shape: &AttentionShape,
+        rows: usize,
+        norms: [Norm<'_, D::Vector>; 2],
+        mean_squares: Option<&Self::Buffer>,
+        qkv: &mut Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_residual(Stage::Residual)?;
+            probe.check_and_force(Stage::Qkv, qkv, qkv.cols)?;
+            probe.device.qk_norm(shape, rows, norms, mean_squares.map(Shared::lock).as_deref(), &mut qkv.lock());
+            probe.check_and_force(Stage::Queries, qkv, qkv.cols)
+        });
+    }
+
     fn rope_append(
         &mut self,
         shape: &AttentionShape,
@@ -317,12 +334,65 @@ impl<D: Probed> MixerKernels for Probe<D> {
 
     // `project_values` ends no stage: it precedes the attention stage's end in a local step, and follows it in others.
     forward! {
+        fn qk_mean_squares(shape: &AttentionShape, qkv: &Self::Buffer [read], rows: usize, factor: f32,
+            out: &mut Self::Buffer [write]) => Elementwise(out);
         fn apply_sinks(rows: usize, sinks: &D::Vector, lse: &Self::Buffer [read], o: &mut Self::Buffer [write])
             => Elementwise(o);
         fn weigh_partial(lse: &Self::Buffer [read], rows: usize, part: TokenPart, o: &mut Self::Buffer [write])
             => Elementwise(o);
         fn project_values(latent: &LatentOf<D>, o: &Self::Buffer [read], rows: usize,
             values: &mut Self::Buffer [write]);
+    }
+}
+
+impl<D: Probed> SparseKernels for Probe<D> {
+    fn index_append(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        q: &mut Self::Buffer,
+        k: &Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, q, q.cols)?;
+            probe.check_and_force(Stage::Qkv, k, k.cols)?;
+            probe.device.index_append(shape, rope, layer, pool, &mut q.lock(), &k.lock());
+            probe.check_and_force(Stage::Queries, q, q.cols)
+        });
+    }
+
+    fn select_keys(
+        &mut self,
+        shape: &IndexShape,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        weights: &Self::Buffer,
+        selection: &mut Self::Buffer,
+    ) {
+        self.attempt(|probe| {
+            probe.check_and_force(Stage::Qkv, weights, weights.cols)?;
+            probe.device.select_keys(shape, layer, pool, &q.lock(), &weights.lock(), &mut selection.lock());
+            probe.check_selection(selection)
+        });
+    }
+
+    fn merge_selections(&mut self, layer: &IndexLayer, all: &Self::Buffer, rows: usize, selection: &mut Self::Buffer) {
+        self.attempt(|probe| {
+            probe.device.merge_selections(layer, &all.lock(), rows, &mut selection.lock());
+            probe.check_selection(selection)
+        });
+    }
+
+    forward! {
+        fn reserve_index(rows: usize, shape: &IndexShape) -> Result<()>;
+    }
+
+    forward! {
+        fn attend_selected(shape: &AttentionShape, layer: KvLayer, pool: &KvPool, q: &Self::Buffer [read],
+            selection: &Self::Buffer [read], o: &mut Self::Buffer [write], lse: &mut Self::Buffer [write]);
     }
 }
 

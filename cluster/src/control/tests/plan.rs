@@ -117,6 +117,7 @@ fn own(total: u32, free: u32, requests: Vec<Held>, queue: &[u32]) -> LocalState 
         refused: BTreeSet::new(),
         perf: Some(PerfModel { fixed_ns: 1e7, row_ns: 1e4, key_ns: 50.0 }),
         tier: Tier::Device,
+        top_k: None,
         limits: Limits { max_moves: 10_000, horizon: 8 },
     }
 }

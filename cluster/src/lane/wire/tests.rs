@@ -21,6 +21,8 @@ fn message() -> impl Strategy<Value = LaneMessage> {
         .prop_map(|(rows, position, loans)| PlanEntry { rows, position, loans });
     let plan = (any::<(u64, bool)>(), prop::collection::vec(entry, 0..6))
         .prop_map(|((step, direct), entries)| LaneMessage::Plan(StepPlan { step, direct, entries }));
+    let selection = (any::<(u64, u32)>(), prop::collection::vec(prop::collection::vec(any::<u32>(), 0..6), 0..4))
+        .prop_map(|((step, first_row), gaps)| LaneMessage::Select(SelectedRows { step, first_row, gaps }));
     prop_oneof![
         (key.clone(), key.clone(), any::<u32>(), 0..=MAX_RING_SLOTS as u32, prop::option::of(key), 0..3u32).prop_map(
             |(query_key, pool_key, blocks, ring_slots, device_key, first_layer)| {
@@ -35,7 +37,7 @@ fn message() -> impl Strategy<Value = LaneMessage> {
             .prop_map(|((layer, first_slot), blocks)| LaneMessage::Store(Store { layer, first_slot, blocks })),
         "[a-zä ]{0,40}".prop_map(|reason| LaneMessage::Refuse { reason }),
         (any::<u64>(), "[a-z ]{0,40}").prop_map(|(step, reason)| LaneMessage::StepRefused { step, reason }),
-        plan,
+        prop_oneof![plan, selection],
     ]
 }
 
@@ -51,6 +53,7 @@ fn hello() -> LaneHello {
         scale: 0.125,
         layers: vec![keys(2, 64, 0), LayerKeys { window: Some(4096), ..keys(2, 64, 1) }],
         latent: None,
+        top_k: None,
         max_rows: 320,
         queries: QueryDtype::Bf16,
         partial_key: Key(vec![1, 2, 3]),
@@ -133,7 +136,7 @@ fn a_hello_that_cannot_be_served_is_refused() {
 #[test]
 fn the_hello_of_an_earlier_release_is_refused_with_both_versions() {
     let error = LaneHello::decode(b"DKvL\x09\0\0\0 and the rest").unwrap_err().to_string();
-    assert!(error.contains("version 9 of the lane protocol, this node speaks 12"), "{error}");
+    assert!(error.contains("version 9 of the lane protocol, this node speaks 13"), "{error}");
 }
 
 #[test]
@@ -144,7 +147,8 @@ fn notifications_and_headers_round_trip() {
         }
     }
     assert_eq!(SlotNotify::decode(Notify(0)), None);
-    let header = SlotHeader { step: 9, layer: 3, rows: 17, peer_mapped: true, received_ns: 5, replied_ns: 6 };
+    let header =
+        SlotHeader { step: 9, layer: 3, rows: 17, peer_mapped: true, gathers: true, received_ns: 5, replied_ns: 6 };
     assert_eq!(SlotHeader::decode(&header.encode()), Ok(header));
     assert!(SlotHeader::decode(&[0; SlotHeader::BYTES]).is_err());
 }

@@ -207,7 +207,7 @@ fn current(pool: &KvPool, index: u32) -> BlockRef {
 pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, usize, u64) {
     let mut chance = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
     let blocks = chance.random_range(12..60);
-    let pool = blocks + groups.min_blocks(usize::MAX, SIZE) * chance.random_range(1..4);
+    let pool = blocks + super::local_blocks(groups) * chance.random_range(1..4);
     let lenders: Vec<usize> = (0..chance.random_range(1..5)).map(|_| chance.random_range(4..40)).collect();
     let mut world = World::with_groups(seed, pool as u32, &lenders, chance.random_range(1..3), groups);
     (world.slow, world.planned) = (chance.random_bool(0.5), [0.0, 0.1, 0.5][chance.random_range(0..3)]);

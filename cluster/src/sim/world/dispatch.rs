@@ -12,7 +12,8 @@ impl World {
     }
 
     pub(super) fn next_round_robin(&mut self) -> Option<Slot> {
-        let slot = self.responsive().min_by_key(|&slot| (slot < self.next_ingress, slot))?;
+        let engines = self.responsive().filter(|slot| *slot < self.config.engines());
+        let slot = engines.min_by_key(|&slot| (slot < self.next_ingress, slot))?;
         self.next_ingress = slot + 1;
         Some(slot)
     }

@@ -129,7 +129,7 @@ impl Attention {
 
     pub fn run(&mut self, threads: &mut ThreadPool, job: Attend<'_>) {
         let mut sharing = std::mem::take(&mut self.sharing);
-        match sharing.plan(&job) {
+        match !job.pool.is_by_token() && sharing.plan(&job) {
             true => sharing.run(self, threads, job),
             false => self.run_sequences(threads, job),
         }

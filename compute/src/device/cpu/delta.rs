@@ -1,4 +1,4 @@
-//! The gated delta net on the CPU; see [`DeltaNet`].
+//! The gated delta net and Mamba-2 on the CPU; see [`DeltaNet`].
 //!
 //! Tokens are processed one after another, in prefill too: that takes about 1% of the operations of the layer's
 //! projections, and makes the result independent of how a prompt is cut into chunks.
@@ -9,7 +9,7 @@ use super::buffer::{Buffer, Shared, Vector};
 use super::rows::{norm_in_place, sigmoid};
 use super::simd::{Isa, Kernel, Simd, dispatch};
 use super::threads::ThreadPool;
-use crate::device::{AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer};
+use crate::device::{AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, Norm, StateLayer, UpdateRule};
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvRun;
 use crate::kv::step::GroupInput;
@@ -95,7 +95,8 @@ pub(super) fn run(
             unsafe { convolve(net, &state(item / pieces), item % pieces, qkvz, &target) };
         }
     });
-    threads.run(rows, 8, &|_, range| {
+    let is_delta = shape.rule == UpdateRule::Delta;
+    threads.run(if is_delta { rows } else { 0 }, 8, &|_, range| {
         for row in range {
             // SAFETY: only this chunk of the parallel loop accesses row `row`.
             let heads = unsafe { target.range(row * channels..row * channels + 2 * shape.key_width()) };
@@ -113,6 +114,9 @@ pub(super) fn run(
             let (state, head) = (&state(item / shape.value_heads), item % shape.value_heads);
             // SAFETY: each work item has its own head of its own sequence, in the state and in the output.
             unsafe { dispatch(isa, Recurrence { net, state, head, convolved, gates, out }) };
+            if !is_delta {
+                continue;
+            }
             for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
                 let at = head * shape.value_dim;
                 // SAFETY: as above.
@@ -122,6 +126,26 @@ pub(super) fn run(
             }
         }
     });
+    let Some(skip) = &net.skip else { return };
+    threads.run(rows, 4, &|_, range| {
+        for row in range {
+            let (v, z) = (&convolved.row(row)[channels - width..], &qkvz.row(row)[channels..]);
+            // SAFETY: only this chunk of the parallel loop accesses row `row`.
+            mamba_norm(net, skip.as_slice(), v, z, unsafe { out.range(row * width..(row + 1) * width) });
+        }
+    });
+}
+
+/// Turns one row of `Sᵀ q` into Mamba-2's output.
+fn mamba_norm(net: &DeltaNet<Vector>, skip: &[f32], v: &[f32], z: &[f32], out: &mut [f32]) {
+    for (i, out) in out.iter_mut().enumerate() {
+        *out = (*out + skip[i / net.shape.value_dim] * v[i]) * z[i] * sigmoid(z[i]);
+    }
+    let group = out.len() / net.shape.key_heads;
+    for (out, weights) in out.chunks_exact_mut(group).zip(net.norm.as_slice().chunks_exact(group)) {
+        let factor = (out.iter().map(|x| x * x).sum::<f32>() / group as f32 + net.eps).sqrt().recip();
+        out.iter_mut().zip(weights).for_each(|(out, weight)| *out *= factor * weight);
+    }
 }
 
 /// The causal convolution and SiLU of one sequence's rows, in piece `piece` of `value_dim` channels.
@@ -148,7 +172,10 @@ unsafe fn convolve(net: &DeltaNet<Vector>, state: &State<'_>, piece: usize, x: &
         let at = (first_row + row) * channels + first;
         // SAFETY: guaranteed by the caller.
         let out = unsafe { out.range(at..at + len) };
-        out.fill(0.0);
+        match &net.conv_bias {
+            Some(bias) => out.copy_from_slice(&bias.as_slice()[first..first + len]),
+            None => out.fill(0.0),
+        }
         for (tap, weights) in net.conv.as_slice().chunks_exact(channels).enumerate() {
             out.iter_mut()
                 .zip(input(row + tap))
@@ -163,7 +190,7 @@ unsafe fn convolve(net: &DeltaNet<Vector>, state: &State<'_>, piece: usize, x: &
     }
 }
 
-/// The delta rule for one value head over one sequence's rows.
+/// The recurrence of one value head over one sequence's rows.
 struct Recurrence<'a> {
     net: &'a DeltaNet<Vector>,
     state: &'a State<'a>,
@@ -190,14 +217,15 @@ impl Kernel for Recurrence<'_> {
             let len = COLUMNS.min(value_dim - first);
             for row in state.seq.row as usize..(state.seq.row + state.seq.rows) as usize {
                 let (x, gates) = (convolved.row(row), gates.row(row));
-                let time = gates[value_heads + head] + net.time_bias.as_slice()[head];
+                let time = gates[shape.gates() - value_heads + head] + net.time_bias.as_slice()[head];
                 let softplus = time.max(0.0) + (-time.abs()).exp().ln_1p();
                 let token = Token {
                     q: &x[shape.key_head(head) * key_dim..][..key_dim],
                     k: &x[shape.key_width() + shape.key_head(head) * key_dim..][..key_dim],
                     v: &x[2 * shape.key_width() + head * value_dim + first..][..len],
                     alpha: (net.rate.as_slice()[head] * softplus).exp(),
-                    beta: sigmoid(gates[head]),
+                    beta: if shape.rule == UpdateRule::Delta { sigmoid(gates[head]) } else { softplus },
+                    rule: shape.rule,
                 };
                 let at = row * shape.value_width() + head * value_dim + first;
                 // SAFETY: as above; the columns are inside the rows. A constant length keeps the sums in registers.
@@ -218,6 +246,7 @@ struct Token<'a> {
     v: &'a [f32],
     alpha: f32,
     beta: f32,
+    rule: UpdateRule,
 }
 
 impl Token<'_> {
@@ -228,7 +257,8 @@ impl Token<'_> {
     #[inline(always)]
     unsafe fn apply(&self, matrix: &[*mut f32], first: usize, len: usize, out: &mut [f32]) {
         let (mut delta, mut sum) = ([0f32; COLUMNS], [0f32; COLUMNS]);
-        for (row, k) in matrix.iter().zip(self.k) {
+        let recalled = if self.rule == UpdateRule::Delta { matrix } else { &[] };
+        for (row, k) in recalled.iter().zip(self.k) {
             // SAFETY: guaranteed by the caller.
             let row = unsafe { std::slice::from_raw_parts(row.add(first), len) };
             for c in 0..len {

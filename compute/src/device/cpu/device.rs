@@ -220,6 +220,21 @@ impl LayerKernels for CpuDevice {
 }
 
 impl MixerKernels for CpuDevice {
+    fn qk_mean_squares(&mut self, shape: &AttentionShape, qkv: &Buffer, rows: usize, factor: f32, out: &mut Buffer) {
+        rows::qk_mean_squares(shape, qkv, rows, factor, out);
+    }
+
+    fn qk_norm(
+        &mut self,
+        shape: &AttentionShape,
+        rows: usize,
+        norms: [Norm<'_, Vector>; 2],
+        mean_squares: Option<&Buffer>,
+        qkv: &mut Buffer,
+    ) {
+        rows::qk_norm(&mut self.threads, self.isa, shape, rows, norms, mean_squares, qkv);
+    }
+
     fn rope_append(
         &mut self,
         shape: &AttentionShape,

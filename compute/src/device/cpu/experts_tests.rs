@@ -56,6 +56,7 @@ fn reference_row(
                 let (gate, up) = (f64::from(up[i]), f64::from(up[FFN + i]));
                 let gated = match layer.gating {
                     Gating::Clamped => gate.min(7.0) * sigmoid(1.702 * gate.min(7.0)) * (up.clamp(-7.0, 7.0) + 1.0),
+                    Gating::SquaredRelu | Gating::Xielu { .. } => unreachable!("these experts have gates"),
                     _ => gate * sigmoid(gate) * up,
                 };
                 gated as f32

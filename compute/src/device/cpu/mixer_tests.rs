@@ -6,7 +6,7 @@ use crate::device::prelude::*;
 use crate::device::tensor::{DType, RawTensor};
 use crate::device::{
     AttnSeq, DeltaBuffers, DeltaNet, DeltaShape, KvLayer, Latent, LatentBuffers, LatentShape, PositionEncoding, Rope,
-    RowSlot, StateLayer, StepImages, StepInput,
+    RowSlot, StateLayer, StepImages, StepInput, UpdateRule,
 };
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{KvDtype, KvRun, KvShape};
@@ -178,13 +178,23 @@ fn delta_reference(net: &DeltaNet<Vector>, qkvz: &[f64], gates: &[f64]) -> Vec<f
 #[test]
 fn the_delta_net_continues_in_place_and_from_checkpoints() {
     for (key_dim, value_dim, tiled_heads) in [(128, 128, false), (24, 80, true)] {
-        let shape = DeltaShape { key_heads: 2, value_heads: 4, key_dim, value_dim, taps: 4, tiled_heads };
+        let shape = DeltaShape {
+            key_heads: 2,
+            value_heads: 4,
+            key_dim,
+            value_dim,
+            taps: 4,
+            tiled_heads,
+            rule: UpdateRule::Delta,
+        };
         let net = DeltaNet {
             shape,
             conv: Vector::new(noise(1, 4 * shape.channels(), 1.0)),
             rate: Vector::new(vec![-0.01, -0.1, -0.5, -4.0]),
             time_bias: Vector::new(noise(2, 4, 1.0)),
             norm: Vector::new(noise(3, value_dim, 2.0)),
+            conv_bias: None,
+            skip: None,
             eps: 1e-6,
         };
         let (width, out_width) = (shape.channels() + shape.value_width(), shape.value_width());

@@ -32,6 +32,7 @@ mod gemv;
 mod gemv_int8;
 mod holder;
 mod images;
+mod index;
 mod kv_view;
 mod lanes;
 mod latent;
@@ -62,6 +63,7 @@ pub use simd::Isa;
 use attention::Attention;
 use buffer::Arena;
 use experts::Mixture;
+use index::IndexScratch;
 use lanes::Lanes;
 use latent::LatentScratch;
 use matmul::Matmul;
@@ -116,6 +118,7 @@ pub struct CpuDevice {
     mixture: Mixture,
     attention: Attention,
     latent: Option<LatentScratch>,
+    index: IndexScratch,
     lanes: Lanes,
 }
 
@@ -139,6 +142,7 @@ impl CpuDevice {
             mixture,
             attention,
             latent: None,
+            index: IndexScratch::default(),
             lanes: Lanes::default(),
         })
     }

@@ -56,7 +56,7 @@ impl Kernel for RmsNorm {
     }
 }
 
-/// Gated activation: `out = activation(gate) · up`.
+/// `out = activation(gate, up)`. An activation without a gate ignores `gate`.
 pub(super) struct Glu {
     pub gate: *const f32,
     pub up: *const f32,
@@ -114,6 +114,16 @@ unsafe fn gated<S: Simd>(gate: S::F, up: S::F, gating: Gating) -> S::F {
                 gate = S::min(gate, S::splat(CLAMP));
                 up = S::add(S::max(S::min(up, S::splat(CLAMP)), S::splat(-CLAMP)), S::splat(1.0));
                 z = S::mul(gate, S::splat(1.702));
+            }
+            Gating::SquaredRelu => return S::mul(S::max(S::splat(0.0), up), up),
+            Gating::Xielu { positive, negative, beta, eps } => {
+                let (above, below) = (S::max(S::splat(0.0), up), S::min(S::splat(0.0), up));
+                let exp = S::exp2(S::mul(S::min(below, S::splat(eps)), S::splat(std::f32::consts::LOG2_E)));
+                // There is no selection among the SIMD operations. This factor is 0 above 0, and 1 otherwise.
+                let is_below = S::max(S::fma(above, S::splat(-f32::MAX), S::splat(1.0)), S::splat(0.0));
+                let curve = S::mul(S::sub(S::sub(exp, S::splat(1.0)), below), is_below);
+                let linear = S::fma(curve, S::splat(negative), S::mul(up, S::splat(beta)));
+                return S::fma(S::mul(above, above), S::splat(positive), linear);
             }
         }
         let e = S::exp2(S::mul(z, S::splat(-std::f32::consts::LOG2_E)));

@@ -77,15 +77,15 @@ pub(super) fn sigmoid_gate(threads: &mut ThreadPool, gate: &Buffer, rows: usize,
     });
 }
 
-/// Gated activation (SwiGLU, GeGLU) of rows laid out as `[gate, up]`.
+/// See [`LayerKernels::glu`](crate::device::LayerKernels::glu).
 pub(super) fn glu(threads: &mut ThreadPool, isa: Isa, gate_up: &Buffer, rows: usize, gating: Gating, out: &mut Buffer) {
-    let cols = gate_up.cols() / 2;
+    let cols = gate_up.cols() / gating.inputs();
     assert!(out.cols() >= cols && rows <= gate_up.rows() && rows <= out.rows());
     let stride = out.cols();
     let target = Shared::new(out.as_mut_slice());
     threads.run(rows, grain(4 * cols), &|_, range| {
         for r in range {
-            let (gate, up) = gate_up.row(r).split_at(cols);
+            let (gate, up) = (gate_up.row(r), &gate_up.row(r)[gate_up.cols() - cols..]);
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let out = unsafe { target.range(r * stride..r * stride + cols) };
             let kernel = Glu { gate: gate.as_ptr(), up: up.as_ptr(), cols, gating, out: out.as_mut_ptr() };
@@ -120,6 +120,40 @@ pub(super) fn gate_by(
     });
 }
 
+/// See [`MixerKernels::qk_mean_squares`](crate::device::MixerKernels::qk_mean_squares).
+pub(super) fn qk_mean_squares(shape: &AttentionShape, qkv: &Buffer, rows: usize, factor: f32, out: &mut Buffer) {
+    let mean_square = |x: &[f32]| factor * x.iter().map(|x| x * x).sum::<f32>() / x.len() as f32;
+    for (r, out) in out.as_mut_slice().as_chunks_mut().0.iter_mut().take(rows).enumerate() {
+        let (queries, keys) = qkv.row(r).split_at(shape.q_width());
+        *out = [queries, &keys[..shape.kv_width()]].map(mean_square);
+    }
+}
+
+/// See [`MixerKernels::qk_norm`](crate::device::MixerKernels::qk_norm).
+pub(super) fn qk_norm(
+    threads: &mut ThreadPool,
+    isa: Isa,
+    shape: &AttentionShape,
+    rows: usize,
+    [q, k]: [Norm<'_, Vector>; 2],
+    mean_squares: Option<&Buffer>,
+    qkv: &mut Buffer,
+) {
+    let (stride, target) = (qkv.cols(), Shared::new(qkv.as_mut_slice()));
+    threads.run(rows, grain(stride), &|_, range| {
+        for r in range {
+            // SAFETY: only this chunk of the parallel loop accesses row `r`.
+            let (queries, keys) = unsafe { target.range(r * stride..(r + 1) * stride) }.split_at_mut(shape.q_width());
+            for (index, (x, norm)) in [(queries, q), (&mut keys[..shape.kv_width()], k)].into_iter().enumerate() {
+                match mean_squares.map(|all| (all.row(r)[index] + norm.eps).sqrt().recip()) {
+                    Some(factor) => x.iter_mut().zip(norm.weight.as_slice()).for_each(|(x, w)| *x *= factor * w),
+                    None => norm_in_place(isa, x, norm),
+                }
+            }
+        }
+    });
+}
+
 #[allow(clippy::too_many_arguments)]
 pub(super) fn rope_append(
     threads: &mut ThreadPool,
@@ -139,15 +173,11 @@ pub(super) fn rope_append(
     let (layer, part) = pool.shape().locate(shape, layer.index).expect("the KV pool has the layer");
     assert!(slots.iter().all(|s| s.block < pool.blocks() && s.offset < kv.block_tokens), "KV slot is outside the pool");
     let eps = norms.map_or(0.0, |norms| norms.eps);
-    let spanning = norms.filter(|norms| norms.q.as_slice().len() > d);
-    let norms = norms
-        .filter(|_| spanning.is_none())
-        .map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v])
-        .map(|weight| {
-            let weight = weight.map(Vector::as_slice);
-            assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
-            SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
-        });
+    let norms = norms.map_or([None; 3], |HeadNorms { q, k, v, .. }| [Some(q), Some(k), v]).map(|weight| {
+        let weight = weight.map(Vector::as_slice);
+        assert!(weight.is_none_or(|weight| weight.len() == d), "norm length differs from head_dim");
+        SendPtr(weight.map_or(std::ptr::null(), <[f32]>::as_ptr))
+    });
     let token_bytes = d * kv.dtype.size();
     let target = Shared::new(qkv.as_mut_slice());
     threads.run(step.rows(), grain(4 * shape.qkv_width()), &|_, range| {
@@ -155,11 +185,6 @@ pub(super) fn rope_append(
             let slot = slots[r];
             // SAFETY: only this chunk of the parallel loop accesses row `r`.
             let row = unsafe { target.range(r * stride..r * stride + shape.qkv_width()) };
-            if let Some(HeadNorms { q, k, .. }) = spanning {
-                let (queries, keys) = row.split_at_mut(shape.q_width());
-                norm_in_place(isa, queries, Norm { weight: q, eps });
-                norm_in_place(isa, &mut keys[..shape.kv_width()], Norm { weight: k, eps });
-            }
             let kernel = RopeAppend {
                 qkv: row.as_mut_ptr(),
                 heads: shape.heads,

@@ -1,4 +1,4 @@
-//! The gated delta net: see `cuda/delta/`.
+//! The gated delta net and Mamba-2: see `cuda/delta/`.
 
 #![allow(unsafe_code)]
 
@@ -9,7 +9,7 @@ use super::driver::memory::GpuMemory;
 use super::driver::{Context, Stream};
 use super::step::{Addresses, StepInfo};
 use super::{Buffer, CudaOptions, Feature, Vector, api};
-use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, DeviceError, Result, StateLayer};
+use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, DeviceError, Result, StateLayer, UpdateRule};
 use crate::kv::pool::KvPool;
 
 const THREADS: u32 = 128;
@@ -65,6 +65,7 @@ pub struct DeltaKernels {
     recur: Kernel,
     chunked: Option<Chunked>,
     norm: Kernel,
+    mamba_norm: Kernel,
 }
 
 /// Rejects sizes that the kernels do not support.
@@ -72,7 +73,7 @@ fn check(&DeltaShape { key_dim, value_dim, taps, .. }: &DeltaShape) -> Result<()
     let (max_dim, max_taps) = (api::DELTA_MAX_KEY_DIM as usize, api::DELTA_MAX_TAPS as usize);
     if key_dim > max_dim || !(key_dim | value_dim).is_multiple_of(VECTOR) || taps > max_taps {
         return Err(DeviceError::Unsupported(format!(
-            "CUDA: the gated delta net has key and value heads of {key_dim} and {value_dim} elements and {taps} taps; \
+            "CUDA: a recurrent layer has key and value heads of {key_dim} and {value_dim} elements and {taps} taps; \
              supported: multiples of {VECTOR}, keys of up to {max_dim}, and up to {max_taps} taps"
         )));
     }
@@ -92,6 +93,7 @@ impl DeltaKernels {
             // Its rounding depends on where a prompt is cut into steps.
             chunked: (options.features.has(Feature::ChunkedDelta) && !options.batch_invariant).then_some(chunked),
             norm: kernels.typed("delta_norm", 0)?,
+            mamba_norm: kernels.typed("mamba_norm", 0)?,
         })
     }
 
@@ -129,9 +131,15 @@ impl DeltaKernels {
             fits(qkvz, channels + width) && fits(convolved, channels) && fits(out, width),
             "gated delta net: shape or dtype mismatch"
         );
-        assert!(gates.is_f32() && gates.cols() >= 2 * value_heads && rows <= gates.rows(), "wrong delta gates");
+        assert!(gates.is_f32() && gates.cols() >= shape.gates() && rows <= gates.rows(), "wrong delta gates");
         let lengths = [&net.conv, &net.rate, &net.time_bias, &net.norm].map(Vector::len);
-        assert!(lengths == [shape.taps * channels, value_heads, value_heads, value_dim], "wrong delta net weights");
+        assert!(
+            lengths == [shape.taps * channels, value_heads, value_heads, shape.norm_len()],
+            "wrong delta net weights"
+        );
+        let is_mamba = shape.rule == UpdateRule::Mamba2;
+        assert!(net.skip.as_ref().map(Vector::len) == is_mamba.then_some(value_heads), "wrong skip weights");
+        assert!(net.conv_bias.as_ref().is_none_or(|bias| bias.len() == channels), "wrong convolution bias");
         let state_end = (layer.index + 1) * shape.state_len() * size_of::<f32>();
         assert!(shape.fits(kv) && state_end <= layer.blocks * kv.block_bytes(), "the state does not fit its blocks");
         if info.seqs > 0 && !info.seq_pages.iter().all(|pages| [layer.blocks, 2 * layer.blocks].contains(pages)) {
@@ -148,6 +156,8 @@ impl DeltaKernels {
             rate: net.rate.address(),
             time_bias: net.time_bias.address(),
             norm: net.norm.address(),
+            conv_bias: net.conv_bias.as_ref().map_or(0, Vector::address),
+            skip: net.skip.as_ref().map_or(0, Vector::address),
             pool: address,
             chunks: chunked.map_or(Ok(0), |chunked| chunked.scratch(rows, &shape))?,
             step: at.step,
@@ -185,7 +195,12 @@ impl DeltaKernels {
                 prepare.launch_pdl(stream, grid(Chunked::slots(rows), value_heads, 1), &arguments)?;
                 scan.launch_pdl(stream, grid(groups, value_heads, Chunked::sequences(info)), &arguments)?;
             }
-            self.norm.launch_pdl(stream, grid((rows * value_heads).div_ceil(threads / 32), 1, 1), &arguments)
+            match is_mamba {
+                true => self.mamba_norm.launch_pdl(stream, grid(rows, shape.key_heads, 1), &arguments),
+                false => {
+                    self.norm.launch_pdl(stream, grid((rows * value_heads).div_ceil(threads / 32), 1, 1), &arguments)
+                }
+            }
         }
     }
 }

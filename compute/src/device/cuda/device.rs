@@ -80,7 +80,10 @@ impl Storage for CudaDevice {
 
     fn reserve_latent(&mut self, rows: usize, layer: &LatentOf<Self>) -> Result<()> {
         latent::check(&layer.shape)?;
-        if !self.expansion.as_ref().is_some_and(|expansion| expansion.is_for(rows, &layer.shape)) {
+        // Sparse attention has only the absorbed form.
+        if self.indexer.is_none()
+            && !self.expansion.as_ref().is_some_and(|expansion| expansion.is_for(rows, &layer.shape))
+        {
             self.context.bind()?;
             self.expansion = Expansion::new(self, rows, layer.shape)?;
         }
@@ -292,11 +295,26 @@ impl LayerKernels for CudaDevice {
 }
 
 impl MixerKernels for CudaDevice {
+    fn qk_mean_squares(&mut self, shape: &AttentionShape, qkv: &Buffer, rows: usize, factor: f32, out: &mut Buffer) {
+        self.try_launch(|d| d.qk_norm.mean_squares(&d.stream, d.counts(), rows, shape, qkv, factor, out));
+    }
+
+    fn qk_norm(
+        &mut self,
+        shape: &AttentionShape,
+        rows: usize,
+        norms: [Norm<'_, Vector>; 2],
+        mean_squares: Option<&Buffer>,
+        qkv: &mut Buffer,
+    ) {
+        self.try_launch(|d| d.qk_norm.normalize(&d.stream, d.counts(), rows, shape, norms, mean_squares, qkv));
+    }
+
     fn rope_append(
         &mut self,
         shape: &AttentionShape,
         rope: usize,
-        mut norms: Option<HeadNorms<'_, Vector>>,
+        norms: Option<HeadNorms<'_, Vector>>,
         layer: KvLayer,
         pool: &KvPool,
         qkv: &mut Buffer,
@@ -311,9 +329,6 @@ impl MixerKernels for CudaDevice {
             }
             if norms.is_some_and(|norms| norms.v.is_some()) {
                 d.attention.disable_short();
-            }
-            if let Some(norms) = norms.take_if(|norms| norms.q.len() > shape.head_dim) {
-                d.rows.qk_norm(&d.stream, &at, rows, shape, norms, qkv)?;
             }
             if let Some(step) = &mut d.short {
                 // `begin` selects that kernel only if every query scaling factor is 1.

@@ -44,8 +44,10 @@ pub use options::{CudaOptions, LendingOptions};
 pub use ranks::{BareGpu, Part, RankLinks};
 
 use attention::expansion::Expansion;
+use attention::index::Indexer;
 use attention::latent::LatentKernels;
 use attention::paged::Attention;
+use attention::qk_norm::QkNorm;
 use attention::shared_prefixes::Sharing;
 use attention::short::ShortStep;
 use copier::{Loads, Overlaps};
@@ -95,9 +97,12 @@ pub struct CudaDevice {
     linears: Linears,
     moe: Moe,
     attention: Attention,
+    qk_norm: QkNorm,
     latent: LatentKernels,
     sharing: Option<Sharing>,
     expansion: Option<Expansion>,
+    /// Set for a model with sparse attention.
+    indexer: Option<Indexer>,
     delta: DeltaKernels,
     images: Images,
     lanes: Lanes,
@@ -187,9 +192,11 @@ impl CudaDevice {
             linears: Linears::new(&context, &kernels, &stream, &options)?,
             moe: Moe::new(&context, &kernels, &stream, &options)?,
             attention,
+            qk_norm: QkNorm::new(&kernels)?,
             latent: LatentKernels::new(&kernels)?,
             sharing,
             expansion: None,
+            indexer: None,
             delta: DeltaKernels::new(&kernels, &options)?,
             images: Images::new(&context, &kernels)?,
             lanes: Lanes::new(&context, &kernels, options.element)?,

@@ -38,7 +38,7 @@ impl CudaDevice {
             self.images.stage(&self.stream, step.images)?;
         }
         let is_eager = step.eager || has_images || lanes.iter().any(|lane| lane.is_eager);
-        if let Some(sharing) = &mut self.sharing
+        if let Some(sharing) = self.sharing.as_mut().filter(|_| self.indexer.is_none())
             && sharing.plan(&self.stream, step.seqs, step.runs, pool)?
         {
             self.graphs.clear_sharing();
@@ -49,7 +49,8 @@ impl CudaDevice {
         self.metadata = self.step.addresses(self.info.rows, self.info.seqs);
         let (mut rows, mut logits) = (self.info.rows, self.info.logits);
         let padded = padded_batch_size(rows);
-        let fits = self.attention.is_prepared(pool);
+        let by_token = self.indexer.as_ref().and_then(|_| pool.by_token());
+        let fits = self.attention.is_prepared(by_token.as_ref().unwrap_or(pool));
         // Query scaling rules out the short-context kernel, which applies RoPE to queries without storing them.
         let scaled = positions
             .query_scaling

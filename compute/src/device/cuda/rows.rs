@@ -39,7 +39,6 @@ pub struct RowKernels {
     scale_queries: Kernel,
     softcap: Kernel,
     sink: Kernel,
-    qk_norm: Kernel,
     rope_append: Kernel,
     /// RMSNorm uses the same reduction order for every batch size.
     batch_invariant: bool,
@@ -69,7 +68,6 @@ impl RowKernels {
             scale_queries: kernels.typed("grow", 0)?,
             softcap: kernels.plain("cap", 0)?,
             sink: kernels.typed("sink", 0)?,
-            qk_norm: kernels.typed("qk_norm", 0)?,
             rope_append: kernels.typed("rope_append", 0)?,
             batch_invariant,
             staging: None,
@@ -419,38 +417,6 @@ impl RowKernels {
         };
         // SAFETY: sizes were checked.
         unsafe { self.sink.launch_pdl(stream, elementwise_grid(rows, o.cols()), &arguments) }
-    }
-
-    /// Normalizes all query heads of each row as one vector, and likewise all key heads.
-    pub fn qk_norm(
-        &self,
-        stream: &Stream,
-        at: &Addresses,
-        rows: usize,
-        shape: &AttentionShape,
-        HeadNorms { q, k, v, eps }: HeadNorms<'_, Vector>,
-        qkv: &Buffer,
-    ) -> Result<()> {
-        let (q_width, k_width) = (shape.q_width(), shape.kv_width());
-        assert!(
-            qkv.cols() == shape.qkv_width() && rows <= qkv.rows() && !qkv.is_f32() && shape.head_dim.is_multiple_of(2),
-            "QK-norm: QKV shape or dtype mismatch"
-        );
-        assert!(q.len() == q_width && k.len() >= k_width && v.is_none(), "QK-norm: weights must span all heads");
-        let arguments = api::QkNorm {
-            qkv: qkv.address(),
-            q_norm: q.address(),
-            k_norm: k.address(),
-            rows: at.step,
-            q_width: q_width as u32,
-            k_width: k_width as u32,
-            eps,
-            reserved: 0,
-        };
-        let threads = (32 * q_width.div_ceil(256)).min(1024) as u32;
-        let grid = Grid { blocks: (rows.max(1) as u32, 2, 1), threads, cluster: 1 };
-        // SAFETY: sizes were checked.
-        unsafe { self.qk_norm.launch_pdl(stream, grid, &arguments) }
     }
 
     /// Applies the per-head norms and RoPE, and appends K and V to the pool layer at address `kv`.

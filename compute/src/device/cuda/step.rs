@@ -95,6 +95,8 @@ pub struct StepInfo {
     pub seq_pages: [usize; 2],
     /// The largest position of any sequence's first row.
     pub max_position: usize,
+    /// The most tokens that any sequence has for each of its pages, up to its last row.
+    pub max_tokens_per_page: usize,
     /// Start and end of the page range that covers all sequences with more than one row.
     pub multi_row_pages: (usize, usize),
     /// Number of single-row sequences, and their total pages.
@@ -360,6 +362,8 @@ fn check(step: &StepInput<'_>, capacity: &Capacity, blocks: u32, block_tokens: u
         info.max_seq_rows = info.max_seq_rows.max(rows);
         info.max_position = info.max_position.max(seq.position as usize);
         let pages = seq.runs as usize;
+        let tokens_per_page = if pages == 0 { usize::MAX } else { (seq.position as usize + rows).div_ceil(pages) };
+        info.max_tokens_per_page = info.max_tokens_per_page.max(tokens_per_page);
         let [fewest, most] = if seq.row == 0 { [pages; 2] } else { info.seq_pages };
         info.seq_pages = [fewest.min(pages), most.max(pages)];
         if rows == 1 {
@@ -447,6 +451,7 @@ mod tests {
             max_seq_rows: 2,
             seq_pages: [1, 2],
             max_position: 16,
+            max_tokens_per_page: 9,
             multi_row_pages: (0, 2),
             plain_decode: false,
             has_rows_elsewhere: false,

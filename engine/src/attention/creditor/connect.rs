@@ -109,7 +109,8 @@ impl Creditor {
 
         // Rows bypass host memory only if the debtor has offered that too.
         let (mut direct, mut device_region) = (None, None);
-        let joins = self.kernel.joins(hello.debtor).filter(|_| self.transport.shares_memory());
+        // With sparse attention the hosts take part in every exchange.
+        let joins = self.kernel.joins(hello.debtor).filter(|_| self.transport.shares_memory() && hello.top_k.is_none());
         match (hello.device_key.clone().map(RemoteKey::from), joins, &mut gpudirect) {
             (Some(debtor_key), Some(joins), _) => {
                 let words = Arc::new(LaneWords::new(layers.len())?);

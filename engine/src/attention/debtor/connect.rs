@@ -7,7 +7,7 @@ use distkv_fabric::{Access, Address, Transport};
 
 use super::source::Source;
 use super::writes::Writes;
-use super::{Debtor, Link};
+use super::{Debtor, Link, SparseConfig};
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::paths::LaneEntry;
 use crate::attention::peer_mapping::{self, Mapping};
@@ -33,6 +33,7 @@ pub struct DebtorConfig {
     pub part: Option<BlockPart>,
     /// The attention layers whose KV may be stored at creditors.
     pub layers: Vec<LayerAttention>,
+    pub sparse: Option<SparseConfig>,
     /// The most rows in a step.
     pub max_rows: usize,
     /// The type in which the device sends queries and receives partials.
@@ -116,6 +117,7 @@ impl Debtor {
             no_gpudirect,
             stats,
             events,
+            sparse: Default::default(),
         })
     }
 
@@ -208,6 +210,7 @@ impl Debtor {
         let hello = LaneHello {
             device_key: device_region.map(|region| transport.remote_key(region)).transpose()?.map(Into::into),
             part: self.config.part,
+            top_k: self.config.sparse.as_ref().map(|sparse| sparse.top_k as u32),
             ..LaneHello::new(self.config.instance, (*self.pool.shape(), layers), rows, partial_key)
         };
         let regions: Vec<_> = [inbox_region, outbox_region].into_iter().chain(device_region).collect();
@@ -220,6 +223,8 @@ impl Debtor {
             port,
             is_registered_with_device: false,
             relayed: 0,
+            round_trip_ns: 0,
+            gather_choice: Default::default(),
             mapping,
             mapped_ring: None,
             regions,

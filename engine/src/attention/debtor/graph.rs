@@ -100,7 +100,7 @@ impl Debtor {
     }
 
     /// Closes the lanes of a step that cannot complete. That opens their gates, so that no GPU keeps waiting.
-    fn abort_step(&mut self) {
+    pub(super) fn abort_step(&mut self) {
         self.lanes.lose_all(Lane::is_used, &LaneError::Aborted);
         self.execute_orders();
     }

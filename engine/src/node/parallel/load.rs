@@ -80,7 +80,7 @@ pub(super) fn load<D: RankDevice>(
     if let Some(tokens) = kv_tokens {
         // A size that suffices for one device stays valid with larger blocks.
         let blocks = shape.blocks_for(tokens.div_ceil(token_parts)).max(shape.blocks_for(tokens).min(MIN_BLOCKS));
-        model.kv_bytes = Some(local_groups.pool_blocks(blocks, 2) * shape.block_bytes());
+        model.kv_bytes = Some(local_groups.scheduled_blocks(blocks, 2) * shape.block_bytes());
     }
     let layers = pool_layers(&partition, model);
     if layers.is_none() && group.is_leader() {

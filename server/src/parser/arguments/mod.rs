@@ -1,5 +1,6 @@
 //! Parsers for the name and arguments of a tool call, in each syntax that models use.
 
+pub(super) mod dsml;
 pub(super) mod gemma;
 pub(super) mod python;
 pub(super) mod rules;
@@ -69,6 +70,18 @@ pub(super) fn parse_head(text: &str) -> Head {
         }
         rest = &value[len..];
     }
+}
+
+/// Parses `{"f": {`, in which the key is the name.
+pub(super) fn parse_keyed_head(text: &str) -> Head {
+    let parse = || {
+        let key = after(text, "{")?.trim_start();
+        after(key, "\"")?;
+        let (name, rest) = string(key).ok_or(Head::Incomplete)?;
+        let arguments = after(after(rest, ":")?, "{")?;
+        Ok(Head::Streamable { name, at: text.len() - arguments.len() - 1 })
+    };
+    parse().unwrap_or_else(|head| head)
 }
 
 /// Parses a leading JSON string; also returns the remaining input.
@@ -174,11 +187,13 @@ pub(super) fn parse_invocation(text: &str, tools: &[Tool]) -> Head {
 
 /// The content of the element that `text` starts with, and the text after it.
 fn element<'a>(text: &'a str, start: &str, end: &str) -> Result<(&'a str, &'a str), Head> {
-    match text.trim_start().strip_prefix(start) {
-        Some(rest) => rest.split_once(end).ok_or(Head::Incomplete),
-        None if start.starts_with(text.trim_start()) => Err(Head::Incomplete),
-        None => Err(Head::Invalid),
-    }
+    after(text, start)?.split_once(end).ok_or(Head::Incomplete)
+}
+
+/// What follows `start`, with which `text` must begin after any whitespace.
+fn after<'a>(text: &'a str, start: &str) -> Result<&'a str, Head> {
+    let text = text.trim_start();
+    text.strip_prefix(start).ok_or(if start.starts_with(text) { Head::Incomplete } else { Head::Invalid })
 }
 
 /// Converts the unquoted value of an argument to JSON, as the tool's schema suggests.

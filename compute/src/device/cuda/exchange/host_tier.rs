@@ -1,18 +1,21 @@
 //! Host memory as a second KV tier behind a GPU. The CPU computes attention when there are few queries per key, as in
 //! decode. With many queries per key, as in prefill, each layer's KV is streamed to the GPU once, in pieces, and
 //! attention runs there. For the engine on the same GPU, such queries and partials stay in GPU memory.
+//!
+//! The selected keys of sparse attention are gathered to the GPU in decode too, if that is measured to be faster.
 
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use distkv_fabric::Memory;
 
+use super::gather::{GatherBuffer, Piece, split_by_tokens};
 use super::holder::lane_not_joined;
 use super::inbox::{CudaInboxAllocator, JoinedInboxes};
 use super::responder::Responder;
-use crate::device::cuda::api;
 use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
@@ -20,15 +23,19 @@ use crate::device::cuda::driver::memory::{GpuMemory, KvMemory, Pinned, copy_in};
 use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
 use crate::device::cuda::rows::head_shape_mismatch;
+use crate::device::cuda::{api, pool_address};
 use crate::device::inbox::InboxAllocator;
 use crate::device::{AttnSeq, DeviceError, DirectEndpoints, HeldStep, HolderKernel, LayerAttention, Result, SlotBody};
 use crate::kv::exchange::{Joins, MANY_QUERIES};
+use crate::kv::gathering::GatherChoice;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
 /// The GPU staging buffer for host KV takes the free memory divided by this, up to [`MAX_PIECE_BYTES`].
 const FREE_MEMORY_DIVISOR: usize = 4;
 const MAX_PIECE_BYTES: usize = 128 << 20;
+/// Sparse steps with more rows always use the GPU: even a trial on the CPU would take too long.
+const MAX_SPARSE_CPU_ROWS: usize = 64;
 
 /// The creditor backend for a KV pool in host memory next to a GPU; one per transport.
 pub struct TierHolder {
@@ -41,6 +48,7 @@ pub struct TierHolder {
     /// Lane memory to register with the GPU when the GPU is first used.
     mailboxes: Vec<Arc<Memory>>,
     joined: BTreeMap<u64, JoinedInboxes>,
+    gather_choice: GatherChoice,
     context: Arc<Context>,
 }
 
@@ -59,23 +67,24 @@ struct Gpu {
     piece_partials: Option<GpuMemory>,
     rows: Option<(GpuMemory, Pinned, usize)>,
     last_piece_id: u64,
+    gathered: GatherBuffer,
     context: Arc<Context>,
-}
-
-/// The part of a step's KV that is on the GPU at one time.
-struct Piece {
-    id: u64,
-    seqs: Vec<AttnSeq>,
-    runs: Vec<KvRun>,
-    /// Block `from[i]` of the host pool is copied to block `i` on the GPU.
-    from: Vec<BlockIndex>,
 }
 
 impl TierHolder {
     /// `engine` runs on GPU `ordinal` with compute dtype `element`; `cpu` handles the steps that stay on the host.
     pub fn new(ordinal: usize, engine: InstanceId, element: Element, cpu: Box<dyn HolderKernel>) -> Result<Self> {
         let context = Context::open(ordinal)?;
-        Ok(Self { cpu, engine, element, gpu: None, mailboxes: Vec::new(), joined: BTreeMap::new(), context })
+        Ok(Self {
+            cpu,
+            engine,
+            element,
+            gpu: None,
+            mailboxes: Vec::new(),
+            joined: BTreeMap::new(),
+            gather_choice: GatherChoice::default(),
+            context,
+        })
     }
 
     /// True if the step has enough queries per key to justify copying its KV to the GPU.
@@ -129,12 +138,20 @@ impl HolderKernel for TierHolder {
         step: &HeldStep<'_>,
         body: SlotBody<'_>,
     ) -> Result<()> {
-        if self.is_for_gpu(step, &body)
-            && let Ok(gpu) = self.gpu()
-        {
-            return gpu.attend(layer, pool, step, (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64));
+        let is_sparse = pool.is_by_token() && body.dtype == self.element.query_dtype();
+        let (is_measured, started) = (is_sparse && step.seqs.len() <= MAX_SPARSE_CPU_ROWS, Instant::now());
+        let wants_gpu =
+            if is_measured { self.gather_choice.gathers() } else { is_sparse || self.is_for_gpu(step, &body) };
+        match wants_gpu.then(|| self.gpu().ok()).flatten() {
+            Some(gpu) => {
+                gpu.attend(layer, pool, step, (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64))?
+            }
+            None => self.cpu.micro_attention(layer, pool, step, body)?,
         }
-        self.cpu.micro_attention(layer, pool, step, body)
+        if is_measured {
+            self.gather_choice.record(wants_gpu, step.runs.len(), started.elapsed().as_nanos() as u64);
+        }
+        Ok(())
     }
 
     // Only the local engine may connect directly: other debtors may run an older release, and each costs GPU memory.
@@ -188,6 +205,7 @@ impl Gpu {
             piece_partials: None,
             rows: None,
             last_piece_id: 0,
+            gathered: GatherBuffer::default(),
             context,
         })
     }
@@ -210,13 +228,17 @@ impl Gpu {
         self.reserve_piece(pool.shape())?;
         let Some((piece, _)) = &self.piece else { unreachable!("allocated by `reserve_piece`") };
         if self.step.as_ref().is_none_or(|(id, _)| *id != step.id) {
-            self.step = Some((step.id, split_into_pieces(step, piece.blocks(), &mut self.last_piece_id)));
+            let split = if pool.is_by_token() { split_by_tokens } else { split_into_pieces };
+            self.step = Some((step.id, split(step, piece.blocks(), &mut self.last_piece_id)));
         }
         let Some((_, pieces)) = &self.step else { unreachable!("set above") };
         let rows = step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>();
         let (width, bytes) = (shape.q_width(), rows * shape.q_width() * self.element.size());
         for (i, part) in pieces.iter().enumerate() {
-            copy_blocks(&self.responder, pool, kv, &part.from, piece)?;
+            match pool.is_by_token() {
+                true => self.gathered.copy(&self.responder.stream, pool, kv, &part.from, pool_address(piece)?)?,
+                false => copy_blocks(&self.responder, pool, kv, &part.from, pool_address(piece)?)?,
+            }
             let step = HeldStep { id: part.id, seqs: &part.seqs, runs: &part.runs };
             self.responder.upload_step(piece, &step)?;
             if i == 0 {
@@ -294,12 +316,9 @@ fn split_into_pieces(step: &HeldStep<'_>, blocks: u32, last_id: &mut u64) -> Vec
     pieces_out
 }
 
-/// Copies one layer of the host blocks `from` to the start of `piece`, coalescing consecutive blocks.
-fn copy_blocks(responder: &Responder, pool: &KvPool, layer: usize, from: &[BlockIndex], piece: &KvPool) -> Result<()> {
+/// Copies one layer of the host blocks `from` to the device address `to`, coalescing consecutive blocks.
+fn copy_blocks(responder: &Responder, pool: &KvPool, layer: usize, from: &[BlockIndex], to: u64) -> Result<()> {
     let bytes = pool.shape().layer_bytes();
-    let to = piece
-        .device_address()
-        .ok_or_else(|| DeviceError::System("CUDA: the host tier's staging pool is not on the GPU".into()))?;
     let mut at = 0;
     for run in from.chunk_by(|a, b| a + 1 == *b) {
         copy_in(&responder.stream, to + at as u64, pool.memory(), pool.offset(layer, run[0]), run.len() * bytes)?;

@@ -2,6 +2,7 @@
 //! `cuda/exchange/`.
 
 pub mod batched_copy;
+mod gather;
 pub mod holder;
 pub mod host_tier;
 pub mod inbox;

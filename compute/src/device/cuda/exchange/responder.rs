@@ -110,8 +110,10 @@ impl Responder {
         self.info = self.step.upload_queries(&self.stream, step.seqs, &runs, blocks, tokens)?;
         self.at = self.step.addresses(self.info.rows, self.info.seqs);
         self.attention.begin();
-        if let Some(sharing) = &mut self.sharing {
-            sharing.plan(&self.stream, step.seqs, &runs, pool)?;
+        match &mut self.sharing {
+            Some(sharing) if pool.is_by_token() => sharing.clear(),
+            Some(sharing) => drop(sharing.plan(&self.stream, step.seqs, &runs, pool)?),
+            None => {}
         }
         if let Some(reserve) = &self.sm_reserve {
             self.attention.size_decode_for(reserve.decode_sms(runs.len() * pool.shape().layer_bytes())?);

@@ -310,9 +310,10 @@ impl Linears {
     ) -> Result<()> {
         let rows = rows * copies;
         assert!(
-            gate_up.cols() == 2 * out.cols() && rows <= gate_up.rows() && rows <= out.rows(),
-            "gated activation: shape mismatch"
+            gate_up.cols() == gating.inputs() * out.cols() && rows <= gate_up.rows() && rows <= out.rows(),
+            "activation: shape mismatch"
         );
+        assert!(gating.has_gate() || bias.is_none(), "an activation without a gate adds no bias");
         let arguments = api::Glu {
             gate_up: gate_up.address(),
             bias: bias.map_or(0, Vector::address),
@@ -322,9 +323,13 @@ impl Linears {
             gating: gating.kernel_code(),
             copies: copies as u32,
             reserved: 0,
+            xielu: match gating {
+                Gating::Xielu { positive, negative, beta, eps } => [positive, negative, beta, eps],
+                _ => [0.0; 4],
+            },
         };
         let grid = Grid::new((rows * out.cols()).div_ceil(2048).min(8448), 256);
-        // SAFETY: `gate_up` and `out` hold `rows` rows, of 2 · cols and cols.
+        // SAFETY: `gate_up` and `out` hold `rows` rows of the widths that were checked.
         unsafe { self.glu.launch_pdl(stream, grid, &arguments) }
     }
 }
@@ -336,6 +341,8 @@ impl Gating {
             Self::Silu => api::GATING_SILU,
             Self::Gelu => api::GATING_GELU,
             Self::Clamped => api::GATING_CLAMPED,
+            Self::SquaredRelu => api::GATING_RELU2,
+            Self::Xielu { .. } => api::GATING_XIELU,
         }
     }
 }

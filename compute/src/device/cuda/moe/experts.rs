@@ -80,10 +80,11 @@ fn suits_fp8_gemm(layer: &Experts<Matrix, Vector>) -> bool {
             && matrix.outs().is_multiple_of(TILE)
             && !matrix.is_on_host()
     };
-    layer
-        .experts
-        .iter()
-        .all(|e| suits(&e.gate_up) && suits(&e.down) && e.gate_up_bias.is_none() && e.down_bias.is_none())
+    layer.gating.has_gate()
+        && layer
+            .experts
+            .iter()
+            .all(|e| suits(&e.gate_up) && suits(&e.down) && e.gate_up_bias.is_none() && e.down_bias.is_none())
 }
 
 /// Scratch buffers for up to `rows` rows, shared by all layers of one shape.
@@ -383,13 +384,15 @@ impl Moe {
         let (mut place, mut first) = (route.place, assignments.first);
         let (activated, gating) = (&scratch.activated, layer.gating);
         let work = MoeOp { x, activated, out, route: &route, held: &assignments, gating, gate_up, down };
-        if !self.batch_invariant && self.gemv.route_and_run(stream, &work)? {
+        // The GEMV kernels apply a gated activation themselves.
+        let may_use_gemv = !self.batch_invariant && gating.has_gate();
+        if may_use_gemv && self.gemv.route_and_run(stream, &work)? {
             return Ok(());
         }
         self.route_and_sort(stream, &route, rows)?;
-        let tiled = self.tiled.as_ref().map_or(Ok(false), |tiled| tiled.run(stream, &work, &scratch.expert_out))?;
-        if !tiled {
-            if !self.batch_invariant && self.gemv.run(stream, &work)? {
+        let tiled = self.tiled.as_ref().filter(|_| gating.has_gate());
+        if !tiled.map_or(Ok(false), |tiled| tiled.run(stream, &work, &scratch.expert_out))? {
+            if may_use_gemv && self.gemv.run(stream, &work)? {
                 return Ok(());
             }
             match self.fp8.as_mut().filter(|fp8| *has_fp8_gemm && fp8.is_worthwhile(work.assignments(), experts)) {
@@ -423,8 +426,10 @@ impl Moe {
             Some(sm90) => sm90.run(stream, x, source, held, weights, gating, out),
             None => Ok(false),
         };
-        if !sm90(x, route.source, gate_up, Some(gating), activated)? {
-            self.grouped_gemm(stream, x, route.source, held, gate_up, &scratch.gate_up)?;
+        if !(gating.has_gate() && sm90(x, route.source, gate_up, Some(gating), activated)?) {
+            if gating.has_gate() || !sm90(x, route.source, gate_up, None, &scratch.gate_up)? {
+                self.grouped_gemm(stream, x, route.source, held, gate_up, &scratch.gate_up)?;
+            }
             linears.activate(stream, route.rows, &scratch.gate_up, (held.rows, held.top_k), None, gating, activated)?;
         }
         if !sm90(activated, 0, down, None, &scratch.expert_out)? {

@@ -1,17 +1,17 @@
-//! The gated delta net, a recurrent mixer; see [`DeltaNet`].
+//! The recurrent mixers, the gated delta net and Mamba-2; see [`DeltaNet`].
 
 use std::ops::Range;
 
 use super::MixerPass;
 use crate::buffers::{Buffers, Slot};
 use crate::device::nvtx::range;
-use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer};
+use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
 use crate::hook::LayerHook;
 use crate::loader::{LoadError, Loader};
 use crate::owned::OwnedTensor;
 use crate::weights::{LayerParam as P, Param};
 
-pub struct GatedDelta<D: Device> {
+pub struct Recurrent<D: Device> {
     /// Index among the recurrent layers, and the size of a sequence's state in all of them.
     index: usize,
     state_bytes: usize,
@@ -26,40 +26,39 @@ pub struct GatedDelta<D: Device> {
     pub(super) out: Slot,
 }
 
-impl<D: Device> GatedDelta<D> {
+impl<D: Device> Recurrent<D> {
     pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: DeltaShape) -> Result<Self, LoadError> {
         let at = |param| Param::Layer(layer, param);
-        let (DeltaShape { key_heads, key_dim, .. }, ratio) = (shape, shape.value_heads / shape.key_heads);
-        let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
-            if !loader.has(at(grouped)) {
-                return loader.matrix(&separate.map(at));
-            }
-            let rows = ungroup(key_heads, sizes);
-            loader.load(&[at(grouped)], |device, parts| {
-                device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
-            })
+        let (qkvz, gates) = match shape.rule {
+            UpdateRule::Delta => delta_projections(loader, layer, &shape)?,
+            UpdateRule::Mamba2 => (
+                loader.matrix(&[P::MambaC, P::MambaB, P::MambaX, P::DeltaZ].map(at))?,
+                loader.matrix(&[at(P::DeltaA)])?,
+            ),
         };
-        let values = ratio * shape.value_dim;
-        let qkvz = projection(P::DeltaQkvz, &[key_dim, key_dim, values, values], [P::DeltaQkv, P::DeltaZ])?;
-        let gates = projection(P::DeltaBa, &[ratio, ratio], [P::DeltaB, P::DeltaA])?;
-        let by_tap = |weights: Vec<f32>| {
-            (0..shape.taps).flat_map(|tap| weights[tap..].iter().step_by(shape.taps)).copied().collect()
+        let channels = stored_channels(&shape);
+        let by_tap = |taps: usize, weights: Vec<f32>| {
+            let weights = &weights;
+            (0..taps).flat_map(|tap| channels.iter().map(move |channel| weights[channel * taps + tap])).collect()
         };
+        let conv_bias = loader.has(at(P::MambaConvBias));
         let net = DeltaNet {
             shape,
-            conv: loader.derived(at(P::DeltaConv), by_tap)?,
+            conv: loader.derived(at(P::DeltaConv), |weights| by_tap(shape.taps, weights))?,
+            conv_bias: conv_bias.then(|| loader.derived(at(P::MambaConvBias), |bias| by_tap(1, bias))).transpose()?,
+            skip: loader.optional(&[at(P::MambaSkip)])?,
             rate: match loader.optional(&[at(P::DeltaRate)])? {
                 Some(rate) => rate,
                 None => loader.derived(at(P::DeltaLogRate), |logs| logs.iter().map(|log| -log.exp()).collect())?,
             },
             time_bias: loader.vector(&[at(P::DeltaTimeBias)])?,
             norm: loader.vector(&[at(P::DeltaNorm)])?,
-            eps: loader.config.norm_eps,
+            eps: loader.config.extras.recurrent_norm_eps.unwrap_or(loader.config.norm_eps),
         };
         loader.device.reserve_delta(loader.rows, &shape)?;
         let slots = [
             loader.scratch.buffer("QKVZ", shape.channels() + shape.value_width()),
-            loader.scratch.buffer_f32("delta gates", 2 * shape.value_heads),
+            loader.scratch.buffer_f32("delta gates", shape.gates()),
             loader.scratch.buffer("convolved", shape.channels()),
         ];
         let (index, state_bytes) = (loader.groups.kv(layer).index, loader.groups.state_bytes());
@@ -89,6 +88,35 @@ impl<D: Device> GatedDelta<D> {
         let blocks = self.state_blocks.unwrap_or_else(|| self.state_bytes.div_ceil(pass.pool.shape().block_bytes()));
         let layer = StateLayer { index: self.index, blocks };
         pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
+    }
+}
+
+/// Loads the projections to `qkvz` and to `gates`.
+fn delta_projections<D: Device>(
+    loader: &mut Loader<'_, D>,
+    layer: usize,
+    shape: &DeltaShape,
+) -> Result<(D::Matrix, D::Matrix), LoadError> {
+    let at = |param| Param::Layer(layer, param);
+    let (DeltaShape { key_heads, key_dim, .. }, ratio) = (*shape, shape.value_heads / shape.key_heads);
+    let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
+        if !loader.has(at(grouped)) {
+            return loader.matrix(&separate.map(at));
+        }
+        let rows = ungroup(key_heads, sizes);
+        loader.load(&[at(grouped)], |device, parts| device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()]))
+    };
+    let values = ratio * shape.value_dim;
+    let qkvz = projection(P::DeltaQkvz, &[key_dim, key_dim, values, values], [P::DeltaQkv, P::DeltaZ])?;
+    Ok((qkvz, projection(P::DeltaBa, &[ratio, ratio], [P::DeltaB, P::DeltaA])?))
+}
+
+/// For each channel of the queries, keys and values, its index in the checkpoint's convolution.
+fn stored_channels(shape: &DeltaShape) -> Vec<usize> {
+    let (keys, queries, end) = (shape.value_width(), shape.value_width() + shape.key_width(), shape.channels());
+    match shape.rule {
+        UpdateRule::Delta => (0..end).collect(),
+        UpdateRule::Mamba2 => (queries..end).chain(keys..queries).chain(0..keys).collect(),
     }
 }
 

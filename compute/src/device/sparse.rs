@@ -1,0 +1,90 @@
+//! The kernels of indexed sparse attention (DeepSeek-V3.2, arXiv 2512.02556).
+//!
+//! An indexer scores each of a row's keys with `Σ weight · max(q · k, 0)` over its heads. The row attends to the `top_k`
+//! keys with the highest scores, and among equal scores to the earliest.
+//!
+//! A *selection* is an f32 buffer `[2 · top_k]` per row: the scores, and then the positions plus 1 in ascending order.
+//! Unused entries are 0 in both parts. Positions are floats so that tensor-parallel ranks can exchange their selections
+//! with an all-reduce. While a row has no more keys than it may select, their scores are not computed, and are 0.
+
+use serde::{Deserialize, Serialize};
+
+use super::{AttentionShape, KvLayer, Result, Storage};
+use crate::kv::index::IndexLayer;
+use crate::kv::pool::KvPool;
+
+/// The layer group of the index keys.
+pub const INDEX_GROUP: usize = 1;
+
+/// The sizes of an indexer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexShape {
+    /// Query heads. They share one key.
+    pub heads: usize,
+    /// Elements per head, a multiple of 16. RoPE rotates the first ones.
+    pub dim: usize,
+    pub top_k: usize,
+    /// See [`Rope::interleaved`](super::Rope::interleaved); it may differ from the layer's attention.
+    pub interleaved: bool,
+}
+
+impl IndexShape {
+    pub const MAX_HEADS: usize = 256;
+    pub const MAX_DIM: usize = 256;
+    pub const MAX_TOP_K: usize = crate::kv::exchange::MAX_SELECTED;
+    /// A selection holds positions up to this exactly.
+    pub const MAX_POSITIONS: usize = 1 << f32::MANTISSA_DIGITS;
+
+    /// Elements per row of a selection.
+    pub const fn selection_width(&self) -> usize {
+        2 * self.top_k
+    }
+}
+
+/// The positions in one row of a selection.
+pub fn selected_positions(row: &[f32]) -> impl Iterator<Item = u32> + '_ {
+    row[row.len() / 2..].iter().map_while(|&entry| (entry as u32).checked_sub(1))
+}
+
+pub trait SparseKernels: Storage {
+    /// Allocates the scratch space for up to `rows` rows. Call it before [`reserve_latent`](Storage::reserve_latent).
+    fn reserve_index(&mut self, rows: usize, shape: &IndexShape) -> Result<()>;
+
+    /// Applies the step's RoPE with index `rope` to the queries `q`, `[heads, dim]`, in place, and to the key `k`, `[dim]`.
+    /// Stores the key, unless its slot is [not stored](crate::kv::step::NOT_STORED) or another rank has its token.
+    fn index_append(
+        &mut self,
+        shape: &IndexShape,
+        rope: usize,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        q: &mut Self::Buffer,
+        k: &Self::Buffer,
+    );
+
+    /// Selects among this rank's keys up to each row's position. `weights` is f32 `[heads]`.
+    fn select_keys(
+        &mut self,
+        shape: &IndexShape,
+        layer: &IndexLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        weights: &Self::Buffer,
+        selection: &mut Self::Buffer,
+    );
+
+    /// Selects among `all`, the selections of all ranks one after another, and keeps the tokens that this rank has.
+    fn merge_selections(&mut self, layer: &IndexLayer, all: &Self::Buffer, rows: usize, selection: &mut Self::Buffer);
+
+    /// Like [`attention`](super::MixerKernels::attention) with latents, over the local keys in `selection`.
+    fn attend_selected(
+        &mut self,
+        shape: &AttentionShape,
+        layer: KvLayer,
+        pool: &KvPool,
+        q: &Self::Buffer,
+        selection: &Self::Buffer,
+        o: &mut Self::Buffer,
+        lse: &mut Self::Buffer,
+    );
+}

@@ -1,0 +1,144 @@
+//! The debtor's part in sparse attention: it tells each creditor which of its keys were selected.
+//!
+//! A creditor whose pool is in host memory can also return those keys instead of attending to them. The debtor then
+//! computes that creditor's partial itself, with the kernel of a creditor, and puts it where the reply would have been.
+
+use std::sync::Arc;
+
+use super::Debtor;
+use crate::attention::stats::monotonic_ns;
+use crate::device::mailbox::{HEADER, LanePort, Mailbox};
+use crate::device::{Device, HeldStep, HolderKernel, LayerAttention, SlotBody, selected_positions};
+use crate::kv::gathering::MAX_GATHERED_ROWS;
+use crate::kv::pool::KvPool;
+use crate::kv::rblock::KvShape;
+use crate::kv::step::TokenLists;
+use crate::lane::error::LaneError;
+use crate::lane::selection::HeldSelection;
+
+/// The settings of a model with sparse attention.
+pub struct SparseConfig {
+    pub top_k: usize,
+    /// Attends to gathered keys. Without it, creditors always attend in place.
+    pub gather_kernel: Option<Box<dyn HolderKernel>>,
+}
+
+#[derive(Default)]
+pub(super) struct Sparse {
+    /// The last selection, as the device has it.
+    selection: Vec<f32>,
+    /// Allocated when a lane first gathers.
+    landing: Option<Landing>,
+}
+
+/// The memory in which gathered keys are attended to.
+struct Landing {
+    /// One layer, with a block for each token.
+    pool: Arc<KvPool>,
+    /// Only the first slot of each is used.
+    queries: Mailbox,
+    partials: Mailbox,
+    tokens: TokenLists,
+    steps: u64,
+}
+
+impl Debtor {
+    /// See [`LayerHook::keys_selected`](crate::model::hook::LayerHook::keys_selected).
+    pub(super) fn distribute_selection<D: Device>(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
+        let Some(SparseConfig { top_k, .. }) = self.config.sparse.as_ref().filter(|_| !self.lanes.is_local()) else {
+            return;
+        };
+        let (width, values) = (2 * top_k, &mut self.sparse.selection);
+        values.resize(rows * width, 0.0);
+        if device.download(selection, rows, values).is_err() {
+            // The device's next call reports the cause.
+            return self.abort_step();
+        }
+        for (_, lane) in self.lanes.lanes_mut() {
+            lane.select(|row| selected_positions(&values[row as usize * width..][..width]));
+        }
+    }
+
+    /// Decides for each queried lane whether its next query asks for keys or for a partial.
+    pub(super) fn choose_gathers(&mut self) {
+        if self.config.sparse.as_ref().is_none_or(|sparse| sparse.gather_kernel.is_none()) {
+            return;
+        }
+        let token_bytes = self.pool.shape().layer_bytes() / self.pool.shape().block_tokens as usize;
+        for (_, lane) in self.lanes.queried() {
+            let (selection, link) = (lane.selection(), &lane.link);
+            let fits = HEADER + selection.keys() * token_bytes <= link.port.inbox.geometry().stride();
+            let is_on_host = lane.exports.ring_slots() == 0 && link.writer.row_buffer().is_none();
+            let may_gather = is_on_host && fits && selection.rows().count() <= MAX_GATHERED_ROWS;
+            lane.set_gathers(may_gather.then(|| link.gather_choice.gathers()));
+        }
+    }
+
+    /// Turns the keys that creditors have returned into their partials, and records how long each lane's way took.
+    pub(super) fn attend_gathered(&mut self, layer: usize) {
+        let Some(kernel) = self.config.sparse.as_mut().and_then(|sparse| sparse.gather_kernel.as_deref_mut()) else {
+            return;
+        };
+        let (layer, mut failed) = (LayerAttention { kv: 0, ..self.config.layers[layer] }, Vec::new());
+        for (creditor, lane) in self.lanes.queried() {
+            let (Some(gathers), started_ns) = (lane.gathers(), monotonic_ns()) else { continue };
+            if gathers {
+                let (landing, port) = (&mut self.sparse.landing, &lane.link.port);
+                let attended = Landing::get(landing, kernel, self.pool.shape(), port)
+                    .and_then(|landing| landing.attend(kernel, &layer, (port, lane.slot()), lane.selection()));
+                failed.extend(attended.err().map(|error| (creditor, LaneError::io(error))));
+                self.stats.record_gather();
+            }
+            let (keys, ns) = (lane.selection().keys(), lane.link.round_trip_ns + monotonic_ns() - started_ns);
+            lane.link.gather_choice.record(gathers, keys, ns);
+        }
+        for (creditor, error) in failed {
+            self.lose(creditor, error);
+        }
+    }
+}
+
+impl Landing {
+    /// All lanes have mailboxes of the size of `port`'s.
+    fn get<'a>(
+        known: &'a mut Option<Self>,
+        kernel: &mut dyn HolderKernel,
+        shape: &KvShape,
+        port: &LanePort,
+    ) -> anyhow::Result<&'a mut Self> {
+        if let Some(landing) = known {
+            return Ok(landing);
+        }
+        let (shape, mut geometry) = (KvShape { layers: 1, block_tokens: 1, ..*shape }, *port.inbox.geometry());
+        let pool = Arc::new(KvPool::new(shape, (geometry.stride() / shape.layer_bytes()).max(1) as u32)?);
+        geometry.max_rows = geometry.max_rows.min(MAX_GATHERED_ROWS);
+        let (queries, partials) = (Mailbox::new(geometry)?, Mailbox::new(geometry)?);
+        kernel.register_memory(queries.memory())?;
+        kernel.register_memory(partials.memory())?;
+        Ok(known.insert(Self { pool, queries, partials, tokens: TokenLists::default(), steps: 0 }))
+    }
+
+    /// Replaces the keys in a slot of the inbox with the partial of the queries in the same slot of the outbox.
+    fn attend(
+        &mut self,
+        kernel: &mut dyn HolderKernel,
+        layer: &LayerAttention,
+        (port, slot): (&LanePort, u8),
+        selection: &HeldSelection,
+    ) -> anyhow::Result<()> {
+        self.pool.write(0, port.inbox.body(slot, selection.keys() * self.pool.shape().layer_bytes()))?;
+        self.tokens.clear();
+        for (keys, row) in selection.rows().zip(0..) {
+            self.tokens.add_tokens(row, keys.start as u32..keys.end as u32);
+        }
+        let (rows, layout) = (self.tokens.seqs.len(), port.inbox.geometry().row_layout(layer.heads.head_dim));
+        let (query_bytes, partial_bytes) = (layout.bytes(rows), layout.partial_bytes(rows) - HEADER);
+        self.queries.write_row(0, 0, port.outbox.body(slot, query_bytes));
+        self.steps += 1;
+        let step = HeldStep { id: self.steps, seqs: &self.tokens.seqs, runs: &self.tokens.runs };
+        let (queries, partials) = (self.queries.body(0, query_bytes), self.partials.body_mut(0, partial_bytes));
+        kernel.micro_attention(layer, &self.pool, &step, SlotBody { dtype: layout.dtype, queries, partials })?;
+        port.inbox.write_row(slot, 0, self.partials.body(0, partial_bytes));
+        Ok(())
+    }
+}

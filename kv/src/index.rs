@@ -1,0 +1,132 @@
+//! Where the index keys of sparse attention are stored.
+//!
+//! Index keys stay with the debtor, in a [local group](super::groups::LocalGroups::Index). They are much smaller than
+//! latents, so one *index block* has the keys of several consecutive rBlocks, its *span*, for all layers with an indexer.
+//! The keys of one rBlock and layer form a *tile*: `[block_tokens, dim]`, followed in FP8 by one f32 scale per key. Tiles
+//! are ordered by layer and then by rBlock, and none crosses the end of a pool layer.
+
+use super::rblock::{KvDtype, KvShape};
+use super::step::TokenPart;
+
+/// The index keys of a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexKeys {
+    /// Layers with an indexer.
+    pub layers: usize,
+    /// Elements per key.
+    pub dim: usize,
+}
+
+impl IndexKeys {
+    /// The most rBlocks whose keys fit into one block of a pool of this shape.
+    pub fn span(&self, pool: &KvShape) -> usize {
+        pool.layers as usize * (pool.layer_bytes() / tile_bytes(pool, self.dim)) / self.layers
+    }
+}
+
+fn tile_bytes(pool: &KvShape, dim: usize) -> usize {
+    let scale = if pool.dtype == KvDtype::Fp8 { size_of::<f32>() } else { 0 };
+    (pool.block_tokens as usize * (dim * pool.dtype.size() + scale)).next_multiple_of(16)
+}
+
+/// The index keys of one layer in one rank's pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexLayer {
+    /// The layer's first tile in an index block.
+    pub first_tile: usize,
+    pub span: usize,
+    pub tile_bytes: usize,
+    /// Tiles in one pool layer of a block.
+    pub page_tiles: usize,
+    /// Keys per tile.
+    pub tokens: usize,
+    /// The tokens of each rBlock that this rank has.
+    pub part: TokenPart,
+}
+
+impl IndexLayer {
+    /// For the layer with the indexer number `index`.
+    ///
+    /// # Panics
+    ///
+    /// If its tiles do not fit into a block.
+    pub fn new(pool: &KvShape, dim: usize, index: usize, span: usize, part: TokenPart) -> Self {
+        let (tile_bytes, tokens) = (tile_bytes(pool, dim), pool.block_tokens as usize);
+        let page_tiles = pool.layer_bytes() / tile_bytes;
+        assert!(span > 0 && (index + 1) * span <= pool.layers as usize * page_tiles, "index keys fit into their block");
+        Self { first_tile: index * span, span, tile_bytes, page_tiles, tokens, part }
+    }
+
+    /// The tokens of an rBlock on all ranks.
+    pub fn block_tokens(&self) -> usize {
+        self.tokens * self.part.count as usize
+    }
+
+    /// The number of this rank's keys before `position`. They are numbered in that order.
+    pub fn keys_before(&self, position: usize) -> usize {
+        let in_block = (position % self.block_tokens()).saturating_sub(self.part.index as usize * self.tokens);
+        position / self.block_tokens() * self.tokens + in_block.min(self.tokens)
+    }
+
+    pub fn position_of(&self, key: usize) -> usize {
+        key / self.tokens * self.block_tokens() + self.part.index as usize * self.tokens + key % self.tokens
+    }
+
+    /// True if this rank has the token at `position`.
+    pub fn holds(&self, position: usize) -> bool {
+        position % self.block_tokens() / self.tokens == self.part.index as usize
+    }
+
+    /// For the tile of a sequence's rBlock with this `number`: the number of its index block, the pool layer, and the
+    /// byte offset in that layer of the block.
+    pub fn locate(&self, number: usize) -> (usize, usize, usize) {
+        let tile = self.first_tile + number % self.span;
+        (number / self.span, tile / self.page_tiles, tile % self.page_tiles * self.tile_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn latents(layers: u32, block_tokens: u32, dtype: KvDtype) -> KvShape {
+        KvShape { layers, kv_heads: 1, head_dim: 288, block_tokens, dtype }
+    }
+
+    #[test]
+    fn an_index_block_spans_several_blocks() {
+        let (v32, glm) = (IndexKeys { layers: 61, dim: 128 }, IndexKeys { layers: 21, dim: 128 });
+        assert_eq!(tile_bytes(&latents(61, 16, KvDtype::Fp8), 128), 16 * 132);
+        assert_eq!([KvDtype::Fp8, KvDtype::Bf16].map(|dtype| v32.span(&latents(61, 16, dtype))), [4, 4]);
+        assert_eq!(glm.span(&latents(78, 16, KvDtype::Fp8)), 14);
+    }
+
+    proptest! {
+        #[test]
+        fn tiles_are_disjoint_and_each_token_has_one_rank(
+            (layers, shared, log_ranks) in (1usize..9, 0u32..9, 0u32..5),
+            dtype in prop::sample::select(vec![KvDtype::Fp8, KvDtype::Bf16, KvDtype::F32]),
+        ) {
+            let (count, keys) = (1 << log_ranks, IndexKeys { layers, dim: 128 });
+            let shape = latents(layers as u32 + shared, 16 / count, dtype);
+            let of = |layer, index| IndexLayer::new(&shape, 128, layer, keys.span(&shape), TokenPart { index, count });
+            let mut used = BTreeSet::new();
+            for layer in (0..layers).map(|layer| of(layer, 0)) {
+                for (block, page, offset) in (0..2 * layer.span).map(|number| layer.locate(number)) {
+                    prop_assert!(page < shape.layers as usize && offset + layer.tile_bytes <= shape.layer_bytes());
+                    prop_assert!(offset % layer.tile_bytes == 0 && used.insert((block, page, offset)));
+                }
+            }
+            for position in 0..50 {
+                let holders: Vec<_> = (0..count).map(|rank| of(0, rank)).filter(|it| it.holds(position)).collect();
+                prop_assert_eq!(holders.len(), 1);
+                prop_assert_eq!(holders[0].position_of(holders[0].keys_before(position)), position);
+                prop_assert_eq!((0..count).map(|rank| of(0, rank).keys_before(position)).sum::<usize>(), position);
+            }
+        }
+    }
+}

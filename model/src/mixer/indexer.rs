@@ -1,0 +1,92 @@
+//! The indexer of sparse attention, which selects the keys that a layer attends to; see
+//! [`SparseKernels`](crate::device::SparseKernels).
+//!
+//! Tensor-parallel ranks divide the index keys by tokens, like the latents. Each selects among its own, and the best of
+//! all ranks are among those.
+
+use super::MixerPass;
+use crate::buffers::{Buffers, Slot};
+use crate::device::nvtx::range;
+use crate::device::{Device, IndexShape};
+use crate::hook::LayerHook;
+use crate::kv::groups::LocalGroups;
+use crate::kv::index::IndexLayer;
+use crate::kv::step::TokenPart;
+use crate::loader::{LoadError, Loader, NormWeights};
+use crate::share::StageRanks;
+use crate::weights::{LayerParam as P, Param};
+
+/// The epsilon of the key's LayerNorm.
+const NORM_EPS: f32 = 1e-6;
+
+pub struct Indexer<D: Device> {
+    shape: IndexShape,
+    /// Its number among the indexers of the share.
+    index: usize,
+    part: TokenPart,
+    q: D::Matrix,
+    k: D::Matrix,
+    weights: D::Matrix,
+    norm: NormWeights<D>,
+    norm_bias: D::Vector,
+    /// The queries, the key before and after its norm, and the heads' weights.
+    slots: [Slot; 4],
+    /// With several ranks: the selections of all.
+    all: Option<Slot>,
+}
+
+impl<D: Device> Indexer<D> {
+    pub(super) fn load(loader: &mut Loader<'_, D>, layer: usize, shape: IndexShape) -> Result<Self, LoadError> {
+        let (at, part) = (|param| Param::Layer(layer, param), loader.share.token_part());
+        loader.device.reserve_index(loader.rows, &shape)?;
+        let plan = &mut loader.scratch;
+        Ok(Self {
+            shape,
+            index: loader.config.mixers[..layer].iter().filter(|mixer| mixer.indexer().is_some()).count(),
+            part,
+            slots: [
+                plan.buffer("index queries", shape.heads * shape.dim),
+                plan.buffer_f32("index key", shape.dim),
+                plan.buffer("index key", shape.dim),
+                plan.buffer_f32("index weights", shape.heads),
+            ],
+            all: (part.count > 1).then(|| plan.buffer_f32("selections", part.count as usize * shape.selection_width())),
+            q: loader.matrix(&[at(P::IndexQ)])?,
+            k: loader.matrix(&[at(P::IndexK)])?,
+            weights: loader.matrix(&[at(P::IndexWeights)])?,
+            norm: NormWeights { weight: loader.vector(&[at(P::IndexNorm)])?, eps: NORM_EPS },
+            norm_bias: loader.vector(&[at(P::IndexNormBias)])?,
+        })
+    }
+
+    /// Appends the index keys of the layer's input `x`, and selects with the queries of the normalized `bottleneck`.
+    pub(super) fn select(
+        &self,
+        pass: &mut MixerPass<'_, D, impl LayerHook<D>>,
+        ranks: Option<&mut StageRanks<'_, D>>,
+        rope: usize,
+        (x, bottleneck): (&D::Buffer, Slot),
+        scratch: &mut Buffers<D>,
+        selection: &mut D::Buffer,
+    ) {
+        let (_indexer, device, rows, pool) = (range(c"indexer"), &mut *pass.device, pass.rows, pass.pool);
+        let LocalGroups::Index { span } = pass.local_groups else { unreachable!("a sparse model has index blocks") };
+        let layer = &IndexLayer::new(pool.shape(), self.shape.dim, self.index, span, self.part);
+        let [q, k, normed, weights] = self.slots;
+        let [bottleneck, q, k, normed, weights] = scratch.get([bottleneck, q, k, normed, weights]);
+        device.linear(bottleneck, rows, &self.q, None, q);
+        device.linear(x, rows, &self.k, None, k);
+        // The reference scales the weights by positive constants, which do not change the order of the scores.
+        device.linear(x, rows, &self.weights, None, weights);
+        device.layer_norm(k, rows, self.norm.view(), &self.norm_bias, normed);
+        device.index_append(&self.shape, rope, layer, pool, q, normed);
+        device.select_keys(&self.shape, layer, pool, q, weights, selection);
+        if let Some((all, ranks)) = self.all.zip(ranks) {
+            let ([all], width) = (scratch.get([all]), self.shape.selection_width());
+            device.copy_slice(selection, rows, ranks.tensor_rank * width, all);
+            ranks.collectives.all_reduce(device, all, rows, Some(self.part.count as usize * width));
+            device.merge_selections(layer, all, rows, selection);
+        }
+        pass.hook.keys_selected(device, selection, rows);
+    }
+}
