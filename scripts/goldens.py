@@ -4,6 +4,7 @@
 Run it without arguments (or with some of: models chat smollm2 gguf) from anywhere; it
 makes a virtual environment of its own in .cache/ and asks nothing. The files it
 writes are committed, so that only a change of the models here needs it again.
+DISTKV_GOLDENS_MODELS, a list of names with commas, limits it to those models.
 
   models/<name>.json  transformers' logits and greedy tokens (float32, CPU) for a
                       small seeded model of every family and option. The weights

@@ -96,7 +96,8 @@ class Plan:
             always_speculate=rng.random() < 0.6,
             clients=rng.choice([2, 4, 8]),
             faults=FAULTS if rng.random() < 0.55 else [],
-            images=seed // len(FAMILIES) % 2 == 0,
+            # Nemotron's tensor names have no place for a tower.
+            images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
         )
 
     def environment(self) -> dict[str, str]:

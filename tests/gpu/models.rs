@@ -1,14 +1,15 @@
 //! The models that whole-model checks run, and the number formats that they run in.
 
 use std::fmt;
+use std::sync::Arc;
 
 use distkv::device::cpu::Math;
-use distkv::device::tensor::DType;
+use distkv::device::tensor::{DType, RawTensor};
 use distkv::kv::rblock::KvDtype;
 use distkv::model::config::{Family, Mixer};
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::synth::{self, Scaling};
-use distkv::model::weights::{LayerParam, Param};
+use distkv::model::weights::{LayerParam, Param, WeightSource};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -135,7 +136,8 @@ impl Model {
 /// Every token is routed to all experts, so that no near-tie of the router can flip. The softmax scale is set so that
 /// attention scores have a standard deviation of about 1; random weights give 4 or more, and each layer then
 /// multiplies the error of the one before. Hybrid models lose their norm offset, which doubles the input of every gate.
-/// The layer-by-layer checks run the models unchanged.
+/// An indexer gives all keys the score 0, so it selects exactly the first ones, whatever the rounding. The layer-by-layer
+/// checks run the models unchanged.
 pub fn condition(files: &mut ModelFiles) {
     let config = &mut files.config;
     if let Some(mixture) = &mut config.mixture {
@@ -153,7 +155,8 @@ pub fn condition(files: &mut ModelFiles) {
     };
     let mut latent_scale = None;
     for mixer in &mut config.mixers {
-        if let Mixer::Latent { shape, .. } = mixer {
+        if let Mixer::Latent { shape, sparse, .. } = mixer {
+            sparse.iter_mut().for_each(|sparse| sparse.index.top_k = SELECTED_KEYS);
             shape.scale = *latent_scale.insert(1.0 / (variance * (shape.qk_dim() as f32).sqrt()));
         }
     }
@@ -161,5 +164,30 @@ pub fn condition(files: &mut ModelFiles) {
     let head_dim = config.extras.full_heads.map_or(0, |heads| heads.head_dim).max(config.attention.head_dim);
     for heads in std::iter::once(&mut config.attention).chain(&mut config.extras.full_heads) {
         heads.scale = latent_scale.unwrap_or(1.0 / (variance * (head_dim as f32).sqrt()));
+    }
+    if let Some(index) = config.index_shape() {
+        let zeros = vec![0; index.heads * config.hidden * size_of::<f32>()];
+        files.weights = Arc::new(TiedIndexer { model: files.weights.clone(), zeros });
+    }
+}
+
+/// The keys that a conditioned indexer selects. They end within an rBlock, and before the prompts of the checks.
+const SELECTED_KEYS: usize = 56;
+
+/// A model whose indexers give their heads the weight 0.
+struct TiedIndexer {
+    model: Arc<dyn WeightSource>,
+    zeros: Vec<u8>,
+}
+
+impl WeightSource for TiedIndexer {
+    fn get(&self, param: Param) -> Option<RawTensor<'_>> {
+        let tensor = self.model.get(param)?;
+        let zeros = || RawTensor { bytes: &self.zeros[..tensor.bytes.len()], stored: None, ..tensor };
+        Some(if let Param::Layer(_, LayerParam::IndexWeights) = param { zeros() } else { tensor })
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.model.total_bytes()
     }
 }

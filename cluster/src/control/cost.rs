@@ -40,6 +40,7 @@ const BUS_BYTES_S: f64 = 25e9;
 const DISK_BYTES_S: f64 = 3e9;
 const SAME_HOST_BYTES_S: f64 = 10e9;
 const NETWORK_BYTES_S: f64 = 5e9;
+const GATHER_BYTES_S: f64 = 50e9;
 pub const NOMINAL_RTT_US: u32 = 50;
 /// The decode step assumed by the control plane, which does not know the model's sizes, until one has been measured.
 const NOMINAL_STEP: PerfModel = PerfModel { fixed_ns: 1e7, row_ns: 1e5, key_ns: 100.0 };
@@ -165,6 +166,16 @@ impl Speed {
         Self { tier, decode: measured.unwrap_or(decode), prefill: row.backlog.prefill.unwrap_or(prefill) }
     }
 
+    /// The speed of a creditor of a GPU with sparse attention, which gathers keys in host memory if that is faster. The
+    /// link's bandwidth is `mb_s`, or 0 if it is not measured.
+    pub fn or_gathered(mut self, token_bytes: usize, mb_s: u32) -> Self {
+        let bytes_s = if mb_s > 0 { f64::from(mb_s) * 1e6 } else { GATHER_BYTES_S };
+        if self.tier != Tier::Device {
+            self.decode.key_ns = self.decode.key_ns.min((token_bytes as f64 / bytes_s * 1e9) as f32);
+        }
+        self
+    }
+
     pub fn prefill_ns(&self, work: Work) -> f64 {
         f64::from(self.prefill.row_ns) * work.rows + f64::from(self.prefill.key_ns) * work.pairs
     }
@@ -223,7 +234,16 @@ impl<'a> Prices<'a> {
             speed.prefill = self.speed(pool.owner()).prefill;
             speed.prefill.key_ns += (self.sizes.token_bytes as f64 / BUS_BYTES_S * 1e9 / NOMINAL_CHUNK_ROWS) as f32;
         }
+        if self.gathers() {
+            let mb_s = self.links(self.own, pool).next().map_or(0, |link| link.mb_s);
+            speed = speed.or_gathered(self.sizes.token_bytes as usize, mb_s);
+        }
         speed
+    }
+
+    /// True if `own` may gather the keys that it selects in host memory.
+    fn gathers(&self) -> bool {
+        self.sizes.top_k.is_some() && self.own_speed.tier == Tier::Device
     }
 
     pub fn on_gpu(&self, pool: InstanceId) -> bool {
@@ -268,7 +288,9 @@ impl<'a> Prices<'a> {
         let rtt_us = self.links(self.own, pool.owner()).next().map_or(NOMINAL_RTT_US, |link| link.rtt_us);
         let (speed, work) = (self.speed(pool), work.selected(self.sizes.top_k));
         let latency_ns = self.ledger.pool(pool).map_or(0.0, |row| speed.latency_ns(&row, self.sizes.layers, rtt_us));
-        let bytes = 2.0 * work.rows * self.sizes.query_bytes as f64;
+        // No queries travel if the keys are gathered.
+        let rows = if self.gathers() && !self.on_gpu(pool) && work.pairs == 0.0 { 0.0 } else { work.rows };
+        let bytes = 2.0 * rows * self.sizes.query_bytes as f64;
         steps * latency_ns + bytes / self.link_bytes_s(self.own, pool.owner()) * 1e9 + speed.attention_ns(work)
     }
 

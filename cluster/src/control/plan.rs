@@ -181,7 +181,8 @@ impl Creditor {
     fn new(pool: &PoolRow<'_>, own: &LocalState, borrowed: u32) -> Self {
         let (row, usage, is_host_tier) = (pool.owner, pool.usage, pool.id.is_host_tier());
         let low_water = watermark(usage.total);
-        let rtt_us = own.links.iter().find(|link| link.peer == pool.id).map_or(NOMINAL_RTT_US, |l| l.rtt_us);
+        let link = own.links.iter().find(|link| link.peer == pool.id);
+        let rtt_us = link.map_or(NOMINAL_RTT_US, |link| link.rtt_us);
         // An instance that is itself a debtor does not lend, least of all to its own creditor.
         let owes = row.borrowed > 0 || own.lent.iter().any(|debt| debt.debtor == row.instance && debt.blocks > 0);
         let eligible = !own.refused.contains(&pool.id) && (is_host_tier || !owes && row.waiting == 0);
@@ -192,7 +193,10 @@ impl Creditor {
         // low on memory.
         let same_shape = row.shape.as_ref() == Some(&own.shape);
         let free = if same_shape { usage.free.saturating_add(reserved) } else { lendable };
-        let speed = Speed::from_decode(own.tier, own.perf).of_pool(pool);
+        let mut speed = Speed::from_decode(own.tier, own.perf).of_pool(pool);
+        if own.top_k.is_some() && own.tier == Tier::Device {
+            speed = speed.or_gathered(own.shape.token_bytes(), link.map_or(0, |link| link.mb_s));
+        }
         Self {
             spare: lendable.min(free.saturating_sub(low_water * 2)),
             free,
@@ -306,7 +310,13 @@ impl<'a> Planner<'a> {
     /// Time in ns per step that `creditor` needs for this instance's keys after receiving `more` blocks.
     fn remote_ns(&self, creditor: &Creditor, more: f64) -> f64 {
         let keys = self.keys(f64::from(creditor.borrowed) + more) * self.selected_share();
-        if keys > 0.0 { creditor.latency_ns + f64::from(creditor.perf.key_ns) * keys } else { 0.0 }
+        // With sparse attention the round trips dominate. They count even before the first move, which could not repay
+        // them alone.
+        if keys > 0.0 || self.own.top_k.is_some() {
+            creditor.latency_ns + f64::from(creditor.perf.key_ns) * keys
+        } else {
+            0.0
+        }
     }
 
     /// Of the given numbers of blocks to move to `creditor` (or home, if negative), the one that maximizes the combined

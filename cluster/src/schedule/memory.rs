@@ -305,6 +305,10 @@ impl Memory {
         writes.retain(|write| {
             let Some(s) = admitted.iter_mut().find(|s| s.id == write.seq) else { return false };
             let Some(unused) = s.table.place((write.creditor, write.loan), write.index) else { return false };
+            if unused.is_some() && s.local.is_sparse() && s.tokens.len() > s.prompt_len && s.gaps.is_empty() {
+                // The next prompt needs this memory for its prefill.
+                (s.local_quota, self.blocked) = (s.table.local(), false);
+            }
             match s.flight.last_reader() {
                 Some(step) => step.blocks.extend(unused),
                 None => unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block)),

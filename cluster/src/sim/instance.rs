@@ -341,7 +341,10 @@ impl Instance {
         let stats = self.iteration.scheduler.stats();
         let (running, waiting) = (stats.running as u32, (stats.waiting - stats.deferred) as u32);
         let cost = &self.setup.cost;
-        let host_key_ns = (cost.key_ns * cost.cpu_slowdown) as f32;
+        // With sparse attention, the GPU gathers the keys of its own host tier if that is faster.
+        let gathers = cost.sparse.is_some() && !self.lender.is_memory_only;
+        let gather_ns = if gathers { cost.token_bytes as f64 / cost.bus_bytes_s * 1e9 } else { f64::INFINITY };
+        let host_key_ns = (cost.key_ns * cost.cpu_slowdown).min(gather_ns) as f32;
         let own = self.perf(cost.sparse.map_or(cost.key_ns, |indexer| indexer.key_ns));
         let (perf, host_key_ns) =
             (Some(if self.lender.is_memory_only { PerfModel::of_memory(host_key_ns) } else { own }), Some(host_key_ns));

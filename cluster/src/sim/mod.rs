@@ -47,6 +47,8 @@ mod cooperative_tests;
 #[cfg(test)]
 mod serving_tests;
 #[cfg(test)]
+mod sparse_tests;
+#[cfg(test)]
 mod stage_tests;
 #[cfg(test)]
 mod tests;

@@ -81,7 +81,10 @@ impl Reader<'_> {
     fn reject_time_step_limit(&self) -> Result<()> {
         let Some(limit) = self.fields.raw("time_step_limit") else { return Ok(()) };
         // Python writes a bare word, which is read as a string, and transformers an object.
-        let is_infinite = |value: &Value| value.is_null() || value == "Infinity" || value["__float__"] == "Infinity";
+        let is_infinite = |value: &Value| {
+            let exceeds_f32 = value.as_f64().is_some_and(|limit| limit > f32::MAX.into());
+            exceeds_f32 || value.is_null() || value == "Infinity" || value["__float__"] == "Infinity"
+        };
         match limit[0].as_f64() == Some(0.0) && is_infinite(&limit[1]) {
             true => Ok(()),
             false => Err(self

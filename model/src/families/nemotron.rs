@@ -201,5 +201,6 @@ mod tests {
             assert!(error.contains(field) && error.contains(why), "{error}");
         }
         with("time_step_limit", json!([0.0, {"__float__": "Infinity"}])).unwrap();
+        with("time_step_limit", json!([0.0, 1e308])).unwrap();
     }
 }

@@ -7,10 +7,7 @@ use crate::device::IndexShape;
 pub(super) const DEEPSEEK_V32: Description = Description {
     family: Family::DeepseekV32,
     names: &[("deepseek_v32", "DeepseekV32ForCausalLM")],
-    fields: &[
-        moe::DEEPSEEK_FIELDS,
-        &["kv_lora_rank", "qk_rope_head_dim", "rope_interleave", "indexer_rope_interleave"],
-    ],
+    fields: &[moe::DEEPSEEK_FIELDS, FIELDS],
     full_attention: &["deepseek_sparse_attention"],
     defaults: &[
         ("q_lora_rank", 1536.0),
@@ -54,6 +51,15 @@ pub(super) const GLM_MOE_DSA: Description = Description {
     ..DEEPSEEK_V32
 };
 
+const FIELDS: &[&str] = &[
+    "kv_lora_rank",
+    "qk_rope_head_dim",
+    "rope_interleave",
+    "indexer_rope_interleave",
+    "moe_router_dtype",
+    "num_experts",
+];
+
 const KEYS: &[GgufKey] = &[
     ("index_n_heads", "attention.indexer.head_count"),
     ("index_head_dim", "attention.indexer.key_length"),
@@ -68,6 +74,9 @@ fn sparse(reader: &Reader<'_>, interleaved: bool, has_indexer: &[bool]) -> Resul
     // The indexer's queries come from the bottleneck.
     reader.fields.required("q_lora_rank", reader.nullable("q_lora_rank", MAX_DIM)?)?;
     let mut config = deepseek::with_listed_mlps(reader)?;
+    // Routers compute in f32. Some quantized checkpoints repeat the number of experts.
+    reader.require("moe_router_dtype", "float32")?;
+    reader.require("num_experts", config.model.mixture.as_ref().map_or(0, |mixture| mixture.experts))?;
     let index = IndexShape {
         heads: reader.count("index_n_heads", IndexShape::MAX_HEADS)?,
         dim: reader.count("index_head_dim", IndexShape::MAX_DIM)?,
@@ -162,6 +171,7 @@ mod tests {
             ("indexer_rope_interleave", json!(false)),
             ("index_head_dim", json!(80)),
             ("index_topk", json!(0)),
+            ("num_experts", json!(3)),
             ("q_lora_rank", Value::Null),
         ] {
             let error = indexers(json!({field: value})).unwrap_err().to_string();

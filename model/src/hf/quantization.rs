@@ -187,13 +187,13 @@ fn reject_transforms(config: &Fields<'_>) -> Result<()> {
 fn check_quant_algo(config: &Fields<'_>) -> Result<()> {
     let name = config.required("quant_algo", config.string("quant_algo")?)?;
     match name.to_ascii_uppercase().as_str() {
-        "FP8" | "FP8_PER_CHANNEL_PER_TOKEN" | "FP8_PB_WO" | "NVFP4" => Ok(()),
+        "FP8" | "FP8_PER_CHANNEL_PER_TOKEN" | "FP8_PB_WO" | "NVFP4" | "W4A16_NVFP4" => Ok(()),
         "MIXED_PRECISION" => {
             let layers = config.required("quantized_layers", config.object("quantized_layers")?)?;
             layers.iter().try_for_each(|(name, _)| layers.object(name)?.as_ref().map_or(Ok(()), check_quant_algo))
         }
         _ => {
-            let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4 or MIXED_PRECISION";
+            let known = "FP8, FP8_PER_CHANNEL_PER_TOKEN, FP8_PB_WO, NVFP4, W4A16_NVFP4 or MIXED_PRECISION";
             Err(config.error("quant_algo", format!("\"{name}\" is not supported; expected {known}")))
         }
     }
