@@ -1,7 +1,7 @@
 //! Decodes with two layers of DeepSeek-V3.2's attention, whose latents are in a memory-only node's process. Compares a
 //! short context with a long one, and sparse attention with dense MLA.
 //!
-//!     cargo bench --bench sparse
+//!     cargo bench --bench sparse [-- sparse|dense]
 //!
 //! A real prefill would take hours on CPUs, so the context is random KV that the engine finds in its disk cache.
 
@@ -125,7 +125,10 @@ fn decode(files: &ModelFiles, dir: &Path, tokens: &[u32]) -> [f64; 2] {
 
 fn main() {
     println!("attention   context  creditor ms/token  step ms");
-    for (name, model_type) in [("sparse", "deepseek_v32"), ("dense MLA", "deepseek_v3")] {
+    for (name, model_type) in [("sparse", "deepseek_v32"), ("dense", "deepseek_v3")] {
+        if std::env::args().skip(1).any(|only| !only.starts_with('-') && only != name) {
+            continue;
+        }
         let dir = tempfile::tempdir().unwrap();
         let (files, tokens) = (model(dir.path(), model_type), prompt(1, CONTEXTS[1] + 1));
         write_cache(&files, dir.path(), &tokens);

@@ -251,13 +251,8 @@ fn structs(header: &str) -> String {
             inside = true;
         } else if let Some(rest) = line.strip_prefix("constexpr uint32_t ") {
             let Some((value, comment)) = rest.split_once(';') else { fail() };
-            writeln!(
-                text,
-                "/// {}\npub const {};\n",
-                comment.trim().trim_start_matches("//").trim(),
-                value.replacen(" =", ": u32 =", 1)
-            )
-            .expect("a string");
+            let doc = comment.trim().strip_prefix("//").map(|comment| format!("///{comment}\n")).unwrap_or_default();
+            writeln!(text, "{doc}pub const {};\n", value.replacen(" =", ": u32 =", 1)).expect("a string");
             docs.clear();
         } else if line == "};" && inside {
             text.push_str("}\n\n");

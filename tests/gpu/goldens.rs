@@ -73,8 +73,16 @@ fn request(settings: &Settings, model: &Model) -> Request {
     greedy(prompt(model.seed, PROMPT_TOKENS), OUTPUT_TOKENS[usize::from(settings.is_short())])
 }
 
+/// A sparse model's pool has room for the index keys of its longest context, in which shorter ones need no creditor.
+fn limit_context(files: &mut ModelFiles, tokens: usize) {
+    if files.config.index_shape().is_some() {
+        files.config.max_positions = tokens + 1;
+    }
+}
+
 fn run_model(settings: &Settings, model: &Model, format: Format, placement: Placement) -> Result<Margins, String> {
-    let checkpoint = model.write_conditioned(format)?;
+    let mut checkpoint = model.write_conditioned(format)?;
+    limit_context(&mut checkpoint.files, PROMPT_TOKENS + request(settings, model).max_tokens);
     let mut reference = Reference::new(&checkpoint.files, format.kv)?;
     let cluster = placement.setup(settings, format).start(&checkpoint.files);
     // The first prefill may finish before the lane to the host tier has GPU memory.
@@ -82,9 +90,16 @@ fn run_model(settings: &Settings, model: &Model, format: Format, placement: Plac
         let (completion, logits) = complete(&cluster, request(settings, model))?;
         reference.compare_with_logits(&completion, &logits)?;
     }
-    let lanes = cluster.node.exchange().paths.lanes();
+    let (lanes, gathers) = (cluster.node.exchange().paths.lanes(), cluster.node.exchange().gathers());
     cluster.stop();
-    if placement == Placement::HostTier && !matches!(lanes[..], [lane] if lane.device_memory && !lane.direct) {
+    let is_sparse = checkpoint.files.config.index_shape().is_some();
+    if is_sparse && placement == Placement::CpuCreditors && gathers == 0 {
+        return Err("the GPU never tried to gather its selected keys".into());
+    }
+    if placement == Placement::HostTier
+        && !is_sparse
+        && !matches!(lanes[..], [lane] if lane.device_memory && !lane.direct)
+    {
         return Err(format!("prefill queries did not stay in GPU memory: {lanes:?}"));
     }
     reference.verdict()
@@ -134,7 +149,8 @@ pub fn host_tier(settings: &Settings) -> Result<String, String> {
 pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
     let mut passed = Vec::new();
     for model in Model::selected(settings) {
-        let checkpoint = model.write_conditioned(Format::BF16)?;
+        let mut checkpoint = model.write_conditioned(Format::BF16)?;
+        limit_context(&mut checkpoint.files, PROMPT_TOKENS + 32);
         let mut reference = Reference::new(&checkpoint.files, KvDtype::Bf16)?;
         // A recurrent state has its first checkpoint where the KV is about an eighth of its size.
         let (groups, shape) =

@@ -12,7 +12,7 @@ use std::ops::Range;
 use distkv::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv::engine::{FinishReason, Output, Request, Stream};
 use distkv::kv::pool::KvPool;
-use distkv::kv::rblock::KvDtype;
+use distkv::kv::rblock::{KvDtype, KvRun};
 use distkv::model::config::ModelConfig;
 use distkv::model::hook::LocalOnly;
 use distkv::model::load::ModelFiles;
@@ -243,7 +243,9 @@ impl Reference {
             .map_err(text)?;
         let logits = self.forward(&pool, &sequence, 0..end, 0..0)?;
         // The last quarter of the prompt's full rBlocks, or one: sliding windows reach no others.
-        let blocks = last / BLOCK_TOKENS;
+        // A conditioned indexer selects only the first keys.
+        let selected = self.model.config().index_shape().map_or(last, |index| index.top_k);
+        let blocks = last.min(selected) / BLOCK_TOKENS;
         let lost = blocks.saturating_sub((blocks / 4).max(1))..blocks;
         let control = self.forward(&pool, &sequence, last..end, lost)?;
         self.margins.error = self.margins.error.max(completion.error(&logits[last..]));
@@ -263,8 +265,12 @@ impl Reference {
         let (vocab, mut all) = (self.model.config().vocab, Vec::new());
         for start in positions.clone().step_by(CHUNK) {
             let step = Step::new(sequence, &[(0, start..positions.end.min(start + CHUNK))], true);
-            let step = step.with_runs(|_, run| !lost.contains(&(run.block as usize)));
-            let step = step.with_local_groups(self.model.config(), pool);
+            let is_kept = |_: &_, run: &KvRun| !lost.contains(&(run.block as usize));
+            let step = match self.model.config().index_shape() {
+                // Index keys are never lent.
+                Some(_) => step.with_local_groups(self.model.config(), pool).with_runs(is_kept),
+                None => step.with_runs(is_kept).with_local_groups(self.model.config(), pool),
+            };
             self.model.forward(&mut self.device, pool, &step.input(), &mut LocalOnly).map_err(text)?;
             let mut logits = vec![0.0; step.slots.len() * vocab];
             self.model.logits(&mut self.device, step.slots.len(), &mut logits).map_err(text)?;

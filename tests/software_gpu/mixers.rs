@@ -53,7 +53,7 @@ fn latent_attention_matches_the_reference() {
 
 #[test]
 fn sparse_attention_matches_the_reference() {
-    check(AMPERE, "goldens lent --models glm5");
+    check(AMPERE, "goldens lent borrowed --models glm5");
 }
 
 #[test]

@@ -132,8 +132,10 @@ pub struct Lane<L> {
     /// The debtor's attention layers, with the indices of their KV in this pool.
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
-    /// `pool` with the debtor's number of tokens per block, or by tokens for sparse attention, for the kernels.
+    /// `pool` with the debtor's number of tokens per block.
     view: Arc<KvPool>,
+    /// What queries attend to: `view`, or for sparse attention the same by tokens.
+    attended: Arc<KvPool>,
     loans: Arc<LentPool>,
     /// The rBlocks of each loan that may be attended to, in the order of their placement.
     placed: BTreeMap<LoanId, Vec<KvRun>>,
@@ -193,15 +195,15 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
             LayerAttention { kv: layer.kv + first_layer as usize * packed.map_or(1, |(_, n)| n as usize), ..layer }
         };
         let shape = KvShape { layers: pool.shape().layers, ..hello.shape };
-        let mut view = if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) };
-        if hello.top_k.is_some() {
-            view = Arc::new(view.by_token().expect("the hello was checked against this pool"));
-        }
+        let view = if shape == *pool.shape() { pool.clone() } else { Arc::new(pool.reshaped(shape)) };
+        let by_token = |_| Arc::new(view.by_token().expect("the hello was checked against this pool"));
+        let attended = hello.top_k.map_or_else(|| view.clone(), by_token);
         let lane = Lane {
             link,
             layers: hello.attention().into_iter().map(in_pool).collect(),
             hello,
             view,
+            attended,
             pool,
             loans: self.loans.clone(),
             placed: BTreeMap::new(),
@@ -257,7 +259,7 @@ impl<L> Lane<L> {
     /// Checks that a query belongs to the current plan.
     pub fn admit(&mut self, header: &SlotHeader) -> Result<Query<'_, L>, Refusal> {
         let layer = self.check_query(header)?;
-        Ok(Query { link: &mut self.link, pool: &self.view, plan: &self.plan, layer })
+        Ok(Query { link: &mut self.link, pool: &self.attended, plan: &self.plan, layer })
     }
 
     /// Checks, after a partial has been computed, that its blocks were not repaid and reused meanwhile. Loans are never

@@ -7,7 +7,7 @@ use super::cost::CostModel;
 use super::report::LargestBatch;
 use super::workload::Job;
 use super::world::{Config, World};
-use crate::schedule::interface::SchedulerConfig;
+use crate::schedule::interface::{SchedulerConfig, SplitSteps};
 
 const PROMPT: u32 = 100_000;
 const REQUESTS: usize = 5;
@@ -22,7 +22,8 @@ fn largest_batch(host_tier: u32, memory_nodes: &[u32]) -> LargestBatch {
         cost: CostModel { blocks: blocks(3), block_tokens: BLOCK_TOKENS, ..cost },
         lend: 0.5,
         lease: Duration::from_secs(10),
-        schedule: SchedulerConfig { move_blocks: 1, ..SchedulerConfig::GPU },
+        // An instance with several ranks does not split its steps.
+        schedule: SchedulerConfig { move_blocks: 1, split_steps: SplitSteps::Never, ..SchedulerConfig::GPU },
         host_blocks: blocks(host_tier),
         disk_blocks: 0,
     };
@@ -38,7 +39,8 @@ fn largest_batch(host_tier: u32, memory_nodes: &[u32]) -> LargestBatch {
 fn latents_move_out_so_that_more_requests_decode_at_once() {
     let alone = largest_batch(0, &[]);
     assert_eq!(alone.requests, 2);
+    let rate = |batch: LargestBatch| batch.requests as f64 / batch.step_ms;
     for pooled in [largest_batch(8, &[]), largest_batch(0, &[4, 4])] {
-        assert!(pooled.requests >= 4 && pooled.step_ms < 2.0 * alone.step_ms, "{pooled:?} against {alone:?}");
+        assert!(pooled.requests == REQUESTS && rate(pooled) > rate(alone), "{pooled:?} against {alone:?}");
     }
 }
