@@ -161,7 +161,9 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
             let tokens = vec![if tier == Tier::Creditor { 64 } else { 1024 + 2 * state_tokens }];
             let setup = Setup { tokens, taps: false, move_blocks: 0, ..Placement::Local.setup(settings, Format::BF16) };
             let cluster = tier.add_to(setup, dir.path()).start(&checkpoint.files);
-            let mut history = prompt(model.seed, PROMPT_TOKENS + state_tokens / 4);
+            // A small pool has no room for a checkpoint in the first step, so the prompt's must come later.
+            let longer = if state_tokens > 0 { (state_tokens / 4).max(64) } else { 0 };
+            let mut history = prompt(model.seed, PROMPT_TOKENS + longer);
             history.extend(Pending::submit(&cluster.node, greedy(history.clone(), 6))?.finish()?.tokens);
             cluster.assert_all_returned();
             tier.demote(&cluster);
