@@ -50,9 +50,9 @@ fn names(tokens: &[u32]) -> Vec<u64> {
     tokens.iter().map(next).collect()
 }
 
-/// The blocks to add to a pool for the local groups of one sequence.
+/// The blocks to add to a pool for the local groups of one sequence. No request has more than 50 blocks.
 fn local_blocks(groups: LocalGroups) -> usize {
-    groups.min_blocks(if matches!(groups, LocalGroups::Index { .. }) { 40 } else { usize::MAX }, SIZE)
+    groups.min_blocks(if matches!(groups, LocalGroups::Index { .. }) { 50 } else { usize::MAX }, SIZE)
 }
 
 /// The fake model's next token after `tokens`.
