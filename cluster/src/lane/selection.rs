@@ -27,7 +27,7 @@ impl HeldSelection {
         self.ends.clear();
     }
 
-    /// Adds a row with those of the `selected` positions that are `held`. Both are in ascending order.
+    /// Adds a row with the `selected` positions that are in `held`. Both are in ascending order.
     pub(super) fn add_row(&mut self, selected: impl Iterator<Item = u32>, mut held: &[Range<u32>]) {
         self.positions.extend(selected.filter(|position| {
             if held.first().is_some_and(|first| first.end <= *position) {

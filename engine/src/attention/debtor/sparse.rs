@@ -28,11 +28,11 @@ pub(super) struct Sparse {
     /// The last selection, as the device has it.
     selection: Vec<f32>,
     /// Allocated when a lane first gathers.
-    landing: Option<Landing>,
+    buffers: Option<GatherBuffers>,
 }
 
 /// The memory in which gathered keys are attended to.
-struct Landing {
+struct GatherBuffers {
     /// One layer, with a block for each token.
     pool: Arc<KvPool>,
     /// Only the first slot of each is used.
@@ -83,9 +83,9 @@ impl Debtor {
         for (creditor, lane) in self.lanes.queried() {
             let (Some(gathers), started_ns) = (lane.gathers(), monotonic_ns()) else { continue };
             if gathers {
-                let (landing, port) = (&mut self.sparse.landing, &lane.link.port);
-                let attended = Landing::get(landing, kernel, self.pool.shape(), port)
-                    .and_then(|landing| landing.attend(kernel, &layer, (port, lane.slot()), lane.selection()));
+                let (buffers, port) = (&mut self.sparse.buffers, &lane.link.port);
+                let attended = GatherBuffers::get(buffers, kernel, self.pool.shape(), port)
+                    .and_then(|buffers| buffers.attend(kernel, &layer, (port, lane.slot()), lane.selection()));
                 failed.extend(attended.err().map(|error| (creditor, LaneError::io(error))));
                 self.stats.record_gather();
             }
@@ -98,7 +98,7 @@ impl Debtor {
     }
 }
 
-impl Landing {
+impl GatherBuffers {
     /// All lanes have mailboxes of the size of `port`'s.
     fn get<'a>(
         known: &'a mut Option<Self>,
@@ -106,8 +106,8 @@ impl Landing {
         shape: &KvShape,
         port: &LanePort,
     ) -> anyhow::Result<&'a mut Self> {
-        if let Some(landing) = known {
-            return Ok(landing);
+        if let Some(buffers) = known {
+            return Ok(buffers);
         }
         let (shape, mut geometry) = (KvShape { layers: 1, block_tokens: 1, ..*shape }, *port.inbox.geometry());
         let pool = Arc::new(KvPool::new(shape, (geometry.stride() / shape.layer_bytes()).max(1) as u32)?);
