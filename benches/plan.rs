@@ -40,6 +40,7 @@ fn main() {
             creditor: Vec::new(),
             http: String::new(),
             peers: None,
+            updates: None,
         };
         ledger.merge(Row {
             host_tier: None,

@@ -1377,6 +1377,7 @@ struct Sample {
 // Kernel `logprobs`: the log-probability of one given token per row and of the most likely tokens, in descending order
 // with ties by lower token id. NaN for a row with a non-finite logit.
 struct Logprobs {
+    const float *scales;    // [rows], above 0: the factors of the logits
     const float *logits;    // [rows, stride]
     const uint32_t *tokens; // [rows], below vocab
     const uint32_t *counts; // [rows] top tokens to report, at most 20 and vocab; ~0: skip the row
@@ -1386,6 +1387,41 @@ struct Logprobs {
     const uint32_t *rows;   // active rows
     uint32_t vocab;         // at most stride
     uint32_t stride;        // row stride in elements
+};
+
+// --- Adapters ---
+
+constexpr uint32_t NO_ADAPTER = 0xffffffff; // the slot of a row that uses the base model
+constexpr uint32_t LOW_RANK_PARTS = 4;      // most parts of a site
+constexpr uint32_t LOW_RANK_TILE = 8;       // most rows per thread block
+constexpr uint32_t LOW_RANK_HEADER = 16;    // bytes before a record's scales; also its alignment
+
+// Kernels `low_rank_shrink` and `low_rank_expand`: out += (x · Aᵀ · scales) · B, for each part of a site. A record is its
+// rank as a uint32_t (0: no update), float scales[max_rank], __half A[max_rank, inputs] and __half B[rank, outputs].
+struct LowRank {
+    const void *x;          // T [rows, inputs], or [rows * chosen, inputs] if `is_sorted`
+    void *out;              // T or float [rows * chosen, stride]
+    float *reduced;         // [rows * chosen, parts, max_rank]: from the first kernel to the second
+    const uint8_t *records; // [slots, slot_bytes]
+    const uint32_t *slots;  // [rows], or NO_ADAPTER
+    const uint32_t *picked; // [rows, chosen] expert indices; null unless the site is an expert's
+    const uint32_t *place;  // [rows, chosen]: each pick's row of `out`; null like `picked`
+    const uint32_t *rows;   // active rows
+    uint64_t slot_bytes;
+    uint64_t expert_bytes;  // from one expert's records to the next one's
+    uint64_t offsets[LOW_RANK_PARTS]; // of each part's record in a slot
+    uint32_t first[LOW_RANK_PARTS];   // each part's first column of `out`
+    uint32_t outputs[LOW_RANK_PARTS]; // each part's columns
+    uint32_t inputs;
+    uint32_t stride;
+    uint32_t is_f32;        // 1: `out` is float
+    uint32_t max_rank;      // a multiple of 4
+    uint32_t tile;          // rows per thread block; 1 for experts
+    uint32_t chosen;        // picks per row; 1 unless the site is an expert's
+    uint32_t first_expert;  // the first expert that has records
+    uint32_t experts;       // how many have; 1 unless the site is an expert's
+    uint32_t is_sorted;     // 1: `x` has the rows of `out`
+    uint32_t reserved;      // 0
 };
 
 // --- Images ---

@@ -9,6 +9,6 @@ pub mod self_test;
 
 pub use distkv_cluster::{codec, control, lane, prefix, schedule, sim};
 pub use distkv_compute::{device, e4m3, kv};
-pub use distkv_engine::{attention, engine, event, log, node, parallel, qualify, transfer};
+pub use distkv_engine::{attention, engine, event, log, node, parallel, qualify, transfer, updates};
 pub use distkv_model as model;
 pub use distkv_server::{self as server, ingress};

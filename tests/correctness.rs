@@ -8,7 +8,7 @@ use crate::common::cluster::{Setup, tokens};
 use crate::common::golden::GoldenModel;
 use distkv::device::cpu::quant::dequantize_row;
 use distkv::device::cpu::{Math, reference};
-use distkv::device::tensor::DType;
+use distkv::device::tensor::{DType, RawTensor};
 use distkv::kv::rblock::KvDtype;
 use distkv::model::load::{self, ModelFiles};
 use distkv::model::safetensors::locate;
@@ -89,10 +89,12 @@ fn run(files: &ModelFiles, model: &GoldenModel) -> (Vec<u32>, Vec<(usize, Vec<f3
 }
 
 /// Writes a copy of the model in `dir` to `to`, with its weights dequantized to f32, and opens the copy.
-fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
+pub fn dequantized_copy(files: &ModelFiles, dir: &Path, to: &Path) -> ModelFiles {
     let mut tensors = Vec::new();
     for (param, (rows, cols)) in files.params.all(&files.config) {
         let tensor = files.weights.get(param).unwrap();
+        let repacked = files.weights.repacked(param).filter(|_| tensor.dtype == DType::Int4);
+        let tensor = repacked.as_ref().map_or(tensor, |(dtype, bytes)| RawTensor { dtype: *dtype, bytes, ..tensor });
         let values = reference::dequantize(&tensor);
         // The CPU backend holds FP8 weights as bf16.
         let values = values.iter().map(|v| if tensor.scales.is_some() { bf16::from_f32(*v).to_f32() } else { *v });

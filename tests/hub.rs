@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use distkv::device::tensor::DType;
+use distkv::model::adapter::PEFT_FILES;
 use distkv::model::synth;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::adapters;
 use crate::common::server::Server;
 use mock::{COMMIT, Files, MockHub};
 
@@ -343,6 +345,23 @@ fn a_gguf_model_is_downloaded_with_its_16_bit_tower() {
     let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).collect());
     stdout(&mut setup.download());
     assert_eq!(towers.map(|name| setup.cached(name).exists()), [false, true]);
+}
+
+#[test]
+fn an_adapter_is_downloaded_by_name() {
+    let file = |name: &str| (name.to_owned(), std::fs::read(adapters::path(adapters::LLAMA, "a").join(name)).unwrap());
+    let setup = Setup::new(PEFT_FILES.map(file).into_iter().chain([("README.md".into(), Vec::new())]).collect());
+    let (_, model) = crate::parallel::golden(adapters::LLAMA);
+    let mut command = setup.serve(model.path().to_str().unwrap());
+    command.args(["--enable-lora", "--lora-modules", "first=org/tiny"]);
+    let server = Server::start(command);
+    assert_eq!(setup.hub.downloaded(), PEFT_FILES);
+    let post = |route: &str, body: Value| ureq::post(format!("{}{route}", server.url)).send_json(body).map(drop);
+    let load = |path| post("/v1/load_lora_adapter", json!({"lora_name": "second", "lora_path": path}));
+    assert!(matches!(load("org/missing"), Err(ureq::Error::StatusCode(404))));
+    load(NAME).unwrap();
+    post("/v1/completions", json!({"model": "second", "prompt": [1], "max_tokens": 1})).unwrap();
+    assert_eq!(setup.hub.downloaded(), PEFT_FILES);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! Run them with cargo-nextest, which gives each test its own process: some set environment variables.
 
+mod adapters;
 mod checkpoints;
 mod common;
 mod correctness;
@@ -27,5 +28,6 @@ mod software_gpu;
 mod speculation;
 mod terminal;
 mod tidy;
+mod training;
 mod vllm;
 mod without_gpu;

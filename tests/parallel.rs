@@ -1,7 +1,7 @@
 //! Instances with tensor and pipeline parallelism, as real processes that `distkv serve` starts itself.
 //! `tests/scenarios/parallel` runs them under mpirun.
 
-mod cache;
+pub mod cache;
 mod pool;
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::common::golden::GoldenModel;
 use crate::ingress::cluster::{Node, model, name, until};
 
 const LAYOUTS: [[&str; 4]; 3] = [["-tp", "2", "-pp", "1"], ["-tp", "1", "-pp", "2"], ["-tp", "2", "-pp", "2"]];
-const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
+pub const TWO_BY_TWO: &[&str] = &LAYOUTS[2];
 /// The largest difference of a logprob if only the order of summation differs.
 const ROUNDING: f64 = 2e-3;
 
@@ -45,7 +45,7 @@ fn complete(node: &Node, prompt: &[u32], tokens: usize) -> (Value, Vec<f64>, u64
     (choice["text"].clone(), logprobs, cached.as_u64().unwrap_or(0))
 }
 
-fn assert_close(found: &[f64], expected: &[f64], what: &str) {
+pub fn assert_close(found: &[f64], expected: &[f64], what: &str) {
     let worst = found.iter().zip(expected).map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
     assert!(found.len() == expected.len() && worst <= ROUNDING, "{what}: a difference of {worst}");
 }

@@ -1,6 +1,7 @@
 //! Whole models and nodes on the software GPU (`scripts/software-gpu`), which runs the CUDA kernels on a CPU. Most
 //! tests run the checks that `scripts/gpu-check` runs on a real GPU. The exhaustive variants are in [`long`].
 
+mod adapters;
 mod delta;
 mod experts;
 mod fallbacks;

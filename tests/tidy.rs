@@ -89,6 +89,8 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/driver/registered.rs",       // pins host memory
     "compute/src/device/cuda/gemm/quantized.rs",          // kernel launches with raw pointers
     "compute/src/device/cuda/driver/deferred_free.rs",    // queries CUDA streams that it does not own
+    "compute/src/device/cpu/adapters.rs",                 // SIMD, and threads that write disjoint rows
+    "compute/src/device/cuda/adapters.rs",                // kernel launches with raw pointers
     "compute/src/device/cuda/rope.rs",                    // kernel launches with raw pointers
     "compute/src/device/cuda/vision.rs",                  // kernel launches with raw pointers
     "compute/src/device/cuda/rows.rs",                    // kernel launches with raw pointers
@@ -138,12 +140,18 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("device", &["e4m3", "kv"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "device", "event", "model"]),
     ("model", &["e4m3", "kv", "device"]),
+    ("updates", &["kv", "model"]),
     ("qualify", &["log", "kv", "device", "model", "parallel"]),
-    ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model"]),
-    ("engine", &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel", "transfer"]),
+    ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model", "updates"]),
+    (
+        "engine",
+        &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel", "transfer", "updates"],
+    ),
     (
         "node",
         &[
+            "codec",
+            "updates",
             "kv",
             "control",
             "prefix",
@@ -159,8 +167,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("ingress", &["codec", "kv", "control", "prefix", "model", "engine", "node"]),
-    ("server", &["kv", "control", "schedule", "device", "attention", "model", "engine", "node", "ingress"]),
+    ("ingress", &["codec", "kv", "control", "prefix", "model", "updates", "engine", "node"]),
+    ("server", &["kv", "control", "schedule", "device", "attention", "model", "updates", "engine", "node", "ingress"]),
     ("args", &["log", "kv", "control", "schedule", "sim", "device", "attention", "model", "qualify", "engine", "node"]),
     ("self_test", &["e4m3", "kv", "schedule", "device", "attention", "model", "qualify", "engine", "node", "args"]),
     (
@@ -173,6 +181,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
+            "updates",
             "parallel",
             "log",
             "e4m3",

@@ -77,6 +77,7 @@ fn allocates_nothing(math: Math) {
         logit_rows: &[],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     let mut host = vec![0.0; hidden];
     let mut counts = Vec::new();

@@ -1,4 +1,4 @@
-// Log-probabilities of the sampled token and of the most likely tokens, before temperature and truncation.
+// Log-probabilities of the sampled token and of the most likely tokens, without bias, penalties or truncation.
 #include "driver/cluster.cuh"
 #include "driver/rows.cuh"
 #include "sampling/token_key.cuh"
@@ -59,7 +59,7 @@ __device__ __forceinline__ void merge_top(const Logprobs &p, uint64_t row, uint3
         // A thread block with fewer tokens pads its list with zeros.
         if (key != 0 && before < count) {
             p.top_tokens[row * MAX_TOP + before] = key_token(key);
-            p.top[row * MAX_TOP + before] = float(double(key_logit(key)) - normalizer);
+            p.top[row * MAX_TOP + before] = float(double(key_logit(key)) * p.scales[row] - normalizer);
         }
     }
 }
@@ -87,9 +87,9 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         }
         return;
     }
-    const float max = key_logit(key);
+    const float max = key_logit(key), scale = p.scales[row];
     uint64_t sum = 0;
-    share.each([&](float x, uint32_t) { sum += mass_of(weight_exp(__fsub_rn(x, max))); });
+    share.each([&](float x, uint32_t) { sum += mass_of(weight_exp(__fmul_rn(__fsub_rn(x, max), scale))); });
     sum = warp_sum(sum);
     if (lane == 0) {
         block_mass[threadIdx.x / 32] = sum;
@@ -118,10 +118,10 @@ __device__ __forceinline__ void logprobs_row(const Logprobs &p, uint32_t row, ui
         return;
     }
     sum = warp_sum(lane < blocks ? read_peer(&mass, lane) : 0);
-    const double normalizer = double(max) + log(double(sum) / double(MASS_OF_ONE));
+    const double normalizer = double(max) * scale + log(double(sum) / double(MASS_OF_ONE));
     if (threadIdx.x == 0) {
         const uint32_t token = p.tokens[row];
-        p.chosen[row] = token < p.vocab ? float(double(share.logits[token]) - normalizer) : NAN;
+        p.chosen[row] = token < p.vocab ? float(double(share.logits[token]) * scale - normalizer) : NAN;
     }
     if (count > 0) {
         merge_top(p, row, count, normalizer, top, blocks);

@@ -9,6 +9,7 @@ pub mod node;
 pub mod parallel;
 pub mod qualify;
 pub mod transfer;
+pub mod updates;
 
 pub use distkv_cluster::{codec, control, lane, prefix, schedule};
 pub use distkv_compute::{device, kv};

@@ -1,5 +1,5 @@
-//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt, the layer group, and all
-//! tokens and images up to the block's end, so it means the same in every process and on every disk.
+//! Content names of full rBlocks. A name hashes the model fingerprint, the request's salt and model variant, the layer
+//! group, and all tokens and images up to the block's end, so it means the same in every process and on every disk.
 //!
 //! The disk tier stores these names: changing a hash input or the segment boundaries changes its format.
 
@@ -19,6 +19,31 @@ impl Salt {
     pub fn with(self, secret: &[u8]) -> Self {
         Self(finish(blake3::Hasher::new_derive_key("distkv cache salt v1").update(&self.0).update(secret)))
     }
+
+    /// The salt of the blocks that `variant` computes. No client's secret yields it, because its derivation differs.
+    pub fn for_variant(self, variant: Variant) -> Self {
+        if variant == Variant::default() {
+            return self;
+        }
+        let mut hasher = blake3::Hasher::new_derive_key("distkv model variant v1");
+        hasher.update(&self.0);
+        for content in [variant.weights, variant.adapter.map(|id| id.0)] {
+            hasher.update(&[content.is_some().into()]).update(&content.unwrap_or_default());
+        }
+        Self(finish(&hasher))
+    }
+}
+
+/// The hash of a LoRA adapter's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AdapterId(pub [u8; 32]);
+
+/// How the model that computes a sequence differs from the one that its instance started with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Variant {
+    /// The hash of the weights, if they have been replaced.
+    pub weights: Option<[u8; 32]>,
+    pub adapter: Option<AdapterId>,
 }
 
 /// Hash of a full block and of everything before it.
@@ -227,6 +252,17 @@ mod tests {
         }
         assert_ne!(Salt::NONE.with(b"a").with(b"b"), Salt::NONE.with(b"ab"));
         assert_eq!(BlockName::from_bytes(names[1].to_bytes()), names[1]);
+    }
+
+    #[test]
+    fn each_variant_has_a_salt_of_its_own() {
+        let variant = |weights, adapter: Option<_>| Variant { weights, adapter: adapter.map(AdapterId) };
+        let (salt, contents) = (Salt::NONE.with(b"tenant"), [None, Some([0; 32]), Some([1; 32])]);
+        let salts = contents.iter().flat_map(|weights| contents.map(|adapter| variant(*weights, adapter)));
+        let mut salts: Vec<_> = salts.map(|variant| salt.for_variant(variant)).collect();
+        assert_eq!(salts[0], salt, "the names of the base model do not change");
+        salts.extend([Salt::NONE.for_variant(variant(None, contents[2])), salt.with(&[1; 32])]);
+        assert_eq!(salts.iter().collect::<std::collections::HashSet<_>>().len(), 11);
     }
 
     #[test]

@@ -15,6 +15,9 @@ pub const CHOSEN: u32 = 1 << 31;
 /// the kernels that append those accept it.
 pub const NOT_STORED: BlockIndex = BlockIndex::MAX;
 
+/// The [adapter slot](StepInput::adapters) of a row that uses the base model.
+pub const NO_ADAPTER: u32 = u32::MAX;
+
 /// One of the ranks that divide the tokens of every rBlock into equal, consecutive parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenPart {
@@ -223,6 +226,8 @@ pub struct StepInput<'a> {
     /// or the index keys.
     pub local_groups: &'a [GroupInput],
     pub images: &'a StepImages,
+    /// The slot of each row's LoRA adapter, or [`NO_ADAPTER`]. Empty if no row has one.
+    pub adapters: &'a [u32],
 }
 
 impl StepInput<'_> {

@@ -7,8 +7,8 @@ use crate::device::tensor::RawTensor;
 use super::buffers::{Buffers, Slot};
 use super::config::{Mixture, Ungated};
 use super::layer::{Input, Projection, Stream, all_reduce};
+use super::linear::Linear;
 use super::loader::{LoadError, Loader, NormWeights};
-use super::owned::OwnedTensor;
 use super::weights::{LayerParam as P, Param};
 
 /// A shared expert's gate has one output. It is repeated up to this many times, because GEMMs need aligned rows.
@@ -82,7 +82,7 @@ impl<D: Device> FeedForward<D> {
 pub(super) struct Moe<D: Device> {
     experts: Experts<D::Matrix, D::Vector>,
     /// The projections to and from the experts' latent space, and the experts' input and output.
-    latent: Option<([D::Matrix; 2], [Slot; 2])>,
+    latent: Option<([Linear<D>; 2], [Slot; 2])>,
     shared: Option<DenseMlp<D>>,
     /// A buffer for the block's output, if ranks reduce it in the compute dtype.
     sum: Option<Slot>,
@@ -94,7 +94,7 @@ impl<D: Device> Moe<D> {
         let latent = mixture.latent.map(|width| {
             let slots =
                 [loader.scratch.buffer("expert latent", width), loader.scratch.buffer_f32("expert latent", width)];
-            let [down, up] = [P::ExpertsIn, P::ExpertsOut].map(|param| loader.matrix(&[Param::Layer(layer, param)]));
+            let [down, up] = [P::ExpertsIn, P::ExpertsOut].map(|param| loader.linear(&[Param::Layer(layer, param)]));
             Ok::<_, LoadError>(([down?, up?], slots))
         });
         let is_reduced = loader.share.tensor_rank().is_some() && loader.device.reduces_in_compute_dtype();
@@ -105,29 +105,29 @@ impl<D: Device> Moe<D> {
     fn add(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &mut Buffers<D>, out: &mut D::Buffer) {
         if let Some(([down, up], slots)) = &self.latent {
             let [latent, sum] = scratch.get(*slots);
-            device.linear(x, rows, down, None, latent);
+            down.apply(device, x, rows, None, latent);
             device.scale(sum, rows, 0.0);
             device.experts(latent, x, rows, &self.experts, sum);
             device.copy(sum, rows, latent);
-            device.linear_add(latent, rows, up, None, out);
+            up.add(device, latent, rows, None, out);
         } else {
             device.experts(x, x, rows, &self.experts, out);
         }
         if let Some(shared) = &self.shared {
             let activated = shared.activate(device, x, rows, scratch);
-            device.linear_add(activated, rows, &shared.down.weight, shared.down.bias.as_ref(), out);
+            shared.down.linear.add(device, activated, rows, shared.down.bias.as_ref(), out);
         }
     }
 }
 
 pub(super) struct DenseMlp<D: Device> {
-    gate_up: D::Matrix,
+    gate_up: Linear<D>,
     gate_up_bias: Option<D::Vector>,
     gating: Gating,
     /// The gate and up projections, and their activation.
     slots: [Slot; 2],
     /// A sigmoid gate on the output, and its buffer.
-    output_gate: Option<(D::Matrix, Slot)>,
+    output_gate: Option<(Linear<D>, Slot)>,
     down: Projection<D>,
 }
 
@@ -137,13 +137,11 @@ impl<D: Device> DenseMlp<D> {
         let copies = GATE_COPIES.min(1 << width.trailing_zeros());
         let output_gate = loader.has(at(P::SharedGate)).then(|| {
             let rows = vec![std::ops::Range { start: 0, end: 1 }; copies];
-            loader.load(&[at(P::SharedGate)], |device, gate| {
-                device.load_matrix(&[OwnedTensor::gather(&gate[0], &rows).view()])
-            })
+            loader.gathered(at(P::SharedGate), rows)
         });
         let gating = dense_gating(loader, layer)?;
         Ok(Self {
-            gate_up: loader.matrix(inputs(gating, &[at(P::Gate), at(P::Up)]))?,
+            gate_up: loader.linear(inputs(gating, &[at(P::Gate), at(P::Up)]))?,
             gate_up_bias: loader.optional(&[at(P::GateBias), at(P::UpBias)])?,
             gating,
             slots: [
@@ -159,15 +157,15 @@ impl<D: Device> DenseMlp<D> {
     fn activate<'a>(&self, device: &mut D, x: &D::Buffer, rows: usize, scratch: &'a mut Buffers<D>) -> &'a D::Buffer {
         let bias = self.gate_up_bias.as_ref();
         let [gate_up, activated] = scratch.get(self.slots);
-        if self.gating == Gating::Silu {
-            device.linear_swiglu(x, rows, &self.gate_up, bias, gate_up, activated);
+        if self.gating == Gating::Silu && !device.has_adapters() {
+            device.linear_swiglu(x, rows, &self.gate_up.weight, bias, gate_up, activated);
         } else {
-            device.linear(x, rows, &self.gate_up, bias, gate_up);
+            self.gate_up.apply(device, x, rows, bias, gate_up);
             device.glu(gate_up, rows, self.gating, activated);
         }
-        if let Some((weight, slot)) = &self.output_gate {
+        if let Some((linear, slot)) = &self.output_gate {
             let [gate, activated] = scratch.get([*slot, self.slots[1]]);
-            device.linear(x, rows, weight, None, gate);
+            linear.apply(device, x, rows, None, gate);
             device.sigmoid_gate(gate, rows, activated);
         }
         let [activated] = scratch.get([self.slots[1]]);
@@ -203,13 +201,18 @@ fn load_experts<D: Device>(
     let held = loader.share.experts();
     let mut experts = Vec::with_capacity(held.len());
     let load = |device: &mut D, parts: &[RawTensor<'_>]| device.load_expert(layer, held.len(), parts);
+    let first_site = loader.sites.next_index();
     for e in held.start as u32..held.end as u32 {
+        let (gate_up, down) = ([at(P::ExpertGate(e)), at(P::ExpertUp(e))], [at(P::ExpertDown(e))]);
+        let gate_up = inputs(mixture.gating, &gate_up);
         experts.push(Expert {
-            gate_up: loader.load(inputs(mixture.gating, &[at(P::ExpertGate(e)), at(P::ExpertUp(e))]), load)?,
-            down: loader.load(&[at(P::ExpertDown(e))], load)?,
+            gate_up: loader.load(gate_up, load)?,
+            down: loader.load(&down, load)?,
             gate_up_bias: loader.optional(&[at(P::ExpertGateBias(e)), at(P::ExpertUpBias(e))])?,
             down_bias: loader.optional(&[at(P::ExpertDownBias(e))])?,
         });
+        loader.site(gate_up, None);
+        loader.site(&down, None);
     }
     let experts = Experts {
         router: loader.matrix(&[at(P::Router)])?,
@@ -221,6 +224,7 @@ fn load_experts<D: Device>(
         total: mixture.experts,
         gating: mixture.gating,
         routing: mixture.routing,
+        first_site,
     };
     loader.device.reserve_experts(loader.rows, &experts)?;
     Ok(experts)
@@ -262,7 +266,7 @@ impl<D: Device> ParallelMoe<D> {
     fn run(&self, device: &mut D, stream: &mut Stream<'_, D>, scratch: &mut Buffers<D>) {
         let activated = self.dense.activate(device, stream.normed, stream.rows, scratch);
         let (rows, Stream { residual, normed, ranks, .. }) = (stream.rows, stream);
-        device.linear(activated, rows, &self.dense.down.weight, self.dense.down.bias.as_ref(), normed);
+        self.dense.down.linear.apply(device, activated, rows, self.dense.down.bias.as_ref(), normed);
         all_reduce(ranks, device, normed, rows);
         let [router_input, experts, sum] = scratch.get(self.slots);
         device.scale(sum, rows, 0.0);

@@ -1,7 +1,7 @@
 //! The operations of a forward pass. They know the loaded layers, and nothing of the model's family or configuration.
 
 use crate::device::nvtx::range;
-use crate::device::{self, Device, PositionEncoding, StepImages};
+use crate::device::{self, Device, PositionEncoding, StepImages, StepInput};
 use crate::hook::LayerHook;
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
@@ -63,11 +63,17 @@ impl<D: Device> Weights<D> {
     }
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
-    /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A stage
-    /// that is not the last passes on all rows.
-    pub fn gathers_early(&self, rows: usize, logits: usize, images: &StepImages) -> bool {
-        let adds_images = self.image_level(self.layers.len() - 1, images).is_some();
-        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage()
+    /// gathered before the MLP. Per-layer input embeddings and adapters prevent this: they are indexed by the original
+    /// row. A stage that is not the last passes on all rows.
+    pub fn gathers_early(&self, rows: usize, logits: usize, step: &StepInput<'_>) -> bool {
+        let adds_images = self.image_level(self.layers.len() - 1, step.images).is_some();
+        logits < rows && self.inputs.is_none() && step.adapters.is_empty() && !adds_images && self.is_last_stage()
+    }
+
+    /// Drops all matrices. No step may run on what remains.
+    pub fn clear(&mut self) {
+        (self.embedding, self.inputs, self.lm_head) = (None, None, None);
+        self.layers.clear();
     }
 
     /// The level of the image embeddings that is added to the output of layer `index`, if there is one.

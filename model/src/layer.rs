@@ -3,6 +3,7 @@
 use crate::device::Device;
 
 use super::feed_forward::FeedForward;
+use super::linear::Linear;
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::Mixer;
 use super::per_layer_inputs::PerLayerInputBlock;
@@ -113,7 +114,7 @@ impl<D: Device> Input<'_, D> {
 
 /// The linear layer that ends a block.
 pub(super) struct Projection<D: Device> {
-    pub weight: D::Matrix,
+    pub linear: Linear<D>,
     pub bias: Option<D::Vector>,
     post_norm: Option<NormWeights<D>>,
 }
@@ -124,30 +125,30 @@ impl<D: Device> Projection<D> {
         [weight, bias]: [Param; 2],
         post_norm: Option<Param>,
     ) -> Result<Self, LoadError> {
-        let (weight, bias) = (loader.matrix(&[weight])?, loader.optional(&[bias])?);
-        Ok(Self { weight, bias, post_norm: post_norm.map_or(Ok(None), |norm| loader.optional_norm(norm))? })
+        let (linear, bias) = (loader.linear(&[weight])?, loader.optional(&[bias])?);
+        Ok(Self { linear, bias, post_norm: post_norm.map_or(Ok(None), |norm| loader.optional_norm(norm))? })
     }
 
     /// Adds the projection of `x` to the residual stream, and reads that for the `next` block.
     pub fn add(&self, device: &mut D, x: &D::Buffer, stream: &mut Stream<'_, D>, next: Option<Input<'_, D>>) {
         let (Stream { rows, residual, normed, ranks }, bias) = (&mut *stream, self.bias.as_ref());
         match (&self.post_norm, &next) {
-            (None, Some(Input { norm: Some(norm), may_fuse: true })) if ranks.is_none() => {
-                return device.linear_add_norm(x, *rows, &self.weight, bias, residual, norm.view(), normed);
+            (None, Some(Input { norm: Some(norm), may_fuse: true })) if ranks.is_none() && !device.has_adapters() => {
+                return device.linear_add_norm(x, *rows, &self.linear.weight, bias, residual, norm.view(), normed);
             }
             (None, _) if ranks.is_some() && device.reduces_in_compute_dtype() => {
-                device.linear(x, *rows, &self.weight, bias, normed);
+                self.linear.apply(device, x, *rows, bias, normed);
                 return stream.add_reduced(device, next);
             }
             (None, _) => {
                 match discards_residual(ranks) {
-                    true => device.linear(x, *rows, &self.weight, bias, residual),
-                    false => device.linear_add(x, *rows, &self.weight, bias, residual),
+                    true => self.linear.apply(device, x, *rows, bias, residual),
+                    false => self.linear.add(device, x, *rows, bias, residual),
                 }
                 all_reduce(ranks, device, residual, *rows);
             }
             (Some(post), _) => {
-                device.linear(x, *rows, &self.weight, bias, normed);
+                self.linear.apply(device, x, *rows, bias, normed);
                 all_reduce(ranks, device, normed, *rows);
                 device.add_normed(normed, *rows, post.view(), residual);
             }

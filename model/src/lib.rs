@@ -1,5 +1,6 @@
 //! Models: configuration, weights, tokenizer, chat template, transformer, sampler and structured output.
 
+pub mod adapter;
 mod buffers;
 pub mod chat;
 pub mod config;
@@ -14,6 +15,7 @@ pub mod hf;
 pub mod hook;
 pub mod kv_scales;
 mod layer;
+mod linear;
 pub mod load;
 mod loader;
 pub mod mapping;

@@ -1,13 +1,17 @@
 //! Uploads a model's parameters to a device.
 
+use std::ops::Range;
+
 use crate::device::cpu::reference::dequantize;
 use crate::device::tensor::RawTensor;
 use crate::device::{self, Device, Norm};
 use crate::kv::groups::{LayerGroups, LocalGroups};
 
+use super::adapter::sites::{Part, Sites};
 use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::kv_scales;
+use super::linear::Linear;
 use super::owned::{CowTensor, OwnedTensor};
 use super::share::{Input, Share};
 use super::stream::{TensorBytes, WeightStream};
@@ -61,6 +65,7 @@ pub(super) struct Loader<'a, D: Device> {
     pub scratch: Plan,
     /// The buffers that they keep while they wait for creditors.
     pub kept: Plan,
+    pub sites: Sites,
     loaded: u64,
     progress: &'a mut dyn FnMut(u64),
 }
@@ -76,7 +81,22 @@ impl<'a, D: Device> Loader<'a, D> {
     ) -> Self {
         let config = &share.config;
         let (groups, scratch, kept) = (config.layer_groups(), Plan::default(), Plan::default());
-        Self { device, source, stream, share, config, groups, local_groups, rows, scratch, kept, loaded: 0, progress }
+        let (sites, loaded) = (Sites::default(), 0);
+        Self {
+            device,
+            source,
+            stream,
+            share,
+            config,
+            groups,
+            local_groups,
+            rows,
+            scratch,
+            kept,
+            sites,
+            loaded,
+            progress,
+        }
     }
 
     pub fn has(&self, param: Param) -> bool {
@@ -101,6 +121,31 @@ impl<'a, D: Device> Loader<'a, D> {
     /// Loads `params` as one matrix, concatenated by rows.
     pub fn matrix(&mut self, params: &[Param]) -> Result<D::Matrix, LoadError> {
         self.load(params, D::load_matrix)
+    }
+
+    /// Like [`matrix`](Self::matrix), for a layer that adapters may update.
+    pub fn linear(&mut self, params: &[Param]) -> Result<Linear<D>, LoadError> {
+        Ok(Linear { weight: self.matrix(params)?, site: self.site(params, None) })
+    }
+
+    /// Like [`linear`](Self::linear), with only these `rows` of the share's part of `param`.
+    pub fn gathered(&mut self, param: Param, rows: Vec<Range<usize>>) -> Result<Linear<D>, LoadError> {
+        let load = |device: &mut D, parts: &[RawTensor<'_>]| {
+            device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()])
+        };
+        Ok(Linear { weight: self.load(&[param], load)?, site: self.site(&[param], Some(rows)) })
+    }
+
+    /// Registers a site whose matrix was loaded from `params`, with only these `rows` of the first.
+    pub fn site(&mut self, params: &[Param], mut rows: Option<Vec<Range<usize>>>) -> usize {
+        let part = |&own: &Param| {
+            let param = self.share.locate(own).expect("the parameter was loaded");
+            let tensor = self.source.get(param).expect("the parameter was loaded");
+            let (shape, cut) = ((tensor.rows, tensor.cols), self.share.cut(param, &tensor));
+            Part { param, shape, cut, rows: rows.take(), factor: self.kv_factor(own) }
+        };
+        let parts = params.iter().map(part).collect();
+        self.sites.add(parts)
     }
 
     pub fn vector(&mut self, params: &[Param]) -> Result<D::Vector, LoadError> {

@@ -1,7 +1,6 @@
 //! A model on a device, and the order in which a step runs through its layers.
 
-use std::ops::Range;
-
+use crate::device::adapters::AdapterLimits;
 use crate::device::nvtx::range;
 use crate::device::{self, Device, Pass, SampleRequest, StepInput};
 use crate::hook::{LayerHook, SplitHook};
@@ -10,6 +9,8 @@ use crate::kv::pool::KvPool;
 use crate::kv::rblock::KvShape;
 use crate::kv::step::{CHOSEN, GroupInput, TokenPart};
 
+use super::adapter::Adapter;
+use super::adapter::sites::Sites;
 use super::buffers::Plan;
 use super::config::ModelConfig;
 use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
@@ -21,12 +22,10 @@ use super::weights::WeightSource;
 
 /// A model, or one rank's share of it, loaded on a device.
 pub struct Transformer<D: Device> {
-    config: ModelConfig,
+    share: Share,
     groups: LayerGroups,
     /// For a share: the local groups of the instance.
     local_groups: Option<LocalGroups>,
-    /// See [`Share::vocab`].
-    vocab: Range<usize>,
     /// See [`run_alone`](Self::run_alone).
     is_alone: bool,
     /// See [`run_in_lockstep`](Self::run_in_lockstep).
@@ -35,6 +34,7 @@ pub struct Transformer<D: Device> {
     /// Scratch space for the slots, sequences and runs of a step that belong to `token_part`.
     own_tokens: GroupInput,
     weights: Weights<D>,
+    sites: Sites,
     scratch: Scratch<D>,
     /// The activations of a whole step, or of the first half of a split one.
     state: RowState<D>,
@@ -92,7 +92,7 @@ impl<D: Device> Transformer<D> {
         let mut loader = Loader::new(device, (source, stream), share, local_groups, max_rows, &mut progress);
         let _load = range(c"load");
         let weights = Weights::load(&mut loader)?;
-        let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, .. } = loader;
+        let Loader { device, share, config, groups, local_groups, rows: max_rows, scratch, kept, sites, .. } = loader;
         let logit_rows = if share.is_last_stage() { max_logits } else { 0 };
         let scratch = Scratch {
             normed: device.buffer(max_rows, config.hidden)?,
@@ -104,17 +104,17 @@ impl<D: Device> Transformer<D> {
                 false => None,
             },
         };
-        let (state, config) = (RowState::new(device, &kept, config.hidden, max_rows)?, config.clone());
+        let state = RowState::new(device, &kept, config.hidden, max_rows)?;
         Ok(Self {
-            config,
+            share: share.clone(),
             groups,
             local_groups,
-            vocab: share.vocab.clone(),
             is_alone: false,
             lockstep: None,
             token_part: share.token_part(),
             own_tokens: GroupInput::default(),
             weights,
+            sites,
             scratch,
             state,
             second_half: None,
@@ -126,12 +126,44 @@ impl<D: Device> Transformer<D> {
 
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
     pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
-        self.second_half = Some(RowState::new(device, &self.kept, self.config.hidden, self.max_rows.div_ceil(2))?);
+        self.second_half =
+            Some(RowState::new(device, &self.kept, self.share.config.hidden, self.max_rows.div_ceil(2))?);
         Ok(())
     }
 
+    /// Creates the slots for adapters. Call it before the KV pool takes the rest of the device's memory.
+    pub fn reserve_adapters(&mut self, device: &mut D, limits: AdapterLimits) -> device::Result<()> {
+        device.reserve_adapters(self.sites.shapes(), limits)
+    }
+
+    /// Puts this rank's part of `adapter` into `slot`, for the steps that begin afterwards.
+    pub fn load_adapter(&mut self, device: &mut D, slot: usize, adapter: &Adapter) -> device::Result<()> {
+        device.load_adapter(slot, self.sites.updates(adapter))
+    }
+
+    /// Replaces the weights in place by those of `source`, which must have the same shapes. The caller finishes `stream`.
+    /// After an error, no step may run until a later call has succeeded.
+    pub fn reload(
+        &mut self,
+        device: &mut D,
+        (source, stream): (&dyn WeightSource, &mut WeightStream),
+    ) -> Result<(), LoadError> {
+        let Self { share, weights, local_groups, max_rows, .. } = self;
+        device.unload(|| weights.clear())?;
+        // The layers ask for the same buffers and sites as before.
+        let loaded =
+            Weights::load(&mut Loader::new(device, (source, stream), share, *local_groups, *max_rows, &mut drop));
+        let finished = device.finish_loading();
+        *weights = loaded?;
+        Ok(finished?)
+    }
+
+    pub fn share(&self) -> &Share {
+        &self.share
+    }
+
     pub fn config(&self) -> &ModelConfig {
-        &self.config
+        &self.share.config
     }
 
     pub fn groups(&self) -> &LayerGroups {
@@ -150,7 +182,7 @@ impl<D: Device> Transformer<D> {
 
     /// The number of this rank's [logits](Self::logits) per row.
     pub fn logit_columns(&self) -> usize {
-        self.vocab.len()
+        self.share.vocab.len()
     }
 
     /// Maximum rows of logits per step.
@@ -215,7 +247,7 @@ impl<D: Device> Transformer<D> {
         collectives: &mut dyn Collectives<D>,
     ) -> device::Result<()> {
         // No rank would embed such a token.
-        let is_known = |token: &u32| (*token as usize) < self.config.vocab || token & CHOSEN != 0;
+        let is_known = |token: &u32| (*token as usize) < self.share.config.vocab || token & CHOSEN != 0;
         assert!(step.tokens.iter().all(is_known), "a token is outside the vocabulary");
         let (mut step, mut own) = (*step, std::mem::take(&mut self.own_tokens));
         if self.token_part != TokenPart::ALL {
@@ -263,8 +295,9 @@ impl<D: Device> Transformer<D> {
         hook: &mut impl LayerHook<D>,
     ) -> device::Result<()> {
         // Other ranks' tokens would be embedded as zeros.
-        let own = |&token: &u32| (self.vocab.start + token as usize % self.vocab.len()) as u32;
-        let (tokens, mut alone) = (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.config.hidden));
+        let own = |&token: &u32| (self.share.vocab.start + token as usize % self.share.vocab.len()) as u32;
+        let (tokens, mut alone) =
+            (step.tokens.iter().map(own).collect::<Vec<_>>(), Alone::new(self.share.config.hidden));
         self.enqueue(device, pool, &StepInput { tokens: &tokens, ..*step }, hook, Some(&mut alone))?;
         alone.failure.map_or(Ok(()), Err)
     }
@@ -319,7 +352,7 @@ impl<D: Device> Transformer<D> {
             return Ok(());
         };
         let (images, collectives) = (step.images, collectives.map(|c| c as _));
-        let gathers_early = weights.gathers_early(rows, logits, images);
+        let gathers_early = weights.gathers_early(rows, logits, step);
         let mut pass =
             Forward { weights, device, pool, local_groups, images, scratch, collectives, is_local, gathers_early };
         pass.embed(rows, state);
@@ -351,7 +384,7 @@ impl<D: Device> Transformer<D> {
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
         assert!(step.images.rows.is_empty(), "a step with image rows is not split");
-        let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step.images));
+        let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step));
         let mut pass = Forward {
             weights,
             device,

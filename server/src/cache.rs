@@ -13,6 +13,7 @@ use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
 use crate::kv::name::Salt;
+use crate::node::ClearReport;
 
 const MAX_SALT_BYTES: usize = 1024;
 /// How long a request to clear the cache waits for all nodes to confirm.
@@ -41,9 +42,14 @@ pub(super) async fn clear(
             "clearing the cache affects all clients, so it needs the key set with --api-key",
         ));
     }
+    let report = clear_all(&state).await?;
+    let pending: Vec<String> = report.pending.iter().map(ToString::to_string).collect();
+    Ok(Json(json!({"success": pending.is_empty(), "cleared": report.cleared, "pending": pending})))
+}
+
+pub(super) async fn clear_all(state: &ServerState) -> Result<ClearReport, ApiError> {
     let clear = state.clear_cache.clone().ok_or_else(|| ApiError::not_found("this server has no cache to clear"))?;
     let report = blocking(move || Ok(clear(CLEAR_TIMEOUT))).await?;
-    let pending: Vec<String> = report.pending.iter().map(ToString::to_string).collect();
-    tracing::info!(cleared = report.cleared, pending = pending.len(), "cleared the prefix cache");
-    Ok(Json(json!({"cleared": report.cleared, "pending": pending})))
+    tracing::info!(cleared = report.cleared, pending = report.pending.len(), "cleared the prefix cache");
+    Ok(report)
 }

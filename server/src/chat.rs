@@ -100,7 +100,7 @@ async fn generate(
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let fields = &request.fields;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
     let mut options = Options::read(fields, caller, model)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
@@ -280,6 +280,7 @@ pub(super) fn call_id(format: Option<ToolCallFormat>) -> String {
 fn chat_finish_reason(finish_reason: &str, called: bool) -> &'static str {
     match finish_reason {
         "length" => "length",
+        "abort" => "abort",
         _ if called => "tool_calls",
         _ => "stop",
     }

@@ -14,7 +14,7 @@ use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::ParserConfig;
-use super::request::{Options, check_choices, logprob_json, top_logprobs, validate_sampling};
+use super::request::{Options, check_choices, logprob_count, logprob_json, top_logprobs, validate_sampling};
 use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
 use super::token_details::TokenDetails;
@@ -65,7 +65,7 @@ pub(super) async fn completions(
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, caller, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
@@ -77,7 +77,7 @@ pub(super) async fn completions(
         return Err(ApiError::unsupported("best_of", "every choice is returned; omit it or set it to n"));
     }
     let echo = fields.bool("echo")?.unwrap_or(false);
-    options.sampling.logprobs = fields.count("logprobs")?.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+    options.sampling.logprobs = logprob_count(&fields)?;
     validate_sampling(&options.sampling)?;
     if options.max_tokens == MaxTokens::Tokens(0) && !echo {
         return Err(ApiError::field(

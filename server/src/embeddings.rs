@@ -13,9 +13,9 @@ use super::cache;
 use super::completions::{Input, read_inputs};
 use super::error::ApiError;
 use super::fields::{Fields, RawBody};
-use super::job::blocking;
+use super::job::{add_version, blocking};
 use super::keys::Caller;
-use super::state::{ServerState, TextModel};
+use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
 use crate::engine::{Flow, Output, Request, Stream};
 use crate::kv::name::Salt;
@@ -34,7 +34,7 @@ pub(super) async fn embeddings(
     RawBody(body): RawBody,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let Some(config) = model.embedding.clone() else {
         return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
     };
@@ -61,11 +61,12 @@ pub(super) async fn embeddings(
     })
     .await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
-    let mut embeddings = Vec::with_capacity(inputs.len());
+    let (mut embeddings, mut version) = (Vec::with_capacity(inputs.len()), None);
     for inputs in inputs.chunks(BATCH_SIZE) {
-        let streams = inputs.iter().map(|input| model.engine.submit(request(input.clone(), state.salt(salt), flow)));
+        let streams =
+            inputs.iter().map(|input| model.engine.submit(request(input.clone(), state.salt(salt), flow, model)));
         for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
-            embeddings.push(embedding(stream).await?);
+            embeddings.push(embedding(stream, &mut version).await?);
         }
     }
     let mut data = Vec::with_capacity(embeddings.len());
@@ -85,7 +86,8 @@ pub(super) async fn embeddings(
         data.push(json!({"object": "embedding", "index": index, "embedding": embedding}));
     }
     let usage = json!({"prompt_tokens": prompt_tokens, "total_tokens": prompt_tokens});
-    let response: Value = json!({"object": "list", "model": model.name, "data": data, "usage": usage});
+    let mut response: Value = json!({"object": "list", "model": model.name, "data": data, "usage": usage});
+    add_version(&mut response, version.as_deref());
     Ok(Json(response).into_response())
 }
 
@@ -115,7 +117,7 @@ fn tokens(
     }
 }
 
-fn request(prompt: Vec<u32>, salt: Salt, flow: Flow) -> Request {
+fn request(prompt: Vec<u32>, salt: Salt, flow: Flow, model: &Model) -> Request {
     let sampling = SamplingParams::default();
     Request {
         images: Vec::new(),
@@ -127,14 +129,18 @@ fn request(prompt: Vec<u32>, salt: Salt, flow: Flow) -> Request {
         resume: Vec::new(),
         salt,
         flow,
+        adapter: model.adapter.clone(),
     }
 }
 
-async fn embedding(mut stream: Stream) -> Result<Vec<f32>, ApiError> {
+/// Sets `version` to the weights' version, if the engine names one.
+async fn embedding(mut stream: Stream, version: &mut Option<Arc<str>>) -> Result<Vec<f32>, ApiError> {
     loop {
         match stream.next().await {
             Some(Output::Embedding(embedding)) => return Ok(embedding),
             Some(Output::Failed { message }) => return Err(ApiError::internal(message)),
+            Some(Output::Version(name)) => *version = Some(name),
+            Some(Output::Finished { .. }) => return Err(ApiError::not_ready("a pause has aborted the request")),
             Some(_) => {}
             None => return Err(ApiError::internal("the engine dropped the request before it finished; try again")),
         }

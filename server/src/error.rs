@@ -179,7 +179,7 @@ impl From<Rejected> for ApiError {
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
             },
             Rejected::Draining => Self::draining(),
-            Rejected::NoVisionTower => Self::invalid(message),
+            Rejected::NoVisionTower | Rejected::NoAdapter => Self::invalid(message),
         }
     }
 }

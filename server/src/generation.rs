@@ -90,6 +90,8 @@ pub(super) struct Generation<'a> {
     marker_tokens: Vec<u32>,
     wants_prompt_logprobs: bool,
     prompt_only: bool,
+    /// See [`OutputParams::kept_stop_tokens`].
+    kept_stop_tokens: Option<Vec<u32>>,
     /// Tokens whose text has not been emitted yet.
     pending: VecDeque<OutputToken>,
     /// Characters decoded so far; `emitted` counts those that were also emitted.
@@ -107,6 +109,8 @@ pub(super) struct Generation<'a> {
     pub new_tokens: Vec<u32>,
     /// Generated tokens before the answer, if there was reasoning.
     pub reasoning_tokens: usize,
+    /// Each version of the weights so far, with the first token that it computes.
+    pub versions: Vec<(Arc<str>, usize)>,
 }
 
 impl<'a> Generation<'a> {
@@ -130,6 +134,7 @@ impl<'a> Generation<'a> {
             marker_tokens: params.stop.marker_tokens,
             wants_prompt_logprobs: params.prompt_logprobs,
             prompt_only: params.prompt_only,
+            kept_stop_tokens: params.kept_stop_tokens,
             pending: VecDeque::new(),
             decoded: 0,
             emitted: 0,
@@ -148,6 +153,7 @@ impl<'a> Generation<'a> {
             generated: 0,
             new_tokens: Vec::new(),
             reasoning_tokens: 0,
+            versions: Vec::new(),
         }
     }
 
@@ -178,6 +184,7 @@ impl<'a> Generation<'a> {
                     self.queued.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
+            Output::Version(version) => self.versions.push((version, self.generated)),
             // Only sent for embedding requests.
             Output::Embedding(_) => {}
             Output::Token { .. } if self.prompt_only => self.finish("length"),
@@ -195,6 +202,7 @@ impl<'a> Generation<'a> {
                 self.finish(match reason {
                     FinishReason::Stop => "stop",
                     FinishReason::Length => "length",
+                    FinishReason::Abort => "abort",
                 });
             }
             Output::Failed { message } => self.fail(message),
@@ -207,6 +215,9 @@ impl<'a> Generation<'a> {
         self.timings.token();
         if let Some(logprobs) = logprobs {
             self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });
+        }
+        if self.kept_stop_tokens.as_ref().is_some_and(|tokens| tokens.contains(&id)) {
+            return;
         }
         let text = match self.text.push(id) {
             Ok(None) if !self.keep_control_tokens && self.marker_tokens.contains(&id) => self.model.token_text(id),
@@ -242,9 +253,10 @@ impl<'a> Generation<'a> {
         if self.stops_in_reasoning { (String::new(), preamble + &answer) } else { (preamble, answer) }
     }
 
-    /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped.
+    /// Emits the text before a stop string and finishes the choice. The stop string's own tokens are dropped, unless stop
+    /// tokens are kept.
     fn finish_at_stop(&mut self, text: String) {
-        self.emit(text, false);
+        self.emit(text, self.kept_stop_tokens.is_some());
         self.pending.clear();
         self.finish("stop");
     }
@@ -282,6 +294,8 @@ pub(super) struct OutputParams {
     pub prompt_tokens: usize,
     pub prompt_logprobs: bool,
     pub prompt_only: bool,
+    /// The stop tokens, if the engine emits them. They have logprobs and count as output, but have no text.
+    pub kept_stop_tokens: Option<Vec<u32>>,
 }
 
 /// Timestamps of a choice, for the latency metrics.

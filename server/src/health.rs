@@ -16,6 +16,7 @@ use super::job::blocking;
 use super::prometheus;
 use super::state::{ServerState, TextModel, no_model};
 use super::text::tokenize_error;
+use super::updates::UpdateApi;
 
 type Shared = State<Arc<ServerState>>;
 
@@ -60,26 +61,38 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     let mut cluster = (state.cluster)();
     if let Value::Object(map) = &mut cluster {
         map.insert("latency".into(), state.metrics.latencies());
+        if let Some(UpdateApi { updates, .. }) = &state.updates {
+            let adapters: Vec<_> = updates.adapters().into_iter().map(|adapter| adapter.name).collect();
+            let (is_paused, version) = (updates.is_paused(), updates.weight_version());
+            map.insert(
+                "updates".into(),
+                json!({"adapters": adapters, "is_paused": is_paused, "weight_version": version}),
+            );
+        }
     }
     Json(cluster)
 }
 
-/// One entry for the model's name and one for each alias.
+/// One entry for the model's name, and one for each alias and each adapter.
 fn model_entries(state: &ServerState) -> Vec<Value> {
     let Some(model) = &state.model else { return Vec::new() };
-    std::iter::once(&model.name)
-        .chain(&model.aliases)
-        .map(|name| {
-            json!({
-                "id": name,
-                "object": "model",
-                "created": state.started,
-                "owned_by": "distkv",
-                "root": model.root,
-                "max_model_len": model.max_len,
-            })
+    let entry = |name: &str, created: u64, root: &str| {
+        json!({
+            "id": name,
+            "object": "model",
+            "created": created,
+            "owned_by": "distkv",
+            "root": root,
+            "max_model_len": model.max_len,
         })
-        .collect()
+    };
+    let names = std::iter::once(&model.name).chain(&model.aliases).map(|name| entry(name, state.started, &model.root));
+    let adapters = state.updates.iter().flat_map(|api| api.updates.adapters()).map(|adapter| {
+        let mut entry = entry(&adapter.name, adapter.loaded_at / 1000, &adapter.path);
+        entry["parent"] = model.name.as_str().into();
+        entry
+    });
+    names.chain(adapters).collect()
 }
 
 pub(super) async fn models(State(state): Shared) -> Json<Value> {
@@ -95,7 +108,7 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
 pub(super) async fn tokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
@@ -133,7 +146,7 @@ impl Serialize for TokenStrings<'_> {
 
 /// Tokenizer metadata for clients that tokenize locally.
 pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    let model = state.model(None)?;
+    let model = &*state.model(None)?;
     let [bos, eos] = model.text.bos_eos();
     Ok(Json(json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.vocab, "model_max_length": model.max_len,
@@ -144,7 +157,7 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
 /// `/detokenize`: maps `{tokens}` to `{prompt}`.
 pub(super) async fn detokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
     let tokens = token_ids("tokens", tokens, model.vocab)?;
     let prompt = model

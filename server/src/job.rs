@@ -65,6 +65,21 @@ impl SseEvent {
     pub(super) fn named(data: &Value) -> Self {
         Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
     }
+
+    /// Like [`add_version`], for an event whose data is an object.
+    fn with_version(self, version: Option<&str>) -> Self {
+        match version.zip(self.0.strip_suffix("}\n\n")) {
+            Some((version, open)) => Self(format!("{open},\"weight_version\":{}}}\n\n", Value::from(version))),
+            None => self,
+        }
+    }
+}
+
+/// Names the last version of the weights that a response has used, if the engine has reported one.
+pub(super) fn add_version(body: &mut Value, version: Option<&str>) {
+    if let Some(version) = version {
+        body["weight_version"] = version.into();
+    }
 }
 
 /// The fields around `choices` that completions and chat completions have in common.
@@ -143,8 +158,10 @@ impl Job {
             request.salt = state.salt(request.salt);
             request.sampling.seed = request.sampling.seed.or_else(|| state.next_seed());
             let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
+            let (prompt_tokens, kept_stop_tokens) =
+                (request.prompt.len(), request.sampling.keeps_stop_token.then(|| request.stop_tokens.clone()));
             let params =
-                OutputParams { stop, min_tokens, prompt_tokens: request.prompt.len(), prompt_logprobs, prompt_only };
+                OutputParams { stop, min_tokens, prompt_tokens, prompt_logprobs, prompt_only, kept_stop_tokens };
             // If the engine rejects this choice, the streams of the earlier choices are dropped, which cancels them.
             streams.push((model.engine.place(request).await?, params));
         }
@@ -192,7 +209,9 @@ impl Running {
                 Event::Failed(message) => return Err(ApiError::failed(message)),
             }
         }
-        Ok(formatter.full_response(&collected, &usage))
+        let mut body = formatter.full_response(&collected, &usage);
+        add_version(&mut body, choices.version.as_deref());
+        Ok(body)
     }
 
     /// Returns an SSE response fed by a spawned task. A client disconnect ends the task and cancels the choices.
@@ -249,11 +268,12 @@ impl Running {
                 }
             };
             if !events.is_empty() {
-                send(frames, events).await?;
+                send(frames, events.into_iter().map(|event| event.with_version(choices.version.as_deref()))).await?;
                 last_sent = tokio::time::Instant::now();
             }
         }
-        send(frames, formatter.on_done(&usage)).await
+        let events = formatter.on_done(&usage).into_iter();
+        send(frames, events.map(|event| event.with_version(choices.version.as_deref()))).await
     }
 }
 
@@ -273,6 +293,8 @@ type NextEvent<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
 /// Merges the event streams of a request's choices.
 struct Choices<'a> {
     pending: FuturesUnordered<NextEvent<'a>>,
+    /// The version of the weights behind the latest event.
+    version: Option<Arc<str>>,
 }
 
 impl<'a> Choices<'a> {
@@ -289,7 +311,7 @@ impl<'a> Choices<'a> {
                 next_event(index, Generation::new(stream, text, params, arrived, metrics.clone()))
             })
             .collect();
-        Self { pending }
+        Self { pending, version: None }
     }
 
     /// The next event of any choice; `None` once all have ended.
@@ -298,6 +320,12 @@ impl<'a> Choices<'a> {
         let tokens = std::mem::take(&mut generation.new_tokens);
         if let Some(details) = details {
             details.add_generated(index, tokens);
+            if matches!(event, Event::Finished(_)) {
+                details.add_versions(index, &generation.versions, generation.generated);
+            }
+        }
+        if let Some((version, _)) = generation.versions.last() {
+            self.version = Some(version.clone());
         }
         // Count only the first choice of each prompt: the others hit the prefix cache that the first one filled.
         if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {

@@ -18,6 +18,7 @@ mod cors;
 mod embeddings;
 mod error;
 mod fields;
+mod generate;
 mod generation;
 mod health;
 pub mod ingress;
@@ -42,6 +43,7 @@ mod tls;
 mod token_details;
 mod token_names;
 mod tools;
+mod updates;
 mod vllm_metrics;
 
 use std::sync::Arc;
@@ -67,6 +69,7 @@ pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
+pub use updates::{LocateAdapter, UpdateApi};
 
 /// The routes that need the API key.
 fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
@@ -86,6 +89,8 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
             .route("/v1/messages", post(messages::messages))
             .route("/v1/messages/count_tokens", post(messages::count_tokens))
             .route("/v1/embeddings", post(embeddings::embeddings))
+            .route("/inference/v1/generate", post(generate::generate))
+            .merge(state.updates.as_ref().map(updates::routes).unwrap_or_default())
             .route("/tokenizer_info", get(health::tokenizer_info))
             .route("/tokenize", post(health::tokenize))
             .route("/detokenize", post(health::detokenize))
@@ -167,7 +172,8 @@ async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiErr
     if state.model.is_none() && (uri.path().starts_with("/v1/") || uri.path().ends_with("tokenize")) {
         return state::no_model();
     }
-    ApiError::not_found(format!("unknown path {}", uri.path()))
+    let hint = updates::requirement(uri.path()).map(|option| format!("; it exists with {option}"));
+    ApiError::not_found(format!("unknown path {}{}", uri.path(), hint.unwrap_or_default()))
 }
 
 async fn wrong_method(request: Request) -> ApiError {

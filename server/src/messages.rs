@@ -52,7 +52,7 @@ pub(super) async fn count_tokens(
     RawBody(body): RawBody,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?)?;
     let request = request::translate(&fields, state.attachments())?;
     let conversation = Conversation::translated(&request.fields, &request.tools, request.images);
     let conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;

@@ -1,5 +1,7 @@
 //! Request options shared by completions and chat completions: sampling, stop conditions and streaming.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
 use super::cache;
@@ -14,6 +16,7 @@ use super::state::{Model, TextModel};
 use super::token_details::DetailOptions;
 use crate::engine::{Flow, Request};
 use crate::kv::name::Salt;
+use crate::model::adapter::Adapter;
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::tokenizer::Purpose;
 use crate::model::vision::PromptImage;
@@ -42,6 +45,7 @@ pub(super) struct Options {
     pub purpose: Purpose,
     salt: Salt,
     flow: Flow,
+    adapter: Option<Arc<Adapter>>,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
@@ -57,7 +61,7 @@ const UNSUPPORTED_FIELDS: [(&str, f64, &str); 25] = [
     ("guided_whitespace_pattern", 0.0, "the JSON whitespace pattern is fixed"),
     ("length_penalty", 1.0, "beam search is not implemented"),
     ("logits_processors", 0.0, "this server does not run client-supplied code"),
-    ("lora", 0.0, "LoRA adapters are not implemented"),
+    ("lora", 0.0, "an adapter is selected by its name in `model`"),
     ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
     ("mm_processor_kwargs", 0.0, "only the server's --mm-processor-kwargs applies"),
     ("prompt_embeds", 0.0, "prompts must be text or token ids"),
@@ -143,6 +147,7 @@ impl Options {
             purpose: Purpose::Prompt { context: model.max_len, salt },
             salt,
             flow: caller.flow(fields)?,
+            adapter: model.adapter.clone(),
         })
     }
 
@@ -221,6 +226,7 @@ impl Options {
                     resume: Vec::new(),
                     salt: self.salt,
                     flow: self.flow,
+                    adapter: self.adapter.clone(),
                 },
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,
@@ -306,6 +312,14 @@ fn sampling(fields: &Fields, model: &Model) -> Result<SamplingParams, ApiError> 
     sampling.logprobs = None;
     validate_sampling(&sampling)?;
     Ok(sampling)
+}
+
+/// The number of top logprobs in a field `logprobs` that is a count. As in vLLM, `true` is 1.
+pub(super) fn logprob_count(fields: &Fields) -> Result<Option<u32>, ApiError> {
+    match fields.get("logprobs") {
+        Some(Value::Bool(is_wanted)) => Ok(is_wanted.then_some(1)),
+        _ => Ok(fields.count("logprobs")?.map(|count| u32::try_from(count).unwrap_or(u32::MAX))),
+    }
 }
 
 /// Rejects out-of-range parameters.

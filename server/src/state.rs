@@ -1,5 +1,6 @@
 //! State shared by the HTTP handlers.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,9 +17,11 @@ use super::keys::ApiKeys;
 use super::metrics::Metrics;
 use super::parser::Parsers;
 use super::responses::ResponseStore;
+use super::updates::UpdateApi;
 use crate::engine::{EngineHandle, EngineStats};
 use crate::ingress::Runner;
 use crate::kv::name::Salt;
+use crate::model::adapter::Adapter;
 use crate::model::chat::{Chat, Prompt};
 use crate::model::load::EmbeddingConfig;
 use crate::model::sampler::SamplingParams;
@@ -113,10 +116,12 @@ pub struct Model {
     pub defaults: SamplingParams,
     /// Set for an embedding model.
     pub embedding: Option<EmbeddingConfig>,
+    /// Set if a request has named an adapter, whose name is then `name`.
+    pub adapter: Option<Arc<Adapter>>,
 }
 
 impl Model {
-    fn is_named(&self, name: &str) -> bool {
+    pub(super) fn is_named(&self, name: &str) -> bool {
         let is_root = !name.is_empty() && Path::new(name) == Path::new(&self.root);
         name == self.name || self.aliases.iter().any(|alias| alias == name) || is_root
     }
@@ -151,6 +156,7 @@ pub struct ServerState {
     pub(super) responses: Arc<ResponseStore>,
     pub(super) runner: Option<Arc<Runner>>,
     pub(super) clear_cache: Option<ClearCache>,
+    pub(super) updates: Option<UpdateApi>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     /// The source of seeds for requests that have none.
@@ -182,6 +188,7 @@ impl ServerState {
             responses: Arc::new(ResponseStore::new(256 << 20)),
             runner: None,
             clear_cache: None,
+            updates: None,
             started: unix_time(),
             seeds: None,
             reuses_prefixes: true,
@@ -247,6 +254,12 @@ impl ServerState {
         self
     }
 
+    /// Serves the node's adapters, and enables the routes that change them and the weights.
+    pub fn with_updates(mut self, updates: Option<UpdateApi>) -> Self {
+        self.updates = updates;
+        self
+    }
+
     /// Sets the maximum request body size in bytes (default 32 MiB, or more with images).
     pub fn with_max_body_bytes(mut self, limit: usize) -> Self {
         self.max_body_bytes = limit;
@@ -278,10 +291,11 @@ impl ServerState {
         &self.metrics
     }
 
-    /// The names by which requests can select the model; the first is the one in responses.
+    /// The names by which requests can select the model or an adapter; the first is the one in responses.
     pub fn model_names(&self) -> Vec<String> {
         let Some(model) = &self.model else { return Vec::new() };
-        std::iter::once(&model.name).chain(&model.aliases).chain([&model.root]).cloned().collect()
+        let adapters = self.updates.iter().flat_map(|api| api.updates.adapters()).map(|adapter| adapter.name);
+        std::iter::once(&model.name).chain(&model.aliases).chain([&model.root]).cloned().chain(adapters).collect()
     }
 
     pub fn stats(&self) -> EngineStats {
@@ -339,7 +353,7 @@ impl ServerState {
             return Err(ApiError::draining());
         }
         if !self.ready.load(Ordering::Acquire) {
-            return Err(ApiError::not_ready("the node has not joined its cluster yet"));
+            return Err(not_joined());
         }
         Ok(())
     }
@@ -349,14 +363,22 @@ impl ServerState {
         Attachments::new(self.model.as_ref().is_some_and(|model| model.text.images().is_some()))
     }
 
-    /// Returns the model, unless `requested` is not its name, an alias or its path.
-    pub(super) fn model(&self, requested: Option<&str>) -> Result<&Model, ApiError> {
+    /// Returns the model if `requested` is its name, an alias or its path, or the model with the adapter of that name.
+    pub(super) fn model(&self, requested: Option<&str>) -> Result<Cow<'_, Model>, ApiError> {
         let model = self.model.as_ref().ok_or_else(no_model)?;
-        match requested {
-            Some(requested) if !model.is_named(requested) => Err(ApiError::unknown_model(requested, &model.name)),
-            _ => Ok(model),
+        let Some(name) = requested.filter(|name| !model.is_named(name)) else { return Ok(Cow::Borrowed(model)) };
+        match self.updates.as_ref().and_then(|api| api.updates.adapter(name)) {
+            Some(Ok(adapter)) => Ok(Cow::Owned(Model { name: name.into(), adapter: Some(adapter), ..model.clone() })),
+            Some(Err(problem)) => Err(ApiError::internal(format!("this node cannot serve `{name}`: {problem}"))),
+            // A node that is not ready may not have the cluster's adapters yet.
+            None if self.updates.is_some() && !self.ready.load(Ordering::Acquire) => Err(not_joined()),
+            None => Err(ApiError::unknown_model(name, &model.name)),
         }
     }
+}
+
+fn not_joined() -> ApiError {
+    ApiError::not_ready("the node has not joined its cluster yet")
 }
 
 /// Guard that counts a request as in flight.

@@ -1,4 +1,6 @@
-//! vLLM's `prompt_logprobs` and `return_token_ids`.
+//! vLLM's `prompt_logprobs`, `return_token_ids` and `return_weight_versions`.
+
+use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
@@ -14,6 +16,7 @@ pub(super) struct DetailOptions {
     /// The number of top logprobs per prompt token.
     pub prompt_logprobs: Option<usize>,
     token_ids: bool,
+    versions: bool,
 }
 
 impl DetailOptions {
@@ -22,9 +25,11 @@ impl DetailOptions {
         match fields.count("prompt_logprobs")? {
             Some(_) if stream => invalid("needs `stream` to be false"),
             Some(count) if count > MAX_LOGPROBS as usize => invalid(&format!("must be at most {MAX_LOGPROBS}")),
-            prompt_logprobs => {
-                Ok(Self { prompt_logprobs, token_ids: fields.bool("return_token_ids")?.unwrap_or(false) })
-            }
+            prompt_logprobs => Ok(Self {
+                prompt_logprobs,
+                token_ids: fields.bool("return_token_ids")?.unwrap_or(false),
+                versions: fields.bool("return_weight_versions")?.unwrap_or(false),
+            }),
         }
     }
 
@@ -46,11 +51,13 @@ pub(super) struct TokenDetails {
     prompts: Vec<Vec<u32>>,
     /// For each choice, the generated tokens that have not been written yet.
     generated: Vec<Vec<u32>>,
+    /// For each finished choice, the ranges of its tokens by the version of the weights.
+    versions: Vec<(usize, Value)>,
 }
 
 impl TokenDetails {
     pub(super) fn new(options: DetailOptions, n: usize) -> Self {
-        Self { options, n, prompts: Vec::new(), generated: Vec::new() }
+        Self { options, n, prompts: Vec::new(), generated: Vec::new(), versions: Vec::new() }
     }
 
     pub(super) fn add_prompt(&mut self, tokens: &[u32]) {
@@ -66,12 +73,31 @@ impl TokenDetails {
         }
     }
 
+    /// A choice has finished with `tokens` tokens. Each of `versions` comes with the first that it has computed.
+    pub(super) fn add_versions(&mut self, choice: usize, versions: &[(Arc<str>, usize)], tokens: usize) {
+        let mut ranges: Vec<(&str, usize, usize)> = Vec::new();
+        let ends = versions.iter().skip(1).map(|(_, start)| *start).chain([tokens]);
+        for ((version, start), end) in versions.iter().zip(ends).filter(|((_, start), end)| start < end) {
+            match ranges.last_mut().filter(|last| last.0 == &**version) {
+                Some(last) => last.2 = end,
+                None => ranges.push((version, *start, end)),
+            }
+        }
+        if self.options.versions && !versions.is_empty() {
+            let range = |(version, start, end)| json!({"version": version, "start": start, "end": end});
+            self.versions.push((choice, ranges.into_iter().map(range).collect()));
+        }
+    }
+
     pub(super) fn has_token_ids(&self) -> bool {
         self.options.token_ids
     }
 
-    /// Writes the tokens that were generated since the last call.
+    /// Writes the tokens that were generated since the last call, and the versions once the choice has finished.
     pub(super) fn write_generated(&mut self, choice: usize, object: &mut Value) {
+        if let Some(index) = self.versions.iter().position(|(of, _)| *of == choice) {
+            object["weight_versions"] = self.versions.swap_remove(index).1;
+        }
         if self.options.token_ids {
             object["token_ids"] = std::mem::take(&mut self.generated[choice]).into();
         }

@@ -356,6 +356,7 @@ impl EngineOptions {
             speculation: SpeculationConfig { fixed_costs, ..self.speculation.config() },
             draft: draft.map(Box::new),
             vision: files.vision.clone(),
+            updates: None,
             max_waiting: self.max_waiting,
             tap: None,
             progress: Box::new(move |done| {

@@ -206,6 +206,7 @@ fn on_gpu(args: &Args, work: &Problem, ordinal: usize, report: &mut Report) -> a
         logit_rows: &[],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     let rope = Rope { inv_freq: vec![1.0; shape.head_dim / 2], magnitude: 1.0, interleaved: false };
     device.begin_step(&rope.clone().into(), &step, &pool, &[])?;

@@ -194,6 +194,7 @@ fn measure_transport(subject: Subject, args: &Args, pools: &Pools, report: &mut 
             cache,
             http,
             peers: None,
+            updates: None,
         };
         ledger.merge(Row::new(instance, profile));
     }

@@ -49,6 +49,7 @@ impl ChatBackend for LocalModel {
         let prompt = self.chat.prompt(&self.tokenizer, &chat, false, Purpose::Local)?.tokens;
         let remaining = self.max_len.saturating_sub(prompt.len()).max(1);
         let request = Request {
+            adapter: None,
             images: Vec::new(),
             prompt,
             sampling: self.sampling.clone(),

@@ -109,6 +109,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let load_time = cluster.load_time;
     let prompt_len = prompt.len();
     let request = Request {
+        adapter: None,
         prompt,
         images,
         sampling,
@@ -132,6 +133,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let finish = match completion.finish {
             FinishReason::Stop => "stop",
             FinishReason::Length => "length",
+            FinishReason::Abort => "abort",
         };
         let timings = json!({
             "load_s": load_time.as_secs_f64(),

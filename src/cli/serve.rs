@@ -7,6 +7,7 @@ mod lifecycle;
 mod loaders;
 mod role;
 mod state;
+mod updates;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::ArgGroup;
 
 use self::instance::ParallelOptions;
+use self::updates::UpdateOptions;
 use super::clients::ClientOptions;
 use super::http::HttpOptions;
 use super::join::JoinOptions;
@@ -102,6 +104,8 @@ pub struct Args {
     pub(super) parallel: ParallelOptions,
     #[command(flatten)]
     pub(super) engine: EngineOptions,
+    #[command(flatten)]
+    updates: UpdateOptions,
     #[command(flatten)]
     fabric: FabricOptions,
     #[command(flatten)]

@@ -26,23 +26,36 @@ type Rows = [usize; SEQUENCES];
 pub fn decode(rig: &Rig) -> Result<Verdict> {
     let padded = [[1, 1, 1, 0, 0], [1, 1, 1, 0, 0], [1, 1, 1, 0, 0], [0, 0, 1, 1, 1], [1, 0, 1, 1, 1]];
     let steps = [&[[1, 0, 0, 0, 0]; 3][..], &padded].concat();
-    check(rig, Features::NONE.with(Feature::Graphs), &steps, |_| true)
+    check(rig, Features::NONE.with(Feature::Graphs), &steps, false, |_| true)
 }
 
 /// The check of [`Feature::Speculation`]. One graph serves different numbers of sequences and of proposed tokens.
 pub fn verification(rig: &Rig, features: Features) -> Result<Verdict> {
     let steps = [[2, 2, 2, 0, 0], [2, 2, 2, 0, 0], [2, 2, 2, 0, 0], [1, 2, 1, 1, 2], [0, 2, 2, 2, 2], [2, 1, 0, 2, 0]];
-    check(rig, features, &steps, |run| {
+    check(rig, features, &steps, false, |run| {
         let mut layers = run.model.config().attention_layers();
         let takes_two_rows = layers.all(|layer| run.device.max_decode_rows(&layer.heads) >= 2);
         features.has(Feature::Graphs) && takes_two_rows && !rig.subject.batch_invariant
     })
 }
 
+/// One graph serves steps whose rows have different adapters. The first prepares the attention kernels.
+pub(super) fn adapters(rig: &Rig, features: Features) -> Result<Verdict> {
+    check(rig, features, &[[1, 1, 0, 0, 0], [1, 0, 0, 0, 1], [1, 0, 1, 0, 0], [0, 0, 1, 1, 0]], true, |_| true)
+}
+
 /// `has_graphs` says whether the last of `steps` must be a replay.
-fn check(rig: &Rig, features: Features, steps: &[Rows], has_graphs: impl Fn(&Run) -> bool) -> Result<Verdict> {
+fn check(
+    rig: &Rig,
+    features: Features,
+    steps: &[Rows],
+    has_adapters: bool,
+    has_graphs: impl Fn(&Run) -> bool,
+) -> Result<Verdict> {
     let start = |features| {
-        Run::new(rig, Size::Small, rig.options(features, MAX_ROWS), SEQUENCES * MAX_LEN / BLOCK_TOKENS, SEQUENCES)
+        let blocks = SEQUENCES * MAX_LEN / BLOCK_TOKENS;
+        let run = Run::new(rig, Size::Small, rig.options(features, MAX_ROWS), blocks, SEQUENCES)?;
+        if has_adapters { run.with_adapters(rig, Size::Small) } else { Ok(run) }
     };
     let (mut plain, mut run, _log) = (start(Features::NONE)?, start(features)?, LaunchLog::start());
     let (tokens, mut ends) = (sequences(run.model.config(), SEQUENCES, MAX_LEN), CONTEXTS);

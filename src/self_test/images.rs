@@ -18,7 +18,7 @@ pub(super) fn check(rig: &Rig) -> Result<Verdict> {
     let gpu = rig.gpu.sibling(rig.options(Features::of(&[Feature::Kernels]), max_rows))?;
     let (found, expected) = (tower.encode_miniature(gpu)?, tower.encode_miniature(cpu)?);
     let error = compare("the vision tower's embeddings", &found, &expected, kernels::limit(Stage::Linear))?;
-    let steps = kernels::compare_steps(rig, Features::NONE, |config, rows, _| image_steps(config, rows))?;
+    let steps = kernels::compare_steps(rig, Features::NONE, false, |config, rows, _| image_steps(config, rows))?;
     Ok(Verdict::Passed(format!("the tower has a relative error of {error:.3}, and {}", steps.describe())))
 }
 

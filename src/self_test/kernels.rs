@@ -14,7 +14,7 @@ use super::miniature::Size;
 use super::probe::{Errors, Probe, Rules, Stage};
 use super::speed::{decode, prefill};
 use super::step::{BLOCK_TOKENS, Step, sequences};
-use super::{Rig, load_failed, loading, sampling, slices, speed};
+use super::{Rig, adapters, load_failed, loading, sampling, slices, speed};
 use crate::device::cpu::{CpuDevice, CpuOptions, Math};
 use crate::device::cuda::driver::launch_log::LaunchLog;
 use crate::device::cuda::{CudaOptions, Feature, Features};
@@ -106,13 +106,14 @@ fn rows_of_a_chunk(rig: &Rig) -> usize {
 
 /// Runs the steps with `features`, except graphs. A mismatch is an error that names the kernels.
 pub fn compare(rig: &Rig, features: Features) -> Result<Comparison> {
-    compare_steps(rig, features, steps)
+    compare_steps(rig, features, false, steps)
 }
 
 /// `steps` takes the arguments of the function of that name.
 pub(super) fn compare_steps(
     rig: &Rig,
     features: Features,
+    has_adapters: bool,
     steps: fn(&ModelConfig, usize, bool) -> Vec<(Step, bool)>,
 ) -> Result<Comparison> {
     let (subject, miniature) = (&rig.subject, &**rig.miniature(Size::Probed));
@@ -123,7 +124,7 @@ pub(super) fn compare_steps(
     let config = &share.config;
     let has_chunks = config.delta_shape().is_some() && features.has(Feature::ChunkedDelta);
     let is_long = (config.mixture.is_some() || has_chunks) && subject.max_rows >= LONG_PREFILL - 1;
-    let rows = if is_long { LONG_PREFILL } else { PREFILL };
+    let rows = if has_adapters { adapters::ROWS } else { [PREFILL, LONG_PREFILL][usize::from(is_long)] };
     let full = SEQUENCES * (rows + LATER_TOKENS).div_ceil(BLOCK_TOKENS);
     let shape = |dtype| config.kv_shape(BLOCK_TOKENS, dtype);
     let groups = |dtype| partition.local_groups(BLOCK_TOKENS, dtype);
@@ -144,6 +145,9 @@ pub(super) fn compare_steps(
     let mut model =
         Transformer::load_share(&mut reference, &share, miniature, groups(KvDtype::F32), rows, rows, |_| {})
             .map_err(load_failed)?;
+    if has_adapters {
+        adapters::load(subject, (&mut reference, &mut model), miniature)?;
+    }
     let pool = Arc::new(KvPool::new(shape(KvDtype::F32), blocks(KvDtype::F32) as u32)?);
     model.run_alone(&mut reference, |probe, model| {
         run_steps(probe, model, steps(config, rows, is_hopper), &pool, &mut [])
@@ -161,6 +165,9 @@ pub(super) fn compare_steps(
     let mut model =
         Transformer::load_share(&mut probe, &share, miniature, groups(subject.kv_dtype), rows, rows, |_| {})
             .map_err(load_failed)?;
+    if has_adapters {
+        adapters::load(subject, (&mut probe, &mut model), miniature)?;
+    }
     let device = probe.device();
     device.finish_loading()?;
     let pool = Arc::new(device.pool(shape(subject.kv_dtype), blocks(subject.kv_dtype))?);

@@ -108,6 +108,7 @@ fn start(rig: &Rig, config: &NodeConfig, features: Features, pool_tokens: usize)
 fn generate(node: &Node, prompt: &[u32], mut is_enough: impl FnMut(usize) -> bool) -> Result<Vec<TokenLogprobs>> {
     let (logit_bias, logprobs) = (vec![(prompt[0], 100.0)], Some(TOP_LOGPROBS as _));
     let request = Request {
+        adapter: None,
         images: Vec::new(),
         prompt: prompt.to_vec(),
         sampling: SamplingParams { temperature: 0.0, logit_bias, logprobs, ..SamplingParams::default() },

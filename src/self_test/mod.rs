@@ -4,6 +4,7 @@
 //! Each check runs a [`Miniature`] of the model with a feature, and compares its results against the CPU or the
 //! plain path.
 
+mod adapters;
 pub mod busy;
 pub mod child;
 pub mod copies;
@@ -79,6 +80,7 @@ impl Rig {
             }
             Feature::ReservedSms => busy::check(self, features),
             Feature::Images => images::check(self),
+            Feature::Adapters => adapters::check(self, features),
             Feature::Nccl => Err(Inconclusive("NCCL is checked by all ranks together".into()).into()),
         })
     }

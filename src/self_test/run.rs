@@ -11,7 +11,7 @@ use super::miniature::Size;
 use super::probe::encode;
 use super::step::{BLOCK_TOKENS, Step};
 use super::weights::noise;
-use super::{Rig, load_failed};
+use super::{Rig, adapters, load_failed};
 use crate::device::cuda::{CudaDevice, CudaOptions};
 use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
@@ -32,6 +32,7 @@ pub struct Run {
     pub pool: Arc<KvPool>,
     /// The rBlocks at the end of the pool that hold recurrent state.
     state_blocks: usize,
+    has_adapters: bool,
 }
 
 impl Run {
@@ -47,10 +48,16 @@ impl Run {
         let groups = model.groups().local(&shape);
         let pool = Arc::new(device.pool(shape, groups.pool_blocks(blocks, sequences))?);
         let state_blocks = if let LocalGroups::State(blocks) = groups { blocks * sequences } else { 0 };
-        let run = Self { device, model, pool, state_blocks };
+        let run = Self { device, model, pool, state_blocks, has_adapters: false };
         run.fill_pool()?;
         run.clear_states()?;
         Ok(run)
+    }
+
+    /// Gives the sequences of all later steps their [adapters](adapters::slot_of).
+    pub fn with_adapters(mut self, rig: &Rig, size: Size) -> Result<Self> {
+        adapters::load(&rig.subject, (&mut self.device, &mut self.model), &**rig.miniature(size))?;
+        Ok(Self { has_adapters: true, ..self })
     }
 
     fn fill_pool(&self) -> Result<()> {
@@ -74,6 +81,7 @@ impl Run {
     /// Runs `step` `times` times, back to back, and returns the time per step.
     pub fn time(&mut self, step: &Step, times: usize) -> Result<Duration> {
         let step = step.clone().with_local_groups(self.model.config(), &self.pool);
+        let step = if self.has_adapters { step.with_adapters(adapters::slot_of) } else { step };
         let started = Instant::now();
         for _ in 0..times {
             self.model.forward(&mut self.device, &self.pool, &step.input(), &mut LocalOnly)?;

@@ -86,8 +86,12 @@ pub(super) fn check(device: &mut CudaDevice, pool: &KvPool, vocab: usize) -> Res
         SamplingParams { top_k: 5, repetition_penalty: 1.2, ..seeded(2) },
         SamplingParams { min_p: 0.2, ..seeded(3) },
     ];
+    let logprobs = vec![
+        SamplingParams { logprobs: Some(3), ..greedy.clone() },
+        SamplingParams { logprobs: Some(3), processed_logprobs: true, ..seeded(4) },
+    ];
     let mut random = ChaCha8Rng::seed_from_u64(0);
-    for params in [vec![greedy.clone(); 2], filtered, vec![SamplingParams { logprobs: Some(3), ..greedy }]] {
+    for params in [vec![greedy; 2], filtered, logprobs] {
         let (rows, mut prompt) = (params.len(), Vec::new());
         let mut logits: Vec<f32> = (0..rows * vocab).map(|_| random.random_range(-32.0..-24.0)).collect();
         for row in logits.chunks_exact_mut(vocab) {

@@ -22,6 +22,7 @@ pub fn sequences(config: &ModelConfig, count: usize, len: usize) -> Vec<Vec<u32>
 #[derive(Clone, Default)]
 pub struct Step {
     images: StepImages,
+    adapters: Vec<u32>,
     pub tokens: Vec<u32>,
     pub slots: Vec<RowSlot>,
     pub seqs: Vec<AttnSeq>,
@@ -93,9 +94,15 @@ impl Step {
         Self { images, ..self }
     }
 
+    /// `slot_of` gives the adapter slot of each sequence.
+    pub fn with_adapters(self, slot_of: impl Fn(usize) -> u32) -> Self {
+        let rows = |(seq, &number): (&AttnSeq, &u32)| std::iter::repeat_n(slot_of(number as usize), seq.rows as usize);
+        Self { adapters: self.seqs.iter().zip(&self.sequences).flat_map(rows).collect(), ..self }
+    }
+
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, slots, seqs, runs, logit_rows, local_groups, .. } = self;
+        let Self { tokens, slots, seqs, runs, logit_rows, local_groups, images, adapters, .. } = self;
         let decoding = seqs.iter().take_while(|seq| seq.rows == 1).count() as u32;
-        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups, images: &self.images }
+        StepInput { tokens, slots, seqs, runs, decoding, eager: false, logit_rows, local_groups, images, adapters }
     }
 }

@@ -22,6 +22,7 @@ use distkv::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
 use distkv::qualify;
 use distkv::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv::transfer::disk::DiskConfig;
+use distkv::updates::UpdateConfig;
 use distkv_fabric::ofi;
 use serde_json::{Value, json};
 
@@ -103,6 +104,7 @@ pub struct Setup {
     pub host_tier: usize,
     /// Node 0's disk cache.
     pub disk: Option<DiskConfig>,
+    pub updates: Option<UpdateConfig>,
 }
 
 impl Setup {
@@ -128,6 +130,7 @@ impl Setup {
             device_lends: false,
             host_tier: 0,
             disk: None,
+            updates: None,
         }
     }
 
@@ -148,6 +151,7 @@ impl Setup {
         let bytes = |tokens: usize| shape.blocks_for(tokens) * shape.block_bytes();
         let max_sequences = self.sequences;
         let parts = |kv_bytes, tap| ModelParts {
+            updates: self.updates.clone(),
             config: files.config.clone(),
             weights: files.weights.clone(),
             chunk_source: None,
@@ -309,7 +313,7 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
                 return Ok(tokens);
             }
             Some(Output::Failed { message }) => return Err(message),
-            Some(Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_)) => {}
+            Some(Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_)) => {}
             None => return Err("the stream closed without `Finished` or `Failed`".into()),
         }
     }
@@ -344,6 +348,7 @@ fn unique_name() -> String {
 
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     Request {
+        adapter: None,
         images: Vec::new(),
         prompt,
         sampling: SamplingParams { temperature: 0.0, ..SamplingParams::default() },

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use distkv::device::adapters::{AdapterLimits, SiteShape, SiteUpdate};
 use distkv::device::cpu::{Buffer, CpuDevice, Matrix, Vector};
 use distkv::device::experts::{Experts, Gating};
 use distkv::device::mailbox::LanePort;
@@ -174,6 +175,18 @@ impl ImageKernels for Hooked {
         fn gelu(x: &mut Buffer, rows: usize, kind: Gelu);
         fn clamp(x: &Buffer, rows: usize, limits: [f32; 2], first: usize, out: &mut Buffer);
         fn tower_pool(heads: &AttentionShape, patches: usize) -> Result<KvPool>;
+    }
+}
+
+impl AdapterKernels for Hooked {
+    forward! {
+        fn reserve_adapters(sites: Vec<SiteShape>, limits: AdapterLimits) -> Result<()>;
+        fn load_adapter(slot: usize, updates: Vec<SiteUpdate>) -> Result<()>;
+        fn add_low_rank(site: usize, x: &Buffer, rows: usize, out: &mut Buffer);
+    }
+
+    fn has_adapters(&self) -> bool {
+        self.cpu.has_adapters()
     }
 }
 

@@ -186,6 +186,7 @@ fn a_creditor_found_dead_during_a_step_is_not_waited_for() {
         logit_rows: &[],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     let lanes = LayerHook::<CpuDevice>::begin(&mut debtor, &mut device).unwrap();
     device.begin_step(&rope.clone().into(), &step, &pool, &lanes).unwrap();

@@ -29,7 +29,7 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
                 return None;
             }
             Output::Failed { message } => panic!("{message}"),
-            Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) => {}
+            Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_) => {}
         }
     }
 }

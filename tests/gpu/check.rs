@@ -132,6 +132,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("rdma", home::rdma),
     ("nccl", home::nccl),
     ("verification", features::verification),
+    ("adapters", features::adapters),
     ("shared_prefixes", features::shared_prefixes),
     ("collectives", shares::collectives),
     ("shares", shares::shares),

@@ -134,6 +134,7 @@ fn run_chain(device: &mut CudaDevice, pool: &KvPool, layer: &Layer) -> Result<Ve
         logit_rows: &[],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?;
     let mut residual = checked(device.buffer_f32(rows, hidden))?;
@@ -336,6 +337,7 @@ pub fn short_context(settings: &Settings) -> Result<String, String> {
             logit_rows: &logit_rows,
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         let mut run = |fused: bool| -> Result<_, String> {
             pool.write(0, &before).map_err(|e| e.to_string())?;

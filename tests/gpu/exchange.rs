@@ -64,6 +64,7 @@ fn measure(device: &mut CudaDevice, pool: &Arc<KvPool>, rows: usize, on_gpu: boo
         logit_rows: &logit_rows,
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     let (all, stream) = (0..rows as u32, device.stream().clone());
     let lanes = [LaneRows { creditor: id, rows: std::slice::from_ref(&all), peer_mapped: true, is_eager: false }];

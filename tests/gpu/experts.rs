@@ -164,6 +164,7 @@ impl Case {
         }
         let (gating, routing, held) = (self.gating, self.routing, self.held.clone().unwrap_or(0..self.experts));
         let layer = Experts {
+            first_site: 0,
             router,
             router_bias,
             correction,
@@ -198,6 +199,7 @@ impl Case {
             logit_rows: &[],
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         assert!(matches!(checked(device.begin_step(&ROPE(8).into(), &step, pool, &[]))?, Pass::Run { .. }));
         // Call the kernels as a model does; see `FeedForward::begins_linear`.

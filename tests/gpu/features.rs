@@ -102,6 +102,10 @@ pub fn shared_prefixes(settings: &Settings) -> Result<String, String> {
     check(settings, Feature::SharedPrefixes, &["fused"], &[Format::F16])
 }
 
+pub fn adapters(settings: &Settings) -> Result<String, String> {
+    check(settings, Feature::Adapters, KINDS, &[Format::BF16])
+}
+
 pub fn copies(settings: &Settings) -> Result<String, String> {
     check(settings, Feature::Copies, KINDS, &[Format::BF16, Format::FP8_KV])
 }

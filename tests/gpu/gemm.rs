@@ -117,6 +117,7 @@ impl GemmCheck {
             logit_rows: &[],
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         self.device.begin_step(&ROPE(8).into(), &step, &self.pool, &[]).map(drop).map_err(|e| e.to_string())
     }

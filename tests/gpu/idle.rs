@@ -41,6 +41,7 @@ fn delayed_sampling(device: &mut CudaDevice) -> device::Result<(StepTime, Durati
         logit_rows: &[0],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
 
     let started = Instant::now();

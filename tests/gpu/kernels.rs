@@ -196,6 +196,7 @@ pub fn attention(settings: &Settings) -> Result<String, String> {
                 logit_rows: &[],
                 local_groups: &[],
                 images: StepImages::NONE,
+                adapters: &[],
             };
             let begun = device.begin_step(&ROPE(shape.head_dim / 2).into(), &step, &pool, &[]);
             assert!(matches!(begun.map_err(|e| e.to_string())?, Pass::Run { .. }));
@@ -318,6 +319,7 @@ fn layer<D: TestDevice>(device: &mut D, pool: &KvPool, case: &RowsCase) -> Vec<(
         logit_rows: &logit_rows,
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     let rope = Rope { interleaved: case.seed.is_multiple_of(2), ..ROPE(shape.head_dim / 2) };
     device.begin_step(&rope.clone().into(), &step, pool, &[]).expect("the step is valid");

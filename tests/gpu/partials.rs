@@ -113,6 +113,7 @@ pub fn partials(settings: &Settings) -> Result<String, String> {
                 logit_rows: &[],
                 local_groups: &[],
                 images: StepImages::NONE,
+                adapters: &[],
             };
             let lane_rows: Vec<_> = lanes
                 .iter()

@@ -54,6 +54,7 @@ pub fn cpu_device(config: &ModelConfig, max_rows: usize) -> Result<CpuDevice, St
 pub fn greedy(prompt: Vec<u32>, max_tokens: usize) -> Request {
     let sampling = SamplingParams { temperature: 0.0, logprobs: Some(TOP_LOGPROBS as u32), ..Default::default() };
     Request {
+        adapter: None,
         images: Vec::new(),
         prompt,
         sampling,

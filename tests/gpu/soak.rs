@@ -107,6 +107,7 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv::engine::EngineHan
             _ => SamplingParams { repetition_penalty: 1.1, logprobs: Some(5), ..SamplingParams::default() },
         };
         let request = Request {
+            adapter: None,
             images: Vec::new(),
             prompt: prompt(random.random(), len),
             sampling,

@@ -134,11 +134,12 @@ impl Node {
         self.post_to("/v1/completions", body)
     }
 
+    /// A response that is not JSON is returned as a string.
     pub fn post_to(&self, route: &str, body: &Value) -> (u16, Value) {
         let mut text = String::new();
         self.open("POST", route, &body.to_string()).read_to_string(&mut text).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
-        (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap())
+        (head.split(' ').nth(1).unwrap().parse().unwrap(), serde_json::from_str(body).unwrap_or_else(|_| body.into()))
     }
 
     pub fn cluster(&self) -> Value {

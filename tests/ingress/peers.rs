@@ -68,6 +68,7 @@ fn forwarded(id: u8) -> ForwardedRequest {
     let mut request = request(&[1, 2, 3]);
     request.sampling.seed = Some(1);
     ForwardedRequest {
+        adapter: None,
         images: Vec::new(),
         id: [id; 16],
         from: InstanceId(1),

@@ -36,6 +36,7 @@ pub fn logprobs(k: usize) -> TokenLogprobs {
 
 pub fn request(prompt: &[u32]) -> Request {
     Request {
+        adapter: None,
         images: Vec::new(),
         prompt: prompt.to_vec(),
         sampling: SamplingParams { logprobs: Some(1), ..SamplingParams::default() },

@@ -48,7 +48,7 @@ impl Case {
     }
 }
 
-fn hits(node: &Node, tier: &str) -> u64 {
+pub fn hits(node: &Node, tier: &str) -> u64 {
     let cluster = node.cluster();
     let found = cluster["cache"]["tiers"].as_array().unwrap().iter().find(|it| it["tier"] == tier);
     found.unwrap()["hit_tokens"].as_u64().unwrap()

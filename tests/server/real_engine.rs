@@ -54,6 +54,7 @@ impl RealServer {
         let eos = files.config.eos.clone();
         let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, eos.clone()));
         let served = Model {
+            adapter: None,
             engine: cluster.node.handle().unwrap().clone(),
             text: Arc::new(ModelText::new(tokenizer, Some(chat), compiler)),
             name: "real".into(),

@@ -185,6 +185,7 @@ impl Submit for ToyEngine {
 /// A model served by `script`, with a context of 128 tokens.
 pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 'static) -> Model {
     Model {
+        adapter: None,
         engine: EngineHandle::new(Arc::new(ToyEngine { script: Box::new(script), submitted: Mutex::new(0) })),
         text: Arc::new(ToyText::default()),
         name: "toy".into(),

@@ -55,7 +55,7 @@ fn profile() -> BoxedStrategy<Profile> {
     (identity, layout, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
         .prop_map(|((engine, model, host, rank), layout, control, creditor, cache, http, peers)| {
             let role = if engine { Role::Engine } else { Role::Lender };
-            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers }
+            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates: None }
         })
         .boxed()
 }

@@ -119,6 +119,25 @@ pub struct Profile {
     /// `ip:port` to which other instances forward requests; `None` if this instance accepts no forwarded requests or
     /// its HTTP server is unreachable from other nodes.
     pub peers: Option<String>,
+    /// Set if the instance takes adapters or new weights.
+    pub updates: Option<UpdateGroup>,
+}
+
+impl Profile {
+    /// True if both instances run the same model and get the same updates of it, so that either can run a request.
+    pub fn is_replica_of(&self, other: &Self) -> bool {
+        let group = |profile: &Self| profile.updates.as_ref().map(|group| group.id);
+        self.model.is_some() && self.model == other.model && group(self) == group(other)
+    }
+}
+
+/// An instance's membership among those whose adapters and weights change together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateGroup {
+    pub id: u64,
+    /// Where the other members call this one, in order of preference.
+    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
+    pub addresses: Vec<String>,
 }
 
 /// The host memory behind an instance's GPU.
@@ -288,8 +307,9 @@ impl Row {
     /// Checks the values of a received row.
     pub(super) fn check(&self) -> codec::Result<()> {
         self.shape.iter().try_for_each(codec::check_shape)?;
-        let Profile { control, creditor, cache, http, peers, .. } = &self.profile;
+        let Profile { control, creditor, cache, http, peers, updates, .. } = &self.profile;
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
+        let lists = lists.chain(updates.iter().map(|group| &group.addresses));
         let mut addresses = lists.flatten().chain([http]).chain(peers);
         ensure(addresses.all(|address| address.len() <= MAX_ADDRESS), "an address in a ledger row is too long")?;
         let models = self.perf.iter().chain(&self.backlog.prefill);

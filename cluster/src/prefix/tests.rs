@@ -50,6 +50,7 @@ fn row(instance: u64) -> Row {
             cache: address(),
             http: String::new(),
             peers: address().pop(),
+            updates: None,
         },
         service: Service::Serving,
         shape: Some(SHAPE),

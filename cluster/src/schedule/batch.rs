@@ -53,6 +53,8 @@ pub struct Batch {
     pub local_groups: Vec<GroupInput>,
     /// The driver [sets](Self::set_images) these.
     pub(super) images: StepImages,
+    /// The driver fills this.
+    pub adapters: Vec<u32>,
     /// Parallel to `seqs`.
     pub items: Vec<BatchItem>,
     /// Blocks to write to creditors during this step.
@@ -73,6 +75,7 @@ impl Batch {
         self.logit_rows.clear();
         self.local_groups.iter_mut().for_each(GroupInput::clear);
         self.images = StepImages::default();
+        self.adapters.clear();
         self.items.clear();
         self.writes.clear();
         (self.turn, self.halves) = (None, None);
@@ -113,6 +116,7 @@ impl Batch {
             logit_rows: &self.logit_rows,
             local_groups: &self.local_groups,
             images: &self.images,
+            adapters: &self.adapters,
         }
     }
 }
@@ -141,6 +145,7 @@ impl Half {
             logit_rows: &[],
             local_groups: &self.groups[1..],
             images: &self.images,
+            adapters: batch.adapters.get(self.rows.start as usize..self.rows.end as usize).unwrap_or_default(),
         }
     }
 }

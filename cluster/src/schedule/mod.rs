@@ -58,6 +58,7 @@ pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
 mod state;
+mod variants;
 mod waiting;
 pub mod waits;
 pub mod windows;

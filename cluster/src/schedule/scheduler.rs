@@ -58,7 +58,7 @@ pub struct Scheduler {
     migrations: Migrations,
     /// This instance's two possible roles in a ring.
     runner: Runner,
-    helper: Helper,
+    pub(super) helper: Helper,
     counters: Counters,
     /// The claim that the control plane was last given.
     pub(super) claim: Option<Claim>,
@@ -114,7 +114,7 @@ impl Scheduler {
     pub fn add(&mut self, new: NewSequence) {
         let size = self.memory.pool.shape().block_tokens as usize;
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
-        let chain = Chain::new(BlockHash::root(&self.fingerprint, salt), size);
+        let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
         let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
         if s.prompt_logits {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);

@@ -11,7 +11,7 @@ use super::gaps::Gaps;
 use super::images::Images;
 use super::local::LocalTable;
 use crate::kv::groups::LocalGroups;
-use crate::kv::name::{BlockName, Chain, Salt};
+use crate::kv::name::{BlockName, Chain, Salt, Variant};
 use crate::kv::rblock::{BlockIndex, InstanceId, LoanId};
 use crate::kv::step::CHOSEN;
 use crate::kv::table::BlockRef;
@@ -34,6 +34,7 @@ pub struct NewSequence {
     /// The logits of every prompt position are wanted, so cached blocks are of no use.
     pub prompt_logits: bool,
     pub salt: Salt,
+    pub variant: Variant,
     pub flow: Flow,
 }
 
@@ -123,6 +124,7 @@ pub struct Sequence {
     /// While a recurrent state lags behind accepted draft tokens: the length up to which the next step replays them.
     pub(super) replay_end: usize,
     pub(super) salt: Salt,
+    pub variant: Variant,
     pub(super) chain: Chain,
     /// Leading blocks that the device has finished and that have been offered to the prefix cache.
     pub(super) committed: usize,
@@ -180,7 +182,7 @@ pub struct Sequence {
 
 impl Sequence {
     pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logits, flow, salt } = new;
+        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logits, flow, salt, variant } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         tokens.extend(generated);
@@ -204,6 +206,7 @@ impl Sequence {
             proposal: Vec::new(),
             replay_end: 0,
             salt,
+            variant,
             chain,
             committed: 0,
             local_quota: 0,

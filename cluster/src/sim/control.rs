@@ -89,6 +89,7 @@ impl Control {
             creditor: vec![format!("lane-{}", identity.slot)],
             http: String::new(),
             peers: Some(address(identity.slot)),
+            updates: None,
         };
         // Use up to three seed addresses, as an operator would.
         let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);

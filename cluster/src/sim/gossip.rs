@@ -154,6 +154,7 @@ impl World {
                 creditor: vec![format!("tcp://10.0.0.{i}:40000")],
                 http: format!("10.0.0.{i}:8000"),
                 peers: None,
+                updates: None,
             };
             let config = Config {
                 join: vec![address(0), address(n / 2)],

@@ -75,6 +75,8 @@ pub struct Experts<M, V> {
     pub total: usize,
     pub gating: Gating,
     pub routing: Routing,
+    /// The [site](super::adapters) of the first expert's `gate_up`. Its `down` follows, and then the other experts.
+    pub first_site: usize,
 }
 
 /// The feed-forward weights of one expert.

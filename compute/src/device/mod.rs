@@ -8,6 +8,7 @@
 //! | [`MixerKernels`] | the kernels that mix tokens through the pool: attention and recurrences |
 //! | [`SparseKernels`] | the indexer of sparse attention, and attention to the keys that it selects |
 //! | [`ImageKernels`] | the kernels that only images need |
+//! | [`AdapterKernels`] | LoRA adapters: their slots, and the updates that they add to linear layers |
 //! | [`Exchange`] | queries to creditors, and their partials |
 //! | [`Sampling`] | the next tokens |
 //!
@@ -19,6 +20,7 @@
 //! (`tests/cpu_allocations.rs`). On CUDA, a step may make small heap allocations, and allocates GPU or pinned memory
 //! when it is the first to need a cuBLASLt shape, an attention plan, or a larger scratch or staging buffer.
 
+pub mod adapters;
 pub mod cpu;
 pub mod cuda;
 pub mod disk;
@@ -44,6 +46,7 @@ use crate::kv::error::MemoryError;
 pub use crate::kv::groups::KvLayer;
 pub use crate::kv::heads::{AttentionShape, LayerAttention};
 pub use crate::kv::step::{AttnSeq, RowSlot, StepImages, StepInput};
+pub use adapters::AdapterKernels;
 pub use exchange::{Exchange, LaneRows, LayerCopier};
 pub use holder::{DirectEndpoints, HeldStep, HolderKernel, SlotBody};
 pub use images::{Gelu, ImageKernels};
@@ -95,11 +98,19 @@ impl From<MemoryError> for DeviceError {
 pub type Result<T> = std::result::Result<T, DeviceError>;
 
 /// A CPU or a GPU that runs a model.
-pub trait Device: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + Exchange + Sampling {}
+pub trait Device:
+    Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + Exchange + Sampling
+{
+}
 
-impl<D: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + Exchange + Sampling> Device for D {}
+impl<D: Steps + LayerKernels + MixerKernels + SparseKernels + ImageKernels + AdapterKernels + Exchange + Sampling>
+    Device for D
+{
+}
 
 /// The traits of a [`Device`], for code that calls a particular one.
 pub mod prelude {
-    pub use super::{Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels, Steps, Storage};
+    pub use super::{
+        AdapterKernels, Exchange, ImageKernels, LayerKernels, MixerKernels, Sampling, SparseKernels, Steps, Storage,
+    };
 }

@@ -33,6 +33,8 @@ pub struct SampleRequest<'a> {
     pub frequency: f32,
     /// Also return the logprobs of the sampled token and of this many top tokens.
     pub logprobs: Option<u32>,
+    /// The factor of the logits for those logprobs: 1, or the inverse of the temperature.
+    pub logprob_scale: f32,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +45,7 @@ pub struct SampledToken {
     pub logprobs: Option<Logprobs>,
 }
 
-/// Natural log-probabilities of the raw distribution, before bias, penalties and temperature.
+/// Natural log-probabilities without bias, penalties or truncation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Logprobs {
     pub sampled: f32,

@@ -54,6 +54,18 @@ pub trait Storage: Send {
         Ok(())
     }
 
+    /// Waits until all weights are on the device, and frees what loading them took.
+    fn finish_loading(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Waits for the device, calls `drop_weights`, and discards everything that refers to the weights. Their memory is
+    /// then free for others of the same shapes.
+    fn unload(&mut self, drop_weights: impl FnOnce()) -> Result<()> {
+        drop_weights();
+        Ok(())
+    }
+
     /// Waits for all earlier kernels and copies `rows` rows to the host.
     fn download(&mut self, x: &Self::Buffer, rows: usize, dst: &mut [f32]) -> Result<()>;
 

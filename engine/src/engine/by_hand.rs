@@ -76,6 +76,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             logit_rows: &[last],
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         })
     }
 
@@ -109,6 +110,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             logit_rows: &wanted,
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         })
     }
 

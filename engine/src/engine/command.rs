@@ -1,6 +1,6 @@
 //! The interface between an engine and the rest of its node.
 
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
@@ -11,10 +11,12 @@ use crate::kv::migration::Held;
 use crate::kv::rblock::{InstanceId, LoanId};
 use crate::kv::tiers::Loaded;
 pub use crate::lane::iteration::Failure;
+use crate::parallel::reload::{Outcome, Task};
 use crate::schedule::block_table::HeldLoan;
 use crate::schedule::cooperative;
 use crate::schedule::interface::{Action, Event, Lendable};
 use crate::schedule::sequence::SeqId;
+use crate::updates::{self, PauseMode};
 
 /// Ends the error message of a request that fails because its node stops. Clients match it to retry on another node.
 pub const NODE_ENDS: &str = "this node ends: send the request again";
@@ -56,6 +58,7 @@ impl LatestSlack {
 
 pub enum Command {
     Submit(Submission),
+    Update(Update),
     Granted {
         seq: SeqId,
         loans: Vec<GrantedLoan>,
@@ -95,6 +98,19 @@ pub enum Command {
     Stop,
 }
 
+/// What the node's [updates](crate::updates) ask of the engine.
+pub enum Update {
+    Pause(PauseMode),
+    Resume,
+    /// Replies when no request runs any more, or when the pause has ended.
+    AwaitPause(Sender<()>),
+    Reload(Task, Sender<updates::Result<Outcome>>),
+    /// The version of the weights from the next step on.
+    Version(Arc<str>),
+    /// Ends the engine for this reason.
+    Fail(String),
+}
+
 /// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. Loans that it requested may still be
 /// granted, and nothing else would repay them.
 pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dyn ControlPlane>)) {
@@ -108,7 +124,7 @@ pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dy
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::{Sender, channel};
+    use std::sync::mpsc::channel;
 
     use super::*;
 

@@ -9,8 +9,9 @@ use tokio::sync::mpsc;
 
 use crate::control::perf::PerfModel;
 use crate::control::row::Backlog;
-use crate::kv::name::Salt;
+use crate::kv::name::{Salt, Variant};
 use crate::kv::tiers::CacheStats;
+use crate::model::adapter::Adapter;
 use crate::model::sampler::{SamplingParams, TokenLogprobs};
 use crate::model::vision::PromptImage;
 use crate::schedule::fairness::Flow;
@@ -27,7 +28,7 @@ pub struct Request {
     pub sampling: SamplingParams,
     /// Most tokens to generate. 0 embeds the prompt, and such a request is never forwarded.
     pub max_tokens: usize,
-    /// Tokens that end the generation (reported as a stop, not emitted).
+    /// Tokens that end the generation (reported as a stop, and not emitted unless `sampling` keeps them).
     pub stop_tokens: Vec<u32>,
     /// Report logprobs of the prompt's tokens too (OpenAI's echo + logprobs).
     pub prompt_logprobs: bool,
@@ -37,6 +38,15 @@ pub struct Request {
     pub salt: Salt,
     /// Whose share of the engine the request uses, and its priority.
     pub flow: Flow,
+    /// The request keeps it to its end, whatever becomes of the adapter's name.
+    pub adapter: Option<Arc<Adapter>>,
+}
+
+impl Request {
+    /// What computes the request on an engine with these [weights](Variant::weights).
+    pub fn variant(&self, weights: Option<[u8; 32]>) -> Variant {
+        Variant { weights, adapter: self.adapter.as_ref().map(|adapter| adapter.id()) }
+    }
 }
 
 /// Why a generation ended.
@@ -46,6 +56,8 @@ pub enum FinishReason {
     Stop,
     /// `max_tokens` or the model's length reached.
     Length,
+    /// A [pause](crate::updates::PauseMode::Abort) has ended it.
+    Abort,
 }
 
 /// What a request yields, in order: `Started`, `Token`s, then `Finished` or
@@ -57,6 +69,9 @@ pub enum Output {
         /// Prompt tokens whose KV was found in the prefix cache.
         cached_tokens: usize,
     },
+    /// The version of the weights that compute the following tokens. It may precede `Started`. Only an engine whose
+    /// weights can be replaced sends it.
+    Version(Arc<str>),
     /// Logprobs of the prompt tokens after the first, if requested.
     PromptLogprobs(Vec<TokenLogprobs>),
     /// The prompt's embedding: the last token's normalized hidden state. `Finished` follows.
@@ -103,6 +118,9 @@ pub enum Rejected {
     /// The request has images.
     #[error("this instance has no vision tower for these images")]
     NoVisionTower,
+    /// The request's adapter has been replaced or unloaded here, or has yet to arrive.
+    #[error("this instance does not have the request's adapter")]
+    NoAdapter,
 }
 
 /// One accepted request's outputs. Dropping it cancels the request.
@@ -235,6 +253,8 @@ pub struct EngineStats {
     pub backlog: Backlog,
     /// `cached_tokens` by where they were found.
     pub cache: CacheStats,
+    /// See [`Variant::weights`].
+    pub weights: Option<[u8; 32]>,
     /// Why the device was lost, and with it the engine.
     pub lost: Option<Arc<str>>,
 }

@@ -10,15 +10,16 @@ mod masks;
 mod queue_limit;
 mod requests;
 mod shared;
+mod slots;
 pub mod speculation;
 mod step_loop;
 mod timing;
 mod turn;
 
 pub use crate::schedule::fairness::Flow;
-pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, NODE_ENDS};
+pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, NODE_ENDS, Update};
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit};
 pub use images::ImageParts;
 pub use lost::Lost;
 pub use requests::LogitTap;
-pub use step_loop::{Engine, EngineConfig, Parts, Running};
+pub use step_loop::{Engine, EngineConfig, Intake, Parts, Running};

@@ -32,6 +32,9 @@ pub(super) struct Client {
     has_borrowed: bool,
     /// The prompt's logprobs, until they are reported.
     prompt_logprobs: Option<Vec<TokenLogprobs>>,
+    keeps_stop_token: bool,
+    /// If the engine may suspend the request: what resumes it after the tokens that have been sent.
+    request: Option<Box<Request>>,
 }
 
 /// What a client's sampling will be if a proposed `token` is accepted.
@@ -101,8 +104,46 @@ impl Clients {
             started: false,
             has_borrowed: false,
             prompt_logprobs: request.prompt_logprobs.then(Vec::new),
+            keeps_stop_token: sampling.keeps_stop_token,
+            request: None,
         };
         self.by_seq.insert(seq, client);
+    }
+
+    pub(super) fn retain_request(&mut self, seq: SeqId, request: Request) {
+        self.by_seq.entry(seq).and_modify(|client| client.request = Some(Box::new(request)));
+    }
+
+    /// `None` once the request has ended.
+    pub(super) fn retained(&self, seq: SeqId) -> Option<&Request> {
+        self.by_seq.get(&seq)?.request.as_deref()
+    }
+
+    /// Returns a retained request for the scheduler, and tells its client the `version` of the weights.
+    pub(super) fn release(&mut self, seq: SeqId, version: Option<&Arc<str>>) -> Request {
+        version.into_iter().for_each(|version| self.announce_version([seq].into_iter(), version));
+        let Client { request, prompt_logprobs, .. } = &self.by_seq[&seq];
+        let request = request.as_deref().expect("the request is retained").clone();
+        Request { prompt_logprobs: prompt_logprobs.is_some(), ..request }
+    }
+
+    pub(super) fn announce_version(&self, sequences: impl Iterator<Item = SeqId>, version: &Arc<str>) {
+        sequences
+            .filter_map(|seq| self.by_seq.get(&seq))
+            .for_each(|client| client.send(Output::Version(version.clone())));
+    }
+
+    pub(super) fn rename(&mut self, old: SeqId, new: SeqId) {
+        let client = self.by_seq.remove(&old);
+        self.by_seq.extend(client.map(|client| (new, client)));
+    }
+
+    /// Finishes a request that may not have started.
+    pub(super) fn end_early(&mut self, seq: SeqId, reason: FinishReason) {
+        if let Some(client) = self.by_seq.get(&seq).filter(|client| !client.started) {
+            client.send(Output::Started { cached_tokens: 0 });
+        }
+        self.finish(seq, reason);
     }
 
     /// Records that a request borrowed memory. True the first time.
@@ -155,9 +196,9 @@ impl Clients {
         self.by_seq.len()
     }
 
-    /// True if the host needs a sequence's rows of logits, for prompt logprobs or an embedding.
+    /// True if the host needs a sequence's rows of logits, for an embedding or for logprobs that a device lacks.
     pub(super) fn wants_logits(&self, item: &BatchItem) -> bool {
-        let wants = |c: &Client| c.prompt_logprobs.is_some() || c.max_tokens == 0;
+        let wants = |c: &Client| c.prompt_logprobs.is_some() || c.max_tokens == 0 || c.sampler.needs_host();
         self.by_seq.get(&item.seq).is_some_and(wants)
     }
 
@@ -285,6 +326,9 @@ impl Clients {
             }
         };
         if client.stop_tokens.contains(&id) {
+            if client.keeps_stop_token {
+                client.send(Output::Token { id, logprobs });
+            }
             return ControlFlow::Break(self.finish(seq, FinishReason::Stop));
         }
         client.mask = match client.ahead.pop_front().filter(|ahead| ahead.token == id) {
@@ -296,6 +340,7 @@ impl Clients {
         };
         client.send(Output::Token { id, logprobs });
         client.generated += 1;
+        client.request.iter_mut().for_each(|request| request.resume.push(id));
         if client.generated >= client.max_tokens || is_last {
             return ControlFlow::Break(self.finish(seq, FinishReason::Length));
         }

@@ -1,6 +1,7 @@
 //! The step loop: one thread that owns the device, the batch and the lanes to creditors. Each iteration handles
 //! commands, computes one step, and delivers tokens.
 
+mod intake;
 mod ranks;
 mod tokens;
 mod tower;
@@ -11,9 +12,10 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+pub use self::intake::Intake;
 use self::ranks::Ranks;
 use super::command::{Command, ControlPlane, NODE_ENDS, repay_late_grants};
-use super::handle::{EngineHandle, Request, Submission};
+use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
 use super::images::{ImageParts, Images};
 use super::lost::Lost;
@@ -33,18 +35,15 @@ use crate::kv::error::MemoryError;
 use crate::kv::pool::KvPool;
 use crate::kv::tiers::{Load, Loaded, Source, Tiers};
 use crate::lane::iteration::{Failure, Iteration};
-use crate::model::error::IMAGE_ERROR;
 use crate::model::transformer::Transformer;
 use crate::parallel::Leader;
-use crate::schedule;
 use crate::schedule::batch::BatchItem;
 use crate::schedule::cooperative::Order;
 use crate::schedule::cooperative::helper::HELPED;
-use crate::schedule::cooperative::wire::{Body, Message};
 use crate::schedule::interface::{Action, Event, Mode, SchedulerConfig};
 use crate::schedule::locate::Locator;
 use crate::schedule::scheduler::Scheduler;
-use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
+use crate::schedule::sequence::{SeqId, Sequence};
 use crate::schedule::waits::Watchdog;
 use crate::transfer::{Done, TransferService};
 
@@ -85,6 +84,8 @@ pub struct Engine<D: Device> {
     speculation: Speculation,
     /// `None` without a vision tower.
     images: Option<Images>,
+    /// `None` unless the engine takes updates.
+    intake: Option<Intake>,
     next_seq: SeqId,
     /// Requests received since the statistics were last published.
     received: usize,
@@ -144,6 +145,7 @@ pub struct Parts<D: Device> {
     pub tap: Option<LogitTap>,
     pub drafter: Option<Box<dyn Drafter>>,
     pub images: Option<ImageParts>,
+    pub intake: Option<Intake>,
     /// Set if `model` is the first share of an instance with several ranks.
     pub leader: Option<Leader<D>>,
 }
@@ -215,6 +217,7 @@ where
             clients: Clients::default(),
             timing: Timing::default(),
             watchdog: Watchdog::default(),
+            intake: parts.intake,
             next_seq: 1,
             received: 0,
             config,
@@ -241,6 +244,7 @@ where
             while let Ok(command) = self.inbox.try_recv() {
                 self.handle(command);
             }
+            self.release_held();
             if let Some((requests, queue)) = self.iteration.report(self.start.elapsed()) {
                 self.control.report(requests, queue);
             }
@@ -267,15 +271,8 @@ where
 
     fn handle(&mut self, command: Command) {
         match command {
-            Command::Submit(Submission { request, outputs, cancelled }) => {
-                let seq = self.next_seq;
-                (self.next_seq, self.received) = (seq + 1, self.received + 1);
-                self.clients.add(seq, &request, outputs, cancelled);
-                match self.sequence(seq, request) {
-                    Ok(sequence) => self.iteration.scheduler.add(sequence),
-                    Err(message) => self.clients.fail(seq, message),
-                }
-            }
+            Command::Submit(submission) => self.receive(submission),
+            Command::Update(update) => self.update(update),
             Command::Granted { seq, loans } => {
                 if self.config.batch_invariant && !loans.is_empty() && self.clients.note_loan(seq) {
                     tracing::warn!(seq, "a request borrows KV memory, so its output is not batch-invariant");
@@ -314,47 +311,6 @@ where
             Command::Wake => {}
             Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
         }
-    }
-
-    fn on_ring_message(&mut self, mut message: Message) {
-        // The scheduler declines an invitation whose prompt is incomplete.
-        let is_unknown = |token: &u32| *token as usize >= self.model.config().vocab;
-        let is_draining = self.shared.draining.load(Ordering::Acquire);
-        match &mut message.body {
-            Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),
-            Body::Invite(invitation) if invitation.tokens as usize > self.config.max_model_len => invitation.tokens = 0,
-            _ => {}
-        }
-        self.iteration.scheduler.handle(Event::Ring(message));
-    }
-
-    /// Validates a request.
-    fn sequence(&mut self, id: SeqId, request: Request) -> Result<NewSequence, String> {
-        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
-        let vocab = self.model.config().vocab;
-        if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
-            return Err(format!("token {bad} is outside the vocabulary of {vocab}"));
-        }
-        if prompt.is_empty() {
-            return Err("the prompt has no token".into());
-        }
-        if max_tokens > 0 && generated.len() >= max_tokens {
-            return Err(format!("all {} tokens have been generated already", generated.len()));
-        }
-        let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
-        let spans = request.images.iter().map(|image| image.span.clone()).collect();
-        let images = match &mut self.images {
-            _ if request.images.is_empty() => Default::default(),
-            None => return Err("this instance has no vision tower".into()),
-            Some(images) if prompt_logits && images.vision.is_bidirectional() => {
-                return Err(format!("{IMAGE_ERROR}: this model has no prompt logprobs for a prompt with images"));
-            }
-            Some(images) => {
-                images.add(id, request.images, salt);
-                schedule::images::Images::new(spans, images.vision.is_bidirectional())
-            }
-        };
-        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logits, salt, flow })
     }
 
     /// Computes a step if there is one. Returns false if the engine should wait.
@@ -419,6 +375,7 @@ where
         let computing = Instant::now();
         let _step = range(c"step");
         self.images.iter().for_each(|images| images.fill(&mut self.iteration.batch));
+        self.fill_adapters();
         self.iteration.begin_step(&mut self.debtor);
         let (computed, waited) = self.forward();
         self.deliver_sampled();
@@ -587,12 +544,15 @@ where
     fn publish(&mut self) {
         let mut stats = self.shared.lock_stats();
         let scheduler = &self.iteration.scheduler;
+        let held = self.intake.iter().flat_map(|intake| &intake.held).filter_map(|seq| self.clients.retained(*seq));
+        let waiting = scheduler.waiting_by_tenant().chain(held.clone().map(|request| (request.flow.tenant, 1)));
         // Under the lock, so that every request is counted in one of the two.
-        self.shared.lock_queue().publish(std::mem::take(&mut self.received), scheduler.waiting_by_tenant());
+        self.shared.lock_queue().publish(std::mem::take(&mut self.received), waiting);
         let state = scheduler.stats();
         let counters = state.counters;
         stats.running = state.running;
-        stats.waiting = state.waiting;
+        stats.waiting = state.waiting + held.count();
+        stats.weights = self.intake.as_ref().and_then(Intake::weights);
         stats.deferred = state.deferred;
         stats.blocks_promised = state.promised;
         stats.steps = state.steps;

@@ -127,6 +127,7 @@ impl Assembly {
             cache: Vec::new(),
             http: config.http.clone(),
             peers: config.peers.map(|address| address.to_string()),
+            updates: None,
         };
         let join = config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?;
         let control_config = Config {
@@ -231,6 +232,7 @@ impl Assembly {
             ranks: Vec::new(),
             gpu_features: Vec::new(),
             vision: None,
+            updates: None,
             model,
             block_fingerprint: None,
             peer_key: *peer_key.finalize().as_bytes(),

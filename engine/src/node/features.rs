@@ -39,6 +39,7 @@ impl ModelParts {
             batch_invariant: self.batch_invariant,
             host_experts: self.host_experts,
             max_rows: self.schedule.max_rows,
+            adapters: self.adapter_limits(),
             ..Subject::of_model(&self.config, &*self.weights, layout)?
         })
     }
@@ -48,6 +49,7 @@ impl ModelParts {
         let required = [
             (Feature::Copies, self.lends_host_tier(config) || config.disk.is_some()),
             (Feature::DirectExchanges, config.rdma.require_gpu_direct),
+            (Feature::Adapters, self.adapter_limits().is_some()),
         ];
         let required: Features = required.into_iter().filter_map(|(feature, is)| is.then_some(feature)).collect();
         self.gpu_request.forced = self.gpu_request.forced | required;

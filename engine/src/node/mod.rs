@@ -29,6 +29,7 @@ mod start;
 mod status;
 mod tower;
 pub mod transports;
+mod updates;
 mod warm_up;
 pub mod weights;
 
@@ -39,3 +40,4 @@ pub use control_loop::ClusterView;
 pub use running::Node;
 pub use start::{HostTierConfig, Job, ModelParts, NodeConfig, NodeError, Tuning};
 pub use status::{ControlMetrics, RankMetrics};
+pub use updates::{LoadedAdapter, Updates};

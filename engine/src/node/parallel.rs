@@ -129,6 +129,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         transformer,
         pool,
         fingerprint,
+        weights_hash,
         drafter,
         images,
         partition,
@@ -158,6 +159,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         transformer,
         pool,
         fingerprint,
+        weights_hash,
         instance,
         block_fingerprint,
         whole,
@@ -224,7 +226,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
     };
     let prepared = prepare().map_err(|error: NodeError| group.watch().fail(error));
     let ending = prepared.and_then(|(loaded, debtor, leases)| {
-        let LoadedShare { device, transformer, pool, share, local_groups, collectives, .. } = loaded;
+        let LoadedShare { device, transformer, pool, share, local_groups, collectives, weights_hash, .. } = loaded;
         let rank = Rank { group, collectives };
         let limits = Limits {
             rows: model.schedule.max_rows,
@@ -237,7 +239,9 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             block_tokens: pool.shape().block_tokens * share.token_part().count,
             local_groups,
         };
-        Follower { rank, device, model: transformer, share, pool: &pool, debtor, leases, limits }.run()
+        let (targets, reloader) = (model.adapter_targets().cloned(), model.reloader(config, weights_hash));
+        Follower { rank, device, model: transformer, share, pool: &pool, debtor, leases, limits, targets, reloader }
+            .run()
     });
     threads.stop();
     ending

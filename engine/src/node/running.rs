@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use distkv_fabric::Pages;
 
+use super::Updates;
 use super::assembly::Threads;
 use super::cache::Cache;
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
@@ -46,6 +47,7 @@ pub struct Node {
     pub(super) ranks: Vec<RankInfo>,
     pub(super) gpu_features: Vec<FeatureStatus>,
     pub(super) vision: Option<Arc<Vision>>,
+    pub(super) updates: Option<Updates>,
 }
 
 impl Node {
@@ -70,6 +72,11 @@ impl Node {
     /// Set if the engine takes images.
     pub fn vision(&self) -> Option<&Arc<Vision>> {
         self.vision.as_ref()
+    }
+
+    /// Set if the node takes adapters or new weights.
+    pub fn updates(&self) -> Option<&Updates> {
+        self.updates.as_ref()
     }
 
     /// Engine statistics; on a lender, only the block counts are set.

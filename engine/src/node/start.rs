@@ -46,6 +46,7 @@ use crate::prefix::locator::ClusterLocator;
 use crate::qualify::{self, Qualified};
 use crate::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use crate::transfer::disk::{DiskConfig, DiskError};
+use crate::updates::UpdateConfig;
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
 const GPU_SPIN: Duration = Duration::from_millis(1);
@@ -216,6 +217,8 @@ pub struct ModelParts {
     pub draft: Option<Box<ModelParts>>,
     /// Without it, the node takes no images.
     pub vision: Option<Arc<Vision>>,
+    /// Without it, the node takes neither adapters nor new weights.
+    pub updates: Option<UpdateConfig>,
     /// Maximum context length, in tokens.
     pub max_model_len: usize,
     /// Maximum number of queued requests.
@@ -326,6 +329,7 @@ impl ModelParts {
             speculation: SpeculationConfig::default(),
             draft: None,
             vision: None,
+            updates: None,
             max_waiting: 1,
             tap: None,
             progress: Box::new(drop),
@@ -350,7 +354,9 @@ impl ModelParts {
         let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
         let loaded =
             Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
-        Ok((loaded.map_err(|error| super::parallel::with_advice(error, self))?, stream))
+        let mut transformer = loaded.map_err(|error| super::parallel::with_advice(error, self))?;
+        self.adapter_limits().map_or(Ok(()), |limits| transformer.reserve_adapters(device, limits))?;
+        Ok((transformer, stream))
     }
 
     /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
@@ -397,6 +403,7 @@ pub(super) struct Loaded<D: EngineDevice> {
     pub transformer: Transformer<D>,
     pub pool: Arc<KvPool>,
     pub fingerprint: [u8; 32],
+    pub weights_hash: [u8; 32],
     pub instance: InstanceId,
     /// See [`block_fingerprint`](super::identity::block_fingerprint).
     pub block_fingerprint: [u8; 32],
@@ -450,6 +457,7 @@ impl Node {
             transformer,
             pool,
             fingerprint,
+            weights_hash: weights,
             instance,
             block_fingerprint,
             whole,
@@ -463,13 +471,14 @@ impl Node {
 
     pub(super) fn start_engine<D: EngineDevice>(
         config: &NodeConfig,
-        model: ModelParts,
+        mut model: ModelParts,
         mut sockets: Sockets,
         Loaded {
             device,
             transformer,
             pool,
             fingerprint,
+            weights_hash,
             instance,
             block_fingerprint,
             whole,
@@ -495,6 +504,8 @@ impl Node {
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
+        let (updates, intake) = model.prepare_updates(config, (fingerprint, weights_hash))?.unzip();
+        assembly.config.profile.updates = updates.as_ref().map(|start| start.group());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
         }
@@ -538,12 +549,14 @@ impl Node {
             tap: model.tap,
             drafter,
             images,
+            intake,
             leader,
         };
         let running = Engine::start(engine_config, parts)?;
         let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
-        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node })
+        Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node }
+            .with_updates(updates)
     }
 
     /// Starts a node that only lends `bytes` of memory.

@@ -1,6 +1,7 @@
 //! The loop of a rank other than the leader.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_fabric::Address;
@@ -12,6 +13,7 @@ use super::order::{self, Order};
 use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
+use super::reload::Reloader;
 use super::sampling::{Request, encode_tokens};
 use super::step::{Limits, Step};
 use crate::attention::debtor::Debtor;
@@ -20,6 +22,7 @@ use crate::device::Device;
 use crate::kv::pool::KvPool;
 use crate::lane::debtor::LaneState;
 use crate::lane::iteration::Lanes;
+use crate::model::adapter::Targets;
 use crate::model::share::Share;
 use crate::model::transformer::Transformer;
 
@@ -35,6 +38,9 @@ pub struct Follower<'a, D: Device> {
     pub debtor: Debtor,
     pub leases: LeaseCopy,
     pub limits: Limits,
+    /// Set if the instance takes adapters.
+    pub targets: Option<Arc<Targets>>,
+    pub reloader: Option<Reloader>,
 }
 
 impl<D: Device> Follower<'_, D> {
@@ -98,6 +104,18 @@ impl<D: Device> Follower<'_, D> {
                 debtor.end_step(&streaming);
                 self.report();
                 *logit_rows = step.input().logit_rows.len();
+            }
+            Order::Adapter(slot, bytes) => {
+                let adapter = self.targets.as_ref().ok_or("adapters are off".into()).and_then(|it| it.decode(&bytes));
+                let adapter = adapter.map_err(|problem| rank.group.malformed(LEADER, problem))?;
+                model.load_adapter(device, slot, &adapter).map_err(|error| rank.group.watch().fail(error))?;
+            }
+            Order::Reload(task) => {
+                let reloader =
+                    self.reloader.as_mut().ok_or_else(|| rank.group.malformed(LEADER, "weights are fixed"))?;
+                // The leader has the same outcome, and reports it.
+                let outcome = reloader.execute(task, (device, model), Some(&rank.group));
+                drop(outcome.map_err(|error| rank.group.watch().fail(error))?);
             }
             Order::Logits(_) | Order::Sample(_) if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));

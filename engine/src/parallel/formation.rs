@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::share::Layout;
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
-const PROTOCOL: &[u8] = concat!("distkv ranks 5 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const PROTOCOL: &[u8] = concat!("distkv ranks 6 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the coordinator waits for the ranks to take their assignments.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ pub struct Loader {
 }
 
 /// The `members` that serve weights, with their addresses of the first transport that all have.
-fn loaders(members: &[&Member]) -> Vec<Loader> {
+pub fn loaders(members: &[&Member]) -> Vec<Loader> {
     let members: Vec<_> = members.iter().filter(|member| !member.loader.is_empty()).collect();
     let with_transport_of = |first: &String| {
         let loader = |Member { rank, host_id, loader, .. }: &Member| {

@@ -11,6 +11,7 @@ use super::order::Order;
 use super::page_tables::PageTables;
 use super::placements::Placements;
 use super::rank::Rank;
+use super::reload::Task;
 use super::sampling::Request;
 use super::sampling::decode_tokens;
 use crate::attention::debtor::Debtor;
@@ -19,6 +20,7 @@ use crate::kv::groups::LocalGroups;
 use crate::kv::pool::KvPool;
 use crate::kv::rblock::InstanceId;
 use crate::lane::debtor::{BlockMove, RemotePart};
+use crate::model::adapter::Adapter;
 use crate::model::share::{Layout, Partition};
 use crate::model::transformer::Transformer;
 
@@ -97,6 +99,16 @@ impl<D: Device> Leader<D> {
     pub(super) fn broadcast(&self, order: &[u8]) {
         let group = &self.rank.group;
         group.followers().for_each(|to| group.links.send(to, Queue::Data, order.to_vec()));
+    }
+
+    /// The followers load `adapter` before their next step.
+    pub fn load_adapter(&self, slot: usize, adapter: &Adapter) {
+        self.broadcast(&Order::Adapter(slot, adapter.encode()).encode());
+    }
+
+    /// The followers execute `task`, as the leader must next. No step may be in flight.
+    pub fn reload(&self, task: &Task) {
+        self.broadcast(&Order::Reload(task.clone()).encode());
     }
 
     /// The followers will report on the order that was sent last.

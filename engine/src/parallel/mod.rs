@@ -21,6 +21,7 @@ mod order;
 mod page_tables;
 mod placements;
 mod rank;
+pub mod reload;
 mod sampling;
 mod step;
 mod votes;

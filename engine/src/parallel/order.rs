@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::reload::Task;
 use super::sampling::Request;
 use super::step::{Limits, PackedStep};
 use crate::codec::{self, Result, ensure};
@@ -26,6 +27,9 @@ pub(super) enum Order {
     Logits(bool),
     /// The last stage's first rank samples from the latest step, and sends the tokens.
     Sample(Vec<Request>),
+    /// The [encoded](crate::model::adapter::Adapter::encode) adapter for a slot.
+    Adapter(usize, Vec<u8>),
+    Reload(Task),
 }
 
 /// Lost creditors, and why.
@@ -47,7 +51,7 @@ impl Order {
                 ensure(requests.len() <= limits.logits, "there are more sampling requests than logits")?;
                 ensure(requests.iter().all(Request::is_valid), "a random number is out of range")?;
             }
-            Self::Open(..) | Self::Close(_) | Self::Logits(_) => {}
+            Self::Open(..) | Self::Close(_) | Self::Logits(_) | Self::Adapter(..) | Self::Reload(_) => {}
         }
         Ok(order)
     }

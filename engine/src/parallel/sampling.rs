@@ -15,6 +15,7 @@ pub(super) struct Request {
     factors: [f32; 6],
     uniform: f64,
     logprobs: Option<u32>,
+    logprob_scale: f32,
     bias: Vec<(u32, f32)>,
     allowed: Option<Vec<u32>>,
     seen: Vec<(u32, u32)>,
@@ -31,6 +32,7 @@ impl Request {
             factors,
             uniform,
             logprobs,
+            logprob_scale: request.logprob_scale,
             bias: bias.into(),
             allowed: allowed.map(Vec::from),
             seen: seen.into(),
@@ -42,7 +44,7 @@ impl Request {
     }
 
     pub fn view(&self) -> SampleRequest<'_> {
-        let Self { row, top_k, factors, uniform, logprobs, ref bias, ref allowed, ref seen } = *self;
+        let Self { row, top_k, factors, uniform, logprobs, logprob_scale, ref bias, ref allowed, ref seen } = *self;
         let ([temperature, top_p, min_p, repetition, presence, frequency], allowed) = (factors, allowed.as_deref());
         SampleRequest {
             row,
@@ -55,6 +57,7 @@ impl Request {
             frequency,
             uniform,
             logprobs,
+            logprob_scale,
             bias,
             allowed,
             seen,
@@ -89,6 +92,7 @@ mod tests {
     #[test]
     fn requests_and_tokens_round_trip() {
         let request = SampleRequest {
+            logprob_scale: 2.0,
             row: 3,
             temperature: 0.5,
             top_p: 0.9,

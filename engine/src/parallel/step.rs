@@ -32,6 +32,8 @@ pub(super) struct Step {
     /// Group 0, then the local groups.
     groups: Vec<GroupInput>,
     images: StepImages,
+    /// The device checks the slots.
+    adapters: Vec<u32>,
 }
 
 /// A [`Step`] with its page tables as changes to earlier ones.
@@ -42,6 +44,8 @@ pub(super) struct PackedStep {
     logit_rows: Vec<u32>,
     groups: Vec<PackedGroup>,
     images: StepImages,
+    /// The device checks the slots.
+    adapters: Vec<u32>,
 }
 
 /// The arrays hold the fields of a [`RowSlot`] and of an [`AttnSeq`].
@@ -65,13 +69,14 @@ pub(super) fn pack(step: &StepInput<'_>, tables: &mut PageTables) -> PackedStep 
         logit_rows: step.logit_rows.into(),
         groups,
         images: step.images.clone(),
+        adapters: step.adapters.into(),
     }
 }
 
 impl Step {
     /// Accepts only a step that stays within `limits`.
     pub fn unpack(step: PackedStep, limits: &Limits, tables: &mut PageTables) -> Result<Self> {
-        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images }) = (step.tokens.len(), step);
+        let (rows, PackedStep { tokens, decoding, logit_rows, groups, images, adapters }) = (step.tokens.len(), step);
         ensure(rows <= limits.rows && logit_rows.len() <= limits.logits, "a step has too many rows")?;
         ensure(groups.len() == 1 + limits.local_groups.inputs(), "a step has the wrong number of layer groups")?;
         ensure(rows > 0 && decoding as usize <= rows, "a step has too few rows")?;
@@ -99,11 +104,11 @@ impl Step {
             };
             ensure(groups[1].seqs.iter().all(|seq| seq.runs as usize == blocks(seq)), "index blocks are missing")?;
         }
-        Ok(Self { tokens, decoding, logit_rows, groups, images })
+        Ok(Self { tokens, decoding, logit_rows, groups, images, adapters })
     }
 
     pub fn input(&self) -> StepInput<'_> {
-        let Self { tokens, decoding, logit_rows, groups, images } = self;
+        let Self { tokens, decoding, logit_rows, groups, images, adapters } = self;
         let GroupInput { slots, seqs, runs } = &groups[0];
         StepInput {
             tokens,
@@ -115,6 +120,7 @@ impl Step {
             logit_rows,
             local_groups: &groups[1..],
             images,
+            adapters,
         }
     }
 }
@@ -173,7 +179,14 @@ mod tests {
         let mut state = GroupInput::default();
         state.add_state(seq, 4..6, std::iter::empty());
         let images = StepImages { rows: vec![1], embeddings: vec![0.5; 4], ..StepImages::default() };
-        Step { tokens: vec![CHOSEN | 1, 99], decoding: 0, logit_rows: vec![1], groups: vec![full, state], images }
+        Step {
+            tokens: vec![CHOSEN | 1, 99],
+            decoding: 0,
+            logit_rows: vec![1],
+            groups: vec![full, state],
+            images,
+            adapters: vec![3, 0],
+        }
     }
 
     fn encoded() -> Vec<u8> {

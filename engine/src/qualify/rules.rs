@@ -45,6 +45,7 @@ pub(super) fn builds_on(feature: Feature) -> Features {
         F::QuantizedGemm | F::ChunkedDelta | F::Speculation | F::SharedPrefixes | F::Copies => &[F::Graphs],
         F::TiledExperts | F::Fp8ExpertGemm => &[F::Graphs, F::Fp8Experts],
         F::DirectExchanges => &[F::Graphs],
+        F::Adapters => &[F::Graphs, F::Fp8Experts],
         F::OverlappedTransfers | F::SplitSteps | F::ReservedSms => &[F::Graphs, F::DirectExchanges],
         F::SharedPrompts => &[F::Graphs, F::DirectExchanges, F::Copies],
     })
@@ -90,5 +91,6 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::ReservedSms => is_hopper && on.has(F::DirectExchanges),
         F::Nccl => subject.layout.ranks() > 1,
         F::Images => subject.tower.is_some(),
+        F::Adapters => subject.adapters.is_some(),
     }
 }

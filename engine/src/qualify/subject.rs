@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::device::adapters::AdapterLimits;
 use crate::device::cpu::Math;
 use crate::device::tensor::{DType, RawTensor};
 use crate::kv::rblock::KvDtype;
@@ -40,6 +41,7 @@ pub struct Subject {
     pub host_experts: usize,
     /// Maximum rows per step.
     pub max_rows: usize,
+    pub adapters: Option<AdapterLimits>,
 }
 
 impl Subject {
@@ -56,6 +58,7 @@ impl Subject {
             batch_invariant: false,
             host_experts: 0,
             max_rows: 4096,
+            adapters: None,
         }
     }
 

@@ -36,6 +36,7 @@ use crate::rope::RopeScaling;
 use crate::safetensors::{ExpertTensors, Naming};
 use crate::weights::LayerParam as P;
 pub(crate) use mamba::MAMBA_INPUTS;
+pub(crate) use qwen3_5::tiles_value_heads;
 pub(crate) use reader::Reader;
 use rope::{MULTIMODAL_ROPE_FIELDS, QUERY_SCALING_FIELDS};
 

@@ -112,7 +112,7 @@ fn delta(reader: &Reader<'_>) -> Result<Mixer> {
         value_dim: reader.count("linear_value_head_dim", DeltaShape::MAX_DIM)?,
         taps: reader.count("linear_conv_kernel_dim", DeltaShape::MAX_TAPS)?,
         // The GGUF converter reorders Qwen3.5's value heads, but not Qwen3-Next's.
-        tiled_heads: reader.is_gguf() && reader.family.family != Family::Qwen3Next,
+        tiled_heads: reader.is_gguf() && tiles_value_heads(reader.family),
     };
     if !shape.value_heads.is_multiple_of(shape.key_heads) {
         let name = reader.fields.name("linear_num_value_heads");
@@ -127,4 +127,10 @@ fn with_experts(reader: &Reader<'_>) -> Result<ParsedConfig> {
     mixture.shared = reader.count("shared_expert_intermediate_size", MAX_DIM)?;
     (config.model.mixture, config.params.shared_gate) = (Some(mixture), true);
     Ok(config)
+}
+
+/// True if llama.cpp's converter [reorders](crate::device::DeltaShape::tiled_heads) the value heads of a family's delta
+/// nets.
+pub(crate) fn tiles_value_heads(family: &Description) -> bool {
+    family.family != Family::Qwen3Next
 }

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::family_tests::interleave_rows;
 use super::testing::{Field, write};
+use crate::adapter::AdapterReader;
 use crate::config::{Family, Mixer};
+use crate::device::adapters::AdapterLimits;
 use crate::device::cpu::reference::dequantize;
 use crate::device::cpu::{CpuDevice, CpuOptions, Math};
 use crate::device::tensor::DType;
@@ -27,11 +29,16 @@ const TOKENS: u32 = 80;
 const BLOCK_TOKENS: u32 = 16;
 
 /// The logits at every position of a fixed prompt.
-fn logits(files: &ModelFiles) -> Vec<f32> {
+fn logits(files: &ModelFiles, adapter: Option<&Path>) -> Vec<f32> {
     let (config, rows, blocks) = (&files.config, TOKENS as usize, TOKENS / BLOCK_TOKENS);
     let options = CpuOptions { threads: 1, pin: false, math: Math::Exact, max_rows: rows, ..CpuOptions::default() };
     let mut device = CpuDevice::new(options).unwrap();
     let mut model = Transformer::load(&mut device, config, files.weights.as_ref(), rows, rows, |_| {}).unwrap();
+    if let Some(path) = adapter {
+        let limits = AdapterLimits { slots: 1, rank: 8, expert_rank: 8 };
+        model.reserve_adapters(&mut device, limits).unwrap();
+        model.load_adapter(&mut device, 0, &AdapterReader::new(files, limits).read(path).unwrap()).unwrap();
+    }
     let shape = config.kv_shape(BLOCK_TOKENS as usize, KvDtype::F32);
     let groups = config.layer_groups().local(&shape);
     let pool = KvPool::new(shape, groups.pool_blocks(blocks as usize, 1) as u32).unwrap();
@@ -47,6 +54,7 @@ fn logits(files: &ModelFiles) -> Vec<f32> {
         logit_rows: &(0..TOKENS).collect::<Vec<_>>(),
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &vec![0; rows * usize::from(adapter.is_some())],
     };
     let local_groups = &groups.unscheduled(&step, pool.blocks(), 0..1);
     model.forward(&mut device, &pool, &StepInput { local_groups, ..step }, &mut LocalOnly).unwrap();
@@ -416,11 +424,15 @@ fn tile(param: P, shape: DeltaShape, cols: usize, values: &mut [f32]) {
 }
 
 fn assert_same_logits(golden: &str, changes: &Value, layouts: &[Layout]) {
+    assert_same_logits_with(None, golden, changes, layouts);
+}
+
+fn assert_same_logits_with(adapter: Option<&Path>, golden: &str, changes: &Value, layouts: &[Layout]) {
     for &layout in layouts {
         let conversion = Conversion::new(golden, changes, layout);
         let gguf = conversion.open().unwrap_or_else(|error| panic!("{golden} {layout:?}: {error}"));
         assert_eq!(gguf.config.family, conversion.files.config.family);
-        let (got, want) = (logits(&gguf), logits(&conversion.files));
+        let (got, want) = (logits(&gguf, adapter), logits(&conversion.files, adapter));
         let limit = 1e-4 * want.iter().fold(0.0, |largest, logit| logit.abs().max(largest));
         let wrong = got.iter().zip(&want).position(|(got, want)| !(0.0..limit).contains(&(got - want).abs()));
         assert_eq!(wrong, None, "{golden} {layout:?}");
@@ -481,6 +493,21 @@ fn mamba_hybrids_match_their_checkpoints() {
 fn sparse_models_match_their_checkpoints() {
     assert_same_logits("deepseek-v3.2", &json!({}), &[Layout::Usual]);
     assert_same_logits("glm5", &json!({"routed_scaling_factor": 2.5}), &[Layout::Usual]);
+}
+
+#[test]
+fn adapters_of_either_format_suit_models_of_either_format() {
+    for (adapter, golden, changes, layout) in [
+        ("qwen3.5-moe/a", "qwen3.5-moe", json!({}), Layout::Usual),
+        ("qwen3.5-moe/a.gguf", "qwen3.5-moe", json!({}), Layout::Fused),
+        ("qwen3.5-moe/experts", "qwen3.5-moe", json!({}), Layout::Fused),
+        ("deepseek-v3/a", "deepseek-v3", json!({}), Layout::Usual),
+        ("granite4-h/a", "granite4-h", json!({}), Layout::Usual),
+        ("llama-head-dim/a", "smollm3", json!({"head_dim": 24}), Layout::Usual),
+    ] {
+        let adapter = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/adapters").join(adapter);
+        assert_same_logits_with(Some(&adapter), golden, &changes, &[layout]);
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use crate::config::AttentionKind;
 use crate::device::nvtx::range;
 use crate::device::{AttentionShape, Device, HeadNorms, KvLayer, LayerAttention};
 use crate::hook::LayerHook;
+use crate::linear::Linear;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
 use crate::share::StageRanks;
@@ -21,7 +22,7 @@ pub struct Attention<D: Device> {
     rope: usize,
     kv: KvLayer,
     pooled: Option<usize>,
-    qkv: D::Matrix,
+    qkv: Linear<D>,
     qkv_bias: Option<D::Vector>,
     q_norm: Option<NormWeights<D>>,
     k_norm: Option<NormWeights<D>>,
@@ -33,7 +34,7 @@ pub struct Attention<D: Device> {
     /// Attention sinks: per head, the score of an extra key whose value is zero.
     sinks: Option<D::Vector>,
     /// A sigmoid gate on the output, and its buffer.
-    gate: Option<(D::Matrix, Slot)>,
+    gate: Option<(Linear<D>, Slot)>,
     qkv_slot: Slot,
     /// The output and its log-sum-exp.
     partial: [Slot; 2],
@@ -50,17 +51,11 @@ impl<D: Device> Attention<D> {
         let (LayerAttention { heads, window, .. }, has_kv) =
             (config.layer_attention(layer), layer < config.kv_layers());
         let (row, parts) = if has_kv { (heads, 3) } else { (AttentionShape { kv_heads: 0, ..heads }, 1) };
-        let (qkv, gate) = loader.load(&[P::Q, P::K, P::V].map(at)[..parts], |device, parts| {
-            if !kind.gated {
-                return Ok((device.load_matrix(parts)?, None));
-            }
-            // Each head's query rows are followed by its gate rows.
-            let [q, gate] = [0, 1].map(|half| {
-                let rows = |head: usize| (2 * head + half) * heads.head_dim..(2 * head + half + 1) * heads.head_dim;
-                OwnedTensor::gather(&parts[0], &(0..heads.heads).map(rows).collect::<Vec<_>>())
-            });
-            Ok((device.load_matrix(&[&[q.view()], &parts[1..]].concat())?, Some(device.load_matrix(&[gate.view()])?)))
-        })?;
+        let projections = &[P::Q, P::K, P::V].map(at)[..parts];
+        let (qkv, gate) = match kind.gated {
+            true => load_gated(loader, projections, &heads).map(|(qkv, gate)| (qkv, Some(gate)))?,
+            false => (loader.linear(projections)?, None),
+        };
         let ones = OwnedTensor::vector(&vec![1.0; heads.head_dim]);
         let v_norm = (has_kv && config.extras.normed_values).then(|| loader.device.load_vector(&[ones.view()]));
         let ranks = loader.share.tensor_ranks();
@@ -129,10 +124,10 @@ impl<D: Device> Attention<D> {
         kept: &mut Buffers<D>,
     ) {
         let [qkv] = scratch.get([self.qkv_slot]);
-        pass.device.linear(x, pass.rows, &self.qkv, self.qkv_bias.as_ref(), qkv);
-        if let Some((weight, slot)) = &self.gate {
+        self.qkv.apply(pass.device, x, pass.rows, self.qkv_bias.as_ref(), qkv);
+        if let Some((linear, slot)) = &self.gate {
             let [gate] = kept.get([*slot]);
-            pass.device.linear(x, pass.rows, weight, None, gate);
+            linear.apply(pass.device, x, pass.rows, None, gate);
         }
         if self.norm_spans_heads {
             self.normalize_all_heads(pass.device, ranks, pass.rows, scratch);
@@ -161,4 +156,23 @@ impl<D: Device> Attention<D> {
         }
         self.partial[0]
     }
+}
+
+/// Loads the QKV projection and the output gate. In the first of `projections`, each head's query rows are followed by
+/// its gate rows.
+fn load_gated<D: Device>(
+    loader: &mut Loader<'_, D>,
+    projections: &[Param],
+    heads: &AttentionShape,
+) -> Result<(Linear<D>, Linear<D>), LoadError> {
+    let [query_rows, gate_rows] = [0, 1].map(|half| {
+        let rows = |head: usize| (2 * head + half) * heads.head_dim..(2 * head + half + 1) * heads.head_dim;
+        (0..heads.heads).map(rows).collect::<Vec<_>>()
+    });
+    let (qkv, gate) = loader.load(projections, |device, parts| {
+        let [q, gate] = [&query_rows, &gate_rows].map(|rows| OwnedTensor::gather(&parts[0], rows));
+        Ok((device.load_matrix(&[&[q.view()], &parts[1..]].concat())?, device.load_matrix(&[gate.view()])?))
+    })?;
+    let qkv = Linear { weight: qkv, site: loader.site(projections, Some(query_rows)) };
+    Ok((qkv, Linear { weight: gate, site: loader.site(&projections[..1], Some(gate_rows)) }))
 }

@@ -17,6 +17,7 @@ use crate::device::tensor::RawTensor;
 use crate::device::{Device, KvLayer, Latent, LatentBuffers, LatentOf, LatentShape};
 use crate::hook::LayerHook;
 use crate::kv::step::TokenPart;
+use crate::linear::Linear;
 use crate::loader::{LoadError, Loader, NormWeights};
 use crate::owned::OwnedTensor;
 use crate::share::StageRanks;
@@ -30,9 +31,9 @@ pub struct LatentAttention<D: Device> {
     kv: KvLayer,
     pooled: Option<usize>,
     /// The queries' bottleneck, its norm, and the outputs of both.
-    q_down: Option<(D::Matrix, NormWeights<D>, [Slot; 2])>,
-    q: D::Matrix,
-    kv_down: D::Matrix,
+    q_down: Option<(Linear<D>, NormWeights<D>, [Slot; 2])>,
+    q: Linear<D>,
+    kv_down: Linear<D>,
     latent: LatentOf<D>,
     /// For sparse attention: the selection, which stays in its buffer for the layers that share it.
     selection: Option<Slot>,
@@ -58,7 +59,7 @@ impl<D: Device> LatentAttention<D> {
         let q_down = query_rank.map(|rank| {
             let slots = [loader.scratch.buffer_f32("query latent", rank), loader.scratch.buffer("query latent", rank)];
             let norm = NormWeights { weight: loader.vector(&[at(P::QDownNorm)])?, eps: BOTTLENECK_EPS };
-            Ok::<_, LoadError>((loader.matrix(&[at(P::QDown)])?, norm, slots))
+            Ok::<_, LoadError>((loader.linear(&[at(P::QDown)])?, norm, slots))
         });
         let norm = loader.vector(&[at(P::KvDownNorm)])?;
         let up: &[Param] = if loader.has(at(P::KvUp)) { &[at(P::KvUp)] } else { &[at(P::KeyUp), at(P::ValueUp)] };
@@ -102,8 +103,8 @@ impl<D: Device> LatentAttention<D> {
             kv: loader.groups.kv(layer),
             pooled: loader.groups.pooled_index(layer),
             q_down: q_down.transpose()?,
-            q: loader.matrix(&[at(P::Q)])?,
-            kv_down: loader.matrix(&[at(P::KvDown)])?,
+            q: loader.linear(&[at(P::Q)])?,
+            kv_down: loader.linear(&[at(P::KvDown)])?,
             latent,
         })
     }
@@ -123,14 +124,14 @@ impl<D: Device> LatentAttention<D> {
     ) {
         let (rows, pool) = (pass.rows, pass.pool);
         let [q, kv] = scratch.get([self.inputs[0], self.inputs[1]]);
-        pass.device.linear(x, rows, &self.kv_down, None, kv);
-        if let Some((weight, norm, [down, normed])) = &self.q_down {
+        self.kv_down.apply(pass.device, x, rows, None, kv);
+        if let Some((linear, norm, [down, normed])) = &self.q_down {
             let [down, normed, q] = scratch.get([*down, *normed, self.inputs[0]]);
-            pass.device.linear(x, rows, weight, None, down);
+            linear.apply(pass.device, x, rows, None, down);
             pass.device.rms_norm(down, rows, norm.view(), normed);
-            pass.device.linear(normed, rows, &self.q, None, q);
+            self.q.apply(pass.device, normed, rows, None, q);
         } else {
-            pass.device.linear(x, rows, &self.q, None, q);
+            self.q.apply(pass.device, x, rows, None, q);
         }
         if let (Some(indexer), Some(selection), Some((.., [_, normed]))) = (&self.indexer, self.selection, &self.q_down)
         {

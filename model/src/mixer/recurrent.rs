@@ -7,8 +7,8 @@ use crate::buffers::{Buffers, Slot};
 use crate::device::nvtx::range;
 use crate::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
 use crate::hook::LayerHook;
+use crate::linear::Linear;
 use crate::loader::{LoadError, Loader};
-use crate::owned::OwnedTensor;
 use crate::weights::{LayerParam as P, Param};
 
 pub struct Recurrent<D: Device> {
@@ -17,9 +17,9 @@ pub struct Recurrent<D: Device> {
     state_bytes: usize,
     /// The blocks of a state in a step, if another stage may need more than this one.
     state_blocks: Option<usize>,
-    qkvz: D::Matrix,
+    qkvz: Linear<D>,
     /// Separate from `qkvz`, because checkpoints leave it unquantized and its output needs f32.
-    gates: D::Matrix,
+    gates: Linear<D>,
     net: DeltaNet<D::Vector>,
     /// The outputs of `qkvz`, of `gates` and of the convolution.
     slots: [Slot; 3],
@@ -32,8 +32,8 @@ impl<D: Device> Recurrent<D> {
         let (qkvz, gates) = match shape.rule {
             UpdateRule::Delta => delta_projections(loader, layer, &shape)?,
             UpdateRule::Mamba2 => (
-                loader.matrix(&[P::MambaC, P::MambaB, P::MambaX, P::DeltaZ].map(at))?,
-                loader.matrix(&[at(P::DeltaA)])?,
+                loader.linear(&[P::MambaC, P::MambaB, P::MambaX, P::DeltaZ].map(at))?,
+                loader.linear(&[at(P::DeltaA)])?,
             ),
         };
         let channels = stored_channels(&shape);
@@ -82,8 +82,8 @@ impl<D: Device> Recurrent<D> {
         kept: &mut Buffers<D>,
     ) {
         let ([qkvz, gates, convolved], [out]) = (scratch.get(self.slots), kept.get([self.out]));
-        pass.device.linear(x, pass.rows, &self.qkvz, None, qkvz);
-        pass.device.linear(x, pass.rows, &self.gates, None, gates);
+        self.qkvz.apply(pass.device, x, pass.rows, None, qkvz);
+        self.gates.apply(pass.device, x, pass.rows, None, gates);
         let _recurrence = range(c"recurrence");
         let blocks = self.state_blocks.unwrap_or_else(|| self.state_bytes.div_ceil(pass.pool.shape().block_bytes()));
         let layer = StateLayer { index: self.index, blocks };
@@ -96,15 +96,14 @@ fn delta_projections<D: Device>(
     loader: &mut Loader<'_, D>,
     layer: usize,
     shape: &DeltaShape,
-) -> Result<(D::Matrix, D::Matrix), LoadError> {
+) -> Result<(Linear<D>, Linear<D>), LoadError> {
     let at = |param| Param::Layer(layer, param);
     let (DeltaShape { key_heads, key_dim, .. }, ratio) = (*shape, shape.value_heads / shape.key_heads);
     let mut projection = |grouped, sizes: &[usize], separate: [P; 2]| {
         if !loader.has(at(grouped)) {
-            return loader.matrix(&separate.map(at));
+            return loader.linear(&separate.map(at));
         }
-        let rows = ungroup(key_heads, sizes);
-        loader.load(&[at(grouped)], |device, parts| device.load_matrix(&[OwnedTensor::gather(&parts[0], &rows).view()]))
+        loader.gathered(at(grouped), ungroup(key_heads, sizes))
     };
     let values = ratio * shape.value_dim;
     let qkvz = projection(P::DeltaQkvz, &[key_dim, key_dim, values, values], [P::DeltaQkv, P::DeltaZ])?;

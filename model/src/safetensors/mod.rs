@@ -23,6 +23,7 @@ use crate::params::{Extent, Extents, Location, OptionalParams};
 use crate::weights::{Param, RepackInput, WeightSource};
 pub use fused_experts::fused_tensor;
 pub use int4::Packing;
+pub(crate) use names::language_model_name;
 pub use names::{ExpertTensors, Naming, locate, tensor_name};
 use repack::{Inputs, Repack, RepackPlan, Tensors};
 use scales::OwnedScales;
@@ -205,9 +206,8 @@ fn assign(
     mut params: OptionalParams,
 ) -> Result<Assigned> {
     let mut assigned = Assigned::default();
-    if found.keys().any(|name| name != "lm_head.weight" && names::language_model_name(name).is_some()) {
-        found =
-            found.into_iter().filter_map(|(name, tensor)| Some((names::language_model_name(&name)?, tensor))).collect();
+    if found.keys().any(|name| name != "lm_head.weight" && language_model_name(name).is_some()) {
+        found = found.into_iter().filter_map(|(name, tensor)| Some((language_model_name(&name)?, tensor))).collect();
     }
     if found.contains_key("embed_tokens.weight") {
         // Embedding models are saved without the causal LM wrapper and its `model.` prefix.

@@ -1,5 +1,6 @@
 //! Token sampling, in vLLM's order: logit bias, penalties, temperature, min_p, top_k, top_p, then a seeded draw.
-//! Logprobs are computed from the raw logits, before any of these.
+//! Logprobs are computed from the raw logits, before any of these, unless they are
+//! [processed](SamplingParams::processed_logprobs).
 
 mod ops;
 mod penalties;
@@ -46,6 +47,11 @@ pub struct SamplingParams {
     pub logit_bias: Vec<(u32, f32)>,
     /// Return the logprobs of the sampled token and of this many most likely tokens.
     pub logprobs: Option<u32>,
+    /// The logprobs of output tokens describe the distribution that they were drawn from. With greedy sampling, that
+    /// has the bias, the penalties and the grammar's mask, and a temperature of 1.
+    pub processed_logprobs: bool,
+    /// A stop token is part of the output, as trainers need it.
+    pub keeps_stop_token: bool,
     /// EOS is suppressed until this many tokens have been generated.
     pub min_tokens: usize,
     /// Grammar for structured output.
@@ -65,13 +71,15 @@ impl Default for SamplingParams {
             frequency_penalty: 0.0,
             logit_bias: Vec::new(),
             logprobs: None,
+            processed_logprobs: false,
+            keeps_stop_token: false,
             min_tokens: 0,
             constraint: None,
         }
     }
 }
 
-/// Natural-log probabilities at one position, before temperature and truncation (as OpenAI reports them).
+/// Natural-log probabilities at one position.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenLogprobs {
     /// Logprob of the sampled token.
@@ -102,6 +110,11 @@ impl SamplingParams {
 
     pub fn is_greedy(&self) -> bool {
         self.temperature < GREEDY_BELOW
+    }
+
+    /// True if top-k or top-p applies.
+    fn truncates(&self) -> bool {
+        self.top_k > 0 || self.top_p < 1.0
     }
 }
 
@@ -207,6 +220,10 @@ impl Sampler {
         if self.params.logprobs.is_none() {
             return Ok((self.sample_token(logits, max, allowed)?, None));
         }
+        if self.params.processed_logprobs {
+            let token = self.sample_token(logits, max, allowed)?;
+            return Ok((token, Some(self.processed_logprobs(logits, token))));
+        }
         // Sampling overwrites the logits, but logprobs need the originals.
         thread_local! {
             static ORIGINAL: RefCell<Vec<f32>> = const { RefCell::new(Vec::new()) };
@@ -236,6 +253,16 @@ impl Sampler {
         }
     }
 
+    /// True if the next token's logprobs depend on more than the temperature, which is all that a device applies to them.
+    pub fn needs_host(&self) -> bool {
+        let Self { params, penalties, eos_suppression, .. } = self;
+        let is_truncated = !params.is_greedy() && (params.truncates() || params.min_p > 0.0);
+        let is_biased = !params.logit_bias.is_empty() || eos_suppression.is_some() || penalties.is_some();
+        params.processed_logprobs
+            && params.logprobs.is_some()
+            && (is_truncated || is_biased || params.constraint.is_some())
+    }
+
     /// Returns the parameters for sampling the next token on a device, from row `row` of the logits. The sampler does
     /// not advance until [`accept`](Self::accept). Equivalent to [`sample`](Self::sample), except for the rounding of
     /// sums.
@@ -257,6 +284,7 @@ impl Sampler {
             presence: params.presence_penalty,
             frequency: params.frequency_penalty,
             logprobs: params.logprobs,
+            logprob_scale: if params.processed_logprobs && !greedy { params.temperature.recip() } else { 1.0 },
         }
     }
 
@@ -311,15 +339,33 @@ impl Sampler {
                 ops::drop_below(logits, params.min_p);
             }
             let unit = uniform(&mut self.rng);
-            if params.top_k == 0 && params.top_p >= 1.0 {
-                ops::draw(logits, unit)
-            } else {
+            if params.truncates() && params.processed_logprobs && params.logprobs.is_some() {
+                // The draw depends on the order of the candidates, and must not depend on whether logprobs are wanted.
+                let token = ops::draw_truncated(&mut logits.to_vec(), params.top_k as usize, params.top_p, unit);
+                ops::truncate(logits, params.top_k as usize, params.top_p);
+                token
+            } else if params.truncates() {
                 ops::draw_truncated(logits, params.top_k as usize, params.top_p, unit)
+            } else {
+                ops::draw(logits, unit)
             }
         };
         let token = token.ok_or(SampleError::NotFinite)?;
         self.record(token);
         Ok(token)
+    }
+
+    /// `row` is what [`sample_token`](Self::sample_token) has left of the logits: the weights of the candidates, or with
+    /// greedy sampling the processed logits.
+    fn processed_logprobs(&self, row: &[f32], token: u32) -> TokenLogprobs {
+        if self.params.is_greedy() {
+            return self.logprobs(row, row[token as usize], token);
+        }
+        let (normalizer, mut top) = (ops::sum(row).ln(), Vec::new());
+        let logprob = |weight: f32| (f64::from(weight).ln() - normalizer) as f32;
+        ops::top(row, self.params.logprobs.unwrap_or(0) as usize, &mut top);
+        let top = top.into_iter().filter(|(_, weight)| *weight > 0.0).map(|(token, weight)| (token, logprob(weight)));
+        TokenLogprobs { sampled: logprob(row[token as usize]), top: top.collect() }
     }
 
     /// `token` must be a valid index into `logits`.

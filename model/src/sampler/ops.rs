@@ -162,24 +162,48 @@ const SORTED_NUCLEUS: usize = 512;
 
 /// Samples after top-k (0 keeps all) and then top-p truncation of the weights.
 pub(super) fn draw_truncated(weights: &mut [f32], top_k: usize, top_p: f32, unit: f64) -> Option<u32> {
-    let sorted = with_scratch(|scratch| {
+    sorted_nucleus(weights, top_k, top_p, |_, picked, mass| draw_sorted(picked, mass, unit))
+        .unwrap_or_else(|| draw(weights, unit))
+}
+
+/// Zeroes the weights that [`draw_truncated`] does not draw from.
+pub(super) fn truncate(weights: &mut [f32], top_k: usize, top_p: f32) {
+    sorted_nucleus(weights, top_k, top_p, |weights, picked, _| {
+        weights.fill(0.0);
+        picked.iter().for_each(|&(weight, token)| weights[token as usize] = weight);
+    });
+}
+
+/// Calls `then` with the (weight, token) pairs that remain after truncation, in descending order, and their mass. If they
+/// are too many to sort, zeroes the other weights instead and returns `None`.
+fn sorted_nucleus<T>(
+    weights: &mut [f32],
+    top_k: usize,
+    top_p: f32,
+    then: impl FnOnce(&mut [f32], &[(f32, u32)], f64) -> T,
+) -> Option<T> {
+    with_scratch(|scratch| {
+        let target;
         if top_k > 0 {
             largest(weights, top_k, scratch);
-            let target = mass(&scratch.picked) * f64::from(top_p);
-            return Ok(draw_sorted(&scratch.picked, target, unit));
-        }
-        let target = sum(weights) * f64::from(top_p);
-        for k in [64, SORTED_NUCLEUS] {
-            largest(weights, k, scratch);
-            if mass(&scratch.picked) >= target {
-                return Ok(draw_sorted(&scratch.picked, target, unit));
+            target = mass(&scratch.picked) * f64::from(top_p);
+        } else {
+            target = sum(weights) * f64::from(top_p);
+            let mut suffice = |k| {
+                largest(weights, k, scratch);
+                mass(&scratch.picked) >= target
+            };
+            if !suffice(64) && !suffice(SORTED_NUCLEUS) {
+                cut_nucleus(weights, target);
+                return None;
             }
         }
-        Err(target)
-    });
-    sorted.unwrap_or_else(|target| {
-        cut_nucleus(weights, target);
-        draw(weights, unit)
+        let (picked, mut kept) = (&scratch.picked[..], 0.0);
+        let reached = picked.iter().position(|&(weight, _)| {
+            kept += f64::from(weight);
+            kept >= target
+        });
+        Some(then(weights, reached.map_or(picked, |last| &picked[..=last]), kept))
     })
 }
 
@@ -187,15 +211,9 @@ fn mass(picked: &[(f32, u32)]) -> f64 {
     picked.iter().map(|&(weight, _)| f64::from(weight)).sum()
 }
 
-/// Samples from the shortest prefix of `picked` (weight, token) whose probability mass reaches `target`.
-fn draw_sorted(picked: &[(f32, u32)], target: f64, unit: f64) -> Option<u32> {
-    let mut kept = 0.0;
-    let reached = picked.iter().position(|&(weight, _)| {
-        kept += f64::from(weight);
-        kept >= target
-    });
-    let picked = reached.map_or(picked, |last| &picked[..=last]);
-    let mut left = unit * kept;
+/// Samples from `picked` (weight, token), whose weights sum to `mass`.
+fn draw_sorted(picked: &[(f32, u32)], mass: f64, unit: f64) -> Option<u32> {
+    let mut left = unit * mass;
     let drawn = picked.iter().find(|&&(weight, _)| {
         left -= f64::from(weight);
         left < 0.0

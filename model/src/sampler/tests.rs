@@ -213,3 +213,29 @@ fn device_sampling_advances_the_rng_only_on_accept() {
     // Both samplers are at the same position of the same random stream.
     assert_eq!(host.sample(&mut logits.clone()), device.sample(&mut logits.clone()));
 }
+
+#[test]
+fn processed_logprobs_are_the_frequencies_of_the_draws() {
+    let base = SamplingParams { temperature: 0.7, logprobs: Some(6), ..Default::default() };
+    for (params, candidates) in [
+        (base.clone(), 6),
+        (SamplingParams { top_k: 3, ..base.clone() }, 3),
+        (SamplingParams { top_p: 0.8, ..base.clone() }, 2),
+        (SamplingParams { min_p: 0.1, logit_bias: vec![(5, 3.0)], ..base }, 4),
+    ] {
+        let processed = SamplingParams { processed_logprobs: true, ..params.clone() };
+        let ([mut raw, mut sampler], draws) = ([&params, &processed].map(|it| Sampler::new(it, &[], 3)), 40_000);
+        let (row, mut counts, mut top) = ([1.0, 0.0, -1.0, 2.0, 0.5, -2.0], [0; 6], Vec::new());
+        for _ in 0..draws {
+            let (token, Some(logprobs)) = sampler.sample(&mut row.clone()).unwrap() else { panic!("no logprobs") };
+            assert_eq!(token, raw.sample(&mut row.clone()).unwrap().0);
+            assert!(logprobs.top.contains(&(token, logprobs.sampled)));
+            counts[token as usize] += 1;
+            top = logprobs.top;
+        }
+        assert_eq!(top.len(), candidates, "{params:?}");
+        for (token, logprob) in top {
+            assert!((logprob.exp() - counts[token as usize] as f32 / draws as f32).abs() < 0.01, "{params:?}");
+        }
+    }
+}

@@ -26,7 +26,7 @@ use crate::kv::step::TokenPart;
 pub(super) use alone::Alone;
 pub(super) use collectives::StageRanks;
 pub use collectives::{Collectives, GatheredLogits};
-pub(super) use cut::Cut;
+pub(crate) use cut::Cut;
 pub use layout::{Layout, LayoutError};
 pub use lockstep::{Lockstep, Peers};
 pub use nccl::{Nccl, NcclHandle, check_nccl};
@@ -92,7 +92,7 @@ impl Share {
     }
 
     /// The whole model's configuration.
-    pub(super) fn model(&self) -> &ModelConfig {
+    pub fn model(&self) -> &ModelConfig {
         &self.model
     }
 

@@ -182,6 +182,7 @@ impl<D: Device> Tower<D> {
             logit_rows: &[],
             local_groups: &[],
             images: &StepImages { positions: positions.collect(), ..StepImages::default() },
+            adapters: &[],
         };
         self.device.begin_step(&self.config.rope, &step, &self.pool, &[]).map(drop)
     }

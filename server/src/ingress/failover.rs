@@ -102,6 +102,7 @@ impl Failover {
     fn handle_event(&mut self, event: Event) -> Result<bool, Loss> {
         match event {
             Event::Heartbeat => {}
+            Event::Version(version) => self.send(Output::Version(version.into())),
             Event::Started { cached_tokens } => {
                 // The client sees only the first `Started` event, not the repeats after a failover.
                 if !std::mem::replace(&mut self.started, true) {
@@ -138,7 +139,7 @@ impl Failover {
             }
             Event::Finished(reason) => {
                 let done = reason == FinishReason::Stop || self.request.resume.len() == self.request.max_tokens;
-                if !self.started || self.request.prompt_logprobs || !done {
+                if !self.started || reason != FinishReason::Abort && (self.request.prompt_logprobs || !done) {
                     return Err(Loss::Garbage("request finished prematurely"));
                 }
                 self.send(Output::Finished { reason });
@@ -169,9 +170,10 @@ impl Failover {
             self.shared.back_off(at, &loss);
             tracing::warn!(%at, ?loss, sent, "lost the runner of a request; resuming from the tokens already sent");
         }
-        let done = sent >= self.request.max_tokens;
+        let has_stopped = self.request.resume.last().is_some_and(|token| self.request.stop_tokens.contains(token));
+        let done = has_stopped || sent >= self.request.max_tokens;
         if done {
-            self.send(Output::Finished { reason: FinishReason::Length });
+            self.send(Output::Finished { reason: if has_stopped { FinishReason::Stop } else { FinishReason::Length } });
         }
         !done
     }
@@ -208,7 +210,7 @@ impl Failover {
                     let rejection = match rejected {
                         Rejected::Overloaded { .. } => Rejection::Busy,
                         Rejected::TooLong { .. } => Rejection::TooLong,
-                        Rejected::Draining | Rejected::NoVisionTower => Rejection::Draining,
+                        Rejected::Draining | Rejected::NoVisionTower | Rejected::NoAdapter => Rejection::Draining,
                     };
                     if !self.resumption.waits_after(rejection) {
                         break rejected;

@@ -45,8 +45,8 @@ const DISCOVERY_PERIOD: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an instance is skipped after it declined or lost a request.
 const BACKOFF: Duration = Duration::from_secs(5);
-/// How long an instance is skipped after it declined a request as overloaded; its next status update shows the load.
-const OVERLOAD_BACKOFF: Duration = Duration::from_millis(500);
+/// The same if it was overloaded, which its next status update shows, or lacked an adapter that has just changed.
+const BRIEF_BACKOFF: Duration = Duration::from_millis(500);
 
 /// This instance's id and model parameters, used to address and validate forwarded requests.
 #[derive(Clone, Debug)]
@@ -230,7 +230,8 @@ impl Shared {
         }
         let Request { prompt, images, resume, max_tokens, salt, .. } = request;
         let tokens = if resume.is_empty() { Cow::from(prompt) } else { Cow::from([&prompt[..], resume].concat()) };
-        let chain = Chain::new(BlockHash::root(&self.identity.blocks, *salt), self.identity.block_tokens);
+        let salt = salt.for_variant(request.variant(self.local.stats().weights));
+        let chain = Chain::new(BlockHash::root(&self.identity.blocks, salt), self.identity.block_tokens);
         let mut chain = chain.with_images(images.iter().map(|image| image.span.clone()).collect());
         // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
         if !request.prompt_logprobs {
@@ -255,6 +256,7 @@ impl Shared {
             model: self.identity.model,
             request: request.clone(),
             images: request.images.iter().map(|image| image.file.clone()).collect(),
+            adapter: request.variant(None).adapter,
         };
         let guard = PlacedGuard(self.clone(), ticket);
         match Connection::open(&target.address, &forwarded, &self.keys).await {
@@ -303,7 +305,8 @@ impl Shared {
     }
 
     fn back_off(&self, at: InstanceId, loss: &Loss) {
-        let wait = if matches!(loss, Loss::Rejected(Rejected::Overloaded { .. })) { OVERLOAD_BACKOFF } else { BACKOFF };
+        let is_brief = matches!(loss, Loss::Rejected(Rejected::Overloaded { .. } | Rejected::NoAdapter));
+        let wait = if is_brief { BRIEF_BACKOFF } else { BACKOFF };
         self.peers().backoff_until.insert(at, Instant::now() + wait);
     }
 

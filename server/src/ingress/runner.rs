@@ -16,6 +16,7 @@ use crate::conversation::images::MAX_IMAGE_BYTES;
 use crate::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
 use crate::model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 use crate::model::vision::Vision;
+use distkv_engine::updates::AdapterStore;
 
 /// Number of request ids remembered for replay protection.
 const REPLAY_WINDOW: usize = 1 << 14;
@@ -45,6 +46,7 @@ pub struct Runner {
     seen: Mutex<Seen>,
     compiler: Option<Arc<GrammarCompiler>>,
     vision: Option<Arc<Vision>>,
+    adapters: AdapterStore,
 }
 
 #[derive(Default)]
@@ -78,7 +80,8 @@ impl Runner {
         directory: Arc<dyn Directory>,
         stats: IngressStats,
     ) -> Self {
-        Self { identity, engine, keys, directory, stats, seen: Mutex::default(), compiler: None, vision: None }
+        let (seen, adapters) = Default::default();
+        Self { identity, engine, keys, directory, stats, seen, compiler: None, vision: None, adapters }
     }
 
     /// Enables grammar compilation for structured output. Without it, such requests fail here and fail over.
@@ -93,7 +96,17 @@ impl Runner {
         self
     }
 
-    fn locate_images(&self, ForwardedRequest { request, images, .. }: &mut ForwardedRequest) -> Result<(), Rejected> {
+    pub fn with_adapters(mut self, adapters: AdapterStore) -> Self {
+        self.adapters = adapters;
+        self
+    }
+
+    /// Finds what the request refers to: its adapter, and the places of its images.
+    fn resolve(
+        &self,
+        ForwardedRequest { request, images, adapter, .. }: &mut ForwardedRequest,
+    ) -> Result<(), Rejected> {
+        request.adapter = adapter.map(|id| self.adapters.get(id).ok_or(Rejected::NoAdapter)).transpose()?;
         if !images.is_empty() {
             // A tower that gives an image other tokens is of no more use than none.
             let located = self.vision.as_ref().and_then(|vision| vision.locate(&request.prompt, images).ok());
@@ -169,7 +182,7 @@ impl Runner {
         let submitted = if tokens > limit {
             Err(Rejected::TooLong { tokens, limit })
         } else {
-            self.locate_images(&mut forwarded).and_then(|()| self.engine.submit(forwarded.request))
+            self.resolve(&mut forwarded).and_then(|()| self.engine.submit(forwarded.request))
         };
         let mut stream = match submitted {
             Ok(stream) => stream,

@@ -4,18 +4,21 @@
 //! sealed frames. All sizes are bounded. The encoding is [derived](crate::codec), so any change to these types, to
 //! [`SamplingParams`], [`TokenLogprobs`], [`Flow`], [`Rejected`] or [`FinishReason`] needs a new protocol version.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, Protocol, Result, at_most, ensure};
 use crate::conversation::images::MAX_IMAGES;
 use crate::engine::{FinishReason, Flow, Output, Rejected, Request};
-use crate::kv::name::Salt;
+use crate::kv::name::{AdapterId, Salt};
 use crate::kv::rblock::InstanceId;
+use crate::model::adapter::Adapter;
 use crate::model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
 use crate::model::structured_output::MAX_GRAMMAR;
 use crate::model::vision::{ImageFile, PromptImage};
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 7 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 8 };
 /// Maximum size of an encrypted request in bytes, without its images.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
@@ -46,6 +49,8 @@ pub struct ForwardedRequest {
     /// The files of the request's images, which the runner locates in the prompt again.
     #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
     pub images: Vec<ImageFile>,
+    /// The request's adapter, which the runner must have.
+    pub adapter: Option<AdapterId>,
 }
 
 /// An event that the runner reports for a forwarded request.
@@ -85,6 +90,8 @@ pub enum Event {
     Leaving,
     /// The memory that the runner can reach cannot hold another token, but another instance's may. Ends the reply.
     Exhausted,
+    /// See [`Output::Version`].
+    Version(String),
 }
 
 /// One frame of a reply.
@@ -112,6 +119,8 @@ struct WireRequest {
     resume: Vec<u32>,
     salt: Salt,
     flow: Flow,
+    #[serde(skip)]
+    adapter: Option<Arc<Adapter>>,
 }
 
 fn saturated<S: serde::Serializer>(count: &usize, serializer: S) -> std::result::Result<S::Ok, S::Error> {
@@ -164,7 +173,9 @@ impl Frame {
         let positions = match &frame.event {
             Event::PromptLogprobs { logprobs, .. } => logprobs.as_slice(),
             Event::Token { logprobs, .. } => logprobs.as_slice(),
-            Event::Failed(message) => ensure(message.len() <= MAX_MESSAGE, "message is too long").map(|()| &[])?,
+            Event::Failed(message) | Event::Version(message) => {
+                ensure(message.len() <= MAX_MESSAGE, "message is too long").map(|()| &[])?
+            }
             _ => &[],
         };
         ensure(positions.iter().all(|position| position.top.len() <= MAX_LOGPROBS as usize), "too many logprobs")?;
@@ -182,6 +193,7 @@ impl Event {
     pub fn from_output(output: Output, index: u32) -> Vec<Self> {
         match output {
             Output::Started { cached_tokens } => vec![Self::Started { cached_tokens }],
+            Output::Version(version) => vec![Self::Version(version.to_string())],
             // Embedding requests are never forwarded.
             Output::Embedding(_) => Vec::new(),
             Output::PromptLogprobs(all) => {

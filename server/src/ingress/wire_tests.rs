@@ -27,6 +27,8 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                     logprobs,
                     min_tokens: min as usize,
                     constraint: grammar.as_deref().map(Constraint::from_text),
+                    keeps_stop_token: seed % 2 == 0,
+                    processed_logprobs: seed % 3 == 0,
                 }
             },
         );
@@ -43,7 +45,9 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                 to: InstanceId(to),
                 model,
                 images: Vec::new(),
+                adapter: (from % 2 == 0).then_some(distkv_engine::kv::name::AdapterId(model)),
                 request: Request {
+                    adapter: None,
                     images: Vec::new(),
                     salt: Salt(salt),
                     flow: Flow { tenant, priority, request, arrived_us: !request },

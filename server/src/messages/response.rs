@@ -89,6 +89,7 @@ impl MessagesFormatter {
                 "model_context_window_exceeded"
             }
             "length" => "max_tokens",
+            "abort" => "pause_turn",
             _ if self.end.stop.is_some() => "stop_sequence",
             _ if self.blocks.has_call() => "tool_use",
             _ => "end_turn",

@@ -255,7 +255,7 @@ impl ResponseFormatter for ResponsesFormatter {
     fn on_finish(&mut self, _: usize, end: &Finish) -> Vec<SseEvent> {
         let parts = self.parser.finish();
         let mut frames = self.push(parts);
-        self.events.truncated = end.reason == "length";
+        self.events.truncated = end.reason != "stop";
         self.blocks.end(&mut |change, index, block| frames.extend(self.events.change(&change, index, block)));
         frames
     }

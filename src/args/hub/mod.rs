@@ -6,6 +6,7 @@
 //! The `hf-hub` crate is not used. Version 1 restarts an interrupted download and links aws-lc; version 0.5 has no
 //! timeouts and uses the server's strings as paths. Both give up on a lock that another rank holds for a long download.
 
+mod adapter;
 mod cache;
 mod client;
 mod download;
@@ -22,6 +23,7 @@ use crate::log::status_line;
 use crate::model::load::{self, ModelFiles};
 use crate::model::safetensors::weight_files;
 use crate::model::vision::preferred_mmproj;
+pub use adapter::locate_adapter;
 use cache::{Check, Repository};
 use client::{Client, Listing, RemoteFile, Unreachable};
 pub use name::HubModel;
@@ -233,6 +235,16 @@ struct Remote<'a> {
 
 impl<'a> Remote<'a> {
     fn connect(settings: &Settings, repository: &'a Repository, model: &'a HubModel, revision: &str) -> Result<Self> {
+        let (client, listing) = Self::list(settings, repository, model, revision)?;
+        Ok(Self { gguf_parts: listing.choose(model)?, client, repository, model, listing })
+    }
+
+    fn list(
+        settings: &Settings,
+        repository: &Repository,
+        model: &HubModel,
+        revision: &str,
+    ) -> Result<(Client, Listing)> {
         let cache = settings.cache.display();
         let not_cached = format!("no such path, and the model is not in the cache {cache}, or is incomplete there");
         let without_network = |reason: &dyn std::fmt::Display| {
@@ -250,12 +262,11 @@ impl<'a> Remote<'a> {
             Some(reason) => without_network(reason),
             None => error.context(not_cached.clone()),
         })?;
-        let gguf_parts = listing.choose(model)?;
         // A read-only cache works without the listing, at the cost of these requests at each start.
         if let Err(error) = repository.store_listing(&listing) {
             tracing::debug!("cannot store the listing: {error:#}");
         }
-        Ok(Self { client, repository, model, listing, gguf_parts })
+        Ok((client, listing))
     }
 
     /// Downloads everything except the weights, and checks that the model is supported.

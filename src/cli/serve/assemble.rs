@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 
 use super::instance::rank_parts;
-use super::{Args, Placement};
+use super::{Args, Placement, updates};
 use crate::args::options::Bytes;
 use crate::cli::join::Bootstrap;
 use crate::node::device::DeviceName;
@@ -45,7 +45,8 @@ pub fn start(
     let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
     let node = match &files {
         Some(files) => {
-            let parts = model_parts(args, rank, files, loaders)?;
+            let mut parts = model_parts(args, rank, files, loaders)?;
+            parts.updates.as_mut().map_or(Ok(()), |config| updates::read_modules(args, files, config))?;
             loading.set_total(files.weights.total_bytes());
             let mut show = parts.progress;
             let progress = Box::new(move |bytes| {
@@ -79,7 +80,14 @@ pub fn model_parts(
         numa::bind(rank, threads);
     }
     let chunk_source = loaders.map_or(Ok(None), |loaders| loaders.share(files)).context("cannot read the weights")?;
-    Ok(ModelParts { spare_bytes, host_kv_bytes, chunk_source, ..args.engine.model_parts(files, kv_bytes, threads)? })
+    let updates = updates::config(args, files)?;
+    Ok(ModelParts {
+        spare_bytes,
+        host_kv_bytes,
+        chunk_source,
+        updates,
+        ..args.engine.model_parts(files, kv_bytes, threads)?
+    })
 }
 
 fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {

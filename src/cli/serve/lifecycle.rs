@@ -118,6 +118,10 @@ impl Serving {
                 bootstrap.wait_for_members(node.view(), node.control_address(), *min_members, node.joiner()).await?;
             }
             node.wait_for_lendable_memory().await;
+            if let Some(updates) = node.updates().cloned() {
+                let caught_up = tokio::task::spawn_blocking(move || updates.catch_up()).await?;
+                caught_up.context("cannot get the cluster's adapters and weights")?;
+            }
             ready.store(true, Ordering::Release);
             status_line(format_args!("ready"));
             std::future::pending().await

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 
-use super::{Args, Placement};
+use super::{Args, Placement, updates};
 use crate::control::cost::Sizes;
 use crate::engine::EngineHandle;
 use crate::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
@@ -34,6 +34,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     let state = state.with_seed(args.vllm.seed).with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
+    let state = state.with_updates(node.updates().map(|updates| updates::api(args, updates)));
     state.metrics().register(|registry| {
         ingress.register(registry);
         registry.register_collector(Box::new(ControlMetrics(node.view().clone())));
@@ -53,7 +54,9 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let root = args.model.path().map(|path| path.display().to_string()).unwrap_or_default();
     let tokenizer = files.tokenizer.ok_or_else(|| anyhow!("the model has no tokenizer, which the HTTP API needs"))?;
     let mut engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
-    let defaults = args.vllm.default_sampling(&files.generation);
+    let mut defaults = args.vllm.default_sampling(&files.generation);
+    defaults.processed_logprobs = args.updates.processes_logprobs();
+    defaults.keeps_stop_token = args.updates.is_for_training();
     defaults.validate().map_err(|e| anyhow!("generation_config: {e}"))?;
     let max_len = args.engine.max_model_len(&files.config);
     let guides = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, files.config.eos.clone()));
@@ -71,6 +74,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
         let directory = Arc::new(node.view().clone());
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
+        let remote = remote.with_adapters(node.updates().map(|updates| updates.store().clone()).unwrap_or_default());
         runner = Some(Arc::new(remote.with_guides(guides.clone()).with_vision(node.vision().cloned())));
         let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), &files.config.attention));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
@@ -94,6 +98,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         eos: files.config.eos,
         defaults,
         embedding: files.embedding,
+        adapter: None,
     };
     Ok((model, runner))
 }

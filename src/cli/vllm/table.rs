@@ -32,7 +32,6 @@ const SHORT_FORMS: &[(&str, &str)] = &[
 const HF_FILES_ONLY: &str = "only Hugging Face safetensors and GGUF files are read; omit this option to use them";
 const USE_A_LAUNCHER: &str = "start the instances of several hosts with srun, mpirun or `distkv launch`, or use --join";
 const NO_PLUGINS: &str = "Python plugins cannot be loaded";
-const NO_LORA: &str = "LoRA adapters are not implemented; merge the adapter into the weights";
 const NO_CLIENT_CERTIFICATES: &str = "client certificates are not checked; use --api-key or a reverse proxy";
 const EDIT_CONFIG: &str = "the model's configuration is not overridden; edit a copy of its config.json";
 
@@ -67,6 +66,9 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--enable-expert-parallel", Rule::Switch),
     ("--enable-flashinfer-autotune", Rule::Switch),
     ("--enforce-eager", Rule::Switch),
+    ("--fully-sharded-loras", Rule::Switch),
+    ("--lora-dtype", Rule::Tuning),
+    ("--max-cpu-loras", Rule::Tuning),
     ("--api-server-count", Rule::Tuning),
     ("--attention-backend", Rule::Tuning),
     ("--attention-config", Rule::Tuning),
@@ -104,8 +106,7 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--hf-overrides", Rule::Refused(EDIT_CONFIG)),
     ("--rope-scaling", Rule::Refused(EDIT_CONFIG)),
     ("--tokenizer", Rule::Refused("the model's own tokenizer is used; put tokenizer.json in its directory")),
-    ("--enable-lora", Rule::Refused(NO_LORA)),
-    ("--lora-modules", Rule::Refused(NO_LORA)),
+    ("--weight-transfer-config", Rule::Refused("weights are not received over NCCL; use checkpoints or adapters")),
     ("--kv-transfer-config", Rule::Refused("KV connectors are not implemented; nodes share KV with --join")),
     ("--cpu-offload-gb", Rule::Refused("only experts can stay in host memory; use --host-experts")),
     ("--middleware", Rule::Refused(NO_PLUGINS)),

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::{Probe, Probed, Shared, Stage};
+use crate::device::adapters::{AdapterLimits, SiteShape, SiteUpdate};
 use crate::device::cuda::driver::launch_log;
 use crate::device::experts::{Experts, Gating};
 use crate::device::mailbox::LanePort;
@@ -410,6 +411,21 @@ impl<D: Probed> ImageKernels for Probe<D> {
 
     forward! {
         fn tower_pool(heads: &AttentionShape, patches: usize) -> Result<KvPool>;
+    }
+}
+
+impl<D: Probed> AdapterKernels for Probe<D> {
+    forward! {
+        fn reserve_adapters(sites: Vec<SiteShape>, limits: AdapterLimits) -> Result<()>;
+        fn load_adapter(slot: usize, updates: Vec<SiteUpdate>) -> Result<()>;
+    }
+
+    fn has_adapters(&self) -> bool {
+        self.device.has_adapters()
+    }
+
+    forward! {
+        fn add_low_rank(site: usize, x: &Self::Buffer [read], rows: usize, out: &mut Self::Buffer [write]) => Linear(out);
     }
 }
 

@@ -45,6 +45,7 @@ fn profile(address: &str) -> Profile {
         creditor: vec!["somewhere".into()],
         http: String::new(),
         peers: None,
+        updates: None,
     }
 }
 

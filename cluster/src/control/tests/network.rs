@@ -193,6 +193,7 @@ impl World {
             creditor: vec![format!("creditor-of-{}", plan.address)],
             http: String::new(),
             peers: None,
+            updates: None,
         };
         let config = Config {
             shape: (!plan.lender).then_some(shape),

@@ -27,6 +27,7 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
         creditor: Vec::new(),
         http: String::new(),
         peers: None,
+        updates: None,
     };
     Row {
         host_tier: None,

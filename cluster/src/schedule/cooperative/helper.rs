@@ -6,7 +6,7 @@ use super::plan::Plan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
 use super::{Order, RingId, Turn};
 use crate::kv::groups::LocalGroups;
-use crate::kv::name::{BlockHash, Chain};
+use crate::kv::name::{BlockHash, Chain, Variant};
 use crate::kv::rblock::InstanceId;
 use crate::schedule::interface::{Action, Outstanding};
 use crate::schedule::memory::Memory;
@@ -96,6 +96,18 @@ impl Helper {
         }
     }
 
+    /// What the helper computes, or may be about to.
+    pub fn variants(&self) -> impl Iterator<Item = Variant> {
+        let invited = self.invitation.iter().map(|(_, invitation)| invitation.variant);
+        invited.chain(self.sequence().map(|s| s.variant))
+    }
+
+    /// Leaves the ring before another turn, and declines an open invitation.
+    pub fn quit(&mut self) {
+        self.membership.iter_mut().for_each(|membership| membership.ended = membership.ended.or(Some(false)));
+        self.prompt = None;
+    }
+
     /// The turn in progress has failed, and the device has finished with it.
     pub fn fail(&mut self) {
         if let Some(membership) = &mut self.membership {
@@ -145,8 +157,9 @@ impl Helper {
         {
             return None;
         }
-        let new = NewSequence { id: HELPED, prompt, limit: len, salt: invitation.salt, ..NewSequence::default() };
-        let chain = Chain::new(BlockHash::root(&self.fingerprint, invitation.salt), size);
+        let Invitation { salt, variant, .. } = *invitation;
+        let new = NewSequence { id: HELPED, prompt, limit: len, salt, variant, ..NewSequence::default() };
+        let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(variant)), size);
         let mut s = Sequence::new(new, chain, size, LocalGroups::default());
         let mut cache = memory.pool.cache();
         // The first turn allocates the computed part at once, faster than write-back could save what that evicts.

@@ -260,7 +260,7 @@ impl Runner {
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
             let (fingerprint, tokens, computed) = (self.fingerprint.clone(), prompt.len() as u32, s.scheduled as u32);
-            let invitation = Invitation { candidate, fingerprint, salt: s.salt, tokens, computed };
+            let invitation = Invitation { candidate, fingerprint, salt: s.salt, variant: s.variant, tokens, computed };
             memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };

@@ -46,7 +46,14 @@ fn chunks_shrink_so_that_turns_take_equally_long() {
 }
 
 fn invitation() -> Invitation {
-    Invitation { candidate: 3, fingerprint: b"model".to_vec(), salt: Salt([9; 16]), tokens: 160, computed: 0 }
+    Invitation {
+        candidate: 3,
+        fingerprint: b"model".to_vec(),
+        salt: Salt([9; 16]),
+        variant: Default::default(),
+        tokens: 160,
+        computed: 0,
+    }
 }
 
 fn start(start: u32, rounds: &[u32], position: u32) -> Body {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{Plan, RingId};
 use crate::codec::{Result, at_most, ensure};
-use crate::kv::name::Salt;
+use crate::kv::name::{Salt, Variant};
 use crate::kv::rblock::InstanceId;
 
 /// Most members of a ring.
@@ -49,6 +49,8 @@ pub struct Invitation {
     #[serde(deserialize_with = "at_most::<MAX_FINGERPRINT, _, _>")]
     pub fingerprint: Vec<u8>,
     pub salt: Salt,
+    /// The receiver's engine declines unless it can compute this variant.
+    pub variant: Variant,
     /// The length of the prompt that was sent.
     pub tokens: u32,
     /// Leading tokens that no helper will compute.

@@ -61,6 +61,7 @@ impl Instance {
         let limit = prompt.len() + want;
         self.iteration.scheduler.add(NewSequence {
             images: Default::default(),
+            variant: Default::default(),
             id: seq,
             prompt,
             limit,

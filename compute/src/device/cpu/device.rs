@@ -24,6 +24,7 @@ impl CpuDevice {
         }
         let decoding = if self.options.batch_invariant { 0 } else { step.decoding };
         self.step.begin(&StepInput { decoding, ..*step }, self.options.max_rows)?;
+        self.adapters.begin(step.adapters, step.tokens.len())?;
         self.matmul.decoding = self.step.decoding;
         self.matmul.is_small_batch = decode_sequences(step.seqs, self.step.decoding) <= SMALL_BATCH;
         Ok(())
@@ -215,7 +216,14 @@ impl LayerKernels for CpuDevice {
     }
 
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
-        self.mixture.run(&mut self.threads, (self.isa, &mut self.matmul), (x, routed), rows, layer, out);
+        self.mixture.run(
+            &mut self.threads,
+            (self.isa, &mut self.matmul, &mut self.adapters),
+            (x, routed),
+            rows,
+            layer,
+            out,
+        );
     }
 }
 

@@ -2,6 +2,7 @@
 //! expert matmuls then run as grouped GEMV/GEMM in one parallel loop that reads only the selected experts' weights.
 #![allow(unsafe_code)]
 
+use super::adapters::Adapters;
 use super::buffer::{Buffer, Shared, Vector};
 use super::matmul::{Group, Grouped, Matmul};
 use super::matrix::Matrix;
@@ -96,7 +97,7 @@ impl Mixture {
     pub fn run(
         &mut self,
         threads: &mut ThreadPool,
-        (isa, matmul): (Isa, &mut Matmul),
+        (isa, matmul, adapters): (Isa, &mut Matmul, &mut Adapters),
         (x, routed): (&Buffer, &Buffer),
         rows: usize,
         layer: &Experts<Matrix, Vector>,
@@ -117,8 +118,15 @@ impl Mixture {
                 to.copy_from_slice(x.row(sources[slot] as usize));
             }
         });
-        let Self { x: gathered, gate_up, activated, out: results, runs, .. } = self;
+        let Self { x: gathered, gate_up, activated, out: results, runs, sources, .. } = self;
         let experts = layer.experts.len();
+        let mut add_adapters = |threads: &mut ThreadPool, projection: usize, x: &Buffer, out: &mut Buffer| {
+            let site = |run: &Run| layer.first_site + 2 * (run.kind % experts) + projection;
+            let sites = runs.iter().flat_map(|run| std::iter::repeat_n(site(run), run.rows));
+            if adapters.is_in_step() {
+                adapters.add((threads, isa), x, sources.iter().map(|row| *row as usize).zip(sites), out);
+            }
+        };
         each_kind(runs, gemv_runs, |runs, uses_gemv| {
             let group = |i: usize| {
                 let Run { kind, first, rows, tiles } = runs[i];
@@ -128,6 +136,7 @@ impl Mixture {
             let job = Grouped { x: gathered, groups: runs.len(), group: &group, add: false, out: gate_up };
             matmul.grouped(threads, job, uses_gemv);
         });
+        add_adapters(threads, 0, gathered, gate_up);
         rows::glu(threads, isa, gate_up, total, layer.gating, activated);
         each_kind(runs, gemv_runs, |runs, uses_gemv| {
             let group = |i: usize| {
@@ -138,6 +147,7 @@ impl Mixture {
             let job = Grouped { x: activated, groups: runs.len(), group: &group, add: false, out: results };
             matmul.grouped(threads, job, uses_gemv);
         });
+        add_adapters(threads, 1, activated, results);
         self.combine(threads, rows, top_k, out);
     }
 

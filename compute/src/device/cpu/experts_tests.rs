@@ -95,6 +95,7 @@ proptest! {
             let mut device = CpuDevice::new(options).unwrap();
             let (router, plain_router) = matrix(&mut device, DType::F32, experts, HIDDEN, seed);
             let mut layer = Experts {
+first_site: 0,
                 router,
                 router_bias: biases.then(|| vector(seed + 1, experts)),
                 scales: None,

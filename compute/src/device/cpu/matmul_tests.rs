@@ -315,6 +315,7 @@ fn embedding_lookup_returns_table_rows() {
             logit_rows: &[],
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         device.begin_step(&rope.clone().into(), &step, &pool, &[]).unwrap();
         let mut out = device.buffer(5, 256).unwrap();

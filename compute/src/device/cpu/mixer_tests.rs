@@ -77,6 +77,7 @@ fn begin(
         logit_rows: &[],
         local_groups,
         images: StepImages::NONE,
+        adapters: &[],
     };
     let encoding = PositionEncoding::from(Rope { inv_freq: Vec::new(), magnitude: 1.0, interleaved: true });
     device.begin_step(&encoding, &step, pool, &[]).unwrap();

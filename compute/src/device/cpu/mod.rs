@@ -5,6 +5,7 @@
 #![cfg_attr(not(target_arch = "x86_64"), allow(dead_code, unused_variables))]
 
 mod activations;
+mod adapters;
 pub mod affine;
 mod amx;
 mod attention;
@@ -60,6 +61,7 @@ pub use holder::CpuHolder;
 pub use matrix::Matrix;
 pub use simd::Isa;
 
+use adapters::Adapters;
 use attention::Attention;
 use buffer::Arena;
 use experts::Mixture;
@@ -119,6 +121,7 @@ pub struct CpuDevice {
     attention: Attention,
     latent: Option<LatentScratch>,
     index: IndexScratch,
+    adapters: Adapters,
     lanes: Lanes,
 }
 
@@ -143,6 +146,7 @@ impl CpuDevice {
             attention,
             latent: None,
             index: IndexScratch::default(),
+            adapters: Adapters::default(),
             lanes: Lanes::default(),
         })
     }

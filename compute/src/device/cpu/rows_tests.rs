@@ -48,6 +48,7 @@ fn begin_with(device: &mut CpuDevice, rows: usize, head_dim: u32, ranges: &[Rang
         logit_rows: &[],
         local_groups: &[],
         images: StepImages::NONE,
+        adapters: &[],
     };
     device
         .begin_step(
@@ -144,7 +145,7 @@ proptest! {
             .map(|r| RowSlot { position: 100 + r, block: (r / 16 + 1) % 3, offset: r % 16 })
             .collect();
         let seqs = [AttnSeq { row: 0, rows: rows as u32, position: 100, run: 0, runs: 0 }];
-        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[], images: StepImages::NONE };
+        let step = StepInput { tokens: &vec![0; rows], slots: &slots, seqs: &seqs, runs: &[], decoding: 0, eager: false, logit_rows: &[], local_groups: &[], images: StepImages::NONE, adapters: &[] };
         let (q_norm, k_norm) = (noise(seed + 1, d), noise(seed + 2, d));
         for isa in isas() {
             let pool = KvPool::new(kv, 3).unwrap();
@@ -287,6 +288,7 @@ fn an_inconsistent_step_is_rejected() {
                     logit_rows: &[],
                     local_groups: &[],
                     images: StepImages::NONE,
+                    adapters: &[],
                 },
                 &pool,
                 &[],

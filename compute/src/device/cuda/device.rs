@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::adapters::Adapted;
 use super::attention::expansion::Expansion;
 use super::attention::latent;
 use super::attention::paged::{self, AttentionIo};
@@ -92,6 +93,18 @@ impl Storage for CudaDevice {
 
     fn reserve_delta(&mut self, rows: usize, shape: &crate::device::DeltaShape) -> Result<()> {
         self.delta.reserve(&self.context, rows, shape)
+    }
+
+    fn finish_loading(&mut self) -> Result<()> {
+        CudaDevice::finish_loading(self)
+    }
+
+    fn unload(&mut self, drop_weights: impl FnOnce()) -> Result<()> {
+        self.forget_graphs()?;
+        self.moe.forget_layers();
+        drop_weights();
+        self.context.deferred_free().free_pending();
+        Ok(())
     }
 
     fn download(&mut self, x: &Buffer, rows: usize, dst: &mut [f32]) -> Result<()> {
@@ -288,8 +301,9 @@ impl LayerKernels for CudaDevice {
     fn experts(&mut self, x: &Buffer, routed: &Buffer, rows: usize, layer: &Experts<Matrix, Vector>, out: &mut Buffer) {
         // The router's GEMV may join the launch of the preceding linear layers.
         self.try_enqueue(|d| {
-            let counts = d.counts();
-            d.moe.run(&d.stream, &mut d.linears, counts, (x, routed), rows, layer, out)
+            let step = d.step_rows(rows);
+            let adapters = d.adapters.as_ref().filter(|adapters| adapters.in_step == Adapted::Experts);
+            d.moe.run(&d.stream, (&mut d.linears, adapters), step, (x, routed), layer, out)
         });
     }
 }

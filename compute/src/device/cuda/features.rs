@@ -71,6 +71,8 @@ features! {
     Nccl = "nccl", None;
     /// The vision tower, and steps with image rows.
     Images = "images", Some("the node takes no images");
+    /// Steps with LoRA adapters, which `--enable-lora` asks for.
+    Adapters = "adapters", None;
 }
 
 impl fmt::Display for Feature {

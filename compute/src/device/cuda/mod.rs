@@ -7,6 +7,7 @@
 //! Activations, weights and KV have one [`Element`] type, the compute dtype; the residual stream, accumulators, lse and
 //! logits are f32.
 
+mod adapters;
 pub mod api;
 mod attention;
 mod buffer;
@@ -43,6 +44,7 @@ pub use gemm::fp8_trial;
 pub use options::{CudaOptions, LendingOptions};
 pub use ranks::{BareGpu, Part, RankLinks};
 
+use adapters::Adapters;
 use attention::expansion::Expansion;
 use attention::index::Indexer;
 use attention::latent::LatentKernels;
@@ -105,6 +107,7 @@ pub struct CudaDevice {
     indexer: Option<Indexer>,
     delta: DeltaKernels,
     images: Images,
+    adapters: Option<Adapters>,
     lanes: Lanes,
     step_lock: StepLock,
     sm_reserve: Option<Arc<SmReserve>>,
@@ -199,6 +202,7 @@ impl CudaDevice {
             indexer: None,
             delta: DeltaKernels::new(&kernels, &options)?,
             images: Images::new(&context, &kernels)?,
+            adapters: None,
             lanes: Lanes::new(&context, &kernels, options.element)?,
             step_lock: StepLock::new(&context, options.ordinal)?,
             sm_reserve: (reserved_sms > 0).then(|| SmReserve::new(&context, reserved_sms).map(Arc::new)).transpose()?,

@@ -1,5 +1,6 @@
 //! The start and end of a step's forward pass, and the switches between the halves of a split step.
 
+use super::adapters::Adapters;
 use super::attention::shared_prefixes::Sharing;
 use super::attention::short::{NormAddresses, ShortStep};
 use super::driver::graphs::{GraphKey, MAX_GRAPH_ROWS, padded_batch_size};
@@ -33,6 +34,7 @@ impl CudaDevice {
             self.graphs.clear_remote();
         }
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
+        let adapted = Adapters::begin(self.adapters.as_mut(), step.adapters, self.info.rows)?;
         let has_images = !step.images.rows.is_empty();
         if has_images {
             self.images.stage(&self.stream, step.images)?;
@@ -73,6 +75,7 @@ impl CudaDevice {
             let key = GraphKey {
                 rows: padded,
                 seq_rows,
+                adapted,
                 shares_prefixes,
                 short_split: shares,
                 creditors,

@@ -33,6 +33,7 @@ pub struct Capacity {
 struct Layout {
     capacity: Capacity,
     tokens: usize,
+    adapters: usize,
     positions: usize,
     slots: usize,
     seqs: usize,
@@ -45,13 +46,14 @@ impl Layout {
     fn new(capacity: Capacity) -> Self {
         let align = |at: usize| at.next_multiple_of(16);
         let tokens = size_of::<api::Step>();
-        let positions = align(tokens + 4 * capacity.rows);
+        let adapters = align(tokens + 4 * capacity.rows);
+        let positions = align(adapters + 4 * capacity.rows);
         let slots = align(positions + size_of::<[u32; 3]>() * capacity.rows);
         let seqs = align(slots + size_of::<api::Slot>() * capacity.rows * capacity.groups);
         let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs * capacity.groups);
         let pages = align(logit_rows + 4 * capacity.logits);
         let end = align(pages + size_of::<api::Page>() * capacity.pages);
-        Self { capacity, tokens, positions, slots, seqs, logit_rows, pages, end }
+        Self { capacity, tokens, adapters, positions, slots, seqs, logit_rows, pages, end }
     }
 
     fn slots_of(&self, group: usize) -> usize {
@@ -71,6 +73,8 @@ pub struct Addresses {
     pub step: u64,
     /// u32 `[rows]`.
     pub tokens: u64,
+    /// u32 `[rows]`: the adapter slots, if the step has any.
+    pub adapters: u64,
     /// u32 `[rows, 3]`, for RoPE.
     pub positions: u64,
     /// [`api::Slot`] `[rows]`.
@@ -199,6 +203,7 @@ impl StepMemory {
             api::Step { rows: info.rows as u32, seqs: info.seqs as u32, logits: info.logits as u32, reserved: 0 };
         bytes[..size_of::<api::Step>()].copy_from_slice(bytemuck::bytes_of(&header));
         put(bytes, layout.tokens, step.tokens.iter().copied());
+        put(bytes, layout.adapters, step.adapters.iter().copied().take(info.rows));
         let position = |(row, slot): (usize, &RowSlot)| *step.images.positions.get(row).unwrap_or(&[slot.position; 3]);
         put(bytes, layout.positions, step.slots.iter().enumerate().map(position));
         put(bytes, layout.logit_rows, step.logit_rows.iter().copied());
@@ -262,6 +267,7 @@ impl StepMemory {
             logit_rows: &[],
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         let info = self.upload(stream, &step, blocks, block_tokens);
         self.dummy_slots = slots;
@@ -296,6 +302,7 @@ impl StepMemory {
             group,
             step: at(0),
             tokens: at(layout.tokens),
+            adapters: at(layout.adapters),
             positions: at(layout.positions),
             slots: at(layout.slots_of(group)),
             seqs: at(layout.seqs_of(group)),
@@ -430,6 +437,7 @@ mod tests {
                     logit_rows,
                     local_groups: &[],
                     images: StepImages::NONE,
+                    adapters: &[],
                 },
                 &CAPACITY,
                 3,

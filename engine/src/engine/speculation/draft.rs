@@ -106,6 +106,7 @@ impl<D: Device> DraftModel<D> {
             logit_rows,
             local_groups: &[],
             images: StepImages::NONE,
+            adapters: &[],
         };
         self.model.forward(&mut self.device, &self.pool, &step, &mut LocalOnly)?;
         for ((index, _), token) in parts.iter().zip(self.sample_greedily(last_rows.len())?) {

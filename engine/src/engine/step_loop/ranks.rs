@@ -92,6 +92,7 @@ impl<D: Device + 'static> Engine<D> {
             self.deliver_oldest(leader, in_flight)?;
         }
         self.images.iter().for_each(|images| images.fill(&mut self.iteration.batch));
+        self.fill_adapters();
         let batch = &self.iteration.batch;
         let (logit_rows, work) = (batch.logit_rows.len(), Work::of(batch, false, Instant::now(), false));
         let wants_hidden = batch.items.iter().any(|item| self.clients.embeds(item.seq));

@@ -34,6 +34,7 @@ pub(super) struct LoadedShare<D: RankDevice> {
     pub pool: Arc<KvPool>,
     /// Of the whole model, so it does not depend on the layout.
     pub fingerprint: [u8; 32],
+    pub weights_hash: [u8; 32],
     /// Only on the leader.
     pub drafter: Option<Box<dyn Drafter>>,
     pub images: Option<ImageParts>,
@@ -113,6 +114,7 @@ pub(super) fn load<D: RankDevice>(
         transformer,
         pool,
         fingerprint,
+        weights_hash: weights,
         drafter,
         images,
         partition,
@@ -158,6 +160,8 @@ fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize),
         ("--block-tokens", model.block_tokens.to_string()),
         ("--math", format!("{:?}", model.math)),
         ("--batch-invariant", model.batch_invariant.to_string()),
+        ("--enable-lora or limit on adapters", format!("{:?}", model.adapter_limits())),
+        ("--enable-training-api", model.updates.as_ref().is_some_and(|it| it.checkpoint.is_some()).to_string()),
         ("model", format!("{:?} {}", hash_config(&model.config), model.weights.total_bytes())),
     ];
     let (names, own): (Vec<_>, Vec<_>) = settings.into_iter().unzip();

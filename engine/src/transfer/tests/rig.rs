@@ -290,6 +290,7 @@ impl Cluster {
             cache: addresses.iter().map(Address::to_string).collect(),
             http: String::new(),
             peers: None,
+            updates: None,
         };
         self.ledger.merge(Row::new(instance, profile));
         self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));

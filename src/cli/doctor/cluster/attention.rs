@@ -215,6 +215,7 @@ fn why_through_host(node: &Node, lane: LaneEntry) -> Option<String> {
 /// A fixed prompt. The bias fixes the output too, so that a near-tie cannot make two runs diverge.
 fn request() -> Request {
     Request {
+        adapter: None,
         images: Vec::new(),
         prompt: (0..PROMPT_TOKENS).map(|at| (at * 97 % VOCABULARY) as u32).collect(),
         sampling: SamplingParams { temperature: 0.0, logit_bias: vec![(7, 100.0)], ..SamplingParams::default() },

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::device::cuda::adapters::Adapted;
 use crate::device::cuda::attention::short::KvSplit;
 use crate::device::cuda::driver::{Graph, Stream};
 use crate::device::{DeviceError, Result};
@@ -19,6 +20,7 @@ pub struct GraphKey {
     pub rows: usize,
     /// The most rows of a sequence: more than 1 if proposed tokens are verified.
     pub seq_rows: usize,
+    pub adapted: Adapted,
     pub shares_prefixes: bool,
     /// The KV split of the short-context kernel, if the step uses it.
     pub short_split: Option<KvSplit>,

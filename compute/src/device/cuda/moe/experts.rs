@@ -13,6 +13,7 @@ use super::gemm_sm90::Sm90GroupedGemm;
 use super::gemv::{self, MoeGemv, MoeOp};
 use super::slabs::Slabs;
 use super::tiled_gemv::TiledGemv;
+use crate::device::cuda::adapters::{Adapters, Picks, StepRows};
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Buffer, ExpertFormat, Fp8Scaling, Matrix, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
@@ -200,6 +201,17 @@ impl Moe {
         &mut self.slabs
     }
 
+    /// Discards everything that refers to the weights of the layers.
+    pub fn forget_layers(&mut self) {
+        self.layers.clear();
+        self.slabs.clear();
+    }
+
+    /// The most assignments of a step, once the layers are reserved.
+    pub fn max_picks(&self) -> usize {
+        self.scratch.as_ref().map_or(0, |scratch| scratch.rows * scratch.top_k)
+    }
+
     /// Validates `layer`, uploads its weight addresses, and allocates scratch for up to `rows` rows.
     pub fn reserve(&mut self, stream: &Stream, rows: usize, layer: &Experts<Matrix, Vector>) -> Result<()> {
         let (experts, top_k) = (layer.total, layer.routing.chosen);
@@ -346,14 +358,14 @@ impl Moe {
         Ok(memory)
     }
 
-    /// Routes the first `rows` rows by `routed`, and adds the weighted expert outputs for `x` to `out`.
+    /// Routes the first `rows` rows by `routed`, and adds the weighted expert outputs for `x` to `out`. `adapters` is set if
+    /// the step's adapters update experts.
     pub fn run(
         &mut self,
         stream: &Stream,
-        linears: &mut Linears,
-        counts: u64,
+        (linears, adapters): (&mut Linears, Option<&Adapters>),
+        step @ StepRows { rows, counts, .. }: StepRows,
         (x, routed): (&Buffer, &Buffer),
-        rows: usize,
         layer: &Experts<Matrix, Vector>,
         out: &Buffer,
     ) -> Result<()> {
@@ -385,13 +397,23 @@ impl Moe {
         let (activated, gating) = (&scratch.activated, layer.gating);
         let work = MoeOp { x, activated, out, route: &route, held: &assignments, gating, gate_up, down };
         // The GEMV kernels apply a gated activation themselves.
-        let may_use_gemv = !self.batch_invariant && gating.has_gate();
+        let may_use_gemv = !self.batch_invariant && gating.has_gate() && adapters.is_none();
         if may_use_gemv && self.gemv.route_and_run(stream, &work)? {
             return Ok(());
         }
         self.route_and_sort(stream, &route, rows)?;
         let tiled = self.tiled.as_ref().filter(|_| gating.has_gate());
-        if !tiled.map_or(Ok(false), |tiled| tiled.run(stream, &work, &scratch.expert_out))? {
+        if let Some(adapters) = adapters {
+            let add = |site, is_sorted, x: &Buffer, out: &Buffer| {
+                let picks = Picks { route: &route, first_expert: layer.first, experts: layer.experts.len(), is_sorted };
+                adapters.add(stream, step, (layer.first_site + site, Some(picks)), x, out)
+            };
+            self.grouped_gemm(stream, x, route.source, &assignments, gate_up, &scratch.gate_up)?;
+            add(0, false, x, &scratch.gate_up)?;
+            linears.activate(stream, counts, &scratch.gate_up, (rows, top_k), None, gating, activated)?;
+            self.grouped_gemm(stream, activated, 0, &assignments, down, &scratch.expert_out)?;
+            add(1, true, activated, &scratch.expert_out)?;
+        } else if !tiled.map_or(Ok(false), |tiled| tiled.run(stream, &work, &scratch.expert_out))? {
             if may_use_gemv && self.gemv.run(stream, &work)? {
                 return Ok(());
             }

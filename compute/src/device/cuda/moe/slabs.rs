@@ -33,6 +33,10 @@ impl Slabs {
         Self { context: context.clone(), host_layers, layer: 0, open: Vec::new() }
     }
 
+    pub fn clear(&mut self) {
+        self.open.clear();
+    }
+
     /// Returns `bytes` uninitialized bytes for a matrix of one of the `experts` that the device holds of `layer`.
     pub(in crate::device::cuda) fn take(&mut self, layer: usize, experts: usize, bytes: usize) -> Result<Region> {
         if std::mem::replace(&mut self.layer, layer) != layer {

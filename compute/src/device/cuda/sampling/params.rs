@@ -1,4 +1,4 @@
-//! Serializes a step's sampling requests for the kernels: per-row parameters, per-row logprob counts, then the
+//! Serializes a step's sampling requests for the kernels: per-row parameters, per-row logprob counts and scales, then the
 //! per-token bias and penalty entries.
 //!
 //! This runs in every step while the GPU computes the logits. With a repetition penalty there is one entry per distinct
@@ -17,9 +17,14 @@ pub const fn counts_at(rows: usize) -> usize {
     rows * size_of::<SampleRow>()
 }
 
+/// Byte offset of the per-row factors of the logits for logprobs.
+pub const fn scales_at(rows: usize) -> usize {
+    counts_at(rows) + rows * 4
+}
+
 /// Byte offset of the per-token bias and penalty entries.
 pub const fn entries_at(rows: usize) -> usize {
-    (counts_at(rows) + rows * 4).next_multiple_of(16)
+    (scales_at(rows) + rows * 4).next_multiple_of(16)
 }
 
 /// Total size in bytes.
@@ -36,6 +41,8 @@ pub fn max_bytes(rows: usize, requests: &[SampleRequest<'_>]) -> usize {
 pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u32) -> usize {
     let (head, entries) = to[..max_bytes(rows, requests)].split_at_mut(entries_at(rows));
     let (params, counts) = head.split_at_mut(counts_at(rows));
+    let (counts, scales) = counts.split_at_mut(rows * 4);
+    let scales: &mut [f32] = bytemuck::cast_slice_mut(scales);
     let params: &mut [SampleRow] = bytemuck::cast_slice_mut(params);
     let counts: &mut [u32] = bytemuck::cast_slice_mut(counts);
     let entries: &mut [SampleEntry] = bytemuck::cast_slice_mut(entries);
@@ -60,6 +67,7 @@ pub fn write(to: &mut [u8], rows: usize, requests: &[SampleRequest<'_>], top: u3
             mask: if request.allowed.is_some() { masks } else { 0 },
         };
         counts[request.row as usize] = request.logprobs.map_or(NONE, |n| n.min(top));
+        scales[request.row as usize] = request.logprob_scale;
         used += count;
     }
     bytes(rows, used)

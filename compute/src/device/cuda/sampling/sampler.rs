@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::params::{self, counts_at, entries_at};
+use super::params::{self, counts_at, entries_at, scales_at};
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::Buffer;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
@@ -182,6 +182,7 @@ impl GpuSampler {
         }
         if logprobs {
             let arguments = api::Logprobs {
+                scales: self.parameters.0.address() + scales_at(rows) as u64,
                 logits: logits.address(),
                 tokens: at(0),
                 counts: self.parameters.0.address() + counts_at(rows) as u64,

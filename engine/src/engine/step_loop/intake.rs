@@ -1,0 +1,261 @@
+//! What enters the scheduler: requests, and invitations to help with another instance's prompt.
+//!
+//! An engine that takes [updates](crate::updates) *holds* a request outside the scheduler while it is paused, while its
+//! weights are being replaced, and while the request's adapter has no slot. A held request has no KV, so it delays no other
+//! instance. A running request is suspended by holding it again; its blocks stay in the prefix cache, and are hits
+//! afterwards unless the weights have changed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Sender;
+
+use super::Engine;
+use crate::device::Device;
+use crate::engine::slots::{AdapterSlots, Grant};
+use crate::engine::{FinishReason, Request, Submission, Update};
+use crate::kv::name::Variant;
+use crate::kv::step::NO_ADAPTER;
+use crate::model::adapter::Adapter;
+use crate::model::error::IMAGE_ERROR;
+use crate::parallel::reload::{Outcome, Reloader, Task};
+use crate::schedule;
+use crate::schedule::cooperative::wire::{Body, Message};
+use crate::schedule::interface::Event;
+use crate::schedule::sequence::{NewSequence, SeqId};
+use crate::updates::{self, AdapterStore, INITIAL_VERSION, PauseMode};
+
+/// The state of an engine that takes updates.
+pub struct Intake {
+    /// Oldest first.
+    pub(super) held: VecDeque<SeqId>,
+    slots: AdapterSlots,
+    store: AdapterStore,
+    /// `None` if the weights cannot be replaced.
+    reloader: Option<Reloader>,
+    version: Arc<str>,
+    /// During a pause, the requests from this one on are held.
+    paused_from: Option<SeqId>,
+    awaiting_pause: Vec<Sender<()>>,
+}
+
+impl Intake {
+    pub fn new(slots: usize, store: AdapterStore, reloader: Option<Reloader>) -> Self {
+        let (slots, version) = (AdapterSlots::new(slots), INITIAL_VERSION.into());
+        Self { held: VecDeque::new(), slots, store, reloader, version, paused_from: None, awaiting_pause: Vec::new() }
+    }
+
+    /// See [`Variant::weights`].
+    pub(super) fn weights(&self) -> Option<[u8; 32]> {
+        self.reloader.as_ref()?.variant()
+    }
+
+    /// The first request that may not run now.
+    fn barrier(&self) -> SeqId {
+        if self.reloader.as_ref().is_some_and(Reloader::is_dirty) { 0 } else { self.paused_from.unwrap_or(SeqId::MAX) }
+    }
+}
+
+impl<D: Device + 'static> Engine<D> {
+    pub(super) fn receive(&mut self, Submission { request, outputs, cancelled }: Submission) {
+        let seq = self.new_id();
+        self.received += 1;
+        self.clients.add(seq, &request, outputs, cancelled);
+        match &mut self.intake {
+            Some(intake) => {
+                self.clients.retain_request(seq, request);
+                intake.held.push_back(seq);
+            }
+            None if request.adapter.is_some() => self.clients.fail(seq, "this instance takes no adapters".into()),
+            None => self.schedule(seq, request, None),
+        }
+    }
+
+    fn new_id(&mut self) -> SeqId {
+        self.next_seq += 1;
+        self.next_seq - 1
+    }
+
+    fn schedule(&mut self, seq: SeqId, request: Request, weights: Option<[u8; 32]>) {
+        match self.sequence(seq, request.variant(weights), request) {
+            Ok(sequence) => self.iteration.scheduler.add(sequence),
+            Err(message) => self.clients.fail(seq, message),
+        }
+    }
+
+    /// Validates a request.
+    fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, String> {
+        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
+        let vocab = self.model.config().vocab;
+        if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
+            return Err(format!("token {bad} is outside the vocabulary of {vocab}"));
+        }
+        if prompt.is_empty() {
+            return Err("the prompt has no token".into());
+        }
+        if max_tokens > 0 && generated.len() >= max_tokens {
+            return Err(format!("all {} tokens have been generated already", generated.len()));
+        }
+        let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
+        let spans = request.images.iter().map(|image| image.span.clone()).collect();
+        let images = match &mut self.images {
+            _ if request.images.is_empty() => Default::default(),
+            None => return Err("this instance has no vision tower".into()),
+            Some(images) if prompt_logits && images.vision.is_bidirectional() => {
+                return Err(format!("{IMAGE_ERROR}: this model has no prompt logprobs for a prompt with images"));
+            }
+            Some(images) => {
+                images.add(id, request.images, salt);
+                schedule::images::Images::new(spans, images.vision.is_bidirectional())
+            }
+        };
+        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logits, salt, variant, flow })
+    }
+
+    /// Gives the scheduler the held requests that can run now.
+    pub(super) fn release_held(&mut self) {
+        let Some(mut intake) = self.intake.take_if(|it| !it.held.is_empty() || !it.awaiting_pause.is_empty()) else {
+            return;
+        };
+        let barrier = intake.barrier();
+        intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
+        for seq in std::mem::take(&mut intake.held) {
+            let Some(adapter) = self.clients.retained(seq).map(|request| request.adapter.clone()) else { continue };
+            let has_slot = || adapter.map_or(Ok(true), |adapter| self.acquire(&mut intake.slots, &adapter));
+            match (seq < barrier).then(has_slot).unwrap_or(Ok(false)) {
+                Ok(true) => {
+                    let request = self.clients.release(seq, intake.reloader.as_ref().map(|_| &intake.version));
+                    self.schedule(seq, request, intake.weights());
+                }
+                Ok(false) => intake.held.push_back(seq),
+                Err(message) => self.clients.fail(seq, message),
+            }
+        }
+        let is_running =
+            |from| self.iteration.scheduler.sequences().next().is_some() || intake.held.iter().any(|seq| *seq < from);
+        if !intake.paused_from.is_some_and(is_running) {
+            // The caller may have given up.
+            intake.awaiting_pause.drain(..).for_each(|reply| _ = reply.send(()));
+        }
+        self.intake = Some(intake);
+    }
+
+    /// Returns true if `adapter` has a slot, after loading it into one if necessary.
+    fn acquire(&mut self, slots: &mut AdapterSlots, adapter: &Adapter) -> Result<bool, String> {
+        let slot = match slots.acquire(adapter.id()) {
+            Grant::Load(slot) => slot,
+            grant => return Ok(grant == Grant::Resident),
+        };
+        self.ranks.iter().for_each(|ranks| ranks.leader.load_adapter(slot, adapter));
+        self.model.load_adapter(&mut self.device, slot, adapter).map(|()| true).map_err(|error| {
+            slots.clear(slot);
+            format!("cannot load the adapter onto the device: {error}")
+        })
+    }
+
+    /// Names the slot of each row of the batch, if any has an adapter.
+    pub(super) fn fill_adapters(&mut self) {
+        let Some(Intake { slots, .. }) = &self.intake else { return };
+        let (batch, scheduler) = (&mut self.iteration.batch, &self.iteration.scheduler);
+        for item in &batch.items {
+            let Some(adapter) = scheduler.variant_of(item.seq).adapter else { continue };
+            let slot = slots.find(adapter).expect("a sequence's adapter keeps its slot");
+            batch.adapters.resize(batch.tokens.len(), NO_ADAPTER);
+            batch.adapters[item.rows.start as usize..item.rows.end as usize].fill(slot as u32);
+        }
+    }
+
+    pub(super) fn on_ring_message(&mut self, mut message: Message) {
+        // The scheduler declines an invitation whose prompt is incomplete.
+        let is_unknown = |token: &u32| *token as usize >= self.model.config().vocab;
+        let is_draining = self.shared.draining.load(Ordering::Acquire);
+        match &mut message.body {
+            Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),
+            Body::Invite(invitation) => {
+                if invitation.tokens as usize > self.config.max_model_len || !self.prepare_to_help(invitation.variant) {
+                    (invitation.tokens, invitation.variant) = (0, Variant::default());
+                }
+            }
+            _ => {}
+        }
+        self.iteration.scheduler.handle(Event::Ring(message));
+    }
+
+    /// Returns true if the next steps can compute `variant`.
+    fn prepare_to_help(&mut self, variant: Variant) -> bool {
+        let Some(mut intake) = self.intake.take() else { return variant == Variant::default() };
+        let is_free = intake.barrier() == SeqId::MAX && intake.held.is_empty() && intake.weights() == variant.weights;
+        intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
+        let has_slot = |id| intake.store.get(id).is_some_and(|it| self.acquire(&mut intake.slots, &it) == Ok(true));
+        let can_help = is_free && variant.adapter.is_none_or(has_slot);
+        self.intake = Some(intake);
+        can_help
+    }
+
+    pub(super) fn update(&mut self, update: Update) {
+        let Some(mut intake) = self.intake.take() else { return };
+        match update {
+            Update::Pause(mode) => self.pause(&mut intake, mode),
+            Update::Resume => intake.paused_from = None,
+            Update::AwaitPause(reply) => intake.awaiting_pause.push(reply),
+            Update::Version(version) => {
+                self.clients.announce_version(self.iteration.scheduler.sequences().map(|s| s.id), &version);
+                intake.version = version;
+            }
+            Update::Reload(task, reply) => {
+                // Without an outcome the engine has ended, which dropping `reply` reports.
+                self.reload(&mut intake, task).into_iter().for_each(|outcome| _ = reply.send(outcome));
+            }
+            Update::Fail(reason) => self.lose_device(&reason),
+        }
+        self.intake = Some(intake);
+    }
+
+    fn pause(&mut self, intake: &mut Intake, mode: PauseMode) {
+        if mode == PauseMode::Wait {
+            intake.paused_from.get_or_insert(self.next_seq);
+            return;
+        }
+        intake.paused_from = Some(0);
+        self.suspend(intake);
+        if mode == PauseMode::Abort {
+            intake.held.drain(..).for_each(|seq| self.clients.end_early(seq, FinishReason::Abort));
+        }
+    }
+
+    /// Holds every request, and leaves the scheduler empty.
+    fn suspend(&mut self, intake: &mut Intake) {
+        self.deliver_steps_in_flight();
+        self.deliver_sampled();
+        self.iteration.scheduler.stop_helping();
+        let mut scheduled: Vec<_> = self.iteration.scheduler.sequences().map(|s| s.id).collect();
+        scheduled.sort_unstable();
+        // A pause that waits must still let these finish.
+        let passing = intake.held.iter().take_while(|seq| intake.paused_from.is_some_and(|from| **seq < from)).count();
+        let (is_waiting, passing) = (intake.paused_from.is_some_and(|from| from > 0), scheduled.len() + passing);
+        scheduled.iter().for_each(|seq| self.detach(*seq));
+        self.release_detached();
+        // Replies to the old ids may still arrive.
+        for (index, old) in scheduled.into_iter().chain(std::mem::take(&mut intake.held)).enumerate() {
+            let new = self.new_id();
+            self.clients.rename(old, new);
+            intake.held.push_back(new);
+            if is_waiting && index < passing {
+                intake.paused_from = Some(new + 1);
+            }
+        }
+    }
+
+    fn reload(&mut self, intake: &mut Intake, task: Task) -> Option<updates::Result<Outcome>> {
+        if matches!(task, Task::Load(_)) {
+            self.suspend(intake);
+        }
+        self.deliver_steps_in_flight();
+        let Self { device, model, ranks, stopped: false, .. } = self else { return None };
+        let leader = ranks.as_ref().map(|ranks| &ranks.leader);
+        leader.into_iter().for_each(|leader| leader.reload(&task));
+        let reloader = intake.reloader.as_mut().expect("the engine takes weights");
+        let outcome = reloader.execute(task, (device, model), leader.map(|leader| &leader.rank.group));
+        outcome.inspect_err(|fatal| self.lose_device(&fatal.to_string())).ok()
+    }
+}

@@ -1,0 +1,27 @@
+//! Finds adapters by their content.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use super::lock;
+use crate::kv::name::AdapterId;
+use crate::model::adapter::Adapter;
+
+/// Has every adapter that a name or a request on this node refers to. It keeps none alive. Clones share the state.
+#[derive(Clone, Default)]
+pub struct AdapterStore(Arc<Mutex<BTreeMap<AdapterId, Weak<Adapter>>>>);
+
+impl AdapterStore {
+    pub fn get(&self, id: AdapterId) -> Option<Arc<Adapter>> {
+        lock(&self.0).get(&id)?.upgrade()
+    }
+
+    /// Returns the adapter with the same content instead, if there is one.
+    pub fn insert(&self, adapter: Arc<Adapter>) -> Arc<Adapter> {
+        let mut all = lock(&self.0);
+        all.retain(|_, adapter| adapter.strong_count() > 0);
+        let adapter = all.get(&adapter.id()).and_then(Weak::upgrade).unwrap_or(adapter);
+        all.insert(adapter.id(), Arc::downgrade(&adapter));
+        adapter
+    }
+}

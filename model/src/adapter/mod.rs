@@ -1,0 +1,180 @@
+//! LoRA adapters on the host.
+//!
+//! An [`Adapter`] is independent of the file that it came from: it has the base model's order of rows and columns, and its
+//! scaling is applied. In this form it is hashed, sent to other nodes, and [cut](sites) for a device.
+
+mod file;
+mod gguf;
+mod peft;
+pub(crate) mod sites;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use half::f16;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+pub use self::file::{AdapterReader, PEFT_FILES};
+use crate::config::ModelConfig;
+use crate::device::adapters::{AdapterLimits, LowRank};
+use crate::kv::name::AdapterId;
+use crate::params::possible_params;
+use crate::weights::{LayerParam as P, Param, WeightSource};
+
+pub struct Adapter {
+    id: AdapterId,
+    /// Each with its index in [`Targets`], in ascending order.
+    updates: Vec<(u32, LowRank)>,
+    by_param: HashMap<Param, usize>,
+}
+
+impl PartialEq for Adapter {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id
+    }
+}
+
+impl std::fmt::Debug for Adapter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Adapter").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl Adapter {
+    pub fn id(&self) -> AdapterId {
+        self.id
+    }
+
+    fn update(&self, param: Param) -> Option<&LowRank> {
+        self.by_param.get(&param).map(|&index| &self.updates[index].1)
+    }
+
+    /// For each update: its target's index, its rank, its scales, A and B. The id is the hash of these bytes, so a change
+    /// of the format makes the adapters' blocks in disk caches cold.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write(&self.updates, |part| bytes.extend_from_slice(part));
+        bytes
+    }
+}
+
+fn write(updates: &[(u32, LowRank)], mut out: impl FnMut(&[u8])) {
+    for (index, factors @ LowRank { scales, a, b }) in updates {
+        out([*index, factors.rank() as u32].map(u32::to_le_bytes).as_flattened());
+        out(bytemuck::cast_slice(scales));
+        out(bytemuck::cast_slice(a));
+        out(bytemuck::cast_slice(b));
+    }
+}
+
+/// A matrix that adapters may update.
+#[derive(Clone, Copy)]
+struct Target {
+    param: Param,
+    outputs: usize,
+    inputs: usize,
+}
+
+impl Target {
+    fn is_expert(self) -> bool {
+        matches!(self.param, Param::Layer(_, param) if param.expert().is_some())
+    }
+}
+
+/// MLA's `kv_b_proj` is absent because it is absorbed into the queries and outputs of all rows alike.
+fn is_adaptable(param: P) -> bool {
+    matches!(param, P::Q | P::K | P::V | P::O | P::QDown | P::KvDown)
+        || matches!(param, P::Gate | P::Up | P::Down | P::SharedGate | P::ExpertsIn | P::ExpertsOut)
+        || matches!(param, P::ExpertGate(_) | P::ExpertUp(_) | P::ExpertDown(_))
+        || matches!(param, P::DeltaQkv | P::DeltaZ | P::DeltaB | P::DeltaA | P::DeltaQkvz | P::DeltaBa | P::DeltaOut)
+        || matches!(param, P::MambaC | P::MambaB | P::MambaX)
+}
+
+/// The matrices of a model that adapters may update, and this node's limits on their ranks.
+pub struct Targets {
+    all: Vec<Target>,
+    limits: AdapterLimits,
+}
+
+impl Targets {
+    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, limits: AdapterLimits) -> Self {
+        let params = possible_params(config).filter(|param| matches!(param, Param::Layer(_, it) if is_adaptable(*it)));
+        let target = |param| weights.get(param).map(|it| Target { param, outputs: it.rows, inputs: it.cols });
+        Self { all: params.filter_map(target).collect(), limits }
+    }
+
+    pub fn limits(&self) -> AdapterLimits {
+        self.limits
+    }
+
+    /// The rank limit of `target`, and the option that sets it.
+    fn limit(&self, target: Target) -> (usize, &'static str) {
+        match target.is_expert() {
+            true => (self.limits.expert_rank, "--max-expert-lora-rank"),
+            false => (self.limits.rank, "--max-lora-rank"),
+        }
+    }
+
+    fn check_rank(&self, target: Target, rank: usize) -> Result<(), String> {
+        match self.limit(target) {
+            _ if rank == 0 => Err("the rank is 0".into()),
+            (limit, option) if rank > limit => Err(format!("rank {rank} is greater than {option} {limit}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// The size of the largest adapter's [encoding](Adapter::encode).
+    pub fn max_bytes(&self) -> usize {
+        self.all.iter().map(|it| 8 + self.limit(*it).0 * (4 + 2 * (it.inputs + it.outputs))).sum()
+    }
+
+    /// The inverse of [`Adapter::encode`], for untrusted bytes.
+    pub fn decode(&self, mut bytes: &[u8]) -> Result<Adapter, String> {
+        fn take<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Result<Vec<T>, String> {
+            let taken = bytes.split_off(..count * size_of::<T>()).ok_or("the adapter is truncated")?;
+            let mut values = vec![T::zeroed(); count];
+            bytemuck::cast_slice_mut(&mut values).copy_from_slice(taken);
+            Ok(values)
+        }
+        let mut updates: Vec<(u32, LowRank)> = Vec::new();
+        while !bytes.is_empty() {
+            let header = take::<u32>(&mut bytes, 2)?;
+            let (index, rank) = (header[0], header[1] as usize);
+            let target = self.all.get(index as usize).filter(|_| updates.last().is_none_or(|last| last.0 < index));
+            let target = *target.ok_or("the adapter updates an unknown matrix")?;
+            self.check_rank(target, rank)?;
+            let (scales, a) = (take::<f32>(&mut bytes, rank)?, take::<f16>(&mut bytes, rank * target.inputs)?);
+            updates.push((index, LowRank { scales, a, b: take(&mut bytes, rank * target.outputs)? }));
+        }
+        if !updates.iter().all(|(_, factors)| is_finite(factors)) {
+            return Err("the adapter has values that are not finite".into());
+        }
+        Ok(self.adapter(updates))
+    }
+
+    /// A seeded adapter of every target that the limits allow, which changes each output by about a quarter. For checks
+    /// and benchmarks.
+    pub fn random(&self, seed: u64, rank: usize) -> Adapter {
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let mut noise = |len: usize| (0..len).map(|_| random.random_range(-1.0..1.0)).collect::<Vec<f32>>();
+        let allowed = (0..).zip(&self.all).filter(|(_, target)| self.check_rank(**target, rank).is_ok());
+        let updates = allowed.map(|(index, &Target { outputs, inputs, .. })| {
+            let scale = 0.75 / ((rank * inputs) as f32).sqrt();
+            (index, LowRank::new(rank, &noise(rank * inputs), &noise(rank * outputs), scale))
+        });
+        self.adapter(updates.collect())
+    }
+
+    fn adapter(&self, updates: Vec<(u32, LowRank)>) -> Adapter {
+        let mut hasher = blake3::Hasher::new_derive_key("distkv adapter v1");
+        write(&updates, |part| _ = hasher.update(part));
+        let by_param = updates.iter().map(|(index, _)| self.all[*index as usize].param).zip(0..).collect();
+        Adapter { id: AdapterId(*hasher.finalize().as_bytes()), updates, by_param }
+    }
+}
+
+fn is_finite(LowRank { scales, a, b }: &LowRank) -> bool {
+    scales.iter().all(|scale| scale.is_finite()) && a.iter().chain(b).all(|value| value.is_finite())
+}

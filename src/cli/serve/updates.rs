@@ -1,0 +1,147 @@
+//! The options for adapters and trainers.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, ensure};
+use clap::builder::RangedU64ValueParser;
+use serde::Deserialize;
+
+use super::Args;
+use crate::args::hub::{self, HubModel};
+use crate::args::options::KvDtypeArg;
+use crate::device::adapters::{AdapterLimits, MAX_RANK};
+use crate::model::adapter::{AdapterReader, PEFT_FILES};
+use crate::model::load::ModelFiles;
+use crate::node::Updates;
+use crate::node::device::DeviceName;
+use crate::server::{LocateAdapter, UpdateApi};
+use crate::updates::{Checkpoint, InitialAdapter, UpdateConfig};
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Adapters and training")]
+pub struct UpdateOptions {
+    /// Serve LoRA adapters, and add the routes that load and unload them.
+    #[arg(long, env = "DISTKV_ENABLE_LORA", conflicts_with = "no_model")]
+    enable_lora: bool,
+    /// Adapters to load at startup. PATH is a PEFT directory, a GGUF file, or org/name on the Hub.
+    #[arg(long, env = "DISTKV_LORA_MODULES", num_args = 1.., value_name = "NAME=PATH", value_parser = module)]
+    #[arg(requires = "enable_lora")]
+    lora_modules: Vec<Module>,
+    /// Most adapters in one batch. More can be loaded; their requests take turns.
+    #[arg(long, env = "DISTKV_MAX_LORAS", default_value_t = 8, value_name = "N", value_parser = within(1, 1024))]
+    max_loras: usize,
+    /// Highest rank of an adapter. A GPU reserves memory for --max-loras adapters of this rank.
+    #[arg(long, env = "DISTKV_MAX_LORA_RANK", default_value_t = 16, value_name = "N", value_parser = within(1, MAX_RANK))]
+    max_lora_rank: usize,
+    /// The same for an adapter's updates of routed experts [default: 0 on GPUs, otherwise --max-lora-rank].
+    #[arg(long, env = "DISTKV_MAX_EXPERT_LORA_RANK", value_name = "N", value_parser = within(0, MAX_RANK))]
+    max_expert_lora_rank: Option<usize>,
+    /// Add the routes that pause the cluster and replace its weights. Outputs then include their stop token.
+    #[arg(long, env = "DISTKV_ENABLE_TRAINING_API", conflicts_with = "no_model")]
+    enable_training_api: bool,
+    /// Those routes read adapters and checkpoints only below this directory, and none from the Hub.
+    #[arg(long, env = "DISTKV_ALLOWED_UPDATE_PATH", value_name = "DIR")]
+    allowed_update_path: Option<PathBuf>,
+    /// Whether the logprobs of output tokens are taken before or after temperature, penalties and truncation.
+    #[arg(long, env = "DISTKV_LOGPROBS_MODE", value_parser = ["raw_logprobs", "processed_logprobs"])]
+    #[arg(default_value = "raw_logprobs", value_name = "MODE")]
+    logprobs_mode: String,
+}
+
+fn within(least: usize, most: usize) -> RangedU64ValueParser<usize> {
+    (least as u64..=most as u64).into()
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Module {
+    name: String,
+    path: PathBuf,
+}
+
+/// vLLM also takes a JSON object.
+fn module(text: &str) -> Result<Module, String> {
+    let module = match text.split_once('=') {
+        Some((name, path)) if !text.starts_with('{') => Some(Module { name: name.into(), path: path.into() }),
+        _ => serde_json::from_str(text).ok(),
+    };
+    let is_whole = |module: &Module| !module.name.is_empty() && !module.path.as_os_str().is_empty();
+    module.filter(is_whole).ok_or_else(|| "expected NAME=PATH, or a JSON object with `name` and `path`".into())
+}
+
+impl UpdateOptions {
+    pub fn processes_logprobs(&self) -> bool {
+        self.logprobs_mode == "processed_logprobs"
+    }
+
+    pub fn is_for_training(&self) -> bool {
+        self.enable_training_api
+    }
+}
+
+/// What every rank needs. `None` if the node takes no updates.
+pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
+    let options @ UpdateOptions { enable_lora, enable_training_api, max_lora_rank: rank, .. } = &args.updates;
+    if !enable_lora && !enable_training_api {
+        return Ok(None);
+    }
+    // Slots for all experts can take more of a GPU than the KV cache.
+    let expert_rank =
+        options.max_expert_lora_rank.unwrap_or(if args.engine.device == DeviceName::Cpu { *rank } else { 0 });
+    let limits = AdapterLimits { slots: options.max_loras, rank: *rank, expert_rank };
+    let canonical =
+        |dir: &PathBuf| dir.canonicalize().with_context(|| format!("--allowed-update-path {}", dir.display()));
+    let checkpoint =
+        || Ok::<_, std::io::Error>(Checkpoint { path: files.path.canonicalize()?, config: files.config.clone() });
+    Ok(Some(UpdateConfig {
+        adapters: enable_lora.then(|| Arc::new(AdapterReader::new(files, limits))),
+        initial_adapters: Vec::new(),
+        checkpoint: enable_training_api.then(checkpoint).transpose()?,
+        root: options.allowed_update_path.as_ref().map(canonical).transpose()?,
+        secret: args.api_key.clone().unwrap_or_default(),
+    }))
+}
+
+/// Reads the adapters of `--lora-modules`.
+pub fn read_modules(args: &Args, files: &ModelFiles, config: &mut UpdateConfig) -> Result<()> {
+    let Some(reader) = &config.adapters else { return Ok(()) };
+    for Module { name, path } in &args.updates.lora_modules {
+        let is_base =
+            *name == files.name || args.served_model_name.contains(name) || args.model.path() == Some(Path::new(name));
+        let is_taken = is_base || config.initial_adapters.iter().any(|other| other.name == *name);
+        ensure!(!is_taken, "--lora-modules: `{name}` is the name of the model or of another adapter");
+        let read = || {
+            let located = locate(path)?.unwrap_or_else(|| path.clone());
+            let adapter = Arc::new(reader.read(&located)?);
+            let file = if located.is_dir() { located.join(PEFT_FILES[1]) } else { located };
+            let modified = file.metadata()?.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let (name, path) = (name.clone(), path.display().to_string());
+            anyhow::Ok(InitialAdapter { name, path, modified_ms: modified.as_millis() as u64, adapter })
+        };
+        config.initial_adapters.push(read().with_context(|| format!("--lora-modules {name}={}", path.display()))?);
+    }
+    Ok(())
+}
+
+/// Downloads an adapter that is given by its name on the Hub. Returns `None` for a path.
+fn locate(given: &Path) -> Result<Option<PathBuf>> {
+    HubModel::parse(given, None)?.map(|adapter| hub::locate_adapter(&adapter)).transpose()
+}
+
+pub fn api(args: &Args, updates: &Updates) -> UpdateApi {
+    let is_off = |value: String| ["0", "false"].contains(&value.to_ascii_lowercase().as_str());
+    let is_fixed = std::env::var("VLLM_ALLOW_RUNTIME_LORA_UPDATING").is_ok_and(is_off);
+    let locate: LocateAdapter =
+        Arc::new(|given| locate(given).map_err(|error| format!("{}: {error:#}", given.display())));
+    UpdateApi {
+        updates: updates.clone(),
+        locate_adapter: (args.updates.enable_lora && !is_fixed).then_some(locate),
+        ranks: args.parallel.layout().ranks() as u32,
+        dtype: match (args.engine.device, args.engine.kv_dtype) {
+            (DeviceName::Cpu, _) => "torch.float32",
+            (_, KvDtypeArg::F16) => "torch.float16",
+            _ => "torch.bfloat16",
+        },
+    }
+}
