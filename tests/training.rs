@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use distkv::device::tensor::DType;
 use distkv::model::synth::{synth_to, write_tokenizer};
@@ -127,6 +128,10 @@ fn a_pause_holds_the_requests_of_every_instance() {
     until("the requests to wait", || nodes.map(Node::busy) == [1, 2, 1]);
     assert!(nodes.iter().all(|node| get(node, "/is_paused")["is_paused"] == true));
     assert!(steps(&second) == before && held.iter().all(|client| client.is_running()));
+    until("the reason", || second.cluster()["waits"][1]["for"] == "pause");
+    let status =
+        Command::new(env!("CARGO_BIN_EXE_distkv")).args(["status", "--url", &format!("http://{}", late.http)]).output();
+    assert!(String::from_utf8(status.unwrap().stdout).unwrap().contains("PAUSED; weights: default; adapters: none"));
     call(&late, "/resume", json!({}));
     held.iter().for_each(|client| _ = client.finish());
     assert_eq!(get(&first, "/is_paused")["is_paused"], false);
@@ -207,6 +212,20 @@ fn a_checkpoint_that_fails_its_checks_changes_nothing() {
     assert_error(update(&node, &case.0.path().join("missing")), 404, "missing");
     assert_error(node.post_to("/update_weights", &json!({"update_info": {}})), 400, "NCCL");
     assert_same(&node, &case.reference(0), "default");
+}
+
+#[test]
+fn new_weights_take_the_memory_of_the_old_ones() {
+    let case = Case::new();
+    let dir = case.write("0", 0, json!({"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 12}));
+    let (node, weights) = (Node::start(&dir, &name(), 64, None, &["--enable-training-api"]), dir.join(WEIGHTS));
+    let peak = || {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid().as_raw_pid())).unwrap();
+        1024 * status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap().parse::<u64>().unwrap()
+    };
+    let (before, size) = (peak(), weights.metadata().unwrap().len());
+    assert_eq!(update(&node, &dir).0, 200);
+    assert!(peak() - before < size / 2, "{} more bytes for weights of {size}", peak() - before);
 }
 
 /// Waits until `node` has opened the weights in `dir`.

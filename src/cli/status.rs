@@ -96,6 +96,15 @@ fn gpu_features(features: &[Value]) -> String {
     format!("\nGPU features of this node: {}\n{}", names.join(", "), off.iter().map(reason).collect::<String>())
 }
 
+/// Empty unless the node takes adapters or new weights.
+fn updates(updates: &Value) -> String {
+    let Some(adapters) = updates["adapters"].as_array() else { return String::new() };
+    let names =
+        if adapters.is_empty() { "none".into() } else { adapters.iter().map(text).collect::<Vec<_>>().join(", ") };
+    let pause = if updates["is_paused"] == true { "PAUSED; " } else { "" };
+    format!("\n{pause}weights: {}; adapters: {names}\n", text(&updates["weight_version"]))
+}
+
 /// Formats `/cluster` as a summary line and one table per list.
 fn render(cluster: &Value) -> String {
     let list = |name: &str| cluster[name].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -108,6 +117,7 @@ fn render(cluster: &Value) -> String {
         ],
         instances.iter().map(|instance| instance_row(cluster, instance)),
     );
+    out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
     out += &layouts(instances);
     out += &ranks(list("ranks"));

@@ -46,6 +46,10 @@ pub enum Wait {
     Load(Source),
     /// Write-back or a spill frees the blocks for a load.
     WriteBack,
+    /// The engine holds it during a pause, or while the weights are replaced.
+    Pause,
+    /// The engine holds it until its adapter has a slot.
+    AdapterSlot,
 }
 
 impl Wait {
@@ -73,6 +77,8 @@ impl Wait {
             Self::Load(Source::Disk) => ("load", "cached KV from the disk".into()),
             Self::Load(Source::Peer(peer)) => ("load", format!("cached KV from {}", peer.owner())),
             Self::WriteBack => ("write_back", "write-back to free blocks for its cached KV".into()),
+            Self::Pause => ("pause", "a pause or an update of the weights to end".into()),
+            Self::AdapterSlot => ("adapter", "a place for its adapter (--max-loras)".into()),
         }
     }
 }
@@ -145,6 +151,7 @@ fn is_live(scheduler: &Scheduler, wait: Wait) -> Option<bool> {
         // These end within seconds even if a peer is dead, so one that lasts has been forgotten.
         Wait::Loan | Wait::Helpers | Wait::WriteBack => Some(false),
         Wait::Turn | Wait::Queue | Wait::Batch | Wait::Prefix(_) | Wait::LocalMemory => None,
+        Wait::Pause | Wait::AdapterSlot => unreachable!("the scheduler has no held requests"),
     }
 }
 

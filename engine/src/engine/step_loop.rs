@@ -544,21 +544,21 @@ where
     fn publish(&mut self) {
         let mut stats = self.shared.lock_stats();
         let scheduler = &self.iteration.scheduler;
-        let held = self.intake.iter().flat_map(|intake| &intake.held).filter_map(|seq| self.clients.retained(*seq));
-        let waiting = scheduler.waiting_by_tenant().chain(held.clone().map(|request| (request.flow.tenant, 1)));
+        let held = self.intake.iter().flat_map(|intake| intake.waiters(&self.clients));
+        let waiting = scheduler.waiting_by_tenant().chain(held.clone().map(|(request, _)| (request.flow.tenant, 1)));
         // Under the lock, so that every request is counted in one of the two.
         self.shared.lock_queue().publish(std::mem::take(&mut self.received), waiting);
         let state = scheduler.stats();
         let counters = state.counters;
         stats.running = state.running;
-        stats.waiting = state.waiting + held.count();
+        stats.waiting = state.waiting + held.clone().count();
         stats.weights = self.intake.as_ref().and_then(Intake::weights);
         stats.deferred = state.deferred;
         stats.blocks_promised = state.promised;
         stats.steps = state.steps;
         if let Some(waiters) = self.watchdog.poll(self.start.elapsed(), scheduler) {
             let was_stuck = stats.stuck().is_some();
-            stats.waiters = waiters.into();
+            stats.waiters = waiters.into_iter().chain(held.map(|(_, waiter)| waiter)).collect();
             match (was_stuck, stats.stuck()) {
                 (false, Some(reason)) => tracing::error!(reason, "this node is stuck, and /health fails; restart it"),
                 (true, None) => tracing::warn!("this node is no longer stuck"),

@@ -43,6 +43,12 @@ impl Storage for CpuDevice {
     type Buffer = Buffer;
     type HeadMatrices = Vec<Matrix>;
 
+    fn unload(&mut self, drop_weights: impl FnOnce()) -> Result<()> {
+        drop_weights();
+        self.weights = Default::default();
+        Ok(())
+    }
+
     fn describe(&self) -> String {
         let math = match self.options.math {
             Math::Exact => "exact f32 activations",

@@ -9,9 +9,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
+use std::time::Instant;
 
 use super::Engine;
 use crate::device::Device;
+use crate::engine::requests::Clients;
 use crate::engine::slots::{AdapterSlots, Grant};
 use crate::engine::{FinishReason, Request, Submission, Update};
 use crate::kv::name::Variant;
@@ -23,12 +25,13 @@ use crate::schedule;
 use crate::schedule::cooperative::wire::{Body, Message};
 use crate::schedule::interface::Event;
 use crate::schedule::sequence::{NewSequence, SeqId};
+use crate::schedule::waits::{Wait, Waiter};
 use crate::updates::{self, AdapterStore, INITIAL_VERSION, PauseMode};
 
 /// The state of an engine that takes updates.
 pub struct Intake {
-    /// Oldest first.
-    pub(super) held: VecDeque<SeqId>,
+    /// Oldest first, each with the time at which it was held.
+    held: VecDeque<(SeqId, Instant)>,
     slots: AdapterSlots,
     store: AdapterStore,
     /// `None` if the weights cannot be replaced.
@@ -50,6 +53,16 @@ impl Intake {
         self.reloader.as_ref()?.variant()
     }
 
+    /// The held requests, and what each waits for.
+    pub(super) fn waiters<'a>(&'a self, clients: &'a Clients) -> impl Iterator<Item = (&'a Request, Waiter)> + Clone {
+        self.held.iter().filter_map(|&(seq, since)| {
+            let request = clients.retained(seq)?;
+            let wait = if seq < self.barrier() { Wait::AdapterSlot } else { Wait::Pause };
+            let tokens = request.prompt.len() + request.resume.len();
+            Some((request, Waiter { seq, tokens, wait, waited: since.elapsed(), is_stuck: false }))
+        })
+    }
+
     /// The first request that may not run now.
     fn barrier(&self) -> SeqId {
         if self.reloader.as_ref().is_some_and(Reloader::is_dirty) { 0 } else { self.paused_from.unwrap_or(SeqId::MAX) }
@@ -64,7 +77,7 @@ impl<D: Device + 'static> Engine<D> {
         match &mut self.intake {
             Some(intake) => {
                 self.clients.retain_request(seq, request);
-                intake.held.push_back(seq);
+                intake.held.push_back((seq, Instant::now()));
             }
             None if request.adapter.is_some() => self.clients.fail(seq, "this instance takes no adapters".into()),
             None => self.schedule(seq, request, None),
@@ -119,7 +132,7 @@ impl<D: Device + 'static> Engine<D> {
         };
         let barrier = intake.barrier();
         intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
-        for seq in std::mem::take(&mut intake.held) {
+        for (seq, since) in std::mem::take(&mut intake.held) {
             let Some(adapter) = self.clients.retained(seq).map(|request| request.adapter.clone()) else { continue };
             let has_slot = || adapter.map_or(Ok(true), |adapter| self.acquire(&mut intake.slots, &adapter));
             match (seq < barrier).then(has_slot).unwrap_or(Ok(false)) {
@@ -127,12 +140,13 @@ impl<D: Device + 'static> Engine<D> {
                     let request = self.clients.release(seq, intake.reloader.as_ref().map(|_| &intake.version));
                     self.schedule(seq, request, intake.weights());
                 }
-                Ok(false) => intake.held.push_back(seq),
+                Ok(false) => intake.held.push_back((seq, since)),
                 Err(message) => self.clients.fail(seq, message),
             }
         }
-        let is_running =
-            |from| self.iteration.scheduler.sequences().next().is_some() || intake.held.iter().any(|seq| *seq < from);
+        let is_running = |from| {
+            self.iteration.scheduler.sequences().next().is_some() || intake.held.iter().any(|(seq, _)| *seq < from)
+        };
         if !intake.paused_from.is_some_and(is_running) {
             // The caller may have given up.
             intake.awaiting_pause.drain(..).for_each(|reply| _ = reply.send(()));
@@ -171,10 +185,11 @@ impl<D: Device + 'static> Engine<D> {
         let is_draining = self.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
             Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),
-            Body::Invite(invitation) => {
-                if invitation.tokens as usize > self.config.max_model_len || !self.prepare_to_help(invitation.variant) {
-                    (invitation.tokens, invitation.variant) = (0, Variant::default());
-                }
+            Body::Invite(invitation)
+                if invitation.tokens as usize > self.config.max_model_len
+                    || !self.prepare_to_help(invitation.variant) =>
+            {
+                (invitation.tokens, invitation.variant) = (0, Variant::default());
             }
             _ => {}
         }
@@ -219,7 +234,7 @@ impl<D: Device + 'static> Engine<D> {
         intake.paused_from = Some(0);
         self.suspend(intake);
         if mode == PauseMode::Abort {
-            intake.held.drain(..).for_each(|seq| self.clients.end_early(seq, FinishReason::Abort));
+            intake.held.drain(..).for_each(|(seq, _)| self.clients.end_early(seq, FinishReason::Abort));
         }
     }
 
@@ -231,15 +246,17 @@ impl<D: Device + 'static> Engine<D> {
         let mut scheduled: Vec<_> = self.iteration.scheduler.sequences().map(|s| s.id).collect();
         scheduled.sort_unstable();
         // A pause that waits must still let these finish.
-        let passing = intake.held.iter().take_while(|seq| intake.paused_from.is_some_and(|from| **seq < from)).count();
+        let passing =
+            intake.held.iter().take_while(|(seq, _)| intake.paused_from.is_some_and(|from| *seq < from)).count();
         let (is_waiting, passing) = (intake.paused_from.is_some_and(|from| from > 0), scheduled.len() + passing);
         scheduled.iter().for_each(|seq| self.detach(*seq));
         self.release_detached();
         // Replies to the old ids may still arrive.
-        for (index, old) in scheduled.into_iter().chain(std::mem::take(&mut intake.held)).enumerate() {
+        let scheduled = scheduled.into_iter().map(|seq| (seq, Instant::now()));
+        for (index, (old, since)) in scheduled.chain(std::mem::take(&mut intake.held)).enumerate() {
             let new = self.new_id();
             self.clients.rename(old, new);
-            intake.held.push_back(new);
+            intake.held.push_back((new, since));
             if is_waiting && index < passing {
                 intake.paused_from = Some(new + 1);
             }

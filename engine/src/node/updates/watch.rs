@@ -22,7 +22,11 @@ impl Member {
             // A member that was wrongly declared dead returns with another incarnation.
             let members = self.peers.others(|row| row.stamp.incarnation);
             let is_dead = |member: &InstanceId| *member != self.peers.own && !members.contains_key(member);
-            let lost_informant = lock(&self.informants).extract_if(.., is_dead).count() > 0;
+            let mut lost_informant = false;
+            lock(&self.informants).retain(|member| {
+                lost_informant |= is_dead(member);
+                !is_dead(member)
+            });
             let is_news = |(member, incarnation): &(&_, &_)| lost_informant || known.get(*member) != Some(*incarnation);
             let news: Vec<_> = members.iter().filter(is_news).map(|(member, _)| *member).collect();
             known = members;
