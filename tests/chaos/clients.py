@@ -7,14 +7,15 @@ import math
 import random
 import re
 import time
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from chats import ROUTE, Chats
+from faults import RECOVERY_S
 from plan import Divisors, Json
 from processes import Journal, Node
+from updates import NAMES, Updater, checkpoint_of
 
-# For this long after a fault, the cluster may have less memory than usual.
-RECOVERY_S = 12
 LONGEST_CONVERSATION = 1400
 
 Scored = list[tuple[int, float]]
@@ -32,6 +33,10 @@ class Completion:
     about: str
     # The request, if its prompt has images.
     chat: Json | None = None
+    # One of these adapters has computed all of it; None stands for the base model.
+    adapters: Sequence[str | None] = (None,)
+    # By position, the checkpoint that the response names. Other positions may come from any.
+    checkpoints: dict[int, int] = field(default_factory=dict)
 
 
 def divided(lengths: list[int], divisor: int) -> list[int]:
@@ -48,9 +53,10 @@ class Load:
         divisors: Divisors,
         journal: Journal,
         chats: Chats | None,
+        updater: Updater | None,
     ) -> None:
         """`limits`: the tokens that every instance can hold alone, and with the memory of the others."""
-        self.divisors, self.chats = divisors, chats
+        self.divisors, self.chats, self.updater = divisors, chats, updater
         self.engines, self.nodes, self.vocab, self.journal = engines, nodes, vocab, journal
         self.pool, self.reach = limits
         rng = random.Random(vocab)
@@ -97,6 +103,8 @@ class Load:
         if self.chats and rng.random() < 0.4 and (chat := self.chats.continued(rng, longest - self.chats.reserve)):
             # The oracle checks these by repeating them.
             body |= {"messages": chat[0], "prompt": chat[1], "temperature": 0, "echo": False, "logprobs": True}
+        if self.updater:
+            body |= {"model": rng.choice([None, *NAMES]), "return_weight_versions": True}
         return body
 
     def run_client(self, number: int, rng: random.Random, end: float) -> None:
@@ -106,17 +114,28 @@ class Load:
             sent = time.monotonic()
             node = rng.choice([it for it in self.engines if it.hurt_until < sent or rng.random() < 0.1] or self.engines)
             self.open[number] = sent
-            choices, error = complete(node, body, cancel_at)
+            versions: dict[int, list[Json]] = {}
+            choices, error = complete(node, body, cancel_at, versions)
             del self.open[number]
-            self.record(node, body, sent, choices, error)
+            self.record(node, body, sent, choices, versions, error)
             if error is None and "messages" not in body:
                 self.histories.append(body["prompt"] * (not body["echo"]) + [token for token, _ in rng.choice(choices)])
             elif error not in (None, "canceled"):
                 time.sleep(0.3)
 
-    def record(self, node: Node, body: Json, sent: float, choices: list[Scored], error: str | None) -> None:
-        prompt = body["prompt"]
+    def record(
+        self,
+        node: Node,
+        body: Json,
+        sent: float,
+        choices: list[Scored],
+        versions: dict[int, list[Json]],
+        error: str | None,
+    ) -> None:
+        prompt, model = body["prompt"], body.get("model")
+        adapters, is_loaded = self.updater.candidates(model, node, sent) if self.updater and model else ([None], True)
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
+        options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
         lengths = [len(choice) for choice in choices]
         about = (
             f"{node.name}, sent at {sent - self.journal.began:.2f} s, prompt {len(prompt)}, got {lengths}, {options}"
@@ -126,7 +145,14 @@ class Load:
         known = [] if body["echo"] else prompt
         greedy_from = len(prompt) if body["temperature"] == 0 and "logit_bias" not in body else None
         chat = body if "messages" in body else None
-        self.completions += [Completion(known, choice, greedy_from, about, chat) for choice in choices if choice]
+        for index, choice in enumerate(choices):
+            spans = [(range(it["start"], it["end"]), checkpoint_of(it["version"])) for it in versions.get(index, [])]
+            checkpoints = {len(prompt) + at: checkpoint for span, checkpoint in spans for at in span}
+            self.completions += [Completion(known, choice, greedy_from, about, chat, adapters, checkpoints)] * bool(
+                choice
+            )
+            if self.updater and error is None and len(known) + len(choice) != len(prompt) + len(checkpoints):
+                self.journal.fail(f"the versions do not cover the output: {about}")
 
         is_calm = all(other.hurt_until < sent - RECOVERY_S for other in self.nodes)
         certain = (self.reach if is_calm else self.pool) - (self.chats.reserve if self.chats and chat else 0)
@@ -138,7 +164,7 @@ class Load:
         elif error != "canceled":
             is_too_long = len(prompt) >= certain and re.search("context_length_exceeded|tokens of context", error)
             lost_ingress = node.hurt_until > sent and re.search("^closed|^503|this node ends", error)
-            if is_too_long or lost_ingress:
+            if is_too_long or lost_ingress or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:
                 self.journal.fail(f"{error}: {about}")
@@ -153,8 +179,10 @@ def scored(logprobs: Json) -> Scored:
     return [(int(token.removeprefix("token_id:")), logprob) for token, logprob in pairs]
 
 
-def complete(node: Node, body: Json, cancel_at: int | None) -> tuple[list[Scored], str | None]:
-    """Returns the tokens and logprobs of each choice, and an error unless all choices were finished."""
+def complete(
+    node: Node, body: Json, cancel_at: int | None, versions: dict[int, list[Json]]
+) -> tuple[list[Scored], str | None]:
+    """Returns the tokens and logprobs of each choice, and an error unless all choices were finished. Fills `versions`."""
     choices: list[Scored] = [[] for _ in range(body["n"])]
     finished = 0
     try:
@@ -170,6 +198,8 @@ def complete(node: Node, body: Json, cancel_at: int | None) -> tuple[list[Scored
                 for choice in event["choices"]:
                     choices[choice["index"]] += scored(choice["logprobs"] or {"content": []})
                     finished += choice["finish_reason"] is not None
+                    if "weight_versions" in choice:
+                        versions[choice["index"]] = choice["weight_versions"]
                 if cancel_at is not None and sum(map(len, choices)) >= cancel_at:
                     return choices, "canceled"
     except TimeoutError:

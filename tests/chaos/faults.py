@@ -19,6 +19,8 @@ TIMEOUTS = [
 ]
 # Longer than a lease, and than it takes to be declared dead.
 LONG_PAUSE_S = 12
+# For this long after a fault, the cluster may have less memory than usual, and its nodes may disagree on its members.
+RECOVERY_S = 12
 
 
 def inject(

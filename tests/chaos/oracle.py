@@ -1,5 +1,6 @@
 """A plain node on a CPU, in f32 and without pooling, caching or speculation, that checks every logprob."""
 
+import collections
 import json
 import math
 import random
@@ -10,8 +11,9 @@ from pathlib import Path
 
 from chats import ROUTE
 from clients import Completion, scored
-from plan import MAX_CONTEXT, Json, Plan
+from plan import LORA_OPTIONS, MAX_CONTEXT, Json, Plan
 from processes import Broken, Journal, Node
+from updates import ADAPTERS
 from weights import rewrite_weights
 
 # An indexer selects keys as a router selects experts.
@@ -24,37 +26,41 @@ Scores = list[tuple[float, float]]
 
 
 class Oracle:
-    def __init__(self, binary: str, model: Path, plan: Plan, work: Path) -> None:
-        self.binary, self.model, self.plan, self.work = binary, model, plan, work
-        self.node = self.plain_node("oracle", model)
+    def __init__(self, binary: str, checkpoints: list[Path], plan: Plan, work: Path) -> None:
+        self.binary, self.checkpoints, self.plan, self.work = binary, checkpoints, plan, work
+        self.nodes = [self.plain_node(f"oracle{index}", model) for index, model in enumerate(checkpoints)]
+        self.node = self.nodes[0]
 
     def plain_node(self, name: str, model: Path) -> Node:
         options = f"--kv-tokens {2 * MAX_CONTEXT} --speculative-tokens 0".split() + self.plan.block_options()
+        options += [*LORA_OPTIONS, "--lora-modules", *(f"{it}={self.work / it}" for it in ADAPTERS)] * self.plan.updates
         return Node(name, [self.binary, "serve", str(model), *options], self.work)
 
     def check(self, completions: list[Completion], journal: Journal) -> None:
-        """One score serves all completions that are a prefix of it."""
-        known: list[tuple[list[int], Scores]] = []
+        scorer = Scorer(self.nodes)
         for completion in sorted(completions, key=lambda it: -len(it.known) - len(it.scored)):
-            tokens = completion.known + [token for token, _ in completion.scored]
-            truth = next((scores for text, scores in known if text[: len(tokens)] == tokens), None)
-            if completion.chat:
-                truth = repeat(self.node, completion.chat, completion)
-            elif truth is None:
-                truth = score(self.node, tokens)
-                known.append((tokens, truth))
             journal.count("checked tokens", len(completion.scored))
+            truth = self.closest(scorer, completion)
             wrong = self.wrong_logprobs(completion, truth)
             if not wrong:
                 journal.largest_error = max([journal.largest_error, *errors(completion, truth).values()])
             elif any(not self.wrong_logprobs(completion, other) for other in self.scores_with_ties_broken(completion)):
                 journal.count("router ties")
             else:
-                journal.log(f"tokens of the wrong completion: {tokens}")
+                journal.log(f"tokens of the wrong completion: {tokens_of(completion)}")
                 first, worst = min(wrong), max(wrong.values())
                 journal.fail(
                     f"{len(wrong)} wrong logprobs from position {first}, by up to {worst:.4f}: {completion.about}"
                 )
+
+    def closest(self, scorer: "Scorer", completion: Completion) -> Scores:
+        """The scores by the completion's adapter that fits it best."""
+        tried = []
+        for adapter in completion.adapters:
+            tried.append(scorer.scores(completion, adapter))
+            if not self.wrong_logprobs(completion, tried[-1]):
+                break
+        return min(tried, key=lambda truth: len(self.wrong_logprobs(completion, truth)))
 
     def wrong_logprobs(self, completion: Completion, truth: Scores) -> dict[int, float]:
         """The errors above rounding, by position."""
@@ -70,19 +76,52 @@ class Oracle:
 
     def scores_with_ties_broken(self, completion: Completion) -> Iterator[Scores]:
         """For a few tokens in a million, two experts' scores are equal up to rounding, and either choice is right."""
-        copy = self.work / "tie-break"
         for change in TIE_BREAKS if self.plan.has_router_ties else []:
-            shutil.copytree(self.model, copy, dirs_exist_ok=True)
-            if not perturb_routers(copy, change):
-                return
-            node = self.plain_node("tie-break", copy)
+            copies = [self.work / f"tie-break{index}" for index in range(len(self.checkpoints))]
+            for model, copy in zip(self.checkpoints, copies, strict=True):
+                if not perturb_routers(Path(shutil.copytree(model, copy, dirs_exist_ok=True)), change):
+                    return
+            nodes = [self.plain_node(copy.name, copy) for copy in copies]
             try:
-                node.start([])
-                tokens = completion.known + [token for token, _ in completion.scored]
-                scores = repeat(node, completion.chat, completion) if completion.chat else score(node, tokens)
+                for node in nodes:
+                    node.start([])
+                scores = self.closest(Scorer(nodes), completion)
             finally:
-                node.kill()
+                for node in nodes:
+                    node.kill()
             yield scores
+
+
+class Scorer:
+    """Has one node for each checkpoint. One score serves all completions that are a prefix of it."""
+
+    def __init__(self, nodes: list[Node]) -> None:
+        self.nodes = nodes
+        self.known: dict[tuple[int, str | None], list[tuple[list[int], Scores]]] = collections.defaultdict(list)
+
+    def scores(self, completion: Completion, adapter: str | None) -> Scores:
+        if completion.chat:
+            return repeat(self.nodes[0], completion.chat | {"model": adapter}, completion)
+        tokens, named = tokens_of(completion), completion.checkpoints
+        indices = set(named.values()) if len(named) == len(completion.scored) else range(len(self.nodes))
+        by_checkpoint = {index: self.score(index, adapter, tokens) for index in indices}
+        scores = list(next(iter(by_checkpoint.values())))
+        for at, (_, logprob) in enumerate(completion.scored, len(completion.known)):
+            possible = [truth[at] for index, truth in by_checkpoint.items() if named.get(at, index) == index]
+            scores[at] = min((abs(own - logprob), (own, best)) for own, best in possible)[1] if at else scores[at]
+        return scores
+
+    def score(self, checkpoint: int, adapter: str | None, tokens: list[int]) -> Scores:
+        known = self.known[checkpoint, adapter]
+        truth = next((scores for text, scores in known if text[: len(tokens)] == tokens), None)
+        if truth is None:
+            truth = score(self.nodes[checkpoint], tokens, adapter)
+            known.append((tokens, truth))
+        return truth
+
+
+def tokens_of(completion: Completion) -> list[int]:
+    return completion.known + [token for token, _ in completion.scored]
 
 
 def errors(completion: Completion, truth: Scores) -> dict[int, float]:
@@ -97,9 +136,9 @@ def errors(completion: Completion, truth: Scores) -> dict[int, float]:
     return found
 
 
-def score(node: Node, tokens: list[int]) -> Scores:
+def score(node: Node, tokens: list[int], adapter: str | None = None) -> Scores:
     body = {"prompt": tokens, "max_tokens": 0, "echo": True, "logprobs": 1, "return_tokens_as_token_ids": True}
-    status, text = node.fetch("/v1/completions", body)
+    status, text = node.fetch("/v1/completions", body | {"model": adapter})
     if status != 200:
         raise Broken(f"the oracle did not score a text: {status} {text}")
     scores = json.loads(text)["choices"][0]["logprobs"]

@@ -24,6 +24,9 @@ FAMILIES = {
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
 FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "clear"]
+# There are fewer slots than adapters.
+LORA_RANK = "2"
+LORA_OPTIONS = ["--enable-lora", "--max-loras", "2", "--max-lora-rank", LORA_RANK, "--max-expert-lora-rank", LORA_RANK]
 MAX_CONTEXT = 8192
 DISK_BYTES = 16 << 20
 # Long enough that only a hang reaches it.
@@ -69,6 +72,8 @@ class Plan:
     clients: int
     faults: list[str]
     images: bool
+    # Adapters are loaded and replaced, and so are the weights of a model without a vision tower.
+    updates: bool
 
     @staticmethod
     def of(seed: int) -> "Plan":
@@ -98,6 +103,7 @@ class Plan:
             faults=FAULTS if rng.random() < 0.55 else [],
             # Nemotron's tensor names have no place for a tower.
             images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
+            updates=rng.random() < 0.6,
         )
 
     def environment(self) -> dict[str, str]:
@@ -127,6 +133,7 @@ class Plan:
             --kv-replicas {self.replicas} --place {self.place}""".split()
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model
+        options += ["--enable-training-api", *LORA_OPTIONS] * self.updates
         # Instances with several ranks refuse these.
         options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and not layout)
         options += ["--split-steps", "always"] * (self.split_steps and not layout)
