@@ -147,10 +147,6 @@ impl CommandLine {
         if !has("--batch-invariant") && env("VLLM_BATCH_INVARIANT").is_some_and(|value| value == "1") {
             defaults.push(Given::switch("--batch-invariant"));
         }
-        let is_for_training = env("VLLM_SERVER_DEV_MODE").is_some_and(|value| value == "1");
-        if is_for_training && own.get_name() == "serve" && !has("--enable-training-api") && !has("--no-model") {
-            defaults.push(Given::switch("--enable-training-api"));
-        }
         if is_vllm && own.get_name() == "serve" && !has("--host") && !has("--listen") {
             defaults.push(Given::new("--host", ["0.0.0.0"]));
         }
