@@ -128,5 +128,5 @@ __device__ __forceinline__ void low_rank_expand(const LowRank &p) {
 } // namespace distkv
 
 // Grid: tiles along x and parts along z. Along y: groups of SHRINK_WARPS vectors, and of 256 columns.
-DISTKV_KERNELS(low_rank_shrink, LowRank, 256)
+DISTKV_KERNELS(low_rank_shrink, LowRank, 256, 2)
 DISTKV_KERNELS(low_rank_expand, LowRank, 256)

@@ -44,7 +44,14 @@ pub(super) async fn clear(
     }
     let report = clear_all(&state).await?;
     let pending: Vec<String> = report.pending.iter().map(ToString::to_string).collect();
-    Ok(Json(json!({"success": pending.is_empty(), "cleared": report.cleared, "pending": pending})))
+    Ok(Json(json!({"cleared": report.cleared, "pending": pending})))
+}
+
+/// vLLM's form, whose `success` trainers check.
+pub(super) async fn reset(state: State<Arc<ServerState>>, caller: Extension<Caller>) -> Result<Json<Value>, ApiError> {
+    let mut reply = clear(state, caller).await?;
+    reply["success"] = (reply["pending"] == json!([])).into();
+    Ok(reply)
 }
 
 pub(super) async fn clear_all(state: &ServerState) -> Result<ClearReport, ApiError> {

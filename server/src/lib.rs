@@ -77,7 +77,7 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/cluster", get(health::cluster))
         .route("/cache/clear", post(cache::clear))
         // vLLM's name for it.
-        .route("/reset_prefix_cache", post(cache::clear))
+        .route("/reset_prefix_cache", post(cache::reset))
         .route("/v1/models", get(health::models));
     if state.model.is_some() {
         guarded

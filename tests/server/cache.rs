@@ -122,6 +122,10 @@ fn only_the_operator_may_clear_the_cache_even_on_a_node_without_a_model() {
         );
         assert_eq!(calls.load(Ordering::Relaxed), done);
         let reply: Value = serde_json::from_str(&send("POST", "operator").body).unwrap();
-        assert_eq!(reply, json!({"cleared": 2, "pending": ["00000000000000ab"]}));
+        let mut expected = json!({"cleared": 2, "pending": ["00000000000000ab"]});
+        if path == "/reset_prefix_cache" {
+            expected["success"] = false.into();
+        }
+        assert_eq!(reply, expected);
     }
 }

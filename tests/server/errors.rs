@@ -45,7 +45,7 @@ fn bad_requests_name_the_field() {
         (text("best_of", json!(2)), "best_of", "unsupported: best_of because"),
         (text("suffix", json!("end")), "suffix", "unsupported: suffix because"),
         (text("logprobs", json!(21)), "logprobs", "from 0 to 20"),
-        (text("logprobs", json!(true)), "logprobs", "an integer of at least 0, not the boolean true"),
+        (text("logprobs", json!(-1)), "logprobs", "an integer of at least 0"),
         (text("max_tokens", json!(0)), "max_tokens", "at least 1 unless `echo`"),
         (text("max_tokens", json!("9")), "max_tokens", "an integer"),
         (text("stop", json!("")), "stop", "empty string"),

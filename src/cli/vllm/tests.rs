@@ -125,7 +125,7 @@ fn the_command_line_overrides_a_config_file() {
     for (yaml, reason) in [
         ("api-keys: false", "`api-keys` is not an option"),
         ("api-key: [a, b]", "`api-key` takes one value"),
-        ("enable-lora: true", "LoRA"),
+        ("cpu-offload-gb: 4", "--host-experts"),
         ("- port", "invalid type"),
     ] {
         assert!(with(yaml, " B").unwrap_err().contains(reason), "{yaml}");

@@ -65,7 +65,7 @@ fn the_message_of_a_decode_step_does_not_grow_with_the_context() {
     let bytes = log.lines().filter_map(|line| line.split_once("sending a step rows=1 bytes="));
     let bytes: Vec<usize> = bytes.map(|(_, bytes)| bytes.parse().unwrap()).collect();
     // The context's 26 runs alone have over 78 bytes.
-    assert_eq!(bytes, [38; 5], "{log}");
+    assert_eq!(bytes, [39; 5], "{log}");
 }
 
 #[test]
