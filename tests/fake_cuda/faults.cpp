@@ -41,7 +41,7 @@ bool plant_faults(const char *name, Match match) {
         break_device();
     }
     if (is_listed("FAKE_CUDA_SLOW", name, match))
-        std::this_thread::sleep_for(200ms);
+        std::this_thread::sleep_for(1ms * setting("FAKE_CUDA_SLOW_MS", 200));
     return is_listed("FAKE_CUDA_WRONG", name, match);
 }
 

@@ -283,7 +283,9 @@ fn speed_chooses_a_kernel_unless_results_must_be_batch_invariant() {
         Machine::new(HOPPER, |folder| synth(folder, "int4", json!({"hidden_size": 128, "intermediate_size": 128})));
     let outcome = |slow: &str, options: &[&str]| {
         let mut command = machine.serve_with(&[Feature::QuantizedGemm]);
-        command.args(options).env("FAKE_CUDA_SLOW", slow);
+        // The feature's kernel is launched far less often than the fallback's, and its delay must outweigh a busy machine.
+        let delay_ms = if slow == "linear_many_packed" { "800" } else { "200" };
+        command.args(options).envs([("FAKE_CUDA_SLOW", slow), ("FAKE_CUDA_SLOW_MS", delay_ms)]);
         let server = Server::start(command);
         assert!(!server.said.contains("did not pass"), "{}", server.said);
         let status = status(&server, Feature::QuantizedGemm);
