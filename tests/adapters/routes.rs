@@ -87,7 +87,8 @@ fn speculation_matches_peft() {
 fn a_load_reaches_every_instance_and_those_that_join_later() {
     let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
     let first = case.node(None, &["--lora-modules", &format!("fixed={}", path(LLAMA, "a.gguf").display())]);
-    let second = case.node(Some(&first), &["-tp", "2"]);
+    // Like another kind of device, this option gives an instance another fingerprint.
+    let second = case.node(Some(&first), &["-tp", "2", "--batch-invariant"]);
     for (adapter, coordinator) in [("b", &first), ("c", &second)] {
         copy(adapter, dir.path());
         load(coordinator, "policy", dir.path());

@@ -504,7 +504,7 @@ impl Node {
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
-        let (updates, intake) = model.prepare_updates(config, (fingerprint, weights_hash))?.unzip();
+        let (updates, intake) = model.prepare_updates(config, weights_hash)?.unzip();
         assembly.config.profile.updates = updates.as_ref().map(|start| start.group());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };

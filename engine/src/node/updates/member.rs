@@ -40,15 +40,15 @@ pub struct Start {
 }
 
 impl Start {
-    /// `model` is the fingerprint of the model, and `weights` the hash of its weights.
+    /// `weights` is the hash of the model's weights. Unlike its fingerprint, that is the same on all kinds of devices.
     pub fn new(
         config: UpdateConfig,
         (cluster, key): ([u8; 16], [u8; KEY_BYTES]),
-        (model, weights): ([u8; 32], [u8; 32]),
+        weights: [u8; 32],
         transports: Transports,
     ) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v1");
-        hasher.update(&cluster).update(&key).update(&model);
+        hasher.update(&cluster).update(&key).update(&weights);
         hasher.update(&[config.adapters.is_some(), config.checkpoint.is_some()].map(u8::from));
         let key = *hasher.update(config.secret.as_bytes()).finalize().as_bytes();
         Self { config, key, transports, weights, store: AdapterStore::default() }

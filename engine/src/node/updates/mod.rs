@@ -1,6 +1,6 @@
 //! Changes the model of a running cluster: its adapters, its weights, and whether it is paused.
 //!
-//! Instances with the same model, options and API key form a *group*. Each member has a copy of the group's
+//! Instances with the same weights, options and API key form a *group*. Each member has a copy of the group's
 //! [state](state), and copies merge in any order. The member that receives a request is its *coordinator*. It first has
 //! every member prepare, so that a failure changes nothing, and then sends them the new state. A member that has missed
 //! something, because it was absent or the coordinator died, [catches up](watch) with its peers.
@@ -49,17 +49,17 @@ impl ModelParts {
         ))
     }
 
-    /// `hashes` are the model's fingerprint and the hash of its weights.
+    /// `hash` is the hash of the model's weights.
     pub(super) fn prepare_updates(
         &mut self,
         config: &NodeConfig,
-        hashes: ([u8; 32], [u8; 32]),
+        hash: [u8; 32],
     ) -> Result<Option<(Start, Intake)>, NodeError> {
-        let (slots, reloader) = (self.adapter_limits().map_or(0, |it| it.slots), self.reloader(config, hashes.1));
+        let (slots, reloader) = (self.adapter_limits().map_or(0, |it| it.slots), self.reloader(config, hash));
         let Some(updates) = self.updates.take() else { return Ok(None) };
         let mut transports = super::parallel::open_links(config)?;
         transports.retain(|transport| transport.is_up());
-        let start = Start::new(updates, config.credentials(), hashes, transports);
+        let start = Start::new(updates, config.credentials(), hash, transports);
         let intake = Intake::new(slots, start.store.clone(), reloader);
         Ok(Some((start, intake)))
     }
