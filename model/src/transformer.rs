@@ -141,7 +141,7 @@ impl<D: Device> Transformer<D> {
         device.load_adapter(slot, self.sites.updates(adapter))
     }
 
-    /// Replaces the weights in place by those of `source`, which must have the same shapes. The caller finishes `stream`.
+    /// Loads new weights of the same shapes from `source`, in place of the old ones. The caller finishes `stream`.
     /// After an error, no step may run until a later call has succeeded.
     pub fn reload(
         &mut self,

@@ -1,5 +1,5 @@
-//! The routes that change the cluster: adapters, pauses and new weights. Their names and bodies are those of vLLM and of
-//! the trainers that extend it.
+//! The routes that change the cluster: adapters, pauses and new weights. Their names and bodies follow vLLM and the
+//! trainers that extend it.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -50,7 +50,7 @@ const PLAIN_INITIALIZATIONS: [&str; 3] = ["gaussian", "eva", "orthogonal"];
 /// Before this release, PEFT swapped the inputs and outputs of fused experts.
 const FUSED_EXPERTS_SINCE: (u32, u32) = (0, 19);
 
-/// A number that depends on a module's name: that of the first pattern that matches, or else the default.
+/// Patterns for module names with their values, and the default. The first pattern that matches applies.
 struct ByModule(Vec<(Regex, f64)>, f64);
 
 impl ByModule {
@@ -64,8 +64,14 @@ impl ByModule {
         Ok(Self(all, fields.required(name, fields.number(name)?)?))
     }
 
-    fn get(&self, module: &str) -> f64 {
-        self.0.iter().find(|(regex, _)| regex.is_match(module).unwrap_or(false)).map_or(self.1, |(_, value)| *value)
+    /// Fails if a pattern backtracks too much.
+    fn get(&self, module: &str) -> std::result::Result<f64, String> {
+        for (regex, value) in &self.0 {
+            if regex.is_match(module).map_err(|error| format!("cannot match the pattern `{regex}`: {error}"))? {
+                return Ok(*value);
+            }
+        }
+        Ok(self.1)
     }
 }
 
@@ -158,12 +164,13 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
             module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
             (tensor, count) = (fused_key(layer, is_down), mixture.experts);
         }
-        let rank = config.rank.get(&module);
+        let value = |of: &ByModule| of.get(&module).map_err(|problem| ModelError::tensor(file, name, problem));
+        let (rank, alpha) = (value(&config.rank)?, value(&config.alpha)?);
         if a.rows as f64 != rank * count as f64 {
             let rows = a.rows;
             return invalid(format!("it has {rows} rows, which contradicts the rank {rank} in {}", PEFT_FILES[0]));
         }
-        let scale = (config.alpha.get(&module) / if config.is_rank_stabilized { rank.sqrt() } else { rank }) as f32;
+        let scale = (alpha / if config.is_rank_stabilized { rank.sqrt() } else { rank }) as f32;
         if pairs.insert(tensor, Pair { name: name.into(), a, b, scale }).is_some() {
             return invalid("another tensor updates the same matrix".into());
         }

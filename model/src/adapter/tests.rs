@@ -100,6 +100,8 @@ fn damaged_files_are_refused() {
     assert_refused(&reader, edited(&json!({}), |file| [&file[..file.len() - 2], &[0xff; 2]].concat()).path(), "finite");
     assert_refused(&reader, edited(&json!({"r": 5}), |file| file).path(), "contradicts the rank 5");
     assert_refused(&reader, edited(&json!({"rank_pattern": {"(": 4}}), |file| file).path(), "rank_pattern");
+    let exponential = json!({"alpha_pattern": {r"(.*)*(?=x)\2": 4}});
+    assert_refused(&reader, edited(&exponential, |file| file).path(), "cannot match the pattern");
     let (gguf, dir) =
         (std::fs::read(golden(&format!("adapters/{LLAMA}/a.gguf"))).unwrap(), tempfile::tempdir().unwrap());
     for len in (0..gguf.len()).step_by(97) {

@@ -150,7 +150,7 @@ impl Updates {
                     tracing::error!(%error, "cannot return to the previous weights");
                 }
             })?;
-            let count = current.count + 1;
+            let count = current.count.saturating_add(1);
             Ok(WeightsEntry { path, hash, version: version.map_or_else(|| count.to_string(), String::from), count })
         })
     }

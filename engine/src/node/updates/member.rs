@@ -269,6 +269,7 @@ impl Member {
     }
 
     fn check(&self, weights: &mut Weights, coordinator: InstanceId, path: &str) -> Result<Reply> {
+        self.takes_weights()?;
         if let Some(other) = weights.update.filter(|update| update.coordinator != coordinator) {
             let problem = format!("instance {} is updating the weights; try again when it is done", other.coordinator);
             return Err(UpdateError::Conflict(problem));
@@ -302,6 +303,7 @@ impl Member {
     /// Makes the engine use the weights of `entry`. An instance that cannot load them ends, because it must not go on
     /// serving others.
     fn adopt(&self, weights: &mut Weights, entry: &WeightsEntry) -> Result<()> {
+        self.takes_weights()?;
         let is_loaded = |weights: &Weights| weights.update.is_some_and(|update| update.loaded == Some(entry.hash));
         if !is_loaded(weights) && weights.hash != entry.hash {
             let own = self.peers.own;
@@ -324,6 +326,11 @@ impl Member {
             (weights.hash, weights.update) = (entry.hash, None);
         }
         Ok(())
+    }
+
+    /// Only a faulty member sends weights to an instance that takes none.
+    fn takes_weights(&self) -> Result<()> {
+        self.config.checkpoint.as_ref().map(drop).ok_or(UpdateError::Invalid("--enable-training-api is not set".into()))
     }
 
     fn reload(&self, task: Task) -> Result<Outcome> {

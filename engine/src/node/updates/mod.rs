@@ -73,7 +73,8 @@ fn listen(config: &NodeConfig) -> Result<(Member, ShareReads), UpdateError> {
     let share: ShareReads = Box::new(move |all: Vec<Loader>, files| {
         let rank = all.iter().find(|loader| addresses.contains(&loader.address))?.rank;
         // The other ranks read the chunks of one that cannot serve them.
-        Loaders::new(listeners, all, rank)?.share(files).ok().flatten()
+        let chunks = Loaders::new(listeners, all, rank)?.share(files);
+        chunks.inspect_err(|error| tracing::warn!(%error, "this rank reads all of the new weights itself")).ok()?
     });
     Ok((member, share))
 }
