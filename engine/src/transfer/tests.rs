@@ -62,7 +62,7 @@ fn a_long_load_is_divided_among_the_adapters_of_a_transport() {
             adapter.confirm(connection, &get);
         }
     }
-    assert_eq!(load.finish(), [true; 192]);
+    assert_eq!(load.finish_with(&mut adapters), [true; 192]);
 }
 
 #[test]
@@ -234,7 +234,7 @@ fn a_late_write_does_not_reach_a_later_transfer() {
     next.write_blocks(connection, &get);
     late.write(late_connection, &late_get, &vec![0xff; wire::CHUNK_BYTES]);
     next.confirm(connection, &get);
-    assert_eq!(load.finish(), [true; 8]);
+    assert_eq!(load.finish_with(&mut [next]), [true; 8]);
 }
 
 #[test]

@@ -214,7 +214,19 @@ impl Node {
 impl Loading {
     /// Waits for the result, checks the contents of the blocks that were found, and frees all.
     pub fn finish(self) -> Vec<bool> {
-        let found = self.done.recv_timeout(PATIENCE).unwrap();
+        self.finish_with(&mut [])
+    }
+
+    /// Like [`finish`](Self::finish), but polls `peers` while it waits: a transport sends the bytes that a full socket
+    /// did not accept only when it is polled.
+    pub fn finish_with(self, peers: &mut [Scripted]) -> Vec<bool> {
+        let mut found = None;
+        wait_for("the load", || {
+            peers.iter_mut().for_each(Scripted::poll);
+            found = self.done.try_recv().ok();
+            found.is_some()
+        });
+        let found = found.unwrap();
         assert_eq!(found.len(), self.blocks.len());
         for (&(name, block), &found) in self.blocks.iter().zip(&found) {
             if found {
