@@ -155,6 +155,11 @@ pub trait Transport: Send {
         false
     }
 
+    /// Returns false if GPU memory can be written only from GPU memory, and host memory only from host memory.
+    fn writes_between_gpu_and_host(&self) -> bool {
+        true
+    }
+
     /// Like [`register`](Self::register), for GPU memory: writes bypass host memory. Any peer with the key of an
     /// [`Access::RemoteWrite`] region may write all of it; guards are not consulted. Fails if this transport or its
     /// NICs cannot access the memory.

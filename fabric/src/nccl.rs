@@ -78,6 +78,10 @@ impl Transport for NcclTransport {
         true
     }
 
+    fn writes_between_gpu_and_host(&self) -> bool {
+        false
+    }
+
     fn register_gpu(&mut self, memory: &Arc<dyn GpuRange>, access: Access) -> Result<RegionId> {
         self.transfers.use_gpu(&**memory)?;
         Ok(RegionId(self.transfers.regions.register_gpu(memory, access)?.0 | GPU))

@@ -12,10 +12,13 @@ use super::{AMPERE, HOPPER, check, check_hopper_kernels, check_with, complete, d
 use crate::common::server::Server;
 use crate::ingress::cluster::{name, until};
 
-/// `distkv serve` with ranks that share the software GPU.
+/// `distkv serve` with ranks that share the software GPU, unless `layout` names a device.
 fn serve(layout: &str) -> Command {
     let mut command = distkv();
-    command.args(["serve", "--device", "cuda", "--experimental-gpu-kernels"]).args(layout.split(' '));
+    command.arg("serve").args(layout.split(' '));
+    if !layout.contains("--device") {
+        command.args(["--device", "cuda", "--experimental-gpu-kernels"]);
+    }
     // Steps are slow here.
     command
         .env("LD_LIBRARY_PATH", libraries(AMPERE))
@@ -173,6 +176,25 @@ fn instances_lend_to_each_other_over_the_nccl_fabric() {
     let model = model_with(folder.path(), 2, 64);
     let creditor = node(&model, &name, None, "-tp 2 --kv-tokens 512 --fabric nccl");
     checker(&model)(&node(&model, &name, Some(&creditor), "-tp 2 --kv-tokens 64 --fabric nccl"));
+}
+
+#[test]
+fn kv_moves_from_host_memory_to_a_gpu_over_the_nccl_fabric() {
+    let (folder, name) = (tempfile::tempdir().unwrap(), name());
+    let model = model_with(folder.path(), 2, 64);
+    let creditor = node(&model, &name, None, "--kv-tokens 512 --fabric nccl");
+    let debtor = node(&model, &name, Some(&creditor), "--device cpu --kv-tokens 64 --fabric nccl");
+    checker(&model)(&debtor);
+    assert_eq!(cluster(&debtor)["recovery"]["recoveries"], 0);
+}
+
+#[test]
+fn kv_moves_from_a_gpu_to_host_memory_over_the_nccl_fabric() {
+    let folder = tempfile::tempdir().unwrap();
+    let model = model_with(folder.path(), 2, 64);
+    let server = node(&model, &name(), None, "--kv-tokens 64 --host-kv-memory 1MiB --fabric nccl");
+    checker(&model)(&server);
+    assert_eq!(cluster(&server)["recovery"]["recoveries"], 0);
 }
 
 #[test]

@@ -90,12 +90,16 @@ impl Creditor {
         let inbox_region = self.register(inbox.memory(), Access::RemoteWrite, &mut regions)?;
         let outbox_region = self.register(outbox.memory(), Access::LocalOnly, &mut regions)?;
 
-        // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring.
+        // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring. If the transport
+        // writes to a GPU only from a GPU, the ring is in the same kind of memory as the rows.
         let layer_bytes = pool.shape().layer_bytes();
         let slots = pool.on_host().map_or((RING_BYTES / layer_bytes).clamp(MIN_RING_SLOTS, MAX_RING_SLOTS), |_| 0);
         let (bytes, log) = (slots * layer_bytes, |fallback: Fallback| fallback.log());
         let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
-        let mut gpudirect = GpuDirect::new(&mut *self.transport, allocator.as_ref().filter(|_| slots > 0), layout, log);
+        let has_gpu_rows = hello.device_key.is_some() && self.kernel.supports_in_place(geometry.dtype);
+        let is_ring_on_gpu = slots > 0 && (has_gpu_rows || self.transport.writes_between_gpu_and_host());
+        let mut gpudirect =
+            GpuDirect::new(&mut *self.transport, allocator.as_ref().filter(|_| is_ring_on_gpu), layout, log);
         let (ring, pool_key) = if let Some(GpuDirect { buffer, region, .. }) = &gpudirect {
             regions.push(*region);
             (Some(Ring { bytes, host: None, device: Some(buffer.address(0)) }), self.transport.remote_key(*region)?)
@@ -122,7 +126,7 @@ impl Creditor {
                 regions.extend(device_region);
                 direct = Some(DirectPath { words, debtor_key, size, joins });
             }
-            (Some(debtor_key), None, Some(gpudirect)) if self.kernel.supports_in_place(geometry.dtype) => {
+            (Some(debtor_key), None, Some(gpudirect)) if has_gpu_rows => {
                 gpudirect.connect(debtor_key, 0);
                 device_region = Some(gpudirect.region);
             }

@@ -200,7 +200,10 @@ impl Debtor {
             (PeerMapping::NotStarted, None, Some(transport.register(port.words.memory(), Access::RemoteWrite)?))
         } else {
             let layout = GpuDirectLayout { geometry, incoming_kv: 0 };
-            let gpudirect = GpuDirect::new(transport, self.config.inboxes.as_ref(), layout, report);
+            // The creditor may put its staging ring next to the rows, so this debtor's KV must be able to reach a GPU.
+            let reaches_gpu = self.writes.regions[index].1.is_some() || transport.writes_between_gpu_and_host();
+            let inboxes = self.config.inboxes.as_ref().filter(|_| reaches_gpu);
+            let gpudirect = GpuDirect::new(transport, inboxes, layout, report);
             let region = gpudirect.as_ref().map(|gpudirect| gpudirect.region);
             (PeerMapping::Unavailable, gpudirect, region)
         };

@@ -99,19 +99,18 @@ impl Debtor {
     /// Writes one layer of `moves`. A marked layer is complete already; for any other, the copies wait for all the work
     /// that the GPU has been given.
     pub(super) fn write_layer(&mut self, moves: &[BlockMove], layer: usize) {
-        let gpudirect = |lane: &Lane<Link>| self.writes.regions[lane.link.transport].1;
         // A NIC does not wait for the GPU's kernels, as the GPU's own copies do.
         if self.writes.marked.is_none()
-            && self.lanes.lanes().any(|(_, lane)| gpudirect(lane).is_some())
+            && self.lanes.lanes().any(|(_, lane)| self.gpudirect_region(lane).is_some())
             && let Err(error) = self.pool.settle()
         {
             return self.lose_creditors_of(moves, &LaneError::io(error));
         }
         let mut through_host = Vec::new();
         for moved in moves {
-            let Some(Lane { link, .. }) = self.lanes.lane(moved.creditor) else { continue };
+            let Some(lane) = self.lanes.lane(moved.creditor) else { continue };
             let offset = self.pool.offset(layer, moved.local);
-            match (link.mapped_ring, self.writes.regions[link.transport].1) {
+            match (lane.link.mapped_ring, self.gpudirect_region(lane)) {
                 (Some(ring), _) => self.copy_block(moved, layer, (offset, ring)),
                 (None, Some(pool)) => self.write_block(moved, layer, (pool, offset as u64)),
                 (None, None) => through_host.push(*moved),
@@ -119,6 +118,14 @@ impl Debtor {
         }
         self.write_through_host(&through_host, layer);
         self.announce();
+    }
+
+    /// The pool's region, if the lane's transport can write from it to the creditor. A transport that writes from a GPU
+    /// only to a GPU needs a creditor that has exported GPU memory.
+    fn gpudirect_region(&self, lane: &Lane<Link>) -> Option<RegionId> {
+        let transport = lane.link.transport;
+        let is_reachable = lane.exports.device.is_some() || self.transports[transport].writes_between_gpu_and_host();
+        self.writes.regions[transport].1.filter(|_| is_reachable)
     }
 
     /// Queues the copy of one layer of a block, at `offset` of the pool, into the mapped staging `ring`.
