@@ -95,7 +95,7 @@ pub struct World {
     asked: Vec<Action>,
     fetching: Vec<Fetch>,
     /// Probability of a migration plan per step.
-    planned: f64,
+    pub planned: f64,
     slow: bool,
     /// Steps overlap: the next is scheduled before the last one's tokens are known.
     ahead: bool,

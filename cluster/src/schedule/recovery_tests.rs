@@ -127,6 +127,22 @@ fn with_two_replicas_a_lost_creditor_costs_nothing() {
 }
 
 #[test]
+fn migrating_blocks_keep_their_replicas() {
+    for seed in 0..30 {
+        let mut world = World::new(seed, 40, &[200, 200, 200], 2);
+        world.add(1, World::prompt(1, 1000), 200);
+        world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 1000));
+        world.planned = 0.2;
+        for step in 0..150 {
+            world.step(0.0);
+            assert_eq!(world.scheduler.stats().unreplicated, 0, "seed {seed}, step {step}");
+        }
+        let (sent, fetched) = world.scheduler.stats().planned_moves;
+        assert!(sent > 0 && fetched > 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn without_a_second_creditor_blocks_stay_unreplicated() {
     let mut world = World::new(1, 40, &[60], 2);
     world.add(1, World::prompt(1, 1000), 10);
