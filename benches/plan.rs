@@ -49,6 +49,7 @@ fn main() {
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,
+            updates: None,
             instance: InstanceId(i),
             stamp: Stamp { incarnation: 0, version: 1 },
             profile,

@@ -107,7 +107,7 @@ fn decode(files: &ModelFiles, dir: &Path, tokens: &[u32]) -> [f64; 2] {
     while let Some(output) = stream.blocking_next() {
         match output {
             Output::Token { .. } => times.push(Instant::now()),
-            Output::Failed { message } => panic!("{message}"),
+            Output::Failed(error) => panic!("{error}"),
             _ => {}
         }
     }

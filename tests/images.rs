@@ -1,7 +1,7 @@
 //! Images through the HTTP API and the command line, with real processes.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use base64::Engine;
@@ -195,6 +195,52 @@ fn png_claiming(width: u32, height: u32) -> Vec<u8> {
     let checksum = crc32fast::hash(&file[12..29]);
     file[29..33].copy_from_slice(&checksum.to_be_bytes());
     file
+}
+
+/// A black PNG file without compression.
+fn large_png(side: u32) -> Vec<u8> {
+    let mut pixels = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::none());
+    pixels.write_all(&vec![0; (side * (1 + 3 * side)) as usize]).unwrap();
+    let header = [&side.to_be_bytes()[..], &side.to_be_bytes(), &[8, 2, 0, 0, 0]].concat();
+    let chunk = |(kind, data): (&[u8], Vec<u8>)| {
+        let tagged = [kind, &data].concat();
+        [&(data.len() as u32).to_be_bytes()[..], &tagged, &crc32fast::hash(&tagged).to_be_bytes()].concat()
+    };
+    let chunks = [(&b"IHDR"[..], header), (b"IDAT", pixels.finish().unwrap()), (b"IEND", Vec::new())].map(chunk);
+    [&b"\x89PNG\r\n\x1a\n"[..], &chunks.concat()].concat()
+}
+
+#[test]
+fn floods_of_large_images_and_stalled_uploads_fit_into_2_gib() {
+    let (model, dir, upload) = (VisionModel::write("qwen3-vl"), tempfile::tempdir().unwrap(), vec![b' '; 60 << 20]);
+    std::fs::write(dir.path().join("large.png"), large_png(3200)).unwrap();
+    let mut limited = Command::new("prlimit");
+    limited.args(["--core=0", &format!("--data={}", 2u64 << 30), env!("CARGO_BIN_EXE_distkv")]);
+    let (files, media) = (model.dir.path().to_str().unwrap(), dir.path().to_str().unwrap());
+    let options = [files, "--kv-tokens", "2048", "--allowed-local-media-path", media, "--max-waiting", "2"];
+    let node = Node::serve_with(limited, &name(), None, &options);
+    let part = at(&format!("file://{media}/large.png"));
+    let (images, (stalled, all_stalled)) = (chat([user([part.clone(), part])], 1), std::sync::mpsc::channel());
+    let stall = || {
+        let (mut socket, mut response) = (TcpStream::connect(&node.http).unwrap(), [0; 12]);
+        write!(socket, "POST {CHAT} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", upload.len() + 1).unwrap();
+        socket.write_all(&upload).unwrap();
+        stalled.send(()).unwrap();
+        socket.read_exact(&mut response).unwrap();
+        String::from_utf8_lossy(&response[9..]).parse::<u16>().unwrap()
+    };
+    std::thread::scope(|scope| {
+        let requests: Vec<_> = (0..640).map(|_| scope.spawn(|| node.post_to(CHAT, &images).0)).collect();
+        let uploads: Vec<_> = (0..120).map(|_| scope.spawn(stall)).collect();
+        let requests: Vec<_> = requests.into_iter().map(|it| it.join().unwrap()).collect();
+        assert!(requests.contains(&200) && requests.iter().all(|status| [200, 429].contains(status)), "{requests:?}");
+        all_stalled.iter().take(120).count();
+        ok(&node, CHAT, &chat([user([image("circle")])], 1));
+        let uploads: Vec<_> = uploads.into_iter().map(|it| it.join().unwrap()).collect();
+        assert!(uploads.iter().all(|status| [408, 429].contains(status)), "{uploads:?}");
+    });
+    ok(&node, CHAT, &images);
+    assert!(refusal(&node, at(&data_url(&png_claiming(10_000, 10_000)))).contains("this node has memory to decode"));
 }
 
 #[test]

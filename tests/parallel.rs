@@ -50,7 +50,7 @@ pub fn assert_close(found: &[f64], expected: &[f64], what: &str) {
     assert!(found.len() == expected.len() && worst <= ROUNDING, "{what}: a difference of {worst}");
 }
 
-fn pids(node: &Node) -> Vec<Pid> {
+pub fn pids(node: &Node) -> Vec<Pid> {
     let pid = |rank: &Value| Pid::from_raw(rank["pid"].as_i64().unwrap() as i32).unwrap();
     node.cluster()["ranks"].as_array().unwrap().iter().map(pid).collect()
 }

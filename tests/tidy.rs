@@ -135,31 +135,65 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("support", &[]),
     ("workload", &["kv"]),
     ("planted", &[]),
+    ("failure", &[]),
+    ("progress", &[]),
+    ("watchdog", &["progress"]),
     ("market", &["kv"]),
     ("lendable", &["kv", "market"]),
     ("control", &["codec", "kv", "lendable", "market", "planted"]),
-    ("schedule", &["codec", "kv", "workload", "planted", "lendable", "market"]),
+    ("schedule", &["codec", "kv", "workload", "planted", "failure", "lendable", "market"]),
     ("lane", &["codec", "kv", "planted", "control", "schedule", "transfer"]),
     ("prefix", &["kv", "planted", "control", "schedule"]),
-    ("sim", &["kv", "workload", "planted", "control", "schedule", "lane", "prefix", "transfer"]),
+    ("sim", &["kv", "workload", "planted", "failure", "control", "schedule", "lane", "prefix", "transfer", "updates"]),
     // The state machine in `cluster`, and its driver in `engine`.
     ("transfer", &["codec", "kv", "planted", "control", "schedule", "prefix", "device", "event"]),
     ("event", &[]),
-    ("device", &["e4m3", "kv"]),
-    ("attention", &["codec", "kv", "control", "schedule", "lane", "device", "event", "model"]),
-    ("model", &["support", "e4m3", "kv", "device"]),
-    ("updates", &["kv", "model"]),
+    ("device", &["e4m3", "kv", "progress"]),
+    ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
+    ("model", &["support", "e4m3", "kv", "progress", "device"]),
+    // Also a state machine in `cluster`. The part in `engine` reads the files.
+    ("updates", &["codec", "kv", "planted", "device", "model", "watchdog"]),
     ("qualify", &["support", "kv", "device", "model", "parallel"]),
-    ("parallel", &["codec", "kv", "control", "schedule", "lane", "device", "attention", "model", "updates"]),
+    (
+        "parallel",
+        &[
+            "codec",
+            "kv",
+            "control",
+            "schedule",
+            "lane",
+            "device",
+            "attention",
+            "model",
+            "progress",
+            "watchdog",
+            "updates",
+        ],
+    ),
     (
         "engine",
-        &["kv", "control", "schedule", "lane", "device", "attention", "model", "parallel", "transfer", "updates"],
+        &[
+            "kv",
+            "control",
+            "schedule",
+            "lane",
+            "device",
+            "attention",
+            "model",
+            "parallel",
+            "transfer",
+            "updates",
+            "failure",
+            "progress",
+            "watchdog",
+        ],
     ),
     (
         "node",
         &[
             "codec",
             "updates",
+            "watchdog",
             "kv",
             "control",
             "prefix",
@@ -175,8 +209,24 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("ingress", &["codec", "kv", "control", "prefix", "model", "updates", "engine", "node"]),
-    ("server", &["kv", "control", "schedule", "device", "attention", "model", "updates", "engine", "node", "ingress"]),
+    ("ingress", &["codec", "kv", "failure", "control", "prefix", "model", "updates", "engine", "node"]),
+    (
+        "server",
+        &[
+            "kv",
+            "failure",
+            "watchdog",
+            "control",
+            "schedule",
+            "device",
+            "attention",
+            "model",
+            "updates",
+            "engine",
+            "node",
+            "ingress",
+        ],
+    ),
     ("self_test", &["e4m3", "kv", "schedule", "device", "attention", "model", "qualify", "engine", "node"]),
     ("command", &["support", "kv", "workload", "schedule", "device", "model", "qualify", "engine", "node"]),
     (
@@ -186,6 +236,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "e4m3",
             "kv",
             "workload",
+            "failure",
+            "progress",
             "control",
             "transfer",
             "schedule",
@@ -478,10 +530,17 @@ fn the_control_plane_and_its_simulation_are_pure() {
     let mut violations = Vec::new();
     // Tests of these modules are exempt: they may read the environment.
     let pure = |path: &str| {
-        let folders = ["cluster/src/control/", "cluster/src/lane/", "cluster/src/transfer/", "sim/", "workload/"];
+        let folders = [
+            "cluster/src/control/",
+            "cluster/src/lane/",
+            "cluster/src/transfer/",
+            "cluster/src/updates/",
+            "sim/",
+            "workload/",
+        ];
         folders.iter().any(|folder| path.starts_with(folder))
     };
-    for file in tree().iter().filter(|f| pure(&f.path) && !f.path.contains("/tests/")) {
+    for file in tree().iter().filter(|f| pure(&f.path) && !f.path.contains("tests/")) {
         for (word, meaning) in IMPURE {
             if contains_word(&file.code, word) {
                 violations.push(format!("{}: {word} ({meaning})", file.path));

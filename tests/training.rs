@@ -1,12 +1,13 @@
 //! What trainers call, in clusters of real processes: pauses, new weights, and logprobs after temperature.
 
+mod faults;
+
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use distkv_compute::device::tensor::DType;
 use distkv_model::synth::{synth_to, write_tokenizer};
-use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -19,8 +20,6 @@ const GENERATE: &str = "/inference/v1/generate";
 /// More tokens than any test waits for.
 const ENDLESS: usize = 60_000;
 const WEIGHTS: &str = "model.safetensors";
-/// A test may stop a node for as long as it needs.
-const PATIENT: &[&str] = &["--lost-after-ms", "60000", "--suspicion-ms", "60000"];
 
 /// Checkpoints of one model, and the name of a cluster.
 struct Case(TempDir, String);
@@ -226,59 +225,6 @@ fn new_weights_take_the_memory_of_the_old_ones() {
     let (before, size) = (peak(), weights.metadata().unwrap().len());
     assert_eq!(update(&node, &dir).0, 200);
     assert!(peak() - before < size / 2, "{} more bytes for weights of {size}", peak() - before);
-}
-
-/// Waits until `node` has opened the weights in `dir`.
-fn await_check(node: &Node, dir: &Path) {
-    let files = || std::fs::read_dir(format!("/proc/{}/fd", node.pid().as_raw_pid())).unwrap().flatten();
-    until("the check", || files().any(|file| file.path().read_link().is_ok_and(|it| it == dir.join(WEIGHTS))));
-}
-
-#[test]
-fn a_load_that_fails_on_one_instance_is_undone_on_all() {
-    let case = Case::new();
-    let (first, dir, old) = (case.node(None, PATIENT), case.checkpoint(1), case.reference(0));
-    let second = case.node(Some(&first), PATIENT);
-    second.signal(Signal::STOP);
-    std::thread::scope(|scope| {
-        let updating = scope.spawn(|| update(&first, &dir));
-        await_check(&first, &dir);
-        assert_error(update(&first, &dir), 409, "being updated");
-        // The second instance finds a whole file, while the one that the first has opened loses its end.
-        let (weights, copy) = (dir.join(WEIGHTS), dir.join("copy"));
-        let opened = std::fs::File::options().write(true).open(&weights).unwrap();
-        std::fs::copy(&weights, &copy).unwrap();
-        std::fs::rename(copy, weights).unwrap();
-        opened.set_len(opened.metadata().unwrap().len() / 2).unwrap();
-        second.signal(Signal::CONT);
-        assert_error(updating.join().unwrap(), 500, WEIGHTS);
-    });
-    assert_same(&first, &old, "default");
-    assert_same(&second, &old, "default");
-    assert_eq!(update(&first, &dir).0, 200);
-    assert_same(&second, &case.reference(1), "1");
-}
-
-#[test]
-fn an_update_whose_coordinator_dies_is_abandoned() {
-    let case = Case::new();
-    let (survivor, dir) = (case.node(None, &[]), case.checkpoint(1));
-    let (coordinator, slow) = (case.node(Some(&survivor), PATIENT), case.node(Some(&survivor), &[]));
-    until("all members", || get(&coordinator, "/get_world_size")["world_size"] == 3);
-    slow.signal(Signal::STOP);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            ureq::post(format!("http://{}/update_weights", coordinator.http))
-                .send_json(json!({"weight_dir": dir}))
-                .is_ok()
-        });
-        await_check(&survivor, &dir);
-        coordinator.signal(Signal::KILL);
-    });
-    slow.signal(Signal::KILL);
-    until("the update to be abandoned", || survivor.log().contains("was abandoned"));
-    assert_same(&survivor, &case.reference(0), "default");
-    assert_eq!(update(&survivor, &dir).0, 200);
 }
 
 #[test]

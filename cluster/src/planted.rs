@@ -41,6 +41,12 @@ pub enum Bug {
     EarlySlotReuse,
     /// A node serves a block without checking afterwards that it was not evicted while it was read.
     UnvalidatedSource,
+    /// Instances never compare their desired states, so one that has missed an update never gets it.
+    NoComparison,
+    /// A change is published although a newer one has overtaken it.
+    LateProposal,
+    /// An update waits for ever for a member that gossips but does not reply.
+    NoPatience,
 }
 
 thread_local! {

@@ -6,3 +6,4 @@
 
 pub mod device;
 pub mod e4m3;
+pub mod progress;

@@ -11,3 +11,4 @@ pub mod qualify;
 pub mod self_test;
 pub mod transfer;
 pub mod updates;
+pub mod watchdog;

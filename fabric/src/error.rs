@@ -50,6 +50,12 @@ pub enum Error {
     /// The peer violated the protocol; this side closed the connection.
     #[error("protocol violation by the peer: {0}")]
     Protocol(String),
+    /// A [deadline](crate::call) has passed; this side closed the connection.
+    #[error("the peer has been silent for {0:.1?}")]
+    Silent(std::time::Duration),
+    /// The peer began a longer [message](crate::call) than this side takes; this side closed the connection.
+    #[error("the peer sent a message of {bytes} bytes; the limit is {limit}")]
+    Oversized { bytes: usize, limit: usize },
     /// A GPU operation for a transfer failed.
     #[error("GPU copy failed: {0}")]
     Device(String),

@@ -11,6 +11,7 @@
 //! Every transport passes the same test suite, `tests/suite.rs`.
 
 pub mod adapters;
+pub mod call;
 mod connections;
 mod error;
 mod fields;

@@ -2,9 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-/// The start of the message of a [`ModelError::Image`].
-pub const IMAGE_ERROR: &str = "could not process image";
-
 /// A model could not be read or used. Errors about a file name the file and, where known, the field or tensor.
 #[derive(Debug, thiserror::Error)]
 pub enum ModelError {
@@ -35,7 +32,7 @@ pub enum ModelError {
     #[error("the text has {bytes} bytes in a row without a word boundary; the limit is {limit}")]
     UnbrokenText { bytes: usize, limit: usize },
     /// An image of a prompt is damaged, too large or of an unsupported format.
-    #[error("{IMAGE_ERROR}: {0}")]
+    #[error("could not process image: {0}")]
     Image(String),
     /// The chat template is missing or failed to render.
     #[error("chat template: {0}")]

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::conversation::Conversation;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
-use super::fields::{Fields, RawBody};
+use super::fields::Fields;
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
@@ -22,6 +22,7 @@ use super::state::{Model, ServerState, TextModel};
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
+use super::upload::Upload;
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
 
@@ -41,7 +42,7 @@ pub(super) struct ChatRequest {
 pub(super) async fn chat_completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
@@ -100,8 +101,8 @@ async fn generate(
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let fields = &request.fields;
-    let model = &*state.model(fields.string("model")?)?;
-    let admitted = state.admit()?;
+    let model = &*state.model(fields.string("model")?).await?;
+    let mut admitted = state.admit()?;
     let mut options = Options::read(fields, caller, model)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
@@ -115,10 +116,13 @@ async fn generate(
     }
     options.sampling.logprobs = logprobs(fields)?;
     validate_sampling(&options.sampling)?;
-    let conversation = Conversation::translated(fields, &request.tools, request.images)?;
+    let mut conversation = Conversation::translated(fields, &request.tools, request.images)?;
+    admitted.reservation = fields.reservation();
     drop(request.fields);
+    let image_bytes = conversation.load_images(&*model.text).await?;
     let text = model.text.clone();
     let (options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
+    admitted.reservation.iter().for_each(|reservation| reservation.shrink(image_bytes));
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let mut formatter = formatter(model, &options, &parser_config);
     match formatter.details() {

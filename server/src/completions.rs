@@ -10,7 +10,7 @@ use distkv_model::tokenizer::Purpose;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
-use super::fields::{Fields, RawBody, token_ids, type_error};
+use super::fields::{Fields, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
@@ -21,6 +21,7 @@ use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
+use super::upload::Upload;
 
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
@@ -61,11 +62,11 @@ impl Prompt {
 pub(super) async fn completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let admitted = state.admit()?;
     let mut options = Options::read(&fields, caller, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {

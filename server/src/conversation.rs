@@ -7,13 +7,16 @@ pub(super) mod images;
 mod message;
 mod probe;
 
+use std::sync::Arc;
+
 use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::tokenizer::Purpose;
-use distkv_model::vision::PromptImage;
+use distkv_model::vision::{ImageFile, PromptImage};
 use serde_json::{Map, Value};
 
+use super::budget::Reservation;
 use super::error::ApiError;
-use super::fields::{Fields, Reservation};
+use super::fields::Fields;
 use super::parser::{ParserConfig, ToolCallFormat, control_token, has_channels};
 use super::request::Options;
 use super::state::TextModel;
@@ -26,12 +29,14 @@ use probe::Probe;
 pub(super) struct Conversation {
     chat: Chat,
     images: Attachments,
+    /// The images, once they have been [loaded](Self::load_images).
+    files: Vec<Option<ImageFile>>,
     tools: Tools,
     /// Overrides the model's chat template.
     template: Option<String>,
     /// Add the tokenizer's BOS and EOS tokens to the prompt.
     add_special: bool,
-    _reservation: Reservation,
+    reservation: Option<Arc<Reservation>>,
 }
 
 impl Conversation {
@@ -72,12 +77,20 @@ impl Conversation {
         Ok(Self {
             chat,
             images,
+            files: Vec::new(),
             tools,
             template: fields.string("chat_template")?.map(str::to_owned),
             // Off by default, because the template emits BOS itself.
             add_special: fields.bool("add_special_tokens")?.unwrap_or(false),
-            _reservation: fields.reservation(),
+            reservation: fields.reservation(),
         })
+    }
+
+    /// Must precede the rendering. Returns the bytes of the files.
+    pub(super) async fn load_images(&mut self, text: &dyn TextModel) -> Result<usize, ApiError> {
+        let Some((input, reservation)) = text.images().zip(self.reservation.as_ref()) else { return Ok(0) };
+        self.files = std::mem::take(&mut self.images).load(input, reservation).await?;
+        Ok(self.files.iter().flatten().map(|file| file.bytes().len()).sum())
     }
 
     /// Does the slow part of request setup: renders and tokenizes the prompt, configures the output parser and compiles
@@ -126,12 +139,9 @@ impl Conversation {
         let (template, format) = (self.template.as_deref(), ToolCallFormat::detect(self.template_source(text)));
         let probe = Probe::new(text, template, &self.chat);
         fit::fit(&mut self.chat, &probe, format);
-        let rendered = match text.images().filter(|_| !self.images.is_empty()) {
-            None => text.prompt(&self.chat, template, self.add_special, purpose).map(|prompt| (prompt, Vec::new())),
-            Some(input) => {
-                let files = std::mem::take(&mut self.images).load(input)?;
-                text.prompt_with_images(&self.chat, &files, template, self.add_special, purpose)
-            }
+        let rendered = match self.files.is_empty() {
+            true => text.prompt(&self.chat, template, self.add_special, purpose).map(|prompt| (prompt, Vec::new())),
+            false => text.prompt_with_images(&self.chat, &self.files, template, self.add_special, purpose),
         };
         let (prompt, images) = rendered.map_err(|error| prompt_error(&error))?;
         let ignored = |field| ApiError::unsupported(field, "this model's chat template ignores it");

@@ -17,11 +17,12 @@ use serde_json::{Value, json};
 use super::cache;
 use super::completions::{Input, read_inputs};
 use super::error::ApiError;
-use super::fields::{Fields, RawBody};
+use super::fields::Fields;
 use super::job::{add_version, blocking};
 use super::keys::Caller;
 use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
+use super::upload::Upload;
 
 /// Maximum inputs per request, as in OpenAI's API.
 const MAX_INPUTS: usize = 2048;
@@ -31,10 +32,10 @@ const BATCH_SIZE: usize = 32;
 pub(super) async fn embeddings(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let Some(config) = model.embedding.clone() else {
         return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
     };
@@ -138,7 +139,7 @@ async fn embedding(mut stream: Stream, version: &mut Option<Arc<str>>) -> Result
     loop {
         match stream.next().await {
             Some(Output::Embedding(embedding)) => return Ok(embedding),
-            Some(Output::Failed { message }) => return Err(ApiError::internal(message)),
+            Some(Output::Failed(error)) => return Err(error.into()),
             Some(Output::Version(name)) => *version = Some(name),
             Some(Output::Finished { .. }) => return Err(ApiError::not_ready("a pause has aborted the request")),
             Some(_) => {}

@@ -2,9 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use distkv_cluster::schedule::{MEMORY_UNAVAILABLE, PROMPT_TOO_LONG};
-use distkv_engine::engine::{NODE_ENDS, Rejected};
-use distkv_model::error::IMAGE_ERROR;
+use distkv_engine::engine::{Rejected, RequestError};
 use serde_json::{Value, json};
 
 use super::length::prompt_too_long;
@@ -19,15 +17,15 @@ pub struct ApiError {
     pub kind: &'static str,
     /// The request field that caused the error.
     pub param: Option<String>,
-    /// Machine-readable reason.
-    pub code: Option<&'static str>,
+    /// Machine-readable reason. It is the type if there is no more specific one.
+    pub code: &'static str,
     /// Value of the `Retry-After` header, in seconds.
     pub retry_after: Option<u32>,
 }
 
 impl ApiError {
     fn new(status: StatusCode, kind: &'static str, message: impl Into<String>) -> Self {
-        Self { status, message: message.into(), kind, param: None, code: None, retry_after: None }
+        Self { status, message: message.into(), kind, param: None, code: kind, retry_after: None }
     }
 
     /// 400: malformed request.
@@ -42,18 +40,18 @@ impl ApiError {
 
     /// 400: `field` requests an unsupported feature. `reason` must read well after "because".
     pub fn unsupported(field: &str, reason: &str) -> Self {
-        Self { code: Some("unsupported"), ..Self::field(field, format!("unsupported: {field} because {reason}")) }
+        Self { code: "unsupported", ..Self::field(field, format!("unsupported: {field} because {reason}")) }
     }
 
     /// 400: context length exceeded.
     pub fn too_long(message: impl Into<String>, field: &str) -> Self {
-        Self { code: Some("context_length_exceeded"), ..Self::field(field, message) }
+        Self { code: "context_length_exceeded", ..Self::field(field, message) }
     }
 
     /// 401: missing or invalid API key.
     pub fn unauthorized() -> Self {
         Self {
-            code: Some("invalid_api_key"),
+            code: "invalid_api_key",
             ..Self::new(
                 StatusCode::UNAUTHORIZED,
                 "invalid_request_error",
@@ -64,18 +62,18 @@ impl ApiError {
 
     /// 403: the API key is valid, but not for this route.
     pub fn forbidden(message: &str) -> Self {
-        Self { code: Some("forbidden"), ..Self::new(StatusCode::FORBIDDEN, "invalid_request_error", message) }
+        Self { code: "forbidden", ..Self::new(StatusCode::FORBIDDEN, "invalid_request_error", message) }
     }
 
     /// 404.
     pub fn not_found(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, "invalid_request_error", message)
+        Self { status: StatusCode::NOT_FOUND, code: "not_found", ..Self::invalid(message) }
     }
 
     /// 404: this node does not serve the requested model.
     pub fn unknown_model(requested: &str, served: &str) -> Self {
         Self {
-            code: Some("model_not_found"),
+            code: "model_not_found",
             param: Some("model".to_owned()),
             ..Self::not_found(format!("the model `{requested}` does not exist; this node serves `{served}`"))
         }
@@ -83,11 +81,23 @@ impl ApiError {
 
     /// 413: the body exceeds `limit` bytes.
     pub fn too_large(limit: usize) -> Self {
-        Self::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "invalid_request_error",
-            format!("the request body is larger than the limit of {limit} bytes"),
-        )
+        let message = format!("the request body is larger than the limit of {limit} bytes");
+        Self { status: StatusCode::PAYLOAD_TOO_LARGE, code: "body_too_large", ..Self::invalid(message) }
+    }
+
+    /// 408: the body has stopped arriving.
+    pub fn upload_timeout() -> Self {
+        let message = "the request body arrives too slowly; send the request again";
+        Self { status: StatusCode::REQUEST_TIMEOUT, code: "upload_timeout", ..Self::invalid(message) }
+    }
+
+    /// 429. Requests end one at a time, and one second is the shortest useful `Retry-After`.
+    pub fn overloaded(message: impl Into<String>) -> Self {
+        Self {
+            code: "overloaded",
+            retry_after: Some(1),
+            ..Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
+        }
     }
 
     /// 500.
@@ -95,22 +105,10 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "server_error", message)
     }
 
-    /// The engine failed a request that it had accepted: 400 if the KV memory turned out too small for it or an image is
-    /// damaged, 503 if a creditor that it needs does not work, else 500.
-    pub fn failed(message: String) -> Self {
-        if message.starts_with(PROMPT_TOO_LONG) {
-            return Self { param: None, ..Self::too_long(message, "") };
-        }
-        if message.starts_with(MEMORY_UNAVAILABLE) {
-            return Self::unavailable(message);
-        }
-        if message.starts_with(IMAGE_ERROR) { Self::invalid(message) } else { Self::internal(message) }
-    }
-
     /// 503: the request needs a creditor that is avoided at present.
     fn unavailable(message: String) -> Self {
         Self {
-            code: Some("memory_unavailable"),
+            code: "memory_unavailable",
             retry_after: Some(10),
             ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message)
         }
@@ -119,7 +117,7 @@ impl ApiError {
     /// 503: shutting down.
     pub fn draining() -> Self {
         Self {
-            code: Some("draining"),
+            code: "draining",
             retry_after: Some(5),
             ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", Rejected::Draining.to_string())
         }
@@ -127,24 +125,31 @@ impl ApiError {
 
     /// 503: the request was still running at the end of the drain limit.
     pub fn cut_off() -> Self {
-        Self { message: format!("the request did not finish within the drain limit; {NODE_ENDS}"), ..Self::draining() }
+        Self {
+            message: RequestError::node_ends("the request did not finish within the drain limit").to_string(),
+            ..Self::draining()
+        }
     }
 
     /// 503: not ready yet.
     pub fn not_ready(message: &str) -> Self {
-        Self { retry_after: Some(1), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
+        Self {
+            code: "not_ready",
+            retry_after: Some(1),
+            ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message)
+        }
     }
 
     /// 503: the device was lost and the node is shutting down.
     pub fn device_lost(reason: &str) -> Self {
         let message = format!("{reason}; this node is shutting down");
-        Self { code: Some("device_lost"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
+        Self { code: "device_lost", ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
-    /// 503: a request waits for something that will not happen.
+    /// 503: the engine hangs, or a request waits for something that will not happen.
     pub fn stuck(reason: &str) -> Self {
         let message = format!("{reason}; restart this node");
-        Self { code: Some("stuck"), ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
+        Self { code: "stuck", ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message) }
     }
 
     /// Translates field names in `param` and `message` into those of another API. Each `(internal, external)` pair also
@@ -184,15 +189,24 @@ impl From<Rejected> for ApiError {
                 let error = prompt_too_long("", tokens.saturating_sub(1), limit);
                 Self { param: None, message: error.message + ", or add KV memory to the cluster", ..error }
             }
-            // The queue drains one whole request at a time, and one second is the shortest useful `Retry-After`.
-            Rejected::Overloaded { .. } => Self {
-                code: Some("overloaded"),
-                retry_after: Some(1),
-                ..Self::new(StatusCode::TOO_MANY_REQUESTS, "rate_limit_error", message)
-            },
+            Rejected::Overloaded { .. } => Self::overloaded(message),
+            Rejected::Behind => Self::not_ready(&message),
             Rejected::Draining => Self::draining(),
             Rejected::Unavailable(_) => Self::unavailable(message),
             Rejected::NoVisionTower | Rejected::NoAdapter => Self::invalid(message),
+        }
+    }
+}
+
+impl From<RequestError> for ApiError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::TooLong(message) => Self { param: None, ..Self::too_long(message, "") },
+            RequestError::MemoryUnavailable(message) => Self::unavailable(message),
+            RequestError::Image(message) => Self { code: "invalid_image", ..Self::invalid(message) },
+            RequestError::Behind(message) => Self::not_ready(&message),
+            RequestError::NodeEnds(message) => Self { code: "node_ends", ..Self::internal(message) },
+            RequestError::Internal(message) => Self::internal(message),
         }
     }
 }

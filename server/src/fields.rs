@@ -2,77 +2,45 @@
 
 use std::sync::Arc;
 
-use axum::body::Bytes;
-use axum::extract::{FromRequest, Request};
-use axum::http::StatusCode;
 use serde_json::{Map, Value};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::budget::Reservation;
 use super::error::ApiError;
 use super::job::blocking;
-use super::state::ServerState;
+use super::upload::Upload;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
 const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
-/// Parsing, translating and rendering make several copies of a body. Bodies above this size therefore take turns, up to
-/// `LARGE_BODIES_BYTES` at once.
-const LARGE_BODY_BYTES: usize = 1 << 20;
-const LARGE_BODIES_BYTES: usize = 32 << 20;
-static LARGE_BODIES: Semaphore = Semaphore::const_new(LARGE_BODIES_BYTES);
-
-/// A large body's share of `LARGE_BODIES`, which returns when the last clone is dropped.
-pub(super) type Reservation = Option<Arc<SemaphorePermit<'static>>>;
-
-/// Extracts the body of a request, and fails with an error in the API's format.
-pub(super) struct RawBody(pub Bytes);
-
-impl FromRequest<Arc<ServerState>> for RawBody {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
-        Bytes::from_request(request, state).await.map(Self).map_err(|rejection| match rejection.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(state.max_body_bytes),
-            _ => ApiError::invalid(format!("cannot read the request body: {rejection}")),
-        })
-    }
-}
+/// Parsing, translating and rendering take this many times the size of a body.
+const COPIES: usize = 8;
+/// The most that is reserved for that. A larger body is mostly images, which take less.
+const MAX_RESERVED_BYTES: usize = 256 << 20;
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 ///
-/// Drop it before waiting for the engine, because other large bodies wait for its reservation.
+/// Drop it before waiting for the engine, because other requests wait for its reservation.
 pub(super) struct Fields {
     map: Map<String, Value>,
     /// The size of the body.
     bytes: usize,
-    reservation: Reservation,
-}
-
-async fn reserve(bytes: usize) -> Reservation {
-    if bytes <= LARGE_BODY_BYTES {
-        return None;
-    }
-    let permit = LARGE_BODIES.acquire_many(bytes.min(LARGE_BODIES_BYTES) as u32).await;
-    Some(Arc::new(permit.expect("the semaphore is never closed")))
+    reservation: Option<Arc<Reservation>>,
 }
 
 impl Fields {
     /// Parses a body. Large bodies are parsed on the blocking pool.
-    pub(super) async fn from_body(body: Bytes) -> Result<Self, ApiError> {
-        if body.len() <= MAX_INLINE_PARSE_BYTES {
-            return Self::parse(&body);
-        }
-        let reservation = reserve(body.len()).await;
-        blocking(move || Ok(Self { reservation, ..Self::parse(&body)? })).await
+    pub(super) async fn from_body(Upload { bytes: body, reservation }: Upload) -> Result<Self, ApiError> {
+        let mut fields = Self { map: Map::new(), bytes: 0, reservation: Some(reservation) };
+        fields.include(body.len()).await?;
+        let is_small = body.len() <= MAX_INLINE_PARSE_BYTES;
+        let parse = move || Self::parse(&body).map(|map| fields.translated(map));
+        if is_small { parse() } else { blocking(parse).await }
     }
 
     /// Counts stored data that the request refers to as part of its body.
-    pub(super) async fn include(&mut self, bytes: usize) {
-        if bytes > 0 {
-            // Requests that each waited for more while holding some would wait forever.
-            self.reservation = None;
-            self.bytes += bytes;
-            self.reservation = reserve(self.bytes).await;
-        }
+    pub(super) async fn include(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.bytes += bytes;
+        let Some(reservation) = &self.reservation else { return Ok(()) };
+        reservation.grow((COPIES * self.bytes).min(MAX_RESERVED_BYTES)).await
     }
 
     /// The translation of this request to another API.
@@ -81,14 +49,14 @@ impl Fields {
     }
 
     /// For work on a copy of the fields, which continues even if the client disconnects.
-    pub(super) fn reservation(&self) -> Reservation {
+    pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
         self.reservation.clone()
     }
 
-    fn parse(body: &[u8]) -> Result<Self, ApiError> {
+    fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
         // Some Windows programs prepend a UTF-8 byte order mark.
         match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
-            Ok(Value::Object(map)) => Ok(Self { map, bytes: body.len(), reservation: None }),
+            Ok(Value::Object(map)) => Ok(map),
             Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
             // serde_json's message ends with the line and the column.
             Err(error) => Err(ApiError::invalid(format!("the body is not valid JSON: {error}"))),
@@ -200,28 +168,4 @@ pub(super) fn token_ids(field: &str, values: &[Value], vocab: usize) -> Result<V
             None => Err(type_error(field, "an array of token ids", value)),
         })
         .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_large_body_waits_until_all_copies_of_an_earlier_one_are_dropped() {
-        let body = |bytes: usize| Bytes::from("{}".to_owned() + &" ".repeat(bytes - 2));
-        let first = Fields::from_body(body(LARGE_BODIES_BYTES + 1)).await.unwrap();
-        let translated = first.translated(Map::new());
-        drop(first);
-        let mut second = Box::pin(Fields::from_body(body(LARGE_BODY_BYTES + 1)));
-        assert!((&mut second).now_or_never().is_none());
-        Fields::from_body(body(LARGE_BODY_BYTES)).await.unwrap();
-        assert_eq!(LARGE_BODIES.available_permits(), 0);
-        drop(translated);
-        let mut second = second.await.unwrap();
-        assert_eq!(LARGE_BODIES.available_permits(), LARGE_BODIES_BYTES - LARGE_BODY_BYTES - 1);
-        second.include(LARGE_BODIES_BYTES).await;
-        assert_eq!(LARGE_BODIES.available_permits(), 0);
-    }
 }

@@ -9,7 +9,7 @@ use distkv_model::sampler::TokenLogprobs;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::fields::{Fields, RawBody, token_ids};
+use super::fields::{Fields, token_ids};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
@@ -19,6 +19,7 @@ use super::request::{Options, logprob_count, logprob_json, top_logprobs, validat
 use super::state::{ServerState, TextModel};
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
+use super::upload::Upload;
 
 const OBJECT: &str = "generate";
 /// The fields that completions have too.
@@ -27,11 +28,11 @@ const COMMON_FIELDS: [&str; 5] = ["model", "stream", "stream_options", "cache_sa
 pub(super) async fn generate(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let admitted = state.admit()?;
     if fields.get("features").is_some() {
         return Err(ApiError::unsupported("features", "images are taken only by the chat routes"));

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use distkv_engine::engine::{self, FinishReason, Output, Request};
+use distkv_engine::engine::{self, FinishReason, Output, Request, RequestError};
 use distkv_model::sampler::TokenLogprobs;
 
 use super::metrics::Metrics;
@@ -74,7 +74,7 @@ pub(super) enum Event {
         tokens: Vec<OutputToken>,
     },
     Finished(Finish),
-    Failed(String),
+    Failed(RequestError),
 }
 
 /// A running choice. Dropping it cancels the engine request.
@@ -112,6 +112,8 @@ pub(super) struct Generation<'a> {
     pub reasoning_tokens: usize,
     /// Each version of the weights so far, with the first token that it computes.
     pub versions: Vec<(Arc<str>, usize)>,
+    /// A version that has computed nothing yet.
+    next_version: Option<Arc<str>>,
 }
 
 impl<'a> Generation<'a> {
@@ -155,6 +157,7 @@ impl<'a> Generation<'a> {
             new_tokens: Vec::new(),
             reasoning_tokens: 0,
             versions: Vec::new(),
+            next_version: None,
         }
     }
 
@@ -166,12 +169,16 @@ impl<'a> Generation<'a> {
             }
             match self.stream.next().await {
                 Some(output) => self.handle_output(output),
-                None => self.fail("the engine dropped the request before it finished; try again".into()),
+                None => self.fail(RequestError::Internal(
+                    "the engine dropped the request before it finished; try again".into(),
+                )),
             }
         }
     }
 
     fn handle_output(&mut self, output: Output) {
+        let is_computed = matches!(output, Output::Token { .. } | Output::PromptLogprobs(_));
+        self.versions.extend(self.next_version.take_if(|_| is_computed).map(|version| (version, self.generated)));
         match output {
             Output::Started { cached_tokens } => {
                 self.cached_tokens = cached_tokens;
@@ -185,7 +192,7 @@ impl<'a> Generation<'a> {
                     self.queued.push_back(Event::Started { prompt_logprobs: Some(logprobs) });
                 }
             }
-            Output::Version(version) => self.versions.push((version, self.generated)),
+            Output::Version(version) => self.next_version = Some(version),
             // Only sent for embedding requests.
             Output::Embedding(_) => {}
             Output::Token { .. } if self.prompt_only => self.finish("length"),
@@ -206,7 +213,7 @@ impl<'a> Generation<'a> {
                     FinishReason::Abort => "abort",
                 });
             }
-            Output::Failed { message } => self.fail(message),
+            Output::Failed(error) => self.fail(error),
         }
     }
 
@@ -223,7 +230,7 @@ impl<'a> Generation<'a> {
         let text = match self.text.push(id) {
             Ok(None) if !self.keep_control_tokens && self.marker_tokens.contains(&id) => self.model.token_text(id),
             Ok(text) => text.unwrap_or_default(),
-            Err(error) => return self.fail(format!("cannot detokenize token {id}: {error:#}")),
+            Err(error) => return self.fail(RequestError::Internal(format!("cannot detokenize token {id}: {error:#}"))),
         };
         self.decoded += text.chars().count();
         let is_hidden = text.is_empty() && !self.keep_control_tokens && self.model.is_control(id);
@@ -281,10 +288,10 @@ impl<'a> Generation<'a> {
         self.queued.push_back(Event::Finished(Finish { reason, stop: self.stop.found().map(str::to_owned) }));
     }
 
-    fn fail(&mut self, message: String) {
-        tracing::warn!(%message, tokens = self.generated, "request failed");
+    fn fail(&mut self, error: RequestError) {
+        tracing::warn!(message = %error, tokens = self.generated, "request failed");
         self.timings.failed();
-        self.queued.push_back(Event::Failed(message));
+        self.queued.push_back(Event::Failed(error));
     }
 }
 

@@ -6,24 +6,26 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
+use distkv_cluster::updates::state::Value as Entry;
+use distkv_engine::watchdog;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::conversation::Conversation;
 use super::error::ApiError;
-use super::fields::{Fields, RawBody, token_ids};
+use super::fields::{Fields, token_ids};
 use super::job::blocking;
 use super::prometheus;
 use super::state::{ServerState, TextModel, no_model};
 use super::text::tokenize_error;
-use super::updates::UpdateApi;
+use super::upload::Upload;
 
 type Shared = State<Arc<ServerState>>;
 
 /// Liveness probe: fails only if a restart would help. A draining node ends by itself, and must not be cut short.
 pub(super) async fn health(State(state): Shared) -> Result<Json<Value>, ApiError> {
     let stats = state.stats();
-    match (&stats.lost, stats.stuck().filter(|_| !state.is_draining())) {
+    match (&stats.lost, watchdog::stalled().or_else(|| stats.stuck()).filter(|_| !state.is_draining())) {
         (Some(reason), _) => Err(ApiError::device_lost(reason)),
         (None, Some(reason)) => Err(ApiError::stuck(&reason)),
         (None, None) => Ok(Json(json!({"status": "ok"}))),
@@ -61,14 +63,7 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     let mut cluster = (state.cluster)();
     if let Value::Object(map) = &mut cluster {
         map.insert("latency".into(), state.metrics.latencies());
-        if let Some(UpdateApi { updates, .. }) = &state.updates {
-            let adapters: Vec<_> = updates.adapters().into_iter().map(|adapter| adapter.name).collect();
-            let (is_paused, version) = (updates.is_paused(), updates.weight_version());
-            map.insert(
-                "updates".into(),
-                json!({"adapters": adapters, "is_paused": is_paused, "weight_version": version}),
-            );
-        }
+        map.extend(state.updates.as_ref().map(|api| ("updates".into(), api.status())));
     }
     Json(cluster)
 }
@@ -87,10 +82,12 @@ fn model_entries(state: &ServerState) -> Vec<Value> {
         })
     };
     let names = std::iter::once(&model.name).chain(&model.aliases).map(|name| entry(name, state.started, &model.root));
-    let adapters = state.updates.iter().flat_map(|api| api.updates.adapters()).map(|adapter| {
-        let mut entry = entry(&adapter.name, adapter.loaded_at / 1000, &adapter.path);
+    let desired = state.updates.as_ref().map(|api| api.updates.snapshot().state.clone()).unwrap_or_default();
+    let adapters = desired.adapters().filter_map(|(name, adapter)| {
+        let Entry::Adapter { path, loaded_at, .. } = &adapter.value else { return None };
+        let mut entry = entry(name, *loaded_at, path);
         entry["parent"] = model.name.as_str().into();
-        entry
+        Some(entry)
     });
     names.chain(adapters).collect()
 }
@@ -106,15 +103,19 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
-pub(super) async fn tokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
+pub(super) async fn tokenize(State(state): Shared, body: Upload) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
+    let mut conversation = fields.get("messages").map(|_| Conversation::read(&fields, &*text)).transpose()?;
+    if let Some(conversation) = &mut conversation {
+        conversation.load_images(&*text).await?;
+    }
     blocking(move || {
-        let tokens = match (fields.get("messages"), fields.string("prompt")) {
-            (Some(_), _) => Conversation::read(&fields, &*text)?.prompt(&*text, purpose)?.tokens,
+        let tokens = match (conversation, fields.string("prompt")) {
+            (Some(conversation), _) => conversation.prompt(&*text, purpose)?.tokens,
             (None, prompt) => {
                 let prompt = prompt?.ok_or_else(|| ApiError::field("prompt", "`prompt` or `messages` is required"))?;
                 text.encode_for(purpose, prompt, special).map_err(|error| tokenize_error("prompt", &error))?
@@ -146,7 +147,7 @@ impl Serialize for TokenStrings<'_> {
 
 /// Tokenizer metadata for clients that tokenize locally.
 pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    let model = &*state.model(None)?;
+    let model = &*state.model(None).await?;
     let [bos, eos] = model.text.bos_eos();
     Ok(Json(json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.vocab, "model_max_length": model.max_len,
@@ -155,9 +156,9 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
 }
 
 /// `/detokenize`: maps `{tokens}` to `{prompt}`.
-pub(super) async fn detokenize(State(state): Shared, RawBody(body): RawBody) -> Result<Response, ApiError> {
+pub(super) async fn detokenize(State(state): Shared, body: Upload) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
     let tokens = token_ids("tokens", tokens, model.vocab)?;
     let prompt = model

@@ -206,7 +206,7 @@ impl Running {
                     choice.tokens.extend(tokens);
                 }
                 Event::Finished(end) => choice.end = end,
-                Event::Failed(message) => return Err(ApiError::failed(message)),
+                Event::Failed(error) => return Err(error.into()),
             }
         }
         let mut body = formatter.full_response(&collected, &usage);
@@ -263,9 +263,7 @@ impl Running {
                 Event::Text { text, tokens } => formatter.on_text(index, &text, &tokens),
                 Event::Finished(end) => formatter.on_finish(index, &end),
                 // The error event ends the stream; `on_done` is skipped.
-                Event::Failed(message) => {
-                    return send(frames, formatter.on_error(&ApiError::failed(message))).await;
-                }
+                Event::Failed(error) => return send(frames, formatter.on_error(&error.into())).await,
             };
             if !events.is_empty() {
                 send(frames, events.into_iter().map(|event| event.with_version(choices.version.as_deref()))).await?;

@@ -71,8 +71,12 @@ impl ApiKeys {
         self.are_required()
     }
 
+    pub(super) fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
     fn are_required(&self) -> bool {
-        self.key_hash.is_some() || self.file.is_some()
+        self.key_hash.is_some() || self.has_file()
     }
 
     /// `None` if a request with these headers is not authorized.
@@ -109,6 +113,7 @@ impl KeyFile {
 
     fn contains(&self, given: blake3::Hash) -> bool {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let _watched = distkv_engine::watchdog::watching("reading the API key file");
         let stamp = std::fs::metadata(&self.path).and_then(|meta| Ok((meta.modified()?, meta.len()))).ok();
         // While the file is missing, the last loaded keys stay valid.
         if stamp.is_some() && stamp != cache.0 {

@@ -9,6 +9,7 @@
 mod accept;
 mod access_log;
 mod blocks;
+mod budget;
 mod cache;
 mod chat;
 mod completions;
@@ -44,12 +45,13 @@ mod token_details;
 mod token_names;
 mod tools;
 mod updates;
+mod upload;
 mod vllm_metrics;
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
@@ -111,7 +113,6 @@ fn router(state: Arc<ServerState>) -> Router {
         .merge(peer_routes(&state))
         .fallback(unknown_path)
         .method_not_allowed_fallback(wrong_method)
-        .layer(DefaultBodyLimit::max(state.max_body_bytes))
         .layer(RequestDecompressionLayer::new())
         .layer(middleware::from_fn(messages::envelope))
         .layer(cors::layer(state.origins.clone()))
@@ -129,7 +130,6 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
     };
     guarded_routes(&state)
         .layer(middleware::map_request(as_operator))
-        .layer(DefaultBodyLimit::max(state.max_body_bytes))
         .layer(middleware::from_fn(messages::envelope))
         .layer(middleware::from_fn(access_log::log))
         .with_state(state)
@@ -137,13 +137,7 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
 
 /// Node-to-node routes.
 fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
-    match &state.runner {
-        Some(runner) => {
-            let limit = DefaultBodyLimit::max(runner.max_request_bytes());
-            Router::new().route(ingress::PATH, post(peer::run).layer(limit))
-        }
-        None => Router::new(),
-    }
+    state.runner.as_ref().map(|_| Router::new().route(ingress::PATH, post(peer::run))).unwrap_or_default()
 }
 
 /// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
@@ -157,8 +151,15 @@ fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
 type HandlerResult = Result<Response, ApiError>;
 
 async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
-    let caller = state.api_keys.caller(request.headers()).ok_or_else(ApiError::unauthorized)?;
-    request.extensions_mut().insert(caller);
+    let caller = match state.api_keys.has_file() {
+        // A file system that hangs must not take the threads that serve `/health` and signals.
+        true => {
+            let headers = request.headers().clone();
+            job::blocking(move || Ok(state.api_keys.caller(&headers))).await?
+        }
+        false => state.api_keys.caller(request.headers()),
+    };
+    request.extensions_mut().insert(caller.ok_or_else(ApiError::unauthorized)?);
     Ok(next.run(request).await)
 }
 
@@ -177,5 +178,5 @@ async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiErr
 
 async fn wrong_method(request: Request) -> ApiError {
     let message = format!("{} does not support method {}", request.uri().path(), request.method());
-    ApiError { status: StatusCode::METHOD_NOT_ALLOWED, ..ApiError::not_found(message) }
+    ApiError { status: StatusCode::METHOD_NOT_ALLOWED, code: "method_not_allowed", ..ApiError::not_found(message) }
 }

@@ -55,11 +55,12 @@ async fn unavailable(State(progress): State<Arc<LoadProgress>>, body: Body) -> R
     let total = progress.total.load(Ordering::Relaxed);
     // Tied weights may be loaded twice.
     let loaded = progress.loaded.load(Ordering::Relaxed).min(total);
-    let message = match (loaded * 100).checked_div(total) {
+    let mut message = match (loaded * 100).checked_div(total) {
         Some(percent) => format!("the model is loading: {percent}% of its weights have been read"),
         None => "the model is loading".into(),
     };
-    let error = ApiError { code: Some("loading"), ..ApiError::not_ready(&message) };
+    message.extend(distkv_engine::watchdog::stalled().map(|cause| format!("; {cause}")));
+    let error = ApiError { code: "loading", ..ApiError::not_ready(&message) };
     let mut body = error.body();
     body["status"] = json!("loading");
     body["progress"] = json!({"loaded_bytes": loaded, "total_bytes": (total > 0).then_some(total)});

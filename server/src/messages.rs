@@ -17,10 +17,11 @@ use super::access_log::REQUEST_ID;
 use super::chat::{self, require_single_choice};
 use super::conversation::Conversation;
 use super::error::ApiError;
-use super::fields::{Fields, RawBody};
+use super::fields::Fields;
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
+use super::upload::Upload;
 use response::MessagesFormatter;
 
 /// Anthropic's name for [`REQUEST_ID`].
@@ -29,7 +30,7 @@ pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("req
 pub(super) async fn messages(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let fields = Fields::from_body(body).await?;
@@ -47,15 +48,13 @@ pub(super) async fn messages(
 }
 
 /// `/v1/messages/count_tokens`: returns the prompt length in tokens.
-pub(super) async fn count_tokens(
-    State(state): State<Arc<ServerState>>,
-    RawBody(body): RawBody,
-) -> Result<Response, ApiError> {
+pub(super) async fn count_tokens(State(state): State<Arc<ServerState>>, body: Upload) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?)?;
+    let model = &*state.model(fields.string("model")?).await?;
     let request = request::translate(&fields, state.attachments())?;
     let conversation = Conversation::translated(&request.fields, &request.tools, request.images);
-    let conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
+    let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
+    conversation.load_images(&*model.text).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())

@@ -193,7 +193,7 @@ impl Options {
             None => return Ok(()),
         };
         let constraint = text.compile(&parser::grammar(parser_config, rules, text)).map_err(|error| ApiError {
-            code: Some("unsupported"),
+            code: "unsupported",
             ..ApiError::field(field, format!("cannot compile a grammar for `{field}`: {error}"))
         })?;
         self.sampling.constraint = Some(constraint);

@@ -18,10 +18,11 @@ use serde_json::{Value, json};
 
 use super::chat::{self, require_single_choice};
 use super::error::ApiError;
-use super::fields::{Fields, RawBody, type_error};
+use super::fields::{Fields, type_error};
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
+use super::upload::Upload;
 use response::ResponsesFormatter;
 use store::PendingEntry;
 pub(super) use store::ResponseStore;
@@ -36,7 +37,7 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    RawBody(body): RawBody,
+    body: Upload,
 ) -> Result<Response, ApiError> {
     let arrived = Instant::now();
     let mut fields = Fields::from_body(body).await?;
@@ -55,7 +56,7 @@ pub(super) async fn responses(
         let message = format!("prompt is too long: its stored items have more than {} bytes", state.max_body_bytes);
         return Err(ApiError::too_long(message, "input"));
     }
-    fields.include(stored_bytes).await;
+    fields.include(stored_bytes).await?;
     let images = state.attachments();
     let (request, toolbox, echoed, entry) = blocking(move || {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use distkv_engine::engine::{EngineHandle, EngineStats};
-use distkv_engine::node::ClearReport;
+use distkv_engine::node::{ClearReport, Snapshot};
 use distkv_kv::name::Salt;
 use distkv_model::adapter::Adapter;
 use distkv_model::chat::{Chat, Prompt};
@@ -16,11 +16,13 @@ use distkv_model::sampler::SamplingParams;
 use distkv_model::structured_output::Constraint;
 use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::{ImageFile, PromptImage};
+use futures_util::future::OptionFuture;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
 use tokio::sync::watch;
 
+use super::budget::{self, Budget, Reservation};
 use super::conversation::images::{Attachments, ImageInput, MAX_BODY_BYTES_WITH_IMAGES};
 use super::error::ApiError;
 use super::keys::ApiKeys;
@@ -150,6 +152,7 @@ pub struct ServerState {
     /// CORS origins allowed in addition to localhost.
     pub(super) origins: Vec<String>,
     pub(super) max_body_bytes: usize,
+    pub(super) budget: Arc<Budget>,
     pub(super) drain_limit: Duration,
     pub(super) keep_alive: Duration,
     pub(super) metrics: Arc<Metrics>,
@@ -182,6 +185,7 @@ impl ServerState {
             api_keys: ApiKeys::default(),
             origins: Vec::new(),
             max_body_bytes: if takes_images { MAX_BODY_BYTES_WITH_IMAGES } else { 32 << 20 },
+            budget: Budget::new(budget::MIN_BYTES),
             drain_limit: Duration::from_secs(300),
             keep_alive: Duration::from_secs(15),
             metrics,
@@ -266,6 +270,12 @@ impl ServerState {
         self
     }
 
+    /// Raises the memory for the bodies and images of requests above its default of 512 MiB.
+    pub fn with_request_memory(mut self, bytes: usize) -> Self {
+        self.budget = Budget::new(bytes.max(budget::MIN_BYTES));
+        self
+    }
+
     /// Sets the memory for stored responses in bytes (default 256 MiB); 0 stores none.
     pub fn with_response_store(mut self, bytes: usize) -> Self {
         self.responses = Arc::new(ResponseStore::new(bytes));
@@ -294,7 +304,7 @@ impl ServerState {
     /// The names by which requests can select the model or an adapter; the first is the one in responses.
     pub fn model_names(&self) -> Vec<String> {
         let Some(model) = &self.model else { return Vec::new() };
-        let adapters = self.updates.iter().flat_map(|api| api.updates.adapters()).map(|adapter| adapter.name);
+        let adapters = self.updates.iter().flat_map(UpdateApi::adapter_names);
         std::iter::once(&model.name).chain(&model.aliases).chain([&model.root]).cloned().chain(adapters).collect()
     }
 
@@ -340,11 +350,20 @@ impl ServerState {
 
     /// Admits a request, which counts as in flight until the guard is dropped.
     pub(super) fn admit(self: &Arc<Self>) -> Result<InflightGuard, ApiError> {
-        // Increment before checking, so that `drain` followed by `idle` cannot miss a request.
+        let admitted = self.count_in();
+        self.check_ready().map(|()| admitted)
+    }
+
+    /// Like [`admit`](Self::admit), but a node that cannot catch up takes updates too, because one may repair that.
+    pub(super) fn admit_update(self: &Arc<Self>) -> Result<InflightGuard, ApiError> {
+        let (admitted, has_failed) = (self.count_in(), self.read_updates(Snapshot::failure).is_some());
+        if has_failed && !self.is_draining() { Ok(admitted) } else { self.check_ready().map(|()| admitted) }
+    }
+
+    /// Must precede the check of readiness, so that `drain` followed by `idle` cannot miss a request.
+    fn count_in(self: &Arc<Self>) -> InflightGuard {
         self.inflight.send_modify(|count| *count += 1);
-        let admitted = InflightGuard(self.clone());
-        self.check_ready()?;
-        Ok(admitted)
+        InflightGuard { state: self.clone(), reservation: None }
     }
 
     /// Fails unless the node accepts requests.
@@ -353,9 +372,15 @@ impl ServerState {
             return Err(ApiError::draining());
         }
         if !self.ready.load(Ordering::Acquire) {
-            return Err(not_joined());
+            return Err(self
+                .read_updates(Snapshot::failure)
+                .map_or_else(not_joined, |cause| ApiError::not_ready(&cause)));
         }
-        Ok(())
+        self.read_updates(|snapshot| snapshot.refusal().map(ApiError::not_ready)).map_or(Ok(()), Err)
+    }
+
+    fn read_updates<T>(&self, read: impl FnOnce(&Snapshot) -> Option<T>) -> Option<T> {
+        read(&self.updates.as_ref()?.updates.snapshot())
     }
 
     /// An empty list for the images of a request.
@@ -364,10 +389,11 @@ impl ServerState {
     }
 
     /// Returns the model if `requested` is its name, an alias or its path, or the model with the adapter of that name.
-    pub(super) fn model(&self, requested: Option<&str>) -> Result<Cow<'_, Model>, ApiError> {
+    pub(super) async fn model(&self, requested: Option<&str>) -> Result<Cow<'_, Model>, ApiError> {
         let model = self.model.as_ref().ok_or_else(no_model)?;
         let Some(name) = requested.filter(|name| !model.is_named(name)) else { return Ok(Cow::Borrowed(model)) };
-        match self.updates.as_ref().and_then(|api| api.updates.adapter(name)) {
+        let adapter = OptionFuture::from(self.updates.as_ref().map(|api| api.updates.adapter(name))).await;
+        match adapter.flatten() {
             Some(Ok(adapter)) => Ok(Cow::Owned(Model { name: name.into(), adapter: Some(adapter), ..model.clone() })),
             Some(Err(problem)) => Err(ApiError::internal(format!("this node cannot serve `{name}`: {problem}"))),
             // A node that is not ready may not have the cluster's adapters yet.
@@ -382,11 +408,15 @@ fn not_joined() -> ApiError {
 }
 
 /// Guard that counts a request as in flight.
-pub(super) struct InflightGuard(Arc<ServerState>);
+pub(super) struct InflightGuard {
+    state: Arc<ServerState>,
+    /// The memory that the request keeps until it ends.
+    pub reservation: Option<Arc<Reservation>>,
+}
 
 impl Drop for InflightGuard {
     fn drop(&mut self) {
-        self.0.inflight.send_modify(|count| *count -= 1);
+        self.state.inflight.send_modify(|count| *count -= 1);
     }
 }
 

@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 
 use super::cache;
 use super::error::ApiError;
-use super::fields::{Fields, RawBody};
+use super::fields::Fields;
 use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
+use super::upload::Upload;
 
 /// Finds the files of an adapter that is given by a name on a model hub. Returns `None` for a path.
 pub type LocateAdapter = Arc<dyn Fn(&Path) -> Result<Option<PathBuf>, String> + Send + Sync>;
@@ -39,7 +40,23 @@ pub struct UpdateApi {
 
 impl UpdateApi {
     pub(super) fn is_for_training(&self) -> bool {
-        self.updates.config().checkpoint.is_some()
+        self.updates.config.checkpoint.is_some()
+    }
+
+    pub(super) fn adapter_names(&self) -> Vec<String> {
+        self.updates.snapshot().state.adapters().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// For `/cluster`.
+    pub(super) fn status(&self) -> Value {
+        let (adapters, snapshot) = (self.adapter_names(), self.updates.snapshot());
+        json!({
+            "adapters": adapters,
+            "is_paused": snapshot.state.pause().is_some(),
+            "weight_version": snapshot.version,
+            "is_catching_up": !snapshot.pending.is_empty(),
+            "failure": snapshot.failure(),
+        })
     }
 }
 
@@ -114,7 +131,9 @@ impl From<UpdateError> for ApiError {
             UpdateError::Invalid(message) => Self::invalid(message),
             UpdateError::NotFound(message) => Self::not_found(message),
             UpdateError::Forbidden(message) => Self::forbidden(&message),
-            UpdateError::Conflict(message) => Self { status: StatusCode::CONFLICT, ..Self::invalid(message) },
+            UpdateError::Conflict(message) => {
+                Self { status: StatusCode::CONFLICT, code: "conflict", ..Self::invalid(message) }
+            }
             UpdateError::Failed(message) => Self::internal(message),
             UpdateError::Unavailable(message) => Self::not_ready(&message),
         }
@@ -130,7 +149,7 @@ async fn operate<T: Send + 'static>(
     state: &Arc<ServerState>,
     operation: impl FnOnce(&UpdateApi) -> Result<T, UpdateError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (admitted, api) = (state.admit()?, api(state).clone());
+    let (admitted, api) = (state.admit_update()?, api(state).clone());
     blocking(move || {
         let _admitted = admitted;
         Ok(operation(&api)?)
@@ -149,28 +168,28 @@ async fn load(state: &Arc<ServerState>, fields: &Fields, replaces: bool) -> Resu
         return Err(ApiError::field("lora_name", format!("The lora adapter '{name}' conflicts with the base model.")));
     }
     operate(state, move |api| {
-        let locate = api.locate_adapter.as_ref().filter(|_| api.updates.config().root.is_none());
-        let downloaded = locate.map_or(Ok(None), |locate| locate(&path)).map_err(UpdateError::NotFound)?;
-        api.updates.load_adapter(&name, downloaded.as_ref().unwrap_or(&path), replaces)?;
+        let locate = api.locate_adapter.as_ref().filter(|_| api.updates.config.root.is_none());
+        let downloaded = || locate.map_or(Ok(None), |locate| locate(&path)).map_err(UpdateError::NotFound);
+        api.updates.load_adapter(&name, replaces, || Ok(downloaded()?.unwrap_or_else(|| path.clone())))?;
         tracing::info!(name, path = %path.display(), "loaded an adapter");
         Ok(name)
     })
     .await
 }
 
-async fn load_adapter(State(state): Shared, RawBody(body): RawBody) -> Result<String, ApiError> {
+async fn load_adapter(State(state): Shared, body: Upload) -> Result<String, ApiError> {
     let fields = Fields::from_body(body).await?;
     let name = load(&state, &fields, fields.bool("load_inplace")?.unwrap_or(false)).await?;
     Ok(format!("Success: LoRA adapter '{name}' added successfully."))
 }
 
 /// prime-rl's and SkyRL's form.
-async fn replace_adapter(State(state): Shared, RawBody(body): RawBody) -> Reply {
+async fn replace_adapter(State(state): Shared, body: Upload) -> Reply {
     let name = load(&state, &Fields::from_body(body).await?, true).await?;
     Ok(Json(json!({"status": "ok", "lora_name": name})))
 }
 
-async fn unload_adapter(State(state): Shared, RawBody(body): RawBody) -> Result<String, ApiError> {
+async fn unload_adapter(State(state): Shared, body: Upload) -> Result<String, ApiError> {
     let name = required(&Fields::from_body(body).await?, "lora_name")?;
     operate(&state, move |api| {
         api.updates.unload_adapter(&name)?;
@@ -200,7 +219,7 @@ async fn pause(State(state): Shared, Query(parameters): Parameters) -> Reply {
     };
     // Unlike in vLLM this is off by default: cached KV is never stale, and clearing it would empty the disks too.
     let clears_cache = flag(&parameters, "clear_cache")?.unwrap_or(false);
-    operate(&state, move |api| api.updates.pause(mode)).await?;
+    operate(&state, move |api| api.updates.pause(Some(mode))).await?;
     tracing::info!(?mode, "paused the cluster");
     if clears_cache {
         cache::clear_all(&state).await?;
@@ -209,17 +228,17 @@ async fn pause(State(state): Shared, Query(parameters): Parameters) -> Reply {
 }
 
 async fn resume(State(state): Shared) -> Reply {
-    operate(&state, |api| api.updates.resume()).await?;
+    operate(&state, |api| api.updates.pause(None)).await?;
     tracing::info!("resumed the cluster");
     Ok(Json(json!({"status": "resumed"})))
 }
 
 async fn is_paused(State(state): Shared) -> Json<Value> {
-    Json(json!({"is_paused": api(&state).updates.is_paused()}))
+    Json(json!({"is_paused": api(&state).updates.snapshot().state.pause().is_some()}))
 }
 
 async fn weight_info(State(state): Shared) -> Json<Value> {
-    Json(json!({"weight_version": api(&state).updates.weight_version()}))
+    Json(json!({"weight_version": api(&state).updates.snapshot().version}))
 }
 
 async fn world_size(State(state): Shared, Query(parameters): Parameters) -> Reply {
@@ -229,8 +248,8 @@ async fn world_size(State(state): Shared, Query(parameters): Parameters) -> Repl
 
 /// The part of vLLM's configuration that trainers read.
 async fn server_info(State(state): Shared, Query(parameters): Parameters) -> Reply {
-    let (api, model) = (api(&state), state.model(None)?);
-    let limits = api.updates.config().adapters.as_ref().map(|reader| reader.targets().limits());
+    let (api, model) = (api(&state), state.model(None).await?);
+    let limits = api.updates.config.adapters.as_ref().map(|reader| reader.targets().limits());
     let config = json!({
         "model_config": {
             "model": model.root,
@@ -253,7 +272,7 @@ async fn server_info(State(state): Shared, Query(parameters): Parameters) -> Rep
     Ok(Json(json!({"vllm_config": config, "vllm_env": {}, "system_env": {}})))
 }
 
-async fn rename_version(State(state): Shared, RawBody(body): RawBody) -> Reply {
+async fn rename_version(State(state): Shared, body: Upload) -> Reply {
     let version = required(&Fields::from_body(body).await?, "new_version")?;
     operate(&state, move |api| {
         api.updates.rename_version(&version).map(|()| Json(json!({"success": true, "new_version": version})))
@@ -272,7 +291,7 @@ async fn reload(state: &Arc<ServerState>, fields: &Fields, path: Option<String>)
 }
 
 /// prime-rl's form.
-async fn update_weights(State(state): Shared, RawBody(body): RawBody) -> Reply {
+async fn update_weights(State(state): Shared, body: Upload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if fields.get("update_info").is_some() {
         return Err(ApiError::unsupported("update_info", NO_TRANSFER));
@@ -281,7 +300,7 @@ async fn update_weights(State(state): Shared, RawBody(body): RawBody) -> Reply {
     Ok(Json(json!({"status": "ok", "weight_version": version})))
 }
 
-async fn collective_rpc(State(state): Shared, RawBody(body): RawBody) -> Reply {
+async fn collective_rpc(State(state): Shared, body: Upload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if required(&fields, "method")? != "reload_weights" {
         return Err(ApiError::unsupported("method", "`reload_weights` is the only one"));

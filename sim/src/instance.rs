@@ -269,7 +269,8 @@ impl Instance {
             Role::Lender => PerfModel::of_memory(if self.lender.is_on_cpus { host_key_ns } else { cost.key_ns as f32 }),
         });
         let host_key_ns = Some(host_key_ns);
-        let stats = LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, tokens_s: 0 };
+        let stats =
+            LocalStats { running, waiting, perf, backlog: self.backlog(), host_key_ns, ..LocalStats::default() };
         self.control.tick(now, stats);
         self.measure_lanes(now);
         if let Some(report) = self.iteration.report(now) {
@@ -522,7 +523,7 @@ impl Instance {
             match action {
                 Action::Load(load) => self.driver.load(now, load),
                 Action::Ring(order) => self.driver.transfers.execute(now, order),
-                Action::Fail { seq, message } => self.give_up(seq, message),
+                Action::Fail { seq, error } => self.give_up(seq, error),
                 action => with_control_input(action, |input| self.control.feed(now, input)),
             }
         }

@@ -55,3 +55,5 @@ mod sparse_tests;
 mod stage_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod update_tests;

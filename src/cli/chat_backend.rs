@@ -82,7 +82,7 @@ impl ChatBackend for LocalModel {
                         }
                         return;
                     }
-                    Some(Output::Failed { message }) => Err(anyhow!(message)),
+                    Some(Output::Failed(error)) => Err(anyhow!(error)),
                     Some(_) => continue,
                     None => Err(anyhow!("the engine stopped")),
                 };

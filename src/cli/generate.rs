@@ -272,7 +272,7 @@ fn complete(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -
                 }
             }
             Some(Output::Finished { reason }) => break reason,
-            Some(Output::Failed { message }) => bail!("generation failed: {message}"),
+            Some(Output::Failed(error)) => bail!("generation failed: {error}"),
             Some(_) => {}
             None => bail!("generation failed: the engine stopped"),
         }

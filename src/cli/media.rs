@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use distkv_model::vision::MAX_FILE_BYTES;
 use distkv_support::web::Trust;
 use percent_encoding::percent_decode_str;
 use ureq::http::Uri;
@@ -25,16 +24,21 @@ pub struct MediaOptions {
 }
 
 impl MediaOptions {
-    /// Returns at most one byte more than an image file may have.
-    pub fn fetch(&self, url: &str, deadline: Instant) -> Result<Vec<u8>> {
-        let source: Box<dyn Read> = match url.split_once("://") {
-            Some(("file", path)) => Box::new(self.open(path)?),
-            Some(("http" | "https", _)) => Box::new(self.get(url, deadline)?),
+    /// Opens an image, and returns its size too if that is known.
+    pub fn fetch(&self, url: &str, deadline: Instant) -> Result<(Box<dyn Read + Send>, Option<u64>)> {
+        match url.split_once("://") {
+            Some(("file", path)) => {
+                let file = self.open(path)?;
+                let size = file.metadata().ok().map(|metadata| metadata.len());
+                Ok((Box::new(file), size))
+            }
+            Some(("http" | "https", _)) => {
+                let body = self.get(url, deadline)?;
+                let size = body.content_length();
+                Ok((Box::new(body.into_reader()), size))
+            }
             _ => bail!("the URL must begin with data:, http://, https:// or file://"),
-        };
-        let mut bytes = Vec::new();
-        source.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes).context("reading it failed")?;
-        Ok(bytes)
+        }
     }
 
     fn open(&self, path: &str) -> Result<File> {
@@ -49,7 +53,7 @@ impl MediaOptions {
         File::open(path).context("cannot open the file")
     }
 
-    fn get(&self, url: &str, deadline: Instant) -> Result<impl Read + use<>> {
+    fn get(&self, url: &str, deadline: Instant) -> Result<ureq::Body> {
         let mut uri: Uri = url.parse().context("the URL is not valid")?;
         for _ in 0..=MAX_REDIRECTS {
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -60,7 +64,7 @@ impl MediaOptions {
             let agent = ureq::Agent::from(config.build());
             let response = agent.get(&uri).call().map_err(|error| anyhow!("cannot fetch it from {host}: {error}"))?;
             match response.headers().get("location").and_then(|location| location.to_str().ok()) {
-                _ if response.status().is_success() => return Ok(response.into_body().into_reader()),
+                _ if response.status().is_success() => return Ok(response.into_body()),
                 Some(location) if response.status().is_redirection() => uri = resolve(&uri, location)?,
                 _ => bail!("{host} responded with {}", response.status()),
             }

@@ -35,6 +35,9 @@ use crate::cli::media::MediaOptions;
 pub(super) use lifecycle::{Interrupt, Purpose, Serving};
 pub(super) use role::Role;
 
+/// The most requests that are tokenized or have their images fetched at once. Each thread has a stack.
+const BLOCKING_THREADS: usize = 128;
+
 /// Arguments of `distkv serve`.
 #[derive(clap::Args)]
 #[command(group = ArgGroup::new("what").args(["MODEL", "model", "no_model"]).required(true).multiple(true))]
@@ -151,11 +154,15 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     if role.is_follower() {
         return role.follow(args);
     }
-    let runtime = runtime(2).build().context("cannot start the server's threads")?;
+    let runtime =
+        runtime(2).max_blocking_threads(BLOCKING_THREADS).build().context("cannot start the server's threads")?;
     let mut serving = Serving::start(&args, &runtime, &mut role, Purpose::Server)?;
     let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
     status_line(format_args!("draining"));
-    serving.stop(&runtime, async {}).map(|()| ExitCode::SUCCESS)
+    let stopped = serving.stop(&runtime, async {});
+    // A request that was cut off may have left a thread in a file system that hangs.
+    runtime.shutdown_background();
+    stopped.map(|()| ExitCode::SUCCESS)
 }
 
 pub(super) fn runtime(threads: usize) -> tokio::runtime::Builder {

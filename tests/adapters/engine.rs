@@ -12,6 +12,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::adapter::AdapterReader;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{Scaling, synth_fp8_to, synth_int4_to};
+use futures_util::FutureExt;
 
 use super::{BASE, Completion, LLAMA, MODELS, expected, path};
 use crate::common::cluster::{Cluster, Setup, greedy, prompt};
@@ -36,13 +37,14 @@ fn start(setup: Setup, slots: usize, model: &str, files: &ModelFiles) -> Cluster
         UpdateConfig { adapters, initial_adapters: Vec::new(), checkpoint: None, root: None, secret: String::new() };
     let cluster = Setup { updates: Some(updates), ..setup }.start(files);
     for name in expected(model).keys().filter(|name| *name != BASE) {
-        cluster.node.updates().unwrap().load_adapter(name, &path(model, name), false).unwrap();
+        cluster.node.updates().unwrap().load_adapter(name, false, || Ok(path(model, name))).unwrap();
     }
     cluster
 }
 
 fn submit(cluster: &Cluster, adapter: &str, prompt: &[u32], tokens: usize) -> Stream {
-    let adapter = (adapter != BASE).then(|| cluster.node.updates().unwrap().adapter(adapter).unwrap().unwrap());
+    let adapter = (adapter != BASE)
+        .then(|| cluster.node.updates().unwrap().adapter(adapter).now_or_never().flatten().unwrap().unwrap());
     let mut request = Request { adapter, ..greedy(prompt.to_vec(), tokens) };
     request.sampling.logprobs = Some(0);
     cluster.node.handle().unwrap().submit(request).unwrap()

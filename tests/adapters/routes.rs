@@ -109,6 +109,35 @@ fn a_load_reaches_every_instance_and_those_that_join_later() {
 }
 
 #[test]
+fn a_load_or_an_unload_may_be_sent_to_every_node() {
+    let case = Case::new(LLAMA);
+    let first = case.node(None, &[]);
+    let nodes = [&case.node(Some(&first), &[]), &case.node(Some(&first), &[]), &first];
+    for (round, route) in (0..10).flat_map(|round| [(round, LOAD), (round, "/v1/unload_lora_adapter")]) {
+        let post = |node: &Node| node.post_to(route, &json!({"lora_name": "policy", "lora_path": path(LLAMA, "a")}));
+        // The calls overlap, or the first has returned before the others arrive.
+        let replies = match round % 2 {
+            0 => std::thread::scope(|scope| nodes.map(|node| scope.spawn(|| post(node))).map(|it| it.join().unwrap())),
+            _ => nodes.map(post),
+        };
+        assert!(replies.iter().all(|(status, _)| *status == 200), "{replies:?}");
+        assert!(nodes.iter().all(|node| adapters(node).len() == usize::from(route == LOAD)));
+        assert_ne!(post(&first).0, 200, "a second call to one node is a new one");
+    }
+}
+
+#[test]
+fn a_node_that_joins_with_an_older_adapter_does_not_bring_it_back() {
+    let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
+    let first = case.node(None, &["--lora-modules", &format!("policy={}", path(LLAMA, "a").display())]);
+    load(&first, "policy", &path(LLAMA, "b"));
+    copy("a", dir.path());
+    let second = case.node(Some(&first), &["--lora-modules", &format!("policy={}", dir.path().display())]);
+    case.check(&second, "policy", "b");
+    case.check(&first, "policy", "b");
+}
+
+#[test]
 fn the_disk_cache_follows_the_content_and_not_the_name() {
     let (case, dir) = (Case::new(LLAMA), tempfile::tempdir().unwrap());
     let (adapter_dir, disk) = (dir.path().join("adapter"), dir.path().join("kv"));
@@ -165,11 +194,13 @@ fn a_failed_load_has_a_clear_error_and_changes_nothing() {
             message,
         );
     }
-    assert_error(
-        second.post_to(LOAD, &json!({"lora_name": "policy", "lora_path": path(LLAMA, "a")})),
-        400,
-        "load_inplace",
-    );
+    for (node, adapter) in [(&first, "a"), (&first, "b")] {
+        assert_error(
+            node.post_to(LOAD, &json!({"lora_name": "policy", "lora_path": path(LLAMA, adapter)})),
+            400,
+            "load_inplace",
+        );
+    }
     for node in [&first, &second] {
         assert_eq!(adapters(node), ["policy"]);
         case.check(node, "policy", "a");

@@ -23,9 +23,7 @@ FAMILIES = {
 # The models of tests/golden/vision that lend their towers to these families. All others get Mistral's.
 TOWERS = {"qwen3": "qwen3-vl", "qwen3-moe": "qwen3-vl-moe", "gemma3": "gemma3"}
 TOWERS |= dict.fromkeys(FAMILIES["hybrid"], "qwen3.5")
-FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear"]
-# Updates wait without a deadline for a node that is hurt in these ways, so only a plan without updates has them.
-IMPAIRMENTS = ["silent", "lossy"]
+FAULTS = ["kill", "kill-rank", "drain", "pause", "long-pause", "slow", "clear", "silent", "lossy"]
 # There are fewer slots than adapters.
 LORA_RANK = "2"
 LORA_OPTIONS = ["--enable-lora", "--max-loras", "2", "--max-lora-rank", LORA_RANK, "--max-expert-lora-rank", LORA_RANK]
@@ -107,9 +105,6 @@ class Plan:
             images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
             updates=rng.random() < 0.6,
         )
-
-    def fault_kinds(self) -> list[str]:
-        return self.faults + IMPAIRMENTS * (bool(self.faults) and not self.updates)
 
     def environment(self) -> dict[str, str]:
         """The further environment variables of all nodes."""

@@ -312,7 +312,7 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
                 assert!(matches!(reason, FinishReason::Length | FinishReason::Stop));
                 return Ok(tokens);
             }
-            Some(Output::Failed { message }) => return Err(message),
+            Some(Output::Failed(error)) => return Err(error.to_string()),
             Some(Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_)) => {}
             None => return Err("the stream closed without `Finished` or `Failed`".into()),
         }

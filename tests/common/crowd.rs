@@ -75,7 +75,7 @@ fn collect_completion(mut stream: Stream) -> Completion {
             id,
             logprobs.expect("logprobs were requested").top.iter().map(|(_, logprob)| logprob.to_bits()).collect(),
         )),
-        Output::Failed { message } => panic!("{message}"),
+        Output::Failed(error) => panic!("{error}"),
         _ => None,
     };
     std::iter::from_fn(|| stream.blocking_next()).filter_map(token).collect()

@@ -28,7 +28,7 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
                 assert_eq!(reason, FinishReason::Length);
                 return None;
             }
-            Output::Failed { message } => panic!("{message}"),
+            Output::Failed(error) => panic!("{error}"),
             Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_) => {}
         }
     }

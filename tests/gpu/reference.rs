@@ -128,7 +128,7 @@ impl Pending {
                     }
                     return Ok(Completion { request, tokens, logprobs, stopped });
                 }
-                Output::Failed { message } => return Err(message),
+                Output::Failed(error) => return Err(error.to_string()),
                 _ => {}
             }
         }

@@ -147,8 +147,8 @@ fn one_client(client: u64, deadline: Instant, handle: &distkv_engine::engine::En
                     }
                     break;
                 }
-                Some(Output::Failed { message }) => {
-                    tally.failed.push(message);
+                Some(Output::Failed(error)) => {
+                    tally.failed.push(error.to_string());
                     break;
                 }
                 Some(_) => {}

@@ -55,8 +55,12 @@ impl Node {
     }
 
     pub fn serve(cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
+        Self::serve_with(Command::new(env!("CARGO_BIN_EXE_distkv")), cluster, join, args)
+    }
+
+    /// `command` runs the program.
+    pub fn serve_with(mut command: Command, cluster: &str, join: Option<&Node>, args: &[&str]) -> Self {
         let any = "127.0.0.1:0";
-        let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
         command
             .args(["serve", "--listen", any, "--fabric-listen", any, "--cluster", cluster])
             .args(["--no-pin", "--log", "info"])

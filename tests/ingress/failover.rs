@@ -55,7 +55,9 @@ async fn fail(peer: &mut Incoming, fault: Fault, sent: usize, keep: Flag) {
             }
         }
         Fault::Leaves => peer.send(Event::Leaving).await,
-        Fault::Fails => peer.send(Event::Failed("out of memory".into())).await,
+        Fault::Fails => {
+            peer.send(Event::Failed(distkv_engine::engine::RequestError::Internal("out of memory".into()))).await
+        }
         Fault::SkipsToken => peer.send(token(index + 1)).await,
         Fault::DoublesToken => peer.send(token(index.max(1) - 1)).await,
         Fault::SkipsFrame => {
@@ -298,8 +300,10 @@ async fn a_request_that_cannot_be_resumed_fails_with_the_reason() {
     harness.peer(2, |mut peer| async move { peer.begin(5).await }).await;
     let stream = harness.handle.place(request(&PROMPT)).await.unwrap();
     let all = outputs(stream).await;
-    let Some(Output::Failed { message }) = all.last() else { panic!("{all:?}") };
-    assert!(message.ends_with(distkv_engine::engine::NODE_ENDS), "{message}");
+    let Some(Output::Failed(distkv_engine::engine::RequestError::NodeEnds(message))) = all.last() else {
+        panic!("{all:?}")
+    };
+    assert!(message.ends_with("this node ends: send the request again"), "{message}");
     assert_eq!(harness.count("lost"), 1);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use distkv_engine::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
 use distkv_kv::rblock::InstanceId;
 use distkv_server::ingress::wire::{Event, ForwardedRequest};
-use distkv_server::ingress::{IngressStats, Keys, PATH, Runner};
+use distkv_server::ingress::{IngressStats, Keys, PATH, PROOF_HEADER, Runner};
 use distkv_server::{ServerState, serve};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -45,7 +45,8 @@ impl Node {
 
     async fn send(&self, body: &[u8]) -> (String, TcpStream) {
         let mut socket = TcpStream::connect(self.address).await.unwrap();
-        let head = format!("POST {PATH} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len());
+        let (bytes, proof) = (body.len(), keys().proof(body.len() as u64));
+        let head = format!("POST {PATH} HTTP/1.0\r\n{PROOF_HEADER}: {proof}\r\nContent-Length: {bytes}\r\n\r\n");
         socket.write_all(head.as_bytes()).await.unwrap();
         socket.write_all(body).await.unwrap();
         let mut line = Vec::new();
@@ -68,6 +69,7 @@ fn forwarded(id: u8) -> ForwardedRequest {
     let mut request = request(&[1, 2, 3]);
     request.sampling.seed = Some(1);
     ForwardedRequest {
+        state: Default::default(),
         adapter: None,
         images: Vec::new(),
         id: [id; 16],
@@ -123,6 +125,31 @@ async fn unauthenticated_and_replayed_requests_are_refused_and_counted() {
     assert_eq!(node.status(&sealed).await, 200);
     assert_eq!(node.status(&sealed).await, 403);
     assert_eq!((node.count("refused"), node.count("taken_in")), (invalid.len() as u64 + 1, 1));
+}
+
+#[tokio::test]
+async fn a_peer_without_the_key_is_refused_before_its_body_is_read() {
+    let node = Node::start(Arc::new(Engine::default())).await;
+    for proof in [String::new(), Keys::new([9; 32]).proof(5000).to_string(), keys().proof(4999).to_string()] {
+        let (mut socket, mut status) = (TcpStream::connect(node.address).await.unwrap(), [0; 12]);
+        let head = format!("POST {PATH} HTTP/1.0\r\n{PROOF_HEADER}: {proof}\r\nContent-Length: 5000\r\n\r\n");
+        socket.write_all(head.as_bytes()).await.unwrap();
+        timeout(TIMEOUT, socket.read_exact(&mut status)).await.unwrap().unwrap();
+        assert_eq!(&status, b"HTTP/1.0 403");
+    }
+}
+
+#[tokio::test]
+async fn a_runner_that_is_behind_its_ingress_runs_nothing() {
+    use distkv_cluster::updates::state::{Key, Register, State};
+    let (engine, ingress, mut register) = (Arc::new(Engine::default()), Harness::new(), Register::default());
+    let node = Node::start(engine.clone()).await;
+    ingress.ledger.add(2, node.address);
+    register.confirmed.order.counter = 1;
+    *ingress.ledger.state.lock().unwrap() = State([(Key::Weights, register)].into()).mark();
+    let request = request(&[1, 2, 3]);
+    assert_eq!(outputs(ingress.handle.place(request.clone()).await.unwrap()).await, expected_outputs(&request));
+    assert!(engine.seen.lock().unwrap().is_empty() && ingress.count("declined") == 1);
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::directory;
 use distkv_cluster::prefix::routing::{Candidate, Load, Router};
+use distkv_cluster::updates::state::Mark;
 use distkv_engine::engine::{
     EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit,
 };
@@ -127,6 +128,7 @@ pub fn frames(request: &Request) -> Vec<Event> {
 pub struct Ledger {
     pub candidates: Mutex<Vec<Candidate>>,
     pub down: Mutex<Vec<InstanceId>>,
+    pub state: Mutex<Mark>,
 }
 
 impl Ledger {
@@ -144,6 +146,10 @@ impl Directory for Ledger {
 
     fn is_up(&self, instance: InstanceId) -> bool {
         !self.down.lock().unwrap().contains(&instance)
+    }
+
+    fn state(&self) -> Mark {
+        *self.state.lock().unwrap()
     }
 }
 
@@ -258,7 +264,7 @@ pub async fn outputs(mut stream: Stream) -> Vec<Output> {
     while let Some(output) = tokio::time::timeout(TIMEOUT, stream.next()).await.expect("the stream ends") {
         outputs.push(output);
     }
-    assert!(matches!(outputs.last(), Some(Output::Finished { .. } | Output::Failed { .. })), "{outputs:?}");
+    assert!(matches!(outputs.last(), Some(Output::Finished { .. } | Output::Failed(_))), "{outputs:?}");
     outputs
 }
 

@@ -92,8 +92,8 @@ fn max_tokens_beyond_the_context_is_lowered() {
 fn a_prompt_beyond_the_kv_memory_makes_agents_compact() {
     let refusing = toy::model(|_| Err(Rejected::TooLong { tokens: 101, limit: 64 }));
     let failing = toy::model(|submitted| {
-        let message = format!("{}: it needs 7 rBlocks", distkv_cluster::schedule::PROMPT_TOO_LONG);
-        submitted.send(Output::Failed { message });
+        let message = "prompt is too long: it needs 7 rBlocks".into();
+        submitted.send(Output::Failed(distkv_engine::engine::RequestError::TooLong(message)));
         Ok(())
     });
     for (model, start) in [(refusing, "prompt is too long: 100 tokens > 63 maximum"), (failing, "prompt is too long")] {

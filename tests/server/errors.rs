@@ -350,7 +350,9 @@ fn an_engine_failure_ends_the_response_with_an_error() {
         submitted.started(0);
         submitted.emit("par");
         if submitted.index < 2 {
-            submitted.send(distkv_engine::engine::Output::Failed { message: "creditor 3 is gone".into() });
+            submitted.send(distkv_engine::engine::Output::Failed(distkv_engine::engine::RequestError::Internal(
+                "creditor 3 is gone".into(),
+            )));
         }
         // On the third and fourth request the engine drops the stream without finishing.
         Ok(())

@@ -101,7 +101,12 @@ fn updates(updates: &Value) -> String {
     let names =
         if adapters.is_empty() { "none".into() } else { adapters.iter().map(text).collect::<Vec<_>>().join(", ") };
     let pause = if updates["is_paused"] == true { "PAUSED; " } else { "" };
-    format!("\n{pause}weights: {}; adapters: {names}\n", text(&updates["weight_version"]))
+    let progress = match (updates["failure"].is_string(), updates["is_catching_up"] == true) {
+        (true, _) => format!("; CANNOT CATCH UP: {}", text(&updates["failure"])),
+        (false, true) => "; catching up".into(),
+        (false, false) => String::new(),
+    };
+    format!("\n{pause}weights: {}; adapters: {names}{progress}\n", text(&updates["weight_version"]))
 }
 
 /// Formats `/cluster` as a summary line and one table per list.

@@ -78,7 +78,7 @@ impl Config {
             suspicion: ms(1000),
             hello_timeout: ms(2000),
             ask_timeout: ms(1000),
-            announce: (ms(200), ms(5000)),
+            announce: (ms(200), ms(2000)),
             directory: Directory::new(instance),
             disk: None,
             cleared_at: 0,

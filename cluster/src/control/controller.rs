@@ -530,6 +530,7 @@ impl Controller {
             }),
             backlog: self.local.backlog,
             cleared_at: self.cleared_at,
+            updates: self.local.updates,
         }
     }
 }

@@ -12,7 +12,7 @@ use super::message::Refusal;
 use super::offers::Exchanges;
 use super::perf::PerfModel;
 use super::plan::Move;
-use super::row::{Backlog, LinkRow};
+use super::row::{Backlog, LinkRow, UpdateRow};
 use crate::lendable::Claim;
 use crate::market::Demand;
 
@@ -30,6 +30,7 @@ pub struct LocalStats {
     pub backlog: Backlog,
     /// Measured attention time per key in the host tier, in ns over all layers.
     pub host_key_ns: Option<f32>,
+    pub updates: Option<UpdateRow>,
 }
 
 /// What an engine tells the controller a few times per second while it has requests.

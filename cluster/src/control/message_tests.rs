@@ -101,6 +101,11 @@ fn row() -> BoxedStrategy<Row> {
             host_tier,
             backlog,
             cleared_at: wide[2],
+            updates: serving.then_some(crate::control::row::UpdateRow {
+                known: wide[1],
+                is_applied: n[0] % 2 == 0,
+                weights: Some(wide[2]),
+            }),
         })
         .boxed()
 }

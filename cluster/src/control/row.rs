@@ -124,7 +124,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// True if both instances run the same model and get the same updates of it, so that either can run a request.
+    /// True if both instances run the same model and get the same updates of it, and name their blocks alike.
     pub fn is_replica_of(&self, other: &Self) -> bool {
         let group = |profile: &Self| profile.updates.as_ref().map(|group| group.id);
         self.model.is_some() && self.model == other.model && group(self) == group(other)
@@ -135,9 +135,21 @@ impl Profile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateGroup {
     pub id: u64,
-    /// Where the other members call this one, in order of preference.
-    #[serde(deserialize_with = "at_most::<MAX_ADDRESSES, _, _>")]
-    pub addresses: Vec<String>,
+    /// Where the other members call this one.
+    pub address: String,
+    /// The model's fingerprint without the weights, which change.
+    pub runs: [u8; 32],
+}
+
+/// How far an instance has got with the [updates](crate::updates) of its model.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateRow {
+    /// The digest of the newest state that it knows.
+    pub known: u64,
+    /// It has applied all of that state.
+    pub is_applied: bool,
+    /// A short hash of the weights that its requests use; `None` while it holds or refuses them.
+    pub weights: Option<u64>,
 }
 
 /// The host memory behind an instance's GPU.
@@ -213,6 +225,8 @@ pub struct Row {
     pub backlog: Backlog,
     /// The latest request to clear the cache that this instance has carried out, in ms since the Unix epoch; 0 if none.
     pub cleared_at: u64,
+    /// Set if the instance takes updates.
+    pub updates: Option<UpdateRow>,
 }
 
 /// A pool as a creditor: the main pool or the host tier of a ledger row.
@@ -272,6 +286,17 @@ impl PoolRow<'_> {
 }
 
 impl Row {
+    /// True if both instances would give a request the same output now, whichever weights they have started with.
+    pub fn computes_like(&self, other: &Self) -> bool {
+        let weights = |row: &Self| row.updates.and_then(|updates| updates.weights);
+        match (&self.profile.updates, &other.profile.updates) {
+            (Some(a), Some(b)) => {
+                (a.id, a.runs) == (b.id, b.runs) && weights(self).is_some_and(|it| Some(it) == weights(other))
+            }
+            _ => self.profile.is_replica_of(&other.profile),
+        }
+    }
+
     pub fn main_pool(&self) -> PoolRow<'_> {
         let usage = TierRow {
             tier: self.tier(),
@@ -311,8 +336,7 @@ impl Row {
         self.shape.iter().try_for_each(codec::check_shape)?;
         let Profile { control, creditor, cache, http, peers, updates, .. } = &self.profile;
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
-        let lists = lists.chain(updates.iter().map(|group| &group.addresses));
-        let mut addresses = lists.flatten().chain([http]).chain(peers);
+        let mut addresses = lists.flatten().chain([http]).chain(peers).chain(updates.iter().map(|it| &it.address));
         ensure(addresses.all(|address| address.len() <= MAX_ADDRESS), "an address in a ledger row is too long")?;
         let models = self.perf.iter().chain(&self.backlog.prefill);
         let times = models.flat_map(|perf| [perf.fixed_ns, perf.row_ns, perf.key_ns]);
@@ -385,6 +409,7 @@ impl Row {
             host_tier: None,
             backlog: Backlog::default(),
             cleared_at: 0,
+            updates: None,
         }
     }
 }

@@ -116,6 +116,9 @@ pub struct RowEntry {
     pub peers: Option<String>,
     /// Model fingerprint in hexadecimal.
     pub model: Option<String>,
+    /// It knows of an update that it has not applied.
+    #[serde(default)]
+    pub is_catching_up: bool,
     pub version: u32,
     pub service: Service,
     pub total: u32,
@@ -247,6 +250,7 @@ impl From<&Row> for RowEntry {
             http: profile.http.clone(),
             peers: profile.peers.clone(),
             model: profile.model.map(|m| m.iter().map(|byte| format!("{byte:02x}")).collect()),
+            is_catching_up: row.updates.is_some_and(|updates| !updates.is_applied),
             version: row.stamp.version,
             service: row.service,
             total: row.total(),

@@ -102,12 +102,12 @@ pub struct Candidate {
 
 /// The instances to which `own` can forward requests: serving, reachable and running the same model.
 pub fn candidates(own: InstanceId, ledger: &Ledger) -> Vec<Candidate> {
-    let Some(profile) = ledger.get(own).map(|row| &row.profile) else { return Vec::new() };
+    let Some(own_row) = ledger.get(own) else { return Vec::new() };
     let serves = |row: &&Row| {
         row.instance != own
             && row.profile.role == Role::Engine
             && row.service == Service::Serving
-            && row.profile.is_replica_of(profile)
+            && row.computes_like(own_row)
             && row.shape.is_some()
     };
     let candidate = |row: &Row| {

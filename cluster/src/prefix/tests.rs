@@ -67,6 +67,7 @@ fn row(instance: u64) -> Row {
         host_tier: None,
         backlog: Backlog::default(),
         cleared_at: 0,
+        updates: None,
     }
 }
 

@@ -168,8 +168,8 @@ impl Admission {
             withdraw(&mut s, memory);
             // While others run, a lender may still join. But nothing may wait behind a request whose creditor is avoided.
             let is_final = headroom.alone || memory.mode.local_only || memory.unavailable(&s).is_some();
-            if let Some(message) = memory.check_fits(&s).err().filter(|_| is_final) {
-                memory.actions.push(Action::Fail { seq: s.id, message });
+            if let Some(error) = memory.check_fits(&s).err().filter(|_| is_final) {
+                memory.actions.push(Action::Fail { seq: s.id, error });
                 continue;
             }
             // If its own hits fill the pool, nothing will ever be freed alongside them; try again without.

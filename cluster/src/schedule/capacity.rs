@@ -8,7 +8,6 @@
 
 use distkv_kv::groups::LocalGroups;
 
-use super::MEMORY_UNAVAILABLE;
 use crate::lendable::Avoided;
 
 /// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
@@ -76,7 +75,7 @@ impl Capacity {
             .map(|Avoided { creditor, reason, .. }| format!("creditor {creditor} does not work ({reason})"));
         (self.tokens() < tokens && tokens <= with_them.tokens()).then(|| {
             let failed = failed.collect::<Vec<_>>().join("; ");
-            format!("{MEMORY_UNAVAILABLE}: a context of {tokens} tokens needs borrowed memory, but {failed}")
+            format!("KV memory is unavailable: a context of {tokens} tokens needs borrowed memory, but {failed}")
         })
     }
 

@@ -23,6 +23,7 @@ use super::memory::Memory;
 use super::oversized::{self, excess, waits_for_loans};
 use super::queue::Queue;
 use super::sequence::{Sequence, Stage};
+use crate::failure::RequestError;
 use crate::planted::{Bug, planted};
 
 /// What becomes of a lone sequence that has no memory for its next token.
@@ -34,7 +35,7 @@ pub(super) enum Verdict {
     /// It returns to the queue, for an earlier request or because only a new start can use its memory better.
     Yield,
     /// The cluster cannot hold another token. Has the message for the client.
-    Exhausted(String),
+    Exhausted(RequestError),
 }
 
 pub(super) fn resolve(now: Duration, s: &mut Sequence, memory: &mut Memory) -> Verdict {

@@ -215,8 +215,8 @@ impl World {
                     }
                 }
                 Action::Shrink { creditor, loan, keep } => self.shrink(creditor, loan, keep),
-                Action::Fail { seq, message } => {
-                    self.failed.insert(seq, message);
+                Action::Fail { seq, error } => {
+                    self.failed.insert(seq, error.to_string());
                 }
             }
         }

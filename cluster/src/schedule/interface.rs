@@ -226,10 +226,10 @@ pub enum Action {
     /// Results in [`Event::Loaded`].
     Load(Load),
     Ring(Order),
-    /// A sequence was removed for lack of memory. `message` is for the client.
+    /// A sequence was removed for lack of memory.
     Fail {
         seq: SeqId,
-        message: String,
+        error: crate::failure::RequestError,
     },
 }
 

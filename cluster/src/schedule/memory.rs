@@ -7,7 +7,6 @@ use std::sync::Arc;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 
-use super::PROMPT_TOO_LONG;
 use super::block_table::{HeldLoan, LoanKey};
 use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::cooperative::wire::{Body, Message};
@@ -15,6 +14,7 @@ use super::cooperative::{Order, RingId};
 use super::exclusions::Exclusions;
 use super::interface::{Action, Lendable, Mode, SchedulerConfig};
 use super::sequence::{BlockWrite, Pending, Sequence, Stage};
+use crate::failure::RequestError;
 use crate::lendable::Rival;
 
 /// Number of recent creditors to remember.
@@ -129,15 +129,17 @@ impl Memory {
     }
 
     /// Fails if the cluster can never hold the current tokens of `s` and the next one.
-    pub fn check_fits(&self, s: &Sequence) -> Result<(), String> {
-        self.unavailable(s).map_or(Ok(()), Err)?;
+    pub fn check_fits(&self, s: &Sequence) -> Result<(), RequestError> {
+        self.unavailable(s).map(RequestError::MemoryUnavailable).map_or(Ok(()), Err)?;
         let checked = match s.images.longest_step() {
             0 => self.capacity().check(s.tokens.len() + 1),
             tokens => self.check_image_fits(s, tokens),
         };
         checked.map_err(|reason| match s.tokens.len() {
-            tokens if tokens > s.prompt_len => format!("out of KV memory at {tokens} tokens: {reason}"),
-            _ => format!("{PROMPT_TOO_LONG}: {reason}"),
+            tokens if tokens > s.prompt_len => {
+                RequestError::Internal(format!("out of KV memory at {tokens} tokens: {reason}"))
+            }
+            _ => RequestError::TooLong(format!("prompt is too long: {reason}")),
         })
     }
 

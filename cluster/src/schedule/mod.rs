@@ -64,11 +64,6 @@ mod waiting;
 pub mod waits;
 pub mod windows;
 
-/// Starts the message of a request that fails because the KV memory cannot hold its prompt. Failures cross nodes as text.
-pub const PROMPT_TOO_LONG: &str = "prompt is too long";
-/// Starts the message of a request that fails because it needs the memory of a creditor that does not work.
-pub const MEMORY_UNAVAILABLE: &str = "KV memory is unavailable";
-
 #[cfg(test)]
 mod cache_tests;
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use distkv_kv::migration::Migration;
 
-use super::MEMORY_UNAVAILABLE;
 use super::interface::Event;
 use super::pricing::Borrowing;
 use super::tests::{LENDER, World};
@@ -154,7 +153,8 @@ fn a_request_that_needs_an_avoided_creditor_fails_at_once_and_blocks_no_other() 
     for seq in [2, 3] {
         let message = &world.failed[&seq];
         assert!(
-            message.starts_with(MEMORY_UNAVAILABLE) && message.contains(&format!("{LENDER} does not work (no reply)"))
+            message.starts_with("KV memory is unavailable")
+                && message.contains(&format!("{LENDER} does not work (no reply)"))
         );
     }
 }

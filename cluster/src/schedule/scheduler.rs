@@ -42,6 +42,7 @@ use super::queue::Queue;
 use super::relay::Relay;
 use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, Stage};
 use super::{borrowing, exclusions, halves, pricing, recovery, speculation};
+use crate::failure::RequestError;
 use crate::market::Demand;
 use crate::planted::{Bug, planted};
 
@@ -560,7 +561,7 @@ impl Scheduler {
                 self.restart(index);
                 self.counters.preemptions += 1;
             }
-            Verdict::Exhausted(message) => self.fail(index, message),
+            Verdict::Exhausted(error) => self.fail(index, error),
         }
         self.admitted.is_empty()
     }
@@ -588,10 +589,10 @@ impl Scheduler {
         self.memory.blocked = !self.admitted.is_empty();
     }
 
-    fn fail(&mut self, index: usize, message: String) {
+    fn fail(&mut self, index: usize, error: RequestError) {
         let seq = self.admitted[index].id;
         self.remove(seq);
-        self.memory.actions.push(Action::Fail { seq, message });
+        self.memory.actions.push(Action::Fail { seq, error });
     }
 
     fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
@@ -638,8 +639,9 @@ impl Scheduler {
             if !recovery::wait_for_local_memory(s, alone, &self.memory) {
                 self.restart(index);
             }
-        } else if let Some(message) = self.memory.check_fits(s).err().filter(|_| alone) {
-            self.fail(index, format!("{message}; borrowing failed: {reason}"));
+        } else if let Some(mut error) = self.memory.check_fits(s).err().filter(|_| alone) {
+            *error.message_mut() += &format!("; borrowing failed: {reason}");
+            self.fail(index, error);
         } else {
             s.is_starved |= alone;
             self.requeue(index);

@@ -170,8 +170,8 @@ impl World {
                 Action::Repay { loan, .. } => self.lendable += self.loans.insert(loan, 0).unwrap(),
                 Action::Shrink { loan, keep, .. } => self.lendable += self.loans.insert(loan, keep).unwrap() - keep,
                 Action::Ring(_) => unreachable!("there are no helpers"),
-                Action::Fail { seq, message } => {
-                    self.failed.insert(seq, message);
+                Action::Fail { seq, error } => {
+                    self.failed.insert(seq, error.to_string());
                 }
             }
         }

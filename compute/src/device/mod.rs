@@ -72,6 +72,9 @@ pub enum DeviceError {
     /// An OS, driver or library call failed; the device is still usable.
     #[error("{0}")]
     System(String),
+    /// The driver hides the GPU that owns some shared memory from this process.
+    #[error("{0}")]
+    HiddenPeer(String),
     /// A fatal error: this process can no longer use the device.
     #[error("the device is lost: {0}")]
     Lost(String),

@@ -222,6 +222,8 @@ impl Debtor {
     /// Yields the core, or sleeps once the wait that began at `started` has lasted longer than the spin time. Polls
     /// last, so that the caller sees what has arrived before it waits again.
     fn wait_and_poll(&mut self, transport: usize, started: Instant) {
+        // Every such wait has a deadline of its own.
+        distkv_compute::progress::note();
         // Only one transport can be slept on, so the sleep is short if others may have events too.
         let sleep = if self.transports.len() == 1 { Duration::from_millis(20) } else { Duration::from_micros(200) };
         if started.elapsed() < self.config.spin {

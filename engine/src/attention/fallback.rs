@@ -33,14 +33,11 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Classifies a failure to map a peer's GPU memory. The driver refuses the import itself if the owning GPU is
-    /// hidden (NVIDIA/nccl issues 1647 and 1948), and only a later call if it merely lacks peer access.
+    /// Classifies a failure to map a peer's GPU memory.
     pub fn of_import(error: &DeviceError) -> Self {
         match error {
             DeviceError::OutOfMemory(_) => Self::NoGpuInbox,
-            DeviceError::System(text) if text.starts_with("importing") && text.contains("INVALID_DEVICE") => {
-                Self::GpuNotVisible
-            }
+            DeviceError::HiddenPeer(_) => Self::GpuNotVisible,
             _ => Self::NoPeerAccess,
         }
     }

@@ -1,6 +1,6 @@
 //! The interface between an engine and the rest of its node.
 
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
@@ -9,6 +9,7 @@ use distkv_cluster::schedule::block_table::HeldLoan;
 use distkv_cluster::schedule::cooperative;
 use distkv_cluster::schedule::interface::{Action, Event, Lendable};
 use distkv_cluster::schedule::sequence::SeqId;
+use distkv_cluster::updates::Serving;
 use distkv_fabric::Address;
 use distkv_kv::rblock::{InstanceId, LoanId};
 use distkv_kv::tiers::Loaded;
@@ -18,9 +19,6 @@ use crate::parallel::reload::{Outcome, Task};
 use crate::updates::{self, PauseMode};
 
 pub use distkv_cluster::lane::iteration::Failure;
-
-/// Ends the error message of a request that fails because its node stops. Clients match it to retry on another node.
-pub const NODE_ENDS: &str = "this node ends: send the request again";
 
 /// The node's control plane, as the engine sees it. Calls return at once; replies arrive as [`Command`]s.
 pub trait ControlPlane: Send {
@@ -101,15 +99,11 @@ pub enum Command {
 
 /// What the node's [updates](crate::updates) ask of the engine.
 pub enum Update {
-    Pause(PauseMode),
+    /// The callback is called when no request runs any more, or when the pause has ended.
+    Pause(PauseMode, Box<dyn FnOnce() + Send>),
     Resume,
-    /// Replies when no request runs any more, or when the pause has ended.
-    AwaitPause(Sender<()>),
-    Reload(Task, Sender<updates::Result<Outcome>>),
-    /// The version of the weights from the next step on.
-    Version(Arc<str>),
-    /// Ends the engine for this reason.
-    Fail(String),
+    Reload(Task, Box<dyn FnOnce(updates::Result<Outcome>) + Send>),
+    Serve(Serving),
 }
 
 /// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. Loans that it requested may still be
@@ -125,7 +119,7 @@ pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dy
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
+    use std::sync::mpsc::{Sender, channel};
 
     use super::*;
 

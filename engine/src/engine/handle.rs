@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
+use distkv_cluster::failure::RequestError;
 use distkv_cluster::schedule::fairness::Flow;
 use distkv_cluster::schedule::waits::Waiter;
 use distkv_kv::name::{Salt, Variant};
@@ -88,10 +89,7 @@ pub enum Output {
         reason: FinishReason,
     },
     /// The last output of a failed request.
-    Failed {
-        /// What happened and what the client can do.
-        message: String,
-    },
+    Failed(RequestError),
 }
 
 /// Why a request was rejected.
@@ -123,6 +121,9 @@ pub enum Rejected {
     /// The request needs the memory of a creditor that does not work at present. Has the message that names it.
     #[error("{0}")]
     Unavailable(String),
+    /// The ingress knows of an update that has yet to arrive here.
+    #[error("this instance has not caught up with the cluster's updates")]
+    Behind,
 }
 
 /// One accepted request's outputs. Dropping it cancels the request.

@@ -16,7 +16,8 @@ mod step_loop;
 mod timing;
 mod turn;
 
-pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, NODE_ENDS, Update};
+pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Update};
+pub use distkv_cluster::failure::RequestError;
 pub use distkv_cluster::schedule::fairness::Flow;
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit};
 pub use images::ImageParts;

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use distkv_cluster::schedule::MEMORY_UNAVAILABLE;
+use distkv_cluster::failure::RequestError;
 use distkv_cluster::schedule::batch::BatchItem;
 use distkv_cluster::schedule::sequence::{SeqId, Sequence};
 use distkv_compute::device::{SampleRequest, SampledToken};
@@ -121,17 +121,18 @@ impl Clients {
     }
 
     /// Returns a retained request for the scheduler, and tells its client the `version` of the weights.
-    pub(super) fn release(&mut self, seq: SeqId, version: Option<&Arc<str>>) -> Request {
-        version.into_iter().for_each(|version| self.announce_version([seq].into_iter(), version));
+    pub(super) fn release(&mut self, seq: SeqId, version: Option<&str>) -> Request {
+        self.announce_version([seq].into_iter(), version);
         let Client { request, prompt_logprobs, .. } = &self.by_seq[&seq];
         let request = request.as_deref().expect("the request is retained").clone();
         Request { prompt_logprobs: prompt_logprobs.is_some(), ..request }
     }
 
-    pub(super) fn announce_version(&self, sequences: impl Iterator<Item = SeqId>, version: &Arc<str>) {
+    pub(super) fn announce_version(&self, sequences: impl Iterator<Item = SeqId>, version: Option<&str>) {
+        let Some(version) = version else { return };
         sequences
             .filter_map(|seq| self.by_seq.get(&seq))
-            .for_each(|client| client.send(Output::Version(version.clone())));
+            .for_each(|client| client.send(Output::Version(version.into())));
     }
 
     pub(super) fn rename(&mut self, old: SeqId, new: SeqId) {
@@ -162,27 +163,22 @@ impl Clients {
 
     /// Ends a request that has no memory for its next token. That is an error only if it has generated nothing, or if
     /// the memory exists but its creditor does not work.
-    pub(super) fn out_of_memory(&mut self, seq: SeqId, message: String) {
-        if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0) && !message.starts_with(MEMORY_UNAVAILABLE)
+    pub(super) fn out_of_memory(&mut self, seq: SeqId, error: RequestError) {
+        if self.by_seq.get(&seq).is_some_and(|client| client.generated > 0)
+            && !matches!(error, RequestError::MemoryUnavailable(_))
         {
-            tracing::info!(seq, message, "a completion ends because the KV memory is exhausted");
+            tracing::info!(seq, %error, "a completion ends because the KV memory is exhausted");
             self.finish(seq, FinishReason::Length);
         } else {
-            self.fail(seq, message);
+            self.fail(seq, error);
         }
     }
 
     /// Ends a request with an error.
-    pub(super) fn fail(&mut self, seq: SeqId, message: String) {
+    pub(super) fn fail(&mut self, seq: SeqId, error: RequestError) {
         if let Some(client) = self.by_seq.remove(&seq) {
             // The client may have disconnected.
-            let _ = client.outputs.send(Output::Failed { message });
-        }
-    }
-
-    pub(super) fn fail_all(&mut self, message: &str) {
-        for seq in self.all() {
-            self.fail(seq, message.to_string());
+            let _ = client.outputs.send(Output::Failed(error));
         }
     }
 
@@ -216,7 +212,7 @@ impl Clients {
         for (i, item) in items.iter().enumerate().filter(|(_, item)| item.ends) {
             match self.by_seq.get(&item.seq).map(|client| client.sampler.check(vocab)) {
                 Some(Ok(())) => drop(index.insert(item.seq, i)),
-                Some(Err(error)) => self.fail(item.seq, error.to_string()),
+                Some(Err(error)) => self.fail(item.seq, RequestError::Internal(error.to_string())),
                 None => {}
             }
         }
@@ -267,7 +263,7 @@ impl Clients {
                 match client.sampler.prompt_logprobs(row, sequence.tokens[position + 1]) {
                     Ok(logprobs) => collected.push(logprobs),
                     Err(error) => {
-                        self.fail(item.seq, error.to_string());
+                        self.fail(item.seq, RequestError::Internal(error.to_string()));
                         return Verdict::Over;
                     }
                 }
@@ -305,7 +301,7 @@ impl Clients {
             Ok(Some(step)) if step.is_terminated => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
             Ok(step) => step,
             Err(message) => {
-                self.fail(seq, message);
+                self.fail(seq, RequestError::Internal(message));
                 return ControlFlow::Break(Verdict::Over);
             }
         };
@@ -324,7 +320,7 @@ impl Clients {
         let (id, logprobs) = match sampled {
             Ok(sampled) => sampled,
             Err(error) => {
-                self.fail(seq, error.to_string());
+                self.fail(seq, RequestError::Internal(error.to_string()));
                 return ControlFlow::Break(Verdict::Over);
             }
         };

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
+use distkv_cluster::failure::RequestError;
 use distkv_cluster::lane::iteration::{Failure, Iteration};
 use distkv_cluster::schedule::batch::BatchItem;
 use distkv_cluster::schedule::cooperative::Order;
@@ -31,7 +32,7 @@ use distkv_kv::tiers::{Load, Loaded, Source, Tiers};
 use distkv_model::transformer::Transformer;
 
 use self::ranks::Ranks;
-use super::command::{Command, ControlPlane, NODE_ENDS, repay_late_grants};
+use super::command::{Command, ControlPlane, repay_late_grants};
 use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
 use super::images::{ImageParts, Images};
@@ -244,7 +245,9 @@ where
     /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
     fn run(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
         let _guard = self.shared.lost.on_panic();
+        let _watched = crate::watchdog::watching("a step");
         while !self.stopped {
+            distkv_compute::progress::note();
             while let Ok(command) = self.inbox.try_recv() {
                 self.handle(command);
             }
@@ -258,7 +261,10 @@ where
                 self.idle();
             }
         }
-        self.clients.fail_all(&format!("the node was stopped; {NODE_ENDS}"));
+        self.clients
+            .all()
+            .into_iter()
+            .for_each(|seq| self.clients.fail(seq, RequestError::node_ends("the node was stopped")));
         self.transfers.execute(Order::Close);
         self.release_detached();
         (!self.was_told_to_stop).then_some((self.inbox, self.control))
@@ -441,7 +447,7 @@ where
         for item in items {
             self.iteration.scheduler.handle(Event::TurnFailed(item.seq));
             self.detach(item.seq);
-            self.clients.fail(item.seq, format!("the step failed: {error}"));
+            self.clients.fail(item.seq, RequestError::Internal(format!("the step failed: {error}")));
         }
     }
 
@@ -452,7 +458,7 @@ where
         self.shared.lost.set(reason);
         for seq in self.clients.all() {
             self.detach(seq);
-            self.clients.fail(seq, format!("{reason}; {NODE_ENDS}"));
+            self.clients.fail(seq, RequestError::node_ends(reason));
         }
         self.release_detached();
         let repayments =
@@ -494,7 +500,7 @@ where
                     assert!(copy.is_none(), "the engine copies only from the host tier");
                 }
                 Action::Ring(order) => self.transfers.execute(order),
-                Action::Fail { seq, message } => self.clients.out_of_memory(seq, message),
+                Action::Fail { seq, error } => self.clients.out_of_memory(seq, error),
                 action => self.control.execute(action),
             }
         }

@@ -16,8 +16,8 @@ use distkv_fabric::{Transport, Waker};
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
+use tokio::sync::watch;
 
-use super::Node;
 use super::cache::Cache;
 use super::clear::{ClearDisk, start_disk_clearer};
 use super::config::NodeConfig;
@@ -29,6 +29,7 @@ use super::measure::PathProber;
 use super::sockets::Sockets;
 use super::start::NodeError;
 use super::transports::Transports;
+use super::{Node, Snapshot};
 use crate::attention::creditor::{Creditor, CreditorStats};
 use crate::attention::stats::ExchangeStats;
 use crate::engine::{EngineHandle, Running};
@@ -44,6 +45,7 @@ pub(super) struct Assembly {
     pub(super) rmanager: RManager,
     pub(super) host_tier: Option<HostTierParts>,
     pub(super) clear_disk: Option<ClearDisk>,
+    pub(super) updates: Option<watch::Receiver<Snapshot>>,
     pub(super) config: Config,
     pub(super) link: NodeLink,
     inbox: mpsc::Receiver<NodeCommand>,
@@ -152,6 +154,7 @@ impl Assembly {
             rmanager: RManager::new(source, config.lend, config.tuning.lease),
             host_tier: None,
             clear_disk: None,
+            updates: None,
             config: control_config,
             inbox,
             threads: Threads::default(),
@@ -171,7 +174,8 @@ impl Assembly {
         let rmanager_pool = self.rmanager.lent_pool().clone();
         let creditor_stats =
             threads.start_creditors("creditor", &rmanager_pool, self.creditors, holders, self.creditor_spin)?;
-        let (instance, model) = (self.config.instance, self.config.profile.model);
+        let (instance, Profile { model, updates, .. }) = (self.config.instance, &self.config.profile);
+        let model = updates.as_ref().map(|group| group.runs).or(*model);
         let mut peer_key = blake3::Hasher::new_derive_key("distkv key between ingress and runner v1");
         peer_key.update(&self.config.key).update(&self.config.cluster);
         let control_address = self.config.profile.control[0].clone();
@@ -195,7 +199,12 @@ impl Assembly {
             leases: self.link.leases.clone(),
             engine: engine.as_ref().map(|engine| engine.commands.clone()),
             clear_disk: self.clear_disk.map(|clear| start_disk_clearer(clear, self.link.clone())).transpose()?,
-            local_stats: Box::new(local_stats(handle, creditor_stats.clone(), host_creditor_stats.clone())),
+            local_stats: Box::new(local_stats(
+                handle,
+                self.updates,
+                creditor_stats.clone(),
+                host_creditor_stats.clone(),
+            )),
             host,
             view: view.clone(),
             is_transient: config.is_transient,
@@ -244,6 +253,7 @@ impl Assembly {
 /// Returns a function that collects the load and speed for this node's ledger row.
 fn local_stats(
     engine: Option<EngineHandle>,
+    updates: Option<watch::Receiver<Snapshot>>,
     creditor: Arc<CreditorStats>,
     host_creditor: Arc<CreditorStats>,
 ) -> impl FnMut() -> LocalStats + Send {
@@ -259,6 +269,7 @@ fn local_stats(
             perf: if engine.is_some() { stats.perf.map(PerfModel::rounded) } else { memory(&creditor) },
             backlog: stats.backlog,
             host_key_ns: memory(&host_creditor).map(|perf| perf.key_ns),
+            updates: updates.as_ref().map(|snapshots| snapshots.borrow().row),
         }
     }
 }

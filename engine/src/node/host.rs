@@ -74,6 +74,13 @@ pub fn free_memory() -> Option<usize> {
     host.map(|kib| kib * 1024).into_iter().chain(group).min()
 }
 
+/// Like [`free_memory`], within the process's limits (`ulimit -d` and `-v`).
+pub fn allocatable_memory() -> Option<usize> {
+    use rustix::process::{Resource, getrlimit};
+    let limits = [Resource::Data, Resource::As].map(|resource| usize::try_from(getrlimit(resource).current?).ok());
+    limits.into_iter().chain([free_memory()]).flatten().min()
+}
+
 fn field(text: &str, name: &str) -> Option<usize> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }

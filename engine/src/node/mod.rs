@@ -42,4 +42,4 @@ pub use control_loop::ClusterView;
 pub use running::Node;
 pub use start::{ModelParts, NodeError};
 pub use status::{ControlMetrics, RankMetrics};
-pub use updates::{LoadedAdapter, Updates};
+pub use updates::{Snapshot, Updates};

@@ -140,7 +140,7 @@ impl Node {
         &self.host_creditor_stats
     }
 
-    /// Fingerprint of the model; `None` on a lender.
+    /// Fingerprint of the model, without the weights if the node takes updates; `None` on a lender.
     pub fn model(&self) -> Option<[u8; 32]> {
         self.model
     }

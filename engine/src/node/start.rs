@@ -216,6 +216,7 @@ impl ModelParts {
         local_groups: Option<LocalGroups>,
         scale: f64,
     ) -> Result<(Transformer<D>, WeightStream), NodeError> {
+        let _watched = crate::watchdog::watching("loading the weights");
         let Self { weights, chunk_source, schedule, progress, .. } = self;
         let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
         let (rows, logits) = (schedule.max_rows, schedule.max_logits);
@@ -373,7 +374,8 @@ impl Node {
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
         let (updates, intake) = model.prepare_updates(config, weights_hash)?.unzip();
-        assembly.config.profile.updates = updates.as_ref().map(|start| start.group());
+        assembly.config.profile.updates = updates.as_ref().map(|start| start.group.clone());
+        assembly.updates = updates.as_ref().map(|start| start.snapshots.subscribe());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
             assembly.config.profile.layout = RankLayout { tensor: tensor as u32, pipeline: pipeline as u32, cuts };
         }
@@ -422,10 +424,11 @@ impl Node {
             leader,
         };
         let running = Engine::start(engine_config, parts)?;
-        let node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
+        let commands = running.commands.clone();
+        let mut node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
+        node.updates = updates.map(|start| start.finish(&mut node, commands)).transpose()?;
         let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
-        Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node }
-            .with_updates(updates)
+        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node })
     }
 
     /// Starts a node that only lends `bytes` of memory.

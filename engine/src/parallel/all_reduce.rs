@@ -45,8 +45,13 @@ impl AllReduce {
         peers: Vec<Peer>,
         watch: Watch,
     ) -> Result<Self, Ending> {
-        let partner =
-            |peer| Ok(Partner { id: greeting.connect(&mut *transport, &peer)?, peer, pieces: VecDeque::new() });
+        let partner = |peer| {
+            Ok(Partner {
+                id: greeting.connect(&peer, |address, hello| transport.connect(address, hello))?,
+                peer,
+                pieces: VecDeque::new(),
+            })
+        };
         let partners = peers.into_iter().map(partner).collect::<Result<_, String>>().map_err(|e| watch.fail(e))?;
         let mut this = Self { transport, greeting, partners, watch, spare: Vec::new() };
         this.wait_until(|partner| partner.id.is_some())?;

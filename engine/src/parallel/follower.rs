@@ -58,6 +58,7 @@ impl<D: Device> Follower<'_, D> {
             }
             if let Some(message) = message {
                 let order = Order::decode(&message, &self.limits).map_err(|e| self.rank.group.malformed(LEADER, e))?;
+                let _watched = crate::watchdog::watching("a step");
                 self.execute(order, (&mut placements, &mut page_tables), &mut logit_rows)?;
             }
         }
@@ -114,8 +115,7 @@ impl<D: Device> Follower<'_, D> {
                 let reloader =
                     self.reloader.as_mut().ok_or_else(|| rank.group.malformed(LEADER, "weights are fixed"))?;
                 // The leader has the same outcome, and reports it.
-                let outcome = reloader.execute(task, (device, model), Some(&rank.group));
-                drop(outcome.map_err(|error| rank.group.watch().fail(error))?);
+                drop(reloader.execute(task, (device, model), Some(&rank.group))?);
             }
             Order::Logits(_) | Order::Sample(_) if !self.share.is_last_stage() => {
                 return Err(rank.group.malformed(LEADER, "only the last stage has logits"));

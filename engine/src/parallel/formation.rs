@@ -4,13 +4,15 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use distkv_fabric::{Address, Event, PeerId, Transport};
+use distkv_fabric::call::{Incoming, Messenger};
+use distkv_fabric::{Address, PeerId, Transport};
 use distkv_model::share::Layout;
 use serde::{Deserialize, Serialize};
 
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
-const PROTOCOL: &[u8] = concat!("distkv ranks 6 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
+const PROTOCOL: &[u8] = concat!("distkv ranks 7 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_ASSIGNMENT_BYTES: usize = 16 << 20;
 /// How long the coordinator waits for the ranks to take their assignments.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -89,9 +91,13 @@ pub(super) struct Greeting {
 
 impl Greeting {
     /// The later rank connects to the earlier one; `None` if that is the peer's part.
-    pub fn connect(self, transport: &mut dyn Transport, peer: &Peer) -> Result<Option<PeerId>, String> {
+    pub fn connect(
+        self,
+        peer: &Peer,
+        connect: impl FnOnce(&Address, &[u8]) -> distkv_fabric::Result<PeerId>,
+    ) -> Result<Option<PeerId>, String> {
         let hello = [self.instance, self.index as u64].map(u64::to_le_bytes);
-        let connecting = (peer.index < self.index).then(|| transport.connect(&peer.address, hello.as_flattened()));
+        let connecting = (peer.index < self.index).then(|| connect(&peer.address, hello.as_flattened()));
         connecting.transpose().map_err(|error| format!("cannot connect to {}: {error}", peer.name))
     }
 
@@ -178,7 +184,7 @@ fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 
 /// Rank 0's part.
 pub struct Coordinator {
-    transport: Box<dyn Transport>,
+    messenger: Messenger,
     size: usize,
     /// The ranks so far, with their connections.
     members: Vec<(Member, Option<PeerId>)>,
@@ -188,34 +194,42 @@ pub struct Coordinator {
 impl Coordinator {
     /// `size`, the number of ranks, must be a multiple of the ranks of an instance.
     pub fn new(transport: Box<dyn Transport>, own: Member, size: usize) -> Self {
-        Self { transport, size, members: vec![(own, None)], failure: None }
+        Self { messenger: Messenger::new(transport, 0), size, members: vec![(own, None)], failure: None }
     }
 
     pub fn address(&self) -> Address {
-        self.transport.address()
+        self.messenger.address()
     }
 
     /// Takes in the ranks that have connected. Returns true if there is no point in waiting for more.
     pub fn admit(&mut self) -> bool {
-        let Self { transport, size, members, failure } = self;
-        let polled = transport.poll(&mut |event| match event {
-            Event::Accepted { peer, hello } => match decode::<Member>(hello) {
-                Ok(new) if new.rank as usize >= *size || members.iter().any(|(known, _)| known.rank == new.rank) => {
-                    *failure = Some(format!("{} is not a new rank of this job of {size}", new.name()));
+        self.failure = self.failure.take().or(self.poll(Duration::ZERO).err());
+        self.failure.is_some() || self.members.len() == self.size
+    }
+
+    /// Returns the first failure.
+    fn poll(&mut self, timeout: Duration) -> Result<(), String> {
+        let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| error.to_string())?, Ok(()));
+        events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
+        result
+    }
+
+    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), String> {
+        match (event, self.members.iter().position(|(_, id)| *id == Some(peer))) {
+            (Incoming::Accepted(hello), _) => {
+                let new: Member = decode(&hello)?;
+                if new.rank as usize >= self.size || self.members.iter().any(|(known, _)| known.rank == new.rank) {
+                    return Err(format!("{} is not a new rank of this job of {}", new.name(), self.size));
                 }
-                Ok(new) => members.push((new, Some(peer))),
-                Err(error) => *failure = Some(error),
-            },
-            Event::Closed { peer, reason } => {
-                for (member, id) in members.iter_mut().filter(|(_, id)| *id == Some(peer)) {
-                    *id = None;
-                    failure.get_or_insert_with(|| format!("{} is lost: {reason}", member.name()));
-                }
+                self.members.push((new, Some(peer)));
+            }
+            (Incoming::Closed(reason), Some(index)) => {
+                self.members[index].1 = None;
+                return Err(format!("{} is lost: {reason}", self.members[index].0.name()));
             }
             _ => {}
-        });
-        *failure = failure.take().or(polled.err().map(|error| error.to_string()));
-        failure.is_some() || members.len() == *size
+        }
+        Ok(())
     }
 
     /// Tells every rank its assignment, or why there is none, and returns rank 0's.
@@ -232,14 +246,13 @@ impl Coordinator {
             };
             Ok(instances.iter().zip(0..).find_map(place).expect("every rank is in an instance"))
         };
-        for (member, id) in &self.members {
-            // A rank that gets no reply fails, and its instance notices.
-            let _ = id.map(|id| self.transport.send(id, &encode(&reply(member.rank))));
+        for (rank, peer) in self.members.iter().filter_map(|(member, peer)| Some((member.rank, (*peer)?))) {
+            self.messenger.send(peer, encode(&reply(rank)));
         }
+        // A rank closes its connection when it has the reply. One that gets none fails, and its instance notices.
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         while self.members.iter().any(|(_, id)| id.is_some()) && Instant::now() < deadline {
-            self.transport.wait(POLL_INTERVAL).map_err(|error| error.to_string())?;
-            self.admit();
+            _ = self.poll(POLL_INTERVAL);
         }
         reply(0)
     }
@@ -261,22 +274,9 @@ impl Coordinator {
 }
 
 /// The part of the other ranks: waits for the assignment from the coordinator at `address`.
-pub fn introduce(mut transport: Box<dyn Transport>, address: &Address, own: &Member, timeout: Duration) -> Reply {
-    let unreachable = |error| format!("cannot reach rank 0 at {address}: {error}");
-    let coordinator = transport.connect(address, &encode(own)).map_err(unreachable)?;
-    let (deadline, mut reply) = (Instant::now() + timeout, None);
-    while reply.is_none() && Instant::now() < deadline {
-        transport.wait(POLL_INTERVAL).map_err(unreachable)?;
-        let polled = transport.poll(&mut |event| match event {
-            Event::Message { peer, payload } if peer == coordinator => reply = Some(decode::<Reply>(payload).flatten()),
-            Event::Closed { peer, reason } if peer == coordinator && reply.is_none() => {
-                reply = Some(Err(unreachable(reason)))
-            }
-            _ => {}
-        });
-        polled.map_err(unreachable)?;
-    }
-    let assignment = reply.ok_or("rank 0 has not assigned this rank to an instance")??;
+pub fn introduce(transport: Box<dyn Transport>, address: &Address, own: &Member, timeout: Duration) -> Reply {
+    let reply = Messenger::new(transport, MAX_ASSIGNMENT_BYTES).ask(address, &encode(own), timeout);
+    let assignment = decode::<Reply>(&reply.map_err(|error| format!("cannot reach rank 0 at {address}: {error}"))?)??;
     let Assignment { members, index, .. } = &assignment;
     match members.get(*index) == Some(own) && members.len() == own.layout().ranks() {
         true => Ok(assignment),

@@ -3,19 +3,21 @@
 //! A thread owns the transport, so that transfers and heartbeats go on while the rank computes. The first failure ends
 //! all links: the rank tells its peers why, and the leader, which has a link to every rank, tells the rest.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use distkv_fabric::{Error, Event, PeerId, Transport, Waker};
+use distkv_fabric::call::{Incoming, Messenger};
+use distkv_fabric::{Error, PeerId, Transport, Waker};
 
 use super::formation::{Greeting, Peer};
+use super::group::LEADER;
+use crate::updates::lock;
+use crate::watchdog;
 
-/// Payload bytes per frame.
-const FRAME_BYTES: usize = 128 << 10;
 /// Limit on the size of a received message.
 const MAX_MESSAGE_BYTES: usize = 4 << 30;
 const MAX_REASON_BYTES: usize = 2048;
@@ -23,18 +25,17 @@ const HEARTBEAT: Duration = Duration::from_millis(200);
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a rank may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the last frame may take to leave.
-const LAST_FRAME_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long the last message may take to leave.
+const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The first byte of a frame.
+/// The last byte of a message.
 mod kind {
-    pub const HEARTBEAT: u8 = 0;
-    /// A part of a message other than the last.
-    pub const PART: u8 = 1;
+    /// A follower's work advances, so a leader that waits for it does not hang.
+    pub const PROGRESS: u8 = 1;
     pub const FAILED: u8 = 2;
     pub const STOPPED: u8 = 3;
     pub const DRAIN: u8 = 4;
-    /// The last part of a message has this kind plus its [`Queue`](super::Queue).
+    /// A message for a queue has this kind plus its [`Queue`](super::Queue).
     pub const QUEUE: u8 = 5;
     /// The same plus the [`Topic`](super::Topic).
     pub const REPLY: u8 = QUEUE + super::QUEUES as u8;
@@ -63,7 +64,7 @@ pub(super) enum Topic {
 }
 const TOPICS: usize = 3;
 
-/// The recipient's index in the instance, the kind of the last frame, and the bytes.
+/// The recipient's index in the instance, the kind, and the bytes.
 type Outgoing = (usize, u8, Vec<u8>);
 /// The caller's index and its request.
 type Call = (usize, Vec<u8>);
@@ -83,6 +84,8 @@ pub enum Ending {
 struct State {
     ending: OnceLock<Ending>,
     drain: AtomicBool,
+    /// A follower has made progress since this was last cleared.
+    has_progressed: AtomicBool,
     /// When the work in progress began, how long it may take, and its name.
     work: Mutex<Option<(Instant, Duration, &'static str)>>,
 }
@@ -155,10 +158,6 @@ impl Watch {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Makes requests that other ranks answer even while they compute.
 #[derive(Clone)]
 pub(super) struct Caller {
@@ -211,12 +210,13 @@ pub(super) struct Links {
 impl Links {
     /// `name` is this rank's. A peer that sends nothing for `silence` has failed.
     pub fn start(
-        mut transport: Box<dyn Transport>,
+        transport: Box<dyn Transport>,
         (name, greeting): (&str, Greeting),
         peers: Vec<Peer>,
         silence: Duration,
     ) -> Result<Self, String> {
-        let watch = Watch { state: Arc::default(), waker: transport.waker(), name: name.into() };
+        let mut messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
+        let watch = Watch { state: Arc::default(), waker: messenger.waker(), name: name.into() };
         let (mut links, mut incoming, mut replies) =
             (Vec::new(), BTreeMap::new(), [(); TOPICS].map(|()| BTreeMap::new()));
         let (services, calls): (Vec<_>, Vec<_>) = (0..TOPICS).map(|_| channel()).unzip();
@@ -226,11 +226,11 @@ impl Links {
                 replies.insert(peer.index, receiver);
             }
             incoming.insert(peer.index, receivers);
-            let (id, services) = (greeting.connect(&mut *transport, &peer)?, services.clone());
-            links.push(Link { peer, id, queues, services, partial: Vec::new(), frames: VecDeque::new(), heard: None });
+            let id = greeting.connect(&peer, |address, hello| messenger.connect(address, hello))?;
+            links.push(Link { peer, id, queues, services: services.clone(), is_heard: false });
         }
         let (outgoing, queue) = channel();
-        let worker = Worker { transport, greeting, links, queue, watch: watch.clone(), silence };
+        let worker = Worker { messenger, greeting, links, queue, watch: watch.clone(), silence };
         let thread = std::thread::Builder::new().name("ranks".into()).spawn(move || worker.run());
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
         let caller = Caller { watch, outgoing, replies: Arc::new(replies.map(Mutex::new)) };
@@ -267,7 +267,15 @@ impl Links {
 
     pub fn receive(&self, from: usize, queue: Queue) -> Result<Vec<u8>, Ending> {
         self.watch().check()?;
-        self.incoming[&from][queue as usize].recv().map_err(|_| self.caller.disconnected())
+        loop {
+            match self.incoming[&from][queue as usize].recv_timeout(HEARTBEAT) {
+                Err(RecvTimeoutError::Timeout) if self.watch().state.has_progressed.swap(false, Ordering::Relaxed) => {
+                    distkv_compute::progress::note();
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                message => return message.map_err(|_| self.caller.disconnected()),
+            }
+        }
     }
 
     pub fn try_receive(&self, from: usize, queue: Queue) -> Option<Vec<u8>> {
@@ -302,9 +310,8 @@ struct Link {
     queues: Vec<Sender<Vec<u8>>>,
     /// For each topic's calls.
     services: Vec<Sender<Call>>,
-    partial: Vec<u8>,
-    frames: VecDeque<Vec<u8>>,
-    heard: Option<Instant>,
+    /// Its first message has arrived, and from then on it must not be silent.
+    is_heard: bool,
 }
 
 impl Link {
@@ -312,52 +319,30 @@ impl Link {
         Ending::Failed(format!("{} {problem}", self.peer.name))
     }
 
-    fn on_frame(&mut self, frame: &[u8], state: &State) -> Result<(), Ending> {
-        self.heard = Some(Instant::now());
-        match frame.split_first() {
-            Some((&kind::HEARTBEAT, _)) => {}
-            Some((&kind::DRAIN, _)) => state.drain.store(true, Ordering::Release),
-            Some((&kind::PART, part)) if self.partial.len() < MAX_MESSAGE_BYTES => self.partial.extend_from_slice(part),
-            Some((&kind @ kind::QUEUE..kind::END, part)) => {
-                self.partial.extend_from_slice(part);
-                let message = std::mem::take(&mut self.partial);
-                // A receiver is gone only if this rank is ending.
-                if let Some(topic) = kind.checked_sub(kind::CALL) {
-                    let _ = self.services[usize::from(topic)].send((self.peer.index, message));
-                } else if let Some(queue) = self.queues.get(usize::from(kind - kind::QUEUE)) {
-                    let _ = queue.send(message);
-                }
+    fn on_message(&mut self, mut message: Vec<u8>, state: &State) -> Result<(), Ending> {
+        match message.pop() {
+            Some(kind::PROGRESS) => state.has_progressed.store(true, Ordering::Relaxed),
+            Some(kind::DRAIN) => state.drain.store(true, Ordering::Release),
+            // A receiver is gone only if this rank is ending.
+            Some(kind @ kind::CALL..kind::END) => {
+                _ = self.services[usize::from(kind - kind::CALL)].send((self.peer.index, message))
             }
-            Some((&kind::STOPPED, _)) => return Err(Ending::Stopped),
-            Some((&kind::FAILED, reason)) => {
-                let reason = String::from_utf8_lossy(&reason[..reason.len().min(MAX_REASON_BYTES)]);
+            Some(kind @ kind::QUEUE..kind::CALL) => {
+                _ = self.queues.get(usize::from(kind - kind::QUEUE)).map(|it| it.send(message))
+            }
+            Some(kind::STOPPED) => return Err(Ending::Stopped),
+            Some(kind::FAILED) => {
+                let reason = String::from_utf8_lossy(&message[..message.len().min(MAX_REASON_BYTES)]);
                 return Err(Ending::Failed(reason.replace(char::is_control, " ")));
             }
-            _ => return Err(self.failed("sent a malformed frame")),
-        }
-        Ok(())
-    }
-
-    fn enqueue(&mut self, kind: u8, message: &[u8]) {
-        let (parts, last) = message.split_at(message.len().saturating_sub(1) / FRAME_BYTES * FRAME_BYTES);
-        self.frames.extend(parts.chunks(FRAME_BYTES).map(|part| [&[kind::PART], part].concat()));
-        self.frames.push_back([&[kind], last].concat());
-    }
-
-    fn flush(&mut self, transport: &mut dyn Transport) -> Result<(), Ending> {
-        while let Some((id, frame)) = self.id.zip(self.frames.front()) {
-            match transport.send(id, frame) {
-                Ok(()) => self.frames.pop_front(),
-                Err(Error::Full { .. }) => break,
-                Err(error) => return Err(self.failed(format_args!("is lost: {error}"))),
-            };
+            _ => return Err(self.failed("sent a malformed message")),
         }
         Ok(())
     }
 }
 
 struct Worker {
-    transport: Box<dyn Transport>,
+    messenger: Messenger,
     greeting: Greeting,
     links: Vec<Link>,
     queue: Receiver<Outgoing>,
@@ -368,49 +353,56 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let Err(ending) = self.serve();
-        let last_frame = match self.watch.end(ending) {
+        self.broadcast(&match self.watch.end(ending) {
             Ending::Stopped => vec![kind::STOPPED],
-            Ending::Failed(reason) => [&[kind::FAILED], reason.as_bytes()].concat(),
-        };
-        for link in &mut self.links {
-            // Dropping the senders wakes the threads that wait for messages.
-            (link.queues, link.frames) = (Vec::new(), [last_frame.clone()].into());
-        }
+            Ending::Failed(reason) => [reason.as_bytes(), &[kind::FAILED]].concat(),
+        });
+        // Dropping the senders wakes the threads that wait for messages.
+        self.links.iter_mut().for_each(|link| link.queues.clear());
         // The instance has ended already, so further errors change nothing.
-        let deadline = Instant::now() + LAST_FRAME_TIMEOUT;
+        let deadline = Instant::now() + LAST_MESSAGE_TIMEOUT;
         while Instant::now() < deadline && self.links.iter().any(|link| link.id.is_some()) {
-            self.links.iter_mut().for_each(|link| drop(link.flush(&mut *self.transport)));
-            let _ = (self.poll(), self.transport.wait(Duration::from_millis(10)));
+            _ = self.poll(Duration::from_millis(10));
         }
+    }
+
+    fn broadcast(&mut self, message: &[u8]) {
+        self.links.iter().filter_map(|link| link.id).for_each(|id| self.messenger.send(id, message.to_vec()));
     }
 
     fn serve(&mut self) -> Result<std::convert::Infallible, Ending> {
-        let (started, mut last_beat) = (Instant::now(), Instant::now());
+        let (started, mut last_beat, mut progress) = (Instant::now(), Instant::now(), 0);
+        // Each side's first message starts the other's deadline.
+        self.broadcast(&[kind::PROGRESS]);
         loop {
             self.watch.check()?;
-            let events = self.poll()?;
-            for (to, kind, message) in self.queue.try_iter() {
-                let link = self.links.iter_mut().find(|link| link.peer.index == to).expect("the ranks have a link");
-                link.enqueue(kind, &message);
+            // Messages wait in the queue until the ranks that connect to this one have.
+            for (to, kind, mut message) in
+                self.queue.try_iter().take(if self.links.iter().all(|it| it.id.is_some()) { usize::MAX } else { 0 })
+            {
+                let link = self.links.iter().find(|link| link.peer.index == to).expect("the ranks have a link");
+                message.push(kind);
+                self.messenger.send(link.id.expect("all ranks have connected"), message);
             }
             if last_beat.elapsed() >= HEARTBEAT {
-                self.beat(started, std::mem::replace(&mut last_beat, Instant::now()))?;
+                self.check_deadlines(started, std::mem::replace(&mut last_beat, Instant::now()))?;
+                let total = watchdog::total_progress();
+                if std::mem::replace(&mut progress, total) != total && self.greeting.index != LEADER {
+                    let leader = self.links.iter().find(|link| link.peer.index == LEADER).and_then(|link| link.id);
+                    leader.into_iter().for_each(|id| self.messenger.send(id, vec![kind::PROGRESS]));
+                }
+                if self.watch.is_drain_requested() {
+                    self.broadcast(&[kind::DRAIN]);
+                }
             }
-            self.links.iter_mut().try_for_each(|link| link.flush(&mut *self.transport))?;
-            if events == 0 {
-                let is_blocked = self.links.iter().any(|link| !link.frames.is_empty());
-                let timeout = if is_blocked { Duration::from_micros(200) } else { HEARTBEAT };
-                self.transport.wait(timeout).map_err(|error| self.watch.fail(error))?;
-            }
+            self.poll(HEARTBEAT)?;
         }
     }
 
-    /// Sends heartbeats, and checks those of the peers.
-    fn beat(&mut self, started: Instant, last_beat: Instant) -> Result<(), Ending> {
-        // If this process was suspended, the whole job probably was.
-        let was_suspended = last_beat.elapsed() > self.silence / 2 + HEARTBEAT;
+    fn check_deadlines(&self, started: Instant, last_beat: Instant) -> Result<(), Ending> {
         match &mut *lock(&self.watch.state.work) {
-            Some((begun, ..)) if was_suspended => *begun = Instant::now(),
+            // If this process was suspended, the whole job probably was.
+            Some((begun, ..)) if last_beat.elapsed() > self.silence / 2 + 2 * HEARTBEAT => *begun = Instant::now(),
             Some((begun, limit, name)) if begun.elapsed() > *limit => {
                 return Err(Ending::Failed(format!(
                     "{name} has taken more than {limit:.1?} (--step-timeout-ms), so a rank hangs"
@@ -418,46 +410,37 @@ impl Worker {
             }
             _ => {}
         }
-        let beat = if self.watch.is_drain_requested() { kind::DRAIN } else { kind::HEARTBEAT };
-        for link in &mut self.links {
-            match link.heard {
-                Some(_) if was_suspended => link.heard = Some(Instant::now()),
-                Some(heard) if heard.elapsed() > self.silence => {
-                    return Err(link.failed(format_args!("has been silent for {:.1?}", self.silence)));
-                }
-                None if started.elapsed() > CONNECT_TIMEOUT => return Err(link.failed("has not connected")),
-                _ => {}
-            }
-            if link.frames.is_empty() {
-                link.frames.push_back(vec![beat]);
-            }
-        }
-        Ok(())
+        let absent = self.links.iter().find(|link| !link.is_heard && started.elapsed() > CONNECT_TIMEOUT);
+        absent.map_or(Ok(()), |link| Err(link.failed("has not connected")))
     }
 
-    fn poll(&mut self) -> Result<usize, Ending> {
-        let (Self { transport, links, greeting, watch, .. }, mut ending, mut unknown_peers) = (self, None, Vec::new());
-        let events = transport.poll(&mut |event| match event {
-            Event::Accepted { peer, hello } => {
-                let index = greeting.accept(hello);
-                match links.iter_mut().find(|link| link.id.is_none() && Some(link.peer.index) == index) {
-                    Some(link) => link.id = Some(peer),
-                    None => unknown_peers.push(peer),
+    /// Returns the first failure.
+    fn poll(&mut self, timeout: Duration) -> Result<(), Ending> {
+        let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| self.watch.fail(error))?, Ok(()));
+        events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
+        result
+    }
+
+    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), Ending> {
+        let index = if let Incoming::Accepted(hello) = &event { self.greeting.accept(hello) } else { None };
+        let link = self.links.iter_mut().find(|link| link.id.map_or(Some(link.peer.index) == index, |id| id == peer));
+        match (event, link) {
+            (Incoming::Accepted(_), Some(link)) => self.messenger.send(*link.id.insert(peer), vec![kind::PROGRESS]),
+            (Incoming::Message(message), Some(link)) => {
+                if !std::mem::replace(&mut link.is_heard, true) {
+                    self.messenger.set_patience(peer, self.silence);
                 }
+                link.on_message(message, &self.watch.state)?;
             }
-            Event::Message { peer, payload } => {
-                let link = links.iter_mut().find(|link| link.id == Some(peer));
-                ending = ending.take().or(link.and_then(|link| link.on_frame(payload, &watch.state).err()));
+            (Incoming::Closed(reason), Some(link)) => {
+                link.id = None;
+                return Err(match reason {
+                    Error::Silent(time) => link.failed(format_args!("has been silent for {time:.1?}")),
+                    reason => link.failed(format_args!("is lost: {reason}")),
+                });
             }
-            Event::Closed { peer, reason } => {
-                if let Some(link) = links.iter_mut().find(|link| link.id == Some(peer)) {
-                    link.id = None;
-                    ending.get_or_insert_with(|| link.failed(format_args!("is lost: {reason}")));
-                }
-            }
-            Event::Connected { .. } | Event::Notified { .. } => {}
-        });
-        unknown_peers.into_iter().for_each(|peer| transport.disconnect(peer));
-        ending.map_or_else(|| events.map_err(|error| watch.fail(error)), Err)
+            (_, None) => self.messenger.close(peer),
+        }
+        Ok(())
     }
 }

@@ -12,7 +12,6 @@ use super::step::{Limits, PackedStep};
 /// A follower does on its lanes what the leader does on its own. It answers `Open`, `Write` and `Step` with the
 /// [`Losses`] since its last report.
 #[derive(Debug, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "most orders are steps, and none is stored")]
 pub(super) enum Order {
     /// A loan was granted, so a lane to these addresses is needed.
     Open(InstanceId, Vec<String>),

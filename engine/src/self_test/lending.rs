@@ -129,7 +129,7 @@ fn generate(node: &Node, prompt: &[u32], mut is_enough: impl FnMut(usize) -> boo
                 }
             }
             Some(Output::Finished { .. }) => return Ok(all),
-            Some(Output::Failed { message }) => bail!("a request failed: {message}"),
+            Some(Output::Failed(error)) => bail!("a request failed: {error}"),
             Some(_) => {}
             None => bail!("an engine stopped"),
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use distkv_compute::device::disk::StoredFile;
+use distkv_compute::progress::{self, Progress};
 use memmap2::{Advice, MmapMut};
 use rayon::prelude::*;
 
@@ -173,16 +174,18 @@ impl WeightStream {
         };
         let (buffer, checksums) = reading.recv().map_err(|_| "a thread that reads the weights has failed")??;
         self.checksums.extend(checksums);
+        progress::note();
         Ok(Arc::new(buffer))
     }
 
     fn start(&self, index: usize) -> Receiver<SpanResult> {
         let (plan, source, (sender, receiver)) = (self.plan.clone(), self.chunk_source.clone(), sync_channel(1));
         let (span, chunks) = (self.slots[index].span, self.slots[index].chunks.clone());
+        let progress = Progress::of_this_thread();
         self.threads.spawn_fifo(move || {
             let (span, source) = (&plan.spans[span], source.as_deref());
             // Nobody receives the result if loading has failed meanwhile.
-            let _ = sender.send(read_span(&plan.files[span.file], span, &chunks, source));
+            let _ = sender.send(read_span(&plan.files[span.file], span, &chunks, source, &progress));
         });
         receiver
     }
@@ -213,7 +216,13 @@ fn slots(plan: &Plan, source: &dyn WeightSource, share: &Share) -> Vec<Slot> {
     slots.into_values().map(with_end).collect()
 }
 
-fn read_span(file: &Arc<StoredFile>, span: &Span, chunks: &[bool], source: Option<&dyn ChunkSource>) -> SpanResult {
+fn read_span(
+    file: &Arc<StoredFile>,
+    span: &Span,
+    chunks: &[bool],
+    source: Option<&dyn ChunkSource>,
+    progress: &Progress,
+) -> SpanResult {
     // Unlike the allocator's memory, a mapping returns to the system when it is dropped.
     let buffer = MmapMut::map_anon(span.len);
     let mut buffer = buffer.map_err(|error| format!("cannot allocate {} bytes to read weights: {error}", span.len))?;
@@ -225,6 +234,7 @@ fn read_span(file: &Arc<StoredFile>, span: &Span, chunks: &[bool], source: Optio
             Some(source) => source.read(file, to, offset)?,
             None => file.read(to, offset)?,
         }
+        progress.note();
         // A span has either one chunk or one extent.
         let of_extent = |(extent, range): &(usize, Range<usize>)| {
             ((*extent, chunk), crcs(&to[range.start..range.end.min(to.len())]))

@@ -63,7 +63,7 @@ impl ImageFile {
     }
 
     /// When it is upright.
-    pub(super) fn size(&self) -> Size {
+    pub fn size(&self) -> Size {
         self.size
     }
 

@@ -1,5 +1,6 @@
 //! The images of a request: where each comes from, and the limits on all of them.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -7,13 +8,16 @@ use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
+use distkv_engine::watchdog::watching;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::{ImageFile, Vision, image_mark};
+use distkv_model::vision::{ImageFile, MAX_FILE_BYTES, Vision, image_mark};
 use serde_json::Value;
 
 use super::content::Media;
+use crate::budget::Reservation;
 use crate::error::ApiError;
 use crate::ingress::{MAX_IMAGE_BYTES, MAX_IMAGES};
+use crate::job::blocking;
 
 /// The limit on a request body if the model takes images, which are a third larger in base64.
 pub const MAX_BODY_BYTES_WITH_IMAGES: usize = 2 * MAX_IMAGE_BYTES;
@@ -21,20 +25,38 @@ pub const MAX_BODY_BYTES_WITH_IMAGES: usize = 2 * MAX_IMAGE_BYTES;
 const FETCH_TIME: Duration = Duration::from_secs(30);
 /// The tokens of all images, which bounds the size of the rendered prompt.
 const MAX_IMAGE_TOKENS: usize = 2 << 20;
+/// The most that decoding and resizing take.
+const DECODING_BYTES_PER_PIXEL: usize = 12;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Reads the file at a URL that is not a `data:` URL, before a deadline. The error is for the client.
-pub type FetchImage = Arc<dyn Fn(&str, Instant) -> Result<Vec<u8>, String> + Send + Sync>;
+/// Opens a URL that is not a `data:` URL, for reading before a deadline. Also returns the file's size, if that is known.
+/// The error is for the client.
+pub type FetchImage = Arc<dyn Fn(&str, Instant) -> Result<(Box<dyn Read + Send>, Option<u64>), String> + Send + Sync>;
 
 /// What a server needs to take images.
 #[derive(Clone)]
 pub struct ImageInput {
     pub vision: Arc<Vision>,
     pub fetch: FetchImage,
+    /// The bytes that decoding may take. The engine decodes one image at a time.
+    pub decoding_bytes: usize,
+}
+
+impl ImageInput {
+    /// Returns the image's tokens.
+    fn check(&self, file: &ImageFile) -> ModelResult<usize> {
+        let (pixels, most) = (file.size().area(), self.decoding_bytes / DECODING_BYTES_PER_PIXEL);
+        if pixels > most {
+            return Err(ModelError::Image(format!(
+                "it has {pixels} pixels, and this node has memory to decode {most}"
+            )));
+        }
+        Ok(self.vision.geometry(file)?.tokens())
+    }
 }
 
 /// The images that the messages of a request have [marks](image_mark) for.
@@ -77,21 +99,21 @@ impl Attachments {
         image_mark(self.images.len() - 1)
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.images.is_empty()
-    }
-
     /// Reads the files and their headers. An image that may be [replaced](Media::Replace) is `None` if that fails.
-    pub fn load(self, input: &ImageInput) -> Result<Vec<Option<ImageFile>>, ApiError> {
+    pub async fn load(
+        self,
+        input: &ImageInput,
+        reservation: &Arc<Reservation>,
+    ) -> Result<Vec<Option<ImageFile>>, ApiError> {
         // Agents shorten their history after this wording.
         let too_many = |limit: String| ApiError::too_long(format!("prompt is too long: {limit}"), "messages");
         if self.images.len() > MAX_IMAGES {
             return Err(too_many(format!("it has {} images; the limit is {MAX_IMAGES}", self.images.len())));
         }
-        let (deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
+        let (mut deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
         for Attachment { field, media, source } in self.images {
-            let file = source.read(input, deadline).and_then(|file| Ok((input.vision.geometry(&file)?.tokens(), file)));
-            match file {
+            let file = source.read(input, reservation, &mut deadline).await?;
+            match file.and_then(|file| Ok((input.check(&file)?, file))) {
                 Ok((own_tokens, file)) => {
                     (bytes, tokens) = (bytes + file.bytes().len(), tokens + own_tokens);
                     files.push(Some(file));
@@ -113,15 +135,59 @@ impl Attachments {
 }
 
 impl Source {
-    fn read(self, input: &ImageInput, deadline: Instant) -> ModelResult<ImageFile> {
-        let bytes = match self {
-            Self::Base64(text) => BASE64
-                .decode(&text)
-                .or_else(|_| BASE64.decode(text.split_ascii_whitespace().collect::<String>()))
-                .map_err(|error| format!("the data is not valid base64: {error}")),
-            Self::Url(url) => (input.fetch)(&url, deadline),
-            Self::Missing => Err("the part has neither data nor a URL; this server stores no files".into()),
+    /// The outer error is the server's, and the inner one the image's. A wait for memory extends the `deadline`.
+    async fn read(
+        self,
+        input: &ImageInput,
+        reservation: &Arc<Reservation>,
+        deadline: &mut Instant,
+    ) -> Result<ModelResult<ImageFile>, ApiError> {
+        let url = match self {
+            Self::Url(url) => url,
+            // The reservation for the body covers it.
+            Self::Base64(text) => return blocking(move || Ok(decode(&text))).await,
+            Self::Missing => {
+                return Ok(Err(ModelError::Image(
+                    "the part has neither data nor a URL; this server stores no files".into(),
+                )));
+            }
         };
-        ImageFile::new(&bytes.map_err(ModelError::Image)?)
+        let (fetch, until, before) = (input.fetch.clone(), *deadline, reservation.bytes());
+        let (source, size) = match read_before(until, move || fetch(&url, until).map_err(ModelError::Image)).await? {
+            Ok(opened) => opened,
+            Err(error) => return Ok(Err(error)),
+        };
+        // One more byte shows that a file is too large. For a moment, it is in memory twice.
+        let (most, asked) = (size.unwrap_or(u64::MAX).min(MAX_FILE_BYTES as u64) as usize + 1, Instant::now());
+        reservation.grow(before + 2 * most).await?;
+        *deadline += asked.elapsed();
+        let held = reservation.clone();
+        let read = move || {
+            let (_held, mut bytes) = (held, Vec::with_capacity(size.map_or(0, |_| most)));
+            let read = source.take(most as u64).read_to_end(&mut bytes);
+            read.map_err(|error| ModelError::Image(format!("reading it failed: {error}")))
+                .and_then(|_| ImageFile::new(&bytes))
+        };
+        let file = read_before(*deadline, read).await?;
+        reservation.shrink(before + file.as_ref().map_or(0, |file| file.bytes().len()));
+        Ok(file)
     }
+}
+
+fn decode(text: &str) -> ModelResult<ImageFile> {
+    let bytes = BASE64.decode(text).or_else(|_| BASE64.decode(text.split_ascii_whitespace().collect::<String>()));
+    ImageFile::new(&bytes.map_err(|error| ModelError::Image(format!("the data is not valid base64: {error}")))?)
+}
+
+/// A fetch over HTTP keeps its own deadline. This one, a little later, is for a file system that hangs.
+async fn read_before<T: Send + 'static>(
+    deadline: Instant,
+    read: impl FnOnce() -> ModelResult<T> + Send + 'static,
+) -> Result<ModelResult<T>, ApiError> {
+    let watched = blocking(move || {
+        let _watched = watching("reading an image");
+        Ok(read())
+    });
+    let result = tokio::time::timeout_at((deadline + Duration::from_secs(1)).into(), watched).await;
+    result.unwrap_or_else(|_| Err(ApiError::not_ready("reading the request's images has taken too long")))
 }

@@ -79,7 +79,7 @@ fn only_the_newest_user_message_is_refused_for_an_image() {
     assert!(prompt(PLAIN, &[say("user", image()), calls(&[1]), result(1)]).contains(shown));
     for messages in [vec![say("user", image())], vec![say("user", image()), say("system", "later")]] {
         let error = render(PLAIN, json!({"messages": messages})).unwrap_err();
-        assert_eq!((error.code, error.param.as_deref()), (Some("unsupported"), Some("messages[0].content")));
+        assert_eq!((error.code, error.param.as_deref()), ("unsupported", Some("messages[0].content")));
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use distkv_engine::engine::Rejected;
+use distkv_engine::engine::{Rejected, RequestError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -15,6 +15,8 @@ use super::wire::{Event, ForwardedRequest, MAX_FRAME};
 
 /// HTTP route on which a node accepts forwarded requests.
 pub const PATH: &str = "/peer/requests";
+/// The header with the sender's [proof](Keys::proof), in hexadecimal.
+pub const PROOF_HEADER: &str = "x-distkv-proof";
 /// The runner (the instance that executes a forwarded request) sends a reply frame at least this often.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A runner that sends nothing for this long is presumed dead.
@@ -44,7 +46,7 @@ pub(super) enum Loss {
     /// The runner is healthy, but cannot hold another token.
     Exhausted,
     /// The request failed on the runner.
-    Failed(String),
+    Failed(RequestError),
 }
 
 impl Loss {
@@ -84,7 +86,8 @@ impl Connection {
             // HTTP/1.0 avoids chunked encoding. Reply frames carry their own lengths, so truncation is still detected.
             let head = format!(
                 "POST {PATH} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/octet-stream\r\n\
-                 Content-Length: {}\r\n\r\n",
+                 {PROOF_HEADER}: {}\r\nContent-Length: {}\r\n\r\n",
+                keys.proof(sealed.len() as u64),
                 sealed.len()
             );
             socket.write_all(head.as_bytes()).await.map_err(unreachable)?;

@@ -6,9 +6,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use distkv_cluster::prefix::resumption::{Rejection, Resumption};
-use distkv_engine::engine::{FinishReason, NODE_ENDS, Output, Rejected, Request, Submission};
+use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Submission};
 use distkv_kv::rblock::InstanceId;
-use distkv_model::error::IMAGE_ERROR;
 use distkv_model::sampler::TokenLogprobs;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -145,12 +144,12 @@ impl Failover {
                 self.send(Output::Finished { reason });
                 return Ok(true);
             }
-            Event::Failed(message) if message.starts_with(IMAGE_ERROR) => {
-                self.send(Output::Failed { message });
+            Event::Failed(error) if !error.may_retry() => {
+                self.send(Output::Failed(error));
                 return Ok(true);
             }
             // Another instance may succeed. Only a failure of the local engine is final.
-            Event::Failed(message) => return Err(Loss::Failed(message)),
+            Event::Failed(error) => return Err(Loss::Failed(error)),
             Event::Leaving => return Err(Loss::Leaving),
             Event::Exhausted => return Err(Loss::Exhausted),
             Event::Accepted | Event::Refused(_) => return Err(Loss::Garbage("request was accepted or refused twice")),
@@ -210,7 +209,9 @@ impl Failover {
                     let rejection = match rejected {
                         Rejected::Overloaded { .. } => Rejection::Busy,
                         Rejected::TooLong { .. } | Rejected::Unavailable(_) => Rejection::TooLong,
-                        Rejected::Draining | Rejected::NoVisionTower | Rejected::NoAdapter => Rejection::Draining,
+                        Rejected::Draining | Rejected::NoVisionTower | Rejected::NoAdapter | Rejected::Behind => {
+                            Rejection::Draining
+                        }
                     };
                     if !self.resumption.waits_after(rejection) {
                         break rejected;
@@ -225,12 +226,12 @@ impl Failover {
             return None;
         }
         self.shared.stats.failed.inc();
-        let cause = if rejected == Rejected::Draining { NODE_ENDS.into() } else { rejected.to_string() };
-        let message = match rejected {
-            Rejected::Unavailable(message) => message,
-            _ => format!("the instance running this request was lost, and no other could resume it; {cause}"),
-        };
-        self.send(Output::Failed { message });
+        let lost = "the instance running this request was lost, and no other could resume it";
+        self.send(Output::Failed(match rejected {
+            Rejected::Unavailable(message) => RequestError::MemoryUnavailable(message),
+            Rejected::Draining => RequestError::node_ends(lost),
+            _ => RequestError::Internal(format!("{lost}; {rejected}")),
+        }));
         None
     }
 
@@ -239,7 +240,7 @@ impl Failover {
         while let Some(output) = outputs.recv().await {
             match output {
                 Output::Started { .. } if std::mem::replace(&mut self.started, true) => {}
-                Output::Failed { .. } => {
+                Output::Failed(_) => {
                     self.shared.stats.failed.inc();
                     self.send(output);
                 }

@@ -19,8 +19,9 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::prefix::resumption::Resumption;
 use distkv_cluster::prefix::routing::{self, Candidate, Demand, Load, Router, Ticket};
+use distkv_cluster::updates::state::Mark;
 use distkv_engine::engine::{EngineStats, Rejected, Request, Submission, Submit};
-use distkv_engine::node::ClusterView;
+use distkv_engine::node::{ClusterView, Updates};
 use distkv_kv::name::{BlockHash, Chain};
 use distkv_kv::rblock::InstanceId;
 use futures_util::future::BoxFuture;
@@ -30,7 +31,7 @@ use connection::{Connection, Loss};
 use failover::Failover;
 use wire::ForwardedRequest;
 
-pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH};
+pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH, PROOF_HEADER};
 pub use runner::{OpenError, Runner};
 pub use seal::{Keys, ReplyCodec};
 pub use stats::IngressStats;
@@ -49,7 +50,7 @@ const DISCOVERY_PERIOD: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an instance is skipped after it declined or lost a request.
 const BACKOFF: Duration = Duration::from_secs(5);
-/// The same if it was overloaded, which its next status update shows, or lacked an adapter that has just changed.
+/// The same if it was overloaded, which its next status update shows, or lacked an update that has just been made.
 const BRIEF_BACKOFF: Duration = Duration::from_millis(500);
 
 /// This instance's id and model parameters, used to address and validate forwarded requests.
@@ -74,15 +75,24 @@ pub trait Directory: Send + Sync {
     fn candidates(&self) -> Vec<Candidate>;
     /// Whether the instance is believed to be alive.
     fn is_up(&self, instance: InstanceId) -> bool;
+    /// The updates that this instance knows of.
+    fn state(&self) -> Mark;
 }
 
-impl Directory for ClusterView {
+/// The [`Directory`] of a real node.
+pub struct NodeDirectory(pub ClusterView, pub Option<Updates>);
+
+impl Directory for NodeDirectory {
     fn candidates(&self) -> Vec<Candidate> {
-        self.read(routing::candidates)
+        self.0.read(routing::candidates)
     }
 
     fn is_up(&self, instance: InstanceId) -> bool {
-        self.read(|_, ledger| ledger.get(instance).is_some())
+        self.0.read(|_, ledger| ledger.get(instance).is_some())
+    }
+
+    fn state(&self) -> Mark {
+        self.1.as_ref().map(|updates| updates.snapshot().state.mark()).unwrap_or_default()
     }
 }
 
@@ -261,6 +271,7 @@ impl Shared {
             request: request.clone(),
             images: request.images.iter().map(|image| image.file.clone()).collect(),
             adapter: request.variant(None).adapter,
+            state: self.directory.state(),
         };
         let guard = PlacedGuard(self.clone(), ticket);
         match Connection::open(&target.address, &forwarded, &self.keys).await {
@@ -309,7 +320,8 @@ impl Shared {
     }
 
     fn back_off(&self, at: InstanceId, loss: &Loss) {
-        let is_brief = matches!(loss, Loss::Rejected(Rejected::Overloaded { .. } | Rejected::NoAdapter));
+        let is_brief =
+            matches!(loss, Loss::Rejected(Rejected::Overloaded { .. } | Rejected::NoAdapter | Rejected::Behind));
         let wait = if is_brief { BRIEF_BACKOFF } else { BACKOFF };
         self.peers().backoff_until.insert(at, Instant::now() + wait);
     }

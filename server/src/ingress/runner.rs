@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use distkv_cluster::codec::DecodeError;
-use distkv_engine::engine::{EngineHandle, FinishReason, Output, Rejected, Request};
+use distkv_engine::engine::{EngineHandle, FinishReason, Output, Rejected, Request, RequestError};
 use distkv_engine::updates::AdapterStore;
 use distkv_model::structured_output::{GrammarCompiler, MAX_GRAMMAR};
 use distkv_model::vision::Vision;
@@ -101,11 +101,14 @@ impl Runner {
         self
     }
 
-    /// Finds what the request refers to: its adapter, and the places of its images.
+    /// Finds what the request refers to: the state of its ingress, its adapter, and the places of its images.
     fn resolve(
         &self,
-        ForwardedRequest { request, images, adapter, .. }: &mut ForwardedRequest,
+        ForwardedRequest { request, images, adapter, state, .. }: &mut ForwardedRequest,
     ) -> Result<(), Rejected> {
+        if self.directory.state().is_behind(state) {
+            return Err(Rejected::Behind);
+        }
         request.adapter = adapter.map(|id| self.adapters.get(id).ok_or(Rejected::NoAdapter)).transpose()?;
         if !images.is_empty() {
             // A tower that gives an image other tokens is of no more use than none.
@@ -125,11 +128,20 @@ impl Runner {
         }
     }
 
-    /// Maximum size in bytes of a valid request for this node. No more is read from an unauthenticated peer.
+    /// Maximum size in bytes of a valid request for this node.
     pub fn max_request_bytes(&self) -> usize {
         let Identity { max_model_len, vocab, .. } = self.identity;
         let images = self.vision.as_ref().map_or(0, |_| MAX_IMAGE_BYTES);
         MAX_REQUEST.min((64 << 10) + MAX_GRAMMAR + 4 * max_model_len + 8 * vocab) + images
+    }
+
+    /// Checks a request's header, before its body of this many `bytes` is read.
+    pub fn authenticate(&self, proof: &[u8], bytes: Option<u64>) -> Result<(), OpenError> {
+        if blake3::Hash::from_hex(proof).is_ok_and(|proof| bytes.is_some_and(|bytes| proof == self.keys.proof(bytes))) {
+            return Ok(());
+        }
+        self.stats.refused.inc();
+        Err(OpenError::Unauthenticated)
     }
 
     /// Authenticates and decodes the request in an HTTP body.
@@ -213,7 +225,7 @@ impl Runner {
                             vec![Event::Exhausted]
                         }
                         Some(output) => Event::from_output(output, index),
-                        None => vec![Event::Failed("the engine stopped".into())],
+                        None => vec![Event::Failed(RequestError::Internal("the engine stopped".into()))],
                     };
                     index += u32::from(token);
                     events

@@ -31,6 +31,11 @@ impl Keys {
         self.requests.seal(rand::random(), &plain)
     }
 
+    /// Shows that the sender of a body of this many `bytes` has the key, before the body is read.
+    pub fn proof(&self, bytes: u64) -> blake3::Hash {
+        blake3::keyed_hash(&blake3::derive_key("distkv order proof v1", &self.key), &bytes.to_le_bytes())
+    }
+
     /// Decrypts and decodes a request. Returns `None` if it was not encrypted with this cluster's key.
     pub fn open_request(&self, sealed: &[u8]) -> Option<Result<ForwardedRequest, DecodeError>> {
         self.requests.open(sealed).map(|plain| ForwardedRequest::decode(&plain))

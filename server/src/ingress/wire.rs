@@ -2,13 +2,14 @@
 //!
 //! The sealed request is the body of an HTTP request, and the HTTP response body is a sequence of length-prefixed
 //! sealed frames. All sizes are bounded. The encoding is [derived](distkv_cluster::codec), so any change to these
-//! types, to [`SamplingParams`], [`TokenLogprobs`], [`Flow`], [`Rejected`] or [`FinishReason`] needs a new protocol
+//! types, to [`SamplingParams`], [`TokenLogprobs`], [`Flow`], [`Rejected`], [`RequestError`] or [`FinishReason`] needs a new protocol
 //! version.
 
 use std::sync::Arc;
 
 use distkv_cluster::codec::{self, Protocol, Result, at_most, ensure};
-use distkv_engine::engine::{FinishReason, Flow, Output, Rejected, Request};
+use distkv_cluster::updates::state::Mark;
+use distkv_engine::engine::{FinishReason, Flow, Output, Rejected, Request, RequestError};
 use distkv_kv::name::{AdapterId, Salt};
 use distkv_kv::rblock::InstanceId;
 use distkv_model::adapter::Adapter;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MAX_IMAGES;
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 8 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 9 };
 /// Maximum size of an encrypted request in bytes, without its images.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
@@ -52,6 +53,8 @@ pub struct ForwardedRequest {
     pub images: Vec<ImageFile>,
     /// The request's adapter, which the runner must have.
     pub adapter: Option<AdapterId>,
+    /// The updates that the ingress knows of, which the runner must know too.
+    pub state: Mark,
 }
 
 /// An event that the runner reports for a forwarded request.
@@ -86,7 +89,7 @@ pub enum Event {
     /// See [`Output::Finished`]. Ends the reply.
     Finished(FinishReason),
     /// See [`Output::Failed`]. Ends the reply.
-    Failed(#[serde(serialize_with = "truncated")] String),
+    Failed(#[serde(serialize_with = "truncated")] RequestError),
     /// The runner is shutting down, so the request must resume elsewhere. Ends the reply.
     Leaving,
     /// The memory that the runner can reach cannot hold another token, but another instance's may. Ends the reply.
@@ -128,9 +131,11 @@ fn saturated<S: serde::Serializer>(count: &usize, serializer: S) -> std::result:
     serializer.serialize_u32(u32::try_from(*count).unwrap_or(u32::MAX))
 }
 
-fn truncated<S: serde::Serializer>(message: &str, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-    let end = (0..=message.len().min(MAX_MESSAGE)).rev().find(|&end| message.is_char_boundary(end));
-    serializer.serialize_str(&message[..end.unwrap_or(0)])
+fn truncated<S: serde::Serializer>(error: &RequestError, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    let mut error = error.clone();
+    let message = error.message_mut();
+    message.truncate((0..=message.len().min(MAX_MESSAGE)).rfind(|&end| message.is_char_boundary(end)).unwrap_or(0));
+    error.serialize(serializer)
 }
 
 impl ForwardedRequest {
@@ -174,9 +179,10 @@ impl Frame {
         let positions = match &frame.event {
             Event::PromptLogprobs { logprobs, .. } => logprobs.as_slice(),
             Event::Token { logprobs, .. } => logprobs.as_slice(),
-            Event::Failed(message) | Event::Version(message) => {
-                ensure(message.len() <= MAX_MESSAGE, "message is too long").map(|()| &[])?
+            Event::Failed(error) => {
+                ensure(error.to_string().len() <= MAX_MESSAGE, "message is too long").map(|()| &[])?
             }
+            Event::Version(version) => ensure(version.len() <= MAX_MESSAGE, "version is too long").map(|()| &[])?,
             _ => &[],
         };
         ensure(positions.iter().all(|position| position.top.len() <= MAX_LOGPROBS as usize), "too many logprobs")?;
@@ -204,7 +210,7 @@ impl Event {
             }
             Output::Token { id, logprobs } => vec![Self::Token { index, id, logprobs }],
             Output::Finished { reason } => vec![Self::Finished(reason)],
-            Output::Failed { message } => vec![Self::Failed(message)],
+            Output::Failed(error) => vec![Self::Failed(error)],
         }
     }
 }

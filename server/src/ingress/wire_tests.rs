@@ -40,6 +40,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
             (prompt, stop_tokens, resume, more),
         )| {
             ForwardedRequest {
+                state: Mark::default(),
                 id,
                 from: InstanceId(from),
                 to: InstanceId(to),
@@ -85,7 +86,7 @@ fn frame() -> impl Strategy<Value = Frame> {
             logprobs
         }),
         any::<bool>().prop_map(|stop| Event::Finished(if stop { FinishReason::Stop } else { FinishReason::Length })),
-        "[a-zé ]{0,40}".prop_map(Event::Failed),
+        "[a-zé ]{0,40}".prop_map(|message| Event::Failed(RequestError::Image(message))),
     ];
     (any::<u32>(), event).prop_map(|(number, event)| Frame { number, event })
 }
@@ -188,7 +189,9 @@ fn the_largest_frames_fit_the_size_limit() {
     );
     let long = "é".repeat(9999);
     let mut bytes = Vec::new();
-    Frame { number: 0, event: Event::Failed(long.clone()) }.encode(&mut bytes);
-    let Ok(Frame { event: Event::Failed(cut), .. }) = Frame::decode(&bytes) else { panic!("expected a Failed frame") };
+    Frame { number: 0, event: Event::Failed(RequestError::Internal(long.clone())) }.encode(&mut bytes);
+    let Ok(Frame { event: Event::Failed(RequestError::Internal(cut)), .. }) = Frame::decode(&bytes) else {
+        panic!("expected a Failed frame")
+    };
     assert!(long.starts_with(&cut) && cut.len() <= 4096);
 }

@@ -267,7 +267,8 @@ impl ResponseFormatter for ResponsesFormatter {
 
     fn on_error(&mut self, error: &ApiError) -> Vec<SseEvent> {
         let (mut frames, mut response) = (self.opening(), self.body("failed", None));
-        response["error"] = json!({"code": error.code.unwrap_or("server_error"), "message": error.message});
+        response["error"] =
+            json!({"code": if error.status == 500 { "server_error" } else { error.code }, "message": error.message});
         frames.push(self.events.frame("failed", json!({"response": response})));
         frames
     }

@@ -98,7 +98,7 @@ impl ResponseStore {
         let (mut items, mut next) = (Vec::new(), Some(id));
         while let Some(current) = next {
             let entry = contents.get(current, caller).ok_or_else(|| ApiError {
-                code: Some("previous_response_not_found"),
+                code: "previous_response_not_found",
                 ..not_found("Previous response", id, "previous_response_id")
             })?;
             items.extend(entry.items().rev().cloned());

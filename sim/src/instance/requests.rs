@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use distkv_cluster::failure::RequestError;
 use distkv_cluster::prefix::routing::{self, Demand, Load, Ticket};
-use distkv_cluster::schedule::MEMORY_UNAVAILABLE;
 use distkv_cluster::schedule::batch::BatchItem;
 use distkv_cluster::schedule::fairness::Flow;
 use distkv_cluster::schedule::interface::Event;
@@ -109,11 +109,11 @@ impl Instance {
         }
     }
 
-    pub(super) fn give_up(&mut self, seq: SeqId, reason: String) {
+    pub(super) fn give_up(&mut self, seq: SeqId, error: RequestError) {
         if let Some(Running { request, output, cached, .. }) = self.running.remove(&seq) {
-            self.effects.push(match reason.starts_with(MEMORY_UNAVAILABLE) {
-                true => Effect::Unavailable { request, reason },
-                false => Effect::Exhausted { request, output, cached, reason },
+            self.effects.push(match error {
+                RequestError::MemoryUnavailable(reason) => Effect::Unavailable { request, reason },
+                error => Effect::Exhausted { request, output, cached, reason: error.to_string() },
             });
         }
     }

@@ -11,9 +11,11 @@ use distkv_compute::device::cuda::Features;
 use distkv_engine::node::parallel::RankInfo;
 use distkv_engine::node::{Node, device::DeviceName, host};
 use distkv_engine::parallel::{Ending, Watch};
+use distkv_engine::watchdog;
 use distkv_server::{LoadProgress, Server, ServerState};
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;
 
@@ -27,6 +29,11 @@ use crate::cli::http::{self, HttpAddress};
 const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
 /// How long a leader has to exit after its instance has failed. Its engine never ends if its own device hangs.
 const EXIT_DELAY: Duration = Duration::from_secs(5);
+/// How long after the drain limit a node that was told to stop may still take. It then exits, whatever it is stuck in.
+const STOP_DELAY: Duration = Duration::from_secs(5);
+/// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
+/// contact it every 2 s, before it serves the weights and adapters on its command line.
+const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
 
 /// What a node is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -112,15 +119,20 @@ impl Serving {
 
     /// Joins the cluster and serves while `work` runs. Fails if the cluster cannot be joined.
     pub async fn run<T>(&mut self, work: impl Future<Output = T>) -> anyhow::Result<Result<T, Interrupt>> {
-        let Self { node, ready, signals, ranks, bootstrap, min_members, .. } = self;
+        let Self { node, ready, signals, ranks, bootstrap, min_members, drain_limit, .. } = self;
         let announce = async {
             if let Some(mut bootstrap) = bootstrap.take() {
+                // Nobody knows a port that the system has just chosen.
+                let (may_be_known, started) =
+                    (node.updates().is_some() && bootstrap.listen.port() != 0, Instant::now());
                 bootstrap.wait_for_members(node.view(), node.control_address(), *min_members, node.joiner()).await?;
+                while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
             }
             node.wait_for_lendable_memory().await;
-            if let Some(updates) = node.updates().cloned() {
-                let caught_up = tokio::task::spawn_blocking(move || updates.catch_up()).await?;
-                caught_up.context("cannot get the cluster's adapters and weights")?;
+            if let Some(updates) = node.updates() {
+                updates.catch_up().await;
             }
             ready.store(true, Ordering::Release);
             status_line(format_args!("ready"));
@@ -133,7 +145,7 @@ impl Serving {
             }
         };
         let lost = node.lost();
-        tokio::select! {
+        let outcome = tokio::select! {
             biased;
             failed = announce => failed,
             signal = signals.first() => Ok(Err(Interrupt::Signal(signal))),
@@ -141,7 +153,11 @@ impl Serving {
             // The engine has already logged the cause and failed its requests.
             _ = lost.wait() => Ok(Err(Interrupt::DeviceLost)),
             done = work => Ok(Ok(done)),
+        };
+        if let Ok(Err(_)) = outcome {
+            exit_after(*drain_limit + STOP_DELAY);
         }
+        outcome
     }
 
     /// Drains the node: debtors migrate their blocks away while its requests finish. It stays in the cluster until
@@ -164,6 +180,21 @@ async fn exit_if_failed(ranks: Watch, delay: Duration) {
         status_line(format_args!("exiting because {reason}"));
         std::process::exit(1);
     }
+}
+
+/// Ends the process with an error after `delay`, from a thread that waits for nothing else.
+fn exit_after(delay: Duration) {
+    let start = |name: &str, delay, end: fn()| {
+        let thread = std::thread::Builder::new().name(name.into()).spawn(move || (std::thread::sleep(delay), end()));
+        thread.err().into_iter().for_each(|error| tracing::warn!(%error, "cannot limit the time of the shutdown"));
+    };
+    start("exit", delay, || {
+        let cause = watchdog::stalled().unwrap_or_else(|| "the shutdown has not ended within --drain-seconds".into());
+        status_line(format_args!("exiting because {cause}"));
+        std::process::exit(1)
+    });
+    // The log, or a driver's exit handler, may hang too.
+    start("kill", delay + Duration::from_secs(2), || _ = kill_process(getpid(), Signal::KILL));
 }
 
 fn describe(node: &Node, url: &str) {

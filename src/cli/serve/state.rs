@@ -7,15 +7,19 @@ use anyhow::{Result, anyhow};
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::prefix::routing::Router;
 use distkv_engine::engine::EngineHandle;
-use distkv_engine::node::{ControlMetrics, Node, RankMetrics};
+use distkv_engine::node::{ControlMetrics, Node, RankMetrics, host};
 use distkv_model::{load::ModelFiles, structured_output::GrammarCompiler};
-use distkv_server::ingress::{Identity, Ingress, IngressStats, Keys, Runner};
+use distkv_server::ingress::{Identity, Ingress, IngressStats, Keys, NodeDirectory, Runner};
 use distkv_server::{ImageInput, Model, ModelText, ServerState};
 
 use super::{Args, Placement, updates};
 
 /// Fraction of `--drain-seconds` for in-flight requests to finish; the rest is for migrating lent rBlocks.
 const REQUEST_DRAIN_FRACTION: f64 = 0.8;
+/// The bodies and images of requests may take the free memory divided by this.
+const REQUEST_MEMORY_DIVISOR: usize = 16;
+/// The same for the one image that is being decoded.
+const DECODING_MEMORY_DIVISOR: usize = 4;
 
 pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
     let ingress = IngressStats::default();
@@ -31,6 +35,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     });
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
     let state = args.clients.apply_access_control(state)?.with_response_store(args.clients.response_store.0);
+    let state = state.with_request_memory(host::allocatable_memory().unwrap_or(0) / REQUEST_MEMORY_DIVISOR);
     let state = state.with_seed(args.vllm.seed).with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
@@ -72,9 +77,9 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
             max_model_len: max_len,
         };
         let keys = || Keys::new(peer_key(node, args.api_key.as_deref()));
-        let directory = Arc::new(node.view().clone());
+        let directory = Arc::new(NodeDirectory(node.view().clone(), node.updates().cloned()));
         let remote = Runner::new(identity.clone(), engine.clone(), keys(), directory.clone(), stats.clone());
-        let remote = remote.with_adapters(node.updates().map(|updates| updates.store().clone()).unwrap_or_default());
+        let remote = remote.with_adapters(node.updates().map(|updates| updates.store.clone()).unwrap_or_default());
         runner = Some(Arc::new(remote.with_guides(guides.clone()).with_vision(node.vision().cloned())));
         let router = Router::new(node.directory().clone(), Sizes::of(pool.shape(), &files.config.attention));
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
@@ -84,7 +89,8 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let name = names.next().unwrap_or_default();
     let media = args.media.clone();
     let fetch = Arc::new(move |url: &str, deadline| media.fetch(url, deadline).map_err(|error| format!("{error:#}")));
-    let images = node.vision().cloned().map(|vision| ImageInput { vision, fetch });
+    let decoding_bytes = host::allocatable_memory().map_or(usize::MAX, |bytes| bytes / DECODING_MEMORY_DIVISOR);
+    let images = node.vision().cloned().map(|vision| ImageInput { vision, fetch, decoding_bytes });
     let text =
         ModelText::new(tokenizer, chat, guides).with_variables(variables).with_parsers(parsers).with_images(images);
     let model = Model {

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use clap::builder::RangedU64ValueParser;
@@ -11,7 +10,7 @@ use distkv_compute::device::adapters::{AdapterLimits, MAX_RANK};
 use distkv_engine::node::Updates;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::updates::{Checkpoint, InitialAdapter, UpdateConfig};
-use distkv_model::adapter::{AdapterReader, PEFT_FILES};
+use distkv_model::adapter::AdapterReader;
 use distkv_model::hub::{self, HubModel};
 use distkv_model::load::ModelFiles;
 use distkv_server::{LocateAdapter, UpdateApi};
@@ -92,8 +91,9 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let limits = AdapterLimits { slots: options.max_loras, rank: *rank, expert_rank };
     let canonical =
         |dir: &PathBuf| dir.canonicalize().with_context(|| format!("--allowed-update-path {}", dir.display()));
+    let name = args.served_model_name.first().cloned();
     let checkpoint =
-        || Ok::<_, std::io::Error>(Checkpoint { path: files.path.canonicalize()?, config: files.config.clone() });
+        || Ok::<_, std::io::Error>(Checkpoint { path: files.path.canonicalize()?, config: files.config.clone(), name });
     Ok(Some(UpdateConfig {
         adapters: enable_lora.then(|| Arc::new(AdapterReader::new(files, limits))),
         initial_adapters: Vec::new(),
@@ -114,10 +114,7 @@ pub fn read_modules(args: &Args, files: &ModelFiles, config: &mut UpdateConfig) 
         let read = || {
             let located = locate(path)?.unwrap_or_else(|| path.clone());
             let adapter = Arc::new(reader.read(&located)?);
-            let file = if located.is_dir() { located.join(PEFT_FILES[1]) } else { located };
-            let modified = file.metadata()?.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            let (name, path) = (name.clone(), path.display().to_string());
-            anyhow::Ok(InitialAdapter { name, path, modified_ms: modified.as_millis() as u64, adapter })
+            anyhow::Ok(InitialAdapter { name: name.clone(), path: path.display().to_string(), adapter })
         };
         config.initial_adapters.push(read().with_context(|| format!("--lora-modules {name}={}", path.display()))?);
     }

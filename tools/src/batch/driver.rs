@@ -210,7 +210,11 @@ impl Driver<'_> {
 
     fn record(&mut self, origin: &Origin, response: &Response, body: &ResponseBody) -> anyhow::Result<()> {
         let error = (response.status >= 400).then(|| {
-            let code = body.error["code"].as_str().or(body.error["type"].as_str());
+            // Records of these errors have always had the type as their code.
+            let code = body.error["code"]
+                .as_str()
+                .filter(|code| !["not_found", "body_too_large", "invalid_image"].contains(code));
+            let code = code.or(body.error["type"].as_str());
             (code.unwrap_or("invalid_request_error"), body.message().unwrap_or("the server rejected the request"))
         });
         self.plan.output.append(&origin.record(Some(response), error))?;

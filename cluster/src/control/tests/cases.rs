@@ -429,6 +429,7 @@ impl MockPeer {
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,
+            updates: None,
             instance: PEER_ID,
             stamp: Stamp { incarnation: 0, version },
             profile: profile(PEER),

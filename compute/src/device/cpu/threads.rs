@@ -157,6 +157,7 @@ impl ThreadPool {
             while start < items {
                 let end = items.min(start + grain);
                 body(0, start..end);
+                crate::progress::note();
                 start = end;
             }
             return;
@@ -250,6 +251,7 @@ fn take_chunks(shared: &Shared, job: Job, thread: usize) {
                 Ok(_) => {
                     // SAFETY: the caller keeps the closure alive until every thread that entered the job has left.
                     unsafe { (*job.body)(thread, start..end) };
+                    crate::progress::note();
                     start = shared.next.load(Ordering::Relaxed);
                 }
                 Err(now) => start = now,

@@ -6,9 +6,7 @@
 //! afterwards unless the weights have changed.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use distkv_cluster::schedule;
@@ -16,18 +14,20 @@ use distkv_cluster::schedule::cooperative::wire::{Body, Message};
 use distkv_cluster::schedule::interface::Event;
 use distkv_cluster::schedule::sequence::{NewSequence, SeqId};
 use distkv_cluster::schedule::waits::{Wait, Waiter};
+use distkv_cluster::updates::Serving;
+use distkv_cluster::updates::state::INITIAL_VERSION;
 use distkv_compute::device::Device;
 use distkv_kv::name::Variant;
 use distkv_kv::step::NO_ADAPTER;
 use distkv_model::adapter::Adapter;
-use distkv_model::error::IMAGE_ERROR;
+use distkv_model::error::ModelError;
 
 use super::Engine;
 use crate::engine::requests::Clients;
 use crate::engine::slots::{AdapterSlots, Grant};
-use crate::engine::{FinishReason, Request, Submission, Update};
+use crate::engine::{FinishReason, Request, RequestError, Submission, Update};
 use crate::parallel::reload::{Outcome, Reloader, Task};
-use crate::updates::{self, AdapterStore, INITIAL_VERSION, PauseMode};
+use crate::updates::{self, AdapterStore, PauseMode};
 
 /// The state of an engine that takes updates.
 pub struct Intake {
@@ -37,16 +37,16 @@ pub struct Intake {
     store: AdapterStore,
     /// `None` if the weights cannot be replaced.
     reloader: Option<Reloader>,
-    version: Arc<str>,
+    serving: Serving,
     /// During a pause, the requests from this one on are held.
     paused_from: Option<SeqId>,
-    awaiting_pause: Vec<Sender<()>>,
+    awaiting_pause: Vec<Box<dyn FnOnce() + Send>>,
 }
 
 impl Intake {
     pub fn new(slots: usize, store: AdapterStore, reloader: Option<Reloader>) -> Self {
-        let (slots, version) = (AdapterSlots::new(slots), INITIAL_VERSION.into());
-        Self { held: VecDeque::new(), slots, store, reloader, version, paused_from: None, awaiting_pause: Vec::new() }
+        let (slots, serving) = (AdapterSlots::new(slots), Serving::Version(INITIAL_VERSION.into()));
+        Self { held: VecDeque::new(), slots, store, reloader, serving, paused_from: None, awaiting_pause: Vec::new() }
     }
 
     /// See [`Variant::weights`].
@@ -64,9 +64,14 @@ impl Intake {
         })
     }
 
+    /// The version that responses name, if the weights can be replaced.
+    fn version(&self) -> Option<&str> {
+        if let (Serving::Version(version), Some(_)) = (&self.serving, &self.reloader) { Some(version) } else { None }
+    }
+
     /// The first request that may not run now.
     fn barrier(&self) -> SeqId {
-        if self.reloader.as_ref().is_some_and(Reloader::is_dirty) { 0 } else { self.paused_from.unwrap_or(SeqId::MAX) }
+        if matches!(self.serving, Serving::Version(_)) { self.paused_from.unwrap_or(SeqId::MAX) } else { 0 }
     }
 }
 
@@ -80,7 +85,9 @@ impl<D: Device + 'static> Engine<D> {
                 self.clients.retain_request(seq, request);
                 intake.held.push_back((seq, Instant::now()));
             }
-            None if request.adapter.is_some() => self.clients.fail(seq, "this instance takes no adapters".into()),
+            None if request.adapter.is_some() => {
+                self.clients.fail(seq, RequestError::Internal("this instance takes no adapters".into()))
+            }
             None => self.schedule(seq, request, None),
         }
     }
@@ -93,30 +100,31 @@ impl<D: Device + 'static> Engine<D> {
     fn schedule(&mut self, seq: SeqId, request: Request, weights: Option<[u8; 32]>) {
         match self.sequence(seq, request.variant(weights), request) {
             Ok(sequence) => self.iteration.scheduler.add(sequence),
-            Err(message) => self.clients.fail(seq, message),
+            Err(error) => self.clients.fail(seq, error),
         }
     }
 
     /// Validates a request.
-    fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, String> {
+    fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
         let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
         let vocab = self.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
-            return Err(format!("token {bad} is outside the vocabulary of {vocab}"));
+            return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
         }
         if prompt.is_empty() {
-            return Err("the prompt has no token".into());
+            return Err(RequestError::Internal("the prompt has no token".into()));
         }
         if max_tokens > 0 && generated.len() >= max_tokens {
-            return Err(format!("all {} tokens have been generated already", generated.len()));
+            return Err(RequestError::Internal(format!("all {} tokens have been generated already", generated.len())));
         }
         let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
         let spans = request.images.iter().map(|image| image.span.clone()).collect();
         let images = match &mut self.images {
             _ if request.images.is_empty() => Default::default(),
-            None => return Err("this instance has no vision tower".into()),
+            None => return Err(RequestError::Internal("this instance has no vision tower".into())),
             Some(images) if prompt_logits && images.vision.is_bidirectional() => {
-                return Err(format!("{IMAGE_ERROR}: this model has no prompt logprobs for a prompt with images"));
+                let problem = ModelError::Image("this model has no prompt logprobs for a prompt with images".into());
+                return Err(RequestError::Image(problem.to_string()));
             }
             Some(images) => {
                 images.add(id, request.images, salt);
@@ -135,28 +143,31 @@ impl<D: Device + 'static> Engine<D> {
         intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
         for (seq, since) in std::mem::take(&mut intake.held) {
             let Some(adapter) = self.clients.retained(seq).map(|request| request.adapter.clone()) else { continue };
+            if let Serving::Refuse(cause) = &intake.serving {
+                self.clients.fail(seq, RequestError::Behind(cause.clone()));
+                continue;
+            }
             let has_slot = || adapter.map_or(Ok(true), |adapter| self.acquire(&mut intake.slots, &adapter));
             match (seq < barrier).then(has_slot).unwrap_or(Ok(false)) {
                 Ok(true) => {
-                    let request = self.clients.release(seq, intake.reloader.as_ref().map(|_| &intake.version));
+                    let request = self.clients.release(seq, intake.version());
                     self.schedule(seq, request, intake.weights());
                 }
                 Ok(false) => intake.held.push_back((seq, since)),
-                Err(message) => self.clients.fail(seq, message),
+                Err(error) => self.clients.fail(seq, error),
             }
         }
         let is_running = |from| {
             self.iteration.scheduler.sequences().next().is_some() || intake.held.iter().any(|(seq, _)| *seq < from)
         };
         if !intake.paused_from.is_some_and(is_running) {
-            // The caller may have given up.
-            intake.awaiting_pause.drain(..).for_each(|reply| _ = reply.send(()));
+            intake.awaiting_pause.drain(..).for_each(|report| report());
         }
         self.intake = Some(intake);
     }
 
     /// Returns true if `adapter` has a slot, after loading it into one if necessary.
-    fn acquire(&mut self, slots: &mut AdapterSlots, adapter: &Adapter) -> Result<bool, String> {
+    fn acquire(&mut self, slots: &mut AdapterSlots, adapter: &Adapter) -> Result<bool, RequestError> {
         let slot = match slots.acquire(adapter.id()) {
             Grant::Load(slot) => slot,
             grant => return Ok(grant == Grant::Resident),
@@ -164,7 +175,7 @@ impl<D: Device + 'static> Engine<D> {
         self.ranks.iter().for_each(|ranks| ranks.leader.load_adapter(slot, adapter));
         self.model.load_adapter(&mut self.device, slot, adapter).map(|()| true).map_err(|error| {
             slots.clear(slot);
-            format!("cannot load the adapter onto the device: {error}")
+            RequestError::Internal(format!("cannot load the adapter onto the device: {error}"))
         })
     }
 
@@ -211,18 +222,17 @@ impl<D: Device + 'static> Engine<D> {
     pub(super) fn update(&mut self, update: Update) {
         let Some(mut intake) = self.intake.take() else { return };
         match update {
-            Update::Pause(mode) => self.pause(&mut intake, mode),
+            Update::Pause(mode, report) => {
+                self.pause(&mut intake, mode);
+                intake.awaiting_pause.push(report);
+            }
             Update::Resume => intake.paused_from = None,
-            Update::AwaitPause(reply) => intake.awaiting_pause.push(reply),
-            Update::Version(version) => {
-                self.clients.announce_version(self.iteration.scheduler.sequences().map(|s| s.id), &version);
-                intake.version = version;
+            Update::Serve(serving) => {
+                intake.serving = serving;
+                self.clients.announce_version(self.iteration.scheduler.sequences().map(|s| s.id), intake.version());
             }
-            Update::Reload(task, reply) => {
-                // Without an outcome the engine has ended, which dropping `reply` reports.
-                self.reload(&mut intake, task).into_iter().for_each(|outcome| _ = reply.send(outcome));
-            }
-            Update::Fail(reason) => self.lose_device(&reason),
+            // Without an outcome the engine has ended.
+            Update::Reload(task, report) => self.reload(&mut intake, task).map_or((), report),
         }
         self.intake = Some(intake);
     }
@@ -274,6 +284,6 @@ impl<D: Device + 'static> Engine<D> {
         leader.into_iter().for_each(|leader| leader.reload(&task));
         let reloader = intake.reloader.as_mut().expect("the engine takes weights");
         let outcome = reloader.execute(task, (device, model), leader.map(|leader| &leader.rank.group));
-        outcome.inspect_err(|fatal| self.lose_device(&fatal.to_string())).ok()
+        outcome.inspect_err(|ending| self.lose_device(&ending.to_string())).ok()
     }
 }

@@ -6,6 +6,7 @@ use distkv_cluster::schedule::interface::Event;
 use distkv_compute::device::{Device, DeviceError};
 
 use super::Engine;
+use crate::engine::RequestError;
 use crate::engine::images::Failure;
 
 /// The length of a turn if the steps have no latency target.
@@ -24,18 +25,20 @@ impl<D: Device + 'static> Engine<D> {
             Ok(true) => self.encode_images(),
             Err(failure) => Err(failure),
         };
-        let (failed, message) = match result {
+        let (failed, error) = match result {
             Ok(()) => return true,
             Err(Failure::Device(_, error @ DeviceError::Lost(_))) => {
                 self.lose_device(&error.to_string());
                 return true;
             }
-            Err(Failure::Device(failed, error)) => (failed, format!("the vision tower failed: {error}")),
-            Err(Failure::File(failed, message)) => (failed, message),
+            Err(Failure::Device(failed, error)) => {
+                (failed, RequestError::Internal(format!("the vision tower failed: {error}")))
+            }
+            Err(Failure::File(failed, message)) => (failed, RequestError::Image(message)),
         };
         for seq in failed {
             self.detach(seq);
-            self.clients.fail(seq, message.clone());
+            self.clients.fail(seq, error.clone());
         }
         true
     }

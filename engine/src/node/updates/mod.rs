@@ -1,33 +1,30 @@
-//! Changes the model of a running cluster: its adapters, its weights, and whether it is paused.
-//!
-//! Instances with the same weights, options and API key form a *group*. Each member has a copy of the group's
-//! [state](state), and copies merge in any order. The member that receives a request is its *coordinator*. It first has
-//! every member prepare, so that a failure changes nothing, and then sends them the new state. A member that has missed
-//! something, because it was absent or the coordinator died, [catches up](watch) with its peers.
+//! Connects a node to the [updates](distkv_cluster::updates) of its model: a [`worker`] thread drives the state machine,
+//! and the server uses it through a [`handle`].
 
-mod coordinator;
-mod member;
-mod peers;
-mod rpc;
-mod state;
-mod watch;
+mod handle;
+mod tasks;
 mod wire;
+mod worker;
 
 use std::sync::Arc;
 
+use distkv_cluster::control::row::UpdateGroup;
+use distkv_cluster::updates::state::{Hash, Reader, short_hash};
 use distkv_compute::device::adapters::AdapterLimits;
+use distkv_fabric::select::Kind;
 use distkv_model::adapter::Targets;
 
-use self::member::Start;
-use super::identity::host_id;
+use self::wire::Codec;
+use super::identity::{fingerprint, host_id};
 use super::weights::{self, Loaders};
-use super::{ModelParts, Node, NodeConfig, NodeError};
+use super::{ModelParts, NodeConfig, NodeError, transports};
 use crate::engine::Intake;
-use crate::parallel::formation::{Loader, Member};
+use crate::parallel::formation::{self, Member};
 use crate::parallel::reload::{Reloader, ShareReads};
-use crate::updates::UpdateError;
+use crate::updates::{AdapterStore, Fit, UpdateError};
 
-pub use self::coordinator::{LoadedAdapter, Updates};
+pub use self::handle::{Snapshot, Updates};
+pub(super) use self::worker::Start;
 
 impl ModelParts {
     /// Set if the node takes adapters.
@@ -40,54 +37,52 @@ impl ModelParts {
     }
 
     /// `hash` is the hash of the weights that have been loaded.
-    pub(super) fn reloader(&self, config: &NodeConfig, hash: [u8; 32]) -> Option<Reloader> {
-        let checkpoint = self.updates.as_ref()?.checkpoint.as_ref()?;
+    pub(super) fn reloader(&self, config: &NodeConfig, hash: Hash) -> Option<Reloader> {
+        let fit = Fit::new(self.updates.as_ref()?, &*self.weights, self.vision.is_some())?;
         let config = config.clone();
-        Some(Reloader::new(
-            Box::new(move || listen(&config)),
-            checkpoint,
-            (self.weights.clone(), hash),
-            self.vision.is_some(),
-        ))
+        Some(Reloader::new(Box::new(move || listen(&config)), Arc::new(fit), (self.weights.clone(), hash)))
     }
 
-    /// `hash` is the hash of the model's weights.
+    /// `hash` is the hash of the model's weights. Unlike its fingerprint, that is the same on all kinds of devices.
     pub(super) fn prepare_updates(
         &mut self,
-        config: &NodeConfig,
-        hash: [u8; 32],
+        node: &NodeConfig,
+        hash: Hash,
     ) -> Result<Option<(Start, Intake)>, NodeError> {
-        let (slots, reloader) = (self.adapter_limits().map_or(0, |it| it.slots), self.reloader(config, hash));
-        let Some(updates) = self.updates.take() else { return Ok(None) };
-        let mut transports = super::parallel::open_links(config)?;
-        transports.retain(|transport| transport.is_up());
-        let start = Start::new(updates, config.credentials(), hash, transports);
-        let intake = Intake::new(slots, start.store.clone(), reloader);
-        Ok(Some((start, intake)))
+        let (slots, reloader) = (self.adapter_limits().map_or(0, |it| it.slots), self.reloader(node, hash));
+        let Some(config) = self.updates.take() else { return Ok(None) };
+        let (fit, (cluster, key)) = (reloader.as_ref().map(|it| it.fit.clone()), node.credentials());
+        // Weights that can be replaced do not identify a model: a node may restart on any of its checkpoints.
+        let model = fit.as_ref().map_or(hash, |fit| fit.identity);
+        let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v2");
+        hasher.update(&cluster).update(&key).update(&model).update(&[config.adapters.is_some().into()]);
+        let key = *hasher.update(config.secret.as_bytes()).finalize().as_bytes();
+        let transport = transports::bind(Kind::Tcp, node.fabric_listen.ip(), node.ports, &node.security().into())?;
+        let id = short_hash(&blake3::derive_key("distkv update group id v1", &key));
+        let group = UpdateGroup { id, address: transport.address().0, runs: fingerprint(self, Hash::default()) };
+        let store = AdapterStore::default();
+        let intake = Intake::new(slots, store.clone(), reloader);
+        Ok(Some((Start::new(config, (group, transport, Codec(key)), (fit, hash), store), intake)))
     }
 }
 
 /// Opens the transports over which this rank shares the reading of a checkpoint.
-fn listen(config: &NodeConfig) -> Result<(Member, ShareReads), UpdateError> {
+fn listen(config: &NodeConfig) -> Result<(Reader, ShareReads), UpdateError> {
     let listeners = weights::listen(config).map_err(|error| UpdateError::Failed(error.to_string()))?;
-    let addresses: Vec<_> = listeners.iter().map(|listener| listener.address().0).collect();
-    let member = Member { host_id: host_id(), loader: addresses.clone(), ..Member::default() };
-    let share: ShareReads = Box::new(move |all: Vec<Loader>, files| {
-        let rank = all.iter().find(|loader| addresses.contains(&loader.address))?.rank;
+    let own = Reader { host: host_id(), addresses: listeners.iter().map(|listener| listener.address().0).collect() };
+    let reader = own.clone();
+    let share: ShareReads = Box::new(move |readers, files| {
+        let rank = readers.iter().position(|reader| *reader == own)? as u32;
+        let member = |(it, rank): (&Reader, u32)| Member {
+            rank,
+            host_id: it.host,
+            loader: it.addresses.clone(),
+            ..Member::default()
+        };
+        let members: Vec<_> = readers.iter().zip(0..).map(member).collect();
         // The other ranks read the chunks of one that cannot serve them.
-        let chunks = Loaders::new(listeners, all, rank)?.share(files);
+        let chunks = Loaders::new(listeners, formation::loaders(&Vec::from_iter(&members)), rank)?.share(files);
         chunks.inspect_err(|error| tracing::warn!(%error, "this rank reads all of the new weights itself")).ok()?
     });
-    Ok((member, share))
-}
-
-impl Node {
-    pub(super) fn with_updates(mut self, start: Option<Start>) -> Result<Self, NodeError> {
-        let Some((start, engine)) = start.zip(self.engine.as_ref()) else { return Ok(self) };
-        let identity = (self.instance, host_id(), self.view.clone());
-        let (updates, wakers, threads) = start.finish(identity, engine.commands.clone(), self.threads.stop.clone())?;
-        self.threads.wakers.extend(wakers);
-        self.threads.handles.extend(threads);
-        Ok(Self { updates: Some(updates), ..self })
-    }
+    Ok((reader, share))
 }

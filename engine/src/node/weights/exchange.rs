@@ -7,12 +7,13 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
 use distkv_compute::device::disk::StoredFile;
-use distkv_fabric::{Address, Error, Event, PeerId, Transport};
-use distkv_model::stream::READ_THREADS;
+use distkv_fabric::call::{Incoming, Messenger};
+use distkv_fabric::{Address, PeerId};
+use distkv_model::stream::{CHUNK_BYTES, READ_THREADS};
 
 use super::Loaders;
 use super::routes::next_hop;
-use super::wire::{Chunk, ChunkId, PART_BYTES, Part, Request};
+use super::wire::{self, ChunkId, Request, TRAILER_BYTES};
 use crate::parallel::formation::Loader;
 
 /// Recent chunks are kept for ranks that are behind. For older ones, the page cache of the reading host stands in.
@@ -42,7 +43,9 @@ impl Default for Timeouts {
     }
 }
 
-type Outcome = Result<Arc<Chunk>, String>;
+/// A [sealed](wire::seal) chunk.
+type Chunk = Arc<Vec<u8>>;
+type Outcome = Result<Chunk, String>;
 
 pub enum Command {
     Read(ChunkId, SyncSender<Outcome>),
@@ -70,33 +73,14 @@ struct Fetch {
 struct Peer {
     connection: Option<PeerId>,
     requested: HashMap<ChunkId, Instant>,
-    /// The chunk whose parts are arriving.
-    arriving: Vec<u8>,
     is_lost: bool,
     /// Set when it lags. It is asked again after this time, once it has sent all that it owes.
     avoided_until: Option<Instant>,
     lags: u32,
 }
 
-/// Another rank, as a receiver of chunks.
-#[derive(Default)]
-struct Client {
-    open_requests: usize,
-    outgoing: VecDeque<(ChunkId, Arc<Chunk>)>,
-    /// Bytes of the first outgoing chunk that have been sent.
-    sent: usize,
-}
-
-enum Incoming {
-    Accepted(PeerId, bool),
-    Request(PeerId, Option<Request>),
-    Chunk(ChunkId, Chunk),
-    Lost(usize, String),
-    Closed(PeerId),
-}
-
 pub struct Exchange {
-    transport: Box<dyn Transport>,
+    messenger: Messenger,
     all: Vec<Loader>,
     own: usize,
     files: Vec<Arc<StoredFile>>,
@@ -105,10 +89,11 @@ pub struct Exchange {
     commands: (Sender<Command>, Receiver<Command>),
     readers: rayon::ThreadPool,
     peers: Vec<Peer>,
-    clients: HashMap<PeerId, Client>,
+    /// The ranks that ask this one, each with the number of chunks that it waits for and that are not queued yet.
+    clients: HashMap<PeerId, usize>,
     fetches: HashMap<ChunkId, Fetch>,
     /// Oldest first.
-    cache: VecDeque<(ChunkId, Arc<Chunk>)>,
+    cache: VecDeque<(ChunkId, Chunk)>,
     cached_bytes: usize,
     times: VecDeque<Duration>,
     /// Once this rank has loaded: the time of that or of the last request.
@@ -127,7 +112,7 @@ impl Exchange {
         let readers = rayon::ThreadPoolBuilder::new().num_threads(READ_THREADS).thread_name(|n| format!("storage-{n}"));
         let (sender, receiver) = channel();
         let exchange = Self {
-            transport,
+            messenger: Messenger::new(transport, CHUNK_BYTES + TRAILER_BYTES),
             peers: all.iter().map(|_| Peer::default()).collect(),
             all,
             own,
@@ -168,63 +153,42 @@ impl Exchange {
                 }
             }
         }
-        let events = self.poll()?;
         self.avoid_lagging_peers();
-        let has_sent = self.send_parts();
-        if events == 0 && !has_sent { self.transport.wait(POLL_INTERVAL) } else { Ok(()) }
-    }
-
-    fn poll(&mut self) -> distkv_fabric::Result<usize> {
-        let (Self { transport, peers, identity, .. }, mut incoming) = (&mut *self, Vec::new());
-        let events = transport.poll(&mut |event| {
-            let source = |id| peers.iter().position(|peer: &Peer| peer.connection == Some(id));
-            incoming.extend(match event {
-                Event::Accepted { peer, hello } => Some(Incoming::Accepted(peer, hello == identity)),
-                Event::Message { peer, payload } => match source(peer) {
-                    Some(index) => peers[index].receive(index, payload),
-                    None => Some(Incoming::Request(peer, Request::decode(payload))),
-                },
-                Event::Closed { peer, reason } => {
-                    Some(source(peer).map_or(Incoming::Closed(peer), |index| Incoming::Lost(index, reason.to_string())))
-                }
-                Event::Connected { .. } | Event::Notified { .. } => None,
-            });
-        })?;
-        for incoming in incoming {
-            match incoming {
-                Incoming::Accepted(client, true) => drop(self.clients.insert(client, Client::default())),
-                Incoming::Accepted(client, false) => {
+        for (peer, event) in self.messenger.poll(POLL_INTERVAL)? {
+            match (event, self.peers.iter().position(|source| source.connection == Some(peer))) {
+                (Incoming::Accepted(hello), _) if hello == self.identity => drop(self.clients.insert(peer, 0)),
+                (Incoming::Accepted(_), _) => {
                     tracing::warn!("a rank has other model files than this one, so they exchange no weights");
-                    self.close(client);
+                    self.close(peer);
                 }
-                Incoming::Request(client, request) => self.serve(client, request),
-                Incoming::Chunk(id, chunk) => self.receive(id, chunk),
-                Incoming::Lost(index, reason) => self.lose(index, &reason),
-                Incoming::Closed(client) => drop(self.clients.remove(&client)),
+                (Incoming::Message(chunk), Some(index)) => self.receive(index, chunk),
+                (Incoming::Message(request), None) => self.serve(peer, Request::decode(&request)),
+                (Incoming::Closed(reason), Some(index)) => self.lose(index, &reason.to_string()),
+                (Incoming::Closed(_), None) => self.close(peer),
             }
         }
-        Ok(events)
+        Ok(())
     }
 
-    fn serve(&mut self, id: PeerId, request: Option<Request>) {
-        let Some(client) = self.clients.get_mut(&id) else { return };
-        client.open_requests += 1;
-        let is_valid = |request: &Request| (request.id.file as usize) < self.files.len();
-        match request.filter(is_valid).filter(|_| client.open_requests <= MAX_OPEN_REQUESTS) {
-            Some(request) => self.want(request.id, Waiter::Client(id), request.may_forward),
-            None => return self.close(id),
+    fn serve(&mut self, client: PeerId, request: Option<Request>) {
+        let Some(waiting) = self.clients.get_mut(&client) else { return };
+        *waiting += 1;
+        let is_within_limit = *waiting + self.messenger.queued(client) <= MAX_OPEN_REQUESTS;
+        match request.filter(|request| is_within_limit && (request.id.file as usize) < self.files.len()) {
+            Some(request) => self.want(request.id, Waiter::Client(client), request.may_forward),
+            None => return self.close(client),
         }
         self.idle_since = self.idle_since.map(|_| Instant::now());
     }
 
     fn close(&mut self, client: PeerId) {
         self.clients.remove(&client);
-        self.transport.disconnect(client);
+        self.messenger.close(client);
     }
 
     fn want(&mut self, id: ChunkId, waiter: Waiter, may_forward: bool) {
         if let Some((_, chunk)) = self.cache.iter().rfind(|(cached, _)| *cached == id) {
-            return self.deliver(id, waiter, Ok(chunk.clone()));
+            return self.deliver(waiter, Ok(chunk.clone()));
         }
         let needs_source = match self.fetches.entry(id) {
             Entry::Vacant(entry) => {
@@ -262,27 +226,31 @@ impl Exchange {
         peer.requested.insert(id, Instant::now());
         let connection = match peer.connection {
             Some(connection) => connection,
-            None => *peer.connection.insert(self.transport.connect(&Address(loader.address.clone()), &self.identity)?),
+            None => *peer.connection.insert(self.messenger.connect(&Address(loader.address.clone()), &self.identity)?),
         };
         let may_forward = loader.host_id == self.all[self.own].host_id;
-        self.transport.send(connection, &Request { id, may_forward }.encode())
+        self.messenger.send(connection, Request { id, may_forward }.encode());
+        Ok(())
     }
 
     fn read_storage(&mut self, id: ChunkId) {
         let (file, results, waker) =
-            (self.files[id.file as usize].clone(), self.commands.0.clone(), self.transport.waker());
+            (self.files[id.file as usize].clone(), self.commands.0.clone(), self.messenger.waker());
         self.stored_bytes += u64::from(id.len);
         self.readers.spawn_fifo(move || {
-            let mut bytes = vec![0; id.len as usize];
-            let read =
-                file.read(&mut bytes, id.offset).map(|()| Arc::new(Chunk { crc: crc32fast::hash(&bytes), bytes }));
+            let mut bytes = vec![0; id.len as usize + TRAILER_BYTES];
+            bytes.truncate(id.len as usize);
+            let read = file.read(&mut bytes, id.offset).map(|()| Arc::new(wire::seal(id, bytes)));
             // The exchange may have ended.
             let _ = results.send(Command::Stored(id, read));
             waker.wake();
         });
     }
 
-    fn receive(&mut self, id: ChunkId, chunk: Chunk) {
+    fn receive(&mut self, index: usize, chunk: Vec<u8>) {
+        let Some(id) = wire::verify(&chunk).filter(|id| self.peers[index].requested.remove(id).is_some()) else {
+            return self.lose(index, "it sent a chunk that is damaged or was not asked for");
+        };
         self.received_bytes += u64::from(id.len);
         self.complete(id, Ok(Arc::new(chunk)));
     }
@@ -292,50 +260,30 @@ impl Exchange {
         let Some(Fetch { since, waiters, .. }) = self.fetches.remove(&id) else { return };
         self.times.truncate(TIMED_CHUNKS - 1);
         self.times.push_front(since.elapsed());
-        waiters.into_iter().for_each(|waiter| self.deliver(id, waiter, outcome.clone()));
+        waiters.into_iter().for_each(|waiter| self.deliver(waiter, outcome.clone()));
         let Ok(chunk) = outcome else { return };
-        self.cached_bytes += chunk.bytes.len();
+        self.cached_bytes += chunk.len();
         self.cache.push_back((id, chunk));
         while self.cached_bytes > CACHE_BYTES {
-            self.cached_bytes -= self.cache.pop_front().map_or(0, |(_, chunk)| chunk.bytes.len());
+            self.cached_bytes -= self.cache.pop_front().map_or(0, |(_, chunk)| chunk.len());
         }
     }
 
-    fn deliver(&mut self, id: ChunkId, waiter: Waiter, outcome: Outcome) {
+    fn deliver(&mut self, waiter: Waiter, outcome: Outcome) {
         match (waiter, outcome) {
             (Waiter::Own(reply), outcome) => drop(reply.send(outcome)),
             (Waiter::Client(client), Ok(chunk)) => {
-                self.clients.get_mut(&client).into_iter().for_each(|it| it.outgoing.push_back((id, chunk.clone())));
+                self.clients.entry(client).and_modify(|waiting| *waiting -= 1);
+                self.messenger.send(client, chunk);
             }
             // The client then reads the chunk itself, and may succeed.
             (Waiter::Client(client), Err(_)) => self.close(client),
         }
     }
 
-    /// Sends each client a part, if its connection takes one. Returns whether any did.
-    fn send_parts(&mut self) -> bool {
-        let (mut has_sent, mut failed) = (false, Vec::new());
-        for (&connection, client) in &mut self.clients {
-            let Some((id, chunk)) = client.outgoing.front() else { continue };
-            let end = chunk.bytes.len().min(client.sent + PART_BYTES);
-            let part = Part { id: *id, crc: chunk.crc, bytes: &chunk.bytes[client.sent..end] };
-            match self.transport.send(connection, &part.encode()) {
-                Ok(()) => (has_sent, client.sent) = (true, end),
-                Err(Error::Full { .. }) => {}
-                Err(_) => failed.push(connection),
-            }
-            if client.sent == chunk.bytes.len() {
-                client.outgoing.pop_front();
-                (client.sent, client.open_requests) = (0, client.open_requests - 1);
-            }
-        }
-        failed.into_iter().for_each(|client| self.close(client));
-        has_sent
-    }
-
     fn lose(&mut self, index: usize, reason: &str) {
         let peer = std::mem::replace(&mut self.peers[index], Peer { is_lost: true, ..Peer::default() });
-        peer.connection.into_iter().for_each(|connection| self.transport.disconnect(connection));
+        peer.connection.into_iter().for_each(|connection| self.messenger.close(connection));
         if !peer.requested.is_empty() {
             tracing::warn!(rank = self.all[index].rank, reason, "reading the weights without a rank");
         }
@@ -366,28 +314,5 @@ impl Exchange {
     fn fetch_elsewhere(&mut self, index: usize) {
         let ids: Vec<_> = self.fetches.iter().filter(|(_, it)| it.from == Some(index)).map(|(id, _)| *id).collect();
         ids.into_iter().for_each(|id| self.fetch(id, true));
-    }
-}
-
-impl Peer {
-    /// Takes a part of a chunk from the peer with this `index`.
-    fn receive(&mut self, index: usize, message: &[u8]) -> Option<Incoming> {
-        let is_expected = |part: &Part<'_>| {
-            self.requested.contains_key(&part.id) && self.arriving.len() + part.bytes.len() <= part.id.len as usize
-        };
-        let Some(Part { id, crc, bytes }) = Part::decode(message).filter(is_expected) else {
-            return Some(Incoming::Lost(index, "it sent a malformed message".into()));
-        };
-        self.arriving.reserve_exact(id.len as usize - self.arriving.len());
-        self.arriving.extend_from_slice(bytes);
-        if self.arriving.len() < id.len as usize {
-            return None;
-        }
-        let bytes = std::mem::take(&mut self.arriving);
-        if crc32fast::hash(&bytes) != crc {
-            return Some(Incoming::Lost(index, "it sent a chunk with a wrong checksum".into()));
-        }
-        self.requested.remove(&id);
-        Some(Incoming::Chunk(id, Chunk { bytes, crc }))
     }
 }

@@ -82,7 +82,7 @@ impl Loaders {
 /// Equal for ranks that see the same files, wherever they are mounted. The headers of a model and its fine-tunes are
 /// equal, so this covers the times of modification and some of the weights.
 fn identity(files: &[Arc<StoredFile>]) -> std::io::Result<[u8; 32]> {
-    let mut hasher = blake3::Hasher::new_derive_key("distkv weight exchange v1");
+    let mut hasher = blake3::Hasher::new_derive_key("distkv weight exchange v2");
     for file in files {
         let (metadata, name) = (file.file().metadata()?, Path::new(file.name()).file_name().unwrap_or_default());
         hasher
@@ -112,7 +112,7 @@ impl ChunkSource for SharedChunks {
         let _ = self.commands.send(Command::Read(id, reply));
         self.waker.wake();
         match replies.recv() {
-            Ok(chunk) => chunk.map(|chunk| to.copy_from_slice(&chunk.bytes)),
+            Ok(chunk) => chunk.map(|chunk| to.copy_from_slice(&chunk[..to.len()])),
             // The exchange has failed, and has logged why.
             Err(_) => file.read(to, offset),
         }

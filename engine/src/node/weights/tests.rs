@@ -3,13 +3,14 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime};
 
+use distkv_fabric::Address;
+use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::secure::Security;
 use distkv_fabric::select::Kind;
-use distkv_fabric::{Address, Event};
 use proptest::prelude::*;
 
 use super::routes::next_hop;
-use super::wire::{Part, Request};
+use super::wire::{Request, seal};
 use super::*;
 use crate::node::transports::bind;
 
@@ -114,21 +115,15 @@ fn a_rank_that_does_not_reply_is_left_out() {
 fn a_chunk_with_a_wrong_checksum_or_size_is_not_used() {
     for (len, crc_error) in [(CHUNK, 1), (CHUNK + 1, 0)] {
         let mut job = Job::new(&[1, 2]);
-        let (rank, mut faulty, mut replies) = (job.start(0), job.transports[1].take().unwrap(), 0);
+        let (rank, mut faulty, mut replies) = (job.start(0), Messenger::new(job.transports[1].take().unwrap(), 64), 0);
         std::thread::scope(|scope| {
             let reading = scope.spawn(|| readers(&rank));
             while !reading.is_finished() {
-                let mut asked = Vec::new();
-                faulty.wait(Duration::from_millis(5)).unwrap();
-                let mut note = |event: Event<'_>| {
-                    if let Event::Message { peer, payload } = event {
-                        asked.push((peer, Request::decode(payload).unwrap().id));
-                    }
-                };
-                faulty.poll(&mut note).unwrap();
-                for (peer, id) in asked {
-                    let bytes = &vec![1; len];
-                    faulty.send(peer, &Part { id, crc: crc32fast::hash(bytes) ^ crc_error, bytes }.encode()).unwrap();
+                for (peer, event) in faulty.poll(Duration::from_millis(5)).unwrap() {
+                    let Incoming::Message(request) = event else { continue };
+                    let mut chunk = seal(Request::decode(&request).unwrap().id, vec![1; len]);
+                    *chunk.last_mut().unwrap() ^= crc_error;
+                    faulty.send(peer, chunk);
                     replies += 1;
                 }
             }
@@ -143,17 +138,11 @@ fn a_request_outside_the_files_closes_only_its_connection() {
     let ranks = [0, 1].map(|rank| job.start(rank));
     let request = |file, offset| Request { id: ChunkId { file, offset, len: 8 }, may_forward: false }.encode();
     for message in [request(1, 0), request(0, 1 << 40), request(0, u64::MAX), vec![1, 2, 3]] {
-        let (mut client, mut is_closed) = (tcp(), false);
+        let mut client = Messenger::new(tcp(), CHUNK);
         let peer = client.connect(&Address(job.all[0].address.clone()), &identity(&ranks[0].files).unwrap()).unwrap();
-        client.send(peer, &message).unwrap();
-        while !is_closed {
-            client.wait(Duration::from_millis(5)).unwrap();
-            let mut note = |event: Event<'_>| {
-                assert!(!matches!(event, Event::Message { .. }));
-                is_closed |= matches!(event, Event::Closed { .. });
-            };
-            client.poll(&mut note).unwrap();
-        }
+        client.send(peer, message);
+        let event = std::iter::repeat_with(|| client.poll(Duration::from_millis(5)).unwrap().pop()).flatten().next();
+        assert!(matches!(event, Some((_, Incoming::Closed(_)))));
     }
     assert_eq!(distinct(&readers(&ranks[1])), [0, 1]);
 }

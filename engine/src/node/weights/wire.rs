@@ -1,10 +1,10 @@
 //! The messages of the weight exchange. A rank sends requests on the connections that it has opened, with the identity of
-//! its files as the hello, and gets each chunk back in consecutive parts.
+//! its files as the hello, and gets each chunk back as one message.
 
 use distkv_model::stream::CHUNK_BYTES;
 
-/// Bytes of a chunk per message.
-pub const PART_BYTES: usize = 256 << 10;
+/// A chunk's id and checksum follow its bytes.
+pub const TRAILER_BYTES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ChunkId {
@@ -29,12 +29,6 @@ impl ChunkId {
     }
 }
 
-/// A chunk, with the checksum that was computed where it was read from storage.
-pub struct Chunk {
-    pub bytes: Vec<u8>,
-    pub crc: u32,
-}
-
 pub struct Request {
     pub id: ChunkId,
     /// The request comes from the same host, and may be passed on to another.
@@ -52,21 +46,16 @@ impl Request {
     }
 }
 
-pub struct Part<'a> {
-    pub id: ChunkId,
-    /// Of the whole chunk.
-    pub crc: u32,
-    pub bytes: &'a [u8],
+/// Makes the message of a chunk. Its checksum is computed where it was read from storage.
+pub fn seal(id: ChunkId, mut bytes: Vec<u8>) -> Vec<u8> {
+    let crc = crc32fast::hash(&bytes);
+    bytes.extend(id.encode().into_iter().chain(crc.to_le_bytes()));
+    bytes
 }
 
-impl<'a> Part<'a> {
-    pub fn encode(&self) -> Vec<u8> {
-        [&self.id.encode(), &self.crc.to_le_bytes()[..], self.bytes].concat()
-    }
-
-    pub fn decode(bytes: &'a [u8]) -> Option<Self> {
-        let (id, rest) = ChunkId::decode(bytes)?;
-        let (crc, bytes) = rest.split_first_chunk()?;
-        Some(Self { id, crc: u32::from_le_bytes(*crc), bytes })
-    }
+/// The id of the chunk in `message`, if that is intact. The message begins with the chunk's bytes.
+pub fn verify(message: &[u8]) -> Option<ChunkId> {
+    let (bytes, trailer) = message.split_at(message.len().checked_sub(TRAILER_BYTES)?);
+    let (id, crc) = ChunkId::decode(trailer)?;
+    (bytes.len() == id.len as usize && crc == crc32fast::hash(bytes).to_le_bytes()).then_some(id)
 }

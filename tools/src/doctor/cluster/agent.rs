@@ -5,20 +5,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use distkv_engine::attention::fallback::Fallback;
-use distkv_engine::event::OwnedEvent;
 use distkv_engine::node::NodeConfig;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::{self, FabricChoice};
 use distkv_fabric::adapters::{self, Adapter};
+use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::ofi::Adapters;
 use distkv_fabric::select::{self, Kind};
 use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 use distkv_fabric::verbs::device::Distance;
-use distkv_fabric::{Address, Error, PeerId, Transport};
+use distkv_fabric::{Address, Error, PeerId};
 use distkv_support::error_line;
 
 use super::attention::TestModel;
-use super::protocol::{Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode};
+use super::protocol::{
+    MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
+};
 use super::transfer;
 
 pub struct Agent {
@@ -94,7 +96,7 @@ impl Agent {
                     link.send(&Reply::Done { check, result })?;
                 }
                 Some(Order::Exit { error }) => return error.map_or(Ok(()), |error| Err(anyhow!(error))),
-                Some(Order::Signal { .. } | Order::Heartbeat) | None => {}
+                Some(Order::Signal { .. }) | None => {}
             }
         }
     }
@@ -134,38 +136,35 @@ fn describe(adapter: &Adapter) -> String {
 
 /// The connection to the coordinator.
 struct Link {
-    transport: TcpTransport,
+    messenger: Messenger,
     peer: PeerId,
-    events: VecDeque<OwnedEvent>,
-    last_heard: Instant,
-    timeout: Duration,
+    events: VecDeque<(PeerId, Incoming)>,
 }
 
 impl Link {
     fn connect(config: &NodeConfig, address: &Address, timeout: Duration) -> Result<Self> {
-        let mut transport =
-            TcpTransport::bind((config.fabric_listen.ip(), 0).into(), TcpConfig::new(config.security()))?;
-        let peer = transport.connect(address, RELEASE.as_bytes())?;
-        Ok(Self { transport, peer, events: VecDeque::new(), last_heard: Instant::now(), timeout })
+        let transport = TcpTransport::bind((config.fabric_listen.ip(), 0).into(), TcpConfig::new(config.security()))?;
+        let mut messenger = Messenger::new(Box::new(transport), MAX_MESSAGE_BYTES);
+        let peer = messenger.connect(address, RELEASE.as_bytes())?;
+        messenger.set_patience(peer, 2 * timeout);
+        Ok(Self { messenger, peer, events: VecDeque::new() })
     }
 
     fn send(&mut self, reply: &Reply) -> Result<()> {
-        self.transport.send(self.peer, &encode(reply)).context("cannot reach rank 0")
+        self.messenger.send(self.peer, encode(reply));
+        self.events.extend(self.messenger.poll(Duration::ZERO).context("cannot reach rank 0")?);
+        Ok(())
     }
 
     /// The next order, if one comes within `wait`.
     fn next(&mut self, wait: Duration) -> Result<Option<Order>> {
-        if self.events.is_empty() && !wait.is_zero() {
-            self.transport.wait(wait)?;
-        }
-        self.transport.poll(&mut |event| self.events.push_back(event.into()))?;
-        match self.events.pop_front().filter(|event| event.peer() == self.peer) {
-            Some(OwnedEvent::Message(_, bytes)) => {
-                self.last_heard = Instant::now();
+        self.events.extend(self.messenger.poll(if self.events.is_empty() { wait } else { Duration::ZERO })?);
+        match self.events.pop_front().filter(|(peer, _)| *peer == self.peer).map(|(_, event)| event) {
+            Some(Incoming::Message(bytes)) => {
                 serde_json::from_slice(&bytes).map(Some).context("rank 0 sent an invalid message")
             }
-            Some(OwnedEvent::Closed(_, reason)) => bail!("lost rank 0: {reason}"),
-            _ if self.last_heard.elapsed() > 2 * self.timeout => bail!("rank 0 has stopped responding"),
+            Some(Incoming::Closed(Error::Silent(_))) => bail!("rank 0 has stopped responding"),
+            Some(Incoming::Closed(reason)) => bail!("lost rank 0: {reason}"),
             _ => Ok(None),
         }
     }

@@ -138,8 +138,8 @@ impl TestModel {
                     Err(RecvTimeoutError::Disconnected) => bail!("the engine stopped"),
                     Err(RecvTimeoutError::Timeout) => ensure!(Instant::now() < deadline, "the request timed out"),
                 }
-                if let Some(Some(Output::Failed { message })) = stream.next().now_or_never() {
-                    bail!("the request failed: {message}");
+                if let Some(Some(Output::Failed(error))) = stream.next().now_or_never() {
+                    bail!("the request failed: {error}");
                 }
             }
             Ok(())

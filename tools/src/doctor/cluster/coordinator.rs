@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use distkv_engine::event::OwnedEvent;
+use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{PeerId, Transport};
 use distkv_support::log::status_line;
 use hdrhistogram::Histogram;
 
-use super::protocol::{Attention, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode};
+use super::protocol::{
+    Attention, MAX_MESSAGE_BYTES, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode,
+};
 use super::{findings, plan};
 use crate::bench::report::histogram;
 
@@ -57,26 +59,26 @@ struct Check {
 }
 
 pub struct Coordinator {
-    transport: Box<dyn Transport>,
+    messenger: Messenger,
     peers: BTreeMap<u32, PeerId>,
     results: Results,
     waiting: VecDeque<(usize, Stage)>,
     running: Vec<Check>,
     timeout: Duration,
-    last_heartbeat: Instant,
     is_admitting: bool,
 }
 
 impl Coordinator {
     pub fn new(transport: Box<dyn Transport>, size: u32, timeout: Duration) -> Self {
-        let (results, last_heartbeat) = (Results { size, ..Results::default() }, Instant::now());
+        let messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
+        let results = Results { size, ..Results::default() };
         let (peers, waiting, running) = Default::default();
-        Self { transport, peers, results, waiting, running, timeout, last_heartbeat, is_admitting: true }
+        Self { messenger, peers, results, waiting, running, timeout, is_admitting: true }
     }
 
     /// Admits the ranks that have connected. Returns true once all have.
     pub fn admit(&mut self) -> Result<bool> {
-        self.poll()?;
+        self.poll(Duration::ZERO)?;
         Ok(self.results.ranks.len() == self.results.size as usize)
     }
 
@@ -114,8 +116,7 @@ impl Coordinator {
             }
             let before = self.running.len();
             while self.running.len() == before {
-                self.transport.wait(Duration::from_millis(50))?;
-                self.poll()?;
+                self.poll(Duration::from_millis(50))?;
                 self.expire();
                 let ended: Vec<_> = self.running.extract_if(.., |c| c.results.iter().all(Option::is_some)).collect();
                 ended.into_iter().for_each(|check| self.record(check));
@@ -181,29 +182,22 @@ impl Coordinator {
         }
     }
 
-    fn poll(&mut self) -> Result<()> {
-        let mut events = Vec::new();
-        self.transport.poll(&mut |event| events.push(OwnedEvent::from(event)))?;
-        for event in events {
-            let rank = self.peers.iter().find(|(_, peer)| **peer == event.peer()).map(|(rank, _)| *rank);
-            match (event, rank) {
-                (OwnedEvent::Accepted(peer, release), _) if release != RELEASE.as_bytes() => {
+    fn poll(&mut self, timeout: Duration) -> Result<()> {
+        for (peer, event) in self.messenger.poll(timeout)? {
+            match (event, self.peers.iter().find(|(_, id)| **id == peer).map(|(rank, _)| *rank)) {
+                (Incoming::Accepted(release), _) if release != RELEASE.as_bytes() => {
                     self.refuse(peer, format!("rank 0 runs distkv {RELEASE}; use the same release on all ranks"));
                 }
-                (OwnedEvent::Message(peer, bytes), rank) => match (serde_json::from_slice(&bytes), rank) {
+                (Incoming::Message(bytes), rank) => match (serde_json::from_slice(&bytes), rank) {
                     (Ok(Reply::Info(info)), None) => self.enroll(peer, *info),
                     (Ok(Reply::Signal { check, signal }), Some(rank)) => self.relay(rank, check, signal),
                     (Ok(Reply::Done { check, result }), Some(rank)) => self.finish(rank, Some(check), result),
                     (_, Some(rank)) => self.lose(rank, "it sent an invalid message".into()),
                     (_, None) => {}
                 },
-                (OwnedEvent::Closed(_, reason), Some(rank)) => self.lose(rank, reason),
+                (Incoming::Closed(reason), Some(rank)) => self.lose(rank, reason.to_string()),
                 _ => {}
             }
-        }
-        if self.last_heartbeat.elapsed() > HEARTBEAT {
-            self.last_heartbeat = Instant::now();
-            self.broadcast(&Order::Heartbeat);
         }
         Ok(())
     }
@@ -217,13 +211,12 @@ impl Coordinator {
             self.results.ranks.insert(rank, info);
         } else {
             // Too late. It leaves quietly, because an error would make the launcher end the job.
-            let _ = self.transport.send(peer, &encode(&Order::Exit { error: None }));
+            self.messenger.send(peer, encode(&Order::Exit { error: None }));
         }
     }
 
     fn refuse(&mut self, peer: PeerId, error: String) {
-        // If this fails, the rank sees its connection close.
-        let _ = self.transport.send(peer, &encode(&Order::Exit { error: Some(error) }));
+        self.messenger.send(peer, encode(&Order::Exit { error: Some(error) }));
     }
 
     /// The check in which `rank` has yet to finish its part, with the rank's side and the other rank.
@@ -269,24 +262,15 @@ impl Coordinator {
     }
 
     fn send(&mut self, rank: u32, order: &Order) {
-        if let Some(&peer) = self.peers.get(&rank) {
-            // A broken connection raises `Closed`, and a rank that misses an order is overdue.
-            let _ = self.transport.send(peer, &encode(order));
-        }
-    }
-
-    fn broadcast(&mut self, order: &Order) {
-        let ranks: Vec<u32> = self.peers.keys().copied().collect();
-        ranks.into_iter().for_each(|rank| self.send(rank, order));
+        self.peers.get(&rank).into_iter().for_each(|peer| self.messenger.send(*peer, encode(order)));
     }
 
     /// Tells the ranks to exit, and waits briefly until they have.
     fn dismiss(mut self) -> Result<Results> {
-        self.broadcast(&Order::Exit { error: None });
+        self.peers.values().for_each(|peer| self.messenger.send(*peer, encode(&Order::Exit { error: None })));
         let (results, deadline) = (std::mem::take(&mut self.results), Instant::now() + Duration::from_secs(2));
         while !self.peers.is_empty() && Instant::now() < deadline {
-            self.transport.wait(Duration::from_millis(50))?;
-            self.poll()?;
+            self.poll(Duration::from_millis(50))?;
         }
         Ok(results)
     }

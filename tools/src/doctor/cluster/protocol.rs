@@ -6,7 +6,8 @@ use distkv_fabric::select::Kind;
 use serde::{Deserialize, Serialize};
 
 /// Ranks of different releases refuse each other.
-pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (protocol 2)");
+pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// A transport, on one of a rank's adapters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -113,7 +114,6 @@ pub enum Signal {
 pub enum Order {
     Start { check: u64, role: Role, path: Path },
     Signal { check: u64, signal: Signal },
-    Heartbeat,
     Exit { error: Option<String> },
 }
 

@@ -129,9 +129,16 @@ impl InboxAllocator for CudaInboxAllocator {
         let mut handle = 0;
         let number = file.as_raw_fd() as usize as *mut c_void;
         // SAFETY: for this handle type the pointer value is the file descriptor, which the driver validates.
-        unsafe { sys::cuMemImportFromShareableHandle(&mut handle, number, FILE) }
-            .result()
-            .map_err(|e| failed("importing another GPU's inbox", e))?;
+        unsafe { sys::cuMemImportFromShareableHandle(&mut handle, number, FILE) }.result().map_err(
+            |e| match failed("importing another GPU's inbox", e) {
+                // The driver refuses the import itself if the owning GPU is hidden (NVIDIA/nccl issues 1647 and 1948), and
+                // only a later call if it merely lacks peer access.
+                DeviceError::System(text) if e.0 == sys::CUresult::CUDA_ERROR_INVALID_DEVICE => {
+                    DeviceError::HiddenPeer(text)
+                }
+                error => error,
+            },
+        )?;
         let memory = self.map(Allocation(handle), self.round_to_granularity(size.bytes())?)?;
         // Probe write access harmlessly, by clearing a ready flag (gate) that is already clear.
         let stream = Stream::new(&self.context, true)?;

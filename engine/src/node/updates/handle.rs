@@ -1,0 +1,184 @@
+//! What the server reads of a node's updates, and the operations on its group. Each operation blocks until every live
+//! member has carried it out.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::SystemTime;
+
+use distkv_cluster::control::row::{Row, UpdateRow};
+use distkv_cluster::updates::state::{Key, Register, State, Value};
+use distkv_cluster::updates::{Change, Serving};
+use distkv_kv::name::AdapterId;
+use distkv_model::adapter::Adapter;
+use tokio::sync::watch;
+
+use super::worker::{Command, Inbox};
+use crate::node::ClusterView;
+use crate::updates::{AdapterStore, PauseMode, Result, UpdateConfig, UpdateError, read_confined};
+
+/// The maximum length in bytes of an adapter's name, and of a version.
+const MAX_NAME: usize = 256;
+
+/// The desired state as this instance knows it, and how much of it the instance has applied.
+#[derive(Default)]
+pub struct Snapshot {
+    pub state: Arc<State>,
+    /// The version of the weights that requests have used last.
+    pub version: String,
+    /// The keys whose target has not been applied, with the cause if that has failed.
+    pub pending: BTreeMap<Key, Option<String>>,
+    pub(super) serving: Option<Serving>,
+    pub(super) adapters: BTreeMap<AdapterId, Arc<Adapter>>,
+    pub(super) has_joined: bool,
+    pub(in crate::node) row: UpdateRow,
+}
+
+impl Snapshot {
+    /// Why the instance takes no requests, if it has failed to load the cluster's weights.
+    pub fn refusal(&self) -> Option<&str> {
+        if let Some(Serving::Refuse(cause)) = &self.serving { Some(cause) } else { None }
+    }
+
+    /// Why the instance has failed to apply a part of the state, if it has.
+    pub fn failure(&self) -> Option<String> {
+        let of_adapter = |(key, cause): (&Key, &Option<String>)| match key {
+            Key::Adapter(name) => Some(format!("cannot serve the adapter `{name}`: {}", cause.as_ref()?)),
+            _ => None,
+        };
+        self.refusal().map(String::from).or_else(|| self.pending.iter().find_map(of_adapter))
+    }
+}
+
+/// A handle to the node's part in its group. Cheap to clone.
+#[derive(Clone)]
+pub struct Updates {
+    pub config: Arc<UpdateConfig>,
+    pub store: AdapterStore,
+    pub(super) snapshots: watch::Receiver<Snapshot>,
+    pub(super) inbox: Inbox,
+    /// The ledger, and the id of the group.
+    pub(super) members: (ClusterView, u64),
+}
+
+impl Updates {
+    /// The guard blocks all updates; drop it soon.
+    pub fn snapshot(&self) -> watch::Ref<'_, Snapshot> {
+        self.snapshots.borrow()
+    }
+
+    /// Waits while the adapter is being fetched. The error says why this instance cannot serve it.
+    pub async fn adapter(&self, name: &str) -> Option<std::result::Result<Arc<Adapter>, String>> {
+        let (key, mut snapshots) = (Key::Adapter(name.into()), self.snapshots.clone());
+        let snapshot = snapshots.wait_for(|it| it.pending.get(&key) != Some(&None)).await.ok()?;
+        let adapter = snapshot.adapters.get(&snapshot.state.get(&key).target().value.adapter()?).cloned();
+        Some(adapter.ok_or_else(|| snapshot.pending.get(&key).cloned().flatten().unwrap_or_default()))
+    }
+
+    /// The number of processes in the group's other instances.
+    pub fn other_ranks(&self) -> u32 {
+        let (view, group) = &self.members;
+        view.read(|own, ledger| {
+            let is_other =
+                |row: &&Row| row.instance != own && row.profile.updates.as_ref().is_some_and(|it| it.id == *group);
+            let layouts = ledger.rows().filter(is_other).map(|row| &row.profile.layout);
+            layouts.map(|layout| layout.tensor.saturating_mul(layout.pipeline)).fold(0, u32::saturating_add)
+        })
+    }
+
+    /// Resolves once the instance has got the group's state and applied it. It must not take requests before.
+    pub async fn catch_up(&self) {
+        self.inbox.send(Command::Join);
+        let (mut snapshots, mut logged) = (self.snapshots.clone(), None);
+        let is_done = |snapshot: &Snapshot| {
+            if let Some(cause) =
+                snapshot.failure().filter(|cause| logged.replace(cause.clone()).as_ref() != Some(cause))
+            {
+                tracing::error!(cause, "this node is not ready until it has the cluster's adapters and weights");
+            }
+            snapshot.has_joined && snapshot.pending.is_empty()
+        };
+        // It fails only if the node is stopping.
+        drop(snapshots.wait_for(is_done).await);
+    }
+
+    /// Loads an adapter under `name`. One that has the name is `replaced`, or else is an error. `locate` gives its path.
+    pub fn load_adapter(
+        &self,
+        name: &str,
+        replaces: bool,
+        locate: impl FnOnce() -> Result<std::path::PathBuf>,
+    ) -> Result<()> {
+        check_name("an adapter's name", name)?;
+        let (key, reader) = (Key::Adapter(name.into()), self.config.adapters.clone().expect("the node takes adapters"));
+        let (known, path) = (self.known(&key), locate()?);
+        let adapter = Arc::new(read_confined(&path, self.config.root.clone(), move |path| {
+            reader.read(&path).map_err(|error| UpdateError::Invalid(error.to_string()))
+        })?);
+        let value = entry_of(&adapter, path.display().to_string());
+        self.propose(Change { key, value, replaces: known, must_be_new: !replaces }, Some(adapter)).map(drop)
+    }
+
+    pub fn unload_adapter(&self, name: &str) -> Result<()> {
+        self.set(Key::Adapter(name.into()), Value::None)
+    }
+
+    /// A pause returns when no request runs any more. `None` resumes.
+    pub fn pause(&self, mode: Option<PauseMode>) -> Result<()> {
+        self.set(Key::Pause, mode.map_or(Value::None, Value::Pause))
+    }
+
+    /// Replaces the weights by the checkpoint at `path`, or else by what the current checkpoint's path has now. Returns
+    /// their version, which is the number of updates unless it is given.
+    pub fn update_weights(&self, path: Option<&Path>, version: Option<&str>) -> Result<String> {
+        version.map_or(Ok(()), |version| check_name("a version", version))?;
+        let (key, replaces) = (Key::Weights, self.known(&Key::Weights));
+        let current = match &replaces.confirmed.value {
+            Value::Weights { path, .. } => Path::new(path),
+            _ => &self.config.checkpoint.as_ref().expect("the node takes weights").path,
+        };
+        let path = read_confined(path.unwrap_or(current), self.config.root.clone(), Ok)?.into_os_string().into_string();
+        let path = path.map_err(|_| UpdateError::Invalid("the path is not UTF-8".into()))?;
+        let value = Value::Weights { path, version: version.map(String::from), readers: Vec::new(), hash: None };
+        self.propose(Change { key, value, replaces, must_be_new: false }, None)
+    }
+
+    /// Gives the current weights another version.
+    pub fn rename_version(&self, name: &str) -> Result<()> {
+        check_name("a version", name)?;
+        self.set(
+            Key::Version,
+            Value::Version { name: name.into(), weights: self.known(&Key::Weights).confirmed.order.counter },
+        )
+    }
+
+    fn known(&self, key: &Key) -> Register {
+        self.snapshot().state.get(key).clone()
+    }
+
+    fn set(&self, key: Key, value: Value) -> Result<()> {
+        self.propose(Change { replaces: self.known(&key), key, value, must_be_new: false }, None).map(drop)
+    }
+
+    fn propose(&self, change: Change, adapter: Option<Arc<Adapter>>) -> Result<String> {
+        let (sender, result) = channel();
+        self.inbox.send(Command::Propose(Box::new(change), adapter, sender));
+        result.recv().map_err(|_| UpdateError::Unavailable("this node is stopping".into()))?
+    }
+}
+
+pub(super) fn entry_of(adapter: &Adapter, path: String) -> Value {
+    Value::Adapter {
+        id: adapter.id(),
+        path,
+        loaded_at: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
+    }
+}
+
+fn check_name(what: &str, name: &str) -> Result<()> {
+    match name.len() {
+        1..=MAX_NAME => Ok(()),
+        _ => Err(UpdateError::Invalid(format!("{what} must have 1 to {MAX_NAME} bytes"))),
+    }
+}

@@ -1,0 +1,78 @@
+//! The parts of an update that can take long, and therefore run on threads of their own.
+
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, channel};
+
+use distkv_cluster::updates::state::Reader;
+use distkv_fabric::Error;
+use distkv_kv::name::AdapterId;
+use distkv_kv::rblock::InstanceId;
+use distkv_model::adapter::{Adapter, Targets};
+
+use super::wire::Codec;
+use super::worker::{Command, Inbox};
+use crate::engine::{self, Update};
+use crate::parallel::reload::Task;
+use crate::updates::{Fit, Result, UpdateError};
+
+/// What those threads need.
+#[derive(Clone)]
+pub(super) struct Tasks {
+    pub inbox: Inbox,
+    pub engine: SyncSender<engine::Command>,
+    pub codec: Codec,
+    pub fit: Option<Arc<Fit>>,
+    pub targets: Option<Arc<Targets>>,
+}
+
+impl Tasks {
+    pub fn spawn<T>(
+        &self,
+        task: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+        report: impl Fn(Result<T>) -> Command + Clone + Send + 'static,
+    ) {
+        let (tasks, report_failure) = (self.clone(), report.clone());
+        let thread =
+            std::thread::Builder::new().name("update".into()).spawn(move || tasks.inbox.send(report(task(&tasks))));
+        if let Err(error) = thread {
+            self.inbox.send(report_failure(Err(UpdateError::Unavailable(format!("cannot start a thread: {error}")))));
+        }
+    }
+
+    /// A node whose engine has ended is about to exit.
+    pub fn tell(&self, update: Update) {
+        _ = self.engine.send(engine::Command::Update(update));
+    }
+
+    /// Checks a checkpoint's headers, and prepares the instance's ranks to share its reading.
+    pub fn check(&self, path: String) -> Result<Vec<Reader>> {
+        self.fit.as_ref().ok_or(UpdateError::Invalid("--enable-training-api is not set".into()))?.open(path)?;
+        let (reply, outcome) = channel();
+        self.tell(Update::Reload(Task::Listen, Box::new(move |outcome| _ = reply.send(outcome))));
+        Ok(outcome.recv().map_err(|_| UpdateError::Unavailable("the engine has ended".into()))??.readers)
+    }
+
+    pub fn fetch(&self, wanted: AdapterId, holders: Vec<InstanceId>) -> Result<Arc<Adapter>> {
+        let targets = self.targets.as_ref().ok_or(UpdateError::Invalid("--enable-lora is not set".into()))?;
+        let mut cause = "no other instance has it".to_string();
+        for holder in holders {
+            let (id, (sender, reply)) = (rand::random(), channel());
+            self.inbox.send(Command::Ask(holder, id, wanted, sender));
+            let bytes = match reply.recv().unwrap_or(Err(Error::PeerGone)) {
+                Err(Error::Oversized { .. }) => {
+                    return Err(UpdateError::Invalid("the adapter exceeds --max-lora-rank".into()));
+                }
+                reply => reply.map_err(|error| error.to_string()).and_then(|sealed| self.codec.open_reply(id, &sealed)),
+            };
+            match bytes {
+                Ok(bytes) if bytes.is_empty() => {}
+                Ok(bytes) => match targets.decode(&bytes).map_err(UpdateError::Invalid)? {
+                    adapter if adapter.id() == wanted => return Ok(Arc::new(adapter)),
+                    _ => cause = format!("instance {holder} has sent another adapter"),
+                },
+                Err(error) => cause = format!("instance {holder}: {error}"),
+            }
+        }
+        Err(UpdateError::Unavailable(format!("cannot fetch the adapter: {cause}")))
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the body of a request: within its limit, the [budget](super::budget) and a deadline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream, Bytes, HttpBody};
+use axum::extract::{FromRequest, Request};
+use futures_util::StreamExt;
+use tokio::time::{Instant, timeout_at};
+
+use super::budget::Reservation;
+use super::error::ApiError;
+use super::state::ServerState;
+
+/// An upload may pause for this long, and fall behind [`MIN_BYTES_PER_SECOND`] by this much.
+const PATIENCE: Duration = Duration::from_secs(30);
+const MIN_BYTES_PER_SECOND: f64 = 16384.0;
+
+pub(super) struct Upload {
+    pub bytes: Vec<u8>,
+    pub reservation: Arc<Reservation>,
+}
+
+impl FromRequest<Arc<ServerState>> for Upload {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
+        Self::read(request.into_body(), state.max_body_bytes, state).await
+    }
+}
+
+impl Upload {
+    pub async fn read(body: Body, limit: usize, state: &ServerState) -> Result<Self, ApiError> {
+        // It is 0 for a body that is compressed or sent in chunks.
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        let mut parts = Parts { stream: body.into_data_stream(), started: Instant::now(), received: 0 };
+        let mut upload = Self { bytes: Vec::new(), reservation: state.budget.open() };
+        let mut room = upload.make_room(announced, limit).await;
+        parts.started = Instant::now();
+        while let Ok(()) = room {
+            let Some(part) = parts.next().await? else { return Ok(upload) };
+            room = upload.make_room(parts.received, limit).await;
+            room.iter().for_each(|()| upload.bytes.extend_from_slice(&part));
+        }
+        drop(upload);
+        // Closing a connection with unread data resets it, and a client that is still sending would not see the response.
+        while parts.received <= limit && matches!(parts.next().await, Ok(Some(_))) {}
+        Err(room.expect_err("only an error ends the loop"))
+    }
+
+    async fn make_room(&mut self, bytes: usize, limit: usize) -> Result<(), ApiError> {
+        if bytes > limit {
+            return Err(ApiError::too_large(limit));
+        }
+        if bytes > self.bytes.capacity() {
+            let capacity = bytes.max(2 * self.bytes.capacity()).min(limit);
+            self.reservation.grow(capacity).await?;
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+        }
+        Ok(())
+    }
+}
+
+struct Parts {
+    stream: BodyDataStream,
+    started: Instant,
+    received: usize,
+}
+
+impl Parts {
+    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+        let due = self.started + Duration::from_secs_f64(self.received as f64 / MIN_BYTES_PER_SECOND);
+        let part = timeout_at(due.min(Instant::now()) + PATIENCE, self.stream.next()).await;
+        let part = part.map_err(|_| ApiError::upload_timeout())?.transpose();
+        let part = part.map_err(|error| ApiError::invalid(format!("cannot read the request body: {error}")))?;
+        self.received += part.as_ref().map_or(0, Bytes::len);
+        Ok(part)
+    }
+}
