@@ -8,10 +8,10 @@ use std::time::Instant;
 use distkv_cluster::control::cost::{Prices, Sizes};
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::{Role, Service};
-use distkv_cluster::control::offers::{market, offer};
+use distkv_cluster::control::offers::market;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::plan::{Held, plan};
-use distkv_cluster::control::row::{Debt, PoolRow, Profile, Row, Stamp, Tier, TierRow};
+use distkv_cluster::control::row::{Debt, Profile, Row, Stamp, Tier, TierRow};
 use distkv_cluster::market::Demand;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use hdrhistogram::Histogram;
@@ -71,8 +71,8 @@ fn main() {
     let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 512 << 10, query_bytes: 256 << 10, top_k: None };
     let plan_for = |demand: &Demand| {
         let prices = Prices::new(sizes, InstanceId(1), black_box(&ledger));
-        let offer = |pool: PoolRow<'_>| offer(&prices, &pool, pool.lendable(&shape) as usize);
-        plan(&market(&prices, ledger.pools_for(prices.own).map(offer).collect()), demand)
+        let pools = ledger.pools_for(prices.own).map(|pool| (pool, pool.lendable(&shape) as usize));
+        plan(&market(&prices, &Vec::from_iter(pools)), demand)
     };
     println!("{INSTANCES} instances, 32 debts each; milliseconds per plan");
     println!("{:>16} {:>6} {:>8} {:>8} {:>8}", "local requests", "moves", "p50", "p99", "max");

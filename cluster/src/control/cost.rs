@@ -182,15 +182,20 @@ impl Speed {
     }
 
     /// What a debtor's step spends on the creditor `pool`, which has this speed, apart from attention and transfers: in
-    /// each layer a round trip, and the wait for the creditor's current kernel, which is not preempted. Reserved SMs
-    /// shorten that wait, but the ledger does not advertise them.
+    /// each layer a round trip, and the wait for the creditor's current kernel.
     pub fn latency_ns(&self, pool: &PoolRow<'_>, layers: u32, rtt_us: u32) -> f64 {
+        f64::from(layers) * f64::from(rtt_us) * 1e3 + self.kernel_wait_ns(pool)
+    }
+
+    /// The time that a debtor's step waits for the kernels of the creditor `pool`, which are not preempted. Reserved SMs
+    /// shorten that wait, but the ledger does not advertise them.
+    pub fn kernel_wait_ns(&self, pool: &PoolRow<'_>) -> f64 {
         let Work { rows, pairs, keys } = Work::backlog(&pool.owner.backlog);
         let chunk = rows.min(NOMINAL_CHUNK_ROWS);
         let prefill_ns = self.prefill.step_ns(chunk, pairs * chunk / rows.max(1.0)) / PREFILL_LAUNCHES;
         let gemms_ns = self.decode.step_ns(f64::from(pool.owner.running), 0.0);
         let wait_ns = gemms_ns.max(f64::from(self.decode.key_ns) * keys / 2.0).max(prefill_ns);
-        f64::from(layers) * f64::from(rtt_us) * 1e3 + if pool.is_busy() { wait_ns } else { 0.0 }
+        if pool.is_busy() { wait_ns } else { 0.0 }
     }
 }
 

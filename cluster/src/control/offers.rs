@@ -25,10 +25,37 @@ pub struct Exchanges {
     pub has_progressed: bool,
 }
 
-/// The terms on which `pool` lends `blocks` to the instance of `prices`.
-pub fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize) -> Offer {
+/// The load of a replica, which a debtor shares its device with.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    requests: f64,
+    /// The time for which a debtor's step waits for the replica's own kernels.
+    wait_ns: f64,
+}
+
+impl Load {
+    /// `None` if `pool` is not the main pool of an engine.
+    fn of(prices: &Prices<'_>, pool: &PoolRow<'_>) -> Option<Self> {
+        let is_engine = pool.owner.profile.role == Role::Engine && !pool.id.is_host_tier();
+        is_engine.then(|| Self { requests: requests(pool.owner), wait_ns: prices.speed(pool.id).kernel_wait_ns(pool) })
+    }
+
+    fn mean(loads: impl Iterator<Item = Self>) -> Self {
+        let add = |(count, sum): (f64, Self), load: Self| {
+            (count + 1.0, Self { requests: sum.requests + load.requests, wait_ns: sum.wait_ns + load.wait_ns })
+        };
+        let (count, sum) = loads.fold((0.0, Self::default()), add);
+        Self { requests: sum.requests / count.max(1.0), wait_ns: sum.wait_ns / count.max(1.0) }
+    }
+}
+
+fn requests(row: &Row) -> f64 {
+    f64::from(row.running) + f64::from(row.waiting)
+}
+
+/// The terms on which `pool` lends `blocks` to the instance of `prices`. `usual` is the mean load of the other engines.
+fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) -> Offer {
     let (owner, mut rates) = (pool.owner, prices.rates(pool.id));
-    let requests = |row: &Row| f64::from(row.running) + f64::from(row.waiting);
     let tokens = |blocks: u32| f64::from(blocks) * f64::from(prices.sizes.block_tokens);
     // A creditor serves its debtors one at a time, so each waits for the others.
     let mut users = 0.0;
@@ -38,8 +65,13 @@ pub fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize) -> Offer {
         rates.step_ns += rates.key_ns * tokens(debt.blocks).min(most);
         users += requests(debtor);
     }
-    let is_engine = owner.profile.role == Role::Engine && !pool.id.is_host_tier();
-    let own_users = if is_engine { requests(owner) + POLICY.future_requests } else { 0.0 };
+    // Routing sends the next requests to the replica with the least load, and a loan outlasts that.
+    let (load, mut own_users) = (Load::of(prices, pool), 0.0);
+    if let Some(load) = load {
+        own_users = load.requests.max(usual.requests) + POLICY.future_requests;
+        rates.step_ns += (usual.wait_ns - load.wait_ns).max(0.0);
+    }
+    let is_engine = load.is_some();
     let low_water = if is_engine { (f64::from(pool.usage.total) * POLICY.low_water).ceil() as u32 } else { 0 };
     let is_short = is_engine && (owner.waiting > 0 || owner.running > 0 && pool.usage.free < low_water);
     // Lent memory then makes the owner's batch smaller, which spreads the time to read the weights over fewer keys.
@@ -59,8 +91,9 @@ pub fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize) -> Offer {
     }
 }
 
-/// The market of the instance of `prices`. `offers` are ordered by pool.
-pub fn market(prices: &Prices<'_>, offers: Vec<Offer>) -> Market {
+/// The market of the instance of `prices`. `pools` are its creditors in order, each with the rBlocks that it can lend.
+pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
+    let usual = Load::mean(pools.iter().filter_map(|(pool, _)| Load::of(prices, pool)));
     let (decode, prefill) = (prices.own_speed.decode, prices.own_speed.prefill);
     Market {
         own: Rates {
@@ -72,7 +105,7 @@ pub fn market(prices: &Prices<'_>, offers: Vec<Offer>) -> Market {
         prefill_row_ns: prefill.row_ns.into(),
         block_tokens: prices.sizes.block_tokens as usize,
         top_k: prices.sizes.top_k,
-        offers,
+        offers: pools.iter().map(|(pool, blocks)| offer(prices, pool, *blocks, usual)).collect(),
     }
 }
 
@@ -93,14 +126,10 @@ impl Controller {
     /// The offers of all creditors. One that is avoided offers no blocks.
     pub(super) fn market(&self) -> Market {
         let Some(shape) = self.config.shape else { return Market::default() };
-        let priced = self.with_prices(|prices| {
-            let offer = |pool: PoolRow<'_>| {
-                let blocks = if self.standings.is_avoided(pool.id) { 0 } else { pool.lendable(&shape) };
-                offer(prices, &pool, blocks as usize)
-            };
-            market(prices, self.announced.keys().filter_map(|id| self.pool_row(*id)).map(offer).collect())
-        });
-        priced.unwrap_or_default()
+        let lendable = |pool: PoolRow<'_>| if self.standings.is_avoided(pool.id) { 0 } else { pool.lendable(&shape) };
+        let pools = self.announced.keys().filter_map(|id| self.pool_row(*id));
+        let pools = Vec::from_iter(pools.map(|pool| (pool, lendable(pool) as usize)));
+        self.with_prices(|prices| market(prices, &pools)).unwrap_or_default()
     }
 
     /// Compares the time that creditors took to reply with the prediction.

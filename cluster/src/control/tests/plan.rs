@@ -10,7 +10,7 @@ use crate::control::message::{Role, Service};
 use crate::control::offers;
 use crate::control::perf::PerfModel;
 use crate::control::plan::{Move, Place, Reason, plan};
-use crate::control::row::{Backlog, Debt, HostTier, LinkRow, PoolRow, Profile, Row, Tier, TierRow};
+use crate::control::row::{Backlog, Debt, HostTier, LinkRow, Profile, Row, Tier, TierRow};
 use crate::market::tests::{demand, held, late, market, offer};
 use crate::market::{Demand, Market, Offer};
 
@@ -63,10 +63,9 @@ fn market_of(rows: impl IntoIterator<Item = Row>) -> Market {
     rows.into_iter().for_each(|row| assert!(ledger.merge(row)));
     let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
     let prices = Prices::new(sizes, ME, &ledger);
-    let offer = |pool: PoolRow<'_>| offers::offer(&prices, &pool, pool.lendable(&SHAPE) as usize);
-    let mut offers: Vec<_> = ledger.pools_for(ME).map(offer).collect();
-    offers.sort_by_key(|offer| offer.pool);
-    offers::market(&prices, offers)
+    let mut pools = Vec::from_iter(ledger.pools_for(ME).map(|pool| (pool, pool.lendable(&SHAPE) as usize)));
+    pools.sort_by_key(|(pool, _)| pool.id);
+    offers::market(&prices, &pools)
 }
 
 fn at(instance: u64) -> Place {
@@ -213,6 +212,19 @@ fn a_creditor_with_long_launches_is_avoided() {
     let prefilling = Row { running: 4, backlog, ..row(3, 1000, 900) };
     assert_eq!(creditor_among([decoding, prefilling.clone()], 8), Some(at(2)));
     assert_eq!(creditor_among([prefilling], 1), None, "the wait costs more than a second request in the batch gains");
+}
+
+#[test]
+fn an_idle_replica_among_busy_ones_is_priced_by_the_load_that_it_will_get() {
+    let prefill = Some(PerfModel { fixed_ns: 1e7, row_ns: 3e4, key_ns: 1.0 });
+    let backlog = Backlog { prefill_rows: 4096, prefill_pairs: 4096 * 100_000, prefill, ..Backlog::default() };
+    let busy = (3..9).map(|instance| Row { running: 4, backlog, ..row(instance, 1000, 900) });
+    assert_eq!(creditor_among([row(2, 1000, 900)], 1), Some(at(2)));
+    assert_eq!(creditor_among(busy.clone().chain([row(2, 1000, 900)]), 1), None);
+    // No requests are routed to a node that only lends.
+    let mut only_lends = row(2, 1000, 900);
+    only_lends.profile.role = Role::Lender;
+    assert_eq!(creditor_among(busy.chain([only_lends]), 1), Some(at(2)));
 }
 
 #[test]
