@@ -71,7 +71,8 @@ __device__ __forceinline__ void attend_ahead_in(const AttendAhead &p) {
             o[at] = from_float<T>(sum[i] / total);
         }
     }
-    // All lanes have read `lse`: the row has a later one, so they have met in a reduction since.
+    // All lanes must have read `lse`. They have met in a reduction since, but shuffles do not order memory accesses.
+    __syncwarp();
     if (lane == 0) {
         *lse = natural_lse(max, total);
     }

@@ -136,6 +136,8 @@ def long_only() -> list[Step]:
         script("real-weights", "published models by name", "real-weights"),
         script("real-images", "images with real weights", "real-images"),
         script("trainer", "reinforcement learning with TRL", "trainer"),
+        script("nvidia", "our calls of CUDA against NVIDIA's libraries", "nvidia-libraries", unittest),
+        script("ptx-races", "kernels under a static verifier", "ptx-races", unittest),
         script("aarch64", "aarch64 under qemu-user", "aarch64", nextest),
         scenario("program", "the program without dev-dependencies", "cargo check --locked --bin distkv"),
         chaos("chaos-seeds", "200 seeds of the chaos test", "--seeds 0-199 --idle-limit 1"),
