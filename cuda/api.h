@@ -370,7 +370,7 @@ struct GatedDelta {
     const Page *pages;      // per sequence: the `blocks` blocks of its state, then optionally a checkpoint's
     uint64_t layer_stride;  // floats per pool layer
     uint32_t pool_layers;
-    uint32_t page_lines;    // lines per KV block and pool layer
+    uint32_t page_floats;   // per KV block and pool layer; what is left after the last whole line is unused
     uint32_t first_line;    // of this model layer in a state
     uint32_t blocks;        // KV blocks per state
     uint32_t key_heads;

@@ -203,7 +203,9 @@ static void run(const void *arguments) {
     const int is_wrong = software_fault("nccl");
     const int has_ticket = !of.header.is_captured;
     while (has_ticket && __atomic_load_n(&of.comm->done, __ATOMIC_ACQUIRE) != of.ticket && !of.comm->aborted) usleep(20);
-    const int ok = !of.comm->aborted && communicate(&of);
+    // With the sizes of a real GPU, nothing is computed.
+    const int is_skipped = getenv("FAKE_CUDA_GPU") && of.header.count >= LARGE;
+    const int ok = !of.comm->aborted && (is_skipped || communicate(&of));
     if (is_wrong && of.kind != SEND && of.header.count) ((char *)of.at)[element_bytes(of.header.type) - 1] ^= 0x40;
     while (!ok && !of.comm->aborted) usleep(200);
     if (has_ticket) __atomic_store_n(&of.comm->done, of.ticket + 1, __ATOMIC_RELEASE);

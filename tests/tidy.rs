@@ -117,6 +117,7 @@ const UNSAFE: &[&str] = &[
     "tests/gpu/check.rs",                                 // sets a CUDA environment variable before threads start
     "tests/gpu/copies.rs",                                // borrows pinned memory for a bare copy
     "tests/gpu/exchange.rs",                              // blocks a stream until a word is written
+    "tests/software_gpu/strictness.rs",                   // blocks a stream at a gate
     "compute/tests/cpu_allocations.rs",                   // a counting allocator
 ];
 
@@ -138,6 +139,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("failure", &[]),
     ("progress", &[]),
     ("watchdog", &["progress"]),
+    ("unused", &["support"]),
     ("market", &["kv"]),
     ("lendable", &["kv", "market"]),
     ("control", &["codec", "kv", "lendable", "market", "planted"]),
@@ -183,6 +185,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "parallel",
             "transfer",
             "updates",
+            "unused",
             "failure",
             "progress",
             "watchdog",
@@ -194,6 +197,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "codec",
             "updates",
             "watchdog",
+            "unused",
+            "support",
             "kv",
             "control",
             "prefix",

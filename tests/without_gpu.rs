@@ -1,5 +1,7 @@
 //! The host side of the CUDA device, tested with stub NVIDIA libraries that run no kernels (`fake_cuda/`).
 
+mod real_sizes;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -281,6 +283,22 @@ fn no_request_waits_for_gemm_autotuning() {
 }
 
 #[test]
+fn a_vision_tower_is_tuned_before_the_pool_is_sized_unless_results_must_be_batch_invariant() {
+    let (folder, model) = (tempfile::tempdir().unwrap(), crate::common::vision::VisionModel::write("qwen3-vl"));
+    let libraries = libraries(folder.path(), &[]);
+    let tunes = |options: &[&str]| {
+        let mut serve = distkv(&libraries, &["serve", model.dir.path().to_str().unwrap(), "--device", "cuda:0"]);
+        serve.args(["--port", "0", "--kv-tokens", "512", "--max-sequences", "2", "--chunk-tokens", "64"]);
+        serve.args(["--experimental-gpu-kernels", "--log", "info,distkv_compute::device::cuda::gemm=debug"]);
+        serve.args(options);
+        let said = Server::start(serve).kill();
+        let (before, _) = said.split_once("the vision tower is warm").unwrap_or_else(|| panic!("{said}"));
+        before.contains("autotuned a cuBLASLt GEMM")
+    };
+    assert_eq!([tunes(&[]), tunes(&["--batch-invariant"])], [true, false]);
+}
+
+#[test]
 fn device_auto_takes_a_usable_gpu() {
     let folder = tempfile::tempdir().unwrap();
     let usable = libraries(folder.path(), &[]);
@@ -440,6 +458,22 @@ fn a_gpu_failure_ends_the_server_with_an_error() {
     assert!(said.contains("the engine ends") && said.contains("distkv: draining"), "{said}");
     assert!(said.contains("distkv: exiting because the device is lost: "), "{said}");
     assert!(!said.contains("panicked"), "{said}");
+}
+
+#[test]
+fn graphs_are_measured_with_adapters_if_the_node_takes_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let libraries = libraries(folder.path(), &[]);
+    let model = model(folder.path(), &libraries);
+    let graph_bytes = |options: &[&str]| -> usize {
+        let mut serve = distkv(&libraries, &["serve", &model, "--device", "cuda:0", "--port", "0", "--log", "info"]);
+        serve.args(["--max-sequences", "8", "--chunk-tokens", "64"]).args(options);
+        serve.envs([("FAKE_CUDA_GRAPH_KIB", "64"), ("FAKE_CUDA_MIB", "3072")]);
+        let said = Server::start(serve).kill();
+        said.split("of a CUDA graph bytes=").nth(1).unwrap().split_whitespace().next().unwrap().parse().unwrap()
+    };
+    let (plain, adapted) = (graph_bytes(&[]), graph_bytes(&["--enable-lora"]));
+    assert!(adapted > plain * 3 / 2, "{adapted} bytes with adapters, and {plain} without");
 }
 
 /// Thirty graphs of over 10 MiB take more than the reserve of 256 MiB that the pool leaves in any case.

@@ -12,9 +12,9 @@ __device__ __forceinline__ uint32_t channels_of(const GatedDelta &p) {
 
 // The address of one of this layer's lines, in the state whose blocks begin at page `first_page`.
 __device__ __forceinline__ float *state_line(const GatedDelta &p, uint32_t first_page, uint32_t line) {
-    const uint32_t at = p.first_line + line, page = at / p.page_lines;
+    const uint32_t page_lines = p.page_floats / p.value_dim, at = p.first_line + line, page = at / page_lines;
     const uint64_t block = p.pages[first_page + page / p.pool_layers].block;
-    return p.pool + page % p.pool_layers * p.layer_stride + (block * p.page_lines + at % p.page_lines) * p.value_dim;
+    return p.pool + page % p.pool_layers * p.layer_stride + block * p.page_floats + at % page_lines * p.value_dim;
 }
 
 // The first page of the state that `seq` continues from, unless its position is 0.

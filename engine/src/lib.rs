@@ -10,5 +10,6 @@ pub mod parallel;
 pub mod qualify;
 pub mod self_test;
 pub mod transfer;
+mod unused;
 pub mod updates;
 pub mod watchdog;

@@ -5,6 +5,7 @@
 //! kernel enables them for shared memory, then base pages. [`Pages`] reports which kind was used, and why.
 #![allow(unsafe_code)]
 
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::ptr::NonNull;
@@ -84,22 +85,30 @@ impl Memory {
 
     /// Faults in every page.
     pub fn prefault(&self) -> std::result::Result<(), Errno> {
+        self.prefault_range(0..self.len)
+    }
+
+    /// Faults in the pages of `range`, which must begin at a page.
+    pub fn prefault_range(&self, range: Range<usize>) -> std::result::Result<(), Errno> {
+        assert!(!range.is_empty() && range.end <= self.len, "the range is empty or exceeds the memory");
         let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
-        let threads = if self.len > PARALLEL_PREFAULT_BYTES { cores.min(8) } else { 1 };
-        let part = self.len.div_ceil(threads).next_multiple_of(HUGE_PAGE);
+        let threads = if range.len() > PARALLEL_PREFAULT_BYTES { cores.min(8) } else { 1 };
+        let part = range.len().div_ceil(threads).next_multiple_of(HUGE_PAGE);
         let take = |at: usize| {
-            let len = part.min(self.len - at);
+            let len = part.min(range.end - at);
             // SAFETY: the range is within the mapping, and populating it changes no byte.
             unsafe { rustix::mm::madvise(self.as_ptr().add(at).cast(), len, Advice::LinuxPopulateWrite) }
         };
         let taken = std::thread::scope(|scope| {
-            let others: Vec<_> = (part..self.len).step_by(part).map(|at| scope.spawn(move || take(at))).collect();
-            let first = take(0);
+            let others: Vec<_> = range.clone().step_by(part).skip(1).map(|at| scope.spawn(move || take(at))).collect();
+            let first = take(range.start);
             others.into_iter().fold(first, |taken, other| taken.and(other.join().unwrap_or(Err(Errno::NOMEM))))
         });
         match taken {
             // Linux before 5.14 lacks MADV_POPULATE_WRITE.
-            Err(Errno::INVAL) => rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, self.len as u64),
+            Err(Errno::INVAL) => {
+                rustix::fs::fallocate(&self.file, FallocateFlags::empty(), range.start as u64, range.len() as u64)
+            }
             taken => taken,
         }
     }

@@ -190,7 +190,14 @@ pub struct LayerGroups {
     windows: Windows,
     /// Size of a sequence's recurrent state in all layers.
     state_bytes: usize,
+    /// Size of one of its rows.
+    state_row_bytes: usize,
     index: Option<IndexKeys>,
+}
+
+/// The blocks that hold a recurrent state of `bytes`. No row crosses the end of a block's layer, so that may stay unused.
+pub fn state_blocks(shape: &KvShape, bytes: usize, row_bytes: usize) -> usize {
+    (bytes / row_bytes).div_ceil((shape.layer_bytes() / row_bytes * shape.layers as usize).max(1))
 }
 
 impl LayerGroups {
@@ -226,7 +233,7 @@ impl LayerGroups {
             tokens: windowed().filter_map(|(layer, _)| layer.window).max().unwrap_or(0) as usize,
         };
         let layers = assigned.into_iter().map(|(layer, kv)| (Some(layer), kv)).collect();
-        Self { layers, widest, pool_layers, windows, state_bytes: 0, index: None }
+        Self { layers, widest, pool_layers, windows, state_bytes: 0, state_row_bytes: 0, index: None }
     }
 
     /// Puts all layers in group 0, each in a pool layer of its own. Those with their own KV must come first.
@@ -238,12 +245,20 @@ impl LayerGroups {
         };
         let pool_layers = layers.iter().map(|layer| layer.kv + 1).max().unwrap_or(0);
         let layers = layers.iter().map(assign).collect();
-        Self { layers, widest, pool_layers, windows: Windows::default(), state_bytes: 0, index: None }
+        Self {
+            layers,
+            widest,
+            pool_layers,
+            windows: Windows::default(),
+            state_bytes: 0,
+            state_row_bytes: 0,
+            index: None,
+        }
     }
 
-    /// For a hybrid model: `None` is a recurrent layer with a state of `state_bytes`. The other layers must have the same
-    /// heads and their own KV.
-    pub fn hybrid(layers: &[Option<LayerAttention>], state_bytes: usize) -> Self {
+    /// For a hybrid model: `None` is a recurrent layer with a state of `state_bytes`, in rows of `state_row_bytes`. The other
+    /// layers must have the same heads and their own KV.
+    pub fn hybrid(layers: &[Option<LayerAttention>], state_bytes: usize, state_row_bytes: usize) -> Self {
         let mut counts = [0; 2];
         let assign = |layer: &Option<LayerAttention>| {
             let group = usize::from(layer.is_none());
@@ -258,6 +273,7 @@ impl LayerGroups {
             pool_layers: counts[0],
             windows: Windows::default(),
             state_bytes: counts[1] * state_bytes,
+            state_row_bytes,
             index: None,
         }
     }
@@ -290,7 +306,7 @@ impl LayerGroups {
         match (self.index, self.state_bytes) {
             (Some(index), _) => LocalGroups::Index { span: index.span(shape) },
             (None, 0) => LocalGroups::Windows(self.windows),
-            (None, bytes) => LocalGroups::State(bytes.div_ceil(shape.block_bytes())),
+            (None, bytes) => LocalGroups::State(state_blocks(shape, bytes, self.state_row_bytes)),
         }
     }
 
@@ -357,7 +373,7 @@ mod tests {
         // Qwen3.5-9B: 8 of 32 layers attend.
         let layers: Vec<_> =
             model(32, 4, 0, [(4, 256); 2]).into_iter().map(|layer| layer.window.is_none().then_some(layer)).collect();
-        let groups = LayerGroups::hybrid(&layers, 4 * (32 * 128 * 128 + 3 * 8192));
+        let groups = LayerGroups::hybrid(&layers, 4 * (32 * 128 * 128 + 3 * 8192), 4 * 128);
         let shape = groups.shape(16, KvDtype::Bf16);
         assert_eq!((shape.token_bytes(), groups.local(&shape)), (8 * 4096, LocalGroups::State(101)));
         assert_eq!([groups.kv(6), groups.kv(7)], [KvLayer { group: 1, index: 5 }, KvLayer::full(1)]);

@@ -45,8 +45,8 @@ pub trait DeviceMemory: Send + Sync {
         let _ = (parts, len);
         Err(MemoryError::Unsupported("this device has no peer access"))
     }
-    /// Pins host memory that is often copied to or from, until this memory is dropped. That may take seconds and stall
-    /// the device's steps.
+    /// Pins host memory that is often copied to or from, until this memory is dropped. That stalls the device's steps
+    /// for a moment. Large memory is pinned in the background, and copies are slower until then.
     fn pin(&self, memory: &Arc<Memory>) -> Result<(), MemoryError> {
         let _ = memory;
         Ok(())

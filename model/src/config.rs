@@ -403,7 +403,7 @@ impl ModelConfig {
     pub fn layer_groups(&self) -> LayerGroups {
         if let Some(shape) = self.delta_shape() {
             let layers: Vec<_> = self.attention_by_layer().collect();
-            return LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>());
+            return LayerGroups::hybrid(&layers, shape.state_len() * size_of::<f32>(), shape.row_bytes());
         }
         let layers: Vec<_> = self.attention_layers().collect();
         if let Some(shape) = self.index_shape() {

@@ -1,5 +1,7 @@
 //! `distkv model`: downloads and inspects models, and creates models with random weights.
 
+mod plan;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -37,7 +39,7 @@ enum Command {
     },
     /// Show a model's family, shape, weights, tokenizer, chat template and KV cache size per token.
     #[command(
-        after_help = "Examples:\n  distkv model inspect SmolLM2-135M-Instruct.Q4_1.gguf\n  distkv model inspect ./Llama-3.2-1B --json"
+        after_help = "Examples:\n  distkv model inspect SmolLM2-135M-Instruct.Q4_1.gguf\n  distkv model inspect ./Llama-3.2-1B --json\n  distkv model inspect Qwen/Qwen3-32B --gpu h100 --gpus 8"
     )]
     Inspect {
         /// A Hugging Face directory, a .gguf file or a directory containing one. Just a config.json, or org/name on the
@@ -48,6 +50,8 @@ enum Command {
         /// Print one JSON object instead of text.
         #[arg(long, env = "DISTKV_JSON")]
         json: bool,
+        #[command(flatten)]
+        plan: plan::PlanOptions,
     },
     /// Write a model of any shape with random weights, for benchmarks and tests.
     #[command(
@@ -102,12 +106,18 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             println!("{}", path.display());
             Ok(())
         }
-        Command::Inspect { path, revision, json } => {
-            let report = inspect(&model_arg::preview(&path, &revision)?);
+        Command::Inspect { path, revision, json, plan } => {
+            let model = model_arg::preview(&path, &revision)?;
+            let (mut report, plan) = (inspect(&model), plan.plan(&model)?);
+            plan.iter().for_each(|plan| report["memory_plan"] = json!(plan));
             if json {
                 println!("{report}");
             } else {
                 print_report(&report);
+                plan.iter().for_each(|plan| println!("{:<10} {plan}", "memory"));
+                if plan.is_some_and(|plan| plan.pool_tokens == 0) {
+                    println!("{:<10} the model does not fit; raise --tensor-parallel-size", "");
+                }
             }
             Ok(())
         }

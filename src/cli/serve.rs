@@ -68,7 +68,7 @@ pub struct Args {
     kv_memory: Option<Bytes>,
     /// Size of the host tier of a GPU model, e.g. 64GiB; 0 turns it off. It caches blocks that the GPU evicts, and holds
     /// the part of a request that does not fit on the GPU (--creditor-threads). Other nodes may borrow it too [default: a
-    /// cache only, in a quarter of free host memory, divided among the host's ranks].
+    /// cache only, in a quarter of free host memory, divided among the host's GPUs].
     #[arg(long, env = "DISTKV_HOST_KV_MEMORY", help_heading = "Memory")]
     host_kv_memory: Option<Bytes>,
     /// Also keep the prefix cache in this directory, where it survives a restart. Ranks may share it.

@@ -165,6 +165,7 @@ impl Setup {
             draft: None,
             vision: files.vision.clone(),
             spare_bytes: 0,
+            peers: Default::default(),
             threads: self.threads,
             math: self.math,
             batch_invariant: self.batch_invariant,

@@ -66,6 +66,15 @@ impl Server {
         drop(found);
     }
 
+    /// Reads stderr until it has this many lines that contain `text`.
+    pub fn wait_for_lines(&mut self, text: &str, count: usize) {
+        while self.said.matches(text).count() < count {
+            // The last line that has been read must not count again.
+            self.said.push('\n');
+            self.wait_for_line(|line| line.contains(text));
+        }
+    }
+
     /// Kills the server and returns all of its stderr.
     pub fn kill(mut self) -> String {
         self.child.kill().unwrap();

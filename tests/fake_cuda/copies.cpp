@@ -40,7 +40,8 @@ Operation copy_operation(Operation::Kind kind, const char *name, Accesses parts)
         const bool is_wrong = operation.kind == Operation::BLOCK_COPY && plant_faults("copy", Match::WHOLE);
         for (size_t i = shared->writes.size(); i-- > 0;) {
             const Range to = shared->writes[i];
-            memcpy(to.pointer(), shared->reads[i].pointer(), to.bytes());
+            if (!is_skipped(to.bytes()) && !(profile() && operation.kind == Operation::BLOCK_COPY))
+                memcpy(to.pointer(), shared->reads[i].pointer(), to.bytes());
             if (is_wrong)
                 memset(to.pointer(), 0x3c, to.bytes() / 2);
         }
@@ -106,7 +107,7 @@ API cuMemsetD8Async(void *to, unsigned char byte, size_t bytes, void *handle) {
         return status();
     if (!is_valid(__func__, stream, {to, bytes}, Needs::PINNED))
         return INVALID_VALUE;
-    Operation fill(Operation::COPY, "a memset", [=](const Operation &) { memset(to, byte, bytes); });
+    Operation fill(Operation::COPY, "a memset", [=](const Operation &) { memset(to, byte, is_skipped(bytes) ? 0 : bytes); });
     fill.accesses = [=] { return Accesses{{}, {{to, bytes}}}; };
     return enqueue(stream, std::move(fill));
 }

@@ -1,6 +1,15 @@
 // The GPU's attributes and its primary context.
 #include <fcntl.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
 #include <sys/file.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <cstddef>
+#include <iterator>
 
 #include "driver.h"
 
@@ -19,9 +28,47 @@ bool claim_device() {
     return !path || flock(exclusive_file, LOCK_EX | LOCK_NB) == 0;
 }
 
+constexpr Profile PROFILES[] = {
+    {"h100", "NVIDIA H100 80GB HBM3", 90, 132, 50, 81000, 2619000, 5120},
+    {"a100", "NVIDIA A100-SXM4-80GB", 80, 108, 40, 81000, 1593000, 5120},
+    {"l40s", "NVIDIA L40S", 89, 142, 96, 45500, 9001000, 384},
+};
+constexpr size_t CONTEXT_BYTES = 500 << 20;
+
+// Makes madvise(MADV_POPULATE_WRITE) succeed without an effect, so that the program can pin more than this machine has.
+void ignore_prefaulting() {
+    sock_filter code[] = {
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(seccomp_data, nr)),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_madvise, 0, 3),
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(seccomp_data, args[2])),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, MADV_POPULATE_WRITE, 0, 1),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | 0),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+    };
+    const sock_fprog program = {std::size(code), code};
+    if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) || syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_TSYNC, &program))
+        perror("FAKE_CUDA_GPU needs seccomp"), abort();
+}
+
 } // namespace
 
-int capability() { return setting("FAKE_CUDA_CAPABILITY", LINKED_ARCHITECTURE ? LINKED_ARCHITECTURE : 90); }
+const Profile *profile() {
+    static const Profile *const found = []() -> const Profile * {
+        const char *key = getenv("FAKE_CUDA_GPU");
+        for (const Profile &profile : PROFILES)
+            if (key && strcmp(key, profile.key) == 0 && !LINKED_ARCHITECTURE)
+                return ignore_prefaulting(), &profile;
+        if (key)
+            fprintf(stderr, "FAKE_CUDA_GPU must be h100, a100 or l40s, and needs the driver without kernels\n"), abort();
+        return nullptr;
+    }();
+    return found;
+}
+
+int capability() {
+    return profile() ? profile()->capability : setting("FAKE_CUDA_CAPABILITY", LINKED_ARCHITECTURE ? LINKED_ARCHITECTURE : 90);
+}
+
 int driver_version() { return setting("FAKE_CUDA_DRIVER", 13000); }
 bool has_context() { return current_context && retains > 0; }
 
@@ -36,14 +83,18 @@ int shared_memory_limit() {
 
 API cuInit(unsigned) { return SUCCESS; }
 API cuDriverGetVersion(int *version) { return *version = driver_version(), SUCCESS; }
-API cuDeviceGetCount(int *count) { return *count = 1, SUCCESS; }
+API cuDeviceGetCount(int *count) { return *count = setting("FAKE_CUDA_GPUS", 1), SUCCESS; }
 API cuDeviceGet(int *device, int ordinal) { return *device = ordinal, SUCCESS; }
-API cuDeviceGetName(char *name, int bytes, int) { return snprintf(name, bytes, "Fake GPU"), SUCCESS; }
+API cuDeviceGetName(char *name, int bytes, int) { return snprintf(name, bytes, "%s", profile() ? profile()->name : "Fake GPU"), SUCCESS; }
 
-API cuDeviceGetAttribute(int *value, int attribute, int) {
+API cuDeviceGetAttribute(int *value, int attribute, int device) {
+    const Profile *const real = profile();
     switch (attribute) {
-    case 16: *value = 4; break;       // SM count
-    case 38: *value = 1 << 20; break; // L2 cache size
+    case 16: *value = real ? real->sms : 4; break;
+    case 33: *value = device; break; // PCI bus
+    case 36: *value = real ? real->memory_khz : 0; break;
+    case 37: *value = real ? real->bus_bits : 0; break;
+    case 38: *value = (real ? real->l2_mib : 1) << 20; break;
     case 75: *value = capability() / 10; break;
     case 76: *value = capability() % 10; break;
     case 97: *value = shared_memory_limit(); break;
@@ -68,14 +119,17 @@ API cuDevicePrimaryCtxRetain(void **context, int) {
     const Lock lock(mutex);
     if (!claim_device())
         return DEVICE_UNAVAILABLE;
-    retains++;
+    if (retains++ == 0 && profile())
+        charge(CONTEXT_BYTES, CONTEXT_BYTES);
     *context = &retains;
     return SUCCESS;
 }
 
 API cuDevicePrimaryCtxRelease_v2(int) {
     const Lock lock(mutex);
-    if (--retains == 0 && exclusive_file >= 0)
+    if (--retains == 0 && profile())
+        refund(CONTEXT_BYTES, CONTEXT_BYTES);
+    if (retains == 0 && exclusive_file >= 0)
         flock(exclusive_file, LOCK_UN);
     return SUCCESS;
 }

@@ -175,6 +175,15 @@ struct Stream {
 // The architecture of the linked kernels, 80 or 90; 0 without kernels.
 extern const int LINKED_ARCHITECTURE;
 extern const bool HAS_FUNC_LOAD;
+// The properties of a real GPU.
+struct Profile {
+    const char *key, *name;
+    int capability, sms, l2_mib, memory_mib, memory_khz, bus_bits;
+};
+// Null unless FAKE_CUDA_GPU names one. Large memory is then only accounted for, and never touched.
+const Profile *profile();
+// Whether writing this many bytes of GPU memory is left out.
+inline bool is_skipped(size_t bytes) { return profile() && bytes >= 1 << 20; }
 int capability();
 int driver_version();
 int shared_memory_limit();

@@ -80,6 +80,9 @@ void handle_page_faults() {
 } // namespace
 
 void watch_copy(const Stream &stream) {
+    // Watching would touch the memory.
+    if (profile())
+        return;
     // Behind a gate, the host may use the memory until it opens the gate.
     for (const Stream::Entry &entry : stream.pending)
         if (entry.operation->gate)

@@ -185,9 +185,13 @@ API cuOccupancyMaxActiveBlocksPerMultiprocessor(int *blocks, void *, int, size_t
     return *blocks = 1, SUCCESS;
 }
 
-API cuOccupancyMaxActiveClusters(int *clusters, void *, const void *) {
+API cuOccupancyMaxActiveClusters(int *clusters, void *, const LaunchConfig *config) {
     const Lock lock = enter(__func__);
-    return *clusters = SOFTWARE_CLUSTERS, SUCCESS;
+    *clusters = SOFTWARE_CLUSTERS;
+    for (const auto *attribute = config->attributes; attribute < config->attributes + config->attribute_count; attribute++)
+        if (profile() && attribute->id == LaunchConfig::Attribute::CLUSTER_DIMENSION)
+            *clusters = profile()->sms / attribute->value[0];
+    return SUCCESS;
 }
 
 API cuLaunchKernelEx(const LaunchConfig *config, Function *function, void **parameters, void **) {

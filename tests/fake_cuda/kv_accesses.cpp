@@ -89,7 +89,7 @@ template <class A> std::vector<Range> planned_pages(const Launch &launch, const 
 
 // Each sequence writes its state, and may read a checkpoint. The first bytes of a block stand for all of it.
 Accesses state_accesses(const GatedDelta &p) {
-    const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_lines * p.value_dim};
+    const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_floats};
     Accesses accesses;
     for (const Seq *seq = p.seqs; seq < p.seqs + p.step->seqs; seq++) {
         const Page *pages = p.pages + seq->page;

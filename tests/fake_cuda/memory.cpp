@@ -30,7 +30,7 @@ auto &regions = *new std::map<uintptr_t, Region>;
 auto &pages = *new std::map<uintptr_t, Pages>;
 size_t allocated_bytes, requested_bytes;
 
-size_t total_bytes() { return size_t(setting("FAKE_CUDA_MIB", 1024)) << 20; }
+size_t total_bytes() { return size_t(setting("FAKE_CUDA_MIB", profile() ? profile()->memory_mib : 1024)) << 20; }
 
 void trace_usage() {
     if (is_tracing())

@@ -8,6 +8,14 @@ namespace {
 
 size_t pinned_bytes;
 
+// The driver keeps 8 bytes of GPU memory for each pinned page of 4 KiB.
+size_t page_table_bytes(size_t bytes) { return bytes / 512; }
+
+void end_pinning(size_t bytes) {
+    pinned_bytes -= bytes;
+    refund(page_table_bytes(bytes), page_table_bytes(bytes));
+}
+
 // Counts `bytes` as pinned, unless that exceeds the limit.
 int begin_pinning(Lock &lock, const char *call, size_t bytes) {
     if (setting("FAKE_CUDA_PINNING_WAITS"))
@@ -15,6 +23,8 @@ int begin_pinning(Lock &lock, const char *call, size_t bytes) {
     if (is_broken)
         return ILLEGAL_ADDRESS;
     if (pinned_bytes + bytes > size_t(setting("FAKE_CUDA_PINNED_MIB", 1 << 30)) << 20)
+        return OUT_OF_MEMORY;
+    if (!charge(page_table_bytes(bytes), page_table_bytes(bytes)))
         return OUT_OF_MEMORY;
     pinned_bytes += bytes;
     log_pinning("pinned", bytes);
@@ -26,7 +36,7 @@ size_t unpin(const char *call, void *memory) {
     Lock lock = enter_outside_capture(call);
     synchronize_without_gates(lock, call);
     const size_t bytes = remove_region(memory, Place::PINNED);
-    pinned_bytes -= bytes;
+    end_pinning(bytes);
     return bytes;
 }
 
@@ -48,7 +58,7 @@ API cuMemHostAlloc(void **memory, size_t bytes, unsigned) {
     *memory = map_resident_garbage(bytes);
     lock.lock();
     if (!*memory)
-        return pinned_bytes -= bytes, OUT_OF_MEMORY;
+        return end_pinning(bytes), OUT_OF_MEMORY;
     add_region({*memory, bytes}, Place::PINNED);
     return SUCCESS;
 }
@@ -56,6 +66,11 @@ API cuMemHostAlloc(void **memory, size_t bytes, unsigned) {
 API cuMemFreeHost(void *memory) { return munmap(memory, unpin(__func__, memory)) == 0 ? SUCCESS : INVALID_VALUE; }
 
 API cuMemHostRegister_v2(void *memory, size_t bytes, unsigned) {
+    // The limit and the time are those that issue 51080 of vLLM reports for H200s.
+    if (bytes >= size_t(512) << 30)
+        return OUT_OF_MEMORY;
+    if (bytes >= 256 << 20)
+        std::this_thread::sleep_for(1ms * (bytes / 1e9 * setting("FAKE_CUDA_PIN_MS", profile() ? 100 : 0)));
     Lock lock = enter_outside_capture(__func__);
     if (place_of({memory, bytes}) != Place::PAGEABLE)
         return ALREADY_REGISTERED;

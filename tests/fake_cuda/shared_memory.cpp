@@ -30,6 +30,8 @@ namespace {
 auto &mappings = *new std::map<void *, Handle>;
 
 bool fill_with_garbage(int file, size_t bytes) {
+    if (profile())
+        return ftruncate(file, bytes) == 0;
     static const auto &page = *new std::vector<char>(GPU_PAGE, char(GARBAGE));
     for (size_t at = 0; at < bytes; at += GPU_PAGE)
         if (write(file, page.data(), GPU_PAGE) != GPU_PAGE)
@@ -91,7 +93,8 @@ API cuMemMap(void *address, size_t bytes, size_t, Handle *handle, unsigned long 
         return INVALID_VALUE;
     if (allocation.is_imported && setting("FAKE_CUDA_APART"))
         return NO_PEER_ACCESS;
-    if (mmap(address, bytes, PROT_NONE, MAP_SHARED | MAP_FIXED, allocation.file, 0) == MAP_FAILED)
+    const bool loses_writes = allocation.is_imported && setting("FAKE_CUDA_IOMMU") && fcntl(allocation.file, F_GETOWN) != getpid();
+    if (mmap(address, bytes, PROT_NONE, (loses_writes ? MAP_PRIVATE : MAP_SHARED) | MAP_FIXED, allocation.file, 0) == MAP_FAILED)
         return OUT_OF_MEMORY;
     mappings[address] = *handle;
     add_region({address, bytes}, Place::GPU);
@@ -102,7 +105,8 @@ API cuMemSetAccess(void *address, size_t bytes, const void *, size_t) {
     if (mprotect(address, bytes, PROT_READ | PROT_WRITE) != 0)
         return INVALID_VALUE;
     // The pages exist already, and mapping them at once is faster than a page fault for each. Old kernels refuse this.
-    madvise(address, bytes, MADV_POPULATE_READ);
+    if (!profile())
+        madvise(address, bytes, MADV_POPULATE_READ);
     return SUCCESS;
 }
 

@@ -316,8 +316,7 @@ impl DeltaCase {
     /// Returns the largest error of a row against the CPU and, if the chunked form applies, its error against the other.
     fn check(&self, settings: &Settings, dtype: KvDtype) -> Result<(f64, Option<f64>), String> {
         let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 144, block_tokens: BLOCK_TOKENS as u32, dtype };
-        let layer =
-            StateLayer { index: 1, blocks: (2 * self.shape.state_len() * size_of::<f32>()).div_ceil(kv.block_bytes()) };
+        let layer = StateLayer { index: 1, blocks: self.shape.state_blocks(&kv, 2) };
         let blocks = self.sequences() * layer.blocks.max(kv.blocks_for(self.long + Self::TOKENS_AFTER_LONG));
         let (_log, mut on_gpu) = (LaunchLog::start(), None);
         let was_chunked = || launch_log::take().iter().any(|name| name.starts_with("delta_chunk_scan"));
@@ -373,6 +372,7 @@ pub fn delta(settings: &Settings) -> Result<String, String> {
                 (qwen(1, 2, false), RepeatedKeys),
                 (narrow, StrongDecay),
                 (mamba(2, 4, 64), Random),
+                (mamba(1, 2, 80), Random),
             ],
             135,
         ),

@@ -75,6 +75,29 @@ fn new_weights_replace_those_in_captured_graphs() {
     assert_close(&logprobs(&server, &on_host), &expected, 1e-3);
 }
 
+#[test]
+fn an_fp8_checkpoint_with_a_nan_is_undone() {
+    let folder = tempfile::tempdir().unwrap();
+    let sizes = json!({"hidden_size": 128, "intermediate_size": 128});
+    let [good, diverged] = ["good", "diverged"].map(|name| {
+        std::fs::create_dir(folder.path().join(name)).unwrap();
+        super::self_test::synth(&folder.path().join(name), "fp8", sizes.clone())
+    });
+    let (file, up) = (diverged.join("model.safetensors"), "model.layers.0.mlp.up_proj.weight");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let data = 8 + u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
+    let header: Value = serde_json::from_slice(&bytes[8..data]).unwrap();
+    bytes[data + header[up]["data_offsets"][0].as_u64().unwrap() as usize] = 0x7f;
+    std::fs::write(&file, bytes).unwrap();
+
+    let server = node(&good, &name(), None, "--kv-tokens 128 --enable-training-api");
+    let request = json!({"prompt": vec![7; 20], "max_tokens": 2, "temperature": 0, "logprobs": 0, "ignore_eos": true});
+    let before = logprobs(&server, &request);
+    let update = ureq::post(format!("{}/update_weights", server.url)).send_json(json!({"weight_dir": diverged}));
+    assert!(matches!(update, Err(ureq::Error::StatusCode(_))), "{update:?}");
+    assert_close(&logprobs(&server, &request), &before, 1e-2);
+}
+
 mod long {
     use super::*;
 

@@ -122,6 +122,11 @@ fn gpus_without_peer_access() {
 }
 
 #[test]
+fn writes_between_gpus_that_an_iommu_drops() {
+    assert_one_with("IOMMU", &borrow_on_gpus(&["FAKE_CUDA_IOMMU=1"], &["lost_peer_writes"]));
+}
+
+#[test]
 fn one_container_per_node() {
     let root = rustix::process::geteuid().is_root();
     let container: &[&str] = if root { &["unshare", "--mount"] } else { &["unshare", "--map-root-user", "--mount"] };

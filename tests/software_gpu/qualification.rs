@@ -165,6 +165,18 @@ fn a_hybrid_model_answers_by_default() {
     answers_by_default("qwen3.5", &[Feature::DirectExchanges]);
 }
 
+/// Nemotron Nano's rows of 320 bytes do not divide a layer of an rBlock.
+#[test]
+fn mamba_heads_of_80_answer_by_default() {
+    let sizes = json!({"mamba_head_dim": 80});
+    let machine = Machine::new(AMPERE, |folder| golden(folder, "nemotron-h", sizes));
+    let mut on_cpu = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    on_cpu.args(["serve", "--port", "0", "--kv-tokens", "256", "--cluster", &name()]).arg(&machine.model);
+    let expected = ask(&Server::start(on_cpu), 0, 20);
+    let found = ask(&Server::start(machine.serve_with(&[])), 0, 20);
+    assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.2), "{found:?} instead of {expected:?}");
+}
+
 #[test]
 fn an_mla_model_answers_by_default() {
     answers_by_default("mistral4", &[Feature::DirectExchanges]);
@@ -244,9 +256,84 @@ fn faulty_graphs_are_not_used_and_the_verdict_is_kept() {
 }
 
 #[test]
+fn a_timeout_is_not_kept() {
+    let (machine, features) = (Machine::new(AMPERE, model), [Feature::Graphs]);
+    drop(Server::start(machine.serve_with(&[])));
+    let hung = Server::start(planted(&machine, machine.serve_with(&features), Feature::Graphs, FAULTS[1].0, "graph"));
+    assert_eq!(status(&hung, Feature::Graphs)["on"], false);
+    assert_on(&Server::start(machine.serve_with(&features)), &features);
+}
+
+#[test]
+fn a_lack_of_memory_is_not_kept() {
+    let (machine, features) = (Machine::new(AMPERE, model), [Feature::Copies]);
+    drop(Server::start(machine.serve_with(&[])));
+    // Other programs have pinned the host's memory, so the node cannot load its model either.
+    let output = machine.serve_with(&features).env("FAKE_CUDA_PINNED_MIB", "20").output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("`copies` did not pass its check"), "{stderr}");
+    assert_on(&Server::start(machine.serve_with(&features)), &features);
+}
+
+#[test]
+fn a_timing_on_one_core_does_not_count_for_processes_with_more() {
+    let machine = Machine::new(AMPERE, model);
+    let checks = || Server::start(machine.serve_with(&[Feature::SharedPrefixes])).said.contains(CHECKING);
+    let all = rustix::thread::sched_getaffinity(None).unwrap();
+    assert!(all.count() > 1, "this test needs two cores");
+    let mut one = rustix::thread::CpuSet::new();
+    one.set(rustix::thread::sched_getcpu());
+    // A process inherits the cores of the thread that starts it.
+    rustix::thread::sched_setaffinity(None, &one).unwrap();
+    assert_eq!([checks(), checks()], [true, false]);
+    rustix::thread::sched_setaffinity(None, &all).unwrap();
+    assert_eq!([checks(), checks()], [true, false]);
+}
+
+#[test]
+fn a_feature_that_an_option_rules_out_is_reported() {
+    const REASON: &str = "it has no kernel for FP8 KV";
+    let machine = Machine::new(AMPERE, model);
+    let mut command = machine.serve_with(&[Feature::SharedPrefixes]);
+    command.args(["--kv-dtype", "fp8", "--kv-replicas", "2"]);
+    let server = Server::start(command);
+    assert_eq!(server.said.matches(&format!("distkv: shared-prefixes is not used: {REASON}")).count(), 1);
+    let mut show = Command::new(env!("CARGO_BIN_EXE_distkv"));
+    let shown = String::from_utf8(show.args(["status", "--url", &server.url]).output().unwrap().stdout).unwrap();
+    assert!(shown.contains(REASON) && shown.contains("direct migration between creditors: "), "{shown}");
+}
+
+#[test]
 fn a_faulty_kernel_that_the_model_needs_stops_the_node() {
     let machine = Machine::new(AMPERE, model);
     assert_refuses(&machine, || machine.serve_with(&[]), Feature::Kernels, "rope_append");
+}
+
+#[test]
+fn reloading_is_checked_if_the_node_takes_new_weights() {
+    let machine = Machine::new(AMPERE, model);
+    let serve = || {
+        let mut command = machine.serve_with(&[Feature::Graphs]);
+        command.arg("--enable-training-api");
+        command
+    };
+    assert_eq!(status(&Server::start(machine.serve_with(&[Feature::Graphs])), Feature::Reloading), Value::Null);
+    assert_on(&Server::start(serve()), &[Feature::Reloading]);
+    assert_refuses(&machine, serve, Feature::Reloading, "graph");
+}
+
+#[test]
+fn released_windows_are_checked_if_an_option_asks_for_them() {
+    let machine = Machine::new(AMPERE, |folder| golden(folder, "gemma3", json!({})));
+    let serve = || {
+        let mut command = machine.serve_with(&[Feature::Graphs]);
+        command.args(["--sliding-window-kv", "release"]);
+        command
+    };
+    assert_on(&Server::start(serve()), &[Feature::ReleasedWindows]);
+    let mut faulty = planted(&machine, serve(), Feature::ReleasedWindows, "FAKE_CUDA_CRASH", "graph");
+    let stderr = String::from_utf8(faulty.output().unwrap().stderr).unwrap();
+    assert!(stderr.contains("cannot run without the GPU feature `released-windows`"), "{stderr}");
 }
 
 #[test]

@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 use distkv_compute::device::cuda::driver::{Context, Stream};
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, ExportableMemory};
+use distkv_compute::device::inbox::InboxSize;
+use distkv_compute::device::mailbox::Geometry;
+use distkv_compute::device::prelude::*;
+use distkv_kv::exchange::QueryDtype;
 use serde_json::{Value, json};
 
 use super::{AMPERE, HOPPER, check_with, distkv, libraries, model_with};
@@ -141,12 +145,34 @@ fn memory_can_be_dropped_on_a_thread_that_never_used_the_gpu() {
     });
 }
 
+/// A creditor's stream waits for its debtor throughout a step, and the driver can free nothing meanwhile.
+#[test]
+#[allow(unsafe_code)]
+fn old_weights_are_freed_before_new_ones_load_although_a_stream_waits() {
+    in_own_process("old_weights_are_freed_before_new_ones_load_although_a_stream_waits", || {
+        let mut device = CudaDevice::new(CudaOptions::new(0, Element::Bf16, 16, 1)).unwrap();
+        let context = device.stream().context().clone();
+        let size = InboxSize { layers: 1, geometry: Geometry::of(&[], 1, QueryDtype::Bf16), ring: 0 };
+        let inbox = device.inbox_allocator().unwrap().allocate(size).unwrap();
+        let (stream, free) = (Stream::new(&context, true).unwrap(), context.free_memory().unwrap());
+        let weights = ExportableMemory::new(&context, 64 << 20, "").unwrap();
+        // SAFETY: the gate is in `inbox`, which outlives the wait, and is opened below.
+        unsafe { stream.wait_for_word(inbox.address(), 1).unwrap() };
+        std::thread::scope(|scope| {
+            let end_step = || (std::thread::sleep(Duration::from_millis(1500)), inbox.open_gates());
+            scope.spawn(end_step);
+            device.unload(|| drop(weights)).unwrap();
+            assert_eq!(context.free_memory().unwrap(), free);
+        });
+    });
+}
+
 /// A node whose pool holds one of the [`conversation`]s, with a host tier.
 fn node(model: &Path, flags: &[&str], env: &[(&str, &str)]) -> Server {
     let mut command = distkv();
     command.args(["serve", "--device", "cuda:0", "--listen", "127.0.0.1:0", "--fabric-listen", "127.0.0.1:0"]);
     command.args(["--chunk-tokens", "64", "--max-sequences", "2", "--kv-tokens", "128"]);
-    command.args(["--host-kv-memory", "160MiB", "--model"]).arg(model).args(flags);
+    command.env("DISTKV_HOST_KV_MEMORY", "160MiB").arg("--model").arg(model).args(flags);
     command.env("LD_LIBRARY_PATH", libraries(AMPERE)).envs(env.iter().copied());
     Server::start(command)
 }
@@ -187,6 +213,22 @@ fn load_from_host_tier(server: &Server) -> bool {
         hit_tokens(server, "host") > before
     });
     succeeded
+}
+
+/// A large tier is pinned in pieces of 256 MiB. This one has 2²⁰ − 2 rBlocks of 2 KiB per layer, so that in the second
+/// layer each of the table's eight free lists begins two rBlocks before the end of a piece.
+#[test]
+fn blocks_come_back_from_both_sides_of_an_edge_between_pinned_pieces() {
+    let (folder, bytes) = (tempfile::tempdir().unwrap(), 3 * ((1u64 << 31) - 4096));
+    let flags = ["--host-kv-memory", &bytes.to_string(), "--log", "warn,distkv_compute::device::cuda::driver=info"];
+    let mut server = node(&model_with(folder.path(), 3, 64), &flags, &[]);
+    if !server.said.contains("pinned host memory") {
+        server.wait_for_line(|line| line.contains("pinned host memory"));
+    }
+    let expected = conversation(&server, 0).unwrap();
+    assert!(load_from_host_tier(&server));
+    let found = conversation(&server, 0).unwrap();
+    assert!(found.iter().zip(&expected).all(|(a, b)| (a - b).abs() < 0.05), "{found:?} instead of {expected:?}");
 }
 
 /// The copier's thread reports its copies as finished without waiting for them.

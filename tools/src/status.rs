@@ -95,6 +95,12 @@ fn gpu_features(features: &[Value]) -> String {
     format!("\nGPU features of this node: {}\n{}", names.join(", "), off.iter().map(reason).collect::<String>())
 }
 
+/// What the model or an option rules out on the node that was asked.
+fn unused_features(features: &[Value]) -> String {
+    let lines = features.iter().map(|it| format!("  {}: {}\n", text(&it["feature"]), text(&it["reason"])));
+    if features.is_empty() { String::new() } else { format!("\nNot used by this node:\n{}", String::from_iter(lines)) }
+}
+
 /// Empty unless the node takes adapters or new weights.
 fn updates(updates: &Value) -> String {
     let Some(adapters) = updates["adapters"].as_array() else { return String::new() };
@@ -127,6 +133,7 @@ fn render(cluster: &Value) -> String {
     out += &layouts(instances);
     out += &ranks(list("ranks"));
     out += &gpu_features(list("gpu_features"));
+    out += &unused_features(list("unused_features"));
     out += &host_tiers(instances);
     out += &cache(&cluster["cache"]);
     out += &section(

@@ -1,4 +1,4 @@
-//! Features that something else turns off. Each pair is logged the first time that it makes a difference.
+//! Features that something else turns off. Each pair is noted the first time that it makes a difference.
 
 use std::collections::BTreeSet;
 
@@ -29,14 +29,17 @@ pub(super) const REPLICAS_PINS: Exclusion = Exclusion {
 pub(super) const CACHE_PROMPT_LOGITS: Exclusion =
     Exclusion { feature: "prefix reuse", reason: "the request needs the logits of its prompt, which are not cached" };
 
-/// The exclusions that have been logged.
+/// The exclusions that have made a difference.
 #[derive(Debug, Default)]
 pub(super) struct Exclusions(pub BTreeSet<Exclusion>);
 
 impl Exclusions {
     pub fn note(&mut self, exclusion: Exclusion) {
-        if self.0.insert(exclusion) {
-            tracing::info!("{} is not used: {} (logged once)", exclusion.feature, exclusion.reason);
-        }
+        self.0.insert(exclusion);
+    }
+
+    /// Each feature with its reason.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        self.0.iter().map(|exclusion| (exclusion.feature, exclusion.reason))
     }
 }

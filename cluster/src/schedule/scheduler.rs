@@ -344,6 +344,11 @@ impl Scheduler {
         &self.admitted
     }
 
+    /// The features that something has turned off for a request so far, each with the reason.
+    pub fn exclusions(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        self.memory.exclusions.iter()
+    }
+
     pub fn stats(&self) -> Stats {
         let sum = |count: fn(&Sequence) -> usize| self.admitted.iter().map(count).sum();
         Stats {

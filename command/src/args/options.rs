@@ -302,6 +302,7 @@ impl EngineOptions {
             host_experts: self.host_experts(&files.config),
             kv_bytes,
             spare_bytes: 0,
+            peers: Default::default(),
             threads,
             math: match self.math {
                 MathArg::Exact => Math::Exact,

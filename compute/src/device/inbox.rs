@@ -2,9 +2,10 @@
 //! and gates (per-layer ready flags) are written there directly and bypass host memory.
 //!
 //! Setup: each side allocates its inbox, offers the file descriptor to the peer, and publishes the key for it in its
-//! [`LaneWords`], which the peer has mapped anyway. A peer that imports the inbox acknowledges this in the same words.
-//! Each direction falls back to host memory independently if a step of the setup fails, or if the peer is an older
-//! release.
+//! [`LaneWords`], which the peer has mapped anyway. The peer imports the inbox and *proves* the mapping: it writes a random
+//! token through it, and the owner reads the token back. That is necessary because a host with an IOMMU may drop writes
+//! between GPUs without any error. The token, the owner's verdict and the peer's acceptance travel in the same words.
+//! Each direction falls back to host memory independently if a step of the setup fails.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -26,6 +27,12 @@ pub trait DeviceInbox: Send + Sync {
 
     /// Opens all gates (sets every layer's ready flag), even while the device is waiting for one.
     fn open_gates(&self);
+
+    /// Writes `token` to the first gate of an imported inbox that is not in use yet, and waits for the write.
+    fn write_token(&self, token: u32) -> Result<()>;
+
+    /// Reads the first gate of a local inbox that is not in use yet, and closes it.
+    fn take_token(&self) -> Result<u32>;
 }
 
 /// Allocates device memory that other devices or NICs can access.

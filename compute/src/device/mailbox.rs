@@ -10,6 +10,7 @@
 //! Transports write this memory and devices read it. A GPU pins the pages and accesses them at their host address.
 #![allow(unsafe_code)]
 
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -207,6 +208,12 @@ impl LaneWords {
     const GATES: usize = 192;
     /// Set by the peer when it accepts the device inbox.
     const ACCEPTED: usize = 64;
+    /// The token that the peer claims to have written to the device inbox, or 0.
+    const CLAIM: usize = Self::ACCEPTED + 4;
+    /// 0 until the owner has checked that claim, and then [`Self::ARRIVED`] or [`Self::LOST`].
+    const PROOF: usize = Self::SENT + 4;
+    const ARRIVED: u32 = 1;
+    const LOST: u32 = 2;
     /// A length byte (0: no offer), followed by the key of the device inbox.
     const OFFER: usize = Self::PASSED + 4;
 
@@ -247,6 +254,28 @@ impl LaneWords {
         let mut encoded = [0; Self::GATES - Self::OFFER];
         peer_words.read(Self::OFFER, &mut encoded).ok()?;
         encoded[1..].get(..encoded[0] as usize).filter(|key| !key.is_empty()).map(<[u8]>::to_vec)
+    }
+
+    /// Tells a peer which token has been written to its device inbox.
+    pub fn claim(peer_words: &Memory, token: NonZeroU32) {
+        peer_words.write(Self::CLAIM, &token.get().to_ne_bytes()).expect("memory has at least a page");
+    }
+
+    /// Answers the peer's [`claim`](Self::claim), if it has made one. Returns what [`proof`](Self::proof) gives the peer.
+    pub fn check_claim(&self) -> Option<bool> {
+        let [claim, proof] = [Self::CLAIM, Self::PROOF].map(|at| self.word(at).load(Ordering::Acquire));
+        if let (Some(inbox), 1.., 0) = (self.device.get(), claim, proof) {
+            let has_arrived = inbox.take_token().is_ok_and(|token| token == claim);
+            self.word(Self::PROOF).store(if has_arrived { Self::ARRIVED } else { Self::LOST }, Ordering::Release);
+        }
+        Self::proof(&self.memory)
+    }
+
+    /// Whether the claimed token has arrived in a peer's device inbox; `None` until the peer has checked.
+    pub fn proof(peer_words: &Memory) -> Option<bool> {
+        let mut word = [0; 4];
+        peer_words.read(Self::PROOF, &mut word).expect("memory has at least a page");
+        Some(u32::from_ne_bytes(word)).filter(|word| *word != 0).map(|word| word == Self::ARRIVED)
     }
 
     /// Marks a peer's offer as accepted: our device writes to its device inbox from now on.
@@ -362,9 +391,9 @@ mod tests {
         assert!(std::panic::catch_unwind(outside).is_err());
     }
 
-    /// A fake inbox that counts calls to `open_gates`.
+    /// A fake inbox with the number of calls to `open_gates`, and its token.
     #[derive(Default)]
-    struct Inbox(AtomicU32);
+    struct Inbox(AtomicU32, AtomicU32);
 
     impl DeviceInbox for Inbox {
         fn address(&self) -> u64 {
@@ -377,6 +406,28 @@ mod tests {
 
         fn open_gates(&self) {
             self.0.fetch_add(1, Ordering::Relaxed);
+        }
+
+        fn write_token(&self, token: u32) -> crate::device::Result<()> {
+            self.1.store(token, Ordering::Relaxed);
+            Ok(())
+        }
+
+        fn take_token(&self) -> crate::device::Result<u32> {
+            Ok(self.1.swap(0, Ordering::Relaxed))
+        }
+    }
+
+    #[test]
+    fn the_owner_confirms_only_a_token_that_has_arrived() {
+        for (written, has_arrived) in [(77, true), (0, false), (78, false)] {
+            let (words, inbox) = (LaneWords::new(2).unwrap(), Arc::new(Inbox::default()));
+            assert!(words.offer(inbox.clone(), b"key"));
+            inbox.write_token(written).unwrap();
+            assert_eq!((words.check_claim(), LaneWords::proof(words.memory())), (None, None));
+            LaneWords::claim(words.memory(), NonZeroU32::new(77).unwrap());
+            assert_eq!([words.check_claim(), words.check_claim()], [Some(has_arrived); 2]);
+            assert_eq!(LaneWords::proof(words.memory()), Some(has_arrived));
         }
     }
 

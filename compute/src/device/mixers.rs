@@ -174,9 +174,18 @@ impl DeltaShape {
         if self.tiled_heads { value_head % self.key_heads } else { value_head / (self.value_heads / self.key_heads) }
     }
 
-    /// Kernels address the state in rows of `value_dim` elements, which must not cross the end of a block's layer.
+    /// Kernels address the state in rows of `value_dim` elements, which never cross the end of a block's layer.
+    pub const fn row_bytes(&self) -> usize {
+        self.value_dim * size_of::<f32>()
+    }
+
     pub const fn fits(&self, pool: &KvShape) -> bool {
-        pool.layer_bytes().is_multiple_of(self.value_dim * size_of::<f32>())
+        pool.layer_bytes() >= self.row_bytes()
+    }
+
+    /// The blocks that hold the state of this many layers.
+    pub fn state_blocks(&self, pool: &KvShape, layers: usize) -> usize {
+        distkv_kv::groups::state_blocks(pool, layers * self.state_len() * size_of::<f32>(), self.row_bytes())
     }
 }
 

@@ -26,12 +26,16 @@ use distkv_fabric::{Notify, PeerId, RegionId, RemoteKey, Transport};
 use distkv_kv::exchange::SLOTS;
 use distkv_kv::pool::KvPool;
 
+pub(crate) use self::connect::ring_slots;
 use self::connect::{DirectPath, Ring};
 use self::stores::Stores;
 use super::probe::Echo;
 use super::slots::SlotWriter;
 use super::stats::monotonic_ns;
 use crate::event::OwnedEvent;
+
+const IDLE_WAIT: Duration = Duration::from_millis(500);
+const PROOF_WAIT: Duration = Duration::from_millis(1);
 
 /// The lending side of a pool: the lanes from debtors over one transport.
 pub struct Creditor {
@@ -43,6 +47,8 @@ pub struct Creditor {
     exported: Option<(Arc<KvPool>, RegionId, RemoteKey)>,
     /// The number of valid plans so far, on all lanes.
     plans: u64,
+    /// Debtors that have yet to prove their mapping of this GPU's inbox.
+    offered: Vec<PeerId>,
     /// Debtors whose inbox is being mapped for direct exchanges.
     mapping: Vec<PeerId>,
     /// Serves the connections that only measure a path.
@@ -77,8 +83,8 @@ impl Creditor {
         kernel: Box<dyn HolderKernel>,
         stats: Arc<CreditorStats>,
     ) -> Self {
-        let (lanes, (mapping, echo, stores, events)) = (creditor::Creditor::new(loans), Default::default());
-        Self { transport, kernel, lanes, exported: None, plans: 0, mapping, echo, stores, stats, events }
+        let (lanes, (offered, mapping, echo, stores, events)) = (creditor::Creditor::new(loans), Default::default());
+        Self { transport, kernel, lanes, exported: None, plans: 0, offered, mapping, echo, stores, stats, events }
     }
 
     /// Serves until `stop` is set and the transport's waker is called. After each event the thread spins for `spin`
@@ -91,8 +97,11 @@ impl Creditor {
                     last_event = Instant::now();
                 } else if last_event.elapsed() < spin || self.stores.needs_polling() {
                     std::thread::yield_now();
+                } else if last_event.elapsed() < IDLE_WAIT && self.offered.len() + self.mapping.len() > 0 {
+                    // A debtor proves a mapping through shared memory, which does not wake this thread.
+                    self.transport.wait(PROOF_WAIT)?;
                 } else {
-                    self.transport.wait(Duration::from_millis(500))?;
+                    self.transport.wait(IDLE_WAIT)?;
                 }
             }
             Ok(())
@@ -123,6 +132,7 @@ impl Creditor {
             }
         }
         self.events = events;
+        self.check_claims();
         std::mem::take(&mut self.mapping).into_iter().for_each(|peer| self.map_debtor_inbox(peer));
         Ok(is_busy)
     }

@@ -7,6 +7,7 @@
 //! The engine thread writes and polls the transports itself, because a network thread would add two wake-ups per layer.
 
 mod connect;
+mod full_queue;
 mod graph;
 mod source;
 mod sparse;
@@ -30,6 +31,7 @@ use distkv_kv::rblock::InstanceId;
 use distkv_model::hook::{LayerHook, SplitHook};
 
 use self::connect::PeerMapping;
+use self::full_queue::post_with_patience;
 use self::graph::Launch;
 use self::sparse::Sparse;
 use self::writes::Writes;
@@ -65,6 +67,8 @@ pub struct Debtor {
     stats: Arc<ExchangeStats>,
     /// Reused by each poll.
     events: Vec<OwnedEvent>,
+    /// The events that arrived while a send queue was full, each with its transport.
+    deferred: Vec<(usize, OwnedEvent)>,
 }
 
 /// The connection and the buffers of one lane.
@@ -174,7 +178,12 @@ impl Debtor {
 
     /// Tells each creditor which of its blocks the step attends to, unless it knows. True on the step's first call.
     fn send_plans(&mut self, may_be_direct: bool) -> bool {
-        let is_first = self.lanes.send_plans(may_be_direct, sender(&mut self.transports));
+        let is_first = self.lanes.send_plans(may_be_direct, |link, bytes| {
+            let (transport, defer) = (link.transport, |event| self.deferred.push((link.transport, event)));
+            let send = |transport: &mut dyn Transport| transport.send(link.writer.peer, bytes);
+            post_with_patience(&mut *self.transports[transport], self.config.deadline, defer, send)
+                .map_err(LaneError::io)
+        });
         self.execute_orders();
         is_first
     }
@@ -190,7 +199,10 @@ impl Debtor {
             let (transport, outbox) = (&mut *self.transports[link.transport], &*link.port.outbox);
             let query_bytes = outbox.geometry().row_layout(head_dim).query_bytes(header.rows as usize);
             let len = if header.gathers { HEADER } else { query_bytes };
-            let written = link.writer.write(transport, (outbox, key), (SlotNotify::Query(slot), &header, len));
+            let defer = |event| self.deferred.push((link.transport, event));
+            let written = post_with_patience(transport, self.config.deadline, defer, |transport| {
+                link.writer.write(transport, (outbox, key), (SlotNotify::Query(slot), &header, len))
+            });
             failed.extend(written.err().map(|error| (creditor, LaneError::io(error))));
             self.stats.record(Stage::Post, monotonic_ns() - posted_ns);
         }
@@ -235,6 +247,7 @@ impl Debtor {
     }
 
     fn poll_transports(&mut self) {
+        std::mem::take(&mut self.deferred).into_iter().for_each(|(index, event)| self.handle_event(index, event));
         let mut events = std::mem::take(&mut self.events);
         for index in 0..self.transports.len() {
             let polled = self.transports[index].poll(&mut |event| events.push(event.into()));

@@ -18,6 +18,8 @@ pub enum Cause {
     GpuNotVisible,
     /// The driver knows the peer's GPU but does not let this one access its memory.
     NoPeerAccess,
+    /// The driver maps the peer's GPU memory, but writes to it do not arrive.
+    LostPeerWrites,
     /// GPU memory for a lane cannot be allocated or exported.
     NoGpuInbox,
     /// The peer's host memory cannot be mapped or pinned, so the GPUs cannot signal each other.
@@ -47,6 +49,7 @@ impl Cause {
         match self {
             Self::GpuNotVisible => "gpu_not_visible",
             Self::NoPeerAccess => "no_peer_access",
+            Self::LostPeerWrites => "lost_peer_writes",
             Self::NoGpuInbox => "no_gpu_inbox",
             Self::NoDirectExchange => "no_direct_exchange",
             Self::NoSharedMemory => "no_shared_memory",
@@ -65,8 +68,13 @@ impl Cause {
             Self::NoPeerAccess => {
                 "check `nvidia-smi topo -p2p w`; MIG devices and most consumer GPUs have no peer access"
             }
+            Self::LostPeerWrites => {
+                "turn off the IOMMU or set it to passthrough, and turn off ACS on the PCIe switches"
+            }
             Self::NoGpuInbox => "leave more GPU memory free with a smaller --kv-memory",
-            Self::NoDirectExchange => "check the limits on open files and locked memory (ulimit -n, ulimit -l)",
+            Self::NoDirectExchange => {
+                "check the limit on open files (ulimit -n), and the free memory of the host and the GPU"
+            }
             Self::NoSharedMemory => {
                 "start all nodes of a host as one user in one container that has all GPUs (docker run --gpus all)"
             }
@@ -85,7 +93,7 @@ impl Cause {
     /// Whether this cause, once seen for a creditor, still explains the state of the lane to it.
     pub fn affects(self, lane: LaneEntry) -> bool {
         match self {
-            Self::GpuNotVisible | Self::NoPeerAccess | Self::NoGpuInbox => {
+            Self::GpuNotVisible | Self::NoPeerAccess | Self::LostPeerWrites | Self::NoGpuInbox => {
                 lane.transport == "shm" && !lane.device_memory
             }
             Self::NoDirectExchange => lane.transport == "shm" && !lane.direct,
@@ -105,6 +113,7 @@ impl fmt::Display for Cause {
         match self {
             Self::GpuNotVisible => write!(f, "a peer's GPU is not visible to this process, {NO_NVLINK}"),
             Self::NoPeerAccess => write!(f, "this GPU cannot access a peer's GPU, {NO_NVLINK}"),
+            Self::LostPeerWrites => write!(f, "this GPU's writes to a peer's GPU are lost, {NO_NVLINK}"),
             Self::NoGpuInbox => write!(f, "cannot allocate shareable GPU memory, {NO_NVLINK}"),
             Self::NoDirectExchange => f.write_str("cannot map a peer's memory, so the CPU relays every exchange"),
             Self::NoSharedMemory => f.write_str(

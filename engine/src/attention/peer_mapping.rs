@@ -1,8 +1,9 @@
 //! Gives the two GPUs of a lane access to each other's inboxes. Debtor and creditor take the same steps.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use distkv_compute::device::inbox::{InboxAllocator, InboxSize, PeerInbox};
+use distkv_compute::device::inbox::{DeviceInbox, InboxAllocator, InboxSize, PeerInbox};
 use distkv_compute::device::mailbox::LaneWords;
 use distkv_fabric::{Error, PeerId, RegionId, RemoteKey, Transport};
 
@@ -33,20 +34,23 @@ pub fn offer(
 
 /// The progress of [`map`].
 pub enum Mapping {
-    /// The peer has not sent its file descriptors yet; call again after polling.
+    /// The peer has yet to send its file descriptors, or to check the token; call again after polling.
     Pending,
     Mapped(PeerInbox),
     /// Host threads have to relay this lane's exchanges.
     Failed,
 }
 
-/// Maps a peer's inbox: the one in its GPU memory if it offers one that `inboxes` can import, otherwise the one in
-/// its host memory, through the remote keys of its `slots` and of the `words` that signal a new message.
+/// Keeps a peer's inbox between the calls of [`map`], once it is imported.
+pub type Imported = Option<Arc<dyn DeviceInbox>>;
+
+/// Maps a peer's inbox: the one in its GPU memory if it offers one that `inboxes` can import and write to, otherwise the
+/// one in its host memory, through the remote keys of its `slots` and of the `words` that signal a new message.
 pub fn map(
     transport: &mut dyn Transport,
     peer: PeerId,
     [slots, words]: [&RemoteKey; 2],
-    inboxes: Option<&Arc<dyn InboxAllocator>>,
+    (inboxes, imported): (Option<&Arc<dyn InboxAllocator>>, &mut Imported),
     size: InboxSize,
     report: impl FnOnce(Fallback),
 ) -> Mapping {
@@ -61,17 +65,34 @@ pub fn map(
             return Mapping::Failed;
         }
     };
-    if let Some((inboxes, key)) = inboxes.zip(LaneWords::offered(&words)) {
-        match transport.take(peer, &RemoteKey(key)).map(|file| file.map(|file| inboxes.import(file, size))) {
-            Ok(None) => return Mapping::Pending,
-            Ok(Some(Ok(inbox))) => {
+    let fallback = match (&*imported, inboxes.zip(LaneWords::offered(&words))) {
+        (Some(inbox), _) => match LaneWords::proof(&words) {
+            None => return Mapping::Pending,
+            Some(true) => {
                 LaneWords::accept_offer(&words);
-                return Mapping::Mapped(PeerInbox::Device(inbox));
+                return Mapping::Mapped(PeerInbox::Device(inbox.clone()));
             }
-            Ok(Some(Err(error))) => report(Fallback::new(Cause::of_import(&error), error)),
-            Err(error) if is_disconnect(&error) => return Mapping::Failed,
-            Err(error) => report(Fallback::new(Cause::NoGpuInbox, error)),
+            Some(false) => Some(Fallback::new(Cause::LostPeerWrites, "a test value did not arrive")),
+        },
+        (None, Some((inboxes, key))) => {
+            let token: NonZeroU32 = rand::random();
+            let import = |file| inboxes.import(file, size).and_then(|it| it.write_token(token.get()).map(|()| it));
+            match transport.take(peer, &RemoteKey(key)).map(|file| file.map(import)) {
+                Ok(None) => return Mapping::Pending,
+                Ok(Some(Ok(inbox))) => {
+                    LaneWords::claim(&words, token);
+                    *imported = Some(inbox);
+                    return Mapping::Pending;
+                }
+                Ok(Some(Err(error))) => Some(Fallback::new(Cause::of_import(&error), error)),
+                Err(error) if is_disconnect(&error) => return Mapping::Failed,
+                Err(error) => Some(Fallback::new(Cause::NoGpuInbox, error)),
+            }
         }
+        (None, None) => None,
+    };
+    if let Some(fallback) = fallback {
+        report(fallback);
     }
     Mapping::Mapped(PeerInbox::Host { slots, words })
 }

@@ -15,6 +15,8 @@ use distkv_model::transformer::Transformer;
 pub struct ByHand<'a, D: Device> {
     pub device: &'a mut D,
     pub model: &'a mut Transformer<D>,
+    /// The adapter slot of all decode rows.
+    pub adapter: Option<u32>,
     pool: &'a KvPool,
     blocks_per_sequence: usize,
     logits: Vec<f32>,
@@ -32,7 +34,7 @@ impl<'a, D: Device> ByHand<'a, D> {
         blocks_per_sequence: usize,
     ) -> Self {
         let logits = vec![0.0; batch * model.config().vocab];
-        Self { device, model, pool, blocks_per_sequence, logits, sampled: Vec::new(), finite: true }
+        Self { device, model, adapter: None, pool, blocks_per_sequence, logits, sampled: Vec::new(), finite: true }
     }
 
     /// True if the last step's logits were finite.
@@ -110,7 +112,7 @@ impl<'a, D: Device> ByHand<'a, D> {
             logit_rows: &wanted,
             local_groups: &[],
             images: StepImages::NONE,
-            adapters: &[],
+            adapters: &self.adapter.map_or_else(Vec::new, |slot| vec![slot; rows]),
         })
     }
 

@@ -47,6 +47,7 @@ use crate::attention::debtor::Debtor;
 use crate::attention::stats::ExchangeStats;
 use crate::parallel::Leader;
 use crate::transfer::{Done, TransferService};
+use crate::unused;
 
 pub use self::intake::Intake;
 
@@ -178,10 +179,10 @@ where
         });
         let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
         if host_loads.is_some() && (local_groups.count() > 0 || parts.leader.is_some()) {
-            tracing::info!("host loads do not overlap with steps: there are several ranks, sliding windows or a state");
+            unused::report("loading cached KV during a step", "there are several ranks, sliding windows or a state");
         }
         if config.schedule.replicas > 1 && config.schedule.move_blocks > 0 {
-            tracing::info!("direct migration between creditors is not used: the blocks would arrive without a replica");
+            unused::report("direct migration between creditors", "the blocks would arrive without a replica");
         }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();
@@ -552,8 +553,9 @@ where
     }
 
     fn publish(&mut self) {
-        let mut stats = self.shared.lock_stats();
         let scheduler = &self.iteration.scheduler;
+        scheduler.exclusions().for_each(|(feature, reason)| unused::report(feature, reason));
+        let mut stats = self.shared.lock_stats();
         let held = self.intake.iter().flat_map(|intake| intake.waiters(&self.clients));
         let waiting = scheduler.waiting_by_tenant().chain(held.clone().map(|(request, _)| (request.flow.tenant, 1)));
         // Under the lock, so that every request is counted in one of the two.

@@ -11,6 +11,7 @@ use distkv_fabric::verbs::device::{Near, SYSFS, VerbsConfig};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_model::transformer::Transformer;
+use distkv_model::vision::Tower;
 
 use super::config::NodeConfig;
 use super::rank::{self, Rank};
@@ -143,6 +144,11 @@ where
         Ok(None)
     }
 
+    /// Makes the allocations and choices of kernels for which a tower's first images would otherwise wait.
+    fn warm_tower(_: &mut Tower<Self>) -> Result<(), DeviceError> {
+        Ok(())
+    }
+
     /// The memory that a KV pool could take now; `None` for host memory.
     fn free_bytes(&mut self) -> Result<Option<usize>, DeviceError> {
         Ok(None)
@@ -240,6 +246,12 @@ impl EngineDevice for CudaDevice {
     ) -> Result<Box<dyn HolderKernel>, NodeError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         Ok(Box::new(TierHolder::new(ordinal, engine, Element::for_kv(model.kv_dtype)?, cpu_holder(config)?)?))
+    }
+
+    fn warm_tower(tower: &mut Tower<Self>) -> Result<(), DeviceError> {
+        tower.warm_up(super::warm_up::SLOW)?.map_or(Ok(()), Self::autotune)?;
+        tracing::info!("the vision tower is warm");
+        Ok(())
     }
 
     fn free_bytes(&mut self) -> Result<Option<usize>, DeviceError> {

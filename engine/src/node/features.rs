@@ -41,6 +41,7 @@ impl ModelParts {
             host_experts: self.host_experts,
             max_rows: self.schedule.max_rows,
             adapters: self.adapter_limits(),
+            reloads: self.updates.as_ref().is_some_and(|updates| updates.checkpoint.is_some()),
             ..Subject::of_model(&self.config, &*self.weights, layout)?
         })
     }

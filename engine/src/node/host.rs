@@ -66,12 +66,33 @@ fn neighbors(routes: &str) -> Vec<Ipv4Addr> {
     found
 }
 
+/// Free memory, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct HostMemory {
+    /// On the whole host.
+    pub available: usize,
+    /// Within the limits of this process's cgroups, if they have any.
+    pub cgroup: Option<usize>,
+}
+
+impl HostMemory {
+    pub fn now() -> Option<Self> {
+        let host = fs::read_to_string("/proc/meminfo").ok().and_then(|text| field(&text, "MemAvailable:"));
+        let groups = fs::read_to_string("/proc/self/cgroup").ok();
+        let cgroup = groups.and_then(|groups| cgroup_headroom(Path::new("/sys/fs/cgroup"), &groups));
+        Some(Self { available: host.map(|kib| kib * 1024).or(cgroup)?, cgroup })
+    }
+}
+
 /// Bytes that this process can still allocate: the minimum of the host's available memory and its cgroups' headroom.
 pub fn free_memory() -> Option<usize> {
-    let host = fs::read_to_string("/proc/meminfo").ok().and_then(|text| field(&text, "MemAvailable:"));
-    let group = fs::read_to_string("/proc/self/cgroup").ok();
-    let group = group.and_then(|groups| cgroup_headroom(Path::new("/sys/fs/cgroup"), &groups));
-    host.map(|kib| kib * 1024).into_iter().chain(group).min()
+    HostMemory::now().map(|memory| memory.available.min(memory.cgroup.unwrap_or(usize::MAX)))
+}
+
+/// The number of NVIDIA GPUs in this host, including those that `CUDA_VISIBLE_DEVICES` hides.
+pub fn gpus() -> usize {
+    let listed = fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, Iterator::count);
+    listed.max(distkv_compute::device::cuda::driver::count().unwrap_or(0))
 }
 
 /// Like [`free_memory`], within the process's limits (`ulimit -d` and `-v`).

@@ -9,13 +9,10 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 
 use super::assembly::HostTierParts;
 use super::device::{EngineDevice, blocks, cpu_holder};
+use super::memory_plan::MAX_DEFAULT_TIER_POOLS;
 use super::start::spin;
 use super::transports::Transports;
 use super::{ModelParts, NodeConfig, NodeError, Tuning};
-
-/// A tier that the user has not asked for is at most this many times as large as the GPU's pool, so that a small node
-/// does not pin much of a large host.
-const MAX_OPTIONAL_POOLS: usize = 16;
 
 impl ModelParts {
     /// Whether the node has a host tier that needs listeners for lanes.
@@ -41,7 +38,7 @@ pub(super) fn create<D: EngineDevice>(
     let pin =
         |host: &KvPool| main.on_accelerator().map_or(Ok(()), |gpu| gpu.pin(host.memory())).map_err(DeviceError::from);
     let pool = if config.host_tier.is_optional {
-        let bytes = model.host_kv_bytes.min(MAX_OPTIONAL_POOLS * main.blocks() as usize * shape.block_bytes());
+        let bytes = model.host_kv_bytes.min(MAX_DEFAULT_TIER_POOLS * main.blocks() as usize * shape.block_bytes());
         let pinned = allocate(bytes).and_then(|pool| Ok(pin(&pool).map(|()| pool)?));
         let warn =
             |error: &NodeError| tracing::warn!(%error, "this node has no host tier; --host-kv-memory sets its size");

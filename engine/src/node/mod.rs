@@ -21,6 +21,7 @@ mod identity;
 mod lifecycle;
 mod listen;
 mod measure;
+pub mod memory_plan;
 pub mod numa;
 pub mod parallel;
 pub mod rank;

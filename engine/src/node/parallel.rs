@@ -114,8 +114,13 @@ impl Node {
 
 fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
-    if model.schedule.share_prompts != SharePrompts::Off || model.schedule.split_steps != SplitSteps::Never {
-        tracing::info!("cooperative prefill and split steps are not used: the instance has several ranks");
+    let wanted = [
+        (model.schedule.share_prompts != SharePrompts::Off, "cooperative prefill"),
+        (model.schedule.split_steps != SplitSteps::Never, "splitting steps"),
+    ];
+    // On a GPU, these are features that its qualification excludes.
+    for (_, feature) in wanted.into_iter().filter(|(is_wanted, _)| *is_wanted && model.device == DeviceName::Cpu) {
+        crate::unused::report(feature, "the instance has several ranks");
     }
     (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
     let mut prepare = || {

@@ -34,6 +34,7 @@ use super::cache::Cache;
 use super::config::NodeConfig;
 use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
 use super::identity::{fingerprint, new_instance};
+use super::memory_plan::Peers;
 use super::sockets::Sockets;
 use super::transports::FabricChoice;
 use crate::attention::debtor::{Debtor, DebtorConfig, SparseConfig};
@@ -66,6 +67,8 @@ pub struct ModelParts {
     pub host_experts: usize,
     /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
     pub spare_bytes: usize,
+    /// The instances whose lanes get GPU memory.
+    pub peers: Peers,
     /// Number of CPU compute threads.
     pub threads: usize,
     /// Precision of activations in matrix multiplications.
@@ -186,6 +189,7 @@ impl ModelParts {
             host_kv_bytes: 0,
             host_experts: 0,
             spare_bytes: 0,
+            peers: Peers::default(),
             threads: 1,
             math: Math::Exact,
             batch_invariant: false,
@@ -232,9 +236,9 @@ impl ModelParts {
     pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
         let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
         if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
-            let (bytes, row) = (shape.layer_bytes(), delta.value_dim * size_of::<f32>());
+            let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());
             let problem = format!(
-                "a layer of an rBlock has {bytes} bytes, not a multiple of the recurrent state's rows of {row}; change --block-tokens"
+                "a layer of an rBlock has {bytes} bytes, less than the recurrent state's rows of {row}; raise --block-tokens"
             );
             return Err(DeviceError::Unsupported(problem).into());
         }
@@ -306,8 +310,9 @@ impl Node {
         model.check_pool(&model.config, model.kv_bytes)?;
         let sockets = Sockets::open(config, model.lends_host_tier(config))?;
         nvtx::open();
-        let mut device = D::create(config.pin, &model)?;
         let whole_model = Share::whole(&model.config);
+        model.plan_memory(config, &whole_model, 1)?;
+        let mut device = D::create(config.pin, &model)?;
         let (mut transformer, mut stream) = model.load(&mut device, &whole_model, None, 1.0)?;
         let checksums = stream.finish().map_err(LoadError::Stream)?;
         let weights = stream.hash(&model.config, &*model.weights, vec![checksums]).map_err(LoadError::Stream)?;
@@ -427,6 +432,7 @@ impl Node {
         let commands = running.commands.clone();
         let mut node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         node.updates = updates.map(|start| start.finish(&mut node, commands)).transpose()?;
+        model.gpu.excluded.iter().for_each(|(feature, reason)| crate::unused::report(feature.name(), reason));
         let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
         Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node })
     }

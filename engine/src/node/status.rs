@@ -30,6 +30,7 @@ impl Node {
             let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
             cluster["ranks"] = ranks.clone();
             cluster["gpu_features"] = gpu_features.clone();
+            cluster["unused_features"] = json!(crate::unused::all());
             cluster["steps"] = json!(stats.steps);
             cluster["waits"] = stats.waiters.iter().map(wait_json).collect();
             cluster["paths"] = paths_json(&exchange.paths, &me);

@@ -48,11 +48,14 @@ fn load_beside<D: EngineDevice>(
     let parts = ModelParts {
         threads: model.threads,
         math: model.math,
+        // Only a GPU chooses kernels by timing them.
+        batch_invariant: model.batch_invariant && D::IS_ASYNC,
         gpu: Qualified { on: Features::of(&[Feature::Kernels]), ..Qualified::default() },
         ..ModelParts::small(model.config.clone(), model.weights.clone(), model.device, model.kv_dtype, rows)
     };
     let before = device.free_bytes()?;
-    let tower = Tower::load(D::create(pin, &parts)?, vision, rows)?;
+    let mut tower = Tower::load(D::create(pin, &parts)?, vision, rows)?;
+    D::warm_tower(&mut tower)?;
     if let Some((before, left)) = before.zip(device.free_bytes()?)
         && left < model.kv_bytes.map_or(before / 2, |bytes| bytes + model.spare_bytes)
     {

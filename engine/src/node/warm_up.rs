@@ -20,7 +20,7 @@ use crate::engine::by_hand::ByHand;
 /// 192 rows.
 const SHORT_PROMPTS: [usize; 5] = [64, 128, 192, 256, 512];
 /// Warmup stops at a step that takes longer than this, because autotuning or a capture is negligible next to it.
-const SLOW: Duration = Duration::from_millis(100);
+pub(super) const SLOW: Duration = Duration::from_millis(100);
 /// Context lengths that between them have every split of the kernel for short contexts, and the paged kernels.
 const DEPTHS: [usize; 9] = [0, 33, 65, 129, 257, 513, 1025, 2049, 4000];
 /// The graphs whose memory is measured have up to this many rows.
@@ -94,6 +94,8 @@ impl WarmUp<'_> {
         // The first step of each size is eager, and the second one is captured.
         self.device.forget_graphs()?;
         let (mut steps, mut free) = (Steps::new(self.device, self.transformer, &pool, SAMPLED_ROWS, 0), [0; 2]);
+        // A step with adapters fuses fewer kernels, so its graph is larger. The slots are still empty.
+        steps.adapter = self.model.adapter_limits().map(|_| 0);
         for free in &mut free {
             sizes.iter().try_for_each(|&rows| steps.decode(rows, 0).map(drop))?;
             *free = steps.device.stream().context().free_memory()?;

@@ -2,7 +2,8 @@
 //!
 //! Each verdict is a file of its own that appears by rename, so any number of hosts may share a home without locks. Its
 //! name covers the model of the GPU, the driver, the libraries, this build, the subject and the task. A failure counts
-//! only for the GPU on which it happened, so that one faulty GPU does not slow down a whole cluster.
+//! only for the GPU on which it happened, so that one faulty GPU does not slow down a whole cluster. A timing counts
+//! only for processes with as many cores, because a launcher may bind a rank to one core, which all its threads share.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -15,10 +16,14 @@ use distkv_compute::device::cuda::driver::Properties;
 use distkv_compute::device::cuda::matrix_library;
 
 use super::protocol::Task;
+use super::rules::TIMED;
 use super::{Subject, Verdict};
 
 /// The beginnings of the file names of the libraries that verdicts depend on.
 const LIBRARIES: [&str; 2] = ["libcuda.so", "libcublasLt.so"];
+
+/// More cores than this make no difference to a timing.
+const AMPLE_CORES: usize = 4;
 
 pub struct Cache {
     /// The user's cache directory, and a temporary one for a home that cannot be written to.
@@ -28,6 +33,8 @@ pub struct Cache {
     hasher: blake3::Hasher,
     /// Identifies this one GPU.
     place: String,
+    /// This process may run on this many, up to [`AMPLE_CORES`].
+    cores: usize,
 }
 
 static BUILD: OnceLock<&str> = OnceLock::new();
@@ -59,6 +66,7 @@ impl Cache {
             temporary: std::env::temp_dir().join(format!("distkv-gpu-checks-{}", rustix::process::geteuid().as_raw())),
             hasher,
             place: fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default() + &gpu.pci,
+            cores: std::thread::available_parallelism().map_or(1, |cores| cores.get().min(AMPLE_CORES)),
         })
     }
 
@@ -78,7 +86,7 @@ impl Cache {
 
     pub fn put(&self, task: &Task, verdict: &Verdict) {
         let stored = match verdict {
-            Verdict::Inconclusive(_) => return,
+            Verdict::Inconclusive(_) | Verdict::TimedOut(_) => return,
             // A failure that stops the node is checked again, because the user will have changed something.
             Verdict::Failed(_) if task.is_required() => return self.forget(&self.name(task, false)),
             Verdict::Failed(_) => self.write(&self.name(task, true), verdict),
@@ -100,7 +108,9 @@ impl Cache {
     }
 
     fn name(&self, task: &Task, is_for_this_gpu: bool) -> String {
-        let key = serde_json::json!([task, is_for_this_gpu.then_some(&self.place)]).to_string();
+        let is_timed = matches!(task, Task::Check { feature, .. } if TIMED.has(*feature));
+        let key = serde_json::json!([task, is_for_this_gpu.then_some(&self.place), is_timed.then_some(self.cores)])
+            .to_string();
         let hash = self.hasher.clone().update(key.as_bytes()).finalize().to_hex();
         format!("{}-{}.json", task.name(), &hash[..32])
     }
@@ -158,7 +168,7 @@ mod tests {
 
     fn cache(folder: &Path, place: &str) -> Cache {
         let (home, temporary) = (Some(folder.join("home/cache")), folder.join("temporary"));
-        Cache { home, temporary, hasher: blake3::Hasher::new(), place: place.into() }
+        Cache { home, temporary, hasher: blake3::Hasher::new(), place: place.into(), cores: 1 }
     }
 
     fn passed() -> Verdict {

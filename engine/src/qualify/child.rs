@@ -116,7 +116,9 @@ impl Process {
                 Err(RecvTimeoutError::Disconnected) => return Err(self.ending()),
                 Err(RecvTimeoutError::Timeout) => {
                     let seconds = time_limit.as_secs();
-                    return Err(Verdict::Failed(format!("the check did not end in {seconds} s (--gpu-check-seconds)")));
+                    return Err(Verdict::TimedOut(format!(
+                        "the check did not end in {seconds} s (--gpu-check-seconds)"
+                    )));
                 }
             };
             if let Some((_, reply)) = line.split_once(MARKER) {
@@ -134,7 +136,13 @@ impl Process {
         let problem = format!("the check's process ended ({status}) {}", self.last_line).trim_end().to_owned();
         // These come from outside: a terminal, a scheduler or the out-of-memory killer.
         let was_killed = [Signal::HUP, Signal::INT, Signal::KILL, Signal::TERM].map(|signal| Some(signal.as_raw()));
-        if was_killed.contains(&status.signal()) { Verdict::Inconclusive(problem) } else { Verdict::Failed(problem) }
+        // Rust prints this before it aborts.
+        let had_no_memory = self.last_line.starts_with("memory allocation of ");
+        if had_no_memory || was_killed.contains(&status.signal()) {
+            Verdict::Inconclusive(problem)
+        } else {
+            Verdict::Failed(problem)
+        }
     }
 
     fn wait(&mut self) -> Option<ExitStatus> {

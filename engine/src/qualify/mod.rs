@@ -82,8 +82,11 @@ pub enum Verdict {
     Slower(String),
     /// The model's steps never take the feature's path.
     Unused,
-    /// A wrong result, an error, a hang or a crash.
+    /// A wrong result, an error or a crash.
     Failed(String),
+    /// A failure that is not cached, because a busy host looks the same as a kernel that hangs.
+    #[serde(rename = "failed", skip_deserializing)]
+    TimedOut(String),
     /// The check could not run, for example because another process has taken the GPU's memory. Never cached.
     Inconclusive(String),
 }
@@ -91,7 +94,7 @@ pub enum Verdict {
 impl Verdict {
     pub fn problem(&self) -> Option<&str> {
         match self {
-            Self::Failed(problem) | Self::Inconclusive(problem) => Some(problem),
+            Self::Failed(problem) | Self::TimedOut(problem) | Self::Inconclusive(problem) => Some(problem),
             Self::Passed(_) | Self::Slower(_) | Self::Unused => None,
         }
     }
@@ -119,6 +122,8 @@ pub struct Qualified {
     pub on: Features,
     /// Of the features that were checked, now or at an earlier start.
     pub verdicts: BTreeMap<Feature, Verdict>,
+    /// The features that were wanted, but that the model or an option rules out, with the reason.
+    pub excluded: Vec<(Feature, &'static str)>,
 }
 
 /// A feature that is on or was checked, for status reports.
@@ -197,7 +202,7 @@ impl<'a> Session<'a> {
                 continue;
             }
             if let Some(reason) = rules::exclusion(feature, self.subject, is_preferred) {
-                tracing::info!("GPU feature {feature} is not used: {reason}");
+                qualified.excluded.extend((!forced.has(feature)).then_some((feature, reason)));
                 continue;
             }
             let task = Task::Check { feature, base: qualified.on & rules::builds_on(feature) };
@@ -206,7 +211,7 @@ impl<'a> Session<'a> {
                 None => is_preferred || Features::BASIC.has(feature),
                 Some(Verdict::Passed(_)) => true,
                 Some(Verdict::Slower(_)) => is_preferred,
-                Some(Verdict::Unused | Verdict::Failed(_) | Verdict::Inconclusive(_)) => false,
+                Some(Verdict::Unused | Verdict::Failed(_) | Verdict::TimedOut(_) | Verdict::Inconclusive(_)) => false,
             };
             qualified.verdicts.extend(verdict.map(|verdict| (feature, verdict)));
             if is_on {

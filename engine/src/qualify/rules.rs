@@ -22,10 +22,10 @@ pub const KERNEL_FEATURES: Features = Features::of(&[
 ]);
 
 /// The features of use to a node that runs one request at a time and has no peers.
-pub const SOLO_FEATURES: Features = KERNEL_FEATURES.with(F::Speculation).with(F::Images);
+pub const SOLO_FEATURES: Features = KERNEL_FEATURES.with(F::Speculation).with(F::Images).with(F::ReleasedWindows);
 
 /// The features that are used only where they are faster than their fallback.
-const TIMED: Features = Features::of(&[
+pub(super) const TIMED: Features = Features::of(&[
     F::QuantizedGemm,
     F::TiledExperts,
     F::Fp8ExpertGemm,
@@ -45,8 +45,9 @@ pub(super) fn builds_on(feature: Feature) -> Features {
         F::Kernels | F::Graphs | F::GpuRepack | F::Fp8Experts | F::Nccl | F::Images => &[],
         F::QuantizedGemm | F::ChunkedDelta | F::Speculation | F::SharedPrefixes | F::Copies => &[F::Graphs],
         F::TiledExperts | F::Fp8ExpertGemm => &[F::Graphs, F::Fp8Experts],
-        F::DirectExchanges => &[F::Graphs],
+        F::DirectExchanges | F::ReleasedWindows => &[F::Graphs],
         F::Adapters => &[F::Graphs, F::Fp8Experts],
+        F::Reloading => &[F::Graphs, F::GpuRepack, F::Fp8Experts],
         F::OverlappedTransfers | F::SplitSteps | F::ReservedSms => &[F::Graphs, F::DirectExchanges],
         F::SharedPrompts => &[F::Graphs, F::DirectExchanges, F::Copies],
     })
@@ -93,5 +94,7 @@ pub(super) fn applies(feature: Feature, subject: &Subject, gpu: &Properties, on:
         F::Nccl => subject.layout.ranks() > 1,
         F::Images => subject.tower.is_some(),
         F::Adapters => subject.adapters.is_some(),
+        F::Reloading => subject.reloads,
+        F::ReleasedWindows => subject.config.layer_groups().windows().groups > 0,
     }
 }

@@ -41,6 +41,8 @@ pub struct Subject {
     /// Maximum rows per step.
     pub max_rows: usize,
     pub adapters: Option<AdapterLimits>,
+    /// The node takes new weights while it runs.
+    pub reloads: bool,
 }
 
 impl Subject {
@@ -58,6 +60,7 @@ impl Subject {
             host_experts: 0,
             max_rows: 4096,
             adapters: None,
+            reloads: false,
         }
     }
 

@@ -67,6 +67,9 @@ impl Comparison {
 
 /// The check of [`Feature::Kernels`].
 pub(super) fn required(rig: &Rig) -> Result<Verdict> {
+    if rig.is_rehearsal {
+        return loading::check(rig).map(|()| Verdict::Passed("a large matrix was loaded".into()));
+    }
     let comparison = compare(rig, Features::NONE.with(Feature::Kernels))?;
     loading::check(rig)?;
     if rig.subject.layout.tensor > 1 {
@@ -87,6 +90,9 @@ pub(super) fn optional(rig: &Rig, feature: Feature, base: Features) -> Result<Ve
         Feature::ChunkedDelta => ("delta_chunk_", vec![prefill(LONG_PREFILL), prefill(512), prefill(4096)]),
         _ => unreachable!("{feature} has no kernels of its own"),
     };
+    if rig.is_rehearsal {
+        return speed::compare(rig, feature, base, &loads);
+    }
     let comparison = compare(rig, base.with(feature))?;
     if !comparison.launched.iter().any(|name| name.starts_with(kernels)) {
         return Ok(Verdict::Unused);

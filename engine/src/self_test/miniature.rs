@@ -57,6 +57,11 @@ pub struct Miniature {
 
 impl Miniature {
     pub fn new(subject: &Subject, size: Size) -> Self {
+        Self::version(subject, size, 0)
+    }
+
+    /// Each `version` has the same shapes, and other weights.
+    pub fn version(subject: &Subject, size: Size, version: u64) -> Self {
         let formats: HashMap<_, _> = subject.formats.iter().copied().collect();
         let layers = kept_layers(subject, &formats, if size == Size::Probed { 0 } else { LEADING_LAYERS });
         // The FP8 GEMV has another instantiation for matrices with many output features.
@@ -107,7 +112,7 @@ impl Miniature {
         let (params, mut seen): (Vec<_>, _) = (optional.all(&config).filter_map(with_key).collect(), HashSet::new());
         let keys: Vec<_> = params.iter().map(|(_, key)| *key).filter(|key| seen.insert(*key)).collect();
         let generate = |(seed, key @ (param, format, shape)): (usize, (Param, Format, (usize, usize)))| {
-            let random = &mut ChaCha8Rng::seed_from_u64(seed as u64);
+            let random = &mut ChaCha8Rng::seed_from_u64(version << 32 | seed as u64);
             let tensor = match (size, param) {
                 (Size::Small | Size::Full, Param::Layer(_, LayerParam::ExpertScales)) => {
                     Tensor::plain(format.dtype, shape, &vec![1.0; shape.1])

@@ -8,6 +8,7 @@ mod adapters;
 pub mod busy;
 pub mod child;
 pub mod copies;
+mod engines;
 pub mod exchange;
 mod graphs;
 mod images;
@@ -16,6 +17,7 @@ mod lending;
 mod loading;
 mod miniature;
 pub mod probe;
+mod reloading;
 mod run;
 pub mod sampling;
 mod shared_prefixes;
@@ -23,6 +25,7 @@ mod slices;
 mod speed;
 pub mod step;
 pub mod weights;
+mod windows;
 
 use std::cell::OnceCell;
 use std::fmt::Display;
@@ -30,6 +33,7 @@ use std::sync::Arc;
 
 use distkv_compute::device::DeviceError;
 use distkv_compute::device::cpu::Math;
+use distkv_compute::device::cuda::driver::errors::shortages;
 use distkv_compute::device::cuda::{CudaDevice, CudaOptions, Element, Feature, Features};
 use distkv_kv::rblock::KvDtype;
 use distkv_model::share::check_nccl;
@@ -47,6 +51,8 @@ pub struct Rig {
     /// Keeps the kernels loaded for its siblings.
     gpu: CudaDevice,
     miniatures: [OnceCell<Arc<Miniature>>; 3],
+    /// See [`Self::rehearsal`].
+    is_rehearsal: bool,
 }
 
 /// Why a check says nothing about its feature.
@@ -58,13 +64,19 @@ impl Rig {
     pub fn open(ordinal: usize, subject: Subject) -> Result<Self, DeviceError> {
         let options = CudaOptions::new(ordinal, Element::for_kv(subject.kv_dtype)?, 1, 1);
         let gpu = CudaDevice::new(CudaOptions { batch_invariant: subject.batch_invariant, ..options })?;
-        Ok(Self { subject, gpu, miniatures: Default::default() })
+        Ok(Self { subject, gpu, miniatures: Default::default(), is_rehearsal: false })
+    }
+
+    /// For tests on a driver that computes nothing: the timed checks and that of the kernels run only their full-size
+    /// parts, and accept any numbers.
+    pub fn rehearsal(self) -> Self {
+        Self { is_rehearsal: true, ..self }
     }
 
     /// Checks `feature`, with the features of `base` on.
     pub fn check(&self, feature: Feature, base: Features) -> Verdict {
         let features = base.with(feature);
-        verdict(match feature {
+        verdict(|| match feature {
             Feature::Kernels => kernels::required(self),
             Feature::GpuRepack
             | Feature::Fp8Experts
@@ -82,20 +94,23 @@ impl Rig {
             Feature::ReservedSms => busy::check(self, features),
             Feature::Images => images::check(self),
             Feature::Adapters => adapters::check(self, features),
+            Feature::Reloading => reloading::check(self, features),
+            Feature::ReleasedWindows => windows::check(self, features),
             Feature::Nccl => Err(Inconclusive("NCCL is checked by all ranks together".into()).into()),
         })
     }
 
     /// Checks NCCL as the rank with this index; see [`check_nccl`].
     pub fn check_nccl(&self, index: usize, exchange: impl FnOnce(Vec<u8>) -> anyhow::Result<Vec<u8>>) -> Verdict {
-        let checked =
-            check_nccl(self.gpu.options().ordinal, self.subject.layout, index, |own| exchange(own).map_err(system));
-        verdict(checked.map(|()| Verdict::Passed("all operations match the host's results".into())).map_err(Into::into))
+        verdict(|| {
+            check_nccl(self.gpu.options().ordinal, self.subject.layout, index, |own| exchange(own).map_err(system))?;
+            Ok(Verdict::Passed("all operations match the host's results".into()))
+        })
     }
 
     /// Measures full-size layers with `features`.
     pub fn benchmark(&self, features: Features) -> Verdict {
-        verdict(speed::benchmark(self, features))
+        verdict(|| speed::benchmark(self, features))
     }
 
     fn miniature(&self, size: Size) -> &Arc<Miniature> {
@@ -116,6 +131,7 @@ impl Rig {
     /// The largest relative error of a row of logits between two correct runs. Unrelated logits differ by 1.4.
     fn logits_limit(&self) -> f64 {
         match self.subject.kv_dtype {
+            _ if self.is_rehearsal => f64::INFINITY,
             KvDtype::F16 => 0.01,
             KvDtype::Bf16 | KvDtype::F32 => 0.08,
             // A small difference in a key or value can round it to the next FP8 number, up to 12% away.
@@ -125,14 +141,17 @@ impl Rig {
 
     /// The same for runs with the subject's math, which may quantize activations to FP8.
     fn fast_math_limit(&self) -> f64 {
-        if self.subject.math == Math::Fast && self.miniature(Size::Full).has_fp8() { 0.3 } else { self.logits_limit() }
+        let quantizes = self.subject.math == Math::Fast && self.miniature(Size::Full).has_fp8();
+        self.logits_limit().max(if quantizes { 0.3 } else { 0.0 })
     }
 }
 
-fn verdict(outcome: anyhow::Result<Verdict>) -> Verdict {
-    outcome.unwrap_or_else(|error| {
-        let says_nothing =
-            matches!(error.downcast_ref(), Some(DeviceError::Unsupported(_) | DeviceError::OutOfMemory(_)));
+fn verdict(check: impl FnOnce() -> anyhow::Result<Verdict>) -> Verdict {
+    let before = shortages();
+    check().unwrap_or_else(|error| {
+        // A lack of memory may surface as any error, such as a failed request of one of the check's engines.
+        let says_nothing = shortages() > before
+            || matches!(error.downcast_ref(), Some(DeviceError::Unsupported(_) | DeviceError::OutOfMemory(_)));
         let problem = format!("{error:#}");
         if says_nothing || error.is::<Inconclusive>() {
             Verdict::Inconclusive(problem)

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{DeltaBuffers, DeltaNet, DeltaShape, Device, StateLayer, UpdateRule};
+use distkv_kv::groups::state_blocks;
 
 use super::MixerPass;
 use crate::buffers::{Buffers, Slot};
@@ -86,7 +87,8 @@ impl<D: Device> Recurrent<D> {
         self.qkvz.apply(pass.device, x, pass.rows, None, qkvz);
         self.gates.apply(pass.device, x, pass.rows, None, gates);
         let _recurrence = range(c"recurrence");
-        let blocks = self.state_blocks.unwrap_or_else(|| self.state_bytes.div_ceil(pass.pool.shape().block_bytes()));
+        let own_blocks = || state_blocks(pass.pool.shape(), self.state_bytes, self.net.shape.row_bytes());
+        let blocks = self.state_blocks.unwrap_or_else(own_blocks);
         let layer = StateLayer { index: self.index, blocks };
         pass.device.gated_delta(&self.net, layer, pass.pool, DeltaBuffers { qkvz, gates, convolved, out });
     }

@@ -17,6 +17,16 @@ use crate::synth::tower::random_values;
 const GRID: Size = Size { width: 5, height: 3 };
 const PIECE_TOKENS: usize = 8;
 
+impl Pixels {
+    /// An image of one frame with this `grid` of tokens, each `cell` pixels wide and high.
+    pub(super) fn painted(grid: Size, cell: usize, color: impl Fn(u32, u32) -> [u8; 4]) -> Self {
+        let size = Size { width: grid.width * cell, height: grid.height * cell };
+        let image = RgbaImage::from_fn(size.width as u32, size.height as u32, |x, y| color(x, y).into());
+        let geometry = Geometry { sizes: vec![size], tiles: Size::default(), grid };
+        Self::new(image, geometry, Filter::Bilinear).expect("the image has its final size")
+    }
+}
+
 impl TowerConfig {
     /// The most rows of a step of [`encode_miniature`](Self::encode_miniature).
     pub fn miniature_rows(&self) -> usize {
@@ -33,12 +43,8 @@ impl TowerConfig {
             Some(OwnedTensor::dense(DType::Bf16, *shape.last().unwrap_or(&1), &random_values(name, shape)))
         };
         let source = Source { config, tensors: &tensors, mean: [0.5; 3], deviation: [0.5; 3], max_tokens: GRID.area() };
-        let cell = self.patch * self.merge;
-        let size = Size { width: GRID.width * cell, height: GRID.height * cell };
-        let color = |x: u32, y: u32| [x * 37 + y * 11, x * y, y * 53, 255].map(|channel| channel as u8).into();
-        let image = RgbaImage::from_fn(size.width as u32, size.height as u32, color);
-        let geometry = Geometry { sizes: vec![size], tiles: Size::default(), grid: GRID };
-        let pixels = Pixels::new(image, geometry, Filter::Bilinear).expect("the image has its final size");
+        let color = |x: u32, y: u32| [x * 37 + y * 11, x * y, y * 53, 255].map(|channel| channel as u8);
+        let pixels = Pixels::painted(GRID, self.patch * self.merge, color);
         let embeddings = Tower::load_from(device, &source, self.miniature_rows())?.encode(pixels)?;
         Ok(embeddings.chunks(self.out).map(<[f32]>::to_vec).collect())
     }

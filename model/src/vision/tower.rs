@@ -5,6 +5,7 @@
 //! ordered by token, so the patches that merge into one token are in the same chunk.
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use distkv_compute::device::{AttentionShape, AttnSeq, Device, Gelu, KvLayer, Result, RowSlot, StepImages, StepInput};
 use distkv_kv::pool::KvPool;
@@ -13,7 +14,7 @@ use distkv_kv::rblock::KvRun;
 use super::Vision;
 use super::config::{Merge, PositionTable, TowerConfig};
 use super::pixels::Pixels;
-use super::processor::Processor;
+use super::processor::{Processor, Size};
 use super::weights::{Layer, Linear, Loader, Lookup, Norm, Stage};
 use crate::buffers::Buffers;
 
@@ -154,6 +155,23 @@ impl<D: Device> Tower<D> {
             pool: device.tower_pool(&heads, patches)?,
             device,
         })
+    }
+
+    /// Encodes blank images of up to a whole chunk, each twice, so that the device has loaded and allocated everything.
+    /// Returns the device then, or `None` if it stopped early because the mean piece took longer than `slow`.
+    pub fn warm_up(&mut self, slow: Duration) -> Result<Option<&mut D>> {
+        let (most, cell) = (self.chunk_rows / self.config.group(), self.config.patch * self.config.merge);
+        for tokens in (0..).map(|power| 4usize.pow(power)).take_while(|tokens| *tokens < most).chain([most]) {
+            let height = (1..=tokens.isqrt()).rfind(|height| tokens.is_multiple_of(*height)).unwrap_or(1);
+            let grid = Size { width: tokens / height, height };
+            self.encode(Pixels::painted(grid, cell, |_, _| [0; 4]))?;
+            let started = Instant::now();
+            self.encode(Pixels::painted(grid, cell, |_, _| [0; 4]))?;
+            if started.elapsed() > slow * self.passes.len() as u32 {
+                return Ok(None);
+            }
+        }
+        Ok(Some(&mut self.device))
     }
 
     /// The row and the column of the patch with this index in a frame of `job`.

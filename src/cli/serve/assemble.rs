@@ -7,7 +7,8 @@ use anyhow::{Context, Result, bail};
 use distkv_cluster::schedule::interface::DEFAULT_LEND;
 use distkv_command::join::Bootstrap;
 use distkv_engine::node::device::DeviceName;
-use distkv_engine::node::host::{self, Launcher};
+use distkv_engine::node::host::{self, HostMemory, Launcher};
+use distkv_engine::node::memory_plan::Peers;
 use distkv_engine::node::weights::Loaders;
 use distkv_engine::node::{HostTierConfig, ModelParts, Node, NodeConfig, numa, rank::Rank};
 use distkv_engine::parallel::Group;
@@ -19,11 +20,6 @@ use distkv_support::log::status_line;
 
 use super::instance::rank_parts;
 use super::{Args, Placement, updates};
-
-/// By default, the KV cache in host memory takes the free memory divided by this, shared by the host's ranks.
-const FREE_MEMORY_DIVISOR: usize = 4;
-/// A default host tier smaller than this is not worth its threads.
-const MIN_DEFAULT_HOST_TIER_BYTES: usize = 256 << 20;
 
 pub struct Assembled {
     pub node: Node,
@@ -77,7 +73,10 @@ pub fn model_parts(
     let threads =
         args.engine.threads.unwrap_or_else(|| host::cores(rank.and_then(|_| Launcher::find()).as_ref(), local));
     args.vllm.check(files, &args.engine)?;
-    let (spare_bytes, host_kv_bytes) = (args.vllm.spare(args.engine.device)?, host_kv_bytes(args, rank));
+    let gpus = if args.engine.device == DeviceName::Cpu { 0 } else { host::gpus() };
+    let default_tier = || HostMemory::now().filter(|_| gpus > 0).map_or(0, |host| host.default_tier(local, gpus));
+    let host_kv_bytes = args.host_kv_memory.map_or_else(default_tier, |bytes| bytes.0);
+    let spare_bytes = args.vllm.spare(args.engine.device)?;
     if let Some(rank) = rank.filter(|_| args.engine.device == DeviceName::Cpu && !args.engine.no_pin) {
         numa::bind(rank, threads);
     }
@@ -85,21 +84,12 @@ pub fn model_parts(
     let updates = updates::config(args, files)?;
     Ok(ModelParts {
         spare_bytes,
+        peers: Peers::expected(rank, args.parallel.layout().ranks(), gpus),
         host_kv_bytes,
         chunk_source,
         updates,
         ..args.engine.model_parts(files, kv_bytes, threads)?
     })
-}
-
-fn host_kv_bytes(args: &Args, rank: Option<&Rank>) -> usize {
-    match args.host_kv_memory {
-        Some(bytes) => bytes.0,
-        None if args.engine.device != DeviceName::Cpu => {
-            share_of_free_memory(rank).filter(|bytes| *bytes >= MIN_DEFAULT_HOST_TIER_BYTES).unwrap_or(0)
-        }
-        None => 0,
-    }
 }
 
 pub fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {
@@ -110,11 +100,6 @@ pub fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {
     // The GPU engine leaves the CPU cores idle and waits for these attention threads in every layer.
     let threads = args.creditor_threads.map_or(cores.div_ceil(2), usize::from);
     HostTierConfig { lend: 1.0, threads, is_optional: false }
-}
-
-/// This rank's default share of the host memory that is free within the cgroup.
-fn share_of_free_memory(rank: Option<&Rank>) -> Option<usize> {
-    Some(host::free_memory()? / FREE_MEMORY_DIVISOR / rank.map_or(1, |rank| rank.local_size.max(1) as usize))
 }
 
 pub fn node_config(
@@ -170,5 +155,6 @@ fn kv_bytes(args: &Args, files: Option<&ModelFiles>, rank: Option<&Rank>) -> Res
     if files.is_some() && args.engine.device != DeviceName::Cpu {
         return Ok(None);
     }
-    share_of_free_memory(rank).context("cannot determine the amount of free memory; set --kv-memory").map(Some)
+    let host = HostMemory::now().context("cannot determine the amount of free memory; set --kv-memory")?;
+    Ok(Some(host.share(rank.map_or(1, |rank| rank.local_size as usize))))
 }

@@ -73,7 +73,7 @@ impl ModelReport {
                 Verdict::Passed(detail) => ("ok", detail.as_str()),
                 Verdict::Slower(detail) => ("slower", detail.as_str()),
                 Verdict::Unused => ("unused", ""),
-                Verdict::Failed(detail) => ("FAILED", detail.as_str()),
+                Verdict::Failed(detail) | Verdict::TimedOut(detail) => ("FAILED", detail.as_str()),
                 Verdict::Inconclusive(detail) => ("NOT RUN", detail.as_str()),
             };
             let _ = writeln!(out, "    {name:<22}{mark:<9}{detail}");

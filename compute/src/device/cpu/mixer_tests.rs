@@ -203,8 +203,9 @@ fn the_delta_net_continues_in_place_and_from_checkpoints() {
         let (qkvz, gates) = (noise(4, 30 * width, 1.0), noise(5, 30 * 8, 3.0));
         let want = delta_reference(&net, &wide(&qkvz), &wide(&gates));
 
-        let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 80, block_tokens: 16, dtype: KvDtype::Bf16 };
-        let layer = StateLayer { index: 1, blocks: (2 * 4 * shape.state_len()).div_ceil(kv.block_bytes()) };
+        // The rows of the state do not fill a layer of a block.
+        let kv = KvShape { layers: 3, kv_heads: 1, head_dim: 79, block_tokens: 16, dtype: KvDtype::Bf16 };
+        let layer = StateLayer { index: 1, blocks: shape.state_blocks(&kv, 2) };
         let (mut device, pool) = (device(), KvPool::new(kv, 2 * layer.blocks as u32).unwrap());
         pool.write(0, &vec![0xff; 2 * layer.blocks * kv.block_bytes()]).unwrap();
         // Two states, with interleaved blocks in descending order.

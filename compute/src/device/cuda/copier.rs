@@ -21,7 +21,7 @@ use distkv_kv::error::MemoryError;
 use distkv_kv::rblock::{BlockIndex, KvShape};
 
 use super::driver::memory::{DmaBatch, ExportableMemory, copy_in, copy_out};
-use super::driver::registered::Registered;
+use super::driver::registered::{self, Registered};
 use super::driver::{Context, Stream};
 use crate::device::{DeviceError, Result};
 
@@ -303,7 +303,9 @@ impl Submitter {
             for (index, run) in job.runs.iter().enumerate() {
                 let in_pool = (layer * job.blocks as usize + run.pool as usize) * job.layer_bytes;
                 let (in_host, len) = (job.host.offset(layer, run.host), run.blocks * job.layer_bytes);
-                self.add(&job, job.pool.device_address() + in_pool as u64, in_host..in_host + len)?;
+                for piece in registered::pieces(&job.host.memory, in_host..in_host + len) {
+                    self.add(&job, job.pool.device_address() + (in_pool + piece.start - in_host) as u64, piece)?;
+                }
                 (bytes, parts) = (bytes + len, parts + 1);
                 if bytes >= BATCH_BYTES || parts >= BATCH_PARTS {
                     let layers = layer + usize::from(index + 1 == job.runs.len());

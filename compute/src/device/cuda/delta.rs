@@ -141,8 +141,8 @@ impl DeltaKernels {
         let is_mamba = shape.rule == UpdateRule::Mamba2;
         assert!(net.skip.as_ref().map(Vector::len) == is_mamba.then_some(value_heads), "wrong skip weights");
         assert!(net.conv_bias.as_ref().is_none_or(|bias| bias.len() == channels), "wrong convolution bias");
-        let state_end = (layer.index + 1) * shape.state_len() * size_of::<f32>();
-        assert!(shape.fits(kv) && state_end <= layer.blocks * kv.block_bytes(), "the state does not fit its blocks");
+        let needed = shape.state_blocks(kv, layer.index + 1);
+        assert!(shape.fits(kv) && needed <= layer.blocks, "the state does not fit its blocks");
         if info.seqs > 0 && !info.seq_pages.iter().all(|pages| [layer.blocks, 2 * layer.blocks].contains(pages)) {
             let problem = format!("a recurrent state takes {} blocks, not {:?}", layer.blocks, info.seq_pages);
             return Err(DeviceError::Unsupported(format!("invalid step: {problem}")));
@@ -166,7 +166,7 @@ impl DeltaKernels {
             pages: at.pages,
             layer_stride: (pool.layer_stride() / size_of::<f32>()) as u64,
             pool_layers: kv.layers,
-            page_lines: (kv.layer_bytes() / size_of::<f32>() / value_dim) as u32,
+            page_floats: (kv.layer_bytes() / size_of::<f32>()) as u32,
             first_line: (layer.index * shape.state_len() / value_dim) as u32,
             blocks: layer.blocks as u32,
             key_heads: shape.key_heads as u32,

@@ -1,6 +1,7 @@
 //! The device traits of a GPU. Most methods hand their work to the module that launches the kernel.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::pool::KvPool;
@@ -28,6 +29,8 @@ use crate::device::{
 
 /// The layer group of a hybrid model's recurrent state.
 const STATE_GROUP: usize = 1;
+/// Several times as long as a debtor's step may keep a stream waiting.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Storage for CudaDevice {
     type Matrix = Matrix;
@@ -104,7 +107,11 @@ impl Storage for CudaDevice {
         self.forget_graphs()?;
         self.moe.forget_layers();
         drop_weights();
-        self.context.deferred_free().free_pending();
+        // The new weights need that memory, but nothing can be freed while a debtor's step waits at this GPU.
+        let (frees, started) = (self.context.deferred_free(), Instant::now());
+        while frees.has_pending() && started.elapsed() < UNLOAD_TIMEOUT {
+            frees.exclusive(|| frees.free_pending());
+        }
         Ok(())
     }
 

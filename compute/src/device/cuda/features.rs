@@ -73,6 +73,10 @@ features! {
     Images = "images", Some("the node takes no images");
     /// Steps with LoRA adapters, which `--enable-lora` asks for.
     Adapters = "adapters", None;
+    /// New weights replace the old ones between steps, which `--enable-training-api` asks for.
+    Reloading = "reloading", None;
+    /// The rBlocks outside sliding windows are freed and used again, which `--sliding-window-kv release` asks for.
+    ReleasedWindows = "released-windows", None;
 }
 
 impl fmt::Display for Feature {

@@ -64,6 +64,7 @@ use sampling::sampler::GpuSampler;
 use step::{Addresses, Capacity, StepInfo, StepMemory};
 use vision::Images;
 
+pub use attention::pools::memory_reserve;
 pub use buffer::{Buffer, Matrix, Vector};
 pub use driver::graphs::{MAX_GRAPHS, graph_batch_sizes};
 pub use driver::images;

@@ -16,12 +16,17 @@ use distkv_kv::pool::KvPool;
 
 use super::{Creditor, Link};
 use crate::attention::fallback::{Cause, Fallback};
-use crate::attention::peer_mapping::{self, Mapping};
+use crate::attention::peer_mapping::{self, Imported, Mapping};
 use crate::attention::slots::{GpuDirect, SlotWriter};
 
 /// The size of a staging ring, unless that would be fewer than [`MIN_RING_SLOTS`] or more than [`MAX_RING_SLOTS`].
 const RING_BYTES: usize = 32 << 20;
 const MIN_RING_SLOTS: usize = 16;
+
+/// The slots of a staging ring, each for one layer of one rBlock.
+pub fn ring_slots(layer_bytes: usize) -> usize {
+    (RING_BYTES / layer_bytes).clamp(MIN_RING_SLOTS, MAX_RING_SLOTS)
+}
 
 /// The staging ring through which a debtor's KV reaches a pool on a GPU.
 pub(super) struct Ring {
@@ -42,6 +47,8 @@ pub(super) struct DirectPath {
     size: InboxSize,
     /// The kinds of steps that may use the path.
     joins: Joins,
+    /// The debtor's inbox.
+    imported: Imported,
 }
 
 /// Lets a transport check each of a debtor's writes before it reaches the pool.
@@ -93,7 +100,7 @@ impl Creditor {
         // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring. If the transport
         // writes to a GPU only from a GPU, the ring is in the same kind of memory as the rows.
         let layer_bytes = pool.shape().layer_bytes();
-        let slots = pool.on_host().map_or((RING_BYTES / layer_bytes).clamp(MIN_RING_SLOTS, MAX_RING_SLOTS), |_| 0);
+        let slots = pool.on_host().map_or(ring_slots(layer_bytes), |_| 0);
         let (bytes, log) = (slots * layer_bytes, |fallback: Fallback| fallback.log());
         let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
         let has_gpu_rows = hello.device_key.is_some() && self.kernel.supports_in_place(geometry.dtype);
@@ -124,7 +131,8 @@ impl Creditor {
                 );
                 device_region = Some(self.transport.register(words.memory(), Access::RemoteWrite)?);
                 regions.extend(device_region);
-                direct = Some(DirectPath { words, debtor_key, size, joins });
+                direct = Some(DirectPath { words, debtor_key, size, joins, imported: None });
+                self.offered.push(peer);
             }
             (Some(debtor_key), None, Some(gpudirect)) if has_gpu_rows => {
                 gpudirect.connect(debtor_key, 0);
@@ -171,11 +179,20 @@ impl Creditor {
         Ok(key)
     }
 
+    /// Checks the tokens that debtors have written to this GPU's inboxes.
+    pub(super) fn check_claims(&mut self) {
+        self.offered.retain(|peer| {
+            let direct = self.lanes.lane(*peer).and_then(|lane| lane.link.direct.as_ref());
+            direct.is_some_and(|direct| direct.words.check_claim().is_none())
+        });
+    }
+
     /// The debtor's GPU has mapped this one's inbox, and from now on copies KV into the staging ring there.
     pub(super) fn handle_mapped(&mut self, peer: PeerId) {
         let Some(Link { direct: Some(direct), ring, .. }) = self.lanes.lane(peer).map(|lane| &mut lane.link) else {
             return self.close(peer, &Refusal::Violation("a mapping that was not offered"));
         };
+        self.offered.retain(|offered| *offered != peer);
         if let Some(ring) = ring {
             ring.device = direct.words.device_inbox().map(|inbox| inbox.address() + direct.size.ring_at() as u64);
         }
@@ -185,16 +202,23 @@ impl Creditor {
     /// Maps the inbox of a debtor that has mapped this creditor's. The two GPUs can then exchange rows directly.
     pub(super) fn map_debtor_inbox(&mut self, peer: PeerId) {
         let Some(lane) = self.lanes.lane(peer) else { return };
-        let Link { inbox, partial_key, direct: Some(direct), .. } = &lane.link else { return };
-        let (keys, size) = ([partial_key, &direct.debtor_key], InboxSize { ring: 0, ..direct.size });
+        let layers = lane.layers().clone();
+        let Link { inbox, partial_key, direct: Some(direct), .. } = &mut lane.link else { return };
+        let (keys, size) = ([&*partial_key, &direct.debtor_key], InboxSize { ring: 0, ..direct.size });
         let allocator = self.kernel.inbox_allocator();
-        let peer_inbox =
-            match peer_mapping::map(&mut *self.transport, peer, keys, allocator.as_ref(), size, |f| f.log()) {
-                Mapping::Mapped(peer_inbox) => peer_inbox,
-                Mapping::Pending => return self.mapping.push(peer),
-                Mapping::Failed => return,
-            };
-        let (layers, inbox, words) = (lane.layers().clone(), inbox.memory().clone(), direct.words.clone());
+        let peer_inbox = match peer_mapping::map(
+            &mut *self.transport,
+            peer,
+            keys,
+            (allocator.as_ref(), &mut direct.imported),
+            size,
+            |f| f.log(),
+        ) {
+            Mapping::Mapped(peer_inbox) => peer_inbox,
+            Mapping::Pending => return self.mapping.push(peer),
+            Mapping::Failed => return,
+        };
+        let (inbox, words) = (inbox.memory().clone(), direct.words.clone());
         let reply = if direct.joins == Joins::Prompts { LaneMessage::MappedForPrefill } else { LaneMessage::Mapped };
         match self.kernel.join(peer.0, DirectEndpoints { layers, geometry: size.geometry, inbox, words, peer_inbox }) {
             Ok(()) => self.reply(peer, &reply),

@@ -23,7 +23,7 @@ use super::writes::Writes;
 use super::{Debtor, Link, SparseConfig};
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::paths::LaneEntry;
-use crate::attention::peer_mapping::{self, Mapping};
+use crate::attention::peer_mapping::{self, Imported, Mapping};
 use crate::attention::slots::{GpuDirect, SlotWriter};
 use crate::attention::stats::ExchangeStats;
 
@@ -57,8 +57,8 @@ pub struct DebtorConfig {
 /// The progress of mapping a creditor's inbox into this GPU, for direct exchanges.
 pub(super) enum PeerMapping {
     NotStarted,
-    /// Waiting for the creditor's file descriptors.
-    Requested,
+    /// Waiting for the creditor's file descriptors, or for its check of the token.
+    Requested(Imported),
     /// The creditor has been told, and the next step that can use the mapping hands it to the device.
     Mapped(PeerInbox),
     InUse,
@@ -117,6 +117,7 @@ impl Debtor {
             no_gpudirect,
             stats,
             events,
+            deferred: Vec::new(),
             sparse: Default::default(),
         })
     }
@@ -240,9 +241,11 @@ impl Debtor {
         let inboxes = self.config.inboxes.as_ref();
         for (creditor, lane) in self.lanes.lanes_mut() {
             let (link, exports) = (&mut lane.link, &lane.exports);
-            let (PeerMapping::NotStarted | PeerMapping::Requested, Some(flags_key)) = (&link.mapping, &exports.device)
-            else {
-                continue;
+            link.port.words.check_claim();
+            let (mut imported, flags_key) = match (&link.mapping, &exports.device) {
+                (PeerMapping::NotStarted, Some(key)) => (None, key),
+                (PeerMapping::Requested(imported), Some(key)) => (imported.clone(), key),
+                _ => continue,
             };
             let (transport, peer) = (&mut *self.transports[link.transport], link.writer.peer);
             let report = |fallback| self.stats.paths.report(creditor, fallback);
@@ -251,18 +254,24 @@ impl Debtor {
                 link.regions.extend(peer_mapping::offer(transport, &**inboxes, &link.port.words, size, report));
             }
             let size = InboxSize { ring: exports.ring_slots() * self.pool.shape().layer_bytes(), ..size };
-            link.mapping =
-                match peer_mapping::map(transport, peer, [&exports.queries, flags_key], inboxes, size, report) {
-                    Mapping::Mapped(inbox) if transport.send(peer, &LaneMessage::Mapped.encode()).is_ok() => {
-                        if let (PeerInbox::Device(inbox), 1..) = (&inbox, size.ring) {
-                            link.mapped_ring = Some(inbox.address() + size.ring_at() as u64);
-                        }
-                        PeerMapping::Mapped(inbox)
+            link.mapping = match peer_mapping::map(
+                transport,
+                peer,
+                [&exports.queries, flags_key],
+                (inboxes, &mut imported),
+                size,
+                report,
+            ) {
+                Mapping::Mapped(inbox) if transport.send(peer, &LaneMessage::Mapped.encode()).is_ok() => {
+                    if let (PeerInbox::Device(inbox), 1..) = (&inbox, size.ring) {
+                        link.mapped_ring = Some(inbox.address() + size.ring_at() as u64);
                     }
-                    // If the send queue is full, the next poll tries again.
-                    Mapping::Mapped(_) | Mapping::Pending => PeerMapping::Requested,
-                    Mapping::Failed => PeerMapping::Unavailable,
-                };
+                    PeerMapping::Mapped(inbox)
+                }
+                // If the send queue is full, the next poll tries again.
+                Mapping::Mapped(_) | Mapping::Pending => PeerMapping::Requested(imported),
+                Mapping::Failed => PeerMapping::Unavailable,
+            };
         }
     }
 

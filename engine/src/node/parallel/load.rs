@@ -89,6 +89,7 @@ pub(super) fn load<D: RankDevice>(
         keep_kv_local(config, model)?;
     }
     model.check_pool(&share.config, model.kv_bytes)?;
+    model.plan_memory(config, &share, if group.is_leader() { group.layout.ranks() } else { 0 })?;
     nvtx::open();
     let mut device = D::create(config.pin, model)?;
     let limit = step_timeout.map(|timeout| timeout * STARTUP_TIMEOUTS);

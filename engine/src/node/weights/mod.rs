@@ -36,7 +36,7 @@ const SAMPLE_BYTES: u64 = 4096;
 pub fn listen(config: &NodeConfig) -> distkv_fabric::Result<Transports> {
     // A range that is just wide enough for a node has no port to spare.
     if config.ports.is_some() {
-        tracing::info!("with --fabric-ports, each rank reads the weights itself");
+        crate::unused::report("reading the weights once for all hosts", "--fabric-ports may have no port to spare");
         return Ok(Vec::new());
     }
     let mut transports = super::parallel::open_links(config)?;

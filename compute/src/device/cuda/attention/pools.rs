@@ -11,9 +11,14 @@ use crate::device::cuda::driver::{errors, memory};
 use crate::device::cuda::element::Element;
 use crate::device::{DeviceError, Result};
 
-/// The [reserve](CudaDevice::memory_reserve) is total memory divided by this, but at least [`MIN_RESERVE`].
+/// The [reserve](memory_reserve) is total memory divided by this, but at least [`MIN_RESERVE`].
 const RESERVE_DIVISOR: usize = 200;
 const MIN_RESERVE: usize = 256 << 20;
+
+/// The bytes that a GPU with this much memory keeps free for later allocations by the driver and cuBLASLt.
+pub fn memory_reserve(total: usize) -> usize {
+    (total / RESERVE_DIVISOR).max(MIN_RESERVE)
+}
 
 impl CudaDevice {
     /// Bytes available for a KV pool of this dtype: free memory minus the driver's reserve and attention scratch space.
@@ -23,9 +28,8 @@ impl CudaDevice {
         Ok(free.saturating_sub(self.memory_reserve() + scratch))
     }
 
-    /// Bytes kept free for later allocations by the driver and cuBLASLt.
     pub fn memory_reserve(&self) -> usize {
-        (self.properties().memory / RESERVE_DIVISOR).max(MIN_RESERVE)
+        memory_reserve(self.properties().memory)
     }
 
     /// The error when only `left` bytes are available and the smallest pool needs `minimum`.

@@ -1,11 +1,25 @@
 //! Classifies CUDA driver errors as fatal or recoverable, and builds out-of-memory messages with advice.
 
 use std::ffi::CStr;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use cudarc::driver::result::DriverError;
 use cudarc::driver::sys::cudaError_enum as Code;
 
 use crate::device::DeviceError;
+
+static SHORTAGES: AtomicU64 = AtomicU64::new(0);
+
+/// How often this process has run out of GPU memory or pinned memory.
+pub fn shortages() -> u64 {
+    SHORTAGES.load(Ordering::Relaxed)
+}
+
+/// Counts one of the [`shortages`], and returns its error.
+pub fn out_of_memory(message: String) -> DeviceError {
+    SHORTAGES.fetch_add(1, Ordering::Relaxed);
+    DeviceError::OutOfMemory(message)
+}
 
 /// Converts a driver error that occurred while doing `what`.
 pub fn failed(what: &str, error: DriverError) -> DeviceError {
@@ -15,7 +29,7 @@ pub fn failed(what: &str, error: DriverError) -> DeviceError {
 
 fn classify(what: &str, code: Code, text: &str) -> DeviceError {
     if code == Code::CUDA_ERROR_OUT_OF_MEMORY {
-        return DeviceError::OutOfMemory(format!("{what}: not enough GPU memory; {STEP_ADVICE}"));
+        return out_of_memory(format!("{what}: not enough GPU memory; {STEP_ADVICE}"));
     }
     match is_fatal(code) {
         true => DeviceError::Lost(format!("{what}: {text} ({code:?})")),
@@ -66,20 +80,20 @@ pub fn out_of_gpu_memory(requested: usize, what: &str, free: Option<(usize, usiz
         "the KV pool" => POOL_ADVICE,
         _ => STEP_ADVICE,
     };
-    DeviceError::OutOfMemory(format!("cannot allocate {} of GPU memory for {what}{free}; {advice}", size(requested)))
+    out_of_memory(format!("cannot allocate {} of GPU memory for {what}{free}; {advice}", size(requested)))
 }
 
 pub fn out_of_pinned_memory(requested: usize) -> DeviceError {
-    DeviceError::OutOfMemory(format!(
-        "cannot pin {} of host memory: the host is out of memory, or the process reached its locked-memory \
-         limit (ulimit -l); reduce --host-kv-memory, --chunk-tokens or --max-sequences",
+    out_of_memory(format!(
+        "cannot pin {} of host memory: the host is out of memory, or the GPU has no room for the page tables, \
+         which take 2 MiB per GiB; reduce --host-kv-memory, --chunk-tokens or --max-sequences",
         size(requested)
     ))
 }
 
 /// The error when weights and activations leave too little memory for a KV pool.
 pub fn pool_too_small(left: usize, reserve: usize, minimum: usize) -> DeviceError {
-    DeviceError::OutOfMemory(format!(
+    out_of_memory(format!(
         "weights and activations leave {} of GPU memory for the KV cache after a reserve of {}; the smallest pool \
          needs {}; {WEIGHTS_ADVICE}, or reduce --chunk-tokens or --max-sequences",
         size(left),
@@ -134,7 +148,10 @@ mod tests {
         let activations = out_of_gpu_memory(5 << 10, "activations", None).to_string();
         assert!(activations.contains("5.0 KiB") && activations.contains("--chunk-tokens or --max-sequences"));
         let pinned = out_of_pinned_memory(1 << 30).to_string();
-        assert!(pinned.contains("1.00 GiB") && pinned.contains("ulimit -l") && !pinned.contains("GPU"), "{pinned}");
+        assert!(
+            pinned.contains("1.00 GiB") && pinned.contains("page tables") && !pinned.contains("ulimit"),
+            "{pinned}"
+        );
         let none = pool_too_small(100, 719 << 20, 64 << 10).to_string();
         assert!(none.contains("leave 100 bytes") && none.contains("719.0 MiB") && none.contains("64.0 KiB"), "{none}");
     }

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
+use std::ops::Range;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 
@@ -18,7 +19,7 @@ use distkv_kv::rblock::KvShape;
 
 use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
-use super::registered::Registered;
+use super::registered::{self, BackgroundPinning, Registered};
 use super::symbols::{self, MemcpyBatch};
 use crate::device::cuda::copier::{CopyQueues, GpuCopier, Overlaps};
 use crate::device::cuda::driver::{Context, Stream, failed};
@@ -88,7 +89,7 @@ impl GpuMemory {
     }
 
     /// Enqueues a memset of `range`.
-    pub fn fill_range(&self, stream: &Stream, range: std::ops::Range<usize>, byte: u8) -> Result<()> {
+    pub fn fill_range(&self, stream: &Stream, range: Range<usize>, byte: u8) -> Result<()> {
         assert!(range.end <= self.len, "memset range exceeds the allocation");
         // SAFETY: the range is within this allocation, as checked.
         unsafe { result::memset_d8_async(self.address + range.start as u64, byte, range.len(), stream.raw()) }
@@ -96,7 +97,7 @@ impl GpuMemory {
     }
 
     /// Enqueues a copy of `from[range]` to offset `at`. `from` must not change until the copy has finished.
-    pub fn upload(&self, stream: &Stream, at: usize, from: &Pinned, range: std::ops::Range<usize>) -> Result<()> {
+    pub fn upload(&self, stream: &Stream, at: usize, from: &Pinned, range: Range<usize>) -> Result<()> {
         assert!(at + range.len() <= self.len, "copy exceeds the destination");
         // SAFETY: both ranges were checked. Pinned memory lives as long as its device, which waits for the stream
         // before it is dropped.
@@ -105,7 +106,7 @@ impl GpuMemory {
     }
 
     /// Enqueues a copy from offset `at` to `to[range]`. Synchronize with the stream before reading `to`.
-    pub fn download(&self, stream: &Stream, at: usize, to: &mut Pinned, range: std::ops::Range<usize>) -> Result<()> {
+    pub fn download(&self, stream: &Stream, at: usize, to: &mut Pinned, range: Range<usize>) -> Result<()> {
         assert!(at + range.len() <= self.len, "copy exceeds the source");
         // SAFETY: as in `upload`.
         unsafe { result::memcpy_dtoh_async(&mut to.bytes_mut()[range], self.address + at as u64, stream.raw()) }
@@ -265,6 +266,8 @@ pub struct KvMemory {
     pages: Arc<ExportableMemory>,
     /// Pinned host regions that are frequent targets of KV copies.
     registered: Mutex<Vec<Registered>>,
+    /// Those that are too large to wait for.
+    large: Mutex<Vec<BackgroundPinning>>,
     copies: BatchedCopy,
     /// Created with the first copier, and shared by all.
     queues: Mutex<Option<Arc<CopyQueues>>>,
@@ -280,6 +283,7 @@ impl KvMemory {
         Ok(Self {
             pages,
             registered: Mutex::default(),
+            large: Mutex::default(),
             copies,
             queues: Mutex::default(),
             overlaps,
@@ -342,6 +346,11 @@ impl DeviceMemory for KvMemory {
     }
 
     fn pin(&self, memory: &Arc<Memory>) -> std::result::Result<(), MemoryError> {
+        if registered::is_large(memory) {
+            let pinning = BackgroundPinning::start(self.stream.context(), memory)?;
+            self.large.lock().unwrap_or_else(PoisonError::into_inner).push(pinning);
+            return Ok(());
+        }
         let registered = Registered::exclusively(self.stream.context(), memory)?;
         self.registered.lock().unwrap_or_else(PoisonError::into_inner).push(registered);
         Ok(())
@@ -431,10 +440,11 @@ pub fn copy_in(stream: &Stream, to: u64, from: &Memory, at: usize, len: usize) -
     assert!(at.checked_add(len).is_some_and(|end| end <= from.len()), "copy exceeds the source");
     // SAFETY: in range. A concurrent writer can tear values, but every bit pattern is valid. The caller keeps the
     // memory alive until it has synchronized the stream.
-    unsafe {
-        let bytes = std::slice::from_raw_parts(from.as_ptr().add(at), len);
-        result::memcpy_htod_async(to, bytes, stream.raw()).map_err(|e| failed("writing KV to the GPU", e))
-    }
+    let copy = |piece: Range<usize>| unsafe {
+        let bytes = std::slice::from_raw_parts(from.as_ptr().add(piece.start), piece.len());
+        result::memcpy_htod_async(to + (piece.start - at) as u64, bytes, stream.raw())
+    };
+    registered::pieces(from, at..at + len).try_for_each(copy).map_err(|e| failed("writing KV to the GPU", e))
 }
 
 /// Enqueues a copy of `len` bytes between two device addresses. The caller keeps both allocations alive until it has
@@ -449,10 +459,11 @@ pub fn copy_within(stream: &Stream, to: u64, from: u64, len: usize) -> Result<()
 pub fn copy_out(stream: &Stream, from: u64, to: &Memory, at: usize, len: usize) -> Result<()> {
     assert!(at.checked_add(len).is_some_and(|end| end <= to.len()), "copy exceeds the destination");
     // SAFETY: as in `copy_in`; the destination is not read before the caller has synchronized the stream.
-    unsafe {
-        let bytes = std::slice::from_raw_parts_mut(to.as_ptr().add(at), len);
-        result::memcpy_dtoh_async(bytes, from, stream.raw()).map_err(|e| failed("reading KV from the GPU", e))
-    }
+    let copy = |piece: Range<usize>| unsafe {
+        let bytes = std::slice::from_raw_parts_mut(to.as_ptr().add(piece.start), piece.len());
+        result::memcpy_dtoh_async(bytes, from + (piece.start - at) as u64, stream.raw())
+    };
+    registered::pieces(to, at..at + len).try_for_each(copy).map_err(|e| failed("reading KV from the GPU", e))
 }
 
 /// A list of independent copies to or from GPU memory. Host memory must be pinned.

@@ -6,7 +6,7 @@
 pub(super) mod bandwidth;
 pub(super) mod clock;
 pub(super) mod deferred_free;
-pub(super) mod errors;
+pub mod errors;
 pub(super) mod graphs;
 pub mod images;
 mod kernel_code;

@@ -140,11 +140,6 @@ impl InboxAllocator for CudaInboxAllocator {
             },
         )?;
         let memory = self.map(Allocation(handle), self.round_to_granularity(size.bytes())?)?;
-        // Probe write access harmlessly, by clearing a ready flag (gate) that is already clear.
-        let stream = Stream::new(&self.context, true)?;
-        // SAFETY: the address is the first gate, which is not opened before we accept the peer's offer.
-        unsafe { stream.write_word(memory.address, 0)? };
-        stream.synchronize()?;
         Ok(Arc::new(ImportedInbox(memory)))
     }
 
@@ -221,6 +216,16 @@ struct Mapped {
     context: Arc<Context>,
 }
 
+impl Mapped {
+    fn write_token(&self, token: u32) -> Result<()> {
+        self.context.bind()?;
+        let stream = Stream::new(&self.context, true)?;
+        // SAFETY: the address is the first gate, at which nothing waits before the offer has been accepted.
+        unsafe { stream.write_word(self.address, token)? };
+        stream.synchronize()
+    }
+}
+
 impl Drop for Mapped {
     fn drop(&mut self) {
         let held = self.held.take();
@@ -267,6 +272,21 @@ impl DeviceInbox for LocalInbox {
             tracing::warn!(%error, "cannot set a lane's ready flags in GPU memory");
         }
     }
+
+    fn write_token(&self, token: u32) -> Result<()> {
+        self.memory.write_token(token)
+    }
+
+    fn take_token(&self) -> Result<u32> {
+        self.stream.context().bind()?;
+        let mut token = [0];
+        // SAFETY: the first gate is within the mapping, and `token` outlives the copy, which is awaited below.
+        unsafe { result::memcpy_dtoh_async(&mut token, self.memory.address, self.stream.raw()) }
+            .map_err(|e| failed("reading an inbox on the GPU", e))?;
+        self.stream.synchronize()?;
+        self.fill_gates(0)?;
+        self.stream.synchronize().map(|()| token[0])
+    }
 }
 
 impl Drop for LocalInbox {
@@ -289,6 +309,14 @@ impl DeviceInbox for ImportedInbox {
     }
 
     fn open_gates(&self) {}
+
+    fn write_token(&self, token: u32) -> Result<()> {
+        self.0.write_token(token)
+    }
+
+    fn take_token(&self) -> Result<u32> {
+        Err(DeviceError::Unsupported("only the owner of an inbox can vouch for what it holds".into()))
+    }
 }
 
 /// The device addresses of an inbox's message slots and gates (per-layer ready flags).

@@ -29,7 +29,11 @@ const BUCKETS_PER_DOUBLING: usize = 8;
 const RUNS: usize = 4;
 
 pub(super) fn failed(what: &str, error: CublasError) -> DeviceError {
-    DeviceError::System(format!("cuBLASLt: {what} failed: {:?}", error.0))
+    let message = format!("cuBLASLt: {what} failed: {:?}", error.0);
+    match error.0 {
+        sys::cublasStatus_t::CUBLAS_STATUS_ALLOC_FAILED => crate::device::cuda::driver::errors::out_of_memory(message),
+        _ => DeviceError::System(message),
+    }
 }
 
 /// FP8 scale layouts: values of `cublasLtMatmulMatrixScale_t`.

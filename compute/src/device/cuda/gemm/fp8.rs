@@ -230,6 +230,8 @@ impl Fp8Linear {
         }
         let mut found = Pinned::new(&self.context, 4)?;
         self.nan_flag.download(stream, 0, &mut found, 0..4)?;
+        // The weights that replace these start afresh.
+        self.nan_flag.fill(stream, 0)?;
         stream.synchronize()?;
         match found.bytes()[..4] {
             [0, 0, 0, 0] => Ok(()),

@@ -1,0 +1,269 @@
+//! Divides the memory of a GPU and of its host before any of it is allocated.
+//!
+//! The KV pool takes what is left once the model is loaded, so the plan only predicts its size. What the plan decides is
+//! how much the pool must leave for allocations that come later: the buffers of lanes, and the page tables of pinned
+//! host memory.
+
+use std::fmt;
+
+use distkv_cluster::schedule::interface::SchedulerConfig;
+use distkv_compute::device::cuda::{MAX_GRAPHS, driver, memory_reserve};
+use distkv_compute::device::gpudirect::GpuDirectLayout;
+use distkv_compute::device::inbox::InboxSize;
+use distkv_compute::device::mailbox::Geometry;
+use distkv_compute::device::tensor::{DType, RawTensor};
+use distkv_kv::exchange::QueryDtype;
+use distkv_kv::rblock::KvShape;
+use distkv_model::config::ModelConfig;
+use distkv_model::params::possible_params;
+use distkv_model::share::Share;
+use distkv_model::weights::{Param, WeightSource};
+use distkv_support::Bytes;
+use distkv_support::log::status_line;
+use serde::Serialize;
+
+use super::device::DeviceName;
+use super::host::HostMemory;
+use super::rank::Rank;
+use super::{ModelParts, NodeConfig, NodeError};
+use crate::attention::creditor::ring_slots;
+
+/// A CUDA context with its kernels and libraries takes about this much.
+const CONTEXT_BYTES: usize = 512 << 20;
+/// The driver maps pinned memory with 8 bytes per page of 4 KiB, and keeps those page tables on the GPU.
+const PAGE_TABLE_DIVISOR: usize = 512;
+/// Scratch space that does not depend on the model: cuBLASLt's, attention's, and the rounding to whole pages.
+const SCRATCH_BYTES: usize = 256 << 20;
+/// What a layer adds to a CUDA graph.
+const GRAPH_LAYER_BYTES: usize = 48 << 10;
+/// A creditor's scratch space for the attention of one direct lane.
+const RESPONDER_BYTES: usize = 64 << 20;
+/// Lanes get at most the memory that is left for KV divided by this. Those that do not fit use host memory.
+const MAX_LANES_DIVISOR: usize = 10;
+/// Lanes to other hosts are planned for at most this many peers, because creditors on the same host are preferred.
+const MAX_REMOTE_PEERS: usize = 2;
+/// By default, KV in host memory takes the free memory divided by this.
+const FREE_MEMORY_DIVISOR: usize = 4;
+/// A default host tier smaller than this is not worth its threads.
+const MIN_DEFAULT_TIER_BYTES: usize = 256 << 20;
+/// A default host tier is at most this many times as large as the GPU's pool, so that a small node does not pin much of
+/// a large host.
+pub(super) const MAX_DEFAULT_TIER_POOLS: usize = 16;
+
+/// The other instances that this one may lend to and borrow from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Peers {
+    pub local: usize,
+    pub remote: usize,
+}
+
+impl Peers {
+    /// The peers in a job whose instances have `ranks` ranks each. Without a launcher, one node may join on another of the
+    /// host's `gpus`.
+    pub fn expected(rank: Option<&Rank>, ranks: usize, gpus: usize) -> Self {
+        let Some(rank) = rank else { return Self { local: usize::from(gpus > 1), remote: 0 } };
+        let [all, local] = [rank.size, rank.local_size].map(|size| (size as usize / ranks).saturating_sub(1));
+        Self { local, remote: all.saturating_sub(local) }
+    }
+}
+
+impl HostMemory {
+    /// The default share of one of `ranks` processes on this host, for KV in host memory.
+    pub fn share(self, ranks: usize) -> usize {
+        self.available.min(self.cgroup.unwrap_or(usize::MAX)) / FREE_MEMORY_DIVISOR / ranks.max(1)
+    }
+
+    /// The limit of a host tier that nobody has asked for; 0 for none. Other servers may be starting on the host's other
+    /// `gpus` and see the same free memory, so each GPU has only its part of it.
+    pub fn default_tier(self, ranks: usize, gpus: usize) -> usize {
+        let bytes = self.share(ranks).min(self.available / FREE_MEMORY_DIVISOR / gpus.max(1));
+        if bytes >= MIN_DEFAULT_TIER_BYTES { bytes } else { 0 }
+    }
+}
+
+/// What one rank has to fit on its GPU.
+pub struct Needs<'a> {
+    pub share: &'a Share,
+    /// See [`weight_bytes`].
+    pub weights: usize,
+    pub shape: KvShape,
+    pub schedule: &'a SchedulerConfig,
+    /// `None` takes what is left.
+    pub kv_bytes: Option<usize>,
+    /// GPU memory that is for other programs.
+    pub spare_bytes: usize,
+    /// The size of the host tier, or its limit if it is the default one.
+    pub host_tier: usize,
+    pub is_default_tier: bool,
+    /// The ranks whose KV the host tier holds.
+    pub ranks: usize,
+    pub peers: Peers,
+}
+
+/// Sizes in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct MemoryPlan {
+    pub gpu: usize,
+    pub context: usize,
+    pub weights: usize,
+    /// Activations, logits and CUDA graphs.
+    pub working: usize,
+    pub lanes: usize,
+    pub page_tables: usize,
+    /// For later allocations by the driver, or for other programs.
+    pub reserve: usize,
+    pub pool: usize,
+    pub pool_tokens: usize,
+    /// In host memory.
+    pub host_tier: usize,
+}
+
+impl MemoryPlan {
+    /// The plan for a GPU with `gpu` bytes.
+    pub fn new(gpu: usize, needs: &Needs<'_>) -> Self {
+        let (weights, working, reserve) = (needs.weights, working_bytes(needs), memory_reserve(gpu));
+        let reserve = reserve.max(needs.spare_bytes);
+        let left = gpu.saturating_sub(CONTEXT_BYTES + weights + working + reserve);
+        let lanes = lane_bytes(needs).min(left / MAX_LANES_DIVISOR);
+        let most_pools = MAX_DEFAULT_TIER_POOLS * needs.ranks * needs.kv_bytes.unwrap_or(left - lanes);
+        let host_tier = if needs.is_default_tier { needs.host_tier.min(most_pools) } else { needs.host_tier };
+        // Each end of a lane also pins its two mailboxes, and those of its peer.
+        let page_tables = (host_tier + 4 * lanes).div_ceil(PAGE_TABLE_DIVISOR);
+        let pool = needs.kv_bytes.unwrap_or((left - lanes).saturating_sub(page_tables));
+        let block_tokens = (needs.shape.block_tokens * needs.share.token_part().count) as usize;
+        let pool_tokens = pool / needs.shape.block_bytes() * block_tokens;
+        Self {
+            gpu,
+            context: CONTEXT_BYTES,
+            weights,
+            working,
+            lanes,
+            page_tables,
+            reserve,
+            pool,
+            pool_tokens,
+            host_tier,
+        }
+    }
+
+    /// The GPU memory that must be free once the pool is allocated.
+    fn left_free(&self) -> usize {
+        self.reserve + self.lanes + self.page_tables
+    }
+}
+
+impl fmt::Display for MemoryPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("CUDA context", self.context),
+            ("weights", self.weights),
+            ("working memory", self.working),
+            ("lanes", self.lanes),
+            ("page tables", self.page_tables),
+            ("reserve", self.reserve),
+        ];
+        for (name, bytes) in parts.into_iter().filter(|(_, bytes)| *bytes > 0) {
+            write!(f, "{name} {}, ", Bytes(bytes))?;
+        }
+        write!(f, "KV pool {} ({} tokens) of {}", Bytes(self.pool), self.pool_tokens, Bytes(self.gpu))?;
+        if self.host_tier > 0 { write!(f, "; in host memory, a tier of {}", Bytes(self.host_tier)) } else { Ok(()) }
+    }
+}
+
+fn working_bytes(Needs { share, schedule, .. }: &Needs<'_>) -> usize {
+    let ModelConfig { hidden, attention, ffn, mixture, layers, vocab, .. } = &share.config;
+    let ffn = mixture.as_ref().map_or(0, |mixture| mixture.ffn * mixture.routing.chosen).max(*ffn);
+    let heads = (2 * attention.heads + 2 * attention.kv_heads) * attention.head_dim;
+    // The residual stream is f32. The normalized row, the heads, and the gate, up and down rows have 16 bits.
+    let row = 4 * hidden + 2 * (hidden + heads + 3 * ffn);
+    let logits = if share.is_last_stage() { 4 * schedule.max_logits * vocab } else { 0 };
+    SCRATCH_BYTES + schedule.max_rows * row + logits + MAX_GRAPHS * layers * GRAPH_LAYER_BYTES
+}
+
+/// An instance may be both debtor and creditor of each peer. A host tier that lends is one more of both.
+fn lane_bytes(needs: &Needs<'_>) -> usize {
+    let layers = Vec::from_iter(needs.share.config.layer_groups().pooled());
+    let (geometry, layer_bytes) =
+        (Geometry::of(&layers, needs.schedule.max_rows, QueryDtype::Bf16), needs.shape.layer_bytes());
+    let rings = [0, ring_slots(layer_bytes) * layer_bytes];
+    let inboxes: usize = rings.map(|ring| InboxSize { layers: layers.len(), geometry, ring }.bytes()).iter().sum();
+    let gpudirect: usize = rings.map(|incoming_kv| GpuDirectLayout { geometry, incoming_kv }.bytes()).iter().sum();
+    let local = needs.peers.local + 2 * usize::from(needs.host_tier > 0 && !needs.is_default_tier);
+    local * (inboxes + RESPONDER_BYTES) + needs.peers.remote.min(MAX_REMOTE_PEERS) * gpudirect
+}
+
+/// An estimate of what `share` of `weights` takes on a GPU, if the experts of the first `host_experts` layers stay in host
+/// memory.
+pub fn weight_bytes(share: &Share, weights: &dyn WeightSource, host_experts: usize) -> usize {
+    let is_on_host = |param| matches!(param, Param::Layer(layer, it) if layer < host_experts && it.expert().is_some());
+    let bytes = |tensor: RawTensor<'_>| {
+        let elements = tensor.rows * tensor.cols;
+        match tensor.dtype {
+            DType::F32 | DType::F16 | DType::Bf16 => 2 * elements,
+            DType::F8E4m3 => elements,
+            // Quantized weights are repacked to 5 or 6 bits, or to 9 or 10.
+            _ if 8 * tensor.bytes.len() <= 5 * elements => elements * 11 / 16,
+            _ => elements * 19 / 16,
+        }
+    };
+    let params = possible_params(share.model()).filter(|param| !is_on_host(*param));
+    let all: usize = params.filter_map(|param| weights.get(param)).map(bytes).sum();
+    let whole = Share::whole(share.model()).weight_bytes(weights).max(1);
+    (all as f64 * share.weight_bytes(weights) as f64 / whole as f64) as usize
+}
+
+impl ModelParts {
+    /// Plans the memory of the rank that runs `share`, and makes the pool leave room for what comes after it. `leads` is
+    /// the number of ranks in its instance, or 0 for a follower, which has no host tier and prints nothing.
+    pub(super) fn plan_memory(&mut self, config: &NodeConfig, share: &Share, leads: usize) -> Result<(), NodeError> {
+        let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
+        let draft = self.draft.as_ref().map_or(0, |it| weight_bytes(&Share::whole(&it.config), &*it.weights, 0));
+        let needs = Needs {
+            share,
+            weights: weight_bytes(share, &*self.weights, self.host_experts) + draft,
+            shape: share.config.kv_shape(self.block_tokens, self.kv_dtype),
+            schedule: &self.schedule,
+            kv_bytes: self.kv_bytes,
+            spare_bytes: self.spare_bytes,
+            host_tier: if leads > 0 { self.host_kv_bytes } else { 0 },
+            is_default_tier: config.host_tier.is_optional,
+            ranks: leads,
+            peers: self.peers,
+        };
+        let plan = MemoryPlan::new(driver::describe(ordinal)?.memory, &needs);
+        // The miniatures of checks capture no graphs in advance, and the nodes of one process are alike.
+        if leads > 0 && self.captures_graphs {
+            static PRINTED: std::sync::Once = std::sync::Once::new();
+            PRINTED.call_once(|| status_line(format_args!("memory plan for {}: {plan}", self.device)));
+        }
+        if self.kv_bytes.is_none() {
+            self.spare_bytes = plan.left_free();
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_that_start_together_take_a_quarter_of_the_host_between_them() {
+        let host = HostMemory { available: 2048 << 30, cgroup: None };
+        assert_eq!([(1, 8), (8, 8), (1, 1)].map(|(ranks, gpus)| host.default_tier(ranks, gpus) >> 30), [64, 64, 512]);
+        // A job's own limit is shared only by its ranks.
+        let job = HostMemory { cgroup: Some(200 << 30), ..host };
+        assert_eq!([1, 2].map(|ranks| job.default_tier(ranks, 8) >> 30), [50, 25]);
+        assert_eq!(HostMemory { available: 4 << 30, cgroup: None }.default_tier(1, 8), 0);
+    }
+
+    #[test]
+    fn peers_are_counted_in_instances() {
+        let rank = |size, local_size| Rank { rank: 0, size, local_rank: 0, local_size, master: None, job: None };
+        let cases = [((8, 8), 1, (7, 0)), ((16, 8), 2, (3, 4)), ((8, 8), 8, (0, 0)), ((32, 8), 16, (0, 1))];
+        for ((size, local_size), ranks, (local, remote)) in cases {
+            assert_eq!(Peers::expected(Some(&rank(size, local_size)), ranks, 8), Peers { local, remote });
+        }
+        assert_eq!([1, 8].map(|gpus| Peers::expected(None, 1, gpus).local), [0, 1]);
+    }
+}

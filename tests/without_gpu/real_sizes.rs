@@ -1,0 +1,326 @@
+//! Starts with the sizes of real GPUs and hosts. The stub driver accounts for their memory, but does not touch it.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use distkv_support::Bytes;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{distkv, libraries, model_with, run, text};
+use crate::common::server::Server;
+use crate::ingress::cluster::{name, until};
+
+const PINNED: &str = "pinned host memory for the GPU";
+
+/// A host with GPUs of one kind.
+struct Host {
+    folder: TempDir,
+    libraries: PathBuf,
+    gpu: &'static str,
+    gpus: usize,
+}
+
+impl Host {
+    fn new(gpu: &'static str, gpus: usize, free_gib: usize) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("meminfo"), format!("MemAvailable: {} kB\n", free_gib << 20)).unwrap();
+        Self { libraries: libraries(folder.path(), &[]), folder, gpu, gpus }
+    }
+
+    /// A model with the queries of Llama-3-8B, but hardly any weights.
+    fn thin_model(&self, layers: usize, kv_heads: usize) -> String {
+        let fields = json!({
+            "num_hidden_layers": layers, "num_attention_heads": 32, "num_key_value_heads": kv_heads, "head_dim": 128,
+            "max_position_embeddings": 1 << 20
+        });
+        model_with(self.folder.path(), &self.libraries, &fields)
+    }
+
+    /// Serves `model` in a mount namespace that has this host's memory and no cgroup.
+    fn serve(&self, model: &str, options: &str) -> Command {
+        let mut command = Command::new("unshare");
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        let script = r#"mount --bind "$0" /proc/meminfo && mount -t tmpfs none /sys/fs/cgroup && exec "$@""#;
+        command.args(["--mount", "sh", "-c", script]).arg(self.folder.path().join("meminfo"));
+        command.args([env!("CARGO_BIN_EXE_distkv"), "serve", model, "--device", "cuda", "--port", "0"]);
+        command.args(["--gpu-self-test", "off", "--cluster", &name()]);
+        // No check can pass here, so an option has to turn on the copies that a host tier needs.
+        if !options.contains("--host-kv-memory") {
+            command.args(["--share-prompts", "100000000"]);
+        }
+        command.args(options.split_whitespace()).env("LD_LIBRARY_PATH", &self.libraries);
+        command.envs([("FAKE_CUDA_GPU", self.gpu), ("FAKE_CUDA_GPUS", &self.gpus.to_string())]);
+        command.env("FAKE_CUDA_PIN_MS", "0").env("DISTKV_LOG", "warn,distkv_compute::device::cuda::driver=info");
+        command
+    }
+}
+
+fn cluster(url: &str) -> Value {
+    ureq::get(format!("{url}/cluster")).call().unwrap().into_body().read_json().unwrap()
+}
+
+/// No two prompts have a prefix in common, so no node loads KV from another.
+fn complete(url: &str, prompt_tokens: usize) -> Result<Value, ureq::Error> {
+    let body = json!({"prompt": vec![5; prompt_tokens], "cache_salt": url, "max_tokens": 4, "ignore_eos": true});
+    ureq::post(format!("{url}/v1/completions")).send_json(body)?.into_body().read_json()
+}
+
+/// The text between `before` and `after` in what the server has said.
+fn between<'a>(said: &'a str, before: &str, after: &str) -> &'a str {
+    let found = said.split_once(before).and_then(|(_, rest)| rest.split_once(after));
+    found.unwrap_or_else(|| panic!("no `{before}` in {said}")).0
+}
+
+fn host_tier_gib(server: &Server) -> usize {
+    between(&server.said, "(host tier, ", ")").parse::<Bytes>().unwrap().0 >> 30
+}
+
+fn wait_until_pinned(server: &mut Server) {
+    if !server.said.contains(PINNED) && !server.said.contains("cannot pin") {
+        server.wait_for_line(|line| line.contains(PINNED) || line.contains("cannot pin"));
+    }
+    assert!(!server.said.contains("WARN"), "{}", server.said);
+}
+
+/// The tokens in the pool of the node at `url`.
+fn pool_tokens(url: &str) -> usize {
+    let cluster = cluster(url);
+    let own = cluster["instances"].as_array().unwrap().iter().find(|it| it["id"] == cluster["self"]);
+    own.unwrap_or_else(|| panic!("{cluster}"))["blocks_total"].as_u64().unwrap() as usize * 16
+}
+
+/// The pool takes what the driver has left, so it shows by how much the plan has missed everything else.
+fn assert_plan_holds(server: &Server, token_bytes: usize) {
+    let plan = between(&server.said, "memory plan for ", "\n");
+    let planned: usize = between(plan, "KV pool ", " tokens)").split('(').nth(1).unwrap().parse().unwrap();
+    let gpu = plan.split(" tokens) of ").nth(1).unwrap().split(';').next().unwrap().parse::<Bytes>().unwrap().0;
+    let found = pool_tokens(&server.url);
+    let error = (planned as f64 - found as f64) * token_bytes as f64 / gpu as f64;
+    println!("{plan}: the pool has {found} tokens, so the plan is off by {:.2}% of the GPU", 100.0 * error);
+    assert!(error.abs() < 0.01, "the pool has {found} tokens, but the plan is {plan}");
+}
+
+#[test]
+fn the_gpu_has_room_for_the_page_tables_of_a_large_default_host_tier() {
+    let host = Host::new("h100", 1, 1960);
+    let mut server = Server::start(host.serve(&host.thin_model(32, 8), ""));
+    wait_until_pinned(&mut server);
+    assert_eq!(host_tier_gib(&server), 490);
+    complete(&server.url, 5000).unwrap();
+    assert_plan_holds(&server, 128 << 10);
+}
+
+#[test]
+fn a_host_tier_of_more_than_512_gib_is_pinned() {
+    let host = Host::new("a100", 1, 1960);
+    let options = "--host-kv-memory 600GiB --kv-memory 1GiB";
+    wait_until_pinned(&mut Server::start(host.serve(&host.thin_model(32, 8), options)));
+}
+
+#[test]
+fn a_node_serves_and_stops_while_its_host_tier_is_being_pinned() {
+    let host = Host::new("l40s", 1, 1960);
+    let mut command = host.serve(&host.thin_model(32, 8), "--host-kv-memory 400GiB --kv-memory 1GiB");
+    // A quarter of an hour in all.
+    command.env("FAKE_CUDA_PIN_MS", "2000");
+    let mut server = Server::start(command);
+    complete(&server.url, 100).unwrap();
+    assert_eq!(server.terminate(), Some(0), "{}", server.said);
+    assert!(!server.said.contains(PINNED) && !server.said.contains("WARN"), "{}", server.said);
+}
+
+#[test]
+fn a_server_takes_only_the_host_memory_of_its_own_gpu() {
+    let host = Host::new("h100", 8, 256);
+    assert_eq!(host_tier_gib(&Server::start(host.serve(&host.thin_model(32, 8), ""))), 256 / 4 / 8);
+}
+
+/// A node on each GPU in turn borrows from all others. Their pools have all the memory that their plans leave, and `lend`
+/// of that is two rBlocks.
+fn assert_lanes_are_in_gpu_memory(host: &Host, model: &str, lend: f64) {
+    let gpus = host.gpus;
+    let mut command = host.serve(model, &format!("--data-parallel-size {gpus} --place local --lend {lend}"));
+    command.args(["--suspicion-ms", "120000", "--lost-after-ms", "120000", "--exchange-deadline-ms", "120000"]);
+    let mut server = Server::start(command);
+    server.wait_for_lines("distkv: ready", gpus);
+    let url = |rest: &str| format!("http://{}", rest.split(' ').next().unwrap());
+    for url in server.said.split("; http://").skip(1).map(url) {
+        let tokens = pool_tokens(&url) + (gpus - 1) * 32 - 24;
+        until("the node to know all creditors", || match complete(&url, tokens) {
+            Err(ureq::Error::StatusCode(400)) => false,
+            response => response.map(|_| true).unwrap_or_else(|error| panic!("{error}: {}", cluster(&url))),
+        });
+        let paths = cluster(&url)["paths"].take();
+        let lanes = Vec::from_iter(paths.as_array().unwrap().iter().filter(|path| path["lane"] == true));
+        assert!(lanes.len() == gpus - 1 && lanes.iter().all(|lane| lane["device_memory"] == true), "{lanes:#?}");
+    }
+    assert_eq!(server.terminate(), Some(0), "{}", server.said);
+    assert!(!server.said.contains(" cause="), "{}", server.said);
+}
+
+#[test]
+fn three_gpus_have_room_for_their_lanes() {
+    let host = Host::new("h100", 3, 1960);
+    // A token has 1 MiB of KV, so that a prompt of a few chunks fills a pool.
+    assert_lanes_are_in_gpu_memory(&host, &host.thin_model(64, 32), 0.0005);
+}
+
+#[test]
+fn inspect_plans_the_memory_of_a_gpu_that_is_not_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = folder.path().join("config.json");
+    std::fs::write(&config, distkv_model::synth::shape("llama-3-70b").unwrap().to_string()).unwrap();
+    let inspect = |options: &str| {
+        let mut command = distkv(Path::new(""), &["model", "inspect", config.to_str().unwrap()]);
+        text(&run(command.args(options.split(' '))))
+    };
+    assert!(inspect("--gpu h100").0.contains("the model does not fit"));
+    assert!(inspect("--gpu h1000").1.contains("name one of h200, h100"));
+    let (report, _) = inspect("--gpu h100 --gpus 8 --tensor-parallel-size 4 --host-memory 2TiB --json");
+    let plan = serde_json::from_str::<Value>(&report).unwrap()["memory_plan"].take();
+    let bytes = |name: &str| plan[name].as_u64().unwrap();
+    let parts = ["context", "weights", "working", "lanes", "page_tables", "reserve", "pool"];
+    assert_eq!(parts.map(bytes).iter().sum::<u64>(), bytes("gpu"));
+    // Each rank has a quarter of the 141 GB of weights, and of the 320 KiB of KV per token.
+    assert_eq!((bytes("weights") / 1_000_000_000, bytes("host_tier")), (35, 64 << 30));
+    assert_eq!(bytes("pool_tokens"), bytes("pool") / (80 << 10) / 16 * 16);
+}
+
+/// For `scripts/test --long`.
+mod long {
+    use std::io::Write;
+
+    use distkv_compute::device::cuda::{Feature as F, Features};
+    use distkv_compute::device::tensor::DType;
+    use distkv_engine::qualify::subject::Format;
+    use distkv_engine::qualify::{Subject, Verdict};
+    use distkv_engine::self_test::Rig;
+
+    use super::*;
+    use crate::software_gpu::static_shared_memory;
+
+    /// A model with this built-in shape of a Llama. Its weights are a hole in their file.
+    fn hollow_model(host: &Host, shape: &str) -> String {
+        let (model, mut config) = (host.thin_model(1, 1), distkv_model::synth::shape(shape).unwrap());
+        config["max_position_embeddings"] = json!(1 << 20);
+        let folder = Path::new(&model);
+        std::fs::write(folder.join("config.json"), config.to_string()).unwrap();
+        let sizes = ["hidden_size", "intermediate_size", "vocab_size", "num_hidden_layers"];
+        let ([hidden, ffn, vocab, layers], kv) = (sizes.map(|name| config[name].as_u64().unwrap()), 1024);
+        let layer = [
+            ("input_layernorm", vec![hidden]),
+            ("self_attn.q_proj", vec![hidden, hidden]),
+            ("self_attn.k_proj", vec![kv, hidden]),
+            ("self_attn.v_proj", vec![kv, hidden]),
+            ("self_attn.o_proj", vec![hidden, hidden]),
+            ("post_attention_layernorm", vec![hidden]),
+            ("mlp.gate_proj", vec![ffn, hidden]),
+            ("mlp.up_proj", vec![ffn, hidden]),
+            ("mlp.down_proj", vec![hidden, ffn]),
+        ];
+        let layers =
+            (0..layers).flat_map(|at| layer.clone().map(|(name, it)| (format!("model.layers.{at}.{name}"), it)));
+        let others = [
+            ("model.embed_tokens", vec![vocab, hidden]),
+            ("lm_head", vec![vocab, hidden]),
+            ("model.norm", vec![hidden]),
+        ];
+        let (mut header, mut end) = (json!({}), 0);
+        for (name, shape) in others.map(|(name, shape)| (name.to_owned(), shape)).into_iter().chain(layers) {
+            let start = end;
+            end += 2 * shape.iter().product::<u64>();
+            header[format!("{name}.weight")] = json!({"dtype": "BF16", "shape": shape, "data_offsets": [start, end]});
+        }
+        let header = header.to_string();
+        let header = header.clone() + &" ".repeat(header.len().next_multiple_of(8) - header.len());
+        let mut file = std::fs::File::create(folder.join("model.safetensors")).unwrap();
+        file.write_all(&[&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat()).unwrap();
+        file.set_len(8 + header.len() as u64 + end).unwrap();
+        model
+    }
+
+    /// A real GPU's checks take larger sizes than those of the software GPU. `gpu` is this process's.
+    fn rehearse_checks(gpu: &str) {
+        let format = |dtype, scale_block| Format { dtype, scale_block };
+        let (four_bits, fp8) = (format(DType::Q4K, None), format(DType::F8E4m3, Some((128, 128))));
+        let (common, dense) = ([F::Kernels, F::SharedPrefixes], [F::Kernels, F::SharedPrefixes, F::ReservedSms]);
+        let mut cases = vec![("qwen3.5-9b", Format::BF16, &[F::ChunkedDelta][..])];
+        cases.extend(
+            ["llama-3-8b", "llama-3-70b"]
+                .map(|it| (it, Format::BF16, if gpu == "h100" { &dense[..] } else { &common })),
+        );
+        if gpu == "h100" {
+            cases.push(("llama-3-8b", four_bits, &[F::QuantizedGemm]));
+            cases.push(("qwen3-30b-a3b", fp8, &[F::TiledExperts, F::Fp8ExpertGemm]));
+        }
+        let base = Features::of(&[F::Graphs, F::DirectExchanges, F::Fp8Experts]);
+        for (shape, format, features) in cases {
+            let rig = Rig::open(0, Subject::of_shape(shape, format)).unwrap().rehearsal();
+            for verdict in features.iter().map(|feature| rig.check(*feature, base)).chain([rig.benchmark(base)]) {
+                println!("{gpu}, {shape}, {}: {verdict:?}", format.dtype);
+                assert!(matches!(verdict, Verdict::Passed(_) | Verdict::Slower(_)), "{gpu}, {shape}: {verdict:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_checks_run_at_their_full_sizes() {
+        if let Ok(gpu) = std::env::var("FAKE_CUDA_GPU") {
+            return rehearse_checks(&gpu);
+        }
+        let folder = tempfile::tempdir().unwrap();
+        for gpu in ["h100", "a100", "l40s"] {
+            let mut command = Command::new(std::env::current_exe().unwrap());
+            command.args([
+                "--exact",
+                "without_gpu::real_sizes::long::the_checks_run_at_their_full_sizes",
+                "--nocapture",
+            ]);
+            command
+                .env("LD_LIBRARY_PATH", libraries(folder.path(), &[]))
+                .env("FAKE_CUDA_STATIC", static_shared_memory());
+            let output = command.envs([("FAKE_CUDA_GPU", gpu), ("FAKE_CUDA_CUBLASLT", "130800")]).output().unwrap();
+            let (stdout, stderr) = text(&output);
+            print!("{stdout}");
+            assert!(output.status.success() && stdout.contains("1 passed"), "{stderr}");
+        }
+    }
+
+    #[test]
+    fn llama_3_8b_starts_as_planned() {
+        for (gpu, free_gib) in [("h100", 2000), ("a100", 250), ("l40s", 250)] {
+            let host = Host::new(gpu, 1, free_gib);
+            let mut server = Server::start(host.serve(&hollow_model(&host, "llama-3-8b"), ""));
+            wait_until_pinned(&mut server);
+            complete(&server.url, 5000).unwrap();
+            assert_plan_holds(&server, 128 << 10);
+        }
+    }
+
+    #[test]
+    fn eight_gpus_with_llama_3_8b_have_room_for_their_lanes() {
+        let host = Host::new("h100", 8, 2000);
+        assert_lanes_are_in_gpu_memory(&host, &hollow_model(&host, "llama-3-8b"), 0.00008);
+    }
+
+    #[test]
+    fn llama_3_70b_starts_as_planned_on_eight_gpus() {
+        let host = Host::new("h100", 8, 250);
+        let mut compiler = Command::new(std::env::var("CC").unwrap_or_else(|_| "cc".into()));
+        compiler.args(["-shared", "-fPIC", "-w", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake_nccl.c")]);
+        compiler.current_dir(&host.libraries).args([
+            "-o",
+            "libnccl.so.2",
+            "-Wl,--no-as-needed",
+            "-L.",
+            "-l:libcuda.so.1",
+        ]);
+        assert!(compiler.status().unwrap().success());
+        let options = "-tp 8 --step-timeout-ms 0 --host-kv-memory 200GiB";
+        let mut server = Server::start(host.serve(&hollow_model(&host, "llama-3-70b"), options));
+        wait_until_pinned(&mut server);
+        complete(&server.url, 5000).unwrap();
+        assert_plan_holds(&server, 40 << 10);
+    }
+}
