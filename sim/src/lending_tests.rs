@@ -51,7 +51,7 @@ fn from_the_start(fault: Fault) -> Vec<Timed> {
 
 #[test]
 fn lending_never_makes_a_drawn_cluster_slower() {
-    let gains: Vec<_> = (1..=8).map(|seed| gain(Config::drawn(seed))).collect();
+    let gains: Vec<_> = (1..=12).map(|seed| gain(Config::drawn(seed))).collect();
     assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE) && gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
 }
 
