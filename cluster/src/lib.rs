@@ -10,5 +10,6 @@ pub mod market;
 pub mod planted;
 pub mod prefix;
 pub mod schedule;
+pub mod step_loop;
 pub mod transfer;
 pub mod updates;

@@ -12,10 +12,10 @@ use super::instance::Instance;
 /// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
 /// transfers that use it.
 pub fn instance(it: &Instance) -> Result<(), String> {
-    it.check_stages()?;
-    let mut own = it.iteration.scheduler.audit()?;
-    for (number, (_, manager)) in it.control.controller().rmanagers().enumerate() {
-        let transfers = manager.pool().map_or_else(Vec::new, |pool| it.driver.transfers.references(&pool));
+    it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
+    let mut own = it.steps.iteration.scheduler.audit()?;
+    for (number, (_, manager)) in it.worker.control.controller().rmanagers().enumerate() {
+        let transfers = manager.pool().map_or_else(Vec::new, |pool| it.worker.driver.transfers.references(&pool));
         let references = [std::mem::take(&mut own), transfers].concat();
         pool(manager, references).map_err(|broken| format!("{}: {broken}", ["main pool", "host tier"][number]))?;
     }
@@ -66,14 +66,14 @@ fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), String>
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
 /// carries the rows' version stamps from the previous call.
 pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), String> {
-    let ledger = it.control.controller().ledger();
+    let ledger = it.worker.control.controller().ledger();
     let now: BTreeMap<InstanceId, Stamp> = ledger.rows().map(|row| (row.instance, row.stamp)).collect();
     for (instance, stamp) in &now {
         if seen.get(instance).is_some_and(|before| stamp < before) {
             return Err(format!("the stamp of {instance}'s row regressed from {:?} to {stamp:?}", seen.get(instance)));
         }
         let owner = all.iter().find(|other| other.id == *instance);
-        let own = owner.and_then(|owner| owner.control.controller().ledger().get(*instance));
+        let own = owner.and_then(|owner| owner.worker.control.controller().ledger().get(*instance));
         if let Some(own) = own.filter(|own| own.stamp < *stamp) {
             return Err(format!("{instance} has only published {:?}, but a peer has its row at {stamp:?}", own.stamp));
         }
@@ -84,9 +84,9 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, 
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
 pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
-    let written: Vec<_> = all.iter().map(|it| (it.id, it.control.controller().ledger().get(it.id))).collect();
+    let written: Vec<_> = all.iter().map(|it| (it.id, it.worker.control.controller().ledger().get(it.id))).collect();
     for it in all {
-        let ledger = it.control.controller().ledger();
+        let ledger = it.worker.control.controller().ledger();
         if let Some(row) = ledger.rows().find(|row| all.iter().all(|other| other.id != row.instance)) {
             return Err(format!("{} still has a row of dead instance {}", it.id, row.instance));
         }
@@ -106,7 +106,7 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     type Loan = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
     let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
     for it in all {
-        let controller = it.control.controller();
+        let controller = it.worker.control.controller();
         for (creditor, manager) in controller.rmanagers() {
             given.extend(manager.loans().map(|l| (creditor, l.debtor, l.loan, l.epoch, l.indices())));
         }
@@ -123,22 +123,22 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
 
 /// Checks that no transfer between tiers or instances is in progress, and that all stages are alive and idle.
 pub fn idle(all: &[&Instance]) -> Result<(), String> {
-    if let Some(it) = all.iter().find(|it| it.stages.has_stopped() || it.stages.in_flight() > 0) {
+    if let Some(it) = all.iter().find(|it| it.worker.stages.has_stopped() || it.steps.in_flight().len() > 0) {
         return Err(format!("{} has a stopped stage or a step in flight", it.id));
     }
     // A helper that a fault has cut off from its runner leaves after a timeout.
-    if let Some(it) = all.iter().find(|it| it.iteration.scheduler.stats().is_helping) {
+    if let Some(it) = all.iter().find(|it| it.steps.iteration.scheduler.stats().is_helping) {
         return Err(format!("{} still helps with a prompt", it.id));
     }
     all.iter()
-        .find(|it| !it.driver.transfers.is_idle())
+        .find(|it| !it.worker.driver.transfers.is_idle())
         .map_or(Ok(()), |it| Err(format!("{} still has a transfer", it.id)))
 }
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
 pub fn no_leaks(it: &Instance) -> Result<(), String> {
-    let controller = it.control.controller();
+    let controller = it.worker.control.controller();
     let debts = controller.debts().borrowed();
     for pool in controller.pools() {
         pool.cache().clear();

@@ -247,7 +247,9 @@ impl World {
     /// Also logs the state of every scheduler.
     fn describe_stall(&mut self, broken: String) -> Violation {
         for slot in 0..self.nodes.len() {
-            let state = |it: &Instance| format!("{:?} {:?}", it.tiers.main.table().counts(), it.iteration.scheduler);
+            let state = |it: &Instance| {
+                format!("{:?} {:?}", it.worker.tiers.main.table().counts(), it.steps.iteration.scheduler)
+            };
             let state = self.nodes[slot].instance.as_ref().map(state).unwrap_or_default();
             self.note(format_args!("{slot}: {state}"));
         }
@@ -391,7 +393,7 @@ impl World {
             Event::Tick(slot) if self.nodes[slot].tick.is_none_or(|at| at > self.now) => Ok(()),
             Event::Tick(slot) => {
                 self.nodes[slot].tick = None;
-                self.drive(slot, |it, now| match it.control.deadline() {
+                self.drive(slot, |it, now| match it.worker.control.deadline() {
                     Some(deadline) if deadline <= now => it.tick(now),
                     _ => {}
                 })
@@ -416,11 +418,11 @@ impl World {
     /// Runs `act` on an instance, executes the resulting effects and schedules the instance's next tick.
     fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
-        let rows = it.rows;
+        let rows = it.worker.rows;
         act(it, self.now);
-        self.liveness.computed(it.rows - rows);
+        self.liveness.computed(it.worker.rows - rows);
         let effects = it.take_effects();
-        let (id, deadline) = (it.id, it.control.deadline());
+        let (id, deadline) = (it.id, it.worker.control.deadline());
         self.nodes[slot].is_working = it.is_working();
         for effect in effects {
             self.apply_effect(id, effect)?;
@@ -518,12 +520,12 @@ impl World {
     // ---- statistics ---------------------------------------------------------------
 
     fn count(&mut self, it: &Instance) {
-        let control = it.control.controller().stats();
+        let control = it.worker.control.controller().stats();
         let (complete, refused, rejected) = it.exchanges();
         let report = &mut self.report;
-        report.steps += it.steps;
-        report.largest_batch.observe(it.largest_batch);
-        report.discarded += it.stages.discarded;
+        report.steps += it.worker.steps;
+        report.largest_batch.observe(it.worker.largest_batch);
+        report.discarded += it.worker.stages.discarded;
         report.loans += control.granted;
         report.refused += control.refused;
         report.lapsed += control.lapsed;
@@ -531,12 +533,12 @@ impl World {
         report.moves += it.moves();
         report.exchanges += complete;
         report.failed_closed += refused + rejected;
-        let counters = it.iteration.scheduler.stats().counters;
+        let counters = it.steps.iteration.scheduler.stats().counters;
         report.preemptions += counters.preemptions;
         report.recoveries += counters.recoveries;
         report.recomputed += counters.recomputed_tokens;
         report.helped += counters.helped_tokens;
-        report.offloaded += it.driver.offloaded();
+        report.offloaded += it.worker.driver.offloaded();
         report.add_hits(&counters.cache);
     }
 

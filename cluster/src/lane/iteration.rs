@@ -1,10 +1,6 @@
 //! An engine's iteration without its device. Between two steps it applies what the control plane and the lanes report,
 //! moves rBlocks, and has the scheduler fill a batch; after the step it records the valid part of it.
-//!
-//! To drive it, pass on the control plane's events, call [`prepare`](Iteration::prepare), and execute the
-//! [`actions`](Iteration::actions) and [migrations](Iteration::take_migrations). If there is a
-//! [`batch`](Iteration::batch), call [`begin_step`](Iteration::begin_step), compute the layers, then call
-//! [`end_layers`](Iteration::end_layers) and [`complete`](Iteration::complete).
+//! The [step loop](crate::step_loop) drives it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -94,6 +90,7 @@ pub struct Iteration {
     /// What each creditor has done since the last report.
     exchanges: BTreeMap<InstanceId, Exchanges>,
     migrations: Moves,
+    has_fetched: bool,
     actions: Vec<Action>,
     ordered: VecDeque<Ordered>,
     failed: Vec<Failure>,
@@ -111,6 +108,7 @@ impl Iteration {
             opening: Vec::new(),
             exchanges: BTreeMap::new(),
             migrations: Moves::default(),
+            has_fetched: false,
             actions: Vec::new(),
             ordered: VecDeque::new(),
             failed: Vec::new(),
@@ -227,14 +225,18 @@ impl Iteration {
 
     // ---- a step -----------------------------------------------------------------------
 
-    /// Does everything that precedes a step. Returns the number of rBlocks that migrated home.
-    pub fn prepare(&mut self, now: Duration, lanes: &mut impl Lanes) -> usize {
+    /// Does everything that precedes a step.
+    pub fn prepare(&mut self, now: Duration, lanes: &mut impl Lanes) {
         self.apply_losses(lanes);
         self.apply_grants(lanes);
-        let arrived = self.migrations.advance(lanes.debtor().config.instance, &mut self.scheduler);
+        self.has_fetched = self.migrations.advance(lanes.debtor().config.instance, &mut self.scheduler) > 0;
         self.spill(lanes);
         self.scheduler.poll_batch(now, &mut self.batch);
-        arrived
+    }
+
+    /// True if rBlocks have come home just before the current step, or leave during it.
+    pub fn has_migrated(&self) -> bool {
+        self.has_fetched || !self.batch.writes.is_empty()
     }
 
     pub fn begin_step(&mut self, lanes: &mut impl Lanes) {

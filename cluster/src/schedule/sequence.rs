@@ -294,6 +294,11 @@ impl Sequence {
         self.stage == Stage::Running && !waits && !self.must_requeue && !self.flight.is_invalid()
     }
 
+    /// True if a step that has not been committed has rows of the sequence.
+    pub fn is_on_device(&self) -> bool {
+        !self.step.is_empty() || !self.flight.is_empty()
+    }
+
     /// It is computing tokens for the first time, rather than repeating those whose KV was lost.
     pub fn is_past_its_losses(&self) -> bool {
         self.scheduled > self.restarted_at && self.gaps.is_empty()

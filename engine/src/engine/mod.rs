@@ -1,5 +1,6 @@
-//! The engine: the handle through which requests reach it, and the step loop that owns the device and the batch.
+//! The engine: the handle through which requests reach it, and the thread that runs the step loop.
 
+mod backend;
 pub mod by_hand;
 mod command;
 pub mod handle;
@@ -12,9 +13,10 @@ mod requests;
 mod shared;
 mod slots;
 pub mod speculation;
-mod step_loop;
+mod thread;
 mod timing;
 mod turn;
+mod worker;
 
 pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Update};
 pub use distkv_cluster::failure::RequestError;
@@ -23,4 +25,4 @@ pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Requ
 pub use images::ImageParts;
 pub use lost::Lost;
 pub use requests::LogitTap;
-pub use step_loop::{Engine, EngineConfig, Intake, Parts, Running};
+pub use thread::{Engine, EngineConfig, Intake, Parts, Running};

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use distkv_cluster::failure::RequestError;
 use distkv_cluster::schedule::batch::BatchItem;
 use distkv_cluster::schedule::sequence::{SeqId, Sequence};
+use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
 use distkv_model::sampler::{Sampler, TokenLogprobs};
 use tokio::sync::mpsc;
@@ -67,14 +68,6 @@ pub(super) enum Computed<'a> {
     Logits(&'a mut [f32]),
     /// The tokens that the device sampled for its [requests](Clients::sample_requests).
     Sampled(std::vec::IntoIter<SampledToken>),
-}
-
-/// A sequence's state after a step.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    Continues,
-    /// It finished or failed, and the client has been notified.
-    Over,
 }
 
 #[derive(Default)]

@@ -4,7 +4,10 @@
 //! least recently used free one, or else waits. So that the wait ends, the slot with the fewest sequences then takes no
 //! later request.
 
+use distkv_cluster::schedule::batch::Batch;
+use distkv_cluster::schedule::scheduler::Scheduler;
 use distkv_kv::name::AdapterId;
+use distkv_kv::step::NO_ADAPTER;
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
@@ -67,6 +70,16 @@ impl AdapterSlots {
         self.clock += 1;
         *slot = Slot { adapter: Some(adapter), users: slot.users + 1, last_use: self.clock };
         if resident.is_some() { Grant::Resident } else { Grant::Load(index) }
+    }
+
+    /// Names the slot of each row of the batch, if any has an adapter.
+    pub fn fill(&self, batch: &mut Batch, scheduler: &Scheduler) {
+        for item in batch.items.iter().filter(|_| !self.slots.is_empty()) {
+            let Some(adapter) = scheduler.variant_of(item.seq).adapter else { continue };
+            let slot = self.find(adapter).expect("a sequence's adapter keeps its slot");
+            batch.adapters.resize(batch.tokens.len(), NO_ADAPTER);
+            batch.adapters[item.rows.start as usize..item.rows.end as usize].fill(slot as u32);
+        }
     }
 
     /// The load into `slot` has failed.

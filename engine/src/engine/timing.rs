@@ -13,7 +13,7 @@ const MAX_REMOTE_WAIT: f64 = 0.1;
 /// The size of one step.
 pub(super) struct Work {
     /// The engine had another step just before.
-    pub follows: bool,
+    follows: bool,
     /// Start of the step or, if rBlocks migrated, of its iteration. Later by the time that a turn has waited.
     begun: Instant,
     migrated: bool,
@@ -26,7 +26,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    pub fn of(batch: &Batch, follows: bool, begun: Instant, migrated: bool) -> Self {
+    fn of(batch: &Batch, follows: bool, begun: Instant, migrated: bool) -> Self {
         let (mut decode_rows, mut keys, mut pairs) = (0, 0, 0);
         for item in &batch.items {
             let (rows, position) = (item.rows.len() as u64, u64::from(item.position));
@@ -49,9 +49,41 @@ pub(super) struct Timing {
     last_end: Option<Instant>,
     /// The time of the last step without prefill.
     pub last_decode: Duration,
+    /// When the current iteration began, and its step.
+    begun: Option<(Instant, Instant)>,
+    /// The engine has done nothing else since its last step.
+    pub is_continuous: bool,
+    /// See [`EngineStats::device_ns`](super::EngineStats::device_ns).
+    pub device_ns: (u64, u64),
 }
 
 impl Timing {
+    pub fn begin_iteration(&mut self) {
+        self.begun = Some(Instant::now()).map(|now| (now, now));
+    }
+
+    pub fn begin_step(&mut self) {
+        self.begun.iter_mut().for_each(|(_, step)| *step = Instant::now());
+    }
+
+    /// The current step has `waited` for another instance, which does not count as its time.
+    pub fn exclude(&mut self, waited: Duration) {
+        self.begun = self.begun.map(|(iteration, step)| (iteration + waited, step + waited));
+    }
+
+    /// Describes the current step, for [`observe`](Self::observe).
+    pub fn work(&mut self, batch: &Batch, migrated: bool) -> Work {
+        let (iteration, step) = self.begun.expect("an iteration has begun");
+        let follows = std::mem::replace(&mut self.is_continuous, true);
+        Work::of(batch, follows, if migrated { iteration } else { step }, migrated)
+    }
+
+    /// Records a step by the device's own clock: how long it has `computed`, and how long it was `idle` before.
+    pub fn observe_device(&mut self, work: &Work, computed: Duration, idle: Duration) {
+        self.device_ns.0 += computed.as_nanos() as u64;
+        self.device_ns.1 += if work.follows { idle.as_nanos() as u64 } else { 0 };
+    }
+
     pub fn decode_model(&self) -> Option<PerfModel> {
         self.decode.model()
     }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::cooperative::{Order, Turn};
+use distkv_cluster::schedule::cooperative::Order;
 use distkv_compute::device::{self, Device, LaneRows, LayerAttention};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
@@ -58,12 +58,11 @@ impl<'a> TurnHook<'a> {
     /// Starts the turn of `batch`, and returns when the step may begin.
     pub fn start(
         batch: &Batch,
-        turn: &Turn,
         (debtor, transfers): (&'a mut Debtor, &'a TransferService),
         (pool, layers): (&'a KvPool, &'a LayerMap),
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
-        transfers.begin_turn(turn);
+        batch.turn.iter().for_each(|turn| transfers.begin_turn(turn));
         let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
         let mut hook =
             Self { debtor, transfers, pool, layers, is_cancelled, by_layer, received: 0, waited, failure: None };

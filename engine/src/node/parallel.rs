@@ -240,7 +240,7 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             logits: model.schedule.max_logits,
             vocab: model.config.vocab,
             hidden: model.config.hidden,
-            placeholders: rank.runs_ahead(),
+            placeholders: D::SAMPLES_ON_DEVICE && rank.group.layout.pipeline == 1,
             positions: model.max_model_len,
             blocks: pool.blocks(),
             block_tokens: pool.shape().block_tokens * share.token_part().count,

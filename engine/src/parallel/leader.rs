@@ -83,7 +83,7 @@ impl<D: Device> Leader<D> {
         self.rank.group.layout
     }
 
-    /// The most steps that may be in flight, besides one that [runs ahead](Rank::runs_ahead).
+    /// The most steps that may be in flight, besides one that runs ahead.
     pub fn stages(&self) -> usize {
         self.layout().pipeline
     }

@@ -17,12 +17,6 @@ pub struct Rank<D: Device> {
 }
 
 impl<D: Device> Rank<D> {
-    /// True if a step may start before the previous one's tokens are known, and have placeholders for them. Stages
-    /// overlap their steps in another way.
-    pub fn runs_ahead(&self) -> bool {
-        D::SAMPLES_ON_DEVICE && self.group.layout.pipeline == 1
-    }
-
     /// `is_remote` says that the step's order has remote parts, even if this rank has lost their lanes.
     pub(super) fn forward(
         &mut self,

@@ -2,22 +2,23 @@
 
 use std::ops::Range;
 
+use distkv_cluster::lane::iteration::Iteration;
 use distkv_cluster::schedule::halves::intersect;
 use distkv_cluster::schedule::sequence::SeqId;
 use distkv_kv::rblock::KvRun;
 
-use super::Instance;
+use super::worker::Worker;
 use crate::local_groups::Rows;
 use crate::toy;
 
-impl Instance {
+impl Worker {
     /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
-    pub(super) fn compute(&mut self, index: usize) -> (SeqId, u32) {
-        let (item, mut total) = (self.iteration.batch.items[index].clone(), 0);
-        for (half_rows, half) in self.iteration.batch.half_rows().zip(0..) {
+    pub(super) fn compute(&mut self, iteration: &Iteration, index: usize) -> (SeqId, u32) {
+        let (item, mut total) = (iteration.batch.items[index].clone(), 0);
+        for (half_rows, half) in iteration.batch.half_rows().zip(0..) {
             if let Some(rows) = intersect(&item.rows, &half_rows) {
                 let in_half = rows.start - half_rows.start..rows.end - half_rows.start;
-                total = self.compute_rows(index, rows, (half, &in_half));
+                total = self.compute_rows(iteration, index, rows, (half, &in_half));
             }
         }
         (item.seq, toy::next(total))
@@ -25,8 +26,14 @@ impl Instance {
 
     /// Computes the batch's `rows` of item `index`, which are also given by their half and their place in it. Returns the
     /// sum of the KV up to the last of them.
-    fn compute_rows(&mut self, index: usize, rows: Range<u32>, (half, in_half): (u8, &Range<u32>)) -> u64 {
-        let batch = &self.iteration.batch;
+    fn compute_rows(
+        &mut self,
+        iteration: &Iteration,
+        index: usize,
+        rows: Range<u32>,
+        (half, in_half): (u8, &Range<u32>),
+    ) -> u64 {
+        let batch = &iteration.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
         let start = item.position + (rows.start - item.rows.start);
         let runs = &batch.runs[seq.run as usize..(seq.run + seq.runs) as usize];
@@ -38,9 +45,9 @@ impl Instance {
         let mut merged = self.debtor.memory.attend(before, start, start + rows.len() as u32);
         self.debtor.partials(half, in_half).for_each(|partial| merged.merge(partial));
         let of_context = || runs.first().map_or(0, |run| self.debtor.memory.block(run.block).tenant);
-        let tenant = self.running.get(&item.seq).map_or_else(of_context, |running| running.tenant);
+        let tenant = self.clients.tenant(item.seq).unwrap_or_else(of_context);
         let mut total = merged.before.wrapping_add(tenant);
-        if let Some(sequence) = self.iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
+        if let Some(sequence) = iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
             let rows = Rows { index, tokens: &sequence.tokens, before: total };
             total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.local_groups));
         }

@@ -6,10 +6,12 @@
 
 use std::time::Duration;
 
+use distkv_cluster::lane::iteration::Iteration;
 use distkv_cluster::schedule::cooperative::Order;
 use distkv_cluster::schedule::interface::Event;
 
-use super::{Effect, Instance, Wake};
+use super::effects::{Effect, Wake};
+use super::worker::Worker;
 
 /// A turn whose last layer has not started.
 pub(super) struct Progress {
@@ -19,19 +21,21 @@ pub(super) struct Progress {
     busy_until: Duration,
 }
 
-impl Instance {
+impl Worker {
     /// Starts the turn of the step that has just begun, if it has one.
-    pub(super) fn begin_turn(&mut self, now: Duration) {
-        let (Some(turn), Some(step)) = (&self.iteration.batch.turn, &self.step) else { return };
+    pub(super) fn begin_turn(&mut self, iteration: &mut Iteration) {
+        let now = self.debtor.now;
+        let (Some(turn), Some(step)) = (&iteration.batch.turn, &self.step) else { return };
         self.driver.transfers.begin_turn(now, turn);
         let layer_time = (step.local - now) / self.tiers.main.shape().layers;
         self.turn = Some(Progress { layer_time, started_layers: 0, busy_until: now });
-        self.advance_turn(now);
+        self.advance_turn(iteration);
     }
 
     /// Starts the turn's next layer, if the device is free and the layer's KV has arrived.
-    pub(super) fn advance_turn(&mut self, now: Duration) {
-        let batch = &self.iteration.batch;
+    pub(super) fn advance_turn(&mut self, iteration: &mut Iteration) {
+        let now = self.debtor.now;
+        let batch = &iteration.batch;
         let Some((progress, turn)) = self.turn.as_mut().filter(|it| it.busy_until <= now).zip(batch.turn.as_ref())
         else {
             return;
@@ -40,7 +44,7 @@ impl Instance {
             Ok(true) => {}
             Ok(false) => return,
             Err(_) => {
-                self.iteration.scheduler.handle(Event::TurnFailed(turn.seq));
+                iteration.scheduler.handle(Event::TurnFailed(turn.seq));
                 self.driver.transfers.execute(now, Order::Close);
                 return self.turn = None;
             }
@@ -48,7 +52,7 @@ impl Instance {
         (progress.started_layers, progress.busy_until) = (progress.started_layers + 1, now + progress.layer_time);
         let (layers, end) = (progress.started_layers, progress.busy_until);
         if let Some(index) = batch.items.iter().position(|item| item.seq == turn.seq).filter(|_| layers == 1) {
-            self.compute(index);
+            self.compute(iteration, index);
         }
         self.driver.transfers.provide(now, layers);
         match &mut self.step {

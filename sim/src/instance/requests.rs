@@ -1,22 +1,22 @@
 //! A simulated instance's requests: routing, intake and output.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_cluster::failure::RequestError;
 use distkv_cluster::prefix::routing::{self, Demand, Load, Ticket};
 use distkv_cluster::schedule::batch::BatchItem;
 use distkv_cluster::schedule::fairness::Flow;
-use distkv_cluster::schedule::interface::Event;
-use distkv_cluster::schedule::sequence::{NewSequence, SeqId};
+use distkv_cluster::schedule::sequence::{NewSequence, SeqId, Sequence};
+use distkv_cluster::step_loop::Verdict;
 use distkv_kv::rblock::InstanceId;
 use distkv_workload::Job;
 
 use super::{Effect, Instance};
 
-/// A request that runs on this instance.
-pub(super) struct Running {
+struct Running {
     request: u64,
-    pub tenant: u64,
+    tenant: u64,
     output: Vec<u32>,
     want: usize,
     /// Cached prompt tokens as of the first output token.
@@ -33,10 +33,12 @@ impl Instance {
         demand: &Demand<'_>,
         eligible: impl Fn(InstanceId) -> bool,
     ) -> (InstanceId, Ticket) {
-        let mut others = routing::candidates(self.id, self.control.controller().ledger());
+        let mut others = routing::candidates(self.id, self.worker.control.controller().ledger());
         others.retain(|other| eligible(other.instance));
-        let (usage, stats) =
-            (self.control.controller().rmanager().usage(self.setup.cost.tier), self.iteration.scheduler.stats());
+        let (usage, stats) = (
+            self.worker.control.controller().rmanager().usage(self.worker.setup.cost.tier),
+            self.steps.iteration.scheduler.stats(),
+        );
         let here = Load {
             total: usage.total,
             free: usage.free,
@@ -54,7 +56,7 @@ impl Instance {
     /// An engine's admission check for a request that has `tokens` so far. Avoided creditors count, because a request
     /// that needs them fails instead of ending.
     pub fn can_hold(&self, tokens: usize) -> bool {
-        tokens < self.setup.capacity(self.lendable).tokens()
+        tokens < self.worker.setup.capacity(self.lendable).tokens()
     }
 
     /// `output` has the tokens that earlier runners have generated.
@@ -62,7 +64,7 @@ impl Instance {
         let (seq, want) = (self.next_seq, job.output as usize);
         self.next_seq += 1;
         let limit = prompt.len() + want;
-        self.iteration.scheduler.add(NewSequence {
+        self.steps.iteration.scheduler.add(NewSequence {
             images: Default::default(),
             variant: Default::default(),
             id: seq,
@@ -74,47 +76,62 @@ impl Instance {
             flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
         });
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
-        self.running.insert(seq, running);
-        if self.iteration.scheduler.stats().is_helping && self.driver.transfers.is_pulling() {
-            self.driver.transfers.execute(now, distkv_cluster::schedule::cooperative::Order::Close);
+        self.worker.clients.0.insert(seq, running);
+        if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
+            self.worker.driver.transfers.execute(now, distkv_cluster::schedule::cooperative::Order::Close);
         }
         self.work(now);
     }
+}
 
-    pub(super) fn deliver(&mut self, item: &BatchItem, token: u32) {
-        let Some(sequence) = self.iteration.scheduler.get(item.seq) else { return };
-        let end = item.position as usize + item.rows.len();
-        let Some(running) = self.running.get_mut(&item.seq) else { return };
+/// The requests that run on this instance.
+#[derive(Default)]
+pub(super) struct Clients(BTreeMap<SeqId, Running>);
+
+impl Clients {
+    pub fn tenant(&self, seq: SeqId) -> Option<u64> {
+        self.0.get(&seq).map(|running| running.tenant)
+    }
+
+    /// `token` follows the rows of `item`. It is appended to `tokens` if the sequence continues with it.
+    pub fn deliver(
+        &mut self,
+        item: &BatchItem,
+        sequence: &Sequence,
+        token: u32,
+        tokens: &mut Vec<u32>,
+        effects: &mut Vec<Effect>,
+    ) -> Verdict {
+        let Some(running) = self.0.get_mut(&item.seq) else { return Verdict::Continues };
         // Later chunks may still be in flight.
-        let known = if item.fills_gap { sequence.tokens.len() - sequence.remaining() } else { end };
+        let known = if item.fills_gap { sequence.tokens.len() - sequence.remaining() } else { item.end() };
+        let request = running.request;
         if known > running.furthest {
             running.furthest = known;
-            self.effects.push(Effect::Progress { request: running.request, tokens: known });
+            effects.push(Effect::Progress { request, tokens: known });
         }
-        if item.logits.is_empty() || end < sequence.tokens.len() {
-            return;
+        if !item.ends {
+            return Verdict::Continues;
         }
-        let request = running.request;
         if running.output.is_empty() {
             running.cached = sequence.cached_tokens;
-            self.effects.push(Effect::Started { request });
+            effects.push(Effect::Started { request });
         }
         running.output.push(token);
         if running.output.len() < running.want {
-            return self.iteration.scheduler.handle(Event::Token(item.seq, token));
+            tokens.push(token);
+            return Verdict::Continues;
         }
-        self.iteration.scheduler.remove(item.seq);
-        if let Some(running) = self.running.remove(&item.seq) {
-            self.effects.push(Effect::Finished { request, output: running.output, cached: running.cached });
-        }
+        let finished = self.0.remove(&item.seq);
+        effects.extend(finished.map(|Running { output, cached, .. }| Effect::Finished { request, output, cached }));
+        Verdict::Over
     }
 
-    pub(super) fn give_up(&mut self, seq: SeqId, error: RequestError) {
-        if let Some(Running { request, output, cached, .. }) = self.running.remove(&seq) {
-            self.effects.push(match error {
-                RequestError::MemoryUnavailable(reason) => Effect::Unavailable { request, reason },
-                error => Effect::Exhausted { request, output, cached, reason: error.to_string() },
-            });
-        }
+    pub fn give_up(&mut self, seq: SeqId, error: RequestError) -> Option<Effect> {
+        let Running { request, output, cached, .. } = self.0.remove(&seq)?;
+        Some(match error {
+            RequestError::MemoryUnavailable(reason) => Effect::Unavailable { request, reason },
+            error => Effect::Exhausted { request, output, cached, reason: error.to_string() },
+        })
     }
 }

@@ -45,19 +45,20 @@ impl World {
         let common = |theirs: &[BlockName]| names.iter().zip(theirs).take_while(|(a, b)| a == b).count();
         let in_flight = requests().filter_map(|request| request.expected.as_ref());
         let active = in_flight.map(|(_, chain)| common(chain.names())).max().unwrap_or(0);
-        let in_pool = |name: &&BlockName| it.tiers.main.cache().get(&name.hash).is_some();
+        let in_pool = |name: &&BlockName| it.worker.tiers.main.cache().get(&name.hash).is_some();
         let main = active + names[active..].iter().take_while(in_pool).count();
         let tokens = |blocks: usize| blocks as u32 * self.config.setup.cost.block_tokens;
-        let stats = it.iteration.scheduler.stats();
+        let stats = it.steps.iteration.scheduler.stats();
         Some(Worker {
             active_match: tokens(active),
             main_match: tokens(main),
-            total_match: tokens(main + it.driver.cached_prefix(&names[main..])),
+            total_match: tokens(main + it.worker.driver.cached_prefix(&names[main..])),
             requests: node.requests.len(),
             active: requests().map(|request| u64::from(request.unshared)).sum(),
             prefill: requests().filter(|it| it.first_token.is_none()).map(|it| u64::from(it.uncached)).sum(),
             waiting: stats.waiting,
-            free: it.tiers.main.obtainable().saturating_sub(stats.promised) as f64 / f64::from(it.tiers.main.blocks()),
+            free: it.worker.tiers.main.obtainable().saturating_sub(stats.promised) as f64
+                / f64::from(it.worker.tiers.main.blocks()),
         })
     }
 }

@@ -91,7 +91,7 @@ impl World {
     /// Stops a stage, which its instance notices after `delay`.
     fn stop_stage(&mut self, slot: Slot, stage: usize, delay: Duration, back_ms: u64) {
         let Node { instance: Some(it), life, .. } = &mut self.nodes[slot] else { return };
-        it.stages.stop(stage, self.now);
+        it.worker.stages.stop(stage, self.now);
         self.report.stage_faults += 1;
         let life = *life;
         self.push(self.now + delay, Event::StageLost { slot, life, back_ms });

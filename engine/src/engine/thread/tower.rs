@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use distkv_cluster::schedule::interface::Event;
+use distkv_cluster::step_loop::StepLoop;
 use distkv_compute::device::{Device, DeviceError};
 
 use super::Engine;
 use crate::engine::RequestError;
 use crate::engine::images::Failure;
+use crate::engine::worker::Worker;
 
 /// The length of a turn if the steps have no latency target.
 const DEFAULT_TURN: Duration = Duration::from_millis(25);
@@ -17,7 +19,8 @@ const TARGET_SHARE: f64 = 0.75;
 impl<D: Device + 'static> Engine<D> {
     /// Returns false if the engine may wait. The iteration has had a step if `has_advanced`.
     pub(super) fn advance_images(&mut self, has_advanced: bool) -> bool {
-        let Self { images: Some(images), iteration, clients, config, .. } = self else { return false };
+        let Worker { images: Some(images), clients, .. } = &mut self.worker else { return false };
+        let (iteration, config) = (&mut self.steps.iteration, &self.config);
         let has_news = images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));
         let result = match images.poll() {
             Ok(false) => return has_news,
@@ -37,27 +40,29 @@ impl<D: Device + 'static> Engine<D> {
             Err(Failure::File(failed, message)) => (failed, RequestError::Image(message)),
         };
         for seq in failed {
-            self.detach(seq);
-            self.clients.fail(seq, error.clone());
+            self.steps.detach(seq);
+            self.worker.clients.fail(seq, error.clone());
         }
         true
     }
 
     fn encode_images(&mut self) -> Result<(), Failure> {
         // The tower must not delay tokens that are already computed.
-        self.deliver_sampled();
-        self.deliver_steps_in_flight();
+        self.drive(StepLoop::drain);
         // With several stages, a sequence takes part in only one step out of `stages`.
-        let stages = self.ranks.as_ref().map_or(1, |ranks| ranks.leader.stages()) as f64;
+        let stages = self.worker.backend.stages() as f64;
         let turn = self.config.schedule.longest_step.map_or(DEFAULT_TURN, |target| {
             let share = target.mul_f64(TARGET_SHARE / stages);
-            share.saturating_sub(self.timing.last_decode).max(share / 4)
+            share.saturating_sub(self.worker.timing.last_decode).max(share / 4)
         });
-        let Self { images: Some(images), iteration, clients, config, stopped: false, .. } = self else { return Ok(()) };
+        let (Worker { images: Some(images), clients, .. }, false) = (&mut self.worker, self.stopped) else {
+            return Ok(());
+        };
+        let (iteration, config) = (&mut self.steps.iteration, &self.config);
         images.encode(turn)?;
         iteration.scheduler.handle(Event::EncodedImages);
         images.assign(&mut iteration.scheduler, config.schedule.max_rows, |seq| clients.has(seq));
-        self.continues = false;
+        self.worker.timing.is_continuous = false;
         Ok(())
     }
 }

@@ -14,17 +14,18 @@ use distkv_cluster::schedule::cooperative::wire::{Body, Message};
 use distkv_cluster::schedule::interface::Event;
 use distkv_cluster::schedule::sequence::{NewSequence, SeqId};
 use distkv_cluster::schedule::waits::{Wait, Waiter};
+use distkv_cluster::step_loop::StepLoop;
 use distkv_cluster::updates::Serving;
 use distkv_cluster::updates::state::INITIAL_VERSION;
 use distkv_compute::device::Device;
 use distkv_kv::name::Variant;
-use distkv_kv::step::NO_ADAPTER;
 use distkv_model::adapter::Adapter;
 use distkv_model::error::ModelError;
 
 use super::Engine;
+use crate::engine::backend::Backend;
 use crate::engine::requests::Clients;
-use crate::engine::slots::{AdapterSlots, Grant};
+use crate::engine::slots::Grant;
 use crate::engine::{FinishReason, Request, RequestError, Submission, Update};
 use crate::parallel::reload::{Outcome, Reloader, Task};
 use crate::updates::{self, AdapterStore, PauseMode};
@@ -33,7 +34,8 @@ use crate::updates::{self, AdapterStore, PauseMode};
 pub struct Intake {
     /// Oldest first, each with the time at which it was held.
     held: VecDeque<(SeqId, Instant)>,
-    slots: AdapterSlots,
+    /// The number of adapters that the device holds.
+    pub(super) slots: usize,
     store: AdapterStore,
     /// `None` if the weights cannot be replaced.
     reloader: Option<Reloader>,
@@ -45,7 +47,7 @@ pub struct Intake {
 
 impl Intake {
     pub fn new(slots: usize, store: AdapterStore, reloader: Option<Reloader>) -> Self {
-        let (slots, serving) = (AdapterSlots::new(slots), Serving::Version(INITIAL_VERSION.into()));
+        let serving = Serving::Version(INITIAL_VERSION.into());
         Self { held: VecDeque::new(), slots, store, reloader, serving, paused_from: None, awaiting_pause: Vec::new() }
     }
 
@@ -79,14 +81,14 @@ impl<D: Device + 'static> Engine<D> {
     pub(super) fn receive(&mut self, Submission { request, outputs, cancelled }: Submission) {
         let seq = self.new_id();
         self.received += 1;
-        self.clients.add(seq, &request, outputs, cancelled);
+        self.worker.clients.add(seq, &request, outputs, cancelled);
         match &mut self.intake {
             Some(intake) => {
-                self.clients.retain_request(seq, request);
+                self.worker.clients.retain_request(seq, request);
                 intake.held.push_back((seq, Instant::now()));
             }
             None if request.adapter.is_some() => {
-                self.clients.fail(seq, RequestError::Internal("this instance takes no adapters".into()))
+                self.worker.clients.fail(seq, RequestError::Internal("this instance takes no adapters".into()))
             }
             None => self.schedule(seq, request, None),
         }
@@ -99,15 +101,15 @@ impl<D: Device + 'static> Engine<D> {
 
     fn schedule(&mut self, seq: SeqId, request: Request, weights: Option<[u8; 32]>) {
         match self.sequence(seq, request.variant(weights), request) {
-            Ok(sequence) => self.iteration.scheduler.add(sequence),
-            Err(error) => self.clients.fail(seq, error),
+            Ok(sequence) => self.steps.iteration.scheduler.add(sequence),
+            Err(error) => self.worker.clients.fail(seq, error),
         }
     }
 
     /// Validates a request.
     fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
         let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
-        let vocab = self.model.config().vocab;
+        let vocab = self.worker.backend.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
         }
@@ -119,7 +121,7 @@ impl<D: Device + 'static> Engine<D> {
         }
         let limit = prompt.len().saturating_add(max_tokens.max(1)).min(self.config.max_model_len);
         let spans = request.images.iter().map(|image| image.span.clone()).collect();
-        let images = match &mut self.images {
+        let images = match &mut self.worker.images {
             _ if request.images.is_empty() => Default::default(),
             None => return Err(RequestError::Internal("this instance has no vision tower".into())),
             Some(images) if prompt_logits && images.vision.is_bidirectional() => {
@@ -140,25 +142,28 @@ impl<D: Device + 'static> Engine<D> {
             return;
         };
         let barrier = intake.barrier();
-        intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
+        self.worker.slots.begin(self.steps.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
         for (seq, since) in std::mem::take(&mut intake.held) {
-            let Some(adapter) = self.clients.retained(seq).map(|request| request.adapter.clone()) else { continue };
+            let Some(adapter) = self.worker.clients.retained(seq).map(|request| request.adapter.clone()) else {
+                continue;
+            };
             if let Serving::Refuse(cause) = &intake.serving {
-                self.clients.fail(seq, RequestError::Behind(cause.clone()));
+                self.worker.clients.fail(seq, RequestError::Behind(cause.clone()));
                 continue;
             }
-            let has_slot = || adapter.map_or(Ok(true), |adapter| self.acquire(&mut intake.slots, &adapter));
+            let has_slot = || adapter.map_or(Ok(true), |adapter| self.acquire(&adapter));
             match (seq < barrier).then(has_slot).unwrap_or(Ok(false)) {
                 Ok(true) => {
-                    let request = self.clients.release(seq, intake.version());
+                    let request = self.worker.clients.release(seq, intake.version());
                     self.schedule(seq, request, intake.weights());
                 }
                 Ok(false) => intake.held.push_back((seq, since)),
-                Err(error) => self.clients.fail(seq, error),
+                Err(error) => self.worker.clients.fail(seq, error),
             }
         }
         let is_running = |from| {
-            self.iteration.scheduler.sequences().next().is_some() || intake.held.iter().any(|(seq, _)| *seq < from)
+            self.steps.iteration.scheduler.sequences().next().is_some()
+                || intake.held.iter().any(|(seq, _)| *seq < from)
         };
         if !intake.paused_from.is_some_and(is_running) {
             intake.awaiting_pause.drain(..).for_each(|report| report());
@@ -167,34 +172,21 @@ impl<D: Device + 'static> Engine<D> {
     }
 
     /// Returns true if `adapter` has a slot, after loading it into one if necessary.
-    fn acquire(&mut self, slots: &mut AdapterSlots, adapter: &Adapter) -> Result<bool, RequestError> {
-        let slot = match slots.acquire(adapter.id()) {
+    fn acquire(&mut self, adapter: &Adapter) -> Result<bool, RequestError> {
+        let slot = match self.worker.slots.acquire(adapter.id()) {
             Grant::Load(slot) => slot,
             grant => return Ok(grant == Grant::Resident),
         };
-        self.ranks.iter().for_each(|ranks| ranks.leader.load_adapter(slot, adapter));
-        self.model.load_adapter(&mut self.device, slot, adapter).map(|()| true).map_err(|error| {
-            slots.clear(slot);
+        self.worker.backend.load_adapter(slot, adapter).map(|()| true).map_err(|error| {
+            self.worker.slots.clear(slot);
             RequestError::Internal(format!("cannot load the adapter onto the device: {error}"))
         })
     }
 
-    /// Names the slot of each row of the batch, if any has an adapter.
-    pub(super) fn fill_adapters(&mut self) {
-        let Some(Intake { slots, .. }) = &self.intake else { return };
-        let (batch, scheduler) = (&mut self.iteration.batch, &self.iteration.scheduler);
-        for item in &batch.items {
-            let Some(adapter) = scheduler.variant_of(item.seq).adapter else { continue };
-            let slot = slots.find(adapter).expect("a sequence's adapter keeps its slot");
-            batch.adapters.resize(batch.tokens.len(), NO_ADAPTER);
-            batch.adapters[item.rows.start as usize..item.rows.end as usize].fill(slot as u32);
-        }
-    }
-
     pub(super) fn on_ring_message(&mut self, mut message: Message) {
         // The scheduler declines an invitation whose prompt is incomplete.
-        let is_unknown = |token: &u32| *token as usize >= self.model.config().vocab;
-        let is_draining = self.shared.draining.load(Ordering::Acquire);
+        let is_unknown = |token: &u32| *token as usize >= self.worker.backend.model.config().vocab;
+        let is_draining = self.worker.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
             Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),
             Body::Invite(invitation)
@@ -205,15 +197,15 @@ impl<D: Device + 'static> Engine<D> {
             }
             _ => {}
         }
-        self.iteration.scheduler.handle(Event::Ring(message));
+        self.steps.iteration.scheduler.handle(Event::Ring(message));
     }
 
     /// Returns true if the next steps can compute `variant`.
     fn prepare_to_help(&mut self, variant: Variant) -> bool {
-        let Some(mut intake) = self.intake.take() else { return variant == Variant::default() };
+        let Some(intake) = self.intake.take() else { return variant == Variant::default() };
         let is_free = intake.barrier() == SeqId::MAX && intake.held.is_empty() && intake.weights() == variant.weights;
-        intake.slots.begin(self.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
-        let has_slot = |id| intake.store.get(id).is_some_and(|it| self.acquire(&mut intake.slots, &it) == Ok(true));
+        self.worker.slots.begin(self.steps.iteration.scheduler.variants().filter_map(|variant| variant.adapter));
+        let has_slot = |id| intake.store.get(id).is_some_and(|it| self.acquire(&it) == Ok(true));
         let can_help = is_free && variant.adapter.is_none_or(has_slot);
         self.intake = Some(intake);
         can_help
@@ -229,7 +221,9 @@ impl<D: Device + 'static> Engine<D> {
             Update::Resume => intake.paused_from = None,
             Update::Serve(serving) => {
                 intake.serving = serving;
-                self.clients.announce_version(self.iteration.scheduler.sequences().map(|s| s.id), intake.version());
+                self.worker
+                    .clients
+                    .announce_version(self.steps.iteration.scheduler.sequences().map(|s| s.id), intake.version());
             }
             // Without an outcome the engine has ended.
             Update::Reload(task, report) => self.reload(&mut intake, task).map_or((), report),
@@ -245,28 +239,27 @@ impl<D: Device + 'static> Engine<D> {
         intake.paused_from = Some(0);
         self.suspend(intake);
         if mode == PauseMode::Abort {
-            intake.held.drain(..).for_each(|(seq, _)| self.clients.end_early(seq, FinishReason::Abort));
+            intake.held.drain(..).for_each(|(seq, _)| self.worker.clients.end_early(seq, FinishReason::Abort));
         }
     }
 
     /// Holds every request, and leaves the scheduler empty.
     fn suspend(&mut self, intake: &mut Intake) {
-        self.deliver_steps_in_flight();
-        self.deliver_sampled();
-        self.iteration.scheduler.stop_helping();
-        let mut scheduled: Vec<_> = self.iteration.scheduler.sequences().map(|s| s.id).collect();
+        self.drive(StepLoop::drain);
+        self.steps.iteration.scheduler.stop_helping();
+        let mut scheduled: Vec<_> = self.steps.iteration.scheduler.sequences().map(|s| s.id).collect();
         scheduled.sort_unstable();
         // A pause that waits must still let these finish.
         let passing =
             intake.held.iter().take_while(|(seq, _)| intake.paused_from.is_some_and(|from| *seq < from)).count();
         let (is_waiting, passing) = (intake.paused_from.is_some_and(|from| from > 0), scheduled.len() + passing);
-        scheduled.iter().for_each(|seq| self.detach(*seq));
-        self.release_detached();
+        scheduled.iter().for_each(|seq| self.steps.detach(*seq));
+        self.steps.release_detached();
         // Replies to the old ids may still arrive.
         let scheduled = scheduled.into_iter().map(|seq| (seq, Instant::now()));
         for (index, (old, since)) in scheduled.chain(std::mem::take(&mut intake.held)).enumerate() {
             let new = self.new_id();
-            self.clients.rename(old, new);
+            self.worker.clients.rename(old, new);
             intake.held.push_back((new, since));
             if is_waiting && index < passing {
                 intake.paused_from = Some(new + 1);
@@ -278,9 +271,11 @@ impl<D: Device + 'static> Engine<D> {
         if matches!(task, Task::Load(_)) {
             self.suspend(intake);
         }
-        self.deliver_steps_in_flight();
-        let Self { device, model, ranks, stopped: false, .. } = self else { return None };
-        let leader = ranks.as_ref().map(|ranks| &ranks.leader);
+        self.drive(StepLoop::drain);
+        let (Backend { device, model, leader, .. }, false) = (&mut self.worker.backend, self.stopped) else {
+            return None;
+        };
+        let leader = leader.as_ref();
         leader.into_iter().for_each(|leader| leader.reload(&task));
         let reloader = intake.reloader.as_mut().expect("the engine takes weights");
         let outcome = reloader.execute(task, (device, model), leader.map(|leader| &leader.rank.group));

@@ -1,0 +1,336 @@
+//! The engine's thread: handles commands, runs the [step loop](distkv_cluster::step_loop), and publishes statistics.
+
+mod intake;
+mod tower;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use distkv_cluster::control::perf::PerfModel;
+use distkv_cluster::control::row::Backlog;
+use distkv_cluster::failure::RequestError;
+use distkv_cluster::schedule::cooperative::Order;
+use distkv_cluster::schedule::interface::{Action, Event, Mode, SchedulerConfig};
+use distkv_cluster::schedule::locate::Locator;
+use distkv_cluster::schedule::scheduler::Scheduler;
+use distkv_cluster::schedule::sequence::SeqId;
+use distkv_cluster::schedule::waits::Watchdog;
+use distkv_cluster::step_loop::{Ended, Executor, StepLoop};
+use distkv_compute::device::{Device, DeviceError, LayerAttention};
+use distkv_kv::pool::KvPool;
+use distkv_kv::tiers::Tiers;
+use distkv_model::transformer::Transformer;
+
+use super::backend::Backend;
+use super::command::{Command, ControlPlane, repay_late_grants};
+use super::handle::EngineHandle;
+use super::host_loads::HostLoads;
+use super::images::{ImageParts, Images};
+use super::lost::Lost;
+use super::queue_limit::QueueLimit;
+use super::requests::{Clients, LogitTap};
+use super::shared::Shared;
+use super::slots::AdapterSlots;
+use super::speculation::{Drafter, Speculation, SpeculationConfig};
+use super::timing::Timing;
+use super::worker::{Ticket, Worker};
+use crate::attention::debtor::Debtor;
+use crate::attention::stats::ExchangeStats;
+use crate::parallel::Leader;
+use crate::transfer::TransferService;
+use crate::unused;
+
+pub use self::intake::Intake;
+
+/// Capacity of the command queue.
+const INBOX: usize = 4096;
+
+#[derive(Clone, Copy, Debug)]
+pub struct EngineConfig {
+    pub schedule: SchedulerConfig,
+    /// Maximum context length, prompt and output together.
+    pub max_model_len: usize,
+    /// Maximum number of queued requests.
+    pub max_waiting: usize,
+    /// Output must not depend on other requests, which holds only while all of a request's KV is local.
+    pub batch_invariant: bool,
+    pub speculation: SpeculationConfig,
+    /// Identifies the model in block names.
+    pub fingerprint: [u8; 32],
+}
+
+pub struct Engine<D: Device> {
+    steps: StepLoop<Ticket>,
+    worker: Worker<D>,
+    config: EngineConfig,
+    inbox: Receiver<Command>,
+    watchdog: Watchdog,
+    /// `None` unless the engine takes updates.
+    intake: Option<Intake>,
+    next_seq: SeqId,
+    /// Requests received since the statistics were last published.
+    received: usize,
+    stopped: bool,
+    /// False if the engine has stopped by itself, because its device is lost.
+    was_told_to_stop: bool,
+}
+
+/// A running engine.
+pub struct Running {
+    pub handle: EngineHandle,
+    pub commands: SyncSender<Command>,
+    /// Set this to reject new requests.
+    pub draining: Arc<AtomicBool>,
+    /// Signals loss of the device, which ends the engine.
+    pub lost: Lost,
+    /// Ends after [`Command::Stop`].
+    pub thread: JoinHandle<()>,
+}
+
+pub struct Parts<D: Device> {
+    pub device: D,
+    pub model: Transformer<D>,
+    /// The pool that `model` computes on. With several ranks, the main tier also has the layers of the others.
+    pub pool: Arc<KvPool>,
+    pub tiers: Tiers,
+    /// The cost model that decides where cached blocks come from.
+    pub locator: Box<dyn Locator>,
+    pub transfers: TransferService,
+    pub debtor: Debtor,
+    pub exchange: Arc<ExchangeStats>,
+    pub control: Box<dyn ControlPlane>,
+    pub tap: Option<LogitTap>,
+    pub drafter: Option<Box<dyn Drafter>>,
+    pub images: Option<ImageParts>,
+    pub intake: Option<Intake>,
+    /// Set if `model` is the first share of an instance with several ranks.
+    pub leader: Option<Leader<D>>,
+}
+
+impl<D: Device + 'static> Engine<D>
+where
+    D::Matrix: 'static,
+    D::Vector: 'static,
+    D::Buffer: 'static,
+{
+    /// Starts the engine's thread.
+    pub fn start(config: EngineConfig, parts: Parts<D>) -> Result<Running, DeviceError> {
+        let (commands, inbox) = sync_channel(INBOX);
+        let (pool, draining, lost) = (parts.pool, Arc::new(AtomicBool::new(false)), Lost::default());
+        let local_groups = parts.leader.as_ref().map_or(parts.model.groups().local(pool.shape()), |it| it.local_groups);
+        let shared = Arc::new(Shared {
+            inbox: commands.clone(),
+            stats: Mutex::default(),
+            draining: draining.clone(),
+            max_model_len: config.max_model_len,
+            lendable: Mutex::default(),
+            queue: Mutex::new(QueueLimit::new(config.max_waiting)),
+            pool: parts.tiers.main.clone(),
+            local_groups,
+            exchange: parts.exchange,
+            lost: lost.clone(),
+        });
+        let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
+        if host_loads.is_some() && (local_groups.count() > 0 || parts.leader.is_some()) {
+            unused::report("loading cached KV during a step", "there are several ranks, sliding windows or a state");
+        }
+        if config.schedule.replicas > 1 && config.schedule.move_blocks > 0 {
+            unused::report("direct migration between creditors", "the blocks would arrive without a replica");
+        }
+        // A message that finds the queue full is lost, which cooperative prefill tolerates.
+        let queue = commands.clone();
+        parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));
+        let (stages, local_only) =
+            parts.leader.as_ref().map_or((1, false), |leader| (leader.stages(), !leader.is_pooled));
+        let scheduler = Scheduler::new(config.schedule, parts.tiers, &config.fingerprint, parts.locator);
+        let decode_rows = |layer: LayerAttention| parts.device.max_decode_rows(&layer.heads);
+        let most = parts.model.config().attention_layers().map(decode_rows).min().unwrap_or(1) - 1;
+        let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
+        let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
+        let (vocab, batch_invariant) = (parts.model.config().vocab, config.batch_invariant);
+        let worker = Worker {
+            images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
+            speculation: Speculation::new(speculation, parts.drafter, vocab, config.schedule.max_logits),
+            backend: Backend {
+                device: parts.device,
+                model: parts.model,
+                pool,
+                debtor: parts.debtor,
+                leader: parts.leader,
+            },
+            start: Instant::now(),
+            control: parts.control,
+            transfers: parts.transfers,
+            host_loads: host_loads.transpose()?,
+            shared: shared.clone(),
+            clients: Clients::default(),
+            timing: Timing::default(),
+            slots: AdapterSlots::new(parts.intake.as_ref().map_or(0, |intake| intake.slots)),
+            logits: vec![0.0; config.schedule.max_logits * vocab],
+            hidden: Vec::new(),
+            tap: parts.tap,
+            error: None,
+        };
+        let engine = Self {
+            steps: StepLoop::new(scheduler.with_mode(Mode { local_groups, batch_invariant, stages, local_only })),
+            worker,
+            config,
+            inbox,
+            watchdog: Watchdog::default(),
+            intake: parts.intake,
+            next_seq: 1,
+            received: 0,
+            stopped: false,
+            was_told_to_stop: false,
+        };
+        let thread =
+            std::thread::Builder::new().name("engine".into()).spawn(move || engine.run().map_or((), repay_late_grants));
+        Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread: thread.map_err(no_thread)? })
+    }
+
+    /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
+    fn run(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
+        let _guard = self.worker.shared.lost.on_panic();
+        let _watched = crate::watchdog::watching("a step");
+        while !self.stopped {
+            distkv_compute::progress::note();
+            while let Ok(command) = self.inbox.try_recv() {
+                self.handle(command);
+            }
+            self.release_held();
+            if let Some(report) = self.steps.iteration.report(self.worker.now()) {
+                self.worker.control.report(report);
+            }
+            self.worker.clients.take_cancelled().into_iter().for_each(|seq| self.steps.detach(seq));
+            let advanced = self.drive(StepLoop::advance);
+            self.worker.timing.is_continuous &= advanced;
+            self.publish();
+            if !self.advance_images(advanced) && !advanced && !self.stopped {
+                self.idle();
+            }
+        }
+        let Worker { clients, transfers, .. } = &mut self.worker;
+        clients.all().into_iter().for_each(|seq| clients.fail(seq, RequestError::node_ends("the node was stopped")));
+        transfers.execute(Order::Close);
+        self.steps.abandon();
+        (!self.was_told_to_stop).then_some((self.inbox, self.worker.control))
+    }
+
+    /// Calls the step loop, within the time limit that ranks have for a step. An error ends the engine.
+    fn drive<T: Default>(&mut self, call: impl FnOnce(&mut StepLoop<Ticket>, &mut Worker<D>) -> Result<T, Ended>) -> T {
+        let Self { steps, worker, stopped: false, .. } = self else { return T::default() };
+        let result = match worker.backend.leader.as_ref().map(|leader| (leader.watch().clone(), leader.step_timeout)) {
+            Some((watch, limit)) => watch.within(limit, "a step", || call(steps, worker)),
+            None => call(steps, worker),
+        };
+        result.map_err(|Ended(reason)| self.lose_device(&reason)).unwrap_or_default()
+    }
+
+    fn idle(&mut self) {
+        let loads = self.worker.host_loads.as_ref().is_some_and(HostLoads::is_busy);
+        let polls = loads || self.steps.iteration.needs_polling();
+        match self.inbox.recv_timeout(if polls { Duration::from_micros(200) } else { Duration::from_millis(50) }) {
+            Ok(command) => self.handle(command),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => self.stopped = true,
+        }
+    }
+
+    fn handle(&mut self, command: Command) {
+        let (iteration, worker) = (&mut self.steps.iteration, &mut self.worker);
+        match command {
+            Command::Submit(submission) => self.receive(submission),
+            Command::Update(update) => self.update(update),
+            Command::Granted { seq, loans } => {
+                if self.config.batch_invariant && !loans.is_empty() && worker.clients.note_loan(seq) {
+                    tracing::warn!(seq, "a request borrows KV memory, so its output is not batch-invariant");
+                }
+                loans.iter().for_each(|it| worker.backend.open(it, iteration.borrows_from(it.loan.creditor)));
+                iteration.granted(seq, loans.into_iter().map(|granted| granted.loan).collect());
+            }
+            Command::Refused { seq, reason } => iteration.refused(seq, &reason),
+            Command::Loaded(loaded) => iteration.scheduler.handle(Event::Loaded(worker.now(), loaded)),
+            Command::Migrated { id, found } => iteration.migrated(id, found),
+            Command::CreditorLost { creditor, reason } => {
+                tracing::debug!(%creditor, reason, "a creditor is gone");
+                iteration.creditor_lost(&mut worker.backend, creditor);
+            }
+            Command::LoansLost { loans } => iteration.loans_lost(loans),
+            Command::Slack(_) if worker.backend.leader.as_ref().is_some_and(|leader| !leader.is_pooled) => {}
+            Command::Slack(latest) => {
+                let Some(slack) = latest.take() else { return };
+                *worker.shared.lock_lendable() = (slack.cap, slack.avoided.clone());
+                iteration.scheduler.handle(Event::Lendable(slack));
+            }
+            Command::LeaseUntil { creditor, until } => worker.backend.debtor.set_lease(creditor, until),
+            Command::Scheduler(event) => iteration.scheduler.handle(event),
+            Command::Ring(message) => self.on_ring_message(message),
+            Command::Wake => {}
+            Command::Stop => (self.stopped, self.was_told_to_stop) = (true, true),
+        }
+    }
+
+    /// Fails all requests, repays all loans and ends the engine.
+    fn lose_device(&mut self, reason: &str) {
+        let Self { steps, worker: Worker { clients, shared, control, .. }, .. } = self;
+        tracing::error!(reason, requests = clients.len(), "the engine ends");
+        shared.draining.store(true, Ordering::Release);
+        shared.lost.set(reason);
+        for seq in clients.all() {
+            steps.detach(seq);
+            clients.fail(seq, RequestError::node_ends(reason));
+        }
+        steps.abandon();
+        let repayments = steps.iteration.last_actions().into_iter().filter(|it| matches!(it, Action::Repay { .. }));
+        repayments.for_each(|action| control.execute(action));
+        self.stopped = true;
+    }
+
+    fn publish(&mut self) {
+        let scheduler = &self.steps.iteration.scheduler;
+        scheduler.exclusions().for_each(|(feature, reason)| unused::report(feature, reason));
+        let mut stats = self.worker.shared.lock_stats();
+        let held = self.intake.iter().flat_map(|intake| intake.waiters(&self.worker.clients));
+        let waiting = scheduler.waiting_by_tenant().chain(held.clone().map(|(request, _)| (request.flow.tenant, 1)));
+        // Under the lock, so that every request is counted in one of the two.
+        self.worker.shared.lock_queue().publish(std::mem::take(&mut self.received), waiting);
+        let state = scheduler.stats();
+        let counters = state.counters;
+        stats.running = state.running;
+        stats.waiting = state.waiting + held.clone().count();
+        stats.weights = self.intake.as_ref().and_then(Intake::weights);
+        stats.deferred = state.deferred;
+        stats.blocks_promised = state.promised;
+        stats.steps = state.steps;
+        if let Some(waiters) = self.watchdog.poll(self.worker.now(), scheduler) {
+            let was_stuck = stats.stuck().is_some();
+            stats.waiters = waiters.into_iter().chain(held.map(|(_, waiter)| waiter)).collect();
+            match (was_stuck, stats.stuck()) {
+                (false, Some(reason)) => tracing::error!(reason, "this node is stuck, and /health fails; restart it"),
+                (true, None) => tracing::warn!("this node is no longer stuck"),
+                _ => {}
+            }
+        }
+        stats.blocks_borrowed = state.borrowed;
+        stats.preemptions = counters.preemptions;
+        stats.cached_tokens = counters.cached_tokens;
+        stats.cache = counters.cache;
+        stats.helped_tokens = counters.helped_tokens;
+        stats.images_encoded = self.worker.images.as_ref().map_or(0, |images| images.encoded);
+        stats.split_steps = counters.split_steps;
+        stats.speculation = self.worker.speculation.stats;
+        stats.recoveries = counters.recoveries;
+        stats.recomputed_tokens = counters.recomputed_tokens;
+        (stats.blocks_sent, stats.blocks_fetched) = state.planned_moves;
+        stats.unreplicated_blocks = state.unreplicated;
+        stats.perf = self.worker.timing.decode_model();
+        stats.backlog = Backlog {
+            prefill: self.worker.timing.prefill_model().map(PerfModel::rounded),
+            ..self.steps.iteration.backlog()
+        };
+        stats.device_ns = self.worker.timing.device_ns;
+    }
+}

@@ -1,0 +1,304 @@
+//! A node's [`Executor`]: computes the steps on the backend, and gives their results to the clients.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::TrySendError;
+use std::time::{Duration, Instant};
+
+use distkv_cluster::failure::RequestError;
+use distkv_cluster::lane::iteration::{Failure, Iteration};
+use distkv_cluster::schedule::batch::{Batch, BatchItem};
+use distkv_cluster::schedule::cooperative::helper::HELPED;
+use distkv_cluster::schedule::interface::{Action, Event};
+use distkv_cluster::schedule::scheduler::Scheduler;
+use distkv_cluster::schedule::sequence::{SeqId, Sequence};
+use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
+use distkv_compute::device::nvtx::range;
+use distkv_compute::device::{Device, SampledToken};
+use distkv_kv::error::MemoryError;
+use distkv_kv::tiers::{Load, Loaded, Source};
+
+use super::backend::Backend;
+use super::command::{Command, ControlPlane};
+use super::host_loads::HostLoads;
+use super::images::Images;
+use super::requests::{Clients, Computed, LogitTap};
+use super::shared::Shared;
+use super::slots::AdapterSlots;
+use super::speculation::Speculation;
+use super::timing::{Timing, Work};
+use crate::transfer::{Done, TransferService};
+
+pub(super) struct Worker<D: Device> {
+    pub backend: Backend<D>,
+    /// Origin of the step loop's clock.
+    pub start: Instant,
+    pub control: Box<dyn ControlPlane>,
+    pub transfers: TransferService,
+    pub host_loads: Option<HostLoads>,
+    pub shared: Arc<Shared>,
+    pub clients: Clients,
+    pub timing: Timing,
+    pub speculation: Speculation,
+    /// `None` without a vision tower.
+    pub images: Option<Images>,
+    pub slots: AdapterSlots,
+    pub logits: Vec<f32>,
+    /// Final hidden states, for embeddings.
+    pub hidden: Vec<f32>,
+    pub tap: Option<LogitTap>,
+    /// The error of the submitted step.
+    pub error: Option<StepError>,
+}
+
+pub(super) struct Ticket {
+    results: Results,
+    work: Work,
+    /// Tokens that have been delivered.
+    prompt_tokens: usize,
+    generated_tokens: usize,
+}
+
+enum Results {
+    /// The host reads this many rows of logits, and samples from them.
+    Logits {
+        rows: usize,
+        with_hidden: bool,
+    },
+    /// A device samples one token for each entry.
+    Sampling(Vec<SeqId>),
+    Sampled(BTreeMap<SeqId, Vec<SampledToken>>),
+}
+
+impl<D: Device> Executor for Worker<D> {
+    type Lanes = Backend<D>;
+    type Ticket = Ticket;
+
+    fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    fn lanes(&mut self) -> &mut Backend<D> {
+        &mut self.backend
+    }
+
+    fn depth(&self) -> usize {
+        self.backend.stages()
+    }
+
+    fn may_run_ahead(&self, scheduler: &Scheduler, batch: Option<&Batch>) -> bool {
+        let Some(batch) = batch else {
+            return !self.backend.device.needs_drain() && !self.speculation.needs_tokens(scheduler);
+        };
+        // Other steps are enqueued layer by layer, which would delay the previous tokens.
+        let is_one_graph = scheduler.is_local() || batch.is_decode() && self.backend.leader.is_none();
+        is_one_graph && batch.turn.is_none() && batch.halves.is_none()
+    }
+
+    fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended> {
+        self.backend.poll()?;
+        if iteration.needs_polling() || !iteration.scheduler.is_local() {
+            // Blocks may be written to a creditor before the next step, so they must have arrived.
+            self.with_host_loads(HostLoads::wait)?;
+        }
+        while let Some(loaded) = self.with_host_loads(HostLoads::poll)? {
+            iteration.scheduler.handle(Event::Loaded(self.now(), loaded));
+        }
+        let proposed = self.speculation.propose(&mut iteration.scheduler, self.timing.decode_model());
+        self.timing.begin_iteration();
+        proposed.map_err(|error| Ended(format!("the draft model failed: {error}")))
+    }
+
+    fn execute(&mut self, iteration: &mut Iteration, actions: Vec<Action>) -> Result<bool, Ended> {
+        for failure in iteration.take_failed() {
+            let Failure { creditor, reason, .. } = &failure;
+            tracing::warn!(%creditor, %reason, "lost a creditor");
+            self.control.creditor_failed(failure);
+        }
+        let mut has_loaded = Ok(false);
+        for action in actions {
+            tracing::trace!(?action, "scheduler action");
+            match action {
+                Action::Load(load) if load.source == Source::Host => {
+                    let started = self.start_host_load(load, &mut iteration.scheduler);
+                    has_loaded = has_loaded.and_then(|earlier| Ok(earlier | started?));
+                }
+                Action::Load(load) => {
+                    let ticket = load.ticket;
+                    let done = self.report(move |found| Command::Loaded(Loaded { ticket, found }));
+                    let copy = self.transfers.load(load, done);
+                    assert!(copy.is_none(), "the engine copies only from the host tier");
+                }
+                Action::Ring(order) => self.transfers.execute(order),
+                Action::Fail { seq, error } => self.clients.out_of_memory(seq, error),
+                action => self.control.execute(action),
+            }
+        }
+        for (id, migration) in iteration.take_migrations() {
+            self.transfers.migrate(migration, self.report(move |found| Command::Migrated { id, found }));
+        }
+        has_loaded
+    }
+
+    fn submit(&mut self, iteration: &mut Iteration) {
+        self.error = self.forward(iteration).err();
+    }
+
+    fn poll_layers(&mut self, _: &mut Iteration) -> Option<Result<(), StepError>> {
+        self.backend.debtor.finish(&mut self.backend.device);
+        Some(self.error.take().map_or(Ok(()), Err))
+    }
+
+    fn request_results(&mut self, iteration: &Iteration) -> Result<Launched<Ticket>, StepError> {
+        let _sample = range(c"choose");
+        let (Self { backend, clients, tap, .. }, Batch { items, logit_rows, .. }) = (&mut *self, &iteration.batch);
+        let mut sampled = None;
+        if D::SAMPLES_ON_DEVICE && tap.is_none() && !items.iter().any(|item| clients.wants_logits(item)) {
+            let (indices, requests) = clients.sample_requests(items, backend.model.config().vocab);
+            sampled = backend.sample(&requests)?.then(|| indices.iter().map(|&index| items[index].seq).collect());
+        }
+        let is_sampling = sampled.is_some() && backend.stages() == 1;
+        let with_hidden = items.iter().any(|item| clients.embeds(item.seq));
+        if sampled.is_none() {
+            backend.request_logits(with_hidden)?;
+        }
+        let results = sampled.map_or(Results::Logits { rows: logit_rows.len(), with_hidden }, Results::Sampling);
+        // The steps of several ranks overlap, so the cost of a migration cannot be told from their times.
+        let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.backend.leader.is_none());
+        Ok(Launched { ticket: Ticket { results, work, prompt_tokens: 0, generated_tokens: 0 }, is_sampling })
+    }
+
+    fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
+        self.clients.continues(item.seq, item.end(), sequence.limit)
+    }
+
+    fn poll_results(&mut self, ticket: &mut Ticket) -> Option<Result<(), StepError>> {
+        Some(match ticket.results {
+            Results::Logits { rows, with_hidden } => {
+                self.backend.read_logits(rows, &mut self.logits, with_hidden.then_some(&mut self.hidden))
+            }
+            Results::Sampling(ref sequences) => {
+                let read = self.read_tokens(sequences, &ticket.work);
+                read.map(|sampled| ticket.results = Results::Sampled(sampled))
+            }
+            Results::Sampled(_) => Ok(()),
+        })
+    }
+
+    fn deliver(
+        &mut self,
+        ticket: &mut Ticket,
+        item: &BatchItem,
+        sequence: &Sequence,
+        tokens: &mut Vec<u32>,
+    ) -> Verdict {
+        let (vocab, width) = (self.backend.model.config().vocab, self.backend.model.config().hidden);
+        if !item.repeats {
+            let start = (item.position - item.received) as usize;
+            ticket.prompt_tokens += item.end().min(sequence.prompt_len).saturating_sub(start);
+        }
+        let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
+        if let Some(tap) = &mut self.tap {
+            // A later step repeats the positions of rejected tokens.
+            let first = item.position as usize + item.rows.len() - item.logits.len();
+            logits.chunks_exact(vocab).zip(first..).for_each(|(row, position)| tap(item.seq, position, row));
+        }
+        let computed = match &mut ticket.results {
+            Results::Sampled(sampled) => Computed::Sampled(sampled.remove(&item.seq).unwrap_or_default().into_iter()),
+            _ => Computed::Logits(logits),
+        };
+        let verdict = if item.ends && self.clients.embeds(item.seq) {
+            self.clients.embedded(item.seq, &self.hidden[(item.logits.end as usize - 1) * width..][..width])
+        } else {
+            self.clients.advance(item, sequence, (computed, vocab), tokens)
+        };
+        if !item.proposal.is_empty() {
+            let accepted = item.proposal.iter().zip(&*tokens).take_while(|(a, b)| a == b).count();
+            self.speculation.observe(item.seq, item.proposal.len(), accepted);
+        }
+        ticket.generated_tokens += tokens.len() + usize::from(verdict == Verdict::Over);
+        verdict
+    }
+
+    fn delivered(&mut self, ticket: Ticket, scheduler: &mut Scheduler) {
+        self.timing.observe(&ticket.work, scheduler);
+        let mut stats = self.shared.lock_stats();
+        stats.prompt_tokens += ticket.prompt_tokens as u64;
+        stats.generated_tokens += ticket.generated_tokens as u64;
+    }
+
+    fn fail(&mut self, seq: SeqId, error: RequestError) {
+        self.clients.fail(seq, error);
+    }
+}
+
+impl<D: Device> Worker<D> {
+    fn forward(&mut self, Iteration { batch, scheduler, .. }: &mut Iteration) -> Result<(), StepError> {
+        self.with_host_loads(HostLoads::order_step)?;
+        self.timing.begin_step();
+        let _step = range(c"step");
+        self.images.iter().for_each(|images| images.fill(batch));
+        self.slots.fill(batch, scheduler);
+        let Some(turn) = &batch.turn else { return self.backend.forward(batch) };
+        let is_cancelled = || turn.seq == HELPED && self.shared.lock_queue().submitted() > 0;
+        let (computed, waited) = self.backend.take_turn(batch, &self.transfers, &is_cancelled);
+        match waited {
+            Ok(waited) => self.timing.exclude(waited),
+            Err(reason) => {
+                tracing::info!(runner = %turn.ring.runner, %reason, "a turn in a long prompt's ring failed");
+                scheduler.handle(Event::TurnFailed(turn.seq));
+            }
+        }
+        computed
+    }
+
+    /// Waits for the tokens that a device samples, one for each of `sequences`.
+    fn read_tokens(
+        &mut self,
+        sequences: &[SeqId],
+        work: &Work,
+    ) -> Result<BTreeMap<SeqId, Vec<SampledToken>>, StepError> {
+        let mut sampled = BTreeMap::<_, Vec<_>>::new();
+        let tokens = self.backend.read_tokens(sequences.len())?;
+        sequences.iter().zip(tokens).for_each(|(seq, token)| sampled.entry(*seq).or_default().push(token));
+        match self.backend.leader.is_none().then(|| self.backend.device.step_time()) {
+            Some(Ok(Some(time))) => self.timing.observe_device(work, time.computed, time.idle),
+            Some(Err(error)) => tracing::debug!(%error, "cannot read the time of a step"),
+            _ => {}
+        }
+        Ok(sampled)
+    }
+
+    /// The callback that puts a transfer's result into this engine's queue, as a `command`.
+    fn report(&self, command: impl FnOnce(Vec<bool>) -> Command + Send + 'static) -> Done {
+        let queue = self.shared.inbox.clone();
+        Box::new(move |found| {
+            // The callback may run on the engine's own thread, and must not block if the queue is full.
+            if let Err(TrySendError::Full(command)) = queue.try_send(command(found)) {
+                std::thread::spawn(move || drop(queue.send(command)));
+            }
+        })
+    }
+
+    /// Returns true if the load has been reported as done.
+    fn start_host_load(&mut self, load: Load, scheduler: &mut Scheduler) -> Result<bool, Ended> {
+        // Rows of other sequences would have to wait for the load too. With local groups, the blocks may be given
+        // up again before the first step.
+        let is_plain = self.shared.local_groups.count() == 0 && self.backend.leader.is_none();
+        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && is_plain;
+        let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap))? else { return Ok(false) };
+        scheduler.handle(Event::Loaded(self.now(), loaded));
+        Ok(true)
+    }
+
+    /// A failed copy ends the engine, because a step may already depend on its blocks.
+    fn with_host_loads<T: Default>(
+        &mut self,
+        call: impl FnOnce(&mut HostLoads) -> Result<T, MemoryError>,
+    ) -> Result<T, Ended> {
+        self.host_loads.as_mut().map_or(Ok(T::default()), call).map_err(|error| {
+            self.host_loads = None;
+            Ended(format!("the device is lost: cannot copy KV from host memory: {error}"))
+        })
+    }
+}
