@@ -244,7 +244,7 @@ impl<T> StepLoop<T> {
                 true => tokens.iter().for_each(|&token| scheduler.handle(Event::Token(item.seq, token))),
                 false => scheduler.accept(item, &tokens, is_over),
             }
-            match scheduler.get(item.seq).filter(|_| is_over).map(Sequence::is_on_device) {
+            match scheduler.get(item.seq).filter(|_| is_over).map(|s| s.progress.is_on_device()) {
                 Some(true) => self.detach(item.seq),
                 Some(false) => drop(scheduler.remove(item.seq)),
                 None => {}

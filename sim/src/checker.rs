@@ -14,6 +14,7 @@ use super::instance::Instance;
 pub fn instance(it: &Instance) -> Result<(), String> {
     it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
     let mut own = it.steps.iteration.scheduler.audit()?;
+    own.extend(it.steps.detached().flat_map(|sequence| sequence.references()));
     for (number, (_, manager)) in it.worker.control.controller().rmanagers().enumerate() {
         let transfers = manager.pool().map_or_else(Vec::new, |pool| it.worker.driver.transfers.references(&pool));
         let references = [std::mem::take(&mut own), transfers].concat();

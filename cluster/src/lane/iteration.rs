@@ -127,7 +127,7 @@ impl Iteration {
 
     /// True if a sequence, or a grant that waits for its lanes, has a loan from `creditor`.
     pub fn borrows_from(&self, creditor: InstanceId) -> bool {
-        let held = self.scheduler.admitted().iter().flat_map(|sequence| sequence.table.loans());
+        let held = self.scheduler.admitted().iter().flat_map(|sequence| sequence.blocks.full.loans());
         self.opening.iter().flat_map(|(_, loans)| loans).chain(held).any(|loan| loan.creditor == creditor)
     }
 
@@ -273,7 +273,7 @@ impl Iteration {
             (sum.keys, sum.reply_ns) = (sum.keys + blocks * block_tokens, sum.reply_ns + ns);
         }
         let new = self.batch.items.iter().filter(|item| !item.fills_gap).filter_map(|it| self.scheduler.get(it.seq));
-        let loans = new.filter(|s| s.is_past_its_losses()).flat_map(|s| s.table.loans());
+        let loans = new.filter(|s| s.progress.is_past_its_losses()).flat_map(|s| s.blocks.full.loans());
         for loan in loans.filter(|loan| debtor.lane(loan.creditor).is_some_and(Lane::is_used)) {
             self.exchanges.entry(loan.creditor).or_default().has_progressed = true;
         }
@@ -372,7 +372,7 @@ fn remote_parts(scheduler: &Scheduler, item: &BatchItem, half: u8, half_rows: &R
     let Some(rows) = intersect(&item.rows, half_rows) else { return parts };
     let position = item.position + (rows.start - item.rows.start);
     let Some(s) = scheduler.get(item.seq) else { return parts };
-    for held in s.table.loans().iter().filter(|loan| loan.attends()) {
+    for held in s.blocks.full.loans().iter().filter(|loan| loan.attends()) {
         let view = LoanView { loan: held.loan, epoch: held.epoch, visible: held.placed as u32 };
         match parts.iter_mut().find(|part| part.creditor == held.creditor) {
             Some(part) => part.entry.loans.push(view),
@@ -381,7 +381,7 @@ fn remote_parts(scheduler: &Scheduler, item: &BatchItem, half: u8, half_rows: &R
                 half,
                 rows: rows.start - half_rows.start..rows.end - half_rows.start,
                 entry: PlanEntry { rows: rows.len() as u32, position, loans: vec![view] },
-                held: if s.local.is_sparse() { s.table.held_by(held.creditor) } else { Vec::new() },
+                held: if s.blocks.local.is_sparse() { s.blocks.full.held_by(held.creditor) } else { Vec::new() },
             }),
         }
     }

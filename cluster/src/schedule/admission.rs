@@ -9,10 +9,11 @@ use super::block_table::HeldLoan;
 use super::capacity::MIN_LOCAL_BLOCKS;
 use super::interface::{Action, Counters};
 use super::locate::{Locations, Locator, Query};
+use super::lookup::LoadPlan;
 use super::memory::Memory;
 use super::queue::Queue;
 use super::residency::{self, Residency};
-use super::sequence::{LoadPlan, Pending, SeqId, Sequence, Stage};
+use super::sequence::{Pending, SeqId, Sequence, State};
 use super::{claims, oversized, pricing};
 
 /// A prefill of at least this many chunks lasts long enough for other instances to learn of it.
@@ -47,9 +48,9 @@ impl Headroom {
     fn of(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> Self {
         let alone = admitted.is_empty();
         // The windows of a prefill chunk take more memory for one step. All sequences share one reserve for that.
-        let chunk = if alone { 0 } else { s.local.chunk_need(memory.chunk_blocks.min(s.need())) };
+        let chunk = if alone { 0 } else { s.blocks.local.chunk_need(memory.chunk_blocks.min(s.need())) };
         Self {
-            missing: s.need() - s.table.held(),
+            missing: s.need() - s.blocks.full.held(),
             available: memory.available(admitted).saturating_sub(s.local_need() + chunk.min(memory.blocks() / 8)),
             hold: claims::hold_against(s, alone, memory) + usize::from(!alone) * memory.returning,
             alone,
@@ -69,13 +70,13 @@ impl Admission {
 
     /// Looks at a new sequence. Returns true if it may be admitted although the head of the queue has to wait.
     pub fn arrived(&mut self, s: &mut Sequence) -> bool {
-        s.expected_hits = residency::resident_tokens(s, &self.tiers);
+        s.lookup.expected = residency::resident_tokens(s, &self.tiers);
         self.residency.arrived(s) || residency::is_resident(s, &self.tiers)
     }
 
     /// The first step of `s` has finished, so the main pool has the blocks that were loaded from the host tier.
     pub fn loaded(&self, s: &Sequence) {
-        let local = (0..s.committed).filter(|&index| s.table.local_block(index).is_some());
+        let local = (0..s.blocks.committed).filter(|&index| s.blocks.full.local_block(index).is_some());
         let hashes = local.map(|index| s.chain.names()[index].hash);
         if let Some(host) = &self.tiers.host {
             host.cache().mark_duplicates(hashes);
@@ -84,7 +85,7 @@ impl Admission {
 
     /// Tells the locator of the long prefills, so that routing can send requests with the same prefix here.
     pub fn announce(&mut self, queue: &Queue, admitted: &[Sequence], memory: &Memory) {
-        let is_long = |s: &&Sequence| s.uncached() / s.table.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks;
+        let is_long = |s: &&Sequence| s.uncached() / s.block_tokens() >= ANNOUNCED_CHUNKS * memory.chunk_blocks;
         let long = || admitted.iter().chain(queue.waiting.iter()).filter(is_long).take(MAX_ANNOUNCED);
         if long().map(|s| s.id).eq(self.announced.iter().copied()) {
             return;
@@ -92,7 +93,7 @@ impl Admission {
         self.announced = long().map(|s| s.id).collect();
         let mut prefills = Vec::new();
         for s in long() {
-            let first = (s.tokens.len() - s.uncached()) / s.table.block_tokens();
+            let first = (s.tokens.len() - s.uncached()) / s.block_tokens();
             prefills.extend(s.chain.names().get(Segment::range_of(first).start..));
         }
         self.locator.announce(&prefills);
@@ -100,7 +101,7 @@ impl Admission {
 
     /// Measures how long admission waits for pin requests.
     pub fn time_pins(&mut self, now: Duration, admitted: &[Sequence], pinned: &mut Hits) {
-        let pinning = admitted.iter().find(|s| s.pending == Some(Pending::Pin)).map(|s| s.id);
+        let pinning = admitted.iter().find(|s| s.pending() == Some(Pending::Pin)).map(|s| s.id);
         if let Some((_, started)) = self.pin_started.take_if(|(seq, _)| pinning != Some(*seq)) {
             pinned.operations += 1;
             pinned.nanoseconds += now.saturating_sub(started).as_nanos() as u64;
@@ -117,9 +118,9 @@ impl Admission {
         let mut reuse = true;
         loop {
             oversized::reorder(now, queue, admitted, memory);
-            let mut s = match admitted.iter().position(|s| s.stage == Stage::Pinning) {
+            let mut s = match admitted.iter().position(|s| s.state() == State::Pinning) {
                 // Later sequences wait for the reply, or they could take this one's memory.
-                Some(index) if admitted[index].pending.is_some() => return,
+                Some(index) if admitted[index].pending().is_some() => return,
                 Some(index) => admitted.remove(index),
                 None if memory.blocked || admitted.len() >= memory.config.max_sequences => return,
                 None if !queue.waiting.is_empty() && is_exhausted(admitted, memory) => return,
@@ -129,9 +130,11 @@ impl Admission {
                     };
                     self.prefer_resident(queue, admitted, memory);
                     let head = queue.head(admitted).filter(may_try);
-                    let Some(mut s) = head.map(|s| s.flow).and_then(|flow| queue.waiting.pop(flow)) else { return };
-                    s.backfill_of = memory.rival_of(&s).map(|rival| rival.seniority);
-                    s.claim_had_share = memory.cluster.hold > 0;
+                    let Some(mut s) = head.map(|s| s.params.flow).and_then(|flow| queue.waiting.pop(flow)) else {
+                        return;
+                    };
+                    s.precedence.backfill_of = memory.rival_of(&s).map(|rival| rival.seniority);
+                    s.precedence.claim_had_share = memory.cluster.hold > 0;
                     if std::mem::replace(&mut reuse, true) {
                         s.name_all();
                         let mut tiers = self.pin_local_hits(&mut s, memory);
@@ -141,13 +144,16 @@ impl Admission {
                             if queue.followers() >= memory.config.max_sequences {
                                 return queue.waiting.push_front(s);
                             }
-                            admitted.iter_mut().filter(|s| s.id == leader).for_each(|s| s.local.add_checkpoint(shared));
+                            admitted
+                                .iter_mut()
+                                .filter(|s| s.id == leader)
+                                .for_each(|s| s.blocks.local.add_checkpoint(shared));
                             queue.follow(s, leader, shared);
                             continue;
                         }
                         self.locate_misses(&mut s, &mut tiers, admitted, memory);
-                        if s.local.groups() > 0 && s.scheduled > 0 {
-                            s.loading.get_or_insert_default();
+                        if s.blocks.local.groups() > 0 && s.progress.scheduled() > 0 {
+                            s.lookup.plan.get_or_insert_default();
                         }
                     }
                     s
@@ -160,11 +166,11 @@ impl Admission {
                 let surplus = headroom.available - headroom.missing - headroom.hold;
                 headroom.hold += self.residency.retained(&mut s, surplus, &*self.locator);
             }
-            if s.pending.is_some() || reserve(&mut s, &headroom, queue, admitted, memory) {
+            if s.pending().is_some() || reserve(&mut s, &headroom, queue, admitted, memory) {
                 admitted.push(s);
                 continue;
             }
-            let had_hits = s.table.local() > 0;
+            let had_hits = s.blocks.full.local() > 0;
             withdraw(&mut s, memory);
             // While others run, a lender may still join. But nothing may wait behind a request whose creditor is avoided.
             let is_final = headroom.alone || memory.mode.local_only || memory.unavailable(&s).is_some();
@@ -175,7 +181,7 @@ impl Admission {
             // If its own hits fill the pool, nothing will ever be freed alongside them; try again without.
             reuse = !(headroom.alone && had_hits);
             memory.blocked = reuse;
-            s.is_starved |= headroom.alone && reuse;
+            s.precedence.is_starved |= headroom.alone && reuse;
             queue.waiting.push_front(s);
         }
     }
@@ -196,17 +202,17 @@ impl Admission {
         let mut tiers = vec![None; s.reusable()];
         let mut cache = memory.pool.cache();
         for (index, tier) in tiers.iter_mut().enumerate() {
-            match (s.table.local() < limit).then(|| cache.pin(&s.chain.names()[index].hash)).flatten() {
+            match (s.blocks.full.local() < limit).then(|| cache.pin(&s.chain.names()[index].hash)).flatten() {
                 Some(block) => {
-                    s.table.add_local(index, block);
+                    s.blocks.full.add_local(index, block);
                     *tier = Some(CacheTier::Main);
                 }
-                None => s.gaps.add(s.tokens_of(index)),
+                None => s.progress.gaps.add(s.tokens_of(index)),
             }
         }
-        s.scheduled = s.tokens_of(tiers.len()).start;
-        let tokens = s.scheduled - s.gaps.tokens();
-        s.hits.iter_mut().for_each(|hits| hits.local.tokens = tokens as u64);
+        s.progress.start_after(s.tokens_of(tiers.len()).start);
+        let tokens = s.progress.scheduled() - s.progress.gaps.tokens();
+        s.lookup.count(|hits| &mut hits.local, tokens);
         tiers
     }
 
@@ -218,7 +224,7 @@ impl Admission {
         admitted: &[Sequence],
         memory: &mut Memory,
     ) {
-        if s.gaps.is_empty() {
+        if s.progress.gaps.is_empty() {
             return;
         }
         let names = &s.chain.names()[..tiers.len()];
@@ -240,7 +246,7 @@ impl Admission {
             names,
             tiers,
             prompt_tokens: s.tokens.len(),
-            max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
+            max_output_tokens: s.params.limit.saturating_sub(s.tokens.len()),
             fits: !borrows,
             may_pin: borrows || headroom.fits() && !memory.mode.batch_invariant,
         });
@@ -254,16 +260,17 @@ impl Admission {
         pin.retain(|_| !memory.is_backfill(s) && (headroom.alone || headroom.available > 0));
         pin.retain(|pool| !pool.is_host_tier() || !borrows || memory.may_use_host_tiers(s, true));
         if pin.is_empty() && load.is_empty() {
-            s.scheduled = s.gaps.trim(s.scheduled);
+            s.progress.trim_gap();
             return;
         }
         let wanted = |index: usize| (tiers[index] != Some(CacheTier::Main)).then(|| (index as u32, names[index].hash));
         if !pin.is_empty() {
             let wanted = (0..names.len()).filter_map(wanted).collect();
             memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: pin });
-            (s.stage, s.pending) = (Stage::Pinning, Some(Pending::Pin));
+            s.ask(Pending::Pin);
+            s.wait(State::Pinning);
         }
-        s.loading = Some(LoadPlan { sources: load.into(), ..LoadPlan::default() });
+        s.lookup.plan = Some(LoadPlan { sources: load.into(), ..LoadPlan::default() });
     }
 }
 
@@ -277,31 +284,30 @@ fn is_exhausted(admitted: &[Sequence], memory: &Memory) -> bool {
 /// True if `s` may have to borrow while an earlier sequence waits for a loan. Each could then cause the other's refusal,
 /// again and again.
 fn competes_for_loan(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
-    admitted.iter().any(|earlier| earlier.stage == Stage::Borrowing) && s.footprint() > memory.available(admitted)
+    admitted.iter().any(|earlier| earlier.state() == State::Borrowing) && s.footprint() > memory.available(admitted)
 }
 
 /// Adds the loans that a pin request yielded. Admission continues with the next iteration.
 pub(super) fn add_pins(s: &mut Sequence, loans: Vec<HeldLoan>) {
     for loan in loans {
-        loan.indices.iter().for_each(|&index| s.gaps.fill(s.tokens_of(index as usize)));
-        let tokens = s.tokens_of(loan.placed).start as u64;
-        s.hits.iter_mut().for_each(|hits| hits.pinned.tokens += tokens);
-        s.table.add_loan(loan);
+        loan.indices.iter().for_each(|&index| s.progress.gaps.fill(s.tokens_of(index as usize)));
+        s.lookup.count(|hits| &mut hits.pinned, s.tokens_of(loan.placed).start);
+        s.blocks.full.add_loan(loan);
     }
 }
 
 /// Sets local memory aside, and requests a loan for what does not fit. Returns false if the sequence has to wait.
 fn reserve(s: &mut Sequence, headroom: &Headroom, queue: &Queue, admitted: &[Sequence], memory: &mut Memory) -> bool {
     if headroom.fits() {
-        s.raise_quota(headroom.missing);
-        s.stage = Stage::Running;
+        s.blocks.raise_quota(headroom.missing);
+        s.resume();
         return true;
     }
     let mut share = memory.local_share(headroom.available).min(headroom.missing);
     if s.footprint() > memory.blocks() && (memory.cluster.contention.is_some() || memory.cluster.idle_engines > 0) {
         let lendable =
             if memory.cluster.contention.is_some() { memory.cluster.free } else { memory.cluster.market.idle_blocks() };
-        let even = oversized::local_share(s, memory).saturating_sub(s.table.local());
+        let even = oversized::local_share(s, memory).saturating_sub(s.blocks.full.local());
         share = share.min(even.max(headroom.missing.saturating_sub(lendable)).max(memory.chunk_blocks));
     }
     // With less than a chunk of local memory, every step of the prefill would be small.
@@ -323,27 +329,24 @@ fn reserve(s: &mut Sequence, headroom: &Headroom, queue: &Queue, admitted: &[Seq
         share = local;
         memory.borrow_from(s, headroom.missing - share, true, creditor);
     }
-    s.raise_quota(share);
-    s.pending_spills = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
+    s.blocks.raise_quota(share);
+    s.blocks.pending_spills = memory.chunk_blocks.min(memory.blocks() / 2).saturating_sub(share);
     true
 }
 
 /// Counts the cache hits of the sequences whose first step has just been scheduled.
 pub(super) fn count_hits(admitted: &mut [Sequence], memory: &Memory, counters: &mut Counters) {
     let token_bytes = memory.pool.shape().token_bytes() as u64;
-    for s in admitted.iter_mut().filter(|s| !s.step.is_empty()) {
-        let Some(hits) = s.take_hits() else { continue };
+    for s in admitted.iter_mut().filter(|s| s.progress.is_in_step()) {
+        let Some(hits) = s.lookup.finalize(s.params.prompt_len) else { continue };
         let CacheStats { local, host, disk, peer, pinned } = &mut counters.cache;
         let tiers =
             [(local, hits.local), (host, hits.host), (disk, hits.disk), (peer, hits.peer), (pinned, hits.pinned)];
         for (total, found) in tiers {
             total.tokens += found.tokens;
             total.bytes += found.tokens * token_bytes;
-            s.cached_tokens += found.tokens as usize;
         }
-        // A resumed request may find its generated tokens too.
-        s.cached_tokens = s.cached_tokens.min(s.prompt_len);
-        counters.cached_tokens += s.cached_tokens as u64;
+        counters.cached_tokens += s.lookup.cached_tokens() as u64;
     }
 }
 
@@ -352,5 +355,5 @@ fn withdraw(s: &mut Sequence, memory: &mut Memory) {
     let loadable = s.loadable();
     memory.release(s);
     s.reset();
-    s.expected_hits += s.tokens_of(loadable).start;
+    s.lookup.expected += s.tokens_of(loadable).start;
 }

@@ -85,7 +85,7 @@ impl Batcher {
         locator: &dyn Locator,
     ) {
         batch.clear();
-        if admitted.first_mut().is_some_and(|s| s.local.state().is_some()) {
+        if admitted.first_mut().is_some_and(|s| s.blocks.local.state().is_some()) {
             self.checkpoint_budget = memory.available(admitted);
         }
         self.add_decodes(batch, admitted, memory);
@@ -98,9 +98,11 @@ impl Batcher {
         let left = self.order.iter().map(|prefill| admitted[prefill.index].remaining()).sum();
         let chunk = match batch.decoding as usize {
             // A long step would also delay the decodes that follow it through the stages.
-            0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.prompt_len) => self.config.chunk_rows,
+            0 if !admitted.iter().any(|s| s.awaits_stages() && s.tokens.len() > s.params.prompt_len) => {
+                self.config.chunk_rows
+            }
             // Each prefill step with remote KV waits for creditors in every layer, so small chunks are inefficient.
-            _ if admitted.iter().any(|s| !s.table.loans().is_empty() && can_prefill(s)) => self.chunk.rows(),
+            _ if admitted.iter().any(|s| !s.blocks.full.loans().is_empty() && can_prefill(s)) => self.chunk.rows(),
             decoding => self.chunk.budget(decoding, self.order.len(), left),
         };
         let lends = !self.order.is_empty() && memory.pool.lent() > 0;
@@ -108,7 +110,7 @@ impl Batcher {
         let chunk = chunk.min(most_at(0));
         self.prefill_rows = chunk;
         if std::mem::take(&mut self.turn_is_overdue) {
-            self.order.sort_by_key(|prefill| admitted[prefill.index].chunk.is_none());
+            self.order.sort_by_key(|prefill| admitted[prefill.index].progress.turn.is_none());
         }
         if let Some(overdue) = self.overdue_image.take() {
             self.order.sort_by_key(|prefill| admitted[prefill.index].id != overdue);
@@ -121,7 +123,7 @@ impl Batcher {
             if Some(index) == oldest {
                 kept = 0;
             }
-            if let Some(rows) = admitted[index].chunk.as_ref().map(Range::len) {
+            if let Some(rows) = admitted[index].progress.turn.as_ref().map(Range::len) {
                 // A turn cannot be split. All helpers wait for its step, so it leaves only a quarter for others.
                 let is_first = batch.tokens.len() == batch.decoding as usize;
                 let fits = (is_first || rows <= budget) && batch.tokens.len() + rows <= self.config.max_rows;
@@ -154,9 +156,9 @@ impl Batcher {
         if self.chunk.stages > 1 {
             limit = limit.min(self.decode_share(ready.len(), admitted));
             // The sequences that were left out go first.
-            ready.sort_by_key(|&index| admitted[index].flight.latest);
+            ready.sort_by_key(|&index| admitted[index].progress.flight.latest);
         }
-        if ready.iter().any(|&index| !admitted[index].proposal.is_empty()) {
+        if ready.iter().any(|&index| !admitted[index].progress.proposal.is_empty()) {
             // Every sequence may need a row of logits, and blocks for its next token.
             let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(Sequence::missing_next).sum());
             let replayed: usize = ready.iter().map(|&index| admitted[index].remaining() - 1).sum();
@@ -177,7 +179,7 @@ impl Batcher {
     /// each step that can follow at once.
     fn decode_share(&self, ready: usize, admitted: &[Sequence]) -> usize {
         let (stages, all) = (self.chunk.stages, ready + admitted.iter().filter(|s| s.awaits_stages()).count());
-        let oldest = admitted.iter().filter_map(|s| s.flight.oldest()).min();
+        let oldest = admitted.iter().filter_map(|s| s.progress.flight.oldest()).min();
         let in_flight = oldest.map_or(0, |oldest| (self.serial + 1 - oldest) as usize);
         all.div_ceil(stages).min(ready.div_ceil(stages.saturating_sub(in_flight).max(1)))
     }
@@ -189,7 +191,7 @@ impl Batcher {
                 // A prefix that a follower waits for is as urgent as a prompt of that length.
                 let awaited = queue.awaited(s).map(|end| end.saturating_sub(s.next().start)).filter(|left| *left > 0);
                 let tokens = awaited.unwrap_or(usize::MAX).min(s.remaining());
-                self.order.push(Prefill { index, flow: s.flow, tokens, request_tokens: 0 });
+                self.order.push(Prefill { index, flow: s.params.flow, tokens, request_tokens: 0 });
             }
         }
         self.order.sort_unstable_by_key(|prefill| prefill.flow);
@@ -206,21 +208,21 @@ impl Batcher {
 
     /// Adds up to `limit` rows of `s`, as memory and the logits buffer allow. Returns their number.
     fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
-        let size = s.table.block_tokens();
-        let (next, fills_gap, decoding) = (s.next(), !s.gaps.is_empty(), s.is_decoding());
+        let size = s.block_tokens();
+        let (next, fills_gap, decoding) = (s.next(), !s.progress.gaps.is_empty(), s.is_decoding());
         let start = next.start;
         let mut end = start + limit.min(next.len());
         if !decoding {
-            if s.prompt_logits && !fills_gap {
+            if s.params.prompt_logits && !fills_gap {
                 end = end.min(start + self.config.max_logits.saturating_sub(batch.logit_rows.len()));
             }
             // Stay within the quota, so that other sequences get theirs.
-            end = s.table.reach(start..end, s.promised().max(1));
+            end = s.blocks.full.reach(start..end, s.blocks.promised().max(1));
             // A chunk other than the last ends at a block boundary.
             if end < next.end && end / size * size > start {
                 end = end / size * size;
             }
-            if let Some(state) = s.local.state().filter(|state| self.checkpoint_budget >= state.size()) {
+            if let Some(state) = s.blocks.local.state().filter(|state| self.checkpoint_budget >= state.size()) {
                 end = state.step_end(start..end);
             }
             end = end_for_images(s, start..end, self.config.max_rows - batch.tokens.len(), memory);
@@ -233,42 +235,43 @@ impl Batcher {
         if end == start {
             return 0;
         }
-        if let Some(state) = s.local.state() {
+        if let Some(state) = s.blocks.local.state() {
             state.plan_checkpoint(end, &mut self.checkpoint_budget, &mut memory.pool.cache());
         }
-        let may_propose = decoding && !fills_gap && next.len() == 1 && !s.proposal.is_empty();
+        let may_propose = decoding && !fills_gap && next.len() == 1 && !s.progress.proposal.is_empty();
         let proposal =
             if may_propose { speculation::take(s, start, &mut self.proposal_budget, memory) } else { Vec::new() };
-        s.raise_quota(0);
-        s.is_starved = false;
-        (s.step, s.reuse_limit, s.checkpoint_guesses) = (start..end, usize::MAX, 0);
+        s.blocks.raise_quota(0);
+        s.precedence.is_starved = false;
+        s.progress.begin_step(start..end);
+        s.lookup.lift_limit();
         let ends = !fills_gap && end == s.tokens.len();
         let (known, end) = (start..end, end + proposal.len());
         let rows = batch.tokens.len() as u32..(batch.tokens.len() + end - start) as u32;
         batch.tokens.extend(s.tokens[known].iter().chain(&proposal));
         for position in start..end {
-            let block = s.table.attended_locally(position / size).expect("an incomplete block is local").index;
+            let block = s.blocks.full.attended_locally(position / size).expect("an incomplete block is local").index;
             batch.slots.push(RowSlot { position: position as u32, block, offset: (position % size) as u32 });
         }
         let run = batch.runs.len() as u32;
-        batch.runs.extend(s.table.local_runs(end));
+        batch.runs.extend(s.blocks.full.local_runs(end));
         let (position, runs) = (start as u32, batch.runs.len() as u32 - run);
         let seq = AttnSeq { row: rows.start, rows: rows.len() as u32, position, run, runs };
         batch.seqs.push(seq);
-        s.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
+        s.blocks.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
-        if !fills_gap && s.prompt_logits && start < s.prompt_len || !proposal.is_empty() {
+        if !fills_gap && s.params.prompt_logits && start < s.params.prompt_len || !proposal.is_empty() {
             batch.logit_rows.extend(rows.clone());
         } else if ends {
             batch.logit_rows.push(rows.end - 1);
         }
-        let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.lost_tokens > 0);
-        let received = start.saturating_sub(s.scheduled) as u32;
+        let (logits, repeats) = (first_logit..batch.logit_rows.len() as u32, fills_gap && s.progress.has_lost_tokens());
+        let received = start.saturating_sub(s.progress.scheduled()) as u32;
         batch.items.push(BatchItem { seq: s.id, rows, position, logits, ends, fills_gap, repeats, received, proposal });
 
         // A decoding sequence's blocks stay until memory is short. With stages, blocks leave once they are committed.
-        if !decoding && !s.flight.staged && !s.table.loans().is_empty() {
+        if !decoding && !s.progress.flight.staged && !s.blocks.full.loans().is_empty() {
             self.write_completed(s, start / size..end / size, fills_gap, &mut batch.writes);
         }
         end - start
@@ -283,11 +286,11 @@ impl Batcher {
         fills_gap: bool,
         writes: &mut Vec<BlockWrite>,
     ) {
-        let size = s.table.block_tokens();
+        let size = s.block_tokens();
         // The last chunk's blocks always stay.
         let total = s.tokens.len().div_ceil(size).saturating_sub(self.config.chunk_rows.div_ceil(size));
         for index in completed {
-            if fills_gap || !s.table.keeps_next(index, total) {
+            if fills_gap || !s.blocks.full.keeps_next(index, total) {
                 s.write_out(index, None, writes);
             }
         }
@@ -313,12 +316,12 @@ fn end_for_images(s: &Sequence, tokens: Range<usize>, spare_rows: usize, memory:
 /// How many of the next `rows` rows of `s` fit in its local groups, alongside the memory that is set aside for
 /// other sequences and for a claim.
 fn rows_that_fit(s: &Sequence, rows: usize, admitted: &[Sequence], memory: &Memory) -> usize {
-    if s.local.groups() == 0 || rows == 0 {
+    if s.blocks.local.groups() == 0 || rows == 0 {
         return rows;
     }
     let others: usize = admitted.iter().filter(|other| other.id != s.id).map(Sequence::reserved).sum();
     let claimed = if memory.is_backfill(s) { memory.hold() } else { 0 };
-    let (size, start) = (s.table.block_tokens(), s.next().start);
+    let (size, start) = (s.block_tokens(), s.next().start);
     let free = memory.pool.obtainable().saturating_sub(others + claimed);
     let mut needed = 0;
     let too_many = (start / size..(start + rows).div_ceil(size)).find(|&index| {

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use distkv_kv::cache::PrefixCache;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun, LoanId};
 use distkv_kv::table::BlockRef;
 
@@ -212,6 +213,17 @@ impl BlockTable {
     pub(super) fn add_local(&mut self, index: usize, block: BlockRef) {
         let before = self.update(index, |slot| slot.local = Some(block));
         assert!(before.local.is_none(), "block {index} has two local copies");
+    }
+
+    /// Allocates the absent blocks of `tokens` in order. Returns the position up to which that succeeded.
+    pub(super) fn allocate(&mut self, tokens: Range<usize>, cache: &mut PrefixCache) -> usize {
+        let mut from = tokens.start;
+        loop {
+            let Some(index) = self.absent(from..tokens.end).next() else { return tokens.end };
+            let Some(block) = cache.allocate() else { return (index * self.block_tokens).max(tokens.start) };
+            self.add_local(index, block);
+            from = (index + 1) * self.block_tokens;
+        }
     }
 
     pub(super) fn add_loan(&mut self, loan: HeldLoan) {

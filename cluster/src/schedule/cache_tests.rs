@@ -205,7 +205,7 @@ fn a_pinned_block_that_is_lost_before_the_first_step_is_no_hit() {
     prefill_rows(&mut world);
     world.add_tokens(2, prompt(1010), 2);
     world.step();
-    assert!(world.scheduler.get(2).is_some_and(|s| s.table.remote() > 40));
+    assert!(world.scheduler.get(2).is_some_and(|s| s.blocks.full.remote() > 40));
     world.scheduler.handle(Event::Lost(LENDER, None));
     assert!(world.scheduler.memory.actions.iter().any(|action| matches!(action, Action::Repay { .. })));
     assert!(prefill_rows(&mut world) > 700);
@@ -244,7 +244,8 @@ fn serve_loads(world: &mut World, until_remote: usize) -> usize {
             let found = vec![true; load.blocks.len()];
             world.scheduler.handle(Event::Loaded(Duration::ZERO, Loaded { ticket: load.ticket, found }));
         }
-        if !world.batch.is_empty() || world.scheduler.admitted().iter().any(|s| s.table.remote() >= until_remote) {
+        if !world.batch.is_empty() || world.scheduler.admitted().iter().any(|s| s.blocks.full.remote() >= until_remote)
+        {
             break;
         }
     }
@@ -295,7 +296,7 @@ fn a_loaded_block_that_is_lost_before_the_first_step_is_no_hit() {
     let mut world = borrowing_world_with_peers(16);
     world.add_tokens(1, prompt(1000), 2);
     let before = serve_loads(&mut world, 20);
-    let lost = world.scheduler.get(1).unwrap().table.remote();
+    let lost = world.scheduler.get(1).unwrap().blocks.full.remote();
     world.scheduler.handle(Event::Lost(LENDER, None));
     let after = serve_loads(&mut world, usize::MAX);
     assert!(lost >= 20);

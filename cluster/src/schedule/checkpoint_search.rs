@@ -11,7 +11,8 @@ use distkv_kv::tiers::{CacheTier, Source, Tiers};
 use super::checkpoint::in_groups;
 use super::local::LocalTable;
 use super::locate::{Locator, Query};
-use super::sequence::{LoadPlan, Sequence};
+use super::lookup::LoadPlan;
+use super::sequence::Sequence;
 
 /// What a sequence must do before it can run.
 pub(super) enum Next {
@@ -24,21 +25,21 @@ pub(super) enum Next {
 
 /// `s` has all the full-attention blocks that it could get.
 pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
-    let size = s.table.block_tokens();
-    if let Some(gap) = s.gaps.first().filter(|_| !s.local.allows_gaps()) {
-        return Next::Rewind(s.local.round_down(gap.start / size));
+    let size = s.block_tokens();
+    if let Some(gap) = s.progress.gaps.first().filter(|_| !s.blocks.local.allows_gaps()) {
+        return Next::Rewind(s.blocks.local.round_down(gap.start / size));
     }
-    let names = &s.chain.names()[..s.scheduled / size];
-    s.local.add_checkpoint(names.len());
-    if s.local.round_down(names.len()) < names.len() {
-        return Next::Rewind(s.local.round_down(names.len()));
+    let names = &s.chain.names()[..s.progress.scheduled() / size];
+    s.blocks.local.add_checkpoint(names.len());
+    if s.blocks.local.round_down(names.len()) < names.len() {
+        return Next::Rewind(s.blocks.local.round_down(names.len()));
     }
     let mut cache = tiers.main.cache();
-    if s.local.pin(names, &mut cache) {
+    if s.blocks.local.pin(names, &mut cache) {
         return Next::Run;
     }
     // Touching keeps the load from evicting the blocks that are here already.
-    let mut missing = s.local.checkpoint_names(names);
+    let mut missing = s.blocks.local.checkpoint_names(names);
     missing.retain(|name| !cache.touch(&name.hash));
     drop(cache);
     let sources = plan.checkpoint_sources.get_or_insert_with(|| sources(s, names, &missing, tiers, locator));
@@ -47,8 +48,7 @@ pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator
         return Next::Load(source, missing);
     }
     // Hints cannot tell which checkpoints a peer has, so the likeliest are worth a try, but not all of them.
-    let guess = if plan.asked_peers { s.local.guess(names.len(), s.checkpoint_guesses, size) } else { 0 };
-    s.checkpoint_guesses = s.checkpoint_guesses.saturating_add(u8::from(plan.asked_peers));
+    let guess = if plan.asked_peers { s.blocks.local.guess(names.len(), s.lookup.guess(), size) } else { 0 };
     Next::Rewind(longest_on_this_node(s, &names[..names.len() - 1], tiers).max(guess))
 }
 
@@ -65,23 +65,23 @@ fn sources(
     let on_disk = tiers.disk.as_ref().is_some_and(|disk| disk.contains(missing).contains(&true));
     let own =
         [(in_host, Source::Host), (on_disk, Source::Disk)].into_iter().filter_map(|(has, tier)| has.then_some(tier));
-    let first = s.local.checkpoint(names.len()).start;
+    let first = s.blocks.local.checkpoint(names.len()).start;
     let found: Vec<_> = (0..names.len()).map(|index| (index < first).then_some(CacheTier::Main)).collect();
     let locations = locator.locate(&Query {
         names: &names.iter().map(|name| name.in_group(1)).collect::<Vec<_>>(),
         tiers: &found,
         prompt_tokens: s.tokens.len(),
-        max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
+        max_output_tokens: s.params.limit.saturating_sub(s.tokens.len()),
         fits: true,
         may_pin: false,
     });
     let peers = locations.load.into_iter().map(|(source, _)| source).filter(|source| matches!(source, Source::Peer(_)));
     let mut sources: VecDeque<_> = own.chain(peers).collect();
     // The cost model weighs a load against recomputing its own blocks, but the whole prefix depends on this one.
-    sources.extend(s.supplier.filter(|peer| !sources.contains(peer)));
-    if s.local.is_sparse() {
+    sources.extend(s.lookup.supplier.filter(|peer| !sources.contains(peer)));
+    if s.blocks.local.is_sparse() {
         // A creditor that has computed the pinned latents itself has their index keys too.
-        for creditor in s.table.loans().iter().filter(|loan| loan.pinned).map(|loan| loan.creditor.owner()) {
+        for creditor in s.blocks.full.loans().iter().filter(|loan| loan.pinned).map(|loan| loan.creditor.owner()) {
             sources.extend(Some(Source::Peer(creditor)).filter(|peer| !sources.contains(peer)));
         }
     }
@@ -101,11 +101,11 @@ fn on_this_node(names: impl Iterator<Item = BlockName>, tiers: &Tiers) -> Vec<bo
 
 /// The length of the longest prefix of `names` whose checkpoint is in this node's tiers.
 fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usize {
-    let groups = s.local.groups();
-    if let LocalTable::Index(table) = &s.local {
+    let groups = s.blocks.local.groups();
+    if let LocalTable::Index(table) = &s.blocks.local {
         return on_this_node(table.names(names), tiers).into_iter().take_while(|found| *found).count() * table.span();
     }
-    if let LocalTable::State(state) = &s.local {
+    if let LocalTable::State(state) = &s.blocks.local {
         // A state has many blocks, so its first is looked up alone.
         let lengths: Vec<_> = (state.grid()..=names.len()).step_by(state.grid()).collect();
         let found = on_this_node(lengths.iter().map(|length| names[length - 1].in_group(1)), tiers);
@@ -121,7 +121,7 @@ fn longest_on_this_node(s: &Sequence, names: &[BlockName], tiers: &Tiers) -> usi
     for (index, found) in on_this_node(in_groups(names, groups), tiers).chunks(groups).enumerate() {
         if found.contains(&false) {
             run_start = index + 1;
-        } else if run_start <= s.local.checkpoint(index + 1).start {
+        } else if run_start <= s.blocks.local.checkpoint(index + 1).start {
             longest = index + 1;
         }
     }

@@ -22,7 +22,7 @@ use super::interface::Claim;
 use super::memory::Memory;
 use super::oversized::{self, excess, waits_for_loans};
 use super::queue::Queue;
-use super::sequence::{Sequence, Stage};
+use super::sequence::{Sequence, State};
 use crate::failure::RequestError;
 use crate::planted::{Bug, planted};
 
@@ -42,23 +42,23 @@ pub(super) fn resolve(now: Duration, s: &mut Sequence, memory: &mut Memory) -> V
     let missing = s.missing_next();
     let movable = movable(s).take(missing).count();
     if movable > 0 {
-        let can_spill = s.table.unassigned() > 0 || memory.can_borrow(s, true);
+        let can_spill = s.blocks.full.unassigned() > 0 || memory.can_borrow(s, true);
         if can_spill || !planted(Bug::OwnReplicas) && drop_replica(s, memory) {
             return Verdict::Retry;
         }
     }
-    let local_groups = if planted(Bug::OwnCheckpoint) { s.local_need() } else { s.local.held() };
-    let held_by_others = memory.blocks().saturating_sub(s.table.local() + local_groups);
+    let local_groups = if planted(Bug::OwnCheckpoint) { s.local_need() } else { s.blocks.local.held() };
+    let held_by_others = memory.blocks().saturating_sub(s.blocks.full.local() + local_groups);
     let borrowed: usize = match planted(Bug::OwnReplicas) {
-        false => s.table.loans().iter().map(|loan| loan.blocks.len()).sum(),
-        true => s.table.remote(),
+        false => s.blocks.full.loans().iter().map(|loan| loan.blocks.len()).sum(),
+        true => s.blocks.full.remote(),
     };
     let lendable = if memory.may_use_host_tiers(s, true) { memory.reach() } else { memory.main_reach() };
     let unborrowed = lendable.saturating_sub(memory.blocks() + borrowed);
     if held_by_others + movable.min(unborrowed) < missing {
         return memory.check_fits(s).map_or_else(Verdict::Exhausted, |()| Verdict::Yield);
     }
-    s.is_starved = true;
+    s.precedence.is_starved = true;
     let must_yield = match planted(Bug::TimedYield) {
         false => memory.rival_of(s).is_some(),
         true => now.as_secs().is_multiple_of(10),
@@ -78,7 +78,7 @@ pub(super) fn hold_against(s: &Sequence, alone: bool, memory: &Memory) -> usize 
 
 /// True if the starved head of the queue still lacks memory. A lookup would only pin blocks that others could use.
 pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> bool {
-    if !s.is_starved || !admitted.is_empty() || memory.check_fits(s).is_err() {
+    if !s.precedence.is_starved || !admitted.is_empty() || memory.check_fits(s).is_err() {
         return false;
     }
     let available = memory.available(admitted);
@@ -90,16 +90,16 @@ pub(super) fn is_unmet(s: &Sequence, admitted: &[Sequence], memory: &Memory) -> 
 
 /// Preempts one backfill while the pool is short of its share of the claim.
 pub(super) fn preempt_backfill(queue: &Queue, admitted: &mut [Sequence], memory: &Memory) -> bool {
-    if memory.cluster.rival.is_none() || admitted.iter().any(|s| s.must_requeue) {
+    if memory.cluster.rival.is_none() || admitted.iter().any(|s| s.must_requeue()) {
         return false;
     }
     // Admission does not count what a step takes for a moment, so it would readmit a sequence preempted for that.
-    let transient: usize = admitted.iter().map(|s| s.local.held().saturating_sub(s.local_need())).sum();
+    let transient: usize = admitted.iter().map(|s| s.blocks.local.held().saturating_sub(s.local_need())).sum();
     if memory.available(admitted) + transient >= memory.hold() {
         return false;
     }
-    let yields = |s: &Sequence| memory.is_backfill(s) && s.claim_had_share && s.is_runnable();
-    queue.victim(admitted, yields).inspect(|&index| admitted[index].must_requeue = true).is_some()
+    let yields = |s: &Sequence| memory.is_backfill(s) && s.precedence.claim_had_share && s.is_runnable();
+    queue.victim(admitted, yields).inspect(|&index| admitted[index].preempt()).is_some()
 }
 
 /// The claim that this instance should publish. It is always for a sequence that can take the memory once that is free.
@@ -109,12 +109,13 @@ pub(super) fn current(queue: &Queue, admitted: &[Sequence], memory: &Memory) -> 
         return None;
     }
     // One that is loading has its memory.
-    let is_unserved = |s: &&Sequence| s.is_starved && !(s.stage == Stage::Running && s.loading.is_some());
-    let starved = admitted.iter().chain(queue.head(admitted)).filter(is_unserved).min_by_key(|s| s.flow.seniority());
+    let is_unserved = |s: &&Sequence| s.precedence.is_starved && s.state() != State::Loading;
+    let starved =
+        admitted.iter().chain(queue.head(admitted)).filter(is_unserved).min_by_key(|s| s.params.flow.seniority());
     let deferred = || oversized::next_deferred(queue, admitted, memory).filter(|_| memory.cluster.contention.is_none());
     let urgent = starved.or_else(deferred).map(|s| (s, if waits_for_loans(s, memory) { 0 } else { excess(s, memory) }));
     let (s, blocks) = urgent.or_else(|| oversized::wanted(queue, admitted, memory))?;
     let count = |blocks: usize| u32::try_from(blocks).unwrap_or(u32::MAX);
     let (blocks, of) = (count(blocks), count(memory.main_reach() - memory.blocks()));
-    Some(Claim { seniority: s.flow.seniority(), blocks, of, is_urgent: urgent.is_some() })
+    Some(Claim { seniority: s.params.flow.seniority(), blocks, of, is_urgent: urgent.is_some() })
 }

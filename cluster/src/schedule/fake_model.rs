@@ -368,7 +368,7 @@ impl World {
     }
 
     fn gaps(&self) -> usize {
-        self.scheduler.admitted().iter().map(|s| s.gaps.tokens()).sum()
+        self.scheduler.admitted().iter().map(|s| s.progress.gaps.tokens()).sum()
     }
 
     fn lose_at_random(&mut self, rate: f64) -> Option<(InstanceId, Option<LoanId>)> {
@@ -415,7 +415,8 @@ impl World {
     fn contexts(&self, batch: &Batch) -> Vec<Context> {
         let context = |item: &BatchItem| {
             let seq = self.scheduler.get(item.seq).unwrap();
-            let loans = seq.table.loans().iter().filter(|loan| loan.attends()).map(|loan| (loan.key(), loan.placed));
+            let loans =
+                seq.blocks.full.loans().iter().filter(|loan| loan.attends()).map(|loan| (loan.key(), loan.placed));
             Context { names: names(&[&seq.tokens[..], &item.proposal].concat()), loans: loans.collect(), lost: false }
         };
         batch.items.iter().map(context).collect()
@@ -532,14 +533,14 @@ impl World {
                 continue;
             }
             let seq = self.scheduler.get(item.seq).unwrap();
-            if seq.scheduled < seq.tokens.len() {
+            if seq.progress.scheduled() < seq.tokens.len() {
                 continue;
             }
-            assert!(seq.gaps.is_empty() && !item.logits.is_empty());
-            let (token, limit) = (answer(&seq.tokens), seq.limit);
+            assert!(seq.progress.gaps.is_empty() && !item.logits.is_empty());
+            let (token, limit) = (answer(&seq.tokens), seq.params.limit);
             if seq.tokens.len() + 1 >= limit {
                 let seq = self.scheduler.remove(item.seq).unwrap();
-                for i in seq.prompt_len..seq.tokens.len() {
+                for i in seq.params.prompt_len..seq.tokens.len() {
                     assert_eq!(seq.tokens[i], answer(&seq.tokens[..i]), "token {i} of {}", seq.id);
                 }
                 assert!(self.done.insert(item.seq));
@@ -558,9 +559,12 @@ impl World {
     fn check(&self) {
         self.pool.table().check_invariants().unwrap();
         for s in self.scheduler.admitted() {
-            s.table.check_invariants().unwrap();
-            assert_eq!(s.table.remote(), s.table.with_role(Role::Primary).map(|loan| loan.placed).sum::<usize>());
-            assert!(s.table.loans().iter().all(|loan| loan.placed == loan.indices.len()));
+            s.blocks.full.check_invariants().unwrap();
+            assert_eq!(
+                s.blocks.full.remote(),
+                s.blocks.full.with_role(Role::Primary).map(|loan| loan.placed).sum::<usize>()
+            );
+            assert!(s.blocks.full.loans().iter().all(|loan| loan.placed == loan.indices.len()));
         }
         self.pool.cache().check_invariants().unwrap();
     }
@@ -587,7 +591,7 @@ impl World {
     }
 
     pub fn creditor_of(&self, seq: SeqId, block: usize) -> InstanceId {
-        let mut loans = self.scheduler.get(seq).unwrap().table.with_role(Role::Primary);
+        let mut loans = self.scheduler.get(seq).unwrap().blocks.full.with_role(Role::Primary);
         loans.find(|loan| loan.indices.contains(&(block as u32))).unwrap().creditor
     }
 }

@@ -24,10 +24,6 @@ impl Gaps {
         self.0.iter().any(|gap| gap.start < tokens.end && tokens.start < gap.end)
     }
 
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
-    }
-
     pub(super) fn add(&mut self, lost: Range<usize>) {
         if lost.is_empty() {
             return;
@@ -79,7 +75,5 @@ mod tests {
         assert_eq!(gaps.first(), Some(0..200));
         gaps.fill(50..60);
         assert_eq!((gaps.trim(300), gaps.trim(200), gaps.tokens()), (300, 60, 50));
-        gaps.clear();
-        assert!(gaps.is_empty());
     }
 }

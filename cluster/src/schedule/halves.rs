@@ -24,11 +24,11 @@ pub fn intersect(a: &Range<u32>, b: &Range<u32>) -> Option<Range<u32>> {
 /// Splits `batch` if `mode` asks for it, unless it has image rows. The second half is never the larger one.
 pub(super) fn split(batch: &mut Batch, mode: SplitSteps, admitted: &[Sequence], locator: &dyn Locator) {
     let rows = batch.tokens.len();
-    let is_remote = |s: &Sequence| !s.step.is_empty() && s.table.loans().iter().any(|loan| loan.attends());
+    let is_remote = |s: &Sequence| s.progress.is_in_step() && s.blocks.full.loans().iter().any(|loan| loan.attends());
     if mode == SplitSteps::Never || rows < 2 || batch.turn.is_some() || !admitted.iter().any(is_remote) {
         return;
     }
-    if admitted.iter().any(|s| !s.images.within(s.step.clone()).is_empty()) {
+    if admitted.iter().any(|s| !s.images.within(s.progress.step()).is_empty()) {
         return;
     }
     let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;
@@ -64,11 +64,11 @@ fn half(step: &StepInput<'_>, rows: Range<u32>) -> Half {
 /// What the given rows of `batch` attend to.
 fn work(batch: &Batch, rows: &Range<u32>, admitted: &[Sequence]) -> HalfWork {
     let mut work = HalfWork { rows: rows.len(), ..HalfWork::default() };
-    for s in admitted.iter().filter(|s| !s.step.is_empty()) {
+    for s in admitted.iter().filter(|s| s.progress.is_in_step()) {
         let item = batch.items.iter().find(|item| item.seq == s.id);
         let Some(part) = item.and_then(|item| intersect(&item.rows, rows)) else { continue };
-        let mut local_keys = s.step.end;
-        let mut creditors: Vec<_> = s.table.loans().iter().filter(|loan| loan.attends()).collect();
+        let mut local_keys = s.progress.step().end;
+        let mut creditors: Vec<_> = s.blocks.full.loans().iter().filter(|loan| loan.attends()).collect();
         creditors.sort_by_key(|loan| loan.creditor);
         for loans in creditors.chunk_by(|a, b| a.creditor == b.creditor) {
             let keys = s.tokens_of(loans.iter().map(|loan| loan.placed).sum()).start;

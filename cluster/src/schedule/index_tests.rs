@@ -26,9 +26,9 @@ fn only_the_lost_latents_are_recomputed() {
     world.add(1, World::prompt(1, 1600), 8);
     world.run_until(|scheduler| scheduler.get(1).is_some_and(|s| s.tokens.len() > 1600));
     let s = world.scheduler.get(1).unwrap();
-    let (loan, computed) = (s.table.loans()[0].clone(), world.computed);
-    assert!(s.local.held() >= 25 && loan.placed > 0);
-    assert_eq!(s.table.held_by(loan.creditor).into_iter().flatten().count(), 16 * loan.placed);
+    let (loan, computed) = (s.blocks.full.loans()[0].clone(), world.computed);
+    assert!(s.blocks.local.held() >= 25 && loan.placed > 0);
+    assert_eq!(s.blocks.full.held_by(loan.creditor).into_iter().flatten().count(), 16 * loan.placed);
     world.lose(loan.creditor, None);
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);

@@ -16,8 +16,9 @@ use super::borrowing::spillable;
 use super::checkpoint_search::{self, Next};
 use super::interface::Action;
 use super::locate::{Locator, ranges};
+use super::lookup::LoadPlan;
 use super::memory::Memory;
-use super::sequence::{LoadPlan, SeqId, Sequence, Stage};
+use super::sequence::{SeqId, Sequence, State};
 use crate::planted::{Bug, planted};
 
 /// A load waits for write-back, so that its allocation does not evict blocks that exist nowhere else. It gives up after
@@ -57,14 +58,15 @@ impl Loads {
         memory: &mut Memory,
         admission: &mut Admission,
     ) {
-        for s in admitted.iter_mut().filter(|s| s.stage == Stage::Running) {
-            let Some(mut plan) = s.loading.take() else { continue };
+        for s in admitted.iter_mut().filter(|s| s.state() == State::Loading) {
+            let mut plan = s.lookup.plan.take().expect("a loading sequence has a plan");
             while plan.ticket.is_none() && !plan.sources.is_empty() && self.start(now, s, &mut plan, memory) {}
             if plan.ticket.is_none() && plan.sources.is_empty() {
-                s.scheduled = s.gaps.trim(s.scheduled);
+                s.progress.trim_gap();
                 self.load_checkpoint(now, s, &mut plan, memory, admission);
             }
-            s.loading = Some(plan).filter(|plan| plan.ticket.is_some() || !plan.sources.is_empty());
+            s.lookup.plan = Some(plan).filter(|plan| plan.ticket.is_some() || !plan.sources.is_empty());
+            s.resume();
         }
     }
 
@@ -77,7 +79,7 @@ impl Loads {
         memory: &mut Memory,
         admission: &mut Admission,
     ) {
-        while s.local.groups() > 0 && plan.ticket.is_none() {
+        while s.blocks.local.groups() > 0 && plan.ticket.is_none() {
             match checkpoint_search::next(s, plan, &admission.tiers, &mut *admission.locator) {
                 Next::Run => return,
                 Next::Rewind(length) => return s.look_up_again(length),
@@ -114,15 +116,17 @@ impl Loads {
     fn start(&mut self, now: Duration, s: &mut Sequence, plan: &mut LoadPlan, memory: &mut Memory) -> bool {
         let (source, listed) = &mut plan.sources[0];
         // A borrowing sequence needs local blocks for the chunks that pass through on their way to creditors.
-        let transit = if s.table.unassigned() > 0 { memory.chunk_blocks.min(s.promised().div_ceil(2)) } else { 0 };
-        let capacity = s.promised() - transit;
-        let wanted = listed.iter().cloned().flatten().filter(|&index| index < s.reusable() && s.table.is_absent(index));
+        let transit =
+            if s.blocks.full.unassigned() > 0 { memory.chunk_blocks.min(s.blocks.promised().div_ceil(2)) } else { 0 };
+        let capacity = s.blocks.promised() - transit;
+        let wanted =
+            listed.iter().cloned().flatten().filter(|&index| index < s.reusable() && s.blocks.full.is_absent(index));
         let mut indices: Vec<usize> = wanted.collect();
         let rest = indices.split_off(capacity.min(indices.len()));
         // One chunk per iteration, because the engine waits for spills.
-        let spills = rest.len().min(s.table.unassigned()).min(memory.chunk_blocks);
+        let spills = rest.len().min(s.blocks.full.unassigned()).min(memory.chunk_blocks);
         if spills > 0 && spillable(s, memory).next().is_some() {
-            s.pending_spills = s.pending_spills.max(spills);
+            s.blocks.pending_spills = s.blocks.pending_spills.max(spills);
             return false;
         }
         let mut cache = memory.pool.cache();
@@ -139,7 +143,7 @@ impl Loads {
         let mut blocks = Vec::with_capacity(indices.len());
         for (&index, block) in indices.iter().zip(destinations) {
             cache.retain(block);
-            s.table.add_local(index, block);
+            s.blocks.full.add_local(index, block);
             blocks.push((s.chain.names()[index], block));
         }
         drop(cache);
@@ -176,7 +180,7 @@ impl Loads {
             locator.observe(load.source, (found * memory.pool.shape().block_bytes()) as u64, time);
         }
         let waits =
-            |s: &&mut Sequence| s.id == seq && s.loading.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
+            |s: &&mut Sequence| s.id == seq && s.lookup.plan.as_ref().is_some_and(|p| p.ticket == Some(load.ticket));
         let mut owner = admitted.iter_mut().find(waits);
         let mut cache = memory.pool.cache();
         for (at, (&(name, block), &found)) in load.blocks.iter().zip(&loaded.found).enumerate().rev() {
@@ -184,7 +188,7 @@ impl Loads {
                 // Named when the sequence's first step has finished, which an overlapped load is part of.
                 (Some(_), true) | (None, false) => {}
                 (Some((s, &index)), false) => {
-                    s.table.drop_local(index).into_iter().for_each(|block| cache.release(block))
+                    s.blocks.full.drop_local(index).into_iter().for_each(|block| cache.release(block))
                 }
                 (None, true) => drop(cache.insert(name, block)),
             }
@@ -194,14 +198,14 @@ impl Loads {
         memory.blocked &= owner.is_some();
         let Some(s) = owner else { return };
         for filled in ranges(indices.iter().zip(&loaded.found).filter(|(_, found)| **found).map(|(index, _)| *index)) {
-            s.gaps.fill(s.tokens_of(filled.start).start..s.tokens_of(filled.end).start);
+            s.progress.gaps.fill(s.tokens_of(filled.start).start..s.tokens_of(filled.end).start);
         }
-        let tokens = if indices.is_empty() { 0 } else { s.tokens_of(found).start as u64 };
-        s.hits.iter_mut().for_each(|hits| of_source(hits, load.source).tokens += tokens);
+        let tokens = if indices.is_empty() { 0 } else { s.tokens_of(found).start };
+        s.lookup.count(|hits| of_source(hits, load.source), tokens);
         if tokens > 0 && matches!(load.source, Source::Peer(_)) {
-            s.supplier = Some(load.source);
+            s.lookup.supplier = Some(load.source);
         }
-        s.loading.iter_mut().for_each(|plan| plan.ticket = None);
+        s.lookup.plan.iter_mut().for_each(|plan| plan.ticket = None);
     }
 }
 

@@ -13,7 +13,7 @@ use super::cooperative::wire::{Body, Message};
 use super::cooperative::{Order, RingId};
 use super::exclusions::Exclusions;
 use super::interface::{Action, Lendable, Mode, SchedulerConfig};
-use super::sequence::{BlockWrite, Pending, Sequence, Stage};
+use super::sequence::{BlockWrite, Pending, Sequence, State};
 use crate::failure::RequestError;
 use crate::lendable::Rival;
 
@@ -109,12 +109,12 @@ impl Memory {
 
     /// The urgent claim of an earlier request than `s`, if there is one.
     pub fn rival_of(&self, s: &Sequence) -> Option<Rival> {
-        self.cluster.rival.filter(|rival| rival.precedes(s.flow.seniority()))
+        self.cluster.rival.filter(|rival| rival.precedes(s.params.flow.seniority()))
     }
 
     /// True if `s` was admitted during an earlier claim that is still open, so it may use only what that leaves.
     pub fn is_backfill(&self, s: &Sequence) -> bool {
-        self.cluster.rival.is_some_and(|rival| s.backfill_of == Some(rival.seniority))
+        self.cluster.rival.is_some_and(|rival| s.precedence.backfill_of == Some(rival.seniority))
     }
 
     /// Size of the local pool.
@@ -136,7 +136,7 @@ impl Memory {
             tokens => self.check_image_fits(s, tokens),
         };
         checked.map_err(|reason| match s.tokens.len() {
-            tokens if tokens > s.prompt_len => {
+            tokens if tokens > s.params.prompt_len => {
                 RequestError::Internal(format!("out of KV memory at {tokens} tokens: {reason}"))
             }
             _ => RequestError::TooLong(format!("prompt is too long: {reason}")),
@@ -150,8 +150,8 @@ impl Memory {
 
     /// For a sequence that must compute an image of this many `tokens` in one step, all in local blocks.
     fn check_image_fits(&self, s: &Sequence, tokens: usize) -> Result<(), String> {
-        let blocks = tokens.div_ceil(s.table.block_tokens()) + 1;
-        let (windows, local) = (s.local.chunk_need(blocks), self.blocks());
+        let blocks = tokens.div_ceil(s.block_tokens()) + 1;
+        let (windows, local) = (s.blocks.local.chunk_need(blocks), self.blocks());
         match blocks + windows + s.local_need() {
             need if need > local => Err(format!("an image needs {need} local rBlocks; this instance has {local}")),
             _ => Capacity { local: local - windows, ..self.capacity() }.check(s.tokens.len() + 1),
@@ -192,10 +192,10 @@ impl Memory {
     /// For a sequence that must borrow. CPUs attend to a host tier, which slows every step of the batch far more than
     /// waiting for memory in main pools.
     pub fn may_use_host_tiers(&self, s: &Sequence, alone: bool) -> bool {
-        match s.hits {
+        match s.lookup.is_final() {
             // Until its first step, a sequence loses nothing by waiting.
-            Some(_) => alone && s.footprint() > self.main_reach(),
-            None => s.footprint() > self.blocks() || alone && !self.mode.batch_invariant,
+            false => alone && s.footprint() > self.main_reach(),
+            true => s.footprint() > self.blocks() || alone && !self.mode.batch_invariant,
         }
     }
 
@@ -212,30 +212,21 @@ impl Memory {
     /// Allocates the absent blocks of `tokens` in order. Returns the position up to which that succeeded in all layer
     /// groups.
     pub fn allocate(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
-        let end = self.allocate_full(s, tokens.clone());
-        if s.local.groups() == 0 { end } else { s.local.allocate(tokens.start..end, &mut self.pool.cache()) }
-    }
-
-    fn allocate_full(&self, s: &mut Sequence, tokens: Range<usize>) -> usize {
-        let mut from = tokens.start;
-        loop {
-            let Some(index) = s.table.absent(from..tokens.end).next() else { return tokens.end };
-            let Some(block) = self.pool.cache().allocate() else { return s.tokens_of(index).start.max(tokens.start) };
-            s.table.add_local(index, block);
-            from = s.tokens_of(index).end;
-        }
+        // Most decode steps need no block, and so need not lock the cache.
+        let has_all = s.blocks.local.groups() == 0 && s.blocks.full.absent(tokens.clone()).next().is_none();
+        if has_all { tokens.end } else { s.blocks.allocate(tokens, &mut self.pool.cache()) }
     }
 
     /// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. False if there is none.
     pub fn assign_chunk(&self, s: &mut Sequence, chunk: Range<usize>) -> bool {
-        s.chunk = (self.allocate(s, s.scheduled..chunk.end) == chunk.end).then_some(chunk);
-        s.chunk.is_some()
+        s.progress.turn = (self.allocate(s, s.progress.scheduled()..chunk.end) == chunk.end).then_some(chunk);
+        s.progress.turn.is_some()
     }
 
     /// Offers the complete local blocks among `indices` to the prefix cache. The device must have finished them.
     pub fn name_blocks(&self, s: &mut Sequence, indices: Range<usize>) {
         for index in indices {
-            if let Some(block) = s.table.local_block(index).filter(|_| s.is_complete(index)) {
+            if let Some(block) = s.blocks.full.local_block(index).filter(|_| s.is_complete(index)) {
                 let name = s.name(index);
                 self.pool.cache().insert(name, block);
             }
@@ -244,26 +235,27 @@ impl Memory {
 
     /// The device has finished the oldest step of `s`, which computed `tokens` and `ends` at the newest token or not.
     pub fn commit(&mut self, s: &mut Sequence, tokens: Range<usize>, ends: bool) {
-        assert!(!s.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
+        assert!(!s.progress.flight.is_invalid(), "an invalid step of sequence {} was not discarded", s.id);
         self.finish_step(s);
-        let size = s.table.block_tokens();
+        let size = s.block_tokens();
         let end = tokens.end / size;
-        if s.flight.staged && s.table.unassigned() > 0 && !ends {
+        if s.progress.flight.staged && s.blocks.full.unassigned() > 0 && !ends {
             // The chunk's blocks go to creditors, which frees them for a later chunk.
-            s.pending_spills += end - tokens.start / size;
+            s.blocks.pending_spills += end - tokens.start / size;
         }
-        let complete = (s.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.committed);
-        let committed = std::mem::replace(&mut s.committed, complete);
+        let complete =
+            (s.blocks.committed..end).find(|&index| !s.is_complete(index)).unwrap_or(end).max(s.blocks.committed);
+        let committed = std::mem::replace(&mut s.blocks.committed, complete);
         self.name_blocks(s, committed..complete);
-        if s.local.groups() > 0 && end > 0 {
+        if s.blocks.local.groups() > 0 && end > 0 {
             s.name(end - 1);
-            s.local.commit(tokens.end, &s.chain.names()[..end], &mut self.pool.cache());
+            s.blocks.local.commit(tokens.end, &s.chain.names()[..end], &mut self.pool.cache());
         }
     }
 
     /// Takes the oldest step of `s` out of flight, and gives up what was kept for it.
     pub fn finish_step(&mut self, s: &mut Sequence) {
-        let Some(step) = s.flight.pop() else { return };
+        let Some(step) = s.progress.flight.pop() else { return };
         self.blocked &= step.blocks.is_empty();
         step.blocks.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
         self.actions.extend(step.repayments.into_iter().map(shrink));
@@ -271,17 +263,10 @@ impl Memory {
 
     /// Releases all of a sequence's blocks and loans. Named blocks stay as cache, locally and at the creditors.
     pub fn release(&mut self, s: &mut Sequence) {
-        while !s.flight.is_empty() {
+        while !s.progress.flight.is_empty() {
             self.finish_step(s);
         }
-        let (blocks, loans) = s.table.clear();
-        let mut cache = self.pool.cache();
-        // The end of a context is the first to be evicted.
-        for index in (0..blocks.len().max(s.local.end())).rev() {
-            blocks.get(index).into_iter().flatten().for_each(|&block| cache.release(block));
-            s.local.release(index, s.chain.names().get(index), &mut cache);
-        }
-        drop(cache);
+        let loans = s.blocks.release(s.chain.names(), &mut self.pool.cache());
         loans.into_iter().for_each(|loan| self.repay(&loan));
         (self.blocked, self.prefers_pausing) = (false, false);
     }
@@ -299,9 +284,10 @@ impl Memory {
     }
 
     fn request(&mut self, s: &mut Sequence, blocks: usize, wait: bool, only: Option<InstanceId>, host_tiers: bool) {
-        assert!(s.pending.is_none(), "sequence {} already waits for {:?}", s.id, s.pending);
-        s.pending = Some(Pending::Blocks(blocks));
-        s.stage = if wait { Stage::Borrowing } else { Stage::Running };
+        s.ask(Pending::Blocks(blocks));
+        if wait {
+            s.wait(State::Borrowing);
+        }
         self.actions.push(Action::Borrow { seq: s.id, blocks, avoid: Vec::new(), only, host_tiers });
     }
 
@@ -319,13 +305,13 @@ impl Memory {
 
     /// Returns all but the first `keep` blocks of a loan and its replicas.
     pub fn truncate_loan(&mut self, s: &mut Sequence, key: LoanKey, keep: usize) {
-        let changed = s.table.truncate_loan(key, keep);
+        let changed = s.blocks.full.truncate_loan(key, keep);
         self.return_blocks(s, changed);
     }
 
     /// Shrinks loans to the given sizes, once no step reads the rest.
     pub fn return_blocks(&mut self, s: &mut Sequence, sizes: Vec<(LoanKey, usize)>) {
-        match s.flight.last_reader() {
+        match s.progress.flight.last_reader() {
             Some(step) => step.repayments.extend(sizes),
             None => self.actions.extend(sizes.into_iter().map(shrink)),
         }
@@ -336,12 +322,13 @@ impl Memory {
     pub fn place(&mut self, admitted: &mut [Sequence], writes: &mut Vec<BlockWrite>) {
         writes.retain(|write| {
             let Some(s) = admitted.iter_mut().find(|s| s.id == write.seq) else { return false };
-            let Some(unused) = s.table.place((write.creditor, write.loan), write.index) else { return false };
-            if unused.is_some() && s.tokens.len() > s.prompt_len && s.remaining() <= 1 {
+            let Some(unused) = s.blocks.full.place((write.creditor, write.loan), write.index) else { return false };
+            if unused.is_some() && s.tokens.len() > s.params.prompt_len && s.remaining() <= 1 {
                 // A prefill reuses the block for its next chunk, but a decoding sequence leaves it to the queue.
-                (s.local_quota, self.blocked) = (s.table.local(), false);
+                s.blocks.give_up_quota();
+                self.blocked = false;
             }
-            match s.flight.last_reader() {
+            match s.progress.flight.last_reader() {
                 Some(step) => step.blocks.extend(unused),
                 None => unused.into_iter().for_each(|block| self.pool.cache().release_duplicate(block)),
             }

@@ -76,7 +76,7 @@ pub(super) struct Migrations {
 /// Returns a draining creditor's blocks that hold no KV or only a helper's copies. A prefill still needs its loan.
 pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut Memory) {
     decode::drop_helpers(s, |loan| loan.creditor == creditor, memory);
-    let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor && s.is_steady());
+    let loans = s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == creditor && s.is_steady());
     for (key, keep) in loans.map(|loan| (loan.key(), loan.indices.len())).collect::<Vec<_>>() {
         memory.truncate_loan(s, key, keep);
     }
@@ -104,7 +104,7 @@ impl Migrations {
     pub fn returning(&self, admitted: &[Sequence]) -> usize {
         let returns = |entry: &&Progress| {
             let Migration { request, from, to, .. } = entry.migration;
-            let owes = |s: &Sequence| s.table.loans().iter().any(|loan| Some(loan.creditor) == from);
+            let owes = |s: &Sequence| s.blocks.full.loans().iter().any(|loan| Some(loan.creditor) == from);
             to.is_none() && admitted.iter().any(|s| s.id == request && s.is_runnable() && owes(s))
         };
         self.plan.iter().filter(returns).map(|it| (it.migration.blocks as usize).saturating_sub(it.requested)).sum()
@@ -121,7 +121,7 @@ impl Migrations {
 
     /// True if a relay of `s` is copying blocks or waits for its pin.
     fn is_relaying(&self, s: &Sequence) -> bool {
-        matches!(s.pending, Some(Pending::Relay { .. })) || self.relays.iter().any(|relay| relay.seq == s.id)
+        matches!(s.pending(), Some(Pending::Relay { .. })) || self.relays.iter().any(|relay| relay.seq == s.id)
     }
 
     /// The loan for a sequence's migration was refused. The next plan will account for that.
@@ -144,13 +144,13 @@ impl Migrations {
             let rest = (blocks as usize).saturating_sub(entry.sent);
             let due =
                 if from.is_some() { rest.min((entry.arrived + MAX_LEAD).saturating_sub(entry.sent)) } else { rest };
-            let loans = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == to);
+            let loans = s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == to);
             let unfilled: usize = loans.map(HeldLoan::unassigned).sum();
             // A long plan may end early, so it borrows in installments.
             let wanted = rest.min(installment);
             installment -= if from.is_none() { wanted } else { 0 };
-            if unfilled < wanted.div_ceil(2) && s.is_steady() && s.pending.is_none() {
-                s.pending = Some(Pending::Migration);
+            if unfilled < wanted.div_ceil(2) && s.is_steady() && s.pending().is_none() {
+                s.ask(Pending::Migration);
                 let (blocks, host_tiers) = (wanted - unfilled, to.is_host_tier());
                 memory.actions.push(Action::Borrow { seq, blocks, avoid: Vec::new(), only: Some(to), host_tiers });
             }
@@ -181,7 +181,7 @@ impl Migrations {
             return Vec::new();
         }
         // A decoding sequence no longer needs the rest of its prompt's quota.
-        let promised: usize = admitted.iter().filter(|s| !s.is_steady()).map(Sequence::promised).sum();
+        let promised: usize = admitted.iter().filter(|s| !s.is_steady()).map(|s| s.blocks.promised()).sum();
         let available = memory.pool.obtainable().saturating_sub(promised);
         // Blocks are kept for the next step, but a move between creditors may always refill the blocks that it has freed.
         let incoming = self.plan.iter().filter(|entry| entry.migration.from.is_some());
@@ -212,7 +212,7 @@ impl Migrations {
     /// Starts fetching the last block at `creditor` that is not in flight yet.
     fn begin_fetch(&mut self, s: &mut Sequence, creditor: InstanceId, memory: &mut Memory) -> Option<Fetch> {
         let in_flight = |loan: &HeldLoan| self.fetches.iter().filter(|f| (f.creditor, f.loan) == loan.key()).count();
-        let candidates = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == creditor);
+        let candidates = s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == creditor);
         let held = candidates.filter(|loan| loan.placed > in_flight(loan)).last()?;
         let (loan, epoch, placed, block) =
             (held.loan, held.epoch, held.placed, held.blocks[held.placed - 1 - in_flight(held)]);
@@ -226,7 +226,7 @@ impl Migrations {
     /// The fetch of a ticket and its block's index in the sequence, if that block is still the last of its loan.
     pub fn wanted(&self, ticket: u64, admitted: &[Sequence]) -> Option<(Fetch, usize)> {
         let fetch = *self.fetches.iter().find(|fetch| fetch.ticket == ticket)?;
-        let loans = admitted.iter().find(|s| s.id == fetch.seq)?.table.loans();
+        let loans = admitted.iter().find(|s| s.id == fetch.seq)?.blocks.full.loans();
         let loan = loans.iter().find(|loan| loan.key() == (fetch.creditor, fetch.loan))?;
         let is_last = loan.placed == loan.blocks.len() && loan.blocks.last() == Some(&fetch.block);
         is_last.then(|| (fetch, loan.indices[loan.placed - 1] as usize))
@@ -243,11 +243,11 @@ impl Migrations {
             // Not requested again before the next plan.
             return entry.into_iter().for_each(|entry| entry.requested = entry.migration.blocks as usize);
         };
-        s.table.add_local(index, fetch.local);
-        s.raise_quota(0);
+        s.blocks.full.add_local(index, fetch.local);
+        s.blocks.raise_quota(0);
         memory.pool.cache().insert(s.name(index), fetch.local);
         let key = (fetch.creditor, fetch.loan);
-        let size = s.table.loans().iter().find(|loan| loan.key() == key).map_or(1, |loan| loan.blocks.len());
+        let size = s.blocks.full.loans().iter().find(|loan| loan.key() == key).map_or(1, |loan| loan.blocks.len());
         memory.truncate_loan(s, key, size - 1);
         entry.into_iter().for_each(|entry| entry.arrived += 1);
         self.fetched += 1;

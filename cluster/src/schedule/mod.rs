@@ -5,9 +5,10 @@
 //!
 //! | module | state |
 //! |---|---|
-//! | [`block_table`], [`gaps`], `flight` | a sequence's blocks, its missing KV, and its steps that are not committed yet |
-//! | [`local`], [`windows`], `state`, `checkpoint` | its blocks that are never lent |
-//! | [`sequence`] | one sequence: those parts, its tokens, and what it waits for |
+//! | [`sequence`] | one sequence: its tokens, its state, and the next three parts |
+//! | [`block_map`] | its blocks: in any pool ([`block_table`]), or never lent ([`local`], [`windows`], `state`, `index`) |
+//! | [`progress`], [`gaps`], `flight` | its computed tokens, its missing KV, and its steps that are not committed yet |
+//! | [`lookup`] | what it has found in the prefix cache |
 //! | `queue`, `waiting`, [`fairness`] | the sequences that are not admitted yet, and their order |
 //! | `memory`, [`capacity`], `exclusions` | the local pool, what the cluster can lend, and the outputs to the driver |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
@@ -23,6 +24,7 @@
 mod admission;
 pub mod batch;
 mod batcher;
+pub mod block_map;
 pub mod block_table;
 mod borrowing;
 pub mod capacity;
@@ -44,11 +46,13 @@ pub mod interface;
 mod loads;
 pub mod local;
 pub mod locate;
+pub mod lookup;
 mod memory;
 pub mod migration;
 mod oversized;
 mod pace;
 pub mod pricing;
+pub mod progress;
 mod queue;
 mod recovery;
 pub mod relay;

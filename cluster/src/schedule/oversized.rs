@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::memory::Memory;
 use super::queue::Queue;
-use super::sequence::{Sequence, Stage};
+use super::sequence::Sequence;
 use crate::lendable::MIN_SHARE_TOKENS;
 
 /// An oversized prompt and the existing loans may together take this fraction of the main pools.
@@ -26,7 +26,7 @@ const MAX_DEFERRAL: Duration = Duration::from_secs(300);
 pub(super) fn local_share(s: &Sequence, memory: &Memory) -> usize {
     let share = match (memory.cluster.contention, memory.cluster.idle_engines) {
         (Some(contention), _) => s.footprint() / (contention.neighbors + 1),
-        (None, idle) => (s.footprint() / (idle + 1)).max(MIN_SHARE_TOKENS / s.table.block_tokens()),
+        (None, idle) => (s.footprint() / (idle + 1)).max(MIN_SHARE_TOKENS / s.block_tokens()),
     };
     share.min(memory.blocks() - memory.blocks() / 4)
 }
@@ -42,7 +42,7 @@ fn may_claim(s: &Sequence, memory: &Memory) -> bool {
 
 fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memory) -> bool {
     let is_oversized = (memory.blocks() + 1..=memory.reach()).contains(&s.footprint());
-    if !is_oversized || s.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL) {
+    if !is_oversized || s.precedence.deferred_at.is_some_and(|at| now >= at + MAX_DEFERRAL) {
         return false;
     }
     if memory.cluster.contention.is_none() {
@@ -55,7 +55,7 @@ fn must_defer(s: &Sequence, now: Duration, admitted: &[Sequence], memory: &Memor
 
 /// The oversized prompt that admission is working on.
 fn starting<'a>(queue: &'a Queue, admitted: &'a [Sequence], memory: &Memory) -> Option<&'a Sequence> {
-    let is_starting = |s: &&Sequence| s.stage != Stage::Running && s.hits.is_some();
+    let is_starting = |s: &&Sequence| !s.has_memory() && !s.lookup.is_final();
     admitted.iter().filter(is_starting).chain(queue.head(admitted)).find(|s| s.footprint() > memory.blocks())
 }
 
@@ -66,11 +66,12 @@ pub(super) fn next_deferred<'a>(queue: &'a Queue, admitted: &[Sequence], memory:
 
 /// Moves oversized prompts between the head of the queue and the deferred ones, and updates the local claim.
 pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], memory: &mut Memory) {
-    while let Some(flow) = queue.head(admitted).filter(|s| must_defer(s, now, admitted, memory)).map(|s| s.flow) {
+    while let Some(flow) = queue.head(admitted).filter(|s| must_defer(s, now, admitted, memory)).map(|s| s.params.flow)
+    {
         let Some(mut s) = queue.waiting.pop(flow) else { break };
-        s.deferred_at.get_or_insert(now);
-        s.is_starved |= memory.cluster.contention.is_none();
-        let order = |s: &Sequence| (s.flow.seniority(), s.deferred_at);
+        s.precedence.deferred_at.get_or_insert(now);
+        s.precedence.is_starved |= memory.cluster.contention.is_none();
+        let order = |s: &Sequence| (s.params.flow.seniority(), s.precedence.deferred_at);
         let place = queue.deferred.partition_point(|other| order(other) <= order(&s));
         queue.deferred.insert(place, s);
         memory.blocked = false;
@@ -102,5 +103,5 @@ pub(super) fn waits_for_loans(s: &Sequence, memory: &Memory) -> bool {
 
 /// The blocks of `s` that do not fit in the local pool. Its local groups may hold a checkpoint besides what they need.
 pub(super) fn excess(s: &Sequence, memory: &Memory) -> usize {
-    (s.need() + s.local_need().max(s.local.held())).saturating_sub(memory.blocks())
+    (s.need() + s.local_need().max(s.blocks.local.held())).saturating_sub(memory.blocks())
 }

@@ -12,7 +12,7 @@ use distkv_kv::rblock::InstanceId;
 use super::block_table::Role;
 use super::memory::Memory;
 use super::queue::Queue;
-use super::sequence::{Sequence, Stage};
+use super::sequence::Sequence;
 use crate::market::{Demand, Forecast, POLICY, Quote, Share};
 
 /// What became of the idea to borrow for a request that waits for local memory.
@@ -53,9 +53,9 @@ impl fmt::Display for Borrowing {
 
 /// Describes a sequence to the market and the planner.
 fn held(s: &Sequence) -> Held {
-    let attending = || s.table.loans().iter().filter(|loan| loan.attends());
-    let complete = s.scheduled / s.table.block_tokens();
-    let local = complete.saturating_sub(attending().map(|loan| loan.placed).sum()).min(s.table.local());
+    let attending = || s.blocks.full.loans().iter().filter(|loan| loan.attends());
+    let complete = s.progress.scheduled() / s.block_tokens();
+    let local = complete.saturating_sub(attending().map(|loan| loan.placed).sum()).min(s.blocks.full.local());
     let mut remote = BTreeMap::new();
     for loan in attending().filter(|loan| loan.role == Role::Primary) {
         *remote.entry(loan.creditor).or_default() += loan.placed as u32;
@@ -65,14 +65,15 @@ fn held(s: &Sequence) -> Held {
 
 /// The instance's demand for memory. `head` is a sequence that admission has taken from the queue.
 pub(super) fn demand(head: Option<&Sequence>, queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Demand {
-    let left = |s: &Sequence| s.limit.saturating_sub(s.tokens.len());
-    let soon = |s: &Sequence| (s.tokens.len() + left(s).min(POLICY.lookahead_tokens)).div_ceil(s.table.block_tokens());
-    let growth = |s: &Sequence| soon(s).saturating_sub(s.table.held() + s.promised()).min(soon(s) + 1 - s.need());
-    let generated = |s: &Sequence| s.tokens.len() - s.prompt_len;
+    let left = |s: &Sequence| s.params.limit.saturating_sub(s.tokens.len());
+    let soon = |s: &Sequence| (s.tokens.len() + left(s).min(POLICY.lookahead_tokens)).div_ceil(s.block_tokens());
+    let growth =
+        |s: &Sequence| soon(s).saturating_sub(s.blocks.full.held() + s.blocks.promised()).min(soon(s) + 1 - s.need());
+    let generated = |s: &Sequence| s.tokens.len() - s.params.prompt_len;
     let sum = |of: &dyn Fn(&Sequence) -> f64| admitted.iter().map(of).sum::<f64>();
     // A request that has gone on for long is likely to go on as long again.
     let steps = |s: &Sequence| left(s).clamp(1, POLICY.expected_tokens.max(generated(s))) as f64;
-    let blocks = |s: &Sequence| (soon(s) + s.local_need()).saturating_sub(s.table.held()) as u32;
+    let blocks = |s: &Sequence| (soon(s) + s.local_need()).saturating_sub(s.blocks.full.held()) as u32;
     // The requests behind an oversized prompt wait for that, however much is offloaded.
     let fitting = head.into_iter().chain(queue.waiting.iter()).take_while(|s| s.footprint() <= memory.blocks());
     Demand {
@@ -82,7 +83,7 @@ pub(super) fn demand(head: Option<&Sequence>, queue: &Queue, admitted: &[Sequenc
         free: memory.available(admitted),
         growth: admitted.iter().map(growth).sum(),
         steps: sum(&steps).max(1.0) / admitted.len().max(1) as f64,
-        prefill_ratio: sum(&|s| (s.prompt_len - s.cached_tokens) as f64)
+        prefill_ratio: sum(&|s| (s.params.prompt_len - s.lookup.cached_tokens()) as f64)
             / sum(&|s| generated(s) as f64 + steps(s)).max(1.0),
         move_blocks: memory.config.move_blocks,
         stages: memory.mode.stages,
@@ -91,7 +92,7 @@ pub(super) fn demand(head: Option<&Sequence>, queue: &Queue, admitted: &[Sequenc
 
 /// The creditor from which a prompt should borrow `blocks`, if that is better than waiting.
 pub(super) fn prompt_creditor(s: &Sequence, blocks: usize, demand: &Demand, memory: &Memory) -> Option<InstanceId> {
-    let chunk_rows = memory.chunk_blocks * s.table.block_tokens();
+    let chunk_rows = memory.chunk_blocks * s.block_tokens();
     let quote = Forecast::new(&memory.cluster.market, demand).prompt_loan(blocks, s.remaining(), chunk_rows);
     quote.filter(|quote| quote.gain > 0.0 && memory.may_choose_to_borrow(s))?.to
 }
@@ -110,9 +111,11 @@ pub(super) fn return_unfilled(
     memory: &mut Memory,
 ) {
     let mut unfilled = Vec::new();
-    let has_choice = |s: &Sequence| s.is_steady() && s.pending.is_none() && !memory.must_borrow(s, admitted.len() == 1);
+    let has_choice =
+        |s: &Sequence| s.is_steady() && s.pending().is_none() && !memory.must_borrow(s, admitted.len() == 1);
     for (at, s) in admitted.iter().enumerate().filter(|(_, s)| has_choice(s)) {
-        let loans = s.table.with_role(Role::Primary).filter(|loan| loan.unassigned() > 0 && !is_planned(loan.creditor));
+        let loans =
+            s.blocks.full.with_role(Role::Primary).filter(|loan| loan.unassigned() > 0 && !is_planned(loan.creditor));
         unfilled.extend(loans.map(|loan| (at, loan.key(), loan.indices.len())));
     }
     let paying =
@@ -126,10 +129,10 @@ pub(super) fn return_unfilled(
 /// migrate. Returns their number.
 pub(super) fn leave_slow_creditors(queue: &Queue, admitted: &mut [Sequence], memory: &Memory) -> usize {
     let pool = memory.blocks().saturating_sub(memory.pool.lent() as usize);
-    let may_leave = |s: &&Sequence| s.is_steady() && s.table.has(Role::Primary) && s.footprint() < pool;
+    let may_leave = |s: &&Sequence| s.is_steady() && s.blocks.full.has(Role::Primary) && s.footprint() < pool;
     let candidates: BTreeSet<_> = admitted.iter().filter(may_leave).map(|s| s.id).collect();
     // A sequence that runs alone either has room for its blocks to migrate home, or would have to borrow again.
-    if candidates.is_empty() || admitted.len() == 1 || admitted.iter().any(|s| s.must_requeue) {
+    if candidates.is_empty() || admitted.len() == 1 || admitted.iter().any(|s| s.must_requeue()) {
         return 0;
     }
     let demand = demand(None, queue, admitted, memory);
@@ -158,8 +161,8 @@ pub(super) fn leave_slow_creditors(queue: &Queue, admitted: &mut [Sequence], mem
     }
     let leaving = admitted.iter_mut().zip(&demand.running).filter(|(_, held)| leaves(held, creditor));
     let preempt = |(s, _): (&mut Sequence, _)| {
-        tracing::info!(seq = s.id, tokens = s.scheduled, "preempted, because its creditor slows the batch");
-        s.must_requeue = true;
+        tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted, because its creditor slows the batch");
+        s.preempt();
     };
     leaving.map(preempt).count()
 }
@@ -187,11 +190,11 @@ pub(super) fn explain(s: &Sequence, queue: &Queue, admitted: &[Sequence], memory
 /// How much longer the next steps take than if all KV were local. A prompt's loans count as if they were filled.
 pub(super) fn remote_wait_ns(admitted: &[Sequence], memory: &Memory) -> f64 {
     let (mut shares, mut keys) = (BTreeMap::<InstanceId, Share>::new(), 0.0);
-    for s in admitted.iter().filter(|s| s.stage == Stage::Running) {
-        let rows = s.remaining().clamp(1, memory.chunk_blocks * s.table.block_tokens()) as f64;
+    for s in admitted.iter().filter(|s| s.has_memory()) {
+        let rows = s.remaining().clamp(1, memory.chunk_blocks * s.block_tokens()) as f64;
         keys += if rows > 1.0 { 0.0 } else { s.tokens.len() as f64 };
         let mut queried = Vec::new();
-        for loan in s.table.with_role(Role::Primary).filter(|loan| rows > 1.0 || loan.attends()) {
+        for loan in s.blocks.full.with_role(Role::Primary).filter(|loan| rows > 1.0 || loan.attends()) {
             let share = shares.entry(loan.creditor).or_default();
             match rows > 1.0 {
                 true => share.pairs += rows * s.tokens_of(loan.blocks.len()).start as f64,

@@ -49,7 +49,7 @@ impl Queue {
 
     /// Followers count as running, or a request with a shared prefix would always seem to have the smallest share.
     pub fn shares(&self, admitted: &[Sequence]) -> Shares {
-        Shares::of(admitted.iter().chain(self.following().map(|(s, _)| s)).map(|s| s.flow))
+        Shares::of(admitted.iter().chain(self.following().map(|(s, _)| s)).map(|s| s.params.flow))
     }
 
     /// The index of the `eligible` sequence to preempt first: of the largest tenant, with the highest priority value, of
@@ -57,7 +57,9 @@ impl Queue {
     pub fn victim(&self, admitted: &[Sequence], eligible: impl Fn(&Sequence) -> bool) -> Option<usize> {
         let shares = self.shares(admitted);
         let rank = |flow: Flow| (shares.tenant(flow.tenant), flow.priority, shares.request(flow));
-        (0..admitted.len()).filter(|&index| eligible(&admitted[index])).max_by_key(|&index| rank(admitted[index].flow))
+        (0..admitted.len())
+            .filter(|&index| eligible(&admitted[index]))
+            .max_by_key(|&index| rank(admitted[index].params.flow))
     }
 
     /// The waiting sequence to admit next.
@@ -70,7 +72,7 @@ impl Queue {
     pub fn find_leader(s: &Sequence, cached: usize, admitted: &[Sequence]) -> Option<(SeqId, usize)> {
         let names = &s.chain.names()[..s.reusable()];
         let candidate = |leader: &Sequence| {
-            let (theirs, from) = (leader.chain.names(), cached.max(leader.committed));
+            let (theirs, from) = (leader.chain.names(), cached.max(leader.blocks.committed));
             let common = |index: usize| names.get(index).is_some_and(|name| theirs.get(index) == Some(name));
             let shared = (from..).find(|&index| !common(index))?;
             (shared > from && (shared - from) * MIN_SAVING >= names.len() - cached).then_some((leader.id, shared))
@@ -79,7 +81,7 @@ impl Queue {
     }
 
     pub fn follow(&mut self, mut sequence: Sequence, leader: SeqId, shared: usize) {
-        sequence.expected_hits = sequence.tokens_of(shared).start;
+        sequence.lookup.expected = sequence.tokens_of(shared).start;
         self.followers.push(Follower { sequence, leader, shared });
     }
 
@@ -91,8 +93,9 @@ impl Queue {
 
     /// Moves followers whose prefix is ready, or whose leader is gone, to the front of the queue. True if there were any.
     pub fn wake(&mut self, admitted: &[Sequence]) -> bool {
-        let waits =
-            |follower: &Follower| admitted.iter().any(|s| s.id == follower.leader && s.committed < follower.shared);
+        let waits = |follower: &Follower| {
+            admitted.iter().any(|s| s.id == follower.leader && s.blocks.committed < follower.shared)
+        };
         let ready: Vec<_> = self.followers.extract_if(.., |follower| !waits(follower)).collect();
         let any = !ready.is_empty();
         ready.into_iter().rev().for_each(|follower| self.waiting.push_front(follower.sequence));

@@ -19,39 +19,33 @@ use crate::market::Demand;
 /// Drops the loans from `creditor`, or only `loan`, and repays them in case the creditor is alive. Returns true if KV
 /// was lost or a step was invalidated.
 pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>, memory: &mut Memory) -> bool {
-    let dropped = s.table.drop_loans(|held| held.is(creditor, loan));
-    let gave_up = s.flight.lose(|from, id| from == creditor && loan.is_none_or(|loan| loan == id));
-    let undone_in_flight = s.flight.staged && (dropped.attended || gave_up) && s.undo_flight();
+    let dropped = s.blocks.full.drop_loans(|held| held.is(creditor, loan));
+    let gave_up = s.progress.flight.lose(|from, id| from == creditor && loan.is_none_or(|loan| loan == id));
+    let undone_in_flight = s.progress.flight.staged && (dropped.attended || gave_up) && s.undo_flight();
     if dropped.loans.is_empty() && !undone_in_flight {
         return false;
     }
     memory.actions.extend(dropped.loans.iter().map(|lost| Action::Repay { creditor, loan: lost.loan }));
     for &index in &dropped.missing {
-        s.gaps.add(s.tokens_of(index));
-        s.committed = s.committed.min(index);
+        s.progress.gaps.add(s.tokens_of(index));
+        s.blocks.committed = s.blocks.committed.min(index);
     }
     let tokens = s.tokens_of(dropped.missing.len()).start;
-    s.must_requeue |= tokens > 0 && !s.local.allows_gaps() && s.loading.is_none();
-    match &mut s.hits {
-        // Cached blocks that are lost before the first step were no hits.
-        Some(hits) => {
-            let mut left = tokens as u64;
-            for tier in [&mut hits.pinned, &mut hits.local, &mut hits.peer, &mut hits.disk, &mut hits.host] {
-                let lost = tier.tokens.min(left);
-                (tier.tokens, left) = (tier.tokens - lost, left - lost);
-            }
-        }
-        None => s.lost_tokens += tokens,
+    if tokens > 0 && !s.blocks.local.allows_gaps() && s.lookup.plan.is_none() {
+        s.preempt();
+    }
+    match s.lookup.is_final() {
+        true => s.progress.count_lost(tokens),
+        false => s.lookup.discount(tokens),
     }
     // Layers after the loss were computed without these keys.
-    let undone = !s.flight.staged && dropped.attended && !s.step.is_empty();
+    let undone = !s.progress.flight.staged && dropped.attended && s.progress.is_in_step();
     if undone {
         s.undo_step();
     }
     if dropped.loans.iter().any(|lost| lost.role != Role::Helper) {
-        s.needs_replacement = true;
-        s.lost_pins |= dropped.loans.iter().any(|lost| lost.pinned);
-        tracing::info!(seq = s.id, %creditor, lost = s.gaps.tokens(), "loans were lost");
+        s.lose_memory(dropped.loans.iter().any(|lost| lost.pinned));
+        tracing::info!(seq = s.id, %creditor, lost = s.progress.gaps.tokens(), "loans were lost");
     }
     undone || undone_in_flight || tokens > 0
 }
@@ -59,8 +53,8 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
 /// A gap cannot end within a bidirectional image, because its rows attend to later tokens only in their own step. The
 /// sequence continues from the start of that gap instead.
 pub(super) fn avoid_gap_in_image(s: &mut Sequence) {
-    if let Some(gap) = s.gaps.first().filter(|gap| s.is_runnable() && s.images.cut_by(gap.end).is_some()) {
-        s.look_up_again(gap.start / s.table.block_tokens());
+    if let Some(gap) = s.progress.gaps.first().filter(|gap| s.is_runnable() && s.images.cut_by(gap.end).is_some()) {
+        s.look_up_again(gap.start / s.block_tokens());
     }
 }
 
@@ -69,16 +63,15 @@ pub(super) fn replace_memory(s: &mut Sequence, demand: &Demand, memory: &mut Mem
     let (shortfall, available, alone) = (s.shortfall(), demand.free, demand.running.len() == 1);
     let share = memory.local_share(available);
     if shortfall <= available {
-        s.raise_quota(shortfall);
-        s.needs_replacement = false;
+        s.replace_locally();
     } else if memory.can_borrow(s, alone) {
-        s.raise_quota(share);
+        s.blocks.raise_quota(share);
         memory.borrow(s, shortfall - share, true, alone);
     } else if !memory.must_borrow(s, alone)
         && let demand = (Demand { growth: demand.growth + shortfall, ..demand.clone() })
         && let Some(creditor) = pricing::prompt_creditor(s, shortfall - share, &demand, memory)
     {
-        s.raise_quota(share);
+        s.blocks.raise_quota(share);
         memory.borrow_from(s, shortfall - share, true, creditor);
     } else {
         return wait_for_local_memory(s, alone, memory);
@@ -88,7 +81,6 @@ pub(super) fn replace_memory(s: &mut Sequence, demand: &Demand, memory: &mut Mem
 
 /// Promises the sequence the next blocks that other sequences release. Returns false if those cannot be enough.
 pub(super) fn wait_for_local_memory(s: &mut Sequence, alone: bool, memory: &Memory) -> bool {
-    s.raise_quota(s.shortfall());
-    s.needs_replacement = false;
-    !alone && s.local_quota + s.local_need() <= memory.blocks()
+    s.replace_locally();
+    !alone && s.blocks.quota() + s.local_need() <= memory.blocks()
 }

@@ -16,7 +16,7 @@ fn lost_blocks_are_recomputed_in_few_steps() {
     world.lose(creditor, None);
     let (lost, before) = (world.lost, world.steps);
     assert!(lost > 900, "{lost} tokens were lost");
-    world.run_until(|s| s.get(1).is_some_and(|s| s.gaps.is_empty()));
+    world.run_until(|s| s.get(1).is_some_and(|s| s.progress.gaps.is_empty()));
     let steps = world.steps - before;
     assert!(steps <= 2 * lost / CHUNK, "{steps} steps for {lost} tokens");
     world.finish(1, 0.0);
@@ -45,7 +45,7 @@ fn a_loss_during_prefill_recomputes_only_the_lost_ranges() {
     for at in 2..16 {
         let mut world = World::new(at, 40, &[30, 30, 30], 1);
         world.add(1, World::prompt(1, 1000), 8);
-        world.run_until(|s| s.get(1).is_some_and(|s| s.scheduled >= 64 * at as usize));
+        world.run_until(|s| s.get(1).is_some_and(|s| s.progress.scheduled() >= 64 * at as usize));
         let creditor = world.creditor_of(1, 0);
         world.lose(creditor, None);
         let lost = world.lost;
@@ -63,12 +63,12 @@ fn lost_blocks_are_recomputed_locally_if_they_fit() {
     world.add(2, World::prompt(2, 300), 8);
     world.add(1, World::prompt(1, 500), 30);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 500) && s.get(2).is_none());
-    assert!(world.scheduler.get(1).unwrap().table.remote() > 0);
+    assert!(world.scheduler.get(1).unwrap().blocks.full.remote() > 0);
     let creditor = world.creditor_of(1, 0);
     world.lose(creditor, None);
     world.tell();
     world.step(0.0);
-    assert!(world.scheduler.get(1).is_some_and(|s| s.pending.is_none()));
+    assert!(world.scheduler.get(1).is_some_and(|s| s.pending().is_none()));
     world.finish(2, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }
@@ -90,7 +90,7 @@ fn a_sequence_that_lost_kv_gets_released_memory_first() {
     let mut world = World::new(1, 40, &[20], 1);
     world.add(2, World::prompt(2, 305), 15);
     world.add(1, World::prompt(1, 500), 60);
-    world.run_until(|s| s.get(1).is_some_and(|s| s.scheduled >= 360));
+    world.run_until(|s| s.get(1).is_some_and(|s| s.progress.scheduled() >= 360));
     assert!(!world.done.contains(&2));
     let creditor = world.creditor_of(1, 0);
     world.lose(creditor, None);
@@ -112,7 +112,7 @@ fn with_two_replicas_a_lost_creditor_costs_nothing() {
     for step in 0..30 {
         let mut world = World::new(step, 40, &[40, 40, 60], 2);
         world.add(1, World::prompt(1, 1000), 40);
-        world.run_until(|s| s.get(1).is_some_and(|s| s.table.remote() > 5));
+        world.run_until(|s| s.get(1).is_some_and(|s| s.blocks.full.remote() > 5));
         for _ in 0..step {
             world.step(0.0);
         }
@@ -148,7 +148,7 @@ fn without_a_second_creditor_blocks_stay_unreplicated() {
     world.add(1, World::prompt(1, 1000), 10);
     world.run_until(|s| s.get(1).is_some_and(|s| s.tokens.len() > 1000));
     let seq = world.scheduler.get(1).unwrap();
-    assert_eq!(world.scheduler.stats().unreplicated, seq.table.remote());
+    assert_eq!(world.scheduler.stats().unreplicated, seq.blocks.full.remote());
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
 }

@@ -40,7 +40,8 @@ impl Relay {
         count: usize,
         memory: &mut Memory,
     ) -> Option<Self> {
-        let loan = s.table.with_role(Role::Primary).filter(|loan| loan.creditor == from && loan.placed > 0).last()?;
+        let loan =
+            s.blocks.full.with_role(Role::Primary).filter(|loan| loan.creditor == from && loan.placed > 0).last()?;
         let (from, epoch, last) = (loan.key(), loan.epoch, loan.placed.saturating_sub(count)..loan.placed);
         let (blocks, indices) = (loan.blocks[last.clone()].to_vec(), loan.indices[last.clone()].to_vec());
         // Nothing more is written to a loan that is being emptied.
@@ -61,12 +62,12 @@ impl Relay {
 
     /// Requests the pin once the blocks are stored and `s` has no other request. Returns true if it has done so.
     pub(super) fn pin(&self, s: &mut Sequence, memory: &mut Memory) -> bool {
-        if !self.is_stored || s.pending.is_some() || !s.is_steady() {
+        if !self.is_stored || s.pending().is_some() || !s.is_steady() {
             return false;
         }
         let mut wanted: Vec<_> = self.indices.iter().zip(&self.names).map(|(&at, name)| (at, name.hash)).collect();
         wanted.sort_unstable_by_key(|&(index, _)| index);
-        s.pending = Some(Pending::Relay { from: self.from, to: self.to });
+        s.ask(Pending::Relay { from: self.from, to: self.to });
         memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: vec![self.to] });
         true
     }
@@ -77,8 +78,9 @@ impl Relay {
 pub(super) fn switch_creditor(s: &mut Sequence, from: LoanKey, pinned: Vec<HeldLoan>, memory: &mut Memory) -> usize {
     let mut indices: Vec<u32> = pinned.iter().flat_map(|loan| &loan.indices).copied().collect();
     indices.sort_unstable();
-    let loan = s.table.with_role(Role::Primary).find(|loan| loan.key() == from && loan.placed == loan.blocks.len());
-    let keep = loan.filter(|_| s.step.is_empty()).and_then(|loan| {
+    let loan =
+        s.blocks.full.with_role(Role::Primary).find(|loan| loan.key() == from && loan.placed == loan.blocks.len());
+    let keep = loan.filter(|_| !s.progress.is_in_step()).and_then(|loan| {
         let keep = loan.placed.checked_sub(indices.len())?;
         loan.indices[keep..].iter().all(|index| indices.binary_search(index).is_ok()).then_some(keep)
     });
@@ -86,7 +88,7 @@ pub(super) fn switch_creditor(s: &mut Sequence, from: LoanKey, pinned: Vec<HeldL
         pinned.iter().for_each(|loan| memory.repay(loan));
         return 0;
     };
-    let changed = s.table.replace_end(from, keep, pinned);
+    let changed = s.blocks.full.replace_end(from, keep, pinned);
     memory.return_blocks(s, changed);
     indices.len()
 }

@@ -99,13 +99,15 @@ impl Residency {
 
     /// The request `s` has ended, and has left `blocks` blocks to the cache.
     pub fn ended(&mut self, s: &Sequence, blocks: usize, locator: &dyn Locator) {
-        let Some(index) = (s.prompt_len / s.table.block_tokens()).checked_sub(2).filter(|_| blocks > 0) else { return };
+        let Some(index) = (s.params.prompt_len / s.block_tokens()).checked_sub(2).filter(|_| blocks > 0) else {
+            return;
+        };
         if self.ended.len() == MAX_ENDED {
             self.ended.pop_front();
         }
         let first = s.tokens.len().saturating_sub(s.tokens_of(blocks).start);
         let recompute = locator.prefill_time(first..s.tokens.len()).min(MAX_PATIENCE);
-        let (flow, hash) = (s.flow, s.chain.names()[index].hash);
+        let (flow, hash) = (s.params.flow, s.chain.names()[index].hash);
         self.ended.push_back(Ended { flow, index, hash, blocks, recompute, at: self.now });
     }
 
@@ -126,17 +128,19 @@ impl Residency {
         let (now, retention) = (self.now, (self.pause * PAUSES).max(SHORT_PAUSE));
         let until = |ended: &Ended| ended.at + ended.recompute.min(retention);
         let class = |flow: Flow| (flow.tenant, flow.priority);
-        let retained = || self.ended.iter().filter(|ended| class(ended.flow) == class(s.flow) && until(ended) > now);
+        let retained =
+            || self.ended.iter().filter(|ended| class(ended.flow) == class(s.params.flow) && until(ended) > now);
         let blocks = retained().map(|ended| ended.blocks).sum();
         if self.continued < 0.5 || blocks <= surplus {
             return 0;
         }
-        let deadline = s.held_back_at.unwrap_or(now) + patience(s, s.tokens_of(s.table.held()).start, locator);
+        let deadline =
+            s.precedence.held_back_at.unwrap_or(now) + patience(s, s.tokens_of(s.blocks.full.held()).start, locator);
         if deadline <= now {
             return 0;
         }
         self.retry_at = retained().map(until).chain([deadline]).chain(self.retry_at).min();
-        s.held_back_at.get_or_insert(now);
+        s.precedence.held_back_at.get_or_insert(now);
         blocks
     }
 
@@ -150,14 +154,14 @@ impl Residency {
     ) -> Option<Flow> {
         queue.waiting.iter().nth(1)?;
         let (shares, available) = (queue.shares(admitted), memory.available(admitted));
-        let head = queue.waiting.head(&shares)?.flow;
-        let class = queue.waiting.class_mut(head).filter(|s| shares.request(s.flow) <= shares.request(head));
+        let head = queue.waiting.head(&shares)?.params.flow;
+        let class = queue.waiting.class_mut(head).filter(|s| shares.request(s.params.flow) <= shares.request(head));
         let mut candidates: Vec<_> = class.take(WINDOW).collect();
         // A resident request that can start now is best, and then the one that lacks the fewest tokens.
         let (mut best, mut best_rank) = (0, (true, usize::MAX));
         for (at, s) in candidates.iter().enumerate() {
             // A claim on the cluster's memory is made for the head of the queue.
-            if s.is_starved || s.footprint() > memory.blocks() {
+            if s.precedence.is_starved || s.footprint() > memory.blocks() {
                 break;
             }
             let (cached, is_resident) = (cached_tokens(s, std::iter::once(&*tiers.main)), is_resident(s, tiers));
@@ -165,14 +169,14 @@ impl Residency {
             if at == 0 || is_resident && rank < best_rank {
                 (best, best_rank) = (at, rank);
             }
-            let deadline = s.held_back_at.unwrap_or(self.now) + patience(s, cached, locator);
+            let deadline = s.precedence.held_back_at.unwrap_or(self.now) + patience(s, cached, locator);
             if deadline <= self.now {
-                best = if s.held_back_at.is_some() { at } else { best };
+                best = if s.precedence.held_back_at.is_some() { at } else { best };
                 break;
             }
-            self.retry_at = self.retry_at.into_iter().chain(s.held_back_at.map(|_| deadline)).min();
+            self.retry_at = self.retry_at.into_iter().chain(s.precedence.held_back_at.map(|_| deadline)).min();
         }
-        candidates[..best].iter_mut().for_each(|passed| _ = passed.held_back_at.get_or_insert(self.now));
-        (best > 0).then(|| candidates[best].flow)
+        candidates[..best].iter_mut().for_each(|passed| _ = passed.precedence.held_back_at.get_or_insert(self.now));
+        (best > 0).then(|| candidates[best].params.flow)
     }
 }

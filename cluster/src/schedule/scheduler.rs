@@ -15,7 +15,6 @@
 //! pool, blocks of the largest move to a creditor. If no loan is worth its [price](super::pricing), sequences wait or are
 //! preempted instead.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use distkv_kv::name::{BlockHash, Chain, Salt};
@@ -40,7 +39,7 @@ use super::memory::Memory;
 use super::migration::{self, Fetch, Migrations};
 use super::queue::Queue;
 use super::relay::Relay;
-use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, Stage};
+use super::sequence::{BlockWrite, NewSequence, Pending, SeqId, Sequence, State};
 use super::{borrowing, exclusions, halves, pricing, recovery, speculation};
 use crate::failure::RequestError;
 use crate::market::Demand;
@@ -120,10 +119,10 @@ impl Scheduler {
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
         let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
-        if s.prompt_logits {
+        if s.params.prompt_logits {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
         }
-        s.flight.staged = self.batcher.chunk.stages > 1;
+        s.progress.flight.staged = self.batcher.chunk.stages > 1;
         let (id, may_pass) = (s.id, self.admission.arrived(&mut s));
         self.queue.waiting.push_back(s);
         self.memory.prefers_pausing = false;
@@ -145,7 +144,7 @@ impl Scheduler {
             Some(index) => self.admitted.remove(index),
             None => self.queue.remove(seq)?,
         };
-        self.detached.extend((s.flight.staged && s.stage != Stage::Queued).then_some(seq));
+        self.detached.extend((s.progress.flight.staged && s.state() != State::Queued).then_some(seq));
         self.admission.announce(&self.queue, &self.admitted, &self.memory);
         Some(s)
     }
@@ -174,7 +173,7 @@ impl Scheduler {
             Event::Sampling(seq, row) => self.handle(Event::Token(seq, CHOSEN | row)),
             Event::Proposal(seq, tokens) => {
                 if let Some(s) = find(admitted, seq) {
-                    s.proposal = tokens;
+                    s.progress.proposal = tokens;
                 }
             }
             Event::Image(seq, index) => find(admitted, seq).into_iter().for_each(|s| s.images.ready = index),
@@ -271,22 +270,10 @@ impl Scheduler {
         self.batcher.serial += u64::from(!batch.is_empty());
         batch.items.retain(|item| {
             let mut sequences = self.admitted.iter_mut().chain(self.helper.sequence_mut());
-            let Some(s) = sequences.find(|s| s.id == item.seq && !s.step.is_empty()) else { return false };
-            let Range { start, end } = std::mem::take(&mut s.step);
-            s.flight.push(self.batcher.serial, start..end, item.fills_gap);
-            s.chunk = None;
-            if s.flight.is_invalid() {
-                return true;
-            }
-            if item.fills_gap {
-                s.gaps.fill(start..end);
-                let repeated = s.lost_tokens.min(end - start);
-                s.lost_tokens -= repeated;
-                self.counters.recomputed_tokens += repeated as u64;
-            } else {
-                s.scheduled = end;
-                s.local.state().filter(|_| item.proposal.is_empty()).into_iter().for_each(|state| state.complete(end));
-                self.counters.recomputed_tokens += s.restarted_at.min(end).saturating_sub(start) as u64;
+            let Some(s) = sequences.find(|s| s.id == item.seq && s.progress.is_in_step()) else { return false };
+            self.counters.recomputed_tokens += s.progress.complete_step(self.batcher.serial, item.fills_gap) as u64;
+            if !item.fills_gap && item.proposal.is_empty() && !s.progress.flight.is_invalid() {
+                s.blocks.local.state().into_iter().for_each(|state| state.complete(item.end()));
             }
             true
         });
@@ -300,7 +287,7 @@ impl Scheduler {
     /// loan.
     pub fn discard_invalid(&mut self, items: &mut Vec<BatchItem>) {
         items.retain(|item| {
-            let invalid = self.admitted.iter_mut().find(|s| s.id == item.seq && s.flight.is_invalid());
+            let invalid = self.admitted.iter_mut().find(|s| s.id == item.seq && s.progress.flight.is_invalid());
             invalid.map(|s| self.memory.finish_step(s)).is_none()
         });
     }
@@ -314,7 +301,7 @@ impl Scheduler {
                 self.helper.commit(&self.memory);
             }
             if let Some(s) = find(&mut self.admitted, item.seq) {
-                let is_first = s.committed == 0;
+                let is_first = s.blocks.committed == 0;
                 self.memory.commit(s, item.position as usize..item.end(), item.ends);
                 if is_first {
                     self.admission.loaded(s);
@@ -330,7 +317,7 @@ impl Scheduler {
         let Some(s) = find(&mut self.admitted, item.seq) else { return };
         let start = item.position as usize;
         speculation::accept(s, start..start + item.rows.len(), sampled, is_over);
-        self.memory.commit(s, start..s.scheduled, true);
+        self.memory.commit(s, start..s.progress.scheduled(), true);
     }
 
     // ---- views ----------------------------------------------------------------------
@@ -356,8 +343,8 @@ impl Scheduler {
             waiting: self.waiting_by_tenant().map(|(_, count)| count).sum(),
             deferred: self.queue.deferred.len(),
             promised: sum(Sequence::reserved),
-            borrowed: sum(|s| s.table.loans().iter().map(|loan| loan.blocks.len()).sum()),
-            unreplicated: if self.memory.config.replicas > 1 { sum(|s| s.table.unreplicated()) } else { 0 },
+            borrowed: sum(|s| s.blocks.full.loans().iter().map(|loan| loan.blocks.len()).sum()),
+            unreplicated: if self.memory.config.replicas > 1 { sum(|s| s.blocks.full.unreplicated()) } else { 0 },
             loads: self.loads.in_flight().count(),
             is_helping: self.helper.sequence().is_some(),
             steps: self.batcher.serial,
@@ -368,12 +355,12 @@ impl Scheduler {
 
     /// [`Stats::waiting`] by tenant. A tenant may be listed more than once.
     pub fn waiting_by_tenant(&self) -> impl Iterator<Item = (u64, usize)> {
-        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.flow.tenant, 1)))
+        self.queue.waiting.by_tenant().chain(self.queue.deferred.iter().map(|s| (s.params.flow.tenant, 1)))
     }
 
     /// True if steps need no creditor.
     pub fn is_local(&self) -> bool {
-        self.admitted.iter().all(|s| s.table.loans().is_empty() && s.lost_tokens == 0)
+        self.admitted.iter().all(|s| s.blocks.full.loans().is_empty() && !s.progress.has_lost_tokens())
     }
 
     /// True if the last step left out prefill because of [`Event::EncodedImages`], so that the next should have it.
@@ -383,14 +370,14 @@ impl Scheduler {
 
     /// True if a sequence waits for write-back or spills, which only polling notices.
     pub fn needs_polling(&self) -> bool {
-        let awaits_blocks = |s: &Sequence| s.loading.as_ref().is_some_and(|plan| plan.ticket.is_none());
-        self.retries || self.admitted.iter().any(|s| s.stage == Stage::Running && awaits_blocks(s))
+        let awaits_blocks = |s: &Sequence| s.lookup.plan.as_ref().is_some_and(|plan| plan.ticket.is_none());
+        self.retries || self.admitted.iter().any(|s| s.has_memory() && awaits_blocks(s))
     }
 
     pub fn outstanding(&self) -> Outstanding {
         let mut total = self.helper.outstanding();
         for s in self.admitted.iter().chain(self.queue.iter()) {
-            let (len, queued) = (s.tokens.len() as u64, s.stage == Stage::Queued);
+            let (len, queued) = (s.tokens.len() as u64, s.state() == State::Queued);
             let rows = s.uncached() as u64;
             if !s.is_decoding() {
                 total.prefill_rows += rows;
@@ -419,8 +406,8 @@ impl Scheduler {
         let mut held = Vec::from_iter(self.migrations.fetches.iter().map(|fetch| fetch.local));
         held.extend(self.loads.in_flight().flat_map(|load| &load.blocks).map(|(_, block)| *block));
         for s in self.admitted.iter().chain(self.helper.sequence()) {
-            s.table.check_invariants().map_err(|error| format!("sequence {}: {error}", s.id))?;
-            held.extend(s.table.local_blocks().chain(s.local.blocks()).chain(s.kept_blocks()));
+            s.blocks.full.check_invariants().map_err(|error| format!("sequence {}: {error}", s.id))?;
+            held.extend(s.references());
         }
         Ok(held)
     }
@@ -429,8 +416,8 @@ impl Scheduler {
 
     fn fill(&mut self, now: Duration, batch: &mut Batch) {
         let may_restart = |s: &Sequence| {
-            !s.flight.is_empty() && s.needs_replacement
-                || s.awaits_token() && (s.needs_replacement || !s.gaps.is_empty())
+            !s.progress.flight.is_empty() && s.needs_replacement()
+                || s.awaits_token() && (s.needs_replacement() || !s.progress.gaps.is_empty())
         };
         if self.admitted.iter().any(may_restart) {
             // The sequence may have to restart, for which its last step must have finished.
@@ -455,7 +442,7 @@ impl Scheduler {
             self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
-            if self.admitted.iter().any(can_requeue) {
+            if self.admitted.iter().any(Sequence::can_requeue) {
                 continue;
             }
             let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
@@ -465,13 +452,13 @@ impl Scheduler {
             batch.turn = self.runner.turn(&self.admitted);
             // Each of these may free memory or make progress possible.
             let waits = |s: &Sequence| {
-                s.pending.is_some()
-                    || s.loading.is_some()
-                    || s.awaits_helpers
+                s.pending().is_some()
+                    || s.lookup.plan.is_some()
+                    || s.state() == State::AwaitingHelpers
                     || s.awaits_image()
                     || s.remaining() == 0
                     || s.awaits_token()
-                    || !s.flight.is_empty()
+                    || !s.progress.flight.is_empty()
             };
             let frees_memory = self.loads.in_flight().next().is_some() || !self.detached.is_empty();
             if !batch.is_empty() || self.admitted.iter().any(waits) || frees_memory || !self.preempt(now) {
@@ -508,40 +495,43 @@ impl Scheduler {
     /// once its last step has finished, and resumes from the prefix cache. One with loans is too costly to displace.
     fn displace(&mut self) {
         let is_full = self.admitted.len() >= self.memory.config.max_sequences;
-        if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.must_requeue) {
+        if !is_full || self.queue.waiting.is_empty() || self.admitted.iter().any(|s| s.must_requeue()) {
             return;
         }
         let shares = self.queue.shares(&self.admitted);
         let Some(head) = self.queue.waiting.head(&shares) else { return };
         let yields = |s: &Sequence| {
-            shares.outranks(head.flow, s.flow) && s.is_runnable() && !s.needs_replacement && s.table.loans().is_empty()
+            shares.outranks(head.params.flow, s.params.flow)
+                && s.is_runnable()
+                && !s.needs_replacement()
+                && s.blocks.full.loans().is_empty()
         };
         if let Some(index) = self.queue.victim(&self.admitted, yields) {
             tracing::debug!(seq = self.admitted[index].id, by = head.id, "preempted for a place in the batch");
-            self.admitted[index].must_requeue = true;
+            self.admitted[index].preempt();
             self.counters.preemptions += 1;
         }
     }
 
     /// Requeues the sequences that must start over, and finds memory for those that lost some.
     fn recover(&mut self) {
-        while let Some(index) = self.admitted.iter().rposition(can_requeue) {
+        while let Some(index) = self.admitted.iter().rposition(Sequence::can_requeue) {
             let s = &mut self.admitted[index];
-            if s.hits.is_none() && s.needs_replacement {
+            if s.lookup.is_final() && s.needs_replacement() {
                 self.restart(index);
             } else {
                 // The next lookup finds the blocks that were loaded.
-                self.memory.name_blocks(s, 0..s.scheduled / s.table.block_tokens());
+                self.memory.name_blocks(s, 0..s.progress.scheduled() / s.block_tokens());
                 self.requeue(index);
                 self.memory.blocked = false;
             }
         }
-        let needs_memory = |s: &Sequence| s.needs_replacement && s.stage == Stage::Running && s.pending.is_none();
+        let needs_memory = |s: &Sequence| s.needs_replacement() && s.has_memory() && s.pending().is_none();
         while let Some(index) = self.admitted.iter().position(needs_memory) {
             let demand = pricing::demand(None, &self.queue, &self.admitted, &self.memory);
             let s = &mut self.admitted[index];
             // With replicas, an earlier turn left a second copy of the pinned blocks, which a new lookup finds.
-            let look_up_again = s.lost_pins && self.memory.config.replicas > 1;
+            let look_up_again = s.has_lost_pins() && self.memory.config.replicas > 1;
             if look_up_again || !recovery::replace_memory(s, &demand, &mut self.memory) {
                 self.restart(index);
             }
@@ -554,7 +544,7 @@ impl Scheduler {
         let alone = self.admitted.len() == 1;
         let s = &mut self.admitted[index];
         if !alone {
-            tracing::info!(seq = s.id, tokens = s.scheduled, "preempted for lack of KV memory");
+            tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted for lack of KV memory");
             self.requeue(index);
             self.counters.preemptions += 1;
             return true;
@@ -576,11 +566,11 @@ impl Scheduler {
         let s = &mut self.admitted[index];
         tracing::info!(
             seq = s.id,
-            tokens = s.scheduled,
+            tokens = s.progress.scheduled(),
             "restarting a sequence that has lost or given up its KV memory"
         );
-        if s.hits.is_none() {
-            s.restarted_at = s.restarted_at.max(s.scheduled);
+        if s.lookup.is_final() {
+            s.progress.count_restart();
         }
         self.requeue(index);
     }
@@ -602,7 +592,7 @@ impl Scheduler {
 
     fn granted(&mut self, seq: SeqId, loans: Vec<HeldLoan>) {
         let (memory, s) = (&mut self.memory, find(&mut self.admitted, seq));
-        match s.and_then(|s| Some((s.pending.take()?, s))) {
+        match s.and_then(|s| Some((s.take_pending()?, s))) {
             None => loans.iter().for_each(|loan| memory.repay(loan)),
             Some((Pending::Pin, s)) => {
                 if memory.config.replicas > 1 && !loans.is_empty() {
@@ -624,23 +614,23 @@ impl Scheduler {
         let Some(index) = self.admitted.iter().position(|s| s.id == seq) else { return };
         let (available, alone) = (self.memory.available(&self.admitted), self.admitted.len() == 1);
         let s = &mut self.admitted[index];
-        let asked = match s.pending {
+        let asked = match s.pending() {
             None => return,
             Some(Pending::Pin | Pending::Helper | Pending::Replica(_) | Pending::Relay { .. }) => {
                 return self.granted(seq, Vec::new());
             }
             Some(Pending::Migration) => {
-                s.pending = None;
+                s.take_pending();
                 return self.migrations.abandon(seq);
             }
             Some(Pending::Blocks(asked)) => asked,
         };
-        s.pending = None;
+        s.take_pending();
         if borrowing::ask_for_less(s, asked, available, alone, &mut self.memory) {
             return;
         }
-        if s.needs_replacement {
-            s.stage = Stage::Running;
+        if s.needs_replacement() {
+            s.resume();
             if !recovery::wait_for_local_memory(s, alone, &self.memory) {
                 self.restart(index);
             }
@@ -648,7 +638,7 @@ impl Scheduler {
             *error.message_mut() += &format!("; borrowing failed: {reason}");
             self.fail(index, error);
         } else {
-            s.is_starved |= alone;
+            s.precedence.is_starved |= alone;
             self.requeue(index);
             self.memory.block_until_report();
         }
@@ -657,8 +647,4 @@ impl Scheduler {
 
 fn find(admitted: &mut [Sequence], seq: SeqId) -> Option<&mut Sequence> {
     admitted.iter_mut().find(|s| s.id == seq)
-}
-
-fn can_requeue(s: &Sequence) -> bool {
-    s.must_requeue && s.pending.is_none() && s.flight.is_empty()
 }

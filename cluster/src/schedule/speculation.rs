@@ -21,10 +21,10 @@ pub(super) struct Budget {
 /// Takes as much of the proposal of `s` as fits into `budget`, and allocates its blocks. The newest token is at `position`,
 /// and has its blocks.
 pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memory: &Memory) -> Vec<u32> {
-    let (mut proposal, first, size) = (std::mem::take(&mut s.proposal), position + 1, s.table.block_tokens());
+    let (mut proposal, first, size) = (std::mem::take(&mut s.progress.proposal), position + 1, s.block_tokens());
     // The last token of a sequence gets no row.
-    let mut end = (first + proposal.len().min(budget.rows)).min(s.limit.saturating_sub(1)).max(first);
-    if let Some(state) = s.local.state() {
+    let mut end = (first + proposal.len().min(budget.rows)).min(s.params.limit.saturating_sub(1)).max(first);
+    if let Some(state) = s.blocks.local.state() {
         // A checkpoint is taken only by a step whose rows all count.
         end = end.min(first.next_multiple_of(state.grid() * size) - 1).max(first);
         if end > first && !state.keep_before_step(&mut budget.blocks, &mut memory.pool.cache()) {
@@ -48,17 +48,15 @@ pub(super) fn take(s: &mut Sequence, position: usize, budget: &mut Budget, memor
 pub(super) fn accept(s: &mut Sequence, rows: Range<usize>, sampled: &[u32], is_over: bool) {
     assert!(s.tokens.len() == rows.start + 1 && sampled.len() <= rows.len(), "the tokens are not from this step");
     s.tokens.extend_from_slice(sampled);
-    s.scheduled = match s.local.state() {
+    let (scheduled, replay_end) = match s.blocks.local.state() {
         // The prefix cache gets the same blocks as after plain steps. The state is not used again.
-        _ if is_over => s.tokens.len(),
-        None => rows.start + sampled.len().max(1),
+        _ if is_over => (s.tokens.len(), None),
+        None => (rows.start + sampled.len().max(1), None),
         Some(state) if sampled.len() == rows.len() => {
             state.complete(rows.end);
-            rows.end
+            (rows.end, None)
         }
-        Some(_) => {
-            s.replay_end = s.tokens.len();
-            rows.start
-        }
+        Some(_) => (rows.start, Some(s.tokens.len())),
     };
+    s.progress.verified(scheduled, replay_end);
 }

@@ -19,7 +19,7 @@ fn a_sequence_holds_one_state_except_at_checkpoints() {
     let mut held = Vec::new();
     while world.done.is_empty() {
         world.step(0.0);
-        held.extend(world.scheduler.get(1).map(|s| s.local.held()));
+        held.extend(world.scheduler.get(1).map(|s| s.blocks.local.held()));
         assert!(world.failed.is_empty());
     }
     assert_eq!(world.steps, 3200 / CHUNK + 199, "every chunk was whole");

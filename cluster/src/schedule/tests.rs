@@ -128,7 +128,7 @@ impl World {
                 continue;
             }
             let sequence = self.scheduler.get(item.seq).unwrap();
-            if sequence.tokens.len() + 1 >= sequence.limit {
+            if sequence.tokens.len() + 1 >= sequence.params.limit {
                 self.scheduler.remove(item.seq);
                 done.push(item.seq);
             } else {
@@ -209,7 +209,7 @@ fn a_long_prompt_does_not_starve_a_short_one() {
         steps += 1;
     }
     assert!(steps <= 4);
-    assert!(world.scheduler.get(1).unwrap().scheduled < 4000);
+    assert!(world.scheduler.get(1).unwrap().progress.scheduled() < 4000);
     world.finish(1);
 }
 
@@ -268,10 +268,13 @@ fn an_oversized_prompt_borrows_and_sends_blocks_as_they_are_computed() {
         most = most.max(world.pool.blocks() - world.pool.table().counts().free);
     }
     let sequence = world.scheduler.get(1).unwrap();
-    assert_eq!(sequence.table.held(), 63);
-    assert!(sequence.table.remote() >= 63 - 16);
+    assert_eq!(sequence.blocks.full.held(), 63);
+    assert!(sequence.blocks.full.remote() >= 63 - 16);
     assert!(most <= 16);
-    assert_eq!(sequence.table.loans().iter().map(|loan| loan.placed).sum::<usize>(), sequence.table.remote());
+    assert_eq!(
+        sequence.blocks.full.loans().iter().map(|loan| loan.placed).sum::<usize>(),
+        sequence.blocks.full.remote()
+    );
     world.finish(1);
     assert!(world.failed.is_empty());
 }
@@ -375,7 +378,7 @@ fn a_long_planned_move_borrows_in_installments() {
     world.scheduler.handle(Event::Plan(vec![Migration { request: 1, blocks: 300, from: None, to: Some(LENDER) }]));
     for _ in 0..320 {
         world.step();
-        assert!(world.scheduler.get(1).unwrap().table.unassigned() <= 128, "the creditor's memory lies idle");
+        assert!(world.scheduler.get(1).unwrap().blocks.full.unassigned() <= 128, "the creditor's memory lies idle");
     }
     assert_eq!((world.scheduler.stats().planned_moves.0, world.scheduler.stats().borrowed), (300, 300));
 }

@@ -14,13 +14,13 @@ impl Scheduler {
 
     /// The variants that later steps may compute, once for each sequence.
     pub fn variants(&self) -> impl Iterator<Item = Variant> {
-        self.sequences().map(|s| s.variant).chain(self.helper.variants())
+        self.sequences().map(|s| s.params.variant).chain(self.helper.variants())
     }
 
     /// The variant of a sequence that is in the batch.
     pub fn variant_of(&self, seq: SeqId) -> Variant {
         let sequence = if seq == HELPED { self.helper.sequence() } else { self.get(seq) };
-        sequence.expect("the batch has only admitted sequences").variant
+        sequence.expect("the batch has only admitted sequences").params.variant
     }
 
     /// Ends this instance's part in another instance's prefill. No step may be in flight.

@@ -53,20 +53,20 @@ impl Waiting {
 
     /// Adds a new sequence.
     pub fn push_back(&mut self, s: Sequence) {
-        let at = self.tenants.iter().position(|tenant| tenant.id == s.flow.tenant).unwrap_or_else(|| {
-            self.tenants.push_back(Tenant { id: s.flow.tenant, requests: VecDeque::new() });
+        let at = self.tenants.iter().position(|tenant| tenant.id == s.params.flow.tenant).unwrap_or_else(|| {
+            self.tenants.push_back(Tenant { id: s.params.flow.tenant, requests: VecDeque::new() });
             self.tenants.len() - 1
         });
         let tenant = &mut self.tenants[at];
-        match tenant.requests.iter_mut().rfind(|request| request.flow == s.flow) {
+        match tenant.requests.iter_mut().rfind(|request| request.flow == s.params.flow) {
             Some(request) => request.sequences.push_back(s),
-            None => tenant.insert_last(Request { flow: s.flow, sequences: VecDeque::from([s]) }),
+            None => tenant.insert_last(Request { flow: s.params.flow, sequences: VecDeque::from([s]) }),
         }
     }
 
     /// Returns a sequence that was taken, and its turn to its request and tenant.
     pub fn push_front(&mut self, s: Sequence) {
-        let flow = s.flow;
+        let flow = s.params.flow;
         let mut tenant = self.take_tenant(flow.tenant).unwrap_or(Tenant { id: flow.tenant, requests: VecDeque::new() });
         let mut request = tenant.take_request(flow).unwrap_or(Request { flow, sequences: VecDeque::new() });
         request.sequences.push_front(s);

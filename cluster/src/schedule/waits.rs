@@ -13,7 +13,7 @@ use distkv_kv::tiers::Source;
 use super::interface::Lendable;
 use super::pricing::{self, Borrowing};
 use super::scheduler::Scheduler;
-use super::sequence::{Pending, SeqId, Sequence, Stage};
+use super::sequence::{Pending, SeqId, Sequence, State};
 
 /// A sequence is stuck after this long without a step or a live wait.
 pub const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -104,19 +104,19 @@ fn waits<'a>(scheduler: &'a Scheduler) -> Vec<(&'a Sequence, Wait)> {
 }
 
 fn of_admitted(scheduler: &Scheduler, s: &Sequence) -> Wait {
-    if let Some(source) = scheduler.loads.source_for(s.id).filter(|_| s.loading.is_some()) {
+    if let Some(source) = scheduler.loads.source_for(s.id).filter(|_| s.lookup.plan.is_some()) {
         Wait::Load(source)
-    } else if !s.flight.is_empty() {
+    } else if !s.progress.flight.is_empty() {
         Wait::Device
-    } else if s.stage == Stage::Running && s.loading.is_some() {
+    } else if s.state() == State::Loading {
         Wait::WriteBack
-    } else if s.awaits_helpers {
+    } else if s.state() == State::AwaitingHelpers {
         Wait::Helpers
     } else if s.awaits_image() {
         Wait::Image
-    } else if s.is_starved {
+    } else if s.precedence.is_starved {
         of_starved(scheduler, s)
-    } else if s.stage != Stage::Running || matches!(s.pending, Some(Pending::Blocks(_) | Pending::Replica(_))) {
+    } else if !s.has_memory() || matches!(s.pending(), Some(Pending::Blocks(_) | Pending::Replica(_))) {
         Wait::Loan
     } else if s.missing_next() > scheduler.memory.pool.obtainable() {
         Wait::LocalMemory
@@ -203,8 +203,12 @@ impl Watchdog {
             || waits.iter().any(|(_, wait)| *wait != Wait::Deferral && is_live(scheduler, *wait) == Some(true));
         let mut waiters = Vec::new();
         for (s, wait) in waits {
-            let mut record =
-                Record { step: s.flight.latest, remote: s.table.remote(), since: now, orphaned: Duration::ZERO };
+            let mut record = Record {
+                step: s.progress.flight.latest,
+                remote: s.blocks.full.remote(),
+                since: now,
+                orphaned: Duration::ZERO,
+            };
             if let Some(old) = before.get(&s.id).filter(|old| old.step == record.step) {
                 record.since = old.since;
                 let has_spilled = wait == Wait::WriteBack && record.remote > old.remote;
@@ -212,10 +216,10 @@ impl Watchdog {
                     record.orphaned = old.orphaned + elapsed;
                 }
             }
-            if record.since < now || s.stage == Stage::Queued {
+            if record.since < now || s.state() == State::Queued {
                 let (waited, is_stuck) = (now - record.since, record.orphaned >= STUCK_AFTER);
                 let explain = || pricing::explain(s, &scheduler.queue, &scheduler.admitted, &scheduler.memory);
-                let borrowing = (wait == Wait::LocalMemory && s.stage == Stage::Queued).then(explain).flatten();
+                let borrowing = (wait == Wait::LocalMemory && s.state() == State::Queued).then(explain).flatten();
                 waiters.push(Waiter { seq: s.id, tokens: s.tokens.len(), wait, borrowing, waited, is_stuck });
             }
             self.records.insert(s.id, record);

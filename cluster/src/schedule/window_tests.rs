@@ -33,7 +33,7 @@ fn blocks_that_leave_the_window_are_released() {
     world.add(1, World::prompt(1, 3200), 64);
     while world.done.is_empty() {
         world.step(0.0);
-        let held = world.scheduler.get(1).map_or(0, |s| s.local.held());
+        let held = world.scheduler.get(1).map_or(0, |s| s.blocks.local.held());
         assert!(held <= WINDOWS.groups * WINDOWS.decode_blocks(16) && world.failed.is_empty());
     }
     assert_eq!(world.steps, 3200 / CHUNK + 63, "every chunk was whole");
@@ -88,7 +88,7 @@ fn only_full_attention_blocks_are_borrowed() {
     world.run_until(|scheduler| scheduler.get(1).is_some_and(|s| s.tokens.len() > 1600));
     assert!((66..=100).contains(&world.scheduler.stats().borrowed));
     let creditor = world.creditor_of(1, 50);
-    world.lose(creditor, Some(world.scheduler.get(1).unwrap().table.loans()[0].loan));
+    world.lose(creditor, Some(world.scheduler.get(1).unwrap().blocks.full.loans()[0].loan));
     world.finish(1, 0.0);
     assert!(world.failed.is_empty(), "{:?}", world.failed);
     assert_eq!(world.scheduler.stats().counters.recoveries, 1);

@@ -240,7 +240,7 @@ impl Clients {
         let Some(client) = self.by_seq.get_mut(&item.seq) else { return Verdict::Over };
         if !client.started {
             client.started = true;
-            client.send(Output::Started { cached_tokens: sequence.cached_tokens });
+            client.send(Output::Started { cached_tokens: sequence.lookup.cached_tokens() });
         }
         if item.logits.is_empty() {
             return Verdict::Continues;
@@ -252,7 +252,7 @@ impl Clients {
                 // Prefill starts, possibly again after a preemption.
                 collected.clear();
             }
-            for (row, position) in logits.chunks_exact(vocab).zip(first..sequence.prompt_len - 1) {
+            for (row, position) in logits.chunks_exact(vocab).zip(first..sequence.params.prompt_len - 1) {
                 match client.sampler.prompt_logprobs(row, sequence.tokens[position + 1]) {
                     Ok(logprobs) => collected.push(logprobs),
                     Err(error) => {
@@ -261,7 +261,7 @@ impl Clients {
                     }
                 }
             }
-            if end >= sequence.prompt_len
+            if end >= sequence.params.prompt_len
                 && let Some(collected) = client.prompt_logprobs.take()
             {
                 client.send(Output::PromptLogprobs(collected));
@@ -269,7 +269,7 @@ impl Clients {
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {
             let first = item.logits.len() - 1 - item.proposal.len();
-            let is_last = end + row + 1 >= sequence.limit;
+            let is_last = end + row + 1 >= sequence.params.limit;
             match self.emit(item.seq, (&mut computed, (first + row) * vocab..(first + row + 1) * vocab), is_last) {
                 ControlFlow::Break(verdict) => return verdict,
                 ControlFlow::Continue(token) => tokens.push(token),

@@ -169,7 +169,7 @@ impl<D: Device> Executor for Worker<D> {
     }
 
     fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
-        self.clients.continues(item.seq, item.end(), sequence.limit)
+        self.clients.continues(item.seq, item.end(), sequence.params.limit)
     }
 
     fn poll_results(&mut self, ticket: &mut Ticket) -> Option<Result<(), StepError>> {
@@ -195,7 +195,7 @@ impl<D: Device> Executor for Worker<D> {
         let (vocab, width) = (self.backend.model.config().vocab, self.backend.model.config().hidden);
         if !item.repeats {
             let start = (item.position - item.received) as usize;
-            ticket.prompt_tokens += item.end().min(sequence.prompt_len).saturating_sub(start);
+            ticket.prompt_tokens += item.end().min(sequence.params.prompt_len).saturating_sub(start);
         }
         let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
         if let Some(tap) = &mut self.tap {

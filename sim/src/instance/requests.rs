@@ -114,7 +114,7 @@ impl Clients {
             return Verdict::Continues;
         }
         if running.output.is_empty() {
-            running.cached = sequence.cached_tokens;
+            running.cached = sequence.lookup.cached_tokens();
             effects.push(Effect::Started { request });
         }
         running.output.push(token);

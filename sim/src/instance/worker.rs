@@ -187,7 +187,7 @@ impl Executor for Worker {
     }
 
     fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
-        item.end() + 1 < sequence.limit
+        item.end() + 1 < sequence.params.limit
     }
 
     fn poll_results(&mut self, ticket: &mut InFlight) -> Option<Result<(), StepError>> {

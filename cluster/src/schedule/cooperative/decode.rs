@@ -14,10 +14,10 @@ pub fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
         // Another instance needs everyone's memory.
         return end_all(admitted, memory);
     }
-    for s in admitted.iter_mut().filter(|s| s.pending.is_none() && s.is_steady()) {
-        let Some((helper, share)) = s.helper_shares.pop() else { continue };
+    for s in admitted.iter_mut().filter(|s| s.pending().is_none() && s.is_steady()) {
+        let Some((helper, share)) = s.blocks.helper_shares.pop() else { continue };
         let wanted = share.map(|index| (index as u32, s.name(index).hash)).collect();
-        s.pending = Some(Pending::Helper);
+        s.ask(Pending::Helper);
         memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: vec![helper] });
     }
 }
@@ -25,9 +25,9 @@ pub fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {
 /// Adds the loans of a helper, unless some of their blocks have moved to another creditor meanwhile.
 pub fn add_helper(s: &mut Sequence, loans: Vec<HeldLoan>, memory: &mut Memory) {
     for loan in loans {
-        let is_local = loan.indices.iter().all(|&index| s.table.attended_locally(index as usize).is_some());
-        if is_local && s.step.is_empty() {
-            s.table.add_loan(HeldLoan { role: Role::Helper, ..loan });
+        let is_local = loan.indices.iter().all(|&index| s.blocks.full.attended_locally(index as usize).is_some());
+        if is_local && !s.progress.is_in_step() {
+            s.blocks.full.add_loan(HeldLoan { role: Role::Helper, ..loan });
         } else {
             memory.repay(&loan);
         }
@@ -36,8 +36,8 @@ pub fn add_helper(s: &mut Sequence, loans: Vec<HeldLoan>, memory: &mut Memory) {
 
 /// Repays the matching helper loans, unless a step is in progress.
 pub fn drop_helpers(s: &mut Sequence, matches: impl Fn(&HeldLoan) -> bool, memory: &mut Memory) {
-    if s.step.is_empty() && s.table.has(Role::Helper) {
-        let dropped = s.table.drop_loans(|loan| loan.role == Role::Helper && matches(loan));
+    if !s.progress.is_in_step() && s.blocks.full.has(Role::Helper) {
+        let dropped = s.blocks.full.drop_loans(|loan| loan.role == Role::Helper && matches(loan));
         assert!(dropped.missing.is_empty(), "helpers hold only copies");
         dropped.loans.iter().for_each(|loan| memory.repay(loan));
     }
@@ -53,7 +53,7 @@ pub fn drop_busy(admitted: &mut [Sequence], memory: &mut Memory) {
 
 pub fn end_all(admitted: &mut [Sequence], memory: &mut Memory) {
     for s in admitted {
-        s.helper_shares.clear();
+        s.blocks.helper_shares.clear();
         drop_helpers(s, |_| true, memory);
     }
 }

@@ -11,7 +11,7 @@ use super::wire::{Body, Invitation, MAX_TOKENS, Message};
 use super::{Order, RingId, Turn};
 use crate::schedule::interface::{Action, Outstanding};
 use crate::schedule::memory::Memory;
-use crate::schedule::sequence::{NewSequence, SeqId, Sequence, Stage};
+use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
 
 /// The id of the sequence that an instance computes as a helper.
 pub const HELPED: SeqId = SeqId::MAX;
@@ -65,7 +65,7 @@ impl Helper {
 
     /// The blocks for which write-back should make room: the rest of the prompt, or a prompt that may be offered again.
     pub fn demand(&self) -> usize {
-        let rest = |s: &Sequence| s.tokens.len().div_ceil(s.table.block_tokens()) - s.table.local();
+        let rest = |s: &Sequence| s.tokens.len().div_ceil(s.block_tokens()) - s.blocks.full.local();
         self.sequence().map_or(self.declined_blocks, rest)
     }
 
@@ -83,9 +83,10 @@ impl Helper {
             }
             (Body::Start { plan, position, predecessor }, Some(membership)) if membership.assignment.is_none() => {
                 let s = &membership.sequence;
-                let tokens = |blocks: usize| blocks.saturating_mul(s.table.block_tokens());
+                let tokens = |blocks: usize| blocks.saturating_mul(s.block_tokens());
                 let fits = plan.rounds.iter().all(|&size| tokens(size as usize) <= self.chunk_rows);
-                if fits && s.scheduled <= tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len() {
+                if fits && s.progress.scheduled() <= tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len()
+                {
                     membership.assignment = Some(Assignment { plan, position: position as usize, predecessor });
                 } else {
                     self.fail();
@@ -100,7 +101,7 @@ impl Helper {
     /// What the helper computes, or may be about to.
     pub fn variants(&self) -> impl Iterator<Item = Variant> {
         let invited = self.invitation.iter().map(|(_, invitation)| invitation.variant);
-        invited.chain(self.sequence().map(|s| s.variant))
+        invited.chain(self.sequence().map(|s| s.params.variant))
     }
 
     /// Leaves the ring before another turn, and declines an open invitation.
@@ -113,14 +114,14 @@ impl Helper {
     pub fn fail(&mut self) {
         if let Some(membership) = &mut self.membership {
             membership.sequence.undo_step();
-            membership.sequence.flight.pop();
+            membership.sequence.progress.flight.pop();
             membership.ended = Some(false);
         }
     }
 
     /// Joins or leaves a ring. Returns the sequence if it has a chunk to compute now.
     pub fn advance(&mut self, now: Duration, is_idle: bool, memory: &mut Memory) -> Option<&mut Sequence> {
-        if self.sequence().is_some_and(|s| !s.flight.is_empty()) {
+        if self.sequence().is_some_and(|s| !s.progress.flight.is_empty()) {
             return None;
         }
         let is_available = is_idle && memory.hold() == 0;
@@ -143,7 +144,7 @@ impl Helper {
             }
             memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
         }
-        self.sequence_mut().filter(|s| s.chunk.is_some())
+        self.sequence_mut().filter(|s| s.progress.turn.is_some())
     }
 
     /// Creates the sequence, with its leading cached blocks, if this instance can compute it.
@@ -173,9 +174,10 @@ impl Helper {
         self.declined_blocks = 0;
         for (index, name) in computed().enumerate() {
             let Some(block) = cache.pin(&name.hash) else { break };
-            s.table.add_local(index, block);
+            s.blocks.full.add_local(index, block);
         }
-        (s.stage, s.scheduled, s.hits) = (Stage::Running, s.table.local() * size, None);
+        s.progress.start_after(s.blocks.full.local() * size);
+        s.resume();
         Some(s)
     }
 
@@ -187,15 +189,15 @@ impl Helper {
     /// The device has finished a turn. Names the helper's share early, so that the runner finds it when it pins it.
     pub fn commit(&mut self, memory: &Memory) {
         let Some(Membership { sequence: s, assignment: Some(assignment), .. }) = &mut self.membership else { return };
-        let (share, end) = (assignment.plan.share(assignment.position), s.scheduled / s.table.block_tokens());
-        name_copies(s, share.start.max(s.committed)..share.end.min(end), memory);
-        s.committed = end;
-        s.flight.pop();
+        let (share, end) = (assignment.plan.share(assignment.position), s.progress.scheduled() / s.block_tokens());
+        name_copies(s, share.start.max(s.blocks.committed)..share.end.min(end), memory);
+        s.blocks.committed = end;
+        s.progress.flight.pop();
     }
 
     pub fn outstanding(&self) -> Outstanding {
         let Some(Membership { sequence, assignment, .. }) = &self.membership else { return Outstanding::default() };
-        let (size, position) = (sequence.table.block_tokens(), sequence.scheduled);
+        let (size, position) = (sequence.block_tokens(), sequence.progress.scheduled());
         let chunk = assignment.as_ref().and_then(|a| a.plan.chunk(a.position, position / size));
         let prefill_rows = BACKLOG_CHUNKS * chunk.map_or(size, |blocks| blocks.len() * size) as u64;
         Outstanding { prefill_rows, prefill_pairs: prefill_rows * position as u64, keys: 0 }
@@ -209,7 +211,7 @@ impl Membership {
             return false;
         }
         let (s, size) = (&mut self.sequence, memory.pool.shape().block_tokens as usize);
-        match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.scheduled / size)) {
+        match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.progress.scheduled() / size)) {
             Some(blocks) => {
                 self.deadline = None;
                 memory.assign_chunk(s, blocks.start * size..blocks.end * size)
@@ -222,11 +224,11 @@ impl Membership {
     fn leave(mut self, memory: &mut Memory) {
         let s = &mut self.sequence;
         if self.ended != Some(true) {
-            name_copies(s, 0..s.scheduled / s.table.block_tokens(), memory);
+            name_copies(s, 0..s.progress.scheduled() / s.block_tokens(), memory);
         }
         // The runner has all these blocks too.
         let mut cache = memory.pool.cache();
-        s.table.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
+        s.blocks.full.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
         drop(cache);
         memory.actions.push(Action::Ring(Order::Close));
     }
@@ -235,7 +237,7 @@ impl Membership {
 /// Offers blocks to the prefix cache, but not to the disk tier.
 fn name_copies(s: &Sequence, indices: std::ops::Range<usize>, memory: &Memory) {
     let mut cache = memory.pool.cache();
-    for (index, block) in indices.filter_map(|index| Some((index, s.table.local_block(index)?))) {
+    for (index, block) in indices.filter_map(|index| Some((index, s.blocks.full.local_block(index)?))) {
         cache.insert_transient(s.chain.names()[index], block);
     }
 }

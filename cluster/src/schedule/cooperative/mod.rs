@@ -54,10 +54,10 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// The turn in which `s` computes its [`chunk`](Sequence::chunk), if the step in progress includes that.
+    /// The turn in which `s` computes its chunk, if the step in progress includes that.
     fn of(s: &Sequence, ring: RingId, predecessor: InstanceId) -> Option<Self> {
-        let (chunk, size) = (s.chunk.as_ref().filter(|_| !s.step.is_empty())?, s.table.block_tokens());
-        let blocks = s.table.local_blocks().take(chunk.end / size).collect();
-        Some(Self { ring, seq: s.id, predecessor, blocks, receive: s.scheduled / size..chunk.start / size })
+        let (chunk, size) = (s.progress.turn.as_ref().filter(|_| s.progress.is_in_step())?, s.block_tokens());
+        let blocks = s.blocks.full.local_blocks().take(chunk.end / size).collect();
+        Some(Self { ring, seq: s.id, predecessor, blocks, receive: s.progress.scheduled() / size..chunk.start / size })
     }
 }

@@ -12,7 +12,7 @@ use crate::schedule::exclusions::{self, Exclusion};
 use crate::schedule::interface::{Action, Mode, SchedulerConfig, SharePrompts};
 use crate::schedule::locate::{Locator, Team, TeamQuery};
 use crate::schedule::memory::Memory;
-use crate::schedule::sequence::{SeqId, Sequence};
+use crate::schedule::sequence::{SeqId, Sequence, State};
 
 /// Duration of a turn. It bounds the work that a failure loses, and the wait of a request that arrives at a helper.
 const TURN_TIME: Duration = Duration::from_millis(250);
@@ -70,19 +70,23 @@ pub(in crate::schedule) fn excluded_by(mode: Mode) -> Option<Exclusion> {
 
 /// The reason why `s` cannot have helpers, if there is one.
 fn exclusion(s: &Sequence, mode: Mode) -> Option<Exclusion> {
-    let borrows = (!s.table.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
+    let borrows = (!s.blocks.full.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
     let has_images = (!s.images.spans().is_empty()).then_some(exclusions::HELPERS_IMAGES);
-    excluded_by(mode).or(s.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(has_images).or(borrows)
+    excluded_by(mode).or(s.params.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(has_images).or(borrows)
 }
 
 /// True if `s` has the KV before its next token, and local memory for the rest.
 fn is_ready(s: &Sequence) -> bool {
-    s.is_runnable() && s.pending.is_none() && s.gaps.is_empty() && !s.needs_replacement && s.shortfall() == 0
+    s.is_runnable()
+        && s.pending().is_none()
+        && s.progress.gaps.is_empty()
+        && !s.needs_replacement()
+        && s.shortfall() == 0
 }
 
 /// The blocks of `s` that a ring may cover.
 fn coverable_blocks(s: &Sequence) -> usize {
-    (s.tokens.len() - 1).min(MAX_TOKENS) / s.table.block_tokens()
+    (s.tokens.len() - 1).min(MAX_TOKENS) / s.block_tokens()
 }
 
 impl Runner {
@@ -126,7 +130,12 @@ impl Runner {
         // With a hold, another instance needs everyone's memory.
         let is_allowed = memory.hold() == 0;
         if let Some(mut ring) = self.ring.take() {
-            admitted.iter_mut().for_each(|s| (s.chunk, s.awaits_helpers) = (None, false));
+            for s in admitted.iter_mut() {
+                s.progress.turn = None;
+                if s.state() == State::AwaitingHelpers {
+                    s.resume();
+                }
+            }
             let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory.mode).is_none();
             match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
@@ -143,9 +152,9 @@ impl Runner {
         // that is shared for its length could be finished before the first reply, so it waits unless it has begun.
         if let Some(Ring { seq, phase: Phase::Inviting { .. }, .. }) = self.ring
             && self.config.share_prompts != SharePrompts::Auto
-            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq)
+            && let Some(s) = admitted.iter_mut().find(|s| s.id == seq && !s.lookup.is_final())
         {
-            s.awaits_helpers = s.hits.is_some();
+            s.wait(State::AwaitingHelpers);
         }
     }
 
@@ -155,7 +164,7 @@ impl Runner {
         if replies.contains(&None) && now < *deadline || ring.failed {
             return;
         }
-        let (block_tokens, mut max_rows) = (s.table.block_tokens(), step_rows);
+        let (block_tokens, mut max_rows) = (s.block_tokens(), step_rows);
         for (helper, reply) in std::mem::take(&mut ring.team.helpers).into_iter().zip(replies) {
             if let Some(rows) = reply.filter(|rows| *rows >= block_tokens) {
                 ring.team.helpers.push(helper);
@@ -168,12 +177,17 @@ impl Runner {
         let turn_time = self.config.longest_step.map_or(TURN_TIME, |limit| limit.min(TURN_TIME));
         let sizing = Sizing { row_ns: ring.team.row_ns, pair_ns: ring.team.pair_ns, turn_time, max_rows, block_tokens };
         // The runner's first turn only completes a block. Its purpose is to provide the prefix.
-        let (start, helpers) = (s.scheduled / block_tokens + 1, &ring.team.helpers);
+        let (start, helpers) = (s.progress.scheduled() / block_tokens + 1, &ring.team.helpers);
         let end = if helpers.is_empty() { start } else { coverable_blocks(s) };
         let mut plan = Plan::new(helpers.len() + 1, start..end, &sizing);
         plan.rounds.truncate(MAX_LIST);
         if !plan.rounds.is_empty() {
-            tracing::info!(seq = s.id, helpers = helpers.len(), from = s.scheduled, "helpers compute a long prompt");
+            tracing::info!(
+                seq = s.id,
+                helpers = helpers.len(),
+                from = s.progress.scheduled(),
+                "helpers compute a long prompt"
+            );
             let predecessors = std::iter::once(&ring.id.runner).chain(helpers);
             for (position, (&helper, &predecessor)) in (0..).zip(helpers.iter().zip(predecessors)) {
                 memory.send(helper, ring.id, Body::Start { plan: plan.clone(), position, predecessor });
@@ -184,7 +198,7 @@ impl Runner {
 
     /// Assigns the next chunk to `s`. Returns the ring unless it has ended.
     fn proceed(&mut self, now: Duration, ring: Ring, s: &mut Sequence, memory: &mut Memory) -> Option<Ring> {
-        let size = s.table.block_tokens();
+        let size = s.block_tokens();
         let plan = match &ring.phase {
             Phase::Inviting { .. } if !ring.failed => return Some(ring),
             Phase::Running(plan) if !plan.rounds.is_empty() => plan,
@@ -194,10 +208,12 @@ impl Runner {
             }
         };
         let start = plan.start as usize * size;
-        let in_plan = || plan.chunk(ring.team.helpers.len(), s.scheduled / size).map(|b| b.start * size..b.end * size);
-        let Some(chunk) = (s.scheduled < start).then_some(s.scheduled..start).or_else(in_plan) else {
+        let in_plan =
+            || plan.chunk(ring.team.helpers.len(), s.progress.scheduled() / size).map(|b| b.start * size..b.end * size);
+        let Some(chunk) = (s.progress.scheduled() < start).then_some(s.progress.scheduled()..start).or_else(in_plan)
+        else {
             let shares = ring.team.helpers.iter().enumerate().map(|(position, &helper)| (helper, plan.share(position)));
-            s.helper_shares = shares.filter(|_| ring.team.shares_decode).collect();
+            s.blocks.helper_shares = shares.filter(|_| ring.team.shares_decode).collect();
             self.failures = 0;
             ring.end(true, memory);
             return None;
@@ -205,8 +221,8 @@ impl Runner {
         if !ring.failed && memory.assign_chunk(s, chunk) {
             return Some(ring);
         }
-        tracing::info!(seq = s.id, at = s.scheduled, "a long prompt's helpers were interrupted");
-        self.failures = if s.scheduled > start { 0 } else { self.failures + 1 };
+        tracing::info!(seq = s.id, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
+        self.failures = if s.progress.scheduled() > start { 0 } else { self.failures + 1 };
         self.next_search = now + SEARCH_INTERVAL * ((1 << self.failures.min(MAX_DOUBLINGS)) - 1);
         self.former = Some((ring.seq, ring.team.helpers.clone()));
         ring.end(false, memory);
@@ -222,8 +238,7 @@ impl Runner {
         };
         let is_eligible = |s: &&mut Sequence| {
             let may_change = |ring: &Ring| ring.seq == s.id && matches!(ring.phase, Phase::Running(_));
-            let is_long =
-                s.tokens.len() >= min_tokens && s.remaining() >= min_remaining.max(2 * s.table.block_tokens());
+            let is_long = s.tokens.len() >= min_tokens && s.remaining() >= min_remaining.max(2 * s.block_tokens());
             is_long && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
         };
         let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
@@ -238,8 +253,8 @@ impl Runner {
         for s in prompts {
             let former = former.as_ref().filter(|(seq, _)| *seq == s.id).map_or(&[][..], |(_, helpers)| helpers);
             let query = TeamQuery {
-                tokens: s.scheduled..coverable_blocks(s) * s.table.block_tokens(),
-                max_output_tokens: s.limit.saturating_sub(s.tokens.len()),
+                tokens: s.progress.scheduled()..coverable_blocks(s) * s.block_tokens(),
+                max_output_tokens: s.params.limit.saturating_sub(s.tokens.len()),
                 members: self.ring.as_ref().map_or(former, |ring| &ring.team.helpers),
                 is_running: self.ring.is_some(),
                 avoid: &avoid,
@@ -247,7 +262,7 @@ impl Runner {
             };
             if let Some(team) = locator.team(&query) {
                 self.ring.take().into_iter().for_each(|ring| ring.end(false, memory));
-                s.chunk = None;
+                s.progress.turn = None;
                 return self.invite(now, s, team, memory);
             }
         }
@@ -256,12 +271,14 @@ impl Runner {
     fn invite(&mut self, now: Duration, s: &Sequence, team: Team, memory: &mut Memory) {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
-        let prompt = &s.tokens[..coverable_blocks(s) * s.table.block_tokens()];
+        let prompt = &s.tokens[..coverable_blocks(s) * s.block_tokens()];
         memory.actions.push(Action::Ring(Order::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
-            let (fingerprint, tokens, computed) = (self.fingerprint.clone(), prompt.len() as u32, s.scheduled as u32);
-            let invitation = Invitation { candidate, fingerprint, salt: s.salt, variant: s.variant, tokens, computed };
+            let (fingerprint, tokens, computed) =
+                (self.fingerprint.clone(), prompt.len() as u32, s.progress.scheduled() as u32);
+            let invitation =
+                Invitation { candidate, fingerprint, salt: s.params.salt, variant: s.params.variant, tokens, computed };
             memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };

@@ -106,7 +106,7 @@ impl Rig {
     }
 
     fn chunk_at(&mut self, seconds: u64, is_idle: bool) -> Option<std::ops::Range<usize>> {
-        self.helper.advance(Duration::from_secs(seconds), is_idle, &mut self.memory)?.chunk.clone()
+        self.helper.advance(Duration::from_secs(seconds), is_idle, &mut self.memory)?.progress.turn.clone()
     }
 
     fn has_left(&self) -> bool {

@@ -26,7 +26,7 @@ impl World {
     /// Samples from the rows of an item with a proposal. Returns true if its sequence has ended.
     pub(super) fn verify(&mut self, item: &BatchItem) -> bool {
         let s = self.scheduler.get(item.seq).unwrap();
-        let (mut tokens, limit) = (s.tokens.clone(), s.limit);
+        let (mut tokens, limit) = (s.tokens.clone(), s.params.limit);
         assert!(tokens.len() == item.end() && item.logits.len() == item.rows.len());
         tokens.push(answer(&tokens));
         let accepted = item.proposal.iter().take_while(|&proposed| {

@@ -156,7 +156,7 @@ impl Stages {
             let Some(s) = self.world.scheduler.get(item.seq) else { continue };
             assert!(!context.lost, "a step of sequence {} was committed without its remote KV", s.id);
             let end = item.end();
-            if s.prompt_logits && !item.fills_gap {
+            if s.params.prompt_logits && !item.fills_gap {
                 let known = self.logits.entry(s.id).or_default();
                 assert!(end + item.proposal.len() - item.logits.len() <= *known, "sequence {} skipped logits", s.id);
                 *known = end.max(*known);
@@ -170,7 +170,7 @@ impl Stages {
                 }
             } else if item.ends {
                 assert_eq!(end, s.tokens.len(), "sequence {} got a token twice", s.id);
-                match end + 1 >= s.limit {
+                match end + 1 >= s.params.limit {
                     true => self.detach(item.seq),
                     false => self.world.scheduler.handle(Event::Token(item.seq, answer(&s.tokens))),
                 }
