@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use distkv_cluster::schedule::interface::SplitSteps;
 use distkv_compute::device::cpu::quant::dequantize_row;
 use distkv_compute::device::cpu::{Math, reference};
 use distkv_compute::device::tensor::{DType, RawTensor};
@@ -13,6 +12,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::safetensors::locate;
 use distkv_model::synth::{Scaling, synth_fp8_to};
+use distkv_schedule::interface::SplitSteps;
 use half::bf16;
 
 use crate::common::cluster::{Setup, tokens};

@@ -124,7 +124,8 @@ const UNSAFE: &[&str] = &[
 /// The crates whose modules each have an entry in [`IMPORTS`].
 const LAYERED_CRATES: &[&str] = &["cluster", "compute", "engine"];
 /// The crates that are a single entry.
-const WHOLE_CRATES: &[&str] = &["command", "kv", "model", "server", "sim", "support", "tools", "workload"];
+const WHOLE_CRATES: &[&str] =
+    &["codec", "command", "kv", "model", "schedule", "server", "sim", "support", "tools", "workload"];
 /// Only the program may depend on these crates, so that a change to one of them rebuilds nothing else.
 const LEAVES: &[&str] = &["sim", "tools"];
 
@@ -135,42 +136,26 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("kv", &[]),
     ("support", &[]),
     ("workload", &["kv"]),
-    ("planted", &[]),
-    ("failure", &[]),
     ("progress", &[]),
     ("watchdog", &["progress"]),
     ("unused", &["support"]),
-    ("market", &["kv"]),
-    ("lendable", &["kv", "market"]),
-    ("control", &["codec", "kv", "lendable", "market", "planted"]),
-    ("schedule", &["codec", "kv", "workload", "planted", "failure", "lendable", "market"]),
-    ("lane", &["codec", "kv", "planted", "control", "schedule", "transfer"]),
-    ("step_loop", &["failure", "schedule", "lane"]),
-    ("prefix", &["kv", "planted", "control", "schedule"]),
+    ("control", &["codec", "kv", "schedule"]),
+    ("schedule", &["codec", "kv", "workload"]),
+    ("lane", &["codec", "kv", "control", "schedule", "transfer"]),
+    ("step_loop", &["schedule", "lane"]),
+    ("prefix", &["kv", "control", "schedule"]),
     (
         "sim",
-        &[
-            "kv",
-            "workload",
-            "planted",
-            "failure",
-            "control",
-            "schedule",
-            "lane",
-            "step_loop",
-            "prefix",
-            "transfer",
-            "updates",
-        ],
+        &["kv", "workload", "planted", "control", "schedule", "lane", "step_loop", "prefix", "transfer", "updates"],
     ),
     // The state machine in `cluster`, and its driver in `engine`.
-    ("transfer", &["codec", "kv", "planted", "control", "schedule", "prefix", "device", "event"]),
+    ("transfer", &["codec", "kv", "control", "schedule", "prefix", "device", "event"]),
     ("event", &[]),
     ("device", &["e4m3", "kv", "progress"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
     ("model", &["support", "e4m3", "kv", "progress", "device"]),
     // Also a state machine in `cluster`. The part in `engine` reads the files.
-    ("updates", &["codec", "kv", "planted", "device", "model", "watchdog"]),
+    ("updates", &["codec", "kv", "schedule", "device", "model", "watchdog"]),
     ("qualify", &["support", "kv", "device", "model", "parallel"]),
     (
         "parallel",
@@ -203,7 +188,6 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "updates",
             "unused",
             "step_loop",
-            "failure",
             "progress",
             "watchdog",
         ],
@@ -231,12 +215,11 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("ingress", &["codec", "kv", "failure", "control", "prefix", "model", "updates", "engine", "node"]),
+    ("ingress", &["codec", "kv", "control", "prefix", "model", "updates", "engine", "node"]),
     (
         "server",
         &[
             "kv",
-            "failure",
             "watchdog",
             "control",
             "schedule",
@@ -258,7 +241,6 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "e4m3",
             "kv",
             "workload",
-            "failure",
             "progress",
             "control",
             "transfer",
@@ -518,12 +500,12 @@ fn the_files_of_the_scheduler_import_each_other_without_a_cycle() {
     let files = tree();
     let mut imports = BTreeMap::new();
     for file in files.iter().filter(|file| !file.path.contains("tests") && !file.path.contains("fake_model")) {
-        let Some(path) = file.path.strip_prefix("cluster/src/schedule/") else { continue };
+        let Some(path) = file.path.strip_prefix("schedule/src/") else { continue };
         let name = path.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
         let parent = name.rfind("::").map_or("", |at| &name[..at + 2]);
         let mut paths = Vec::new();
         for line in file.code.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("use ")) {
-            let path = match (line.strip_prefix("super::"), line.strip_prefix("crate::schedule::")) {
+            let path = match (line.strip_prefix("super::"), line.strip_prefix("crate::")) {
                 (Some(path), _) => format!("{parent}{path}"),
                 (_, Some(path)) => path.to_owned(),
                 _ => format!("{name}::{line}"),
@@ -558,6 +540,7 @@ fn the_control_plane_and_its_simulation_are_pure() {
             "cluster/src/step_loop.rs",
             "cluster/src/transfer/",
             "cluster/src/updates/",
+            "schedule/",
             "sim/",
             "workload/",
         ];

@@ -11,12 +11,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::failure::RequestError;
 use crate::lane::iteration::{Iteration, Lanes};
-use crate::schedule::batch::{Batch, BatchItem};
-use crate::schedule::interface::{Action, Event};
-use crate::schedule::scheduler::Scheduler;
-use crate::schedule::sequence::{SeqId, Sequence};
+use distkv_schedule::batch::{Batch, BatchItem};
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::interface::{Action, Event};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::{SeqId, Sequence};
 
 /// The executor can compute no further step, for this reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! What a pooled cluster is compared with, on the same hardware.
 
-use distkv_cluster::schedule::interface::SharePrompts;
+use distkv_schedule::interface::SharePrompts;
 
 use super::config::{Config, Routing};
 use super::router::Policy;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_cluster::schedule::capacity::Capacity;
-use distkv_cluster::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_kv::groups::{LocalGroups, Windows};
+use distkv_schedule::capacity::Capacity;
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_workload::{Job, Synthetic};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

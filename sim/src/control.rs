@@ -9,9 +9,9 @@ use distkv_cluster::control::controller::{Config, Controller, Input, LocalStats,
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::{Profile, RankLayout, Tier};
-use distkv_cluster::schedule::interface::Lendable;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::DiskIndex;
+use distkv_schedule::interface::Lendable;
 
 use super::disk::Disk;
 use super::instance::{Effect, Payload};

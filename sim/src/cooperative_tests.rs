@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distkv_cluster::schedule::interface::SharePrompts;
+use distkv_schedule::interface::SharePrompts;
 use distkv_workload::{Job, Synthetic};
 
 use super::config::Setup;

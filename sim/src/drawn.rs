@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_cluster::schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig};
+use distkv_schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig};
 use distkv_workload::{Job, Synthetic, length};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};

@@ -20,14 +20,14 @@ use distkv_cluster::control::rmanager::{PoolSource, RManager};
 use distkv_cluster::control::row::{Backlog, LinkRow, RankLayout, Tier};
 use distkv_cluster::prefix::locator::ClusterLocator;
 use distkv_cluster::prefix::routing::Router;
-use distkv_cluster::schedule::block_table::HeldLoan;
-use distkv_cluster::schedule::interface::{Event, Mode};
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_cluster::step_loop::{Executor, StepLoop};
 use distkv_cluster::transfer;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::{DiskIndex, Loaded, Tiers};
+use distkv_schedule::block_table::HeldLoan;
+use distkv_schedule::interface::{Event, Mode};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::SeqId;
 
 use self::stages::InFlight;
 use self::worker::{MIN_REPLY_TIMEOUT, POLL_INTERVAL, Worker};

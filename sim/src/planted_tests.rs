@@ -1,6 +1,6 @@
 //! The simulator's checker detects each planted bug.
 
-use distkv_cluster::planted::{Bug, with_bug};
+use distkv_schedule::planted::{Bug, with_bug};
 
 use crate::fault::{Fault, Timed};
 use crate::world::{Config, Outcome, World};

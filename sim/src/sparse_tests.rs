@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_cluster::schedule::interface::{SchedulerConfig, SplitSteps};
+use distkv_schedule::interface::{SchedulerConfig, SplitSteps};
 use distkv_workload::Job;
 
 use super::config::{MemoryNode, Setup};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distkv_cluster::schedule::interface::SchedulerConfig;
+use distkv_schedule::interface::SchedulerConfig;
 use distkv_workload::Job;
 
 use super::config::Setup;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
-use distkv_cluster::schedule::interface::{DEFAULT_LEND, SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::{DEFAULT_LEND, SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_workload::{Job, Synthetic};
 
 use super::baseline::Baseline;

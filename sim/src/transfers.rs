@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_cluster::schedule::cooperative;
 use distkv_cluster::transfer::wire::Message;
 use distkv_cluster::transfer::{Adapter, BlockCopy, Config, LinkError, LinkId, Order, Place, Slot, Transfers, Write};
 use distkv_kv::name::BlockName;
@@ -15,6 +14,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_kv::table::BlockRef;
 use distkv_kv::tiers::Load;
+use distkv_schedule::cooperative;
 
 use super::control::slot_of;
 use super::cost::CostModel;

@@ -6,10 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use distkv_cluster::control::row::Tier;
-use distkv_cluster::schedule::interface::{
-    DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps,
-};
 use distkv_command::args::requests::{Tokens, TraceFormat, read_trace, token_count};
+use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_sim::baseline;
 use distkv_sim::capacity::{self, Capacity, Objectives};
 use distkv_sim::ceiling::Ceiling;

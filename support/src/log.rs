@@ -29,7 +29,7 @@ static IN_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The names that filters and JSON logs use for modules, each with the module's path in its crate. The names do not
 /// depend on how the program is divided into crates.
-const TARGETS: [(&str, &str); 16] = [
+const TARGETS: [(&str, &str); 18] = [
     ("distkv::args::hub", "distkv_model::hub"),
     ("distkv::args::web", "distkv_support::web"),
     ("distkv::args", "distkv_command::args"),
@@ -39,6 +39,7 @@ const TARGETS: [(&str, &str); 16] = [
     ("distkv::cli::join", "distkv_command::join"),
     ("distkv::cli::pmi", "distkv_command::pmi"),
     ("distkv::cli::signals", "distkv_command::signals"),
+    ("distkv::engine::step_loop", "distkv_cluster::step_loop"),
     ("distkv::engine", "distkv_engine::engine"),
     ("distkv::node", "distkv_engine::node"),
     ("distkv::parallel", "distkv_engine::parallel"),
@@ -46,6 +47,7 @@ const TARGETS: [(&str, &str); 16] = [
     ("distkv::ingress", "distkv_server::ingress"),
     ("distkv::server", "distkv_server"),
     ("distkv::model", "distkv_model"),
+    ("distkv_cluster::schedule", "distkv_schedule"),
 ];
 
 /// Parses the value of `--log`, such as `info,distkv::attention=debug`.
@@ -57,8 +59,7 @@ pub fn filter(directives: &str) -> Result<EnvFilter, ParseError> {
 fn with_paths(directive: &str) -> Vec<String> {
     let (target, level) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
     let renamed = TARGETS.iter().find_map(|(name, path)| Some(format!("{path}{}", directive.strip_prefix(name)?)));
-    let submodules =
-        TARGETS.iter().filter(|(name, _)| target.contains("::") && name.starts_with(&format!("{target}::")));
+    let submodules = TARGETS.iter().filter(|(name, _)| target != "distkv" && name.starts_with(&format!("{target}::")));
     let submodules = submodules.map(|(_, path)| format!("{path}{level}"));
     submodules.chain([renamed.unwrap_or_else(|| directive.into())]).collect()
 }
@@ -174,6 +175,8 @@ mod tests {
         assert_eq!(target("distkv_server::ingress::runner"), "distkv::ingress::runner");
         assert_eq!(target("distkv_server::access_log"), "distkv::server::access_log");
         assert_eq!(target("distkv_cluster::control"), "distkv_cluster::control");
+        assert_eq!(target("distkv_schedule::admission"), "distkv_cluster::schedule::admission");
+        assert!(filter("distkv_cluster=debug").unwrap().to_string().contains("distkv_schedule=debug"));
         assert_eq!(target("distkv_model::hub::client"), "distkv::args::hub::client");
     }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use distkv_cluster::schedule::interface::{SharePrompts, SplitSteps};
 use distkv_compute::device::adapters::AdapterLimits;
 use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::{Output, Request, Stream};
@@ -12,6 +11,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::adapter::AdapterReader;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{Scaling, synth_fp8_to, synth_int4_to};
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 use futures_util::FutureExt;
 
 use super::{BASE, Completion, LLAMA, MODELS, expected, path};

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cuda::{Feature, Features, LendingOptions};
 use distkv_compute::device::tensor::DType;
@@ -24,6 +23,7 @@ use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::sampler::SamplingParams;
 use distkv_model::synth::synth_to;
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use serde_json::{Value, json};
 
 /// All but those that [`Setup::gpu_lending`] selects.

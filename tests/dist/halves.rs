@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use distkv_cluster::schedule::interface::SplitSteps;
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
+use distkv_schedule::interface::SplitSteps;
 use serde_json::json;
 
 use super::with_software_hca;

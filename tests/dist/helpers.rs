@@ -3,13 +3,13 @@
 
 use std::sync::atomic::Ordering;
 
-use distkv_cluster::schedule::interface::SharePrompts;
 use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::Output;
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;
+use distkv_schedule::interface::SharePrompts;
 use serde_json::json;
 
 use super::{difference, with_software_hca};

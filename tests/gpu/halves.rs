@@ -1,7 +1,7 @@
 //! `--split-steps`: the halves of a step take turns on the GPU.
 
-use distkv_cluster::schedule::interface::SplitSteps;
 use distkv_compute::device::cuda::LendingOptions;
+use distkv_schedule::interface::SplitSteps;
 
 use crate::Settings;
 use crate::cluster::{Setup, prompt};

@@ -5,11 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::directory::Directory;
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::interface::{Action, Event, SchedulerConfig, SharePrompts, SplitSteps};
-use distkv_cluster::schedule::locate::{Locations, Locator, Query, ranges};
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::NewSequence;
 use distkv_compute::device::cuda::Element;
 use distkv_engine::self_test::copies::copy;
 use distkv_engine::transfer::{ServiceParts, TransferService, pairs};
@@ -17,6 +12,11 @@ use distkv_kv::copy::{Direction, HostBlocks};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use distkv_kv::tiers::{CacheTier, Loaded, Source, Tiers};
+use distkv_schedule::batch::Batch;
+use distkv_schedule::interface::{Action, Event, SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::locate::{Locations, Locator, Query, ranges};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::NewSequence;
 
 use crate::cluster::until;
 use crate::kernels::gpu;

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use distkv_cluster::schedule::interface::SharePrompts;
 use distkv_compute::device::tensor::DType;
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
+use distkv_schedule::interface::SharePrompts;
 use serde_json::json;
 
 use crate::circle::check_lanes;

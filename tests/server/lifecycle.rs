@@ -7,8 +7,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::schedule::waits::{Wait, Waiter};
 use distkv_engine::engine::{EngineStats, FinishReason};
+use distkv_schedule::waits::{Wait, Waiter};
 use distkv_server::ServerState;
 use distkv_tools::status;
 use serde_json::json;

@@ -10,7 +10,7 @@ use super::event::{Note, Output};
 use super::gossip::{ROUND, publish_interval};
 use super::message::{MAX_RENEWALS, Message};
 use super::row::{PoolRow, TierRow};
-use crate::lendable::MIN_SHARE_TOKENS;
+use distkv_schedule::lendable::MIN_SHARE_TOKENS;
 
 impl Controller {
     /// Handles a message from a creditor.

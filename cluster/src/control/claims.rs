@@ -1,12 +1,12 @@
 //! The controller's part in conflicts over memory: publishes this instance's [`Claim`], and finds the claim of another
-//! instance that has precedence. [`schedule::claims`](crate::schedule::claims) explains the protocol.
+//! instance that has precedence. [`schedule::claims`](distkv_schedule::claims) explains the protocol.
 
 use distkv_kv::rblock::InstanceId;
 
 use super::controller::Controller;
 use super::message::{Packet, Role};
 use super::row::Row;
-use crate::lendable::Claim;
+use distkv_schedule::lendable::Claim;
 
 /// Maximum number of engines that are sent an urgent claim directly. The others learn of it by gossip.
 const CLAIM_FANOUT: usize = 64;

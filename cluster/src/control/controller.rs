@@ -33,7 +33,7 @@ use super::seal::{NONCE_BYTES, Seal};
 use super::slack::Reported;
 use super::standing::Standings;
 use super::swim::{Member, Swim};
-use crate::lendable::Claim;
+use distkv_schedule::lendable::Claim;
 
 pub use super::config::{Config, ConfigError};
 pub use super::debts::{BorrowError, Loan};

@@ -1,5 +1,5 @@
 //! The cost model, by which a node routes requests, loads, pins or recomputes cached KV, splits steps, invites helpers
-//! and prices [loans](crate::market).
+//! and prices [loans](distkv_schedule::market).
 //!
 //! It has two levels. The *time* of an operation, in ns, follows from the measurements in the ledger or, where there
 //! are none yet, from nominal values for the kind of device. Its [`Delay`] is that time summed over all requests that
@@ -22,9 +22,9 @@ use distkv_kv::tiers::CacheTier;
 use super::ledger::Ledger;
 use super::perf::PerfModel;
 use super::row::{Backlog, LinkRow, PoolRow, Row, Tier};
-use crate::market::{POLICY, Rates};
+use distkv_schedule::market::{POLICY, Rates};
 
-pub use crate::market::Delay;
+pub use distkv_schedule::market::Delay;
 
 /// Predictions are rough, so a smaller difference between two delays means nothing.
 pub const RESOLUTION: Delay = 20e6;

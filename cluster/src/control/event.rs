@@ -13,8 +13,8 @@ use super::offers::Exchanges;
 use super::perf::PerfModel;
 use super::plan::Move;
 use super::row::{Backlog, LinkRow, UpdateRow};
-use crate::lendable::Claim;
-use crate::market::Demand;
+use distkv_schedule::lendable::Claim;
+use distkv_schedule::market::Demand;
 
 /// The part of the instance's ledger row that the engine supplies.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

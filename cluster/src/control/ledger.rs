@@ -9,7 +9,7 @@ use std::time::Duration;
 use distkv_kv::rblock::InstanceId;
 
 use super::row::{PoolRow, Row};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// The newest known state (one row) of every instance. Cloning is cheap because rows are shared.
 #[derive(Clone, Debug, Default)]

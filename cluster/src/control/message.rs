@@ -1,5 +1,5 @@
 //! Control-plane protocol messages. Every list has a length limit that both sender and receiver observe. The wire
-//! format is [derived](crate::codec) from these types and from [`Row`], so any change to them needs a new [`VERSION`].
+//! format is [derived](distkv_codec) from these types and from [`Row`], so any change to them needs a new [`VERSION`].
 
 use distkv_kv::name::BlockHash;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
@@ -8,9 +8,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::gossip::MAX_STAMPS;
 use super::hints::SLOTS;
 use super::row::{Row, Stamp};
-use crate::codec::{Protocol, at_most, check_shape, ensure};
+use distkv_codec::{Protocol, at_most, check_shape, ensure};
 
-pub use crate::codec::DecodeError;
+pub use distkv_codec::DecodeError;
 
 /// Wire format version. Peers with a different version are rejected.
 pub const VERSION: u8 = 10;

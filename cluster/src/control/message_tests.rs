@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::control::perf::PerfModel;
 use crate::control::row::*;
-use crate::lendable::{Claim, Seniority};
+use distkv_schedule::lendable::{Claim, Seniority};
 
 fn shape() -> impl Strategy<Value = KvShape> {
     let (count, size) = (1u32..=4096, 1u32..=1024);

@@ -10,7 +10,7 @@ use super::cost::{Prices, Sizes};
 use super::event::{Note, Output};
 use super::message::Role;
 use super::row::{LinkRow, PoolRow, Row};
-use crate::market::{Market, Offer, POLICY, Rates};
+use distkv_schedule::market::{Market, Offer, POLICY, Rates};
 
 /// The decode steps that used one creditor since the engine's last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

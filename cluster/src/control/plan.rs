@@ -1,5 +1,5 @@
 //! KV migration planning (the paper's gManager), as a pure function that every instance runs for itself. It decides by
-//! the [price of a loan](crate::market) which rBlocks of the local requests should move where. A plan is only advisory:
+//! the [price of a loan](distkv_schedule::market) which rBlocks of the local requests should move where. A plan is only advisory:
 //! the creditor can still refuse the reservation. "Home" is the instance that runs the request.
 //!
 //! The planner runs these passes in order, each on the state left by the preceding moves:
@@ -20,7 +20,7 @@ use distkv_kv::migration::Migration;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
-use crate::market::{Delay, Demand, Forecast, Market, Offer, Quote, best};
+use distkv_schedule::market::{Delay, Demand, Forecast, Market, Offer, Quote, best};
 
 pub use distkv_kv::migration::Held;
 

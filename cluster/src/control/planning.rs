@@ -9,7 +9,7 @@ use super::controller::Controller;
 use super::event::Output;
 use super::plan::{Move, Reason, plan};
 use super::view::DecisionEntry;
-use crate::market::Demand;
+use distkv_schedule::market::Demand;
 
 /// Replies that are late by up to this many ns per step may be so because the debtor's own host is busy. The planner
 /// expects the same of every creditor, or it would try one after the other.

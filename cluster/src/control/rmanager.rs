@@ -13,7 +13,7 @@ use distkv_kv::table::BlockRef;
 
 use super::message::{BlockRange, MAX_RANGES, Refusal};
 use super::row::{Debt, Tier, TierRow};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart};
 pub use super::message::Pinned;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{Role, Service};
 use super::perf::PerfModel;
-use crate::codec::{self, at_most, ensure};
-use crate::lendable::Claim;
-use crate::planted::{Bug, planted};
+use distkv_codec::{at_most, ensure};
+use distkv_schedule::lendable::Claim;
+use distkv_schedule::planted::{Bug, planted};
 
 pub const MAX_TIERS: usize = 4;
 /// Maximum number of debtors listed in a ledger row. Only the largest are listed; [`TierRow::lent`] counts all.
@@ -328,12 +328,12 @@ impl Row {
 
     /// Size of this ledger row in a datagram, in bytes.
     pub fn encoded_len(&self) -> usize {
-        codec::encoded_len(self)
+        distkv_codec::encoded_len(self)
     }
 
     /// Checks the values of a received row.
-    pub(super) fn check(&self) -> codec::Result<()> {
-        self.shape.iter().try_for_each(codec::check_shape)?;
+    pub(super) fn check(&self) -> distkv_codec::Result<()> {
+        self.shape.iter().try_for_each(distkv_codec::check_shape)?;
         let Profile { control, creditor, cache, http, peers, updates, .. } = &self.profile;
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
         let mut addresses = lists.flatten().chain([http]).chain(peers).chain(updates.iter().map(|it| &it.address));

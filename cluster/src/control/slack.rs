@@ -10,7 +10,7 @@ use super::controller::Controller;
 use super::gossip::ROUND;
 use super::message::Role;
 use super::row::Row;
-use crate::lendable::{Avoided, Contention, Lendable, Rival};
+use distkv_schedule::lendable::{Avoided, Contention, Lendable, Rival};
 
 /// A cluster is loaded if it has this many requests per engine.
 const LOADED_REQUESTS: u32 = 4;

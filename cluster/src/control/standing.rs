@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
 
-use crate::market::POLICY;
+use distkv_schedule::market::POLICY;
 
 /// Failures without progress after which a creditor is avoided.
 const MAX_STRIKES: u32 = 3;

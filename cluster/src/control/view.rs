@@ -11,7 +11,7 @@ use super::message::{Role, Service};
 use super::perf::PerfModel;
 use super::plan::{Move, Place, Reason};
 use super::row::{Debt, LinkRow, Row, TierRow};
-use crate::market::{Forecast, Offer, Share};
+use distkv_schedule::market::{Forecast, Offer, Share};
 
 /// One instance's view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ use super::hello::LaneHello;
 use super::selection;
 use super::wire::{LaneMessage, LoanView, Placement, SelectedRows, SlotHeader, StepPlan, Store};
 use crate::control::rmanager::{LentPool, LoanRecord};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// A short plan can name a large loan many times, so the memory that it expands to needs a limit of its own.
 const MAX_PLAN_BLOCKS: usize = 1 << 24;

@@ -29,7 +29,7 @@ use super::error::LaneError;
 use super::exchange::{Exports, Lane};
 use super::paths::{Paths, Route};
 use super::wire::{LaneMessage, MAX_PLACEMENTS, Placement, PlanEntry};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 #[derive(Clone, Debug)]
 pub struct Config {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use distkv_kv::rblock::{BlockIndex, KvShape, LoanId};
 
-use crate::codec::DecodeError;
+use distkv_codec::DecodeError;
 
 /// Why a debtor has lost a creditor. The lane is closed, and the KV at that creditor has to be recovered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! One open lane as its debtor sees it: a plan for each step, then a query and a partial for each layer.
 //!
-//! In a [split step](crate::schedule::halves), each half has its own plan and mailbox slot, and both may have a query in
+//! In a [split step](distkv_schedule::halves), each half has its own plan and mailbox slot, and both may have a query in
 //! flight. A creditor keeps only the last plan, so the debtor sends a half's plan again whenever the other one has
 //! replaced it. That is safe because the creditor handles a lane's messages in order.
 

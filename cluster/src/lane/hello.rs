@@ -11,7 +11,7 @@ use distkv_kv::step::TokenPart;
 use serde::{Deserialize, Serialize};
 
 use super::wire::Key;
-use crate::codec::{self, DecodeError, Protocol, Result, at_most, check_shape, ensure};
+use distkv_codec::{DecodeError, Protocol, Result, at_most, check_shape, ensure};
 
 const MAGIC: [u8; 4] = *b"DKvL";
 /// Changes with the hello and with any message of [`wire`](super::wire).
@@ -141,7 +141,7 @@ impl LaneHello {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        [&MAGIC[..], &[PROTOCOL.version], &self.debtor.0.to_le_bytes(), &codec::to_vec(self)].concat()
+        [&MAGIC[..], &[PROTOCOL.version], &self.debtor.0.to_le_bytes(), &distkv_codec::to_vec(self)].concat()
     }
 
     /// Reads only the debtor's id, which precedes the other fields because it is checked for every write of KV.
@@ -155,7 +155,7 @@ impl LaneHello {
     /// Decodes untrusted bytes, and checks everything that does not depend on the creditor's pool.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let (debtor, rest) = Self::decode_debtor(bytes)?;
-        let hello: Self = codec::decode(rest)?;
+        let hello: Self = distkv_codec::decode(rest)?;
         ensure(hello.debtor == debtor, "the hello names two debtors")?;
         hello.check().map(|()| hello)
     }

@@ -16,14 +16,14 @@ use super::wire::{LoanView, Placement, PlanEntry};
 use crate::control::controller::{Input, Report};
 use crate::control::offers::Exchanges;
 use crate::control::row::Backlog;
-use crate::planted::{Bug, planted};
-use crate::schedule::batch::{Batch, BatchItem, BlockWrite};
-use crate::schedule::block_table::HeldLoan;
-use crate::schedule::halves::intersect;
-use crate::schedule::interface::{Action, Event, Outstanding};
-use crate::schedule::scheduler::Scheduler;
-use crate::schedule::sequence::SeqId;
 use crate::transfer::Move;
+use distkv_schedule::batch::{Batch, BatchItem, BlockWrite};
+use distkv_schedule::block_table::HeldLoan;
+use distkv_schedule::halves::intersect;
+use distkv_schedule::interface::{Action, Event, Outstanding};
+use distkv_schedule::planted::{Bug, planted};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::SeqId;
 
 /// Interval between [`Report`]s.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use distkv_kv::rblock::InstanceId;
 
-use crate::schedule::interface::Event;
-use crate::schedule::relay::{self, Relay};
-use crate::schedule::scheduler::Scheduler;
 use crate::transfer::wire::{self, Lent};
 use crate::transfer::{Destination, Move};
+use distkv_schedule::interface::Event;
+use distkv_schedule::relay::{self, Relay};
+use distkv_schedule::scheduler::Scheduler;
 
 /// The most blocks that are in flight from one creditor.
 const MAX_IN_FLIGHT: usize = 32;

@@ -6,8 +6,8 @@ use distkv_kv::rblock::{BlockIndex, LoanId};
 use serde::{Deserialize, Serialize};
 
 use super::hello::MAX_LAYERS;
-use crate::codec::{self, Result, at_most, ensure};
 use crate::control::row::{MAX_ADDRESS, MAX_ADDRESSES};
+use distkv_codec::{Result, at_most, ensure};
 
 const MAX_KEY: usize = 64;
 /// The most sequences in a plan.
@@ -166,11 +166,11 @@ impl LaneMessage {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::to_vec(self)
+        distkv_codec::to_vec(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let message = codec::decode(bytes)?;
+        let message = distkv_codec::decode(bytes)?;
         let is_valid = match &message {
             Self::Accept(it) => it.ring_slots as usize <= MAX_RING_SLOTS && it.first_layer as usize <= MAX_LAYERS,
             Self::Redirect(addresses) => addresses.iter().all(|address| address.len() <= MAX_ADDRESS),

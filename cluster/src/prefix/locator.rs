@@ -17,7 +17,7 @@ use crate::control::cost::{Delay, Prices, RESOLUTION, Sizes, Work, expected_step
 use crate::control::directory::{Directory, Hint, Prefills};
 use crate::control::ledger::Ledger;
 use crate::control::row::Row;
-use crate::schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
+use distkv_schedule::locate::{HalfWork, Locations, Locator, Query, Team, TeamQuery, ranges};
 
 /// Most peers to load from, and most creditors to pin at, for one request.
 const MAX_HOLDERS: usize = 8;

@@ -2,7 +2,7 @@
 
 use distkv_kv::rblock::InstanceId;
 
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// After this many runners a request runs on its ingress, which fails only together with the client's connection.
 const MAX_RUNNERS: u32 = 8;

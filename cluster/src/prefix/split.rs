@@ -1,4 +1,4 @@
-//! Whether to [split a step](crate::schedule::halves), by the [cost model](crate::control::cost). Either way the same
+//! Whether to [split a step](distkv_schedule::halves), by the [cost model](crate::control::cost). Either way the same
 //! batch waits for the step, so the delay is proportional to the step's time.
 
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use distkv_kv::rblock::InstanceId;
 
 use crate::control::cost::{Prices, Work};
-use crate::schedule::locate::{Attended, HalfWork};
+use distkv_schedule::locate::{Attended, HalfWork};
 
 /// Assumed time to switch between the halves: their metadata, attention plans and the creditors' block lists.
 pub const SWITCH_NS: f64 = 50e3;

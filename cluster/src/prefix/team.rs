@@ -1,4 +1,4 @@
-//! The choice of helpers for a [cooperative prefill](crate::schedule::cooperative), by the
+//! The choice of helpers for a [cooperative prefill](distkv_schedule::cooperative), by the
 //! [cost model](crate::control::cost).
 //!
 //! Helpers are idle and leave as soon as they get a request, so their time delays no other request. The delay is
@@ -10,8 +10,8 @@ use distkv_kv::tiers::CacheTier;
 use crate::control::cost::{Prices, RESOLUTION, Work, expected_steps};
 use crate::control::message::{Role, Service};
 use crate::control::row::{Row, Tier};
-use crate::schedule::cooperative::wire::MAX_MEMBERS;
-use crate::schedule::locate::{Team, TeamQuery};
+use distkv_schedule::cooperative::wire::MAX_MEMBERS;
+use distkv_schedule::locate::{Team, TeamQuery};
 
 /// The cost of forming a ring: invitations, a lost round and evicted blocks. A new ring must save this much time, and
 /// have this much work for each member.

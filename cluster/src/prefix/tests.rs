@@ -18,7 +18,7 @@ use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
 use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
-use crate::schedule::locate::{HalfWork, Locations, Locator, Query};
+use distkv_schedule::locate::{HalfWork, Locations, Locator, Query};
 
 const HEADS: AttentionShape = AttentionShape { heads: 32, kv_heads: 8, head_dim: 128, scale: 1.0, latent: None };
 const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };

@@ -9,8 +9,8 @@ use distkv_kv::rblock::InstanceId;
 use super::Config;
 use super::orders::{Order, Output};
 use super::wire::{Hello, Message};
-use crate::codec::DecodeError;
 use crate::control::directory::Directory;
+use distkv_codec::DecodeError;
 
 /// How long an adapter that has failed to reach a peer is tried last.
 const PENALTY: Duration = Duration::from_secs(30);

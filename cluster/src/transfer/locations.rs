@@ -11,7 +11,7 @@ use super::orders::Place;
 use super::receiver::Origin;
 use super::wire::{Get, Lent, Selection};
 use crate::control::row::Row;
-use crate::schedule::cooperative::RingId;
+use distkv_schedule::cooperative::RingId;
 
 /// The largest block that a peer may request from this node's disk while this node has no pool. The request then
 /// determines the size of a staging buffer.

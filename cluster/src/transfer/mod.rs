@@ -52,7 +52,7 @@ use self::sender::Sender;
 use self::wire::{Hello, Lent, Message, Reason, Selection};
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
-use crate::schedule::cooperative::{self, Turn};
+use distkv_schedule::cooperative::{self, Turn};
 
 pub use self::links::{Adapter, LinkError, LinkId};
 pub use self::orders::{BlockCopy, Order, Place, Slot, Write};

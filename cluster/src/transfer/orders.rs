@@ -11,7 +11,7 @@ use distkv_kv::table::BlockRef;
 
 use super::wire::{Get, Message};
 use super::{LinkId, TransferStats};
-use crate::schedule::cooperative;
+use distkv_schedule::cooperative;
 
 /// A buffer of the staging ring. It holds one chunk: whole blocks back to back, or the same layer of each block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -15,7 +15,7 @@ use super::links::{LinkError, LinkId, Links};
 use super::locations::Part;
 use super::orders::{BlockCopy, Order, Output, Place, Slot};
 use super::wire::{Get, MAX_GETS, Selection, chunk_blocks};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// The slots that one transfer uses per adapter: enough to keep the peer's copies, the network and this node's copies
 /// busy at once.

@@ -13,7 +13,7 @@ use super::links::{Adapter, LinkError, LinkId};
 use super::locations::{Locations, Part};
 use super::orders::{BlockCopy, Order, Output, Place, Slot, Write};
 use super::wire::{Get, MAX_GETS, Message, Selection, block_bytes, chunk_blocks};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// The most requests of one link that are being gathered or written.
 const MAX_ACTIVE: usize = 4;

@@ -6,9 +6,9 @@ use distkv_kv::name::BlockName;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, Protocol, Result, at_most, check_shape, ensure};
 use crate::prefix::write_back::MAX_JOB_BLOCKS;
-use crate::schedule::cooperative::{self, RingId};
+use distkv_codec::{Protocol, Result, at_most, check_shape, ensure};
+use distkv_schedule::cooperative::{self, RingId};
 
 const MAGIC: &[u8] = b"DKvC";
 /// The version changes with any message, and with the limits on requests.
@@ -155,11 +155,11 @@ pub enum Message {
 
 impl Message {
     pub fn encode(&self) -> Vec<u8> {
-        codec::to_vec(self)
+        distkv_codec::to_vec(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let message = codec::decode(bytes)?;
+        let message = distkv_codec::decode(bytes)?;
         match &message {
             Self::Get(Get { shape, selection, layer, .. }) => {
                 check_shape(shape)?;

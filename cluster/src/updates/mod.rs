@@ -22,7 +22,7 @@ use self::local::Local;
 use self::message::{Call, Report, Result};
 use self::proposal::{Proposal, Trial};
 use self::state::{Entry, Hash, Key, Order, PauseMode, Reader, Register, State, Value};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 pub use self::local::{Load, Serving};
 pub use self::proposal::Change;

@@ -10,7 +10,7 @@ use distkv_kv::rblock::InstanceId;
 use super::message::{Check, Report, Result, UpdateError};
 use super::state::{Entry, Key, Order, Reader, Register, Value};
 use super::{Output, PATIENCE, Replica, Standing};
-use crate::planted::{Bug, planted};
+use distkv_schedule::planted::{Bug, planted};
 
 /// The most adapters that can be loaded.
 const MAX_ADAPTERS: usize = 4096;

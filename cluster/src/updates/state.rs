@@ -10,8 +10,6 @@ use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
-
 /// The version of weights that have not been replaced; vLLM's name for it.
 pub const INITIAL_VERSION: &str = "default";
 /// The number of unloaded names that are remembered. An instance that misses more unloads than this revives the oldest.
@@ -182,7 +180,7 @@ impl State {
 
     /// Equal for equal states.
     pub fn digest(&self) -> u64 {
-        short_hash(blake3::hash(&codec::to_vec(self)).as_bytes())
+        short_hash(blake3::hash(&distkv_codec::to_vec(self)).as_bytes())
     }
 
     pub fn mark(&self) -> Mark {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use distkv_cluster::schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_compute::device::cpu::Math;
 use distkv_compute::device::cuda::Feature;
 use distkv_compute::device::tensor::DType;
@@ -25,6 +24,7 @@ use distkv_model::config::ModelConfig;
 use distkv_model::kv_scales;
 use distkv_model::load::ModelFiles;
 use distkv_model::weights::{LayerParam, Param};
+use distkv_schedule::interface::{DEFAULT_MOVE_TOKENS, SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_support::progress_style;
 use indicatif::ProgressBar;
 

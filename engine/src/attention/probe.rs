@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::codec;
 use distkv_cluster::lane::error::LaneError;
 use distkv_fabric::{Access, Address, Memory, Notify, PeerId, RegionId, RemoteKey, Transport, Write};
 
@@ -38,12 +37,12 @@ pub struct PathCost {
 }
 
 fn hello(key: &RemoteKey) -> Vec<u8> {
-    codec::to_vec(&(MAGIC, &key.0))
+    distkv_codec::to_vec(&(MAGIC, &key.0))
 }
 
 /// The key of the probe's buffer, or `None` if the hello is not a probe's.
 fn decode(hello: &[u8]) -> Option<RemoteKey> {
-    let (magic, key): (u32, Vec<u8>) = codec::decode(hello).ok()?;
+    let (magic, key): (u32, Vec<u8>) = distkv_codec::decode(hello).ok()?;
     (magic == MAGIC && key.len() <= MAX_KEY).then_some(RemoteKey(key))
 }
 

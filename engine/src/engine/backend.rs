@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use distkv_cluster::lane::debtor::{self, BlockMove, RemotePart};
 use distkv_cluster::lane::iteration::Lanes;
-use distkv_cluster::schedule::batch::Batch;
 use distkv_cluster::step_loop::{Ended, StepError};
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{Device, DeviceError, SampleRequest, SampledToken};
 use distkv_kv::pool::KvPool;
 use distkv_model::adapter::Adapter;
 use distkv_model::transformer::Transformer;
+use distkv_schedule::batch::Batch;
 
 use super::command::GrantedLoan;
 use super::turn::{LayerMap, TurnError, TurnHook};

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use distkv_cluster::control::controller::Report;
-use distkv_cluster::schedule::block_table::HeldLoan;
-use distkv_cluster::schedule::cooperative;
-use distkv_cluster::schedule::interface::{Action, Event, Lendable};
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_cluster::updates::Serving;
 use distkv_fabric::Address;
 use distkv_kv::rblock::{InstanceId, LoanId};
 use distkv_kv::tiers::Loaded;
+use distkv_schedule::block_table::HeldLoan;
+use distkv_schedule::cooperative;
+use distkv_schedule::interface::{Action, Event, Lendable};
+use distkv_schedule::sequence::SeqId;
 
 use super::handle::Submission;
 use crate::parallel::reload::{Outcome, Task};

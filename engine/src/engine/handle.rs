@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
-use distkv_cluster::failure::RequestError;
-use distkv_cluster::schedule::fairness::Flow;
-use distkv_cluster::schedule::waits::Waiter;
 use distkv_kv::name::{Salt, Variant};
 use distkv_kv::tiers::CacheStats;
 use distkv_model::adapter::Adapter;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::vision::PromptImage;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::fairness::Flow;
+use distkv_schedule::waits::Waiter;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;

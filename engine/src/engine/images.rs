@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::interface::Event;
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_compute::device::{DeviceError, StepImages};
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
 use distkv_model::vision::{Encoder, ImageFile, Pixels, PromptImage, Vision};
+use distkv_schedule::batch::Batch;
+use distkv_schedule::interface::Event;
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::SeqId;
 
 use super::command::Command;
 

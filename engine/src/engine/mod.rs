@@ -19,8 +19,8 @@ mod turn;
 mod worker;
 
 pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Update};
-pub use distkv_cluster::failure::RequestError;
-pub use distkv_cluster::schedule::fairness::Flow;
+pub use distkv_schedule::failure::RequestError;
+pub use distkv_schedule::fairness::Flow;
 pub use handle::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit};
 pub use images::ImageParts;
 pub use lost::Lost;

@@ -5,12 +5,12 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use distkv_cluster::failure::RequestError;
-use distkv_cluster::schedule::batch::BatchItem;
-use distkv_cluster::schedule::sequence::{SeqId, Sequence};
 use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
 use distkv_model::sampler::{Sampler, TokenLogprobs};
+use distkv_schedule::batch::BatchItem;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::sequence::{SeqId, Sequence};
 use tokio::sync::mpsc;
 
 use super::handle::{FinishReason, Output, Request};

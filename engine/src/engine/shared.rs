@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use distkv_cluster::schedule::capacity::Capacity;
-use distkv_cluster::schedule::interface::Avoided;
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
+use distkv_schedule::capacity::Capacity;
+use distkv_schedule::interface::Avoided;
 
 use super::command::Command;
 use super::handle::{EngineStats, Rejected, Submission, Submit};

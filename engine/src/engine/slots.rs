@@ -4,10 +4,10 @@
 //! least recently used free one, or else waits. So that the wait ends, the slot with the fewest sequences then takes no
 //! later request.
 
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::scheduler::Scheduler;
 use distkv_kv::name::AdapterId;
 use distkv_kv::step::NO_ADAPTER;
+use distkv_schedule::batch::Batch;
+use distkv_schedule::scheduler::Scheduler;
 
 #[derive(Clone, Copy, Default)]
 struct Slot {

@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
-use distkv_cluster::failure::RequestError;
-use distkv_cluster::schedule::cooperative::Order;
-use distkv_cluster::schedule::interface::{Action, Event, Mode, SchedulerConfig};
-use distkv_cluster::schedule::locate::Locator;
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::SeqId;
-use distkv_cluster::schedule::waits::Watchdog;
 use distkv_cluster::step_loop::{Ended, Executor, StepLoop};
 use distkv_compute::device::{Device, DeviceError, LayerAttention};
 use distkv_kv::pool::KvPool;
 use distkv_kv::tiers::Tiers;
 use distkv_model::transformer::Transformer;
+use distkv_schedule::cooperative::Order;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::interface::{Action, Event, Mode, SchedulerConfig};
+use distkv_schedule::locate::Locator;
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::SeqId;
+use distkv_schedule::waits::Watchdog;
 
 use super::backend::Backend;
 use super::command::{Command, ControlPlane, repay_late_grants};

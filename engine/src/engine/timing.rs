@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::perf::{Fit, PerfModel};
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::interface::Event;
-use distkv_cluster::schedule::scheduler::Scheduler;
+use distkv_schedule::batch::Batch;
+use distkv_schedule::interface::Event;
+use distkv_schedule::scheduler::Scheduler;
 
 /// A step is fitted only if it is predicted to wait for creditors for at most this part of its time.
 const MAX_REMOTE_WAIT: f64 = 0.1;

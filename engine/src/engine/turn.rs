@@ -1,14 +1,14 @@
-//! A step that is a turn in a [cooperative prefill](distkv_cluster::schedule::cooperative): each layer waits for the
+//! A step that is a turn in a [cooperative prefill](distkv_schedule::cooperative): each layer waits for the
 //! predecessor's KV, and provides its own to the successor.
 
 use std::time::{Duration, Instant};
 
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::cooperative::Order;
 use distkv_compute::device::{self, Device, LaneRows, LayerAttention};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_model::hook::LayerHook;
+use distkv_schedule::batch::Batch;
+use distkv_schedule::cooperative::Order;
 
 use crate::attention::debtor::Debtor;
 use crate::transfer::{TransferError, TransferService};

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 
-use distkv_cluster::failure::RequestError;
 use distkv_cluster::lane::iteration::{Failure, Iteration};
-use distkv_cluster::schedule::batch::{Batch, BatchItem};
-use distkv_cluster::schedule::cooperative::helper::HELPED;
-use distkv_cluster::schedule::interface::{Action, Event};
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::{SeqId, Sequence};
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{Device, SampledToken};
 use distkv_kv::error::MemoryError;
 use distkv_kv::tiers::{Load, Loaded, Source};
+use distkv_schedule::batch::{Batch, BatchItem};
+use distkv_schedule::cooperative::helper::HELPED;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::interface::{Action, Event};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::{SeqId, Sequence};
 
 use super::backend::Backend;
 use super::command::{Command, ControlPlane};

@@ -12,11 +12,11 @@ use distkv_cluster::control::controller::{ControlStats, Controller, Input, Loan,
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::view::LedgerView;
 use distkv_cluster::lane::iteration::with_control_input;
-use distkv_cluster::schedule::block_table::HeldLoan;
-use distkv_cluster::schedule::interface::{Action, Event};
 use distkv_fabric::{Address, PeerId, Transport, Waker};
 use distkv_kv::leases::Leases;
 use distkv_kv::rblock::InstanceId;
+use distkv_schedule::block_table::HeldLoan;
+use distkv_schedule::interface::{Action, Event};
 
 use super::datagrams::Datagrams;
 use crate::engine::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack};

@@ -1,8 +1,8 @@
 //! Qualifies a node's GPU, and adapts the engine's settings to the features that are on.
 
-use distkv_cluster::schedule::interface::{SharePrompts, SplitSteps};
 use distkv_compute::device::cuda::{Feature, Features, driver};
 use distkv_model::share::Layout;
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 
 use super::device::DeviceName;
 use super::{ModelParts, NodeConfig, NodeError};

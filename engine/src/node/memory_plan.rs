@@ -6,7 +6,6 @@
 
 use std::fmt;
 
-use distkv_cluster::schedule::interface::SchedulerConfig;
 use distkv_compute::device::cuda::{MAX_GRAPHS, driver, memory_reserve};
 use distkv_compute::device::gpudirect::GpuDirectLayout;
 use distkv_compute::device::inbox::InboxSize;
@@ -18,6 +17,7 @@ use distkv_model::config::ModelConfig;
 use distkv_model::params::possible_params;
 use distkv_model::share::Share;
 use distkv_model::weights::{Param, WeightSource};
+use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
 use serde::Serialize;

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use distkv_cluster::control::rmanager::RankPools;
 use distkv_cluster::lane::hello::BlockPart;
-use distkv_cluster::schedule::interface::{SharePrompts, SplitSteps};
 use distkv_compute::device::cpu::CpuDevice;
 use distkv_compute::device::cuda::CudaDevice;
 use distkv_fabric::select::Kind;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::share::{Layout, Partition, Share};
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 use serde::Serialize;
 
 use self::collectives::RankDevice;

@@ -11,7 +11,6 @@ use distkv_cluster::control::rmanager::{PoolSource, RankPools};
 use distkv_cluster::control::row::{RankLayout, Tier};
 use distkv_cluster::lane::hello::BlockPart;
 use distkv_cluster::prefix::locator::ClusterLocator;
-use distkv_cluster::schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_compute::device::cpu::{CpuDevice, Math};
 use distkv_compute::device::cuda::{CudaDevice, Features, LendingOptions};
 use distkv_compute::device::{DeviceError, IndexShape, nvtx};
@@ -27,6 +26,7 @@ use distkv_model::stream::{ChunkSource, WeightStream};
 use distkv_model::transformer::{LoadError, Transformer};
 use distkv_model::vision::Vision;
 use distkv_model::weights::WeightSource;
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 
 use super::Node;
 use super::assembly::Assembly;

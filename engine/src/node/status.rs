@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::fmt;
 
 use distkv_cluster::control::message::Role;
-use distkv_cluster::schedule::waits::Waiter;
 use distkv_kv::rblock::InstanceId;
+use distkv_schedule::waits::Waiter;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;

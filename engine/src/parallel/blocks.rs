@@ -6,7 +6,6 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
 use anyhow::ensure;
-use distkv_cluster::codec;
 use distkv_fabric::Memory;
 use distkv_kv::copy::{BlockCopier, Direction, HostBlocks};
 use distkv_kv::error::MemoryError;
@@ -58,7 +57,7 @@ impl Staging {
     }
 
     fn reply(&mut self, pool: &KvPool, request: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let (((layers, blocks), kv), shape) = (codec::decode_header::<Request>(request)?, pool.shape());
+        let (((layers, blocks), kv), shape) = (distkv_codec::decode_header::<Request>(request)?, pool.shape());
         let is_in_pool = layers.end <= shape.layers as usize && blocks.iter().all(|block| *block < pool.blocks());
         ensure!(is_in_pool && !layers.is_empty(), "the blocks are outside the pool");
         let block_stride = layers.len() * shape.layer_bytes();
@@ -122,7 +121,7 @@ impl Pools {
         let mut requests = Vec::new();
         for (rank, layers) in parts {
             let (first, blocks) = (self.layers[*rank].start, pairs.iter().map(|&(block, _)| block).collect());
-            let mut out = codec::to_vec::<Request>(&(layers.start - first..layers.end - first, blocks));
+            let mut out = distkv_codec::to_vec::<Request>(&(layers.start - first..layers.end - first, blocks));
             for offset in offsets(layers).into_iter().filter(|_| direction == Direction::IntoPool) {
                 let start = out.len();
                 out.resize(start + len, 0);

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_cluster::codec;
 use distkv_cluster::lane::debtor::LaneState;
 use distkv_cluster::lane::iteration::Lanes;
 use distkv_compute::device::Device;
@@ -140,7 +139,7 @@ impl<D: Device> Follower<'_, D> {
     fn report(&mut self) {
         let lost = self.debtor.debtor().take_lost().into_iter().map(|(creditor, error)| (creditor, error.to_string()));
         let mut report = Vec::new();
-        codec::encode::<order::Losses>(&lost.collect(), &mut report);
+        distkv_codec::encode::<order::Losses>(&lost.collect(), &mut report);
         self.rank.group.links.send(LEADER, Queue::Reports, report);
     }
 

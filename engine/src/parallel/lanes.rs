@@ -1,7 +1,6 @@
 //! The lanes of all ranks, as the leader's iteration sees them: the followers repeat on theirs what it does on its own,
 //! and a creditor that any rank loses is lost.
 
-use distkv_cluster::codec;
 use distkv_cluster::lane::debtor::{self, BlockMove, LaneState, RemotePart};
 use distkv_cluster::lane::error::LaneError;
 use distkv_cluster::lane::iteration::Lanes;
@@ -50,7 +49,7 @@ impl<D: Device> RankLanes<'_, D> {
             for from in rank.group.followers() {
                 let report = rank.group.links.receive(from, Queue::Reports)?;
                 for (creditor, reason) in
-                    codec::decode::<order::Losses>(&report).map_err(|e| rank.group.malformed(from, e))?
+                    distkv_codec::decode::<order::Losses>(&report).map_err(|e| rank.group.malformed(from, e))?
                 {
                     self.own
                         .debtor()

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv_cluster::codec::{self, Result as Decoded, ensure};
 use distkv_cluster::control::rmanager::{LentPool, LoanRecord, Placed, Propagate, RankPools};
+use distkv_codec::{Result as Decoded, ensure};
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, InstanceId, LoanId};
@@ -29,7 +29,7 @@ impl Group {
         Box::new(move |loan, record| {
             let terms = record.map(|it| (it.epoch, it.debtor, it.indices(), it.pinned_at.clone()));
             let mut out = Vec::new();
-            codec::encode::<(LoanId, Option<Terms>)>(&(loan, terms), &mut out);
+            distkv_codec::encode::<(LoanId, Option<Terms>)>(&(loan, terms), &mut out);
             drop(caller.call(Topic::Loans, followers.clone().map(|to| (to, out.clone()))));
         })
     }
@@ -38,7 +38,7 @@ impl Group {
     pub fn mirror_loans(&self, pool: Arc<KvPool>, pools: RankPools) -> std::io::Result<Arc<LentPool>> {
         let caller = self.links.caller.clone();
         let report = move |layers: Range<u32>, placements: &[Placed]| {
-            drop(caller.call(Topic::Loans, [(LEADER, codec::to_vec(&(layers, placements)))]));
+            drop(caller.call(Topic::Loans, [(LEADER, distkv_codec::to_vec(&(layers, placements)))]));
         };
         let mirror = Arc::new(LentPool::mirror(pool.clone(), pools, Box::new(report)));
         let (view, end) = (mirror.clone(), u32::MAX / mirror.instance_shape(&pool).block_tokens);
@@ -58,9 +58,9 @@ impl Group {
             if request.is_empty() {
                 let mut left = Vec::new();
                 leases.each(|creditor, until| left.push((creditor, until.saturating_duration_since(Instant::now()))));
-                codec::encode(&left, &mut out);
+                distkv_codec::encode(&left, &mut out);
             } else {
-                let (layers, placements): (Range<u32>, Vec<Placed>) = codec::decode(request)?;
+                let (layers, placements): (Range<u32>, Vec<Placed>) = distkv_codec::decode(request)?;
                 loans.place_part(layers, &placements);
             }
             Ok(out)
@@ -82,7 +82,7 @@ impl Group {
 
 /// A sequence has fewer than `end` blocks.
 fn decode_loan(bytes: &[u8], pool: &Arc<KvPool>, end: u32) -> Decoded<(LoanId, Option<LoanRecord>)> {
-    let (loan, terms): (LoanId, Option<Terms>) = codec::decode(bytes)?;
+    let (loan, terms): (LoanId, Option<Terms>) = distkv_codec::decode(bytes)?;
     let Some((epoch, debtor, indices, pinned_at)) = terms else { return Ok((loan, None)) };
     ensure(indices.iter().all(|index| *index < pool.blocks()), "a lent block is outside the pool")?;
     ensure(pinned_at.len() <= indices.len() && pinned_at.iter().all(|index| *index < end), "a pin is out of range")?;
@@ -104,7 +104,7 @@ impl LeaseCopy {
         let (_updating, asked) = (self.updating.lock(), Instant::now());
         let reply = self.caller.call(Topic::Loans, [(LEADER, Vec::new())])?.concat();
         // A reply that does not decode renews nothing.
-        let left: Vec<(InstanceId, Duration)> = codec::decode(&reply).unwrap_or_default();
+        let left: Vec<(InstanceId, Duration)> = distkv_codec::decode(&reply).unwrap_or_default();
         self.leases.replace(
             left.into_iter().filter_map(|(creditor, left)| Some((creditor, asked.checked_add(left)?))).collect(),
         );

@@ -1,7 +1,7 @@
 //! What the leader tells its followers, and what they report.
 
-use distkv_cluster::codec::{self, Result, ensure};
 use distkv_cluster::lane::debtor::{BlockMove, RemotePart};
+use distkv_codec::{Result, ensure};
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -37,12 +37,12 @@ pub(super) type Losses = Vec<(InstanceId, String)>;
 
 impl Order {
     pub fn encode(&self) -> Vec<u8> {
-        codec::to_vec(self)
+        distkv_codec::to_vec(self)
     }
 
     /// Accepts only an order that stays within `limits`. The size of the message bounds its lists.
     pub fn decode(bytes: &[u8], limits: &Limits) -> Result<Self> {
-        let order = codec::decode(bytes)?;
+        let order = distkv_codec::decode(bytes)?;
         match &order {
             Self::Write(moves) | Self::Place(moves) | Self::Step { streaming: moves, .. } => {
                 ensure(moves.iter().all(|moved| moved.local < limits.blocks), "a moved block is outside the pool")?;

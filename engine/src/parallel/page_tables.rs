@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 
-use distkv_cluster::codec::{Result, ensure};
+use distkv_codec::{Result, ensure};
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::AttnSeq;
 use serde::{Deserialize, Serialize};
@@ -126,7 +126,7 @@ mod tests {
             }
             let pieces = self.0[0].pack(0, &seqs, &runs);
             assert!(self.0[1].unpack(0, &pieces) == Ok(runs));
-            distkv_cluster::codec::encoded_len(&pieces)
+            distkv_codec::encoded_len(&pieces)
         }
     }
 

@@ -1,6 +1,6 @@
 //! Sampling requests and their results, for a last stage that samples on its devices.
 
-use distkv_cluster::codec::{self, Result, ensure};
+use distkv_codec::{Result, ensure};
 use distkv_compute::device::{Logprobs, SampleRequest, SampledToken};
 use distkv_model::sampler::MAX_LOGPROBS;
 use serde::{Deserialize, Serialize};
@@ -69,12 +69,12 @@ type Sampled = (Option<u32>, Option<(f32, Vec<(u32, f32)>)>);
 
 pub(super) fn encode_tokens(tokens: Vec<SampledToken>) -> Vec<u8> {
     let fields = |it: SampledToken| (it.token, it.logprobs.map(|logprobs| (logprobs.sampled, logprobs.top)));
-    codec::to_vec::<Vec<Sampled>>(&tokens.into_iter().map(fields).collect())
+    distkv_codec::to_vec::<Vec<Sampled>>(&tokens.into_iter().map(fields).collect())
 }
 
 /// Accepts only `count` tokens that are below `vocab`.
 pub(super) fn decode_tokens(bytes: &[u8], count: usize, vocab: usize) -> Result<Vec<SampledToken>> {
-    let tokens: Vec<Sampled> = codec::decode(bytes)?;
+    let tokens: Vec<Sampled> = distkv_codec::decode(bytes)?;
     let is_valid = |(token, logprobs): &Sampled| {
         token.is_none_or(|token| (token as usize) < vocab)
             && logprobs.as_ref().is_none_or(|(_, top)| top.len() <= MAX_LOGPROBS as usize)
@@ -107,11 +107,8 @@ mod tests {
             logprobs: Some(1),
         };
         let mut bytes = Vec::new();
-        distkv_cluster::codec::encode(&Request::new(&request), &mut bytes);
-        assert_eq!(
-            format!("{:?}", distkv_cluster::codec::decode::<Request>(&bytes).unwrap().view()),
-            format!("{request:?}")
-        );
+        distkv_codec::encode(&Request::new(&request), &mut bytes);
+        assert_eq!(format!("{:?}", distkv_codec::decode::<Request>(&bytes).unwrap().view()), format!("{request:?}"));
 
         let logprobs = Some(Logprobs { sampled: -1.0, top: vec![(2, f32::NEG_INFINITY)] });
         let tokens = vec![SampledToken { token: Some(9), logprobs }, SampledToken { token: None, logprobs: None }];

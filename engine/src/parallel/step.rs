@@ -1,6 +1,6 @@
 //! A step as the leader sends it to its followers.
 
-use distkv_cluster::codec::{Result, ensure};
+use distkv_codec::{Result, ensure};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::{AttnSeq, CHOSEN, GroupInput, NOT_STORED, RowSlot, StepImages, StepInput};
@@ -190,11 +190,11 @@ mod tests {
     }
 
     fn encoded() -> Vec<u8> {
-        distkv_cluster::codec::to_vec(&pack(&step().input(), &mut PageTables::new(1)))
+        distkv_codec::to_vec(&pack(&step().input(), &mut PageTables::new(1)))
     }
 
     fn decode(bytes: &[u8], limits: &Limits) -> Result<Step> {
-        Step::unpack(distkv_cluster::codec::decode(bytes)?, limits, &mut PageTables::new(1))
+        Step::unpack(distkv_codec::decode(bytes)?, limits, &mut PageTables::new(1))
     }
 
     #[test]

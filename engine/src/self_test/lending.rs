@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use distkv_cluster::schedule::interface::{SharePrompts, SplitSteps};
 use distkv_compute::device::cuda::{Feature, Features};
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 
 use super::engines::{self, MAX_OUTPUT_TOKENS, MAX_TOKENS, PROMPT_TOKENS, agree, generate};
 use super::miniature::Size;

@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
-use distkv_cluster::schedule::cooperative::{self, Turn};
 use distkv_cluster::transfer::{Adapter, Config, Order, Transfers};
 use distkv_fabric::{Address, Transport, Waker};
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Load;
+use distkv_schedule::cooperative::{self, Turn};
 
 use self::disk::DiskTier;
 use self::staging::Staging;

@@ -1,17 +1,17 @@
 mod rig;
 
-use distkv_cluster::codec::DecodeError;
 use distkv_cluster::control::message::Service;
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
-use distkv_cluster::schedule::cooperative::wire::Body;
-use distkv_cluster::schedule::cooperative::{self, RingId};
 use distkv_cluster::transfer::Destination;
+use distkv_codec::DecodeError;
 use distkv_fabric::select::Kind;
 use distkv_fabric::{Access, Memory};
 use distkv_kv::error::MemoryError;
 use distkv_kv::name::BlockName;
 use distkv_kv::rblock::KvShape;
 use distkv_kv::tiers::Source;
+use distkv_schedule::cooperative::wire::Body;
+use distkv_schedule::cooperative::{self, RingId};
 
 use self::rig::*;
 use super::disk::DiskConfig;

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use distkv_cluster::codec::DecodeError;
+use distkv_codec::DecodeError;
 use distkv_engine::engine::{EngineHandle, FinishReason, Output, Rejected, Request, RequestError};
 use distkv_engine::updates::AdapterStore;
 use distkv_model::structured_output::{GrammarCompiler, MAX_GRAMMAR};

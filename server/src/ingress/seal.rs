@@ -4,8 +4,8 @@
 //! Each reply has its own key, derived from the request id, and its frames are numbered. A dropped, duplicated or
 //! reordered frame, or one from another reply, is detected.
 
-use distkv_cluster::codec::DecodeError;
 use distkv_cluster::control::seal::{KEY_BYTES, OVERHEAD, Seal};
+use distkv_codec::DecodeError;
 
 use super::wire::{Event, ForwardedRequest, Frame, MAX_FRAME};
 

@@ -1,14 +1,14 @@
 //! Wire format between ingress and runner: one [`ForwardedRequest`], then reply [`Frame`]s up to a final one.
 //!
 //! The sealed request is the body of an HTTP request, and the HTTP response body is a sequence of length-prefixed
-//! sealed frames. All sizes are bounded. The encoding is [derived](distkv_cluster::codec), so any change to these
+//! sealed frames. All sizes are bounded. The encoding is [derived](distkv_codec), so any change to these
 //! types, to [`SamplingParams`], [`TokenLogprobs`], [`Flow`], [`Rejected`], [`RequestError`] or [`FinishReason`] needs a new protocol
 //! version.
 
 use std::sync::Arc;
 
-use distkv_cluster::codec::{self, Protocol, Result, at_most, ensure};
 use distkv_cluster::updates::state::Mark;
+use distkv_codec::{Protocol, Result, at_most, ensure};
 use distkv_engine::engine::{FinishReason, Flow, Output, Rejected, Request, RequestError};
 use distkv_kv::name::{AdapterId, Salt};
 use distkv_kv::rblock::InstanceId;
@@ -171,11 +171,11 @@ pub fn is_sendable(request: &Request) -> bool {
 impl Frame {
     /// Appends the encoded frame to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        codec::encode(self, out);
+        distkv_codec::encode(self, out);
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let frame: Self = codec::decode(bytes)?;
+        let frame: Self = distkv_codec::decode(bytes)?;
         let positions = match &frame.event {
             Event::PromptLogprobs { logprobs, .. } => logprobs.as_slice(),
             Event::Token { logprobs, .. } => logprobs.as_slice(),

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use distkv_cluster::lane::iteration::Iteration;
-use distkv_cluster::schedule::halves::intersect;
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_kv::rblock::KvRun;
+use distkv_schedule::halves::intersect;
+use distkv_schedule::sequence::SeqId;
 
 use super::worker::Worker;
 use crate::local_groups::Rows;

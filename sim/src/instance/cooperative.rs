@@ -1,4 +1,4 @@
-//! A simulated instance's turns in a [cooperative prefill](distkv_cluster::schedule::cooperative). A real node does
+//! A simulated instance's turns in a [cooperative prefill](distkv_schedule::cooperative). A real node does
 //! this in `engine/src/engine/turn.rs`.
 //!
 //! Each layer waits for the predecessor's KV, and takes an equal share of the step's time. Toy KV has no layers, so the
@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use distkv_cluster::lane::iteration::Iteration;
-use distkv_cluster::schedule::cooperative::Order;
-use distkv_cluster::schedule::interface::Event;
+use distkv_schedule::cooperative::Order;
+use distkv_schedule::interface::Event;
 
 use super::effects::{Effect, Wake};
 use super::worker::Worker;

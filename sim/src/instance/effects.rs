@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distkv_cluster::schedule::waits::Waiter;
+use distkv_schedule::waits::Waiter;
 
 use crate::network::{Port, Slot};
 use crate::packet::Packet;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::failure::RequestError;
 use distkv_cluster::prefix::routing::{self, Demand, Load, Ticket};
-use distkv_cluster::schedule::batch::BatchItem;
-use distkv_cluster::schedule::fairness::Flow;
-use distkv_cluster::schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_cluster::step_loop::Verdict;
 use distkv_kv::rblock::InstanceId;
+use distkv_schedule::batch::BatchItem;
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::fairness::Flow;
+use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_workload::Job;
 
 use super::{Effect, Instance};
@@ -78,7 +78,7 @@ impl Instance {
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
         self.worker.clients.0.insert(seq, running);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
-            self.worker.driver.transfers.execute(now, distkv_cluster::schedule::cooperative::Order::Close);
+            self.worker.driver.transfers.execute(now, distkv_schedule::cooperative::Order::Close);
         }
         self.work(now);
     }

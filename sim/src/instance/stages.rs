@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use distkv_cluster::schedule::batch::Batch;
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_kv::table::{BlockRef, RBlockTable, State};
+use distkv_schedule::batch::Batch;
+use distkv_schedule::sequence::SeqId;
 
 use crate::cost::CostModel;
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::perf::PerfModel;
-use distkv_cluster::failure::RequestError;
 use distkv_cluster::lane::iteration::{Iteration, with_control_input};
 use distkv_cluster::prefix::split::SWITCH_NS;
-use distkv_cluster::schedule::batch::{Batch, BatchItem};
-use distkv_cluster::schedule::interface::{Action, Event};
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::{SeqId, Sequence};
-use distkv_cluster::schedule::waits::Watchdog;
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_kv::step::AttnSeq;
 use distkv_kv::tiers::Tiers;
+use distkv_schedule::batch::{Batch, BatchItem};
+use distkv_schedule::failure::RequestError;
+use distkv_schedule::interface::{Action, Event};
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::{SeqId, Sequence};
+use distkv_schedule::waits::Watchdog;
 
 use super::cooperative::Progress;
 use super::effects::{Effect, Wake};

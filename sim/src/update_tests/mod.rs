@@ -26,7 +26,7 @@ fn updates_converge_under_faults() {
 #[cfg(debug_assertions)]
 #[test]
 fn planted_faults_of_updates_are_found() {
-    use distkv_cluster::planted::{Bug, with_bug};
+    use distkv_schedule::planted::{Bug, with_bug};
     let bugs = [(Bug::NoComparison, "disagree"), (Bug::LateProposal, "returned to"), (Bug::NoPatience, "no reply")];
     for (bug, rule) in bugs {
         let breaks = |seed: &u64| with_bug(bug, || World::new(*seed).run()).is_err_and(|broken| broken.contains(rule));

@@ -1,12 +1,12 @@
 //! The memory plan that `distkv model inspect --gpu` prints, for a GPU that need not be present.
 
 use anyhow::Context;
-use distkv_cluster::schedule::interface::SchedulerConfig;
 use distkv_engine::node::host::HostMemory;
 use distkv_engine::node::memory_plan::{self, MemoryPlan, Needs, Peers};
 use distkv_kv::rblock::{DEFAULT_BLOCK_TOKENS, KvDtype};
 use distkv_model::load::ModelFiles;
 use distkv_model::share::{Layout, Partition};
+use distkv_schedule::interface::SchedulerConfig;
 use distkv_support::Bytes;
 
 /// The memory that CUDA reports for each GPU, in MiB. It differs a little between drivers.

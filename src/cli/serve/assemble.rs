@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use distkv_cluster::schedule::interface::DEFAULT_LEND;
 use distkv_command::join::Bootstrap;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory, Launcher};
@@ -14,6 +13,7 @@ use distkv_engine::node::{HostTierConfig, ModelParts, Node, NodeConfig, numa, ra
 use distkv_engine::parallel::Group;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_model::load::ModelFiles;
+use distkv_schedule::interface::DEFAULT_LEND;
 use distkv_server::LoadProgress;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;

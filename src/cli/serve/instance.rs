@@ -6,7 +6,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use distkv_cluster::schedule::interface::{SharePrompts, SplitSteps};
 use distkv_command::join::{Bootstrap, JoinOptions};
 use distkv_command::rendezvous;
 use distkv_engine::node::device::DeviceName;
@@ -18,6 +17,7 @@ use distkv_engine::parallel::Group;
 use distkv_engine::parallel::formation::{Assignment, Coordinator, Member, divisors, introduce};
 use distkv_fabric::Address;
 use distkv_model::share::Layout;
+use distkv_schedule::interface::{SharePrompts, SplitSteps};
 
 use super::Args;
 

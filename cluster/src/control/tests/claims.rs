@@ -3,7 +3,7 @@
 use super::cases::cluster;
 use super::network::{World, ms};
 use crate::control::controller::Input;
-use crate::lendable::{Claim, Seniority};
+use distkv_schedule::lendable::{Claim, Seniority};
 
 fn claim(arrived_us: u64, is_urgent: bool) -> Input<'static> {
     Input::Claim(Some(Claim { seniority: Seniority { arrived_us, request: 0 }, blocks: 10, of: 40, is_urgent }))

@@ -5,6 +5,9 @@ mod claims;
 mod creditors;
 mod hints;
 mod lending;
+#[allow(dead_code, reason = "the scheduler's tests use the rest")]
+#[path = "../../../../schedule/src/market/fixtures.rs"]
+mod markets;
 mod membership;
 mod network;
 mod pins;
@@ -17,7 +20,7 @@ use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 
 use super::controller::{Input, Report};
 use super::plan::Held;
-use crate::market::tests::demand;
+use crate::control::tests::markets::demand;
 
 /// The lane to `creditor` opens over no transport.
 fn out_of_reach(creditor: InstanceId) -> Input<'static> {

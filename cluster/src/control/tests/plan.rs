@@ -11,8 +11,8 @@ use crate::control::offers;
 use crate::control::perf::PerfModel;
 use crate::control::plan::{Move, Place, Reason, plan};
 use crate::control::row::{Backlog, Debt, HostTier, LinkRow, Profile, Row, Tier, TierRow};
-use crate::market::tests::{demand, held, late, market, offer};
-use crate::market::{Demand, Market, Offer};
+use crate::control::tests::markets::{demand, held, late, market, offer};
+use distkv_schedule::market::{Demand, Market, Offer};
 
 const ME: InstanceId = InstanceId(1);
 const SHAPE: KvShape = KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 };

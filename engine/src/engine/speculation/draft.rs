@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_compute::device::{AttnSeq, Device, Result, RowSlot, SampleRequest, StepImages, StepInput};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 use distkv_model::hook::LocalOnly;
 use distkv_model::sampler::{Sampler, SamplingParams, greedy};
 use distkv_model::transformer::Transformer;
+use distkv_schedule::sequence::SeqId;
 
 /// Sequences that are drafted for at a time. With more, a step has few idle rows to spend on proposals.
 pub const DRAFT_SEQUENCES: usize = 4;

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use distkv_cluster::control::perf::PerfModel;
-use distkv_cluster::schedule::interface::Event;
-use distkv_cluster::schedule::scheduler::Scheduler;
-use distkv_cluster::schedule::sequence::SeqId;
 use distkv_compute::device;
 use distkv_kv::step::CHOSEN;
+use distkv_schedule::interface::Event;
+use distkv_schedule::scheduler::Scheduler;
+use distkv_schedule::sequence::SeqId;
 
 use self::acceptance::{Outlook, Rate};
 use self::lookup::{LONG_MATCH, Lookup};

@@ -9,11 +9,6 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use distkv_cluster::schedule;
-use distkv_cluster::schedule::cooperative::wire::{Body, Message};
-use distkv_cluster::schedule::interface::Event;
-use distkv_cluster::schedule::sequence::{NewSequence, SeqId};
-use distkv_cluster::schedule::waits::{Wait, Waiter};
 use distkv_cluster::step_loop::StepLoop;
 use distkv_cluster::updates::Serving;
 use distkv_cluster::updates::state::INITIAL_VERSION;
@@ -21,6 +16,10 @@ use distkv_compute::device::Device;
 use distkv_kv::name::Variant;
 use distkv_model::adapter::Adapter;
 use distkv_model::error::ModelError;
+use distkv_schedule::cooperative::wire::{Body, Message};
+use distkv_schedule::interface::Event;
+use distkv_schedule::sequence::{NewSequence, SeqId};
+use distkv_schedule::waits::{Wait, Waiter};
 
 use super::Engine;
 use crate::engine::backend::Backend;
@@ -130,7 +129,7 @@ impl<D: Device + 'static> Engine<D> {
             }
             Some(images) => {
                 images.add(id, request.images, salt);
-                schedule::images::Images::new(spans, images.vision.is_bidirectional())
+                distkv_schedule::images::Images::new(spans, images.vision.is_bidirectional())
             }
         };
         Ok(NewSequence { id, prompt, images, generated, limit, prompt_logits, salt, variant, flow })

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use distkv_cluster::schedule::interface::Event;
 use distkv_cluster::step_loop::StepLoop;
 use distkv_compute::device::{Device, DeviceError};
+use distkv_schedule::interface::Event;
 
 use super::Engine;
 use crate::engine::RequestError;

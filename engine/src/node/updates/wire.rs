@@ -1,9 +1,9 @@
 //! The calls between the members of a group, and their replies. Both are sealed with the group's key, and decoded only
 //! if they are authentic. [`MAX_CALL_BYTES`] bounds their lists.
 
-use distkv_cluster::codec::Protocol;
 use distkv_cluster::control::seal::{KEY_BYTES, Seal};
 use distkv_cluster::updates::message::Call;
+use distkv_codec::Protocol;
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};

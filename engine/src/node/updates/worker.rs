@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::codec;
 use distkv_cluster::control::row::{UpdateGroup, UpdateRow};
 use distkv_cluster::updates::state::{Hash, Key, Value, short_hash};
 use distkv_cluster::updates::{Change, Input, Output, Replica, Serving};
@@ -234,7 +233,7 @@ impl Worker {
             Caller::Replica(from, id, serial) => {
                 let plain =
                     reply.map_err(|error| error.to_string()).and_then(|it| self.tasks.codec.open_reply(id, &it));
-                let report = plain.and_then(|plain| codec::decode(&plain).map_err(|error| error.to_string()));
+                let report = plain.and_then(|plain| distkv_codec::decode(&plain).map_err(|error| error.to_string()));
                 self.feed(Input::Reply(from, serial, report));
             }
         }
@@ -261,7 +260,7 @@ impl Worker {
             // It leaves with the next poll, after the outputs have been executed.
             Some(Envelope { id, from, request: Request::Report(call), .. }) => {
                 let report = self.replica.answer(self.start.elapsed(), from, call);
-                self.messenger.send(peer, codec.seal_reply(id, &codec::to_vec(&report)));
+                self.messenger.send(peer, codec.seal_reply(id, &distkv_codec::to_vec(&report)));
             }
             Some(Envelope { id, request: Request::Adapter(adapter), .. }) => {
                 let adapter = self.store.get(adapter);

@@ -5,7 +5,7 @@ use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Plan, RingId};
-use crate::codec::{Result, at_most, ensure};
+use distkv_codec::{Result, at_most, ensure};
 
 /// Most members of a ring.
 pub const MAX_MEMBERS: usize = 16;

@@ -4,7 +4,7 @@ use distkv_kv::groups::Windows;
 use distkv_kv::step::NOT_STORED;
 
 use super::{Context, SIZE, World, name};
-use crate::schedule::batch::Batch;
+use crate::batch::Batch;
 
 impl World {
     /// Writes and checks the KV of the sliding-window groups.

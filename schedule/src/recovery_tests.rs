@@ -4,7 +4,7 @@ use distkv_kv::groups::Windows;
 use distkv_kv::migration::Migration;
 
 use super::fake_model::{CHUNK, World, one_seed};
-use crate::schedule::interface::Event;
+use crate::interface::Event;
 
 /// A lost creditor's blocks are recomputed in whole chunks, not one rBlock at a time.
 #[test]

@@ -5,7 +5,7 @@
 //! tokens, multiplied by the requests that wait for those tokens, queued ones included. To that come the delay to the
 //! creditors' own requests and the time to copy or recompute KV.
 //!
-//! The [cost model](crate::control::cost) derives a [`Market`] from the ledger, and the scheduler describes its
+//! The cluster's cost model derives a [`Market`] from the ledger, and the scheduler describes its
 //! [`Demand`]. A [`Forecast`] compares placements of KV for the two.
 
 use std::collections::BTreeMap;
@@ -438,4 +438,6 @@ pub fn best(quotes: impl IntoIterator<Item = Quote>) -> Option<Quote> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub(crate) mod fixtures;
+#[cfg(test)]
+mod tests;

@@ -22,7 +22,7 @@ pub struct Plan {
     /// Where the first round starts. The runner computes everything before, and after the last round.
     pub start: u32,
     /// The chunk size of each round.
-    #[serde(deserialize_with = "crate::codec::at_most::<{ super::wire::MAX_LIST }, _, _>")]
+    #[serde(deserialize_with = "distkv_codec::at_most::<{ super::wire::MAX_LIST }, _, _>")]
     pub rounds: Vec<u32>,
 }
 

@@ -3,10 +3,10 @@
 //! Each helper still has its share of the KV, which the sequence pins there. The local copies stay, so a helper can be
 //! dropped between any two steps, and losing one costs only the step in progress.
 
-use crate::schedule::block_table::{HeldLoan, Role};
-use crate::schedule::interface::Action;
-use crate::schedule::memory::Memory;
-use crate::schedule::sequence::{Pending, Sequence};
+use crate::block_table::{HeldLoan, Role};
+use crate::interface::Action;
+use crate::memory::Memory;
+use crate::sequence::{Pending, Sequence};
 
 /// Pins the next helper's share for each decoding sequence that has any left.
 pub fn pin_shares(admitted: &mut [Sequence], memory: &mut Memory) {

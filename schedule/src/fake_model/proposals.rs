@@ -3,9 +3,9 @@
 use rand::Rng;
 
 use super::{World, answer};
-use crate::schedule::batch::BatchItem;
-use crate::schedule::interface::Event;
-use crate::schedule::sequence::Sequence;
+use crate::batch::BatchItem;
+use crate::interface::Event;
+use crate::sequence::Sequence;
 
 impl World {
     pub(super) fn propose(&mut self) {

@@ -14,10 +14,10 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{Bytes, Context, RUBBISH, SIZE, World, answer};
-use crate::schedule::batch::Batch;
-use crate::schedule::fairness::Flow;
-use crate::schedule::interface::{Counters, Event, Mode};
-use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
+use crate::batch::Batch;
+use crate::fairness::Flow;
+use crate::interface::{Counters, Event, Mode};
+use crate::sequence::{NewSequence, SeqId, Sequence};
 
 struct Step {
     batch: Batch,

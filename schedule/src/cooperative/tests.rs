@@ -12,8 +12,8 @@ use super::helper::Helper;
 use super::plan::{Plan, Sizing};
 use super::wire::{Body, Invitation, Message};
 use super::{Order, RingId};
-use crate::schedule::interface::{Action, SchedulerConfig};
-use crate::schedule::memory::Memory;
+use crate::interface::{Action, SchedulerConfig};
+use crate::memory::Memory;
 
 const RING: RingId = RingId { runner: InstanceId(7), serial: 1 };
 /// An 8B model on an H200.
@@ -64,8 +64,8 @@ fn start(start: u32, rounds: &[u32], position: u32) -> Body {
 fn messages_round_trip_and_invalid_plans_do_not_decode() {
     let round_trip = |body: Body| {
         let message = Message { ring: RING, body };
-        let decode = |bytes: &[u8]| crate::codec::decode::<Message>(bytes).and_then(|it| it.check().map(|()| it));
-        let bytes = crate::codec::to_vec(&message);
+        let decode = |bytes: &[u8]| distkv_codec::decode::<Message>(bytes).and_then(|it| it.check().map(|()| it));
+        let bytes = distkv_codec::to_vec(&message);
         assert!((0..bytes.len()).all(|len| decode(&bytes[..len]).is_err()));
         decode(&bytes).map(|decoded| assert_eq!(decoded, message)).is_ok()
     };

@@ -8,11 +8,11 @@ use distkv_kv::rblock::InstanceId;
 use super::plan::{Plan, Sizing};
 use super::wire::{Body, Invitation, MAX_LIST, MAX_TOKENS};
 use super::{Order, RingId, Turn};
-use crate::schedule::exclusions::{self, Exclusion};
-use crate::schedule::interface::{Action, Mode, SchedulerConfig, SharePrompts};
-use crate::schedule::locate::{Locator, Team, TeamQuery};
-use crate::schedule::memory::Memory;
-use crate::schedule::sequence::{SeqId, Sequence, State};
+use crate::exclusions::{self, Exclusion};
+use crate::interface::{Action, Mode, SchedulerConfig, SharePrompts};
+use crate::locate::{Locator, Team, TeamQuery};
+use crate::memory::Memory;
+use crate::sequence::{SeqId, Sequence, State};
 
 /// Duration of a turn. It bounds the work that a failure loses, and the wait of a request that arrives at a helper.
 const TURN_TIME: Duration = Duration::from_millis(250);
@@ -44,7 +44,7 @@ enum Phase {
     Running(Plan),
 }
 
-pub(in crate::schedule) struct Runner {
+pub(crate) struct Runner {
     config: SchedulerConfig,
     fingerprint: Vec<u8>,
     ring: Option<Ring>,
@@ -59,7 +59,7 @@ pub(in crate::schedule) struct Runner {
 }
 
 /// The reason why an instance is never a member of a ring, if there is one.
-pub(in crate::schedule) fn excluded_by(mode: Mode) -> Option<Exclusion> {
+pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
     let reasons = [
         (mode.local_groups.count() > 0, exclusions::HELPERS_LOCAL_GROUPS),
         (mode.stages > 1 || mode.local_only, exclusions::HELPERS_RANKS),

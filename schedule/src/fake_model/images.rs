@@ -4,9 +4,9 @@ use distkv_kv::name::ImageSpan;
 use rand::Rng;
 
 use super::{CHUNK, World};
-use crate::schedule::batch::Batch;
-use crate::schedule::images::Images;
-use crate::schedule::interface::Event;
+use crate::batch::Batch;
+use crate::images::Images;
+use crate::interface::Event;
 
 impl World {
     /// The images of a prompt: of several lengths, and some of them adjacent.

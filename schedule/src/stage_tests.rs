@@ -4,7 +4,7 @@ use distkv_kv::groups::{LocalGroups, Windows};
 
 use super::fake_model::stages::{Stages, one_seed};
 use super::fake_model::{CHUNK, World};
-use crate::schedule::interface::Mode;
+use crate::interface::Mode;
 
 fn stages(count: usize) -> Stages {
     Stages::new(World::new(1, 200, &[], 1), count)

@@ -7,9 +7,9 @@ use distkv_workload::Synthetic;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::schedule::batch::BatchItem;
-use crate::schedule::interface::{SchedulerConfig, SharePrompts};
-use crate::schedule::tests::World;
+use crate::batch::BatchItem;
+use crate::interface::{SchedulerConfig, SharePrompts};
+use crate::tests::World;
 
 /// A model's step times on an H200.
 struct Model {

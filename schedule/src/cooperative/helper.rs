@@ -9,9 +9,9 @@ use distkv_kv::rblock::InstanceId;
 use super::plan::Plan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
 use super::{Order, RingId, Turn};
-use crate::schedule::interface::{Action, Outstanding};
-use crate::schedule::memory::Memory;
-use crate::schedule::sequence::{NewSequence, SeqId, Sequence};
+use crate::interface::{Action, Outstanding};
+use crate::memory::Memory;
+use crate::sequence::{NewSequence, SeqId, Sequence};
 
 /// The id of the sequence that an instance computes as a helper.
 pub const HELPED: SeqId = SeqId::MAX;
@@ -37,7 +37,7 @@ struct Assignment {
     predecessor: InstanceId,
 }
 
-pub(in crate::schedule) struct Helper {
+pub(crate) struct Helper {
     fingerprint: Vec<u8>,
     chunk_rows: usize,
     /// The parts of a prompt whose invitation has yet to arrive.

@@ -17,9 +17,9 @@ use super::interface::{Action, Event, Lendable, SchedulerConfig, SharePrompts};
 use super::locate::{Locations, Locator, Query, ranges};
 use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
-use crate::market::tests::{market, offer};
+use crate::market::fixtures::{market, offer};
 
-pub(super) use crate::market::tests::LENDER;
+pub(super) use crate::market::fixtures::LENDER;
 
 const CHUNK: usize = 64;
 

@@ -21,6 +21,10 @@
 //! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] and [`pricing`] ask the
 //! cost model, and [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
 
+// The markets of the tests are also used by the tests of the planner, in another crate.
+#[cfg(test)]
+extern crate self as distkv_schedule;
+
 mod admission;
 pub mod batch;
 mod batcher;
@@ -34,6 +38,7 @@ mod chunk;
 pub mod claims;
 pub mod cooperative;
 mod exclusions;
+pub mod failure;
 pub mod fairness;
 mod flight;
 pub mod gaps;
@@ -43,14 +48,17 @@ mod index;
 #[cfg(test)]
 mod index_tests;
 pub mod interface;
+pub mod lendable;
 mod loads;
 pub mod local;
 pub mod locate;
 pub mod lookup;
+pub mod market;
 mod memory;
 pub mod migration;
 mod oversized;
 mod pace;
+pub mod planted;
 pub mod pricing;
 pub mod progress;
 mod queue;
@@ -97,6 +105,6 @@ mod stage_tests;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 #[cfg(test)]
 mod window_tests;

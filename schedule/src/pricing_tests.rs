@@ -9,7 +9,7 @@ use super::pricing::Borrowing;
 use super::tests::{LENDER, World};
 use super::waits::Watchdog;
 use crate::lendable::Avoided;
-use crate::market::tests::{late, market, offer};
+use crate::market::fixtures::{late, market, offer};
 
 const FAST_MS: f64 = 0.1;
 const SLOW_MS: f64 = 700.0;

@@ -23,7 +23,7 @@ use super::scheduler::Scheduler;
 use super::sequence::{NewSequence, SeqId};
 use super::tests::OwnTiers;
 use crate::market::Market;
-use crate::market::tests::{late, market, offer};
+use crate::market::fixtures::{late, market, offer};
 
 mod images;
 mod local_groups;
