@@ -1,26 +1,105 @@
 //! The debtor side of the controller: requests loans, handles the replies, repays loans and notifies the engine.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, LoanId};
 
-use super::controller::Controller;
-use super::debts::{BorrowError, Lender, Lenders, Loan, LoanRequest, Progress};
+use super::creditors::{Creditors, CreditorsView};
+use super::debts::{BorrowError, Debts, Lender, Lenders, Loan, LoanRequest, Progress};
 use super::event::{Note, Output};
-use super::gossip::{ROUND, publish_interval};
+use super::gossip::ROUND;
+use super::lending::Lending;
 use super::message::{MAX_RENEWALS, Message};
+use super::peers::Peers;
+use super::pinning::{Pinning, Pins};
+use super::rmanager::Pinned;
 use super::row::{PoolRow, TierRow};
 use distkv_schedule::lendable::MIN_SHARE_TOKENS;
 
-impl Controller {
+/// What this instance has borrowed, or has asked for.
+#[derive(Default)]
+pub(super) struct Loans {
+    pub debts: Debts,
+    pins: Pins,
+    /// Lease duration of each creditor.
+    leases: BTreeMap<InstanceId, Duration>,
+    next_heartbeat: Duration,
+}
+
+impl Loans {
+    pub fn is_empty(&self) -> bool {
+        self.debts.is_empty() && self.pins.is_empty()
+    }
+
+    pub fn deadline(&self) -> Option<Duration> {
+        let heartbeat = self.debts.creditors().next().map(|_| self.next_heartbeat);
+        [heartbeat, self.debts.next_overdue(), self.pins.deadline()].into_iter().flatten().min()
+    }
+
+    pub fn assert_invariants(&self) {
+        assert!(self.debts.creditors().all(|creditor| self.leases.contains_key(&creditor)), "a loan has no lease");
+        self.debts.assert_invariants();
+        self.pins.assert_invariants();
+    }
+}
+
+/// The loans, together with the parts of the controller that their protocol uses.
+pub(super) struct Borrower<'a> {
+    pub loans: &'a mut Loans,
+    pub creditors: &'a mut Creditors,
+    pub peers: &'a mut Peers,
+    pub lending: &'a Lending,
+    pub now: Duration,
+}
+
+impl Borrower<'_> {
+    fn view(&self) -> CreditorsView<'_> {
+        self.creditors.view(self.peers, self.lending)
+    }
+
+    /// Ends the requests that have no reply in time, and renews the leases.
+    pub fn maintain(&mut self) {
+        self.expire_pins();
+        for pending in self.loans.debts.overdue(self.now) {
+            self.creditors.failed(
+                self.now,
+                pending.creditor,
+                "it does not reply to requests for loans",
+                false,
+                self.peers,
+            );
+            self.refused(pending.creditor, pending.ticket);
+        }
+        if self.loans.next_heartbeat <= self.now {
+            self.loans.next_heartbeat = self.now + self.peers.config.heartbeat;
+            let creditors: Vec<_> = self.loans.debts.creditors().collect();
+            creditors.into_iter().for_each(|creditor| self.send_heartbeat(creditor));
+        }
+    }
+
+    /// The loans from both pools of `instance` are lost.
+    pub fn member_down(&mut self, instance: InstanceId) {
+        let pools = [instance, instance.host_tier()];
+        for creditor in pools {
+            self.loans.leases.remove(&creditor);
+            self.creditors.forget(creditor, self.peers);
+        }
+        for creditor in pools {
+            let (lost, tickets) = self.loans.debts.creditor_lost(creditor);
+            self.lost(lost);
+            tickets.into_iter().for_each(|ticket| self.refused(creditor, ticket));
+        }
+    }
+
     /// Handles a message from a creditor.
-    pub(super) fn creditor_replied(&mut self, now: Duration, from: InstanceId, message: Message) {
+    pub fn creditor_replied(&mut self, from: InstanceId, message: Message) {
         match message {
             Message::HeartbeatAck { sent_us } => {
                 let sent = Duration::from_micros(sent_us);
-                if let Some(rtt) = now.checked_sub(sent) {
-                    if from.owner() != self.config.instance {
-                        self.links.measured(from.owner(), rtt);
+                if let Some(rtt) = self.now.checked_sub(sent) {
+                    if from.owner() != self.peers.config.instance {
+                        self.peers.links.measured(from.owner(), rtt);
                     }
                     // The creditor renewed the leases after the heartbeat was sent, so the send time is a safe lease
                     // start.
@@ -28,29 +107,28 @@ impl Controller {
                 }
             }
             Message::Granted { ticket, loan, epoch, blocks, lease_ms } => {
-                if let Some(pending) = self.debts.pending_request(from, ticket) {
+                if let Some(pending) = self.loans.debts.pending_request(from, ticket) {
                     self.begin_lease(from, lease_ms, pending.until);
                 }
-                let held = self.debts.holds(from, loan);
-                let progress = self.debts.granted(from, ticket, loan, epoch, &blocks);
-                match self.debts.get(from, loan) {
+                let held = self.loans.debts.holds(from, loan);
+                let progress = self.loans.debts.granted(from, ticket, loan, epoch, &blocks);
+                match self.loans.debts.get(from, loan) {
                     _ if held => {}
                     Some(loan) => self.correct_after_loan(from, loan.blocks.len() as u32),
-                    None => self.send_to_creditor(now, from, Message::Repay { loan, epoch }),
+                    None => self.peers.send_to_creditor(self.now, from, Message::Repay { loan, epoch }),
                 }
-                self.progress(now, progress);
+                self.progress(progress);
             }
             Message::Refused { ticket, reason, free } => {
                 self.correct_row(from, |tier, _| tier.free = tier.free.min(free));
-                self.planning.refused(now, from);
-                self.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
-                self.refused(now, from, ticket);
+                self.peers.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
+                self.refused(from, ticket);
             }
-            Message::Pinned { ticket, lease_ms, grant } => self.pin_replied(now, from, ticket, lease_ms, grant),
+            Message::Pinned { ticket, lease_ms, grant } => self.pin_replied(from, ticket, lease_ms, grant),
             Message::Repaid { .. } => {}
             Message::Lapsed { loan, epoch } => {
-                let lost: Vec<_> = self.debts.lapsed(from, loan, epoch).into_iter().collect();
-                self.lost(now, lost);
+                let lost: Vec<_> = self.loans.debts.lapsed(from, loan, epoch).into_iter().collect();
+                self.lost(lost);
             }
             _ => debug_assert!(false, "{message:?} is not for a debtor"),
         }
@@ -58,55 +136,51 @@ impl Controller {
 
     /// Call before recording a loan whose request had the reply deadline `due`. The lease began no earlier than that
     /// request. Older loans from this creditor expire first, so if there are any, the lease deadline is left unchanged.
-    pub(super) fn begin_lease(&mut self, creditor: InstanceId, lease_ms: u32, due: Duration) {
-        if !self.debts.owes(creditor) {
-            self.leases.insert(creditor, Duration::from_millis(u64::from(lease_ms)));
-            self.lease_until(creditor, due.saturating_sub(self.config.ask_timeout));
+    fn begin_lease(&mut self, creditor: InstanceId, lease_ms: u32, due: Duration) {
+        if !self.loans.debts.owes(creditor) {
+            self.loans.leases.insert(creditor, Duration::from_millis(u64::from(lease_ms)));
+            self.lease_until(creditor, due.saturating_sub(self.peers.config.ask_timeout));
         }
     }
 
     /// Tells the engine that the loans from `creditor` are valid for one lease duration from `since`.
     fn lease_until(&mut self, creditor: InstanceId, since: Duration) {
-        if let Some(lease) = self.leases.get(&creditor) {
-            self.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
+        if let Some(lease) = self.loans.leases.get(&creditor) {
+            self.peers.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
         }
     }
 
-    pub(super) fn send_heartbeat(&mut self, now: Duration, to: InstanceId) {
-        let renewals = self.debts.renewals(to);
-        let sent_us = now.as_micros() as u64;
+    fn send_heartbeat(&mut self, to: InstanceId) {
+        let renewals = self.loans.debts.renewals(to);
+        let sent_us = self.now.as_micros() as u64;
         for part in renewals.chunks(MAX_RENEWALS) {
-            self.send_to_creditor(now, to, Message::Heartbeat { sent_us, loans: part.to_vec() });
+            self.peers.send_to_creditor(self.now, to, Message::Heartbeat { sent_us, loans: part.to_vec() });
         }
-    }
-
-    pub(super) fn send_to_creditor(&mut self, now: Duration, creditor: InstanceId, message: Message) {
-        self.send_to(now, creditor.owner(), message.for_pool(creditor.is_host_tier()));
     }
 
     /// Adjusts the local copy of a creditor's ledger row after a loan is granted, refused or repaid, for as long
     /// as its next row takes to arrive. `change` gets the pool's usage and this instance's debt to it.
     fn correct_row(&mut self, creditor: InstanceId, change: impl FnOnce(&mut TierRow, &mut u32)) {
         let owner = creditor.owner();
-        if owner == self.config.instance {
+        if owner == self.peers.config.instance {
             return;
         }
-        let until = self.last + publish_interval(self.swim.up().len()) + ROUND;
-        let Some(row) = self.gossip.ledger_mut().correct(owner, until) else { return };
+        let until = self.now + self.peers.publish_interval() + ROUND;
+        let Some(row) = self.peers.gossip.ledger_mut().correct(owner, until) else { return };
         let pool = match creditor.is_host_tier() {
             true => row.host_tier.as_mut().map(|host| (&mut host.usage, &mut host.debts)),
             false => row.tiers.first_mut().map(|usage| (usage, &mut row.debts)),
         };
         if let Some((usage, debts)) = pool {
-            let debt = debts.iter_mut().find(|debt| debt.debtor == self.config.instance);
+            let debt = debts.iter_mut().find(|debt| debt.debtor == self.peers.config.instance);
             change(usage, debt.map_or(&mut 0, |debt| &mut debt.blocks));
-            self.copy_row_to_directory(owner);
+            self.peers.copy_row_to_directory(owner);
         }
     }
 
     /// Call after recording a loan of `blocks` blocks.
-    pub(super) fn correct_after_loan(&mut self, creditor: InstanceId, blocks: u32) {
-        let held = self.debts.renewals(creditor).iter().map(|loan| loan.blocks).sum::<u32>();
+    fn correct_after_loan(&mut self, creditor: InstanceId, blocks: u32) {
+        let held = self.loans.debts.renewals(creditor).iter().map(|loan| loan.blocks).sum::<u32>();
         self.correct_row(creditor, |tier, debt| {
             // A row that counts the loan already may have overtaken the grant.
             let blocks = blocks.min(held.saturating_sub(*debt));
@@ -117,35 +191,34 @@ impl Controller {
 
     /// Estimates each reachable creditor's lendable blocks and speed from the ledger.
     fn lendable(&self) -> Lenders {
-        let Some(shape) = self.config.shape else { return Lenders::new() };
-        let market = self.market();
+        let Some(shape) = self.peers.config.shape else { return Lenders::new() };
+        let market = self.view().market();
         let lender = |pool: PoolRow<'_>| {
             let rates = market.offer(pool.id)?.rates;
             let lender = Lender {
-                blocks: pool.lendable(&shape).saturating_sub(self.debts.outstanding(pool.id)),
-                same_host: pool.owner.profile.host == self.config.profile.host,
+                blocks: pool.lendable(&shape).saturating_sub(self.loans.debts.outstanding(pool.id)),
+                same_host: pool.owner.profile.host == self.peers.config.profile.host,
                 step_ns: rates.step_ns,
                 block_ns: f64::from(shape.block_tokens) * rates.key_ns,
                 min_share: (MIN_SHARE_TOKENS as u32).div_ceil(shape.block_tokens),
             };
             Some((pool.id, lender))
         };
-        self.reachable_creditors().filter_map(lender).collect()
+        self.view().reachable_creditors().filter_map(lender).collect()
     }
 
     /// Like [`lendable`](Self::lendable), for a loan of `blocks`, of whose keys sparse attention reads only a part.
     fn lendable_for(&self, blocks: u32) -> Lenders {
         let mut lenders = self.lendable();
-        if let Some((top_k, shape)) = self.config.top_k.zip(self.config.shape) {
+        if let Some((top_k, shape)) = self.peers.config.top_k.zip(self.peers.config.shape) {
             let share = (top_k as f64 / (f64::from(blocks) * f64::from(shape.block_tokens))).min(1.0);
             lenders.values_mut().for_each(|lender| lender.block_ns *= share);
         }
         lenders
     }
 
-    pub(super) fn borrow(
+    pub fn borrow(
         &mut self,
-        now: Duration,
         request: u64,
         blocks: u32,
         avoid: &[InstanceId],
@@ -153,16 +226,17 @@ impl Controller {
         host_tiers: bool,
     ) {
         if blocks == 0 {
-            return self.outputs.push_back(Output::Granted { request, loans: Vec::new() });
+            return self.peers.outputs.push_back(Output::Granted { request, loans: Vec::new() });
         }
-        let loan_requests = match self.config.shape {
+        let loan_requests = match self.peers.config.shape {
             None => Err(BorrowError::NoShape),
             Some(_) => {
-                let others = self.announced.keys().filter(|creditor| only.is_some_and(|only| only != **creditor));
+                let others =
+                    self.creditors.announced.keys().filter(|creditor| only.is_some_and(|only| only != **creditor));
                 let avoid: Vec<_> = avoid.iter().chain(others).copied().collect();
                 let host_tiers = host_tiers || only.is_some_and(InstanceId::is_host_tier);
-                self.debts.borrow(
-                    now + self.config.ask_timeout,
+                self.loans.debts.borrow(
+                    self.now + self.peers.config.ask_timeout,
                     request,
                     blocks,
                     &self.lendable_for(blocks),
@@ -172,75 +246,145 @@ impl Controller {
             }
         };
         match loan_requests {
-            Ok(loan_requests) => self.send_loan_requests(now, &loan_requests),
-            Err(reason) => self.outputs.push_back(Output::Refused { request, reason }),
+            Ok(loan_requests) => self.send_loan_requests(&loan_requests),
+            Err(reason) => self.peers.outputs.push_back(Output::Refused { request, reason }),
         }
     }
 
-    fn send_loan_requests(&mut self, now: Duration, loan_requests: &[LoanRequest]) {
-        let Some(shape) = self.config.shape else { return };
+    fn send_loan_requests(&mut self, loan_requests: &[LoanRequest]) {
+        let Some(shape) = self.peers.config.shape else { return };
         for pending in loan_requests {
             let (ticket, request, blocks) = (pending.ticket, pending.request, pending.blocks);
-            self.send_to_creditor(now, pending.creditor, Message::TryMoveKvCache { ticket, request, blocks, shape });
+            self.peers.send_to_creditor(
+                self.now,
+                pending.creditor,
+                Message::TryMoveKvCache { ticket, request, blocks, shape },
+            );
         }
     }
 
-    pub(super) fn refused(&mut self, now: Duration, creditor: InstanceId, ticket: u64) {
+    fn refused(&mut self, creditor: InstanceId, ticket: u64) {
         let lendable = self.lendable();
-        let (progress, loan_requests) = self.debts.refused(now + self.config.ask_timeout, creditor, ticket, &lendable);
-        self.send_loan_requests(now, &loan_requests);
-        self.progress(now, progress);
+        let (progress, loan_requests) =
+            self.loans.debts.refused(self.now + self.peers.config.ask_timeout, creditor, ticket, &lendable);
+        self.send_loan_requests(&loan_requests);
+        self.progress(progress);
     }
 
-    pub(super) fn progress(&mut self, now: Duration, progress: Progress) {
+    fn progress(&mut self, progress: Progress) {
         match progress {
             Progress::Waiting => {}
-            Progress::Done { request, loans } => self.outputs.push_back(Output::Granted { request, loans }),
+            Progress::Done { request, loans } => self.peers.outputs.push_back(Output::Granted { request, loans }),
             Progress::Failed { request, error, repay } => {
-                repay.into_iter().for_each(|loan| self.repay(now, loan));
-                self.outputs.push_back(Output::Refused { request, reason: error });
+                repay.into_iter().for_each(|loan| self.repay(loan));
+                self.peers.outputs.push_back(Output::Refused { request, reason: error });
             }
         }
     }
 
     /// Notifies the creditor that a loan is no longer held. If the message is lost, the lease expires instead.
-    pub(super) fn repay(&mut self, now: Duration, loan: Loan) {
+    pub fn repay(&mut self, loan: Loan) {
         let blocks = loan.blocks.len() as u32;
         self.correct_row(loan.creditor, |tier, debt| {
             *debt = debt.saturating_sub(blocks);
             tier.free = tier.free.saturating_add(blocks).min(tier.total);
             tier.lent = tier.lent.saturating_sub(blocks);
         });
-        self.send_to_creditor(now, loan.creditor, Message::Repay { loan: loan.loan, epoch: loan.epoch });
+        self.peers.send_to_creditor(self.now, loan.creditor, Message::Repay { loan: loan.loan, epoch: loan.epoch });
     }
 
     /// Tells the creditor how many blocks of a loan are still needed. Every later heartbeat repeats the count.
-    pub(super) fn shrink(&mut self, now: Duration, creditor: InstanceId, loan: LoanId, keep: u32) {
-        if self.debts.shrink(creditor, loan, keep) {
+    pub fn shrink(&mut self, creditor: InstanceId, loan: LoanId, keep: u32) {
+        if self.loans.debts.shrink(creditor, loan, keep) {
             // The heartbeat lists all loans from this creditor, because its acknowledgment counts as renewing all of
             // them.
-            self.send_heartbeat(now, creditor);
+            self.send_heartbeat(creditor);
         }
     }
 
     /// Reports lost loans to the engine. If a loan belongs to a borrow that is still in progress, the engine has not
     /// seen the loan yet, so that borrow fails instead; a pin in progress continues without the loan.
-    pub(super) fn lost(&mut self, now: Duration, mut loans: Vec<Loan>) {
-        self.stats.lost += loans.len() as u64;
-        loans.retain(|loan| !self.pins.forget_loan(loan));
+    fn lost(&mut self, mut loans: Vec<Loan>) {
+        self.peers.stats.lost += loans.len() as u64;
+        loans.retain(|loan| !self.loans.pins.forget_loan(loan));
         let (unfinished, reported): (Vec<_>, Vec<_>) =
-            loans.into_iter().partition(|l| self.debts.is_in_pending_borrow(l));
+            loans.into_iter().partition(|l| self.loans.debts.is_in_pending_borrow(l));
         for loan in unfinished {
             let request = loan.request;
-            let wanted = self.debts.wanted(request).unwrap_or(0);
-            if let Some(rest) = self.debts.cancel(request) {
-                rest.into_iter().for_each(|loan| self.repay(now, loan));
+            let wanted = self.loans.debts.wanted(request).unwrap_or(0);
+            if let Some(rest) = self.loans.debts.cancel(request) {
+                rest.into_iter().for_each(|loan| self.repay(loan));
                 let reason = BorrowError::Short { wanted, lendable: 0 };
-                self.outputs.push_back(Output::Refused { request, reason });
+                self.peers.outputs.push_back(Output::Refused { request, reason });
             }
         }
         if !reported.is_empty() {
-            self.outputs.push_back(Output::LoansLost { loans: reported });
+            self.peers.outputs.push_back(Output::LoansLost { loans: reported });
+        }
+    }
+
+    // ---- pins -------------------------------------------------------------------------
+
+    /// Sends the next message, or reports the result if there is nothing left to ask.
+    pub fn continue_pin(&mut self, mut pinning: Pinning) {
+        let request = pinning.request;
+        while let (Some(&creditor), Some(shape)) = (pinning.creditors.front(), self.peers.config.shape) {
+            let usable = self.creditors.announced.contains_key(&creditor)
+                && !self.creditors.standings.is_avoided(creditor)
+                && self.view().pool_row(creditor).is_some_and(|pool| !pool.draining);
+            let wanted = if usable { pinning.next_batch() } else { Vec::new() };
+            if wanted.is_empty() {
+                pinning.skip_creditor();
+                continue;
+            }
+            let ticket = self.loans.pins.insert(pinning, self.now + self.peers.config.ask_timeout);
+            return self.peers.send_to_creditor(self.now, creditor, Message::Pin { ticket, request, shape, wanted });
+        }
+        let held = |(creditor, loan): &(InstanceId, LoanId)| self.loans.debts.get(*creditor, *loan).cloned();
+        let loans = pinning.granted.iter().filter_map(held).collect();
+        self.peers.outputs.push_back(Output::Granted { request, loans });
+    }
+
+    /// Handles a reply to [`Message::Pin`]. A late, unsolicited or invalid grant is repaid.
+    fn pin_replied(&mut self, creditor: InstanceId, ticket: u64, lease_ms: u32, grant: Option<Pinned>) {
+        let mut pinning = self.loans.pins.take(creditor, ticket);
+        match (grant, &mut pinning) {
+            (None, _) => {}
+            (Some(grant), Some(pinning))
+                if pinning.accepts(&grant) && !self.loans.debts.holds(creditor, grant.loan) =>
+            {
+                self.begin_lease(creditor, lease_ms, pinning.until);
+                let (pinned_at, blocks) = grant.blocks.into_iter().unzip();
+                let (epoch, request) = (grant.epoch, pinning.request);
+                let loan = Loan { creditor, loan: grant.loan, epoch, request, blocks, pinned_at };
+                pinning.mark(&loan, true);
+                pinning.granted.push((creditor, loan.loan));
+                let count = loan.blocks.len() as u32;
+                self.loans.debts.insert(loan);
+                self.correct_after_loan(creditor, count);
+            }
+            (Some(Pinned { loan, epoch, .. }), pinning) => {
+                if !self.loans.debts.holds(creditor, loan) {
+                    self.peers.send_to_creditor(self.now, creditor, Message::Repay { loan, epoch });
+                }
+                pinning.iter_mut().for_each(Pinning::skip_creditor);
+            }
+        }
+        if let Some(pinning) = pinning {
+            self.continue_pin(pinning);
+        }
+    }
+
+    /// Moves on to the next creditor wherever a reply is overdue or the creditor is gone.
+    fn expire_pins(&mut self) {
+        let announced = &self.creditors.announced;
+        let is_gone = |pinning: &Pinning| pinning.creditors.front().is_none_or(|id| !announced.contains_key(id));
+        for mut pinning in self.loans.pins.take_where(|pinning| pinning.until <= self.now || is_gone(pinning)) {
+            if let Some(&creditor) = pinning.creditors.front() {
+                self.creditors.failed(self.now, creditor, "it does not reply to requests for pins", false, self.peers);
+            }
+            pinning.skip_creditor();
+            self.continue_pin(pinning);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The control plane: membership, the ledger, lending and borrowing. It is sans-IO (no sockets, clocks, threads or
 //! unseeded randomness), so the same code runs in a node and in the simulator.
 //!
-//! - [`controller`]: the state machine that ties the other modules together
+//! - [`controller`]: the state machine that ties the other modules together. Its parts are `peers`, `own_row`, `lending`,
+//!   `creditors`, `borrowing`, `planning` and `caching`; each owns its state, and none imports the controller
 //! - [`swim`]: membership and failure detection
 //! - [`ledger`], [`row`], [`gossip`]: the state of every instance, and how it is replicated
 //! - [`hints`], [`directory`]: who has cached which prefix
@@ -14,11 +15,10 @@
 
 mod borrowing;
 mod caching;
-mod claims;
 mod config;
-mod connections;
 pub mod controller;
 pub mod cost;
+mod creditors;
 pub mod debts;
 pub mod directory;
 mod event;
@@ -28,9 +28,10 @@ pub mod ledger;
 mod lending;
 mod lent_pool;
 mod links;
-mod members;
 pub mod message;
 pub mod offers;
+mod own_row;
+mod peers;
 pub mod perf;
 mod pinning;
 pub mod plan;

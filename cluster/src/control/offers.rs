@@ -1,16 +1,10 @@
-//! The controller's part in pricing loans: derives each creditor's [`Offer`] from the ledger, and keeps the creditors'
-//! [standing](super::standing) up to date.
+//! Derives each creditor's [`Offer`] from the ledger.
 
-use std::time::Duration;
-
-use distkv_kv::rblock::InstanceId;
-
-use super::controller::Controller;
-use super::cost::{Prices, Sizes};
-use super::event::{Note, Output};
-use super::message::Role;
-use super::row::{LinkRow, PoolRow, Row};
 use distkv_schedule::market::{Market, Offer, POLICY, Rates};
+
+use super::cost::Prices;
+use super::message::Role;
+use super::row::{PoolRow, Row};
 
 /// The decode steps that used one creditor since the engine's last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,62 +100,5 @@ pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
         block_tokens: prices.sizes.block_tokens as usize,
         top_k: prices.sizes.top_k,
         offers: pools.iter().map(|(pool, blocks)| offer(prices, pool, *blocks, usual)).collect(),
-    }
-}
-
-impl Controller {
-    /// Calls `read` with this instance's prices; `None` if it runs no model.
-    pub(super) fn with_prices<R>(&self, read: impl FnOnce(&Prices<'_>) -> R) -> Option<R> {
-        let (shape, links) = (self.config.shape?, Vec::<LinkRow>::from_iter(self.links.rows()));
-        let sizes = Sizes {
-            block_tokens: shape.block_tokens,
-            layers: shape.layers,
-            token_bytes: shape.token_bytes() as u64,
-            query_bytes: self.config.query_bytes,
-            top_k: self.config.top_k,
-        };
-        Some(read(&Prices { own_links: &links, ..Prices::new(sizes, self.config.instance, self.gossip.ledger()) }))
-    }
-
-    /// The offers of all creditors. One that is avoided offers no blocks.
-    pub(super) fn market(&self) -> Market {
-        let Some(shape) = self.config.shape else { return Market::default() };
-        let lendable = |pool: PoolRow<'_>| if self.standings.is_avoided(pool.id) { 0 } else { pool.lendable(&shape) };
-        let pools = self.announced.keys().filter_map(|id| self.pool_row(*id));
-        let pools = Vec::from_iter(pools.map(|pool| (pool, lendable(pool) as usize)));
-        self.with_prices(|prices| market(prices, &pools)).unwrap_or_default()
-    }
-
-    /// Compares the time that creditors took to reply with the prediction.
-    pub(super) fn exchanged(&mut self, now: Duration, exchanges: &[(InstanceId, Exchanges)]) {
-        let market = if exchanges.is_empty() { return } else { self.market() };
-        for &(creditor, Exchanges { steps, rows, keys, reply_ns, has_progressed }) in exchanges {
-            if has_progressed {
-                self.standings.progressed(creditor);
-            }
-            let Some(offer) = market.offer(creditor).filter(|_| steps > 0) else { continue };
-            let keys = market.top_k.map_or(keys, |top_k| keys.min(top_k as u64 * rows));
-            let [rows, keys, reply_ns] = [rows, keys, reply_ns].map(|sum| sum as f64 / steps as f64);
-            let predicted_ns = offer.reply_ns(rows, keys) - self.gossip.ledger().surcharge_ns(creditor);
-            self.standings.measured(now, creditor, reply_ns - predicted_ns);
-        }
-        self.update_surcharges();
-    }
-
-    /// A creditor that is still a member has failed. `is_final`: trying again at once would fail in the same way.
-    pub(super) fn creditor_failed(&mut self, now: Duration, creditor: InstanceId, reason: &str, is_final: bool) {
-        if !self.announced.contains_key(&creditor) {
-            return;
-        }
-        if let Some(time) = self.standings.failed(now, creditor, reason.into(), is_final) {
-            self.outputs.push_back(Output::Note(Note::CreditorAvoided { creditor, time, reason: reason.into() }));
-        }
-        self.update_surcharges();
-    }
-
-    pub(super) fn update_surcharges(&mut self) {
-        let surcharges = self.standings.surcharges();
-        self.config.directory.write().ledger.set_surcharges(surcharges.clone());
-        self.gossip.ledger_mut().set_surcharges(surcharges);
     }
 }

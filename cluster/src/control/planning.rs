@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
 
-use super::controller::Controller;
+use super::creditors::Creditors;
+use super::debts::Debts;
 use super::event::Output;
+use super::lending::Lending;
+use super::peers::Peers;
 use super::plan::{Move, Reason, plan};
-use super::view::DecisionEntry;
 use distkv_schedule::market::Demand;
 
 /// Replies that are late by up to this many ns per step may be so because the debtor's own host is busy. The planner
@@ -35,10 +37,56 @@ impl Planning {
     }
 
     /// Recently planned migrations, newest first.
-    pub(super) fn view(&self, now: Duration) -> Vec<DecisionEntry> {
-        let entry =
-            |(at, planned): &(Duration, Move)| DecisionEntry::new(now.saturating_sub(*at).as_millis() as u64, planned);
-        self.decisions.iter().rev().map(entry).collect()
+    pub(super) fn decisions(&self) -> impl Iterator<Item = &(Duration, Move)> {
+        self.decisions.iter().rev()
+    }
+
+    pub(super) fn plan(
+        &mut self,
+        now: Duration,
+        demand: Demand,
+        (debts, creditors, lending): (&Debts, &Creditors, &Lending),
+        peers: &mut Peers,
+    ) {
+        self.refused.retain(|_, until| *until > now);
+        let (mut market, mut unfilled) = (creditors.view(peers, lending).market(), debts.by_creditor());
+        for (creditor, placed) in demand.running.iter().flat_map(|held| &held.remote) {
+            unfilled.entry(*creditor).and_modify(|blocks| *blocks = blocks.saturating_sub(*placed));
+        }
+        let surcharge_ns = |creditor: &InstanceId| peers.gossip.ledger().surcharge_ns(*creditor);
+        let jitter_ns = unfilled.keys().map(surcharge_ns).fold(0.0, f64::max).min(JITTER_NS);
+        for offer in &mut market.offers {
+            offer.rates.step_ns += (jitter_ns - surcharge_ns(&offer.pool)).max(0.0);
+            // Blocks that are borrowed but not filled yet can still receive KV.
+            offer.blocks += unfilled.get(&offer.pool).map_or(0, |blocks| *blocks as usize);
+            if self.refused.contains_key(&offer.pool) || creditors.standings.is_avoided(offer.pool) {
+                offer.blocks = 0;
+            }
+        }
+        let moves =
+            if demand.move_blocks > 0 && peers.config.shape.is_some() { plan(&market, &demand) } else { Vec::new() };
+        self.demand = demand;
+        for new in moves.iter().filter(|new| !self.current.iter().any(|old| same_decision(old, new))) {
+            match new.why {
+                Reason::Saves(_) => peers.stats.planned_throughput += 1,
+                Reason::CreditorShort(_) => peers.stats.planned_short += 1,
+                Reason::CreditorLeaves => peers.stats.planned_leaves += 1,
+            }
+            self.decisions.push_back((now, new.clone()));
+            if self.decisions.len() > MAX_DECISIONS {
+                self.decisions.pop_front();
+            }
+        }
+        let leaves = |creditor: &InstanceId| {
+            creditors.view(peers, lending).pool_row(*creditor).is_some_and(|pool| pool.draining)
+        };
+        let leaving: Vec<_> = debts.creditors().filter(leaves).collect();
+        peers.outputs.extend(leaving.into_iter().map(|creditor| Output::CreditorLeaves { creditor }));
+        // Repeat an unfinished plan, because the engine may have abandoned a migration.
+        if !moves.is_empty() || !self.current.is_empty() {
+            self.current.clone_from(&moves);
+            peers.outputs.push_back(Output::Moves(moves));
+        }
     }
 }
 
@@ -46,46 +94,4 @@ impl Planning {
 fn same_decision(a: &Move, b: &Move) -> bool {
     let kind = std::mem::discriminant::<Reason>;
     a.request == b.request && a.from == b.from && a.to == b.to && kind(&a.why) == kind(&b.why)
-}
-
-impl Controller {
-    pub(super) fn plan(&mut self, now: Duration, demand: Demand) {
-        self.planning.refused.retain(|_, until| *until > now);
-        let (mut market, mut unfilled) = (self.market(), self.debts.by_creditor());
-        for (creditor, placed) in demand.running.iter().flat_map(|held| &held.remote) {
-            unfilled.entry(*creditor).and_modify(|blocks| *blocks = blocks.saturating_sub(*placed));
-        }
-        let surcharge_ns = |creditor: &InstanceId| self.gossip.ledger().surcharge_ns(*creditor);
-        let jitter_ns = unfilled.keys().map(surcharge_ns).fold(0.0, f64::max).min(JITTER_NS);
-        for offer in &mut market.offers {
-            offer.rates.step_ns += (jitter_ns - surcharge_ns(&offer.pool)).max(0.0);
-            // Blocks that are borrowed but not filled yet can still receive KV.
-            offer.blocks += unfilled.get(&offer.pool).map_or(0, |blocks| *blocks as usize);
-            if self.planning.refused.contains_key(&offer.pool) || self.standings.is_avoided(offer.pool) {
-                offer.blocks = 0;
-            }
-        }
-        let moves =
-            if demand.move_blocks > 0 && self.config.shape.is_some() { plan(&market, &demand) } else { Vec::new() };
-        self.planning.demand = demand;
-        for new in moves.iter().filter(|new| !self.planning.current.iter().any(|old| same_decision(old, new))) {
-            match new.why {
-                Reason::Saves(_) => self.stats.planned_throughput += 1,
-                Reason::CreditorShort(_) => self.stats.planned_short += 1,
-                Reason::CreditorLeaves => self.stats.planned_leaves += 1,
-            }
-            self.planning.decisions.push_back((now, new.clone()));
-            if self.planning.decisions.len() > MAX_DECISIONS {
-                self.planning.decisions.pop_front();
-            }
-        }
-        let leaves = |creditor: &InstanceId| self.pool_row(*creditor).is_some_and(|pool| pool.draining);
-        let leaving: Vec<_> = self.debts.creditors().filter(leaves).collect();
-        self.outputs.extend(leaving.into_iter().map(|creditor| Output::CreditorLeaves { creditor }));
-        // Repeat an unfinished plan, because the engine may have abandoned a migration.
-        if !moves.is_empty() || !self.planning.current.is_empty() {
-            self.planning.current.clone_from(&moves);
-            self.outputs.push_back(Output::Moves(moves));
-        }
-    }
 }

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use distkv_kv::rblock::{InstanceId, KvShape};
 
-use super::claims::{first_claim, precedence};
-use super::controller::Controller;
+use super::creditors::CreditorsView;
+use super::debts::Debts;
 use super::gossip::ROUND;
 use super::message::Role;
+use super::own_row::{OwnRow, first_claim, precedence};
+use super::peers::Peers;
 use super::row::Row;
 use distkv_schedule::lendable::{Avoided, Contention, Lendable, Rival};
 
@@ -27,77 +29,74 @@ impl Reported {
     pub(super) fn repeat(&mut self, now: Duration) {
         self.repeat_at.get_or_insert(now + ROUND);
     }
-}
 
-impl Controller {
-    /// The [`slack`](Self::slack), if it has changed or is due to be repeated. Call this at least after every tick.
-    pub fn poll_slack(&mut self, now: Duration) -> Option<Lendable> {
-        let slack = self.slack();
-        let is_due = self.reported.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.reported.slack;
+    /// Returns `slack` if it has changed or is due to be repeated.
+    pub(super) fn update(&mut self, now: Duration, slack: Lendable) -> Option<Lendable> {
+        let is_due = self.repeat_at.take_if(|at| *at <= now).is_some() || slack != self.slack;
         is_due.then(|| {
-            self.reported.slack.clone_from(&slack);
+            self.slack.clone_from(&slack);
             slack
         })
     }
+}
 
-    /// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
-    pub fn slack(&self) -> Lendable {
-        let Some(shape) = self.config.shape else { return Lendable::default() };
-        let mut slack = Lendable { market: self.market(), avoided: self.avoided(&shape), ..Lendable::default() };
-        let mut contention = Contention { lent: self.rmanager.lent() as usize, ..Contention::default() };
-        let (mut requests, mut engines) = (self.local.running + self.local.waiting, 1);
-        for pool in self.reachable_creditors() {
-            let (row, free, cap) = (pool.owner, pool.lendable(&shape) as usize, pool.capacity(&shape) as usize);
-            slack.cap += cap;
-            if pool.id.is_host_tier() {
-                slack.host_free += free;
-                slack.host_cap += cap;
-                continue;
-            }
-            slack.free += free;
-            let own_requests = row.running.saturating_add(row.waiting);
-            if own_requests > 0 && self.debts.owes(row.instance) {
-                slack.busy_creditors.push(row.instance);
-            }
-            slack.lent_to_others += pool.usage.lent.saturating_sub(row.owed_by(self.config.instance)) as usize;
-            contention.lent += pool.usage.lent as usize;
-            if row.profile.role == Role::Engine {
-                (requests, engines) = (requests.saturating_add(own_requests), engines + 1);
-                let is_alike = row.tier() == self.config.tier;
-                contention.neighbors += usize::from(is_alike && row.profile.host == self.config.profile.host);
-                slack.idle_engines += usize::from(is_alike && own_requests == 0 && free > 0);
-            }
+/// Remote memory according to the ledger, in rBlocks of this instance's KV shape.
+pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) -> Lendable {
+    let Some(shape) = view.peers.config.shape else { return Lendable::default() };
+    let mut slack = Lendable { market: view.market(), avoided: avoided(view, &shape), ..Lendable::default() };
+    let mut contention = Contention { lent: view.lending.main.lent() as usize, ..Contention::default() };
+    let (mut requests, mut engines) = (own_row.local.running + own_row.local.waiting, 1);
+    for pool in view.reachable_creditors() {
+        let (row, free, cap) = (pool.owner, pool.lendable(&shape) as usize, pool.capacity(&shape) as usize);
+        slack.cap += cap;
+        if pool.id.is_host_tier() {
+            slack.host_free += free;
+            slack.host_cap += cap;
+            continue;
         }
-        // Memory is kept free for one claim at a time, so that two do not each gather half of it.
-        let own = self.claim.map(|claim| precedence(self.config.instance, claim));
-        if let Some((row, claim)) = first_claim(self.competitors()) {
-            contention.is_claimed = own.is_none_or(|own| precedence(row.instance, claim) < own);
-            let wins_ties = row.instance < self.config.instance;
-            slack.rival =
-                claim.is_urgent.then_some(Rival { instance: row.instance, seniority: claim.seniority, wins_ties });
-            let can_lend = row.shape == Some(shape) && self.config.profile.layout.can_lend_to(&row.profile.layout);
-            if can_lend && (claim.is_urgent || contention.is_claimed) {
-                let limit = u64::from(self.rmanager.lend_cap());
-                slack.hold = (limit * u64::from(claim.blocks)).div_ceil(claim.of.max(1).into()).min(limit) as usize;
-            }
+        slack.free += free;
+        let own_requests = row.running.saturating_add(row.waiting);
+        if own_requests > 0 && debts.owes(row.instance) {
+            slack.busy_creditors.push(row.instance);
         }
-        slack.will_be_released = self.claim.is_some() && self.will_memory_be_released();
-        slack.contention = (engines > 1 && requests >= LOADED_REQUESTS * engines).then_some(contention);
-        slack
+        slack.lent_to_others += pool.usage.lent.saturating_sub(row.owed_by(view.peers.config.instance)) as usize;
+        contention.lent += pool.usage.lent as usize;
+        if row.profile.role == Role::Engine {
+            (requests, engines) = (requests.saturating_add(own_requests), engines + 1);
+            let is_alike = row.tier() == view.peers.config.tier;
+            contention.neighbors += usize::from(is_alike && row.profile.host == view.peers.config.profile.host);
+            slack.idle_engines += usize::from(is_alike && own_requests == 0 && free > 0);
+        }
     }
+    // Memory is kept free for one claim at a time, so that two do not each gather half of it.
+    let own = own_row.claim.map(|claim| precedence(view.peers.config.instance, claim));
+    if let Some((row, claim)) = first_claim(view.peers.competitors()) {
+        contention.is_claimed = own.is_none_or(|own| precedence(row.instance, claim) < own);
+        let wins_ties = row.instance < view.peers.config.instance;
+        slack.rival =
+            claim.is_urgent.then_some(Rival { instance: row.instance, seniority: claim.seniority, wins_ties });
+        let can_lend = row.shape == Some(shape) && view.peers.config.profile.layout.can_lend_to(&row.profile.layout);
+        if can_lend && (claim.is_urgent || contention.is_claimed) {
+            let limit = u64::from(view.lending.main.lend_cap());
+            slack.hold = (limit * u64::from(claim.blocks)).div_ceil(claim.of.max(1).into()).min(limit) as usize;
+        }
+    }
+    slack.will_be_released = own_row.claim.is_some() && will_memory_be_released(view.peers);
+    slack.contention = (engines > 1 && requests >= LOADED_REQUESTS * engines).then_some(contention);
+    slack
+}
 
-    fn avoided(&self, shape: &KvShape) -> Vec<Avoided> {
-        let avoided = |&creditor: &InstanceId| {
-            let standing = self.standings.get(creditor).filter(|standing| standing.avoided_until.is_some())?;
-            let (_, reason) = standing.last_failure.clone()?;
-            Some(Avoided { creditor, blocks: self.pool_row(creditor)?.capacity(shape) as usize, reason })
-        };
-        self.announced.keys().filter_map(avoided).collect()
-    }
+fn avoided(view: CreditorsView<'_>, shape: &KvShape) -> Vec<Avoided> {
+    let avoided = |&creditor: &InstanceId| {
+        let standing = view.creditors.standings.get(creditor).filter(|standing| standing.avoided_until.is_some())?;
+        let (_, reason) = standing.last_failure.clone()?;
+        Some(Avoided { creditor, blocks: view.pool_row(creditor)?.capacity(shape) as usize, reason })
+    };
+    view.creditors.announced.keys().filter_map(avoided).collect()
+}
 
-    fn will_memory_be_released(&self) -> bool {
-        let ledger = self.gossip.ledger();
-        let mut debts = ledger.rows().flat_map(Row::pools).flat_map(|pool| pool.debts);
-        self.competitors().any(|row| row.running > 0) || debts.any(|debt| ledger.get(debt.debtor).is_none())
-    }
+fn will_memory_be_released(peers: &Peers) -> bool {
+    let ledger = peers.gossip.ledger();
+    let mut debts = ledger.rows().flat_map(Row::pools).flat_map(|pool| pool.debts);
+    peers.competitors().any(|row| row.running > 0) || debts.any(|debt| ledger.get(debt.debtor).is_none())
 }

@@ -5,11 +5,13 @@ use std::time::Duration;
 use distkv_kv::rblock::{InstanceId, KvShape, LoanId};
 use serde::{Deserialize, Serialize};
 
-use super::controller::Controller;
+use super::creditors::CreditorsView;
+use super::debts::Debts;
 use super::event::ControlStats;
 use super::message::{Role, Service};
 use super::perf::PerfModel;
 use super::plan::{Move, Place, Reason};
+use super::planning::Planning;
 use super::row::{Debt, LinkRow, Row, TierRow};
 use distkv_schedule::market::{Forecast, Offer, Share};
 
@@ -147,93 +149,97 @@ pub struct RowEntry {
     pub links: Vec<LinkRow>,
 }
 
-impl Controller {
-    pub fn view(&self, now: Duration) -> LedgerView {
-        let me = self.config.instance;
-        let ms = |since: Duration| now.saturating_sub(since).as_millis() as u64;
-        let decisions = self.planning.view(now);
-        let mut view = LedgerView {
-            control: self.stats(),
-            decisions,
-            creditors: self.creditor_entries(now),
-            ..LedgerView::default()
-        };
-        let own = self.row();
+/// The view of the instance whose current row is `own`, without its counters.
+pub(super) fn of(
+    now: Duration,
+    own: &Row,
+    creditors: CreditorsView<'_>,
+    debts: &Debts,
+    planning: &Planning,
+) -> LedgerView {
+    let me = creditors.peers.config.instance;
+    let ms = |since: Duration| now.saturating_sub(since).as_millis() as u64;
+    let decisions = planning.decisions().map(|(at, planned)| DecisionEntry::new(ms(*at), planned)).collect();
+    let mut view =
+        LedgerView { decisions, creditors: creditor_entries(now, creditors, debts, planning), ..LedgerView::default() };
+    view.instances.push(InstanceEntry {
+        id: me.to_string(),
+        me: true,
+        life: creditors.peers.swim.me().incarnation,
+        row: Some(RowEntry::from(own)),
+        row_age_ms: 0,
+    });
+    view.debts.extend(debt_entries(own));
+    for member in creditors.peers.swim.up().values() {
+        let row = creditors.peers.gossip.ledger().get(member.instance);
         view.instances.push(InstanceEntry {
-            id: me.to_string(),
-            me: true,
-            life: self.swim.me().incarnation,
-            row: Some(RowEntry::from(&own)),
-            row_age_ms: 0,
+            id: member.instance.to_string(),
+            me: false,
+            life: member.incarnation,
+            row: row.map(RowEntry::from),
+            row_age_ms: creditors.peers.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
         });
-        view.debts.extend(debt_entries(&own));
-        for member in self.swim.up().values() {
-            let row = self.gossip.ledger().get(member.instance);
-            view.instances.push(InstanceEntry {
-                id: member.instance.to_string(),
-                me: false,
-                life: member.incarnation,
-                row: row.map(RowEntry::from),
-                row_age_ms: self.row_updated.get(&member.instance).map_or(0, |at| ms(*at)),
-            });
-            view.debts.extend(row.into_iter().flat_map(debt_entries));
-        }
-        for (creditor, rmanager) in self.rmanagers() {
-            // Loans from the own host tier are listed once, with the debts below.
-            view.loans.extend(rmanager.loans().filter(|record| record.debtor != me).map(|record| LoanEntry {
-                creditor: creditor.to_string(),
-                debtor: record.debtor.to_string(),
-                loan: record.loan,
-                epoch: record.epoch,
-                request: record.request,
-                blocks: record.blocks.len() as u32,
-            }));
-        }
-        view.loans.extend(self.debts.loans().map(|loan| LoanEntry {
-            creditor: loan.creditor.to_string(),
-            debtor: me.to_string(),
-            loan: loan.loan,
-            epoch: loan.epoch,
-            request: loan.request,
-            blocks: loan.blocks.len() as u32,
-        }));
-        view.links.extend(self.links.open().values().filter_map(|link| {
-            let peer = link.instance?;
-            Some(LinkEntry {
-                from: me.to_string(),
-                to: peer.to_string(),
-                dialed: link.dialed.clone(),
-                age_ms: ms(link.opened),
-                rtt_us: self.links.rtt_us(peer),
-            })
-        }));
-        view
+        view.debts.extend(row.into_iter().flat_map(debt_entries));
     }
+    for (creditor, rmanager) in creditors.lending.rmanagers(me) {
+        // Loans from the own host tier are listed once, with the debts below.
+        view.loans.extend(rmanager.loans().filter(|record| record.debtor != me).map(|record| LoanEntry {
+            creditor: creditor.to_string(),
+            debtor: record.debtor.to_string(),
+            loan: record.loan,
+            epoch: record.epoch,
+            request: record.request,
+            blocks: record.blocks.len() as u32,
+        }));
+    }
+    view.loans.extend(debts.loans().map(|loan| LoanEntry {
+        creditor: loan.creditor.to_string(),
+        debtor: me.to_string(),
+        loan: loan.loan,
+        epoch: loan.epoch,
+        request: loan.request,
+        blocks: loan.blocks.len() as u32,
+    }));
+    view.links.extend(creditors.peers.links.open().values().filter_map(|link| {
+        let peer = link.instance?;
+        Some(LinkEntry {
+            from: me.to_string(),
+            to: peer.to_string(),
+            dialed: link.dialed.clone(),
+            age_ms: ms(link.opened),
+            rtt_us: creditors.peers.links.rtt_us(peer),
+        })
+    }));
+    view
+}
 
-    fn creditor_entries(&self, now: Duration) -> Vec<CreditorEntry> {
-        let (market, borrowed, demand) = (self.market(), self.debts.by_creditor(), &self.planning.demand);
-        let (forecast, keys) =
-            (Forecast::new(&market, demand), demand.running.iter().map(|held| f64::from(held.tokens)));
-        let (keys, ms) = (keys.sum(), |ns: f64| (ns / 1e3).round() / 1e3);
-        let entry = |offer: &Offer| {
-            let (standing, blocks) = (self.standings.get(offer.pool), borrowed.get(&offer.pool).copied().unwrap_or(0));
-            let share = Some(forecast.share(offer.pool)).filter(|share| blocks > 0 && share.rows > 0.0);
-            let most =
-                |share: Share| market.top_k.map_or(share.keys, |top_k| share.keys.min(top_k as f64 * share.rows));
-            let (rows, attended) = share.map_or((1.0, market.block_tokens as f64), |share| (share.rows, most(share)));
-            CreditorEntry {
-                id: offer.pool.to_string(),
-                blocks,
-                reply_ms: ms(offer.reply_ns(rows, attended)),
-                surcharge_ms: ms(self.gossip.ledger().surcharge_ns(offer.pool)),
-                adds_ms: ms(share.map_or(0.0, |share| market.remote_wait_ns(keys, &[(offer.pool, share)].into()))),
-                failures: standing.map_or(0, |standing| standing.strikes),
-                last_failure: standing.and_then(|standing| Some(standing.last_failure.as_ref()?.1.clone())),
-                avoided_ms: standing.and_then(|it| Some(it.avoided_until?.saturating_sub(now).as_millis() as u64)),
-            }
-        };
-        market.offers.iter().map(entry).collect()
-    }
+fn creditor_entries(
+    now: Duration,
+    creditors: CreditorsView<'_>,
+    debts: &Debts,
+    planning: &Planning,
+) -> Vec<CreditorEntry> {
+    let (market, borrowed, demand) = (creditors.market(), debts.by_creditor(), &planning.demand);
+    let (forecast, keys) = (Forecast::new(&market, demand), demand.running.iter().map(|held| f64::from(held.tokens)));
+    let (keys, ms) = (keys.sum(), |ns: f64| (ns / 1e3).round() / 1e3);
+    let entry = |offer: &Offer| {
+        let (standing, blocks) =
+            (creditors.creditors.standings.get(offer.pool), borrowed.get(&offer.pool).copied().unwrap_or(0));
+        let share = Some(forecast.share(offer.pool)).filter(|share| blocks > 0 && share.rows > 0.0);
+        let most = |share: Share| market.top_k.map_or(share.keys, |top_k| share.keys.min(top_k as f64 * share.rows));
+        let (rows, attended) = share.map_or((1.0, market.block_tokens as f64), |share| (share.rows, most(share)));
+        CreditorEntry {
+            id: offer.pool.to_string(),
+            blocks,
+            reply_ms: ms(offer.reply_ns(rows, attended)),
+            surcharge_ms: ms(creditors.peers.gossip.ledger().surcharge_ns(offer.pool)),
+            adds_ms: ms(share.map_or(0.0, |share| market.remote_wait_ns(keys, &[(offer.pool, share)].into()))),
+            failures: standing.map_or(0, |standing| standing.strikes),
+            last_failure: standing.and_then(|standing| Some(standing.last_failure.as_ref()?.1.clone())),
+            avoided_ms: standing.and_then(|it| Some(it.avoided_until?.saturating_sub(now).as_millis() as u64)),
+        }
+    };
+    market.offers.iter().map(entry).collect()
 }
 
 fn debt_entries(row: &Row) -> impl Iterator<Item = DebtEntry> {

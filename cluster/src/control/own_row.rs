@@ -1,0 +1,115 @@
+//! This instance's ledger row: what it says, and when it is published. It includes the instance's [`Claim`] on the
+//! cluster's memory; [`distkv_schedule::claims`] explains that protocol.
+
+use std::time::Duration;
+
+use distkv_kv::rblock::InstanceId;
+use distkv_schedule::lendable::Claim;
+
+use super::event::LocalStats;
+use super::lending::Lending;
+use super::message::{Role, Service};
+use super::peers::Peers;
+use super::rmanager::RManager;
+use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, Row, Stamp, Tier};
+
+/// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
+const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of engines that are sent an urgent claim directly. The others learn of it by gossip.
+const CLAIM_FANOUT: usize = 64;
+
+/// Urgent claims go first, then earlier ones.
+pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy {
+    (!claim.is_urgent, claim.seniority, instance)
+}
+
+#[derive(Default)]
+pub(super) struct OwnRow {
+    pub local: LocalStats,
+    pub claim: Option<Claim>,
+    pub draining: bool,
+    pub stamp: Stamp,
+    /// When the row is published next.
+    pub next: Duration,
+    last: Duration,
+}
+
+impl OwnRow {
+    /// Returns true if the row is due to be published, and schedules the publication after that.
+    pub fn is_due(&mut self, now: Duration, peers: &Peers) -> bool {
+        let is_due = self.next <= now;
+        if is_due {
+            (self.last, self.next) = (now, now + peers.publish_interval());
+        }
+        is_due
+    }
+
+    /// Schedules the next publication as early as the rate limit allows.
+    pub fn publish_soon(&mut self, peers: &Peers) {
+        self.next = self.next.min(self.last + MIN_PUBLISH_INTERVAL.max(peers.publish_interval() / 4));
+    }
+
+    /// Publishes `row` if it has changed.
+    pub fn publish(&mut self, mut row: Row, peers: &mut Peers) {
+        let known = peers.gossip.ledger().get(row.instance);
+        if known.is_some_and(|known| Row { stamp: row.stamp, ..known.clone() } == row) {
+            return;
+        }
+        self.stamp.version = self.stamp.version.saturating_add(1);
+        row.stamp = self.stamp;
+        peers.gossip.learn(row);
+        peers.copy_row_to_directory(peers.config.instance);
+        // The first urgent claimant may be waiting for the memory that the row shows.
+        let first = first_claim(peers.peer_rows()).filter(|(_, claim)| claim.is_urgent);
+        peers.send_own_row(first.map(|(row, _)| row.instance).into_iter().collect());
+    }
+
+    pub fn row(&self, peers: &Peers, lending: &Lending, borrowed: u32, cleared_at: u64) -> Row {
+        let largest_debts = |rmanager: &RManager, limit| {
+            let mut debts = rmanager.debts();
+            debts.sort_by_key(|debt| (std::cmp::Reverse(debt.blocks), debt.debtor));
+            debts.truncate(limit);
+            debts
+        };
+        let mut links: Vec<_> = peers.links.rows().collect();
+        links.truncate(MAX_LINKS);
+        Row {
+            instance: peers.config.instance,
+            stamp: self.stamp,
+            profile: peers.config.profile.clone(),
+            service: if self.draining { Service::Draining } else { Service::Serving },
+            shape: lending.main.shape(),
+            shapeable_bytes: lending.main.shapeable_bytes(),
+            tiers: vec![lending.main.usage(peers.config.tier)],
+            debts: largest_debts(&lending.main, MAX_DEBTORS),
+            borrowed,
+            running: self.local.running,
+            waiting: self.local.waiting,
+            claim: self.claim,
+            tokens_s: self.local.tokens_s,
+            perf: self.local.perf,
+            links,
+            host_tier: lending.host.as_ref().map(|host| HostTier {
+                usage: host.rmanager.usage(Tier::Host),
+                creditor: host.addresses.clone(),
+                debts: largest_debts(&host.rmanager, MAX_HOST_DEBTORS),
+                key_ns: self.local.host_key_ns,
+                spare: host.rmanager.pool().map_or(0, |pool| pool.cache().spare() as u32),
+            }),
+            backlog: self.local.backlog,
+            cleared_at,
+            updates: self.local.updates,
+        }
+    }
+}
+
+/// Sends the published row to the other engines.
+pub(super) fn spread_claim(peers: &mut Peers) {
+    let engines = peers.peer_rows().filter(|row| row.profile.role == Role::Engine);
+    peers.send_own_row(engines.map(|row| row.instance).take(CLAIM_FANOUT).collect());
+}
+
+/// The claim among `rows` that has precedence.
+pub(super) fn first_claim<'a>(rows: impl Iterator<Item = &'a Row>) -> Option<(&'a Row, Claim)> {
+    rows.filter_map(|row| Some((row, row.claim?))).min_by_key(|(row, claim)| precedence(row.instance, *claim))
+}

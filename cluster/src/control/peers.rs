@@ -1,0 +1,264 @@
+//! What this instance knows of the others, and how it reaches them. The other parts of the controller send through it.
+
+use core::net::{IpAddr, SocketAddr};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use distkv_kv::rblock::InstanceId;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::config::Config;
+use super::event::{ControlStats, Note, Output};
+use super::gossip::{Gossip, publish_interval};
+use super::links::{Links, Route};
+use super::message::{DecodeError, Message, Packet, Role};
+use super::row::Row;
+use super::seal::{NONCE_BYTES, Seal};
+use super::swim::{Member, Swim};
+
+/// Rejected datagrams are logged at most once per host in this interval.
+const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of hosts whose rejected datagrams are logged per [`REJECT_LOG_INTERVAL`].
+const MAX_REJECT_LOG_HOSTS: usize = 16;
+
+pub(super) struct Peers {
+    pub config: Config,
+    pub swim: Swim,
+    pub gossip: Gossip,
+    /// Time of the last update of each instance's ledger row.
+    pub row_updated: BTreeMap<InstanceId, Duration>,
+    pub announce_next: Duration,
+    pub has_left: bool,
+    pub seal: Seal,
+    pub links: Links,
+    /// Messages between this instance as a debtor and its own host tier. Empty between the controller's inputs.
+    pub loopback: VecDeque<Message>,
+    pub outputs: VecDeque<Output>,
+    pub stats: ControlStats,
+    rng: ChaCha8Rng,
+    /// Hosts whose datagrams were rejected, with the time at which that was logged.
+    reject_logged: BTreeMap<IpAddr, Duration>,
+}
+
+impl Peers {
+    pub fn new(config: Config, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let me = Member { address: config.gossip, instance: config.instance, incarnation: 0 };
+        Self {
+            swim: Swim::new(me, config.suspicion, rng.random()),
+            gossip: Gossip::default(),
+            row_updated: BTreeMap::new(),
+            announce_next: Duration::ZERO,
+            has_left: false,
+            seal: Seal::new(&config.key, config.cluster),
+            links: Links::default(),
+            loopback: VecDeque::new(),
+            outputs: VecDeque::new(),
+            stats: ControlStats::default(),
+            reject_logged: BTreeMap::new(),
+            rng,
+            config,
+        }
+    }
+
+    // ---- the ledger -------------------------------------------------------------------
+
+    /// The interval at which each member publishes its row.
+    pub fn publish_interval(&self) -> Duration {
+        publish_interval(self.swim.up().len())
+    }
+
+    /// Copies a ledger row to the directory.
+    pub fn copy_row_to_directory(&self, instance: InstanceId) {
+        self.config.directory.write().ledger.copy_row(self.gossip.ledger(), instance);
+    }
+
+    pub fn peer_rows(&self) -> impl Iterator<Item = &Row> {
+        self.gossip.ledger().rows().filter(|row| row.instance != self.config.instance)
+    }
+
+    /// The other engines that may hold memory which this instance can borrow, or borrow memory which it holds.
+    pub fn competitors(&self) -> impl Iterator<Item = &Row> {
+        let has_lender = self.peer_rows().any(|row| row.profile.role == Role::Lender);
+        let engines = self.peer_rows().filter(|row| row.profile.role == Role::Engine);
+        engines.filter(move |row| has_lender || row.shape == self.config.shape)
+    }
+
+    pub fn send_own_row(&mut self, recipients: Vec<InstanceId>) {
+        for recipient in recipients {
+            let own = self.gossip.ledger().get(self.config.instance).cloned();
+            if let Some((member, own)) = self.swim.up().get(&recipient).zip(own) {
+                self.send_datagram(member.address, &Packet::Rows(vec![own]));
+            }
+        }
+    }
+
+    /// Sends the datagrams of a gossip round, if one is due.
+    pub fn gossip_round(&mut self, now: Duration) {
+        for (to, packet) in self.gossip.round(now, self.swim.up(), &mut self.rng) {
+            self.send_datagram(to, &packet);
+        }
+    }
+
+    // ---- datagrams --------------------------------------------------------------------
+
+    /// Decrypts and decodes a datagram. One that is rejected is counted and logged.
+    pub fn open_datagram(&mut self, now: Duration, from: SocketAddr, bytes: &[u8]) -> Option<Packet> {
+        let (reason, is_mismatch) = match self.seal.open(bytes).map(|plain| Packet::decode(&plain)) {
+            Some(Ok(packet)) => {
+                self.swim.mark_received(now);
+                return Some(packet);
+            }
+            Some(Err(error)) => {
+                self.stats.garbage += 1;
+                (error.to_string(), matches!(error, DecodeError::Version { .. }))
+            }
+            None => {
+                self.stats.unsealed += 1;
+                ("decryption failed: the sender uses a different cluster name or key".into(), true)
+            }
+        };
+        if self.log_rejected(now, from, reason) && is_mismatch {
+            // The sender rejects this empty reply for the same reason, so the mismatch is logged on both nodes.
+            self.send_datagram(from, &Packet::Rows(Vec::new()));
+        }
+        None
+    }
+
+    /// Logs a rejected datagram, rate-limited per host. Returns true if it was logged.
+    fn log_rejected(&mut self, now: Duration, from: SocketAddr, reason: String) -> bool {
+        self.reject_logged.retain(|_, at| now.saturating_sub(*at) < REJECT_LOG_INTERVAL);
+        let new = self.reject_logged.len() < MAX_REJECT_LOG_HOSTS && !self.reject_logged.contains_key(&from.ip());
+        if new {
+            self.reject_logged.insert(from.ip(), now);
+            self.outputs.push_back(Output::Note(Note::DatagramsRejected { from, reason }));
+        }
+        new
+    }
+
+    pub fn send_datagram(&mut self, to: SocketAddr, packet: &Packet) {
+        let mut plain = Vec::with_capacity(1300);
+        packet.encode(&mut plain);
+        let nonce: [u8; NONCE_BYTES] = self.rng.random();
+        let bytes = self.seal.seal(nonce, &plain);
+        self.stats.datagrams += 1;
+        self.stats.datagram_bytes += bytes.len() as u64;
+        self.outputs.push_back(Output::Datagram { to, bytes });
+    }
+
+    pub fn flush_swim(&mut self) {
+        while let Some((to, bytes)) = self.swim.next_datagram() {
+            self.send_datagram(to, &Packet::Swim(bytes));
+        }
+    }
+
+    /// Sends join requests to the seed addresses: frequently while this instance has no peers, and rarely afterwards,
+    /// to heal network partitions.
+    pub fn announce(&mut self, now: Duration) {
+        let alone = self.swim.up().is_empty();
+        self.announce_next = now + if alone { self.config.announce.0 } else { self.config.announce.1 };
+        let (known, unknown): (Vec<_>, Vec<_>) =
+            self.config.join.iter().partition(|address| self.swim.up().values().any(|m| m.address == **address));
+        if self.config.job.is_some() && !known.is_empty() {
+            // Keep only the known seed addresses; the other scanned ports are unused or belong to another launcher job.
+            self.config.join = known;
+            return;
+        }
+        self.flush_swim();
+        unknown.into_iter().for_each(|address| self.swim.announce(now, address));
+        if let Some(job) = self.config.job {
+            while let Some((to, swim)) = self.swim.next_datagram() {
+                self.send_datagram(to, &Packet::Join { job, swim });
+            }
+        }
+        if alone {
+            self.swim.announce_to_lost(now);
+        }
+    }
+
+    // ---- control connections ----------------------------------------------------------
+
+    pub fn send_hello(&mut self, conn: u64) {
+        let (cluster, instance) = (self.config.cluster, self.config.instance);
+        self.send(conn, &Message::Hello { cluster, instance });
+    }
+
+    pub fn send(&mut self, conn: u64, message: &Message) {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        self.outputs.push_back(Output::Send { conn, bytes });
+    }
+
+    /// Sends a message to `instance`, connecting first if necessary. Undeliverable messages are dropped, which is safe:
+    /// loan requests time out, leases expire and heartbeats repeat.
+    pub fn send_to(&mut self, now: Duration, instance: InstanceId, message: Message) {
+        if instance == self.config.instance {
+            return self.loopback.push_back(message);
+        }
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        let row = self.gossip.ledger().get(instance);
+        let address = row.and_then(|row| row.profile.control.first()).cloned();
+        match self.links.route(now, instance, address.as_deref(), &bytes) {
+            Route::Send(conn) => self.outputs.push_back(Output::Send { conn, bytes }),
+            Route::Connect => self.outputs.extend(address.map(|address| Output::Connect { address })),
+            Route::Nothing => {}
+        }
+    }
+
+    pub fn send_to_creditor(&mut self, now: Duration, creditor: InstanceId, message: Message) {
+        self.send_to(now, creditor.owner(), message.for_pool(creditor.is_host_tier()));
+    }
+
+    /// Handles the handshake. Returns any later message, with its sender.
+    pub fn receive(&mut self, now: Duration, conn: u64, bytes: &[u8]) -> Option<(InstanceId, Message)> {
+        match (self.links.get(conn)?.instance, Message::decode(bytes)) {
+            (_, Err(error)) => self.reject_malformed(conn, error.to_string()),
+            (None, Ok(Message::Hello { cluster, instance })) => self.handle_hello(now, conn, cluster, instance),
+            (None, _) => self.reject_malformed(conn, "received a message before the Hello handshake".into()),
+            (Some(_), Ok(Message::Hello { .. })) => {
+                self.reject_malformed(conn, "received a second Hello on the same connection".into())
+            }
+            (Some(from), Ok(message)) => {
+                self.links.mark_received(now, conn);
+                return Some((from, message));
+            }
+        }
+        None
+    }
+
+    fn handle_hello(&mut self, now: Duration, conn: u64, cluster: [u8; 16], instance: InstanceId) {
+        let accepted = self.links.get(conn).is_some_and(|link| link.dialed.is_none());
+        if cluster != self.config.cluster {
+            self.stats.foreign += 1;
+            return self.drop_link(conn, "the peer belongs to a different cluster".into());
+        }
+        if instance == self.config.instance {
+            return self.drop_link(conn, "the peer is this instance itself".into());
+        }
+        if instance.is_host_tier() {
+            return self.reject_malformed(conn, "the peer's id is that of a host tier".into());
+        }
+        if accepted {
+            self.send_hello(conn);
+        }
+        match self.links.hello(now, conn, instance) {
+            Ok(waiting) => {
+                waiting.into_iter().for_each(|bytes| self.outputs.push_back(Output::Send { conn, bytes }));
+            }
+            Err(reason) => self.drop_link(conn, reason.into()),
+        }
+    }
+
+    fn reject_malformed(&mut self, conn: u64, reason: String) {
+        self.stats.garbage += 1;
+        self.drop_link(conn, reason);
+    }
+
+    fn drop_link(&mut self, conn: u64, reason: String) {
+        self.outputs.push_back(Output::Note(Note::Dropped { conn, reason }));
+        self.outputs.push_back(Output::Disconnect { conn });
+        self.links.closed(conn);
+    }
+}
