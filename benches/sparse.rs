@@ -111,7 +111,11 @@ fn decode(files: &ModelFiles, dir: &Path, tokens: &[u32]) -> [f64; 2] {
             _ => {}
         }
     }
-    assert_eq!(cluster.node.stats().cache.disk.tokens as usize, tokens.len() - 1, "the whole context was cached");
+    assert_eq!(
+        cluster.node.stats().counters.cache.disk.tokens as usize,
+        tokens.len() - 1,
+        "the whole context was cached"
+    );
     let mut steps: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     steps.sort_unstable();
     let histograms = cluster.node.exchange().histograms();

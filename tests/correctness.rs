@@ -44,7 +44,7 @@ fn assert_matches_golden(model: &GoldenModel, nodes: &[usize], keeps_all_kv: boo
     }
     drop(logits);
     cluster.assert_all_returned();
-    assert_eq!(cluster.node.stats().split_steps > 0, split_steps == SplitSteps::Always, "{}", model.name);
+    assert_eq!(cluster.node.stats().counters.split_steps > 0, split_steps == SplitSteps::Always, "{}", model.name);
     cluster.stop();
 }
 
@@ -208,7 +208,7 @@ fn output_is_independent_of_prefix_cache_and_batch() {
         let alone = rows();
         assert_eq!(alone.len(), 24);
         let second = tokens(cluster.submit(prompt.clone(), 24, false));
-        assert!(cluster.node.stats().cached_tokens >= 96, "nothing was cached");
+        assert!(cluster.node.stats().counters.cached_tokens >= 96, "nothing was cached");
         assert!(first == second && alone == rows(), "{name}: output differs with a cached prefix");
 
         let others: Vec<_> =

@@ -143,13 +143,13 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("schedule", &["codec", "kv", "workload"]),
     ("lane", &["codec", "kv", "control", "schedule", "transfer"]),
     ("step_loop", &["schedule", "lane"]),
-    ("prefix", &["kv", "control", "schedule"]),
+    ("policy", &["kv", "control", "schedule"]),
     (
         "sim",
-        &["kv", "workload", "planted", "control", "schedule", "lane", "step_loop", "prefix", "transfer", "updates"],
+        &["kv", "workload", "planted", "control", "schedule", "lane", "step_loop", "policy", "transfer", "updates"],
     ),
     // The state machine in `cluster`, and its driver in `engine`.
-    ("transfer", &["codec", "kv", "control", "schedule", "prefix", "device", "event"]),
+    ("transfer", &["codec", "kv", "control", "schedule", "device", "event"]),
     ("event", &[]),
     ("device", &["e4m3", "kv", "progress"]),
     ("attention", &["codec", "kv", "control", "schedule", "lane", "progress", "device", "event", "model"]),
@@ -202,7 +202,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "support",
             "kv",
             "control",
-            "prefix",
+            "policy",
             "transfer",
             "event",
             "schedule",
@@ -215,7 +215,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("ingress", &["codec", "kv", "control", "prefix", "model", "updates", "engine", "node"]),
+    ("ingress", &["codec", "kv", "control", "policy", "model", "updates", "engine", "node"]),
     (
         "server",
         &[

@@ -3,7 +3,7 @@
 
 pub mod control;
 pub mod lane;
-pub mod prefix;
+pub mod policy;
 pub mod step_loop;
 pub mod transfer;
 pub mod updates;

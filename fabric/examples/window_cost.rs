@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::Memory;
 use distkv_fabric::verbs::device::{
-    Context, Link, Location, Mr, MrAccess, Pd, Rail, SYSFS, VerbsConfig, check, discover, mtu_number, rails,
+    Context, LinkLayer, Location, Mr, MrAccess, Pd, Rail, SYSFS, VerbsConfig, check, discover, mtu_number, rails,
 };
 use distkv_fabric::verbs::sys::*;
 
@@ -269,7 +269,7 @@ impl Pair {
         modify(attr, IBV_QP_STATE | IBV_QP_PKEY_INDEX | IBV_QP_PORT | IBV_QP_ACCESS_FLAGS)?;
         let grh =
             ibv_global_route { dgid: rail.gid.raw, sgid_index: rail.gid.index, hop_limit: 64, ..Default::default() };
-        let is_global = u8::from(rail.global || rail.link == Link::Ethernet);
+        let is_global = u8::from(rail.global || rail.link == LinkLayer::Ethernet);
         let attr = ibv_qp_attr {
             qp_state: IBV_QPS_RTR,
             ah_attr: ibv_ah_attr { grh, dlid: rail.lid, is_global, port_num: rail.port, ..Default::default() },

@@ -48,7 +48,7 @@ struct InboxState {
 }
 
 /// The state that both ends of a connection share.
-struct Link {
+struct Pipe {
     id: u64,
     /// Queued bytes and pending writes per direction: index 0 is from the connecting side, 1 from the accepting side.
     queued: [AtomicUsize; 2],
@@ -56,7 +56,7 @@ struct Link {
 }
 
 struct Connection {
-    link: Arc<Link>,
+    link: Arc<Pipe>,
     to: Arc<Inbox>,
     /// The index of this side's outgoing direction in the arrays of `link`.
     side: usize,
@@ -70,7 +70,7 @@ struct Packet {
 
 enum Body {
     Connect {
-        link: Arc<Link>,
+        link: Arc<Pipe>,
         reply_to: Arc<Inbox>,
         hello: Vec<u8>,
     },
@@ -233,7 +233,7 @@ impl Transport for LoopbackTransport {
             return Err(Error::BadAddress(address.clone(), "expected loopback://name"));
         }
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        let link = Arc::new(Link { id, queued: Default::default(), pending: Default::default() });
+        let link = Arc::new(Pipe { id, queued: Default::default(), pending: Default::default() });
         // Hold the name table's lock until the connection request is queued, so that a target transport that is being
         // dropped either rejects the request or is not found.
         let names = locked(&NAMES);

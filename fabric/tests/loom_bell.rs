@@ -30,7 +30,7 @@ impl Word for Bell<'_> {
 }
 
 #[derive(Default)]
-struct Link {
+struct Channel {
     bell: AtomicU64,
     published: AtomicU64,
     /// True once a doorbell packet has been sent to the sleeper's socket.
@@ -40,7 +40,7 @@ struct Link {
 /// Producers publish while the consumer goes to sleep. The consumer must either see an entry or be woken.
 fn check_no_lost_wakeup(producers: u64, waits_for: u64, publishes: u64) {
     loom::model(move || {
-        let link = Arc::new(Link::default());
+        let link = Arc::new(Channel::default());
         let threads: Vec<_> = (0..producers)
             .map(|_| {
                 let link = Arc::clone(&link);

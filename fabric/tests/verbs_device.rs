@@ -11,8 +11,8 @@ use std::process::Command;
 use std::sync::{Arc, OnceLock};
 
 use distkv_fabric::verbs::device::{
-    Context, DmabufSupport, GidKind, GpuDirect, Link, Mr, MrAccess, Pd, Pkey, PortState, VerbsConfig, discover, rails,
-    register_gpu_or_bounce,
+    Context, DmabufSupport, GidKind, GpuDirect, LinkLayer, Mr, MrAccess, Pd, Pkey, PortState, VerbsConfig, discover,
+    rails, register_gpu_or_bounce,
 };
 use distkv_fabric::verbs::sys::Lib;
 use distkv_fabric::{Dmabuf, Error, GpuRange, Memory};
@@ -55,7 +55,7 @@ fn discovery_reports_devices_ports_and_gids() {
 
     assert_eq!((ib.name.as_str(), ib.ports.len(), &ib.dmabuf), ("fake_0", 1, &DmabufSupport::Yes));
     let port = &ib.ports[0];
-    assert_eq!((port.state, port.link, port.mtu), (PortState::Active, Link::InfiniBand, 4096));
+    assert_eq!((port.state, port.link, port.mtu), (PortState::Active, LinkLayer::InfiniBand, 4096));
     assert_eq!((port.lid, port.gigabits), (17, Some(400)));
     assert_eq!(port.gids.iter().map(|gid| (gid.index, gid.kind)).collect::<Vec<_>>(), [(0, GidKind::InfiniBand)]);
     assert_eq!(port.pkeys, [0xffff, 0, 0x8001].map(Pkey));
@@ -63,7 +63,7 @@ fn discovery_reports_devices_ports_and_gids() {
     assert_eq!((roce.name.as_str(), roce.ports.len()), ("fake_1", 2));
     assert!(matches!(&roce.dmabuf, DmabufSupport::No { reason } if reason.contains("does not support dmabuf")));
     let port = &roce.ports[0];
-    assert_eq!((port.link, port.mtu, port.gigabits), (Link::Ethernet, 1024, Some(100)));
+    assert_eq!((port.link, port.mtu, port.gigabits), (LinkLayer::Ethernet, 1024, Some(100)));
     let gids: Vec<_> = port.gids.iter().map(|gid| (gid.index, gid.kind, gid.to_string())).collect();
     assert_eq!(gids, [(0, GidKind::RoceV1, "10.0.0.1".into()), (255, GidKind::RoceV2, "10.0.0.1".into())]);
     assert_eq!((roce.ports[1].state, roce.ports[1].gids.len()), (PortState::Down, 0));

@@ -2,17 +2,17 @@
 
 use distkv_compute::device::{self, Device};
 
-/// Identifies a buffer of a [`Plan`].
+/// Identifies a buffer of a [`BufferPlan`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot(usize);
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct BufferPlan {
     /// Role, width, and whether it is f32.
     buffers: Vec<(&'static str, usize, bool)>,
 }
 
-impl Plan {
+impl BufferPlan {
     /// A buffer in the device's compute dtype.
     pub fn buffer(&mut self, role: &'static str, cols: usize) -> Slot {
         self.slot((role, cols, false))

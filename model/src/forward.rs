@@ -5,7 +5,7 @@ use distkv_compute::device::{self, Device, PositionEncoding, StepImages, StepInp
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
-use super::buffers::{Buffers, Plan};
+use super::buffers::{BufferPlan, Buffers};
 use super::layer::{Input, Layer, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::MixerPass;
@@ -119,7 +119,7 @@ pub(super) struct RowState<D: Device> {
 }
 
 impl<D: Device> RowState<D> {
-    pub fn new(device: &mut D, plan: &Plan, hidden: usize, rows: usize) -> device::Result<Self> {
+    pub fn new(device: &mut D, plan: &BufferPlan, hidden: usize, rows: usize) -> device::Result<Self> {
         Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, hidden)? })
     }
 }

@@ -8,7 +8,7 @@ use distkv_compute::device::{self, Device, Norm};
 use distkv_kv::groups::{LayerGroups, LocalGroups};
 
 use super::adapter::sites::{Part, Sites};
-use super::buffers::Plan;
+use super::buffers::BufferPlan;
 use super::config::ModelConfig;
 use super::kv_scales;
 use super::linear::Linear;
@@ -62,9 +62,9 @@ pub(super) struct Loader<'a, D: Device> {
     /// Maximum rows (tokens) per step.
     pub rows: usize,
     /// The buffers that the loaded layers need only while they compute.
-    pub scratch: Plan,
+    pub scratch: BufferPlan,
     /// The buffers that they keep while they wait for creditors.
-    pub kept: Plan,
+    pub kept: BufferPlan,
     pub sites: Sites,
     loaded: u64,
     progress: &'a mut dyn FnMut(u64),
@@ -80,7 +80,7 @@ impl<'a, D: Device> Loader<'a, D> {
         progress: &'a mut dyn FnMut(u64),
     ) -> Self {
         let config = &share.config;
-        let (groups, scratch, kept) = (config.layer_groups(), Plan::default(), Plan::default());
+        let (groups, scratch, kept) = (config.layer_groups(), BufferPlan::default(), BufferPlan::default());
         let (sites, loaded) = (Sites::default(), 0);
         Self {
             device,

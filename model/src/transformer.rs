@@ -10,7 +10,7 @@ use distkv_kv::step::{CHOSEN, GroupInput, TokenPart};
 
 use super::adapter::Adapter;
 use super::adapter::sites::Sites;
-use super::buffers::Plan;
+use super::buffers::BufferPlan;
 use super::config::ModelConfig;
 use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
@@ -41,7 +41,7 @@ pub struct Transformer<D: Device> {
     state: RowState<D>,
     second_half: Option<RowState<D>>,
     /// The buffers of a [`RowState`].
-    kept: Plan,
+    kept: BufferPlan,
     max_rows: usize,
     max_logits: usize,
 }

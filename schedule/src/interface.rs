@@ -10,7 +10,7 @@ use distkv_kv::rblock::{InstanceId, LoanId};
 use distkv_kv::tiers::{CacheStats, Load, Loaded};
 
 use super::block_table::HeldLoan;
-use super::cooperative::Order;
+use super::cooperative::RingAction;
 use super::cooperative::wire::Message;
 use super::sequence::SeqId;
 
@@ -225,7 +225,7 @@ pub enum Action {
     RequestReport,
     /// Results in [`Event::Loaded`].
     Load(Load),
-    Ring(Order),
+    Ring(RingAction),
     /// A sequence was removed for lack of memory.
     Fail {
         seq: SeqId,

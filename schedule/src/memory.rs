@@ -10,7 +10,7 @@ use distkv_kv::rblock::InstanceId;
 use super::block_table::{HeldLoan, LoanKey};
 use super::capacity::{Capacity, MIN_LOCAL_BLOCKS};
 use super::cooperative::wire::{Body, Message};
-use super::cooperative::{Order, RingId};
+use super::cooperative::{RingAction, RingId};
 use super::exclusions::Exclusions;
 use super::interface::{Action, Lendable, Mode, SchedulerConfig};
 use super::sequence::{BlockWrite, Pending, Sequence, State};
@@ -292,7 +292,7 @@ impl Memory {
     }
 
     pub fn send(&mut self, to: InstanceId, ring: RingId, body: Body) {
-        self.actions.push(Action::Ring(Order::Send { to, message: Message { ring, body } }));
+        self.actions.push(Action::Ring(RingAction::Send { to, message: Message { ring, body } }));
     }
 
     /// Repays a loan from a live creditor.

@@ -188,8 +188,8 @@ impl Metrics {
 
 /// Fraction of the local KV cache in use.
 pub(super) fn kv_usage(stats: &EngineStats) -> f64 {
-    let used = stats.blocks_total.saturating_sub(stats.blocks_free + stats.blocks_cached);
-    if stats.blocks_total == 0 { 0.0 } else { used as f64 / stats.blocks_total as f64 }
+    let used = stats.blocks.total.saturating_sub(stats.blocks.free + stats.blocks.cached);
+    if stats.blocks.total == 0 { 0.0 } else { used as f64 / stats.blocks.total as f64 }
 }
 
 /// The counters of speculative decoding, with `prefix` before their names.
@@ -221,13 +221,13 @@ pub(super) fn encode_common_counters(
     prefix: &str,
     stats: &EngineStats,
 ) -> fmt::Result {
-    let prompt = stats.prompt_tokens + stats.cached_tokens;
+    let prompt = stats.prompt_tokens + stats.counters.cached_tokens;
     for (name, help, value) in [
         ("prompt_tokens", "Prompt tokens computed or found in the prefix cache", prompt),
         ("generation_tokens", "Tokens generated", stats.generated_tokens),
         ("prefix_cache_queries", "Prompt tokens looked up in the prefix cache", prompt),
-        ("prefix_cache_hits", "Prompt tokens found in the prefix cache", stats.cached_tokens),
-        ("num_preemptions", "Requests preempted", stats.preemptions),
+        ("prefix_cache_hits", "Prompt tokens found in the prefix cache", stats.counters.cached_tokens),
+        ("num_preemptions", "Requests preempted", stats.counters.preemptions),
     ] {
         let metric = ConstCounter::new(value);
         metric.encode(encoder.encode_descriptor(&format!("{prefix}{name}"), help, None, metric.metric_type())?)?;
@@ -251,8 +251,8 @@ impl Collector for EngineCollector {
 }
 
 fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Result {
-    let used = s.blocks_total.saturating_sub(s.blocks_free + s.blocks_cached);
-    let live = used.saturating_sub(s.blocks_lent);
+    let used = s.blocks.total.saturating_sub(s.blocks.free + s.blocks.cached);
+    let live = used.saturating_sub(s.blocks.lent);
     let usage = kv_usage(s);
     let mut gauge = |name: &str, help: &str, value: f64| {
         let metric = ConstGauge::new(value);
@@ -266,13 +266,13 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
         let metric = ConstCounter::new(value);
         metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
     };
-    counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.recoveries)?;
-    counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.recomputed_tokens)?;
-    counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.helped_tokens)?;
+    counter("kv_recoveries", "Requests that recovered from losing KV on a creditor", s.counters.recoveries)?;
+    counter("kv_recomputed_tokens", "Tokens recomputed because their KV was lost", s.counters.recomputed_tokens)?;
+    counter("helped_tokens", "Tokens computed for long prompts of other nodes", s.counters.helped_tokens)?;
     counter("images_encoded", "Images that the vision tower has encoded", s.images_encoded)?;
-    counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.split_steps)?;
-    counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks_sent)?;
-    counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks_fetched)?;
+    counter("split_steps", "Steps computed in two halves to overlap exchanges with creditors", s.counters.split_steps)?;
+    counter("kv_moved_out_blocks", "rBlocks migrated to creditors", s.blocks.sent)?;
+    counter("kv_moved_home_blocks", "rBlocks migrated back from creditors", s.blocks.fetched)?;
     counter("partials_rejected", "Attention partials dropped: late, unexpected or malformed", s.partials_rejected)?;
     encode_speculation(&mut encoder, "", s.speculation)?;
     let (computing, idle) = s.device_ns;
@@ -288,11 +288,11 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
     let mut family = encoder.encode_descriptor("rblocks", "Number of rBlocks, by state", None, kind)?;
     for (state, blocks) in [
         ("live", live),
-        ("free", s.blocks_free),
-        ("cached", s.blocks_cached),
-        ("lent", s.blocks_lent),
-        ("borrowed", s.blocks_borrowed),
-        ("unreplicated", s.unreplicated_blocks),
+        ("free", s.blocks.free),
+        ("cached", s.blocks.cached),
+        ("lent", s.blocks.lent),
+        ("borrowed", s.blocks.borrowed),
+        ("unreplicated", s.blocks.unreplicated),
     ] {
         ConstGauge::new(blocks as u64).encode(family.encode_family(&[("state", state)])?)?;
     }
@@ -302,22 +302,16 @@ fn encode_engine(mut encoder: DescriptorEncoder<'_>, s: &EngineStats) -> fmt::Re
 #[cfg(test)]
 mod tests {
     use super::*;
+    use distkv_engine::engine::{BlockStats, Counters};
     use std::sync::Arc;
 
     #[test]
     fn exports_the_metric_names_that_dashboards_use() {
         let stats = EngineStats {
             running: 3,
-            blocks_total: 10,
-            blocks_free: 4,
-            blocks_cached: 1,
-            blocks_lent: 2,
+            blocks: BlockStats { total: 10, free: 4, cached: 1, lent: 2, sent: 7, fetched: 5, ..Default::default() },
             prompt_tokens: 90,
-            cached_tokens: 10,
-            recoveries: 2,
-            recomputed_tokens: 48,
-            blocks_sent: 7,
-            blocks_fetched: 5,
+            counters: Counters { cached_tokens: 10, recoveries: 2, recomputed_tokens: 48, ..Default::default() },
             device_ns: (1_500_000_000, 250_000_000),
             ..Default::default()
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::prefix::resumption::Resumption;
-use distkv_cluster::prefix::routing::Ticket;
+use distkv_cluster::policy::resumption::Resumption;
+use distkv_cluster::policy::routing::Ticket;
 use distkv_kv::name::Chain;
 use distkv_kv::rblock::InstanceId;
 use distkv_workload::Job;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_cluster::control::controller::{Config, Controller, Input, LocalStats, Note, Output};
+use distkv_cluster::control::controller::{Config, ControlAction, Controller, Input, LocalStats, Note};
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::{Profile, RankLayout, Tier};
@@ -14,14 +14,14 @@ use distkv_kv::tiers::DiskIndex;
 use distkv_schedule::interface::Lendable;
 
 use super::disk::Disk;
-use super::instance::{Effect, Payload};
+use super::instance::{Payload, SimAction};
 use super::network::{Arrival, Port, Slot};
 
 /// A notification from the controller to the engine.
 #[derive(Clone, Debug)]
 pub enum EngineEvent {
     /// One of the controller's outputs about loans, creditors or migrations.
-    Output(Output),
+    Action(ControlAction),
     /// The amount of memory that other instances can lend has changed.
     Slack(Lendable),
     /// Lent blocks were freed.
@@ -55,7 +55,7 @@ pub struct Control {
     /// New creditors, whose paths the instance has yet to measure.
     pub unmeasured: Vec<InstanceId>,
     lent: u32,
-    pub effects: Vec<Effect>,
+    pub actions: Vec<SimAction>,
     pub events: Vec<EngineEvent>,
     /// The time of a request to clear the cache that has not been carried out.
     pub clear: Option<u64>,
@@ -121,7 +121,7 @@ impl Control {
             creditors: BTreeMap::new(),
             unmeasured: Vec::new(),
             lent: 0,
-            effects: Vec::new(),
+            actions: Vec::new(),
             events: Vec::new(),
             clear: None,
         }
@@ -181,7 +181,7 @@ impl Control {
         // A real node polls the slack after every input. Most are gossip, for which the next tick is soon enough.
         let is_frequent = matches!(input, Input::Datagram { .. } | Input::LocalRow(_) | Input::Advertise);
         self.controller.handle(now, input);
-        while let Some(output) = self.controller.poll_output() {
+        while let Some(output) = self.controller.poll_action() {
             self.output(output);
         }
         if !is_frequent {
@@ -189,40 +189,40 @@ impl Control {
         }
     }
 
-    fn output(&mut self, output: Output) {
+    fn output(&mut self, output: ControlAction) {
         match output {
-            Output::Datagram { to, bytes } => {
-                self.effects.push(Effect::Datagram { to: Slot::from(to.port() - 1), bytes });
+            ControlAction::Datagram { to, bytes } => {
+                self.actions.push(SimAction::Datagram { to: Slot::from(to.port() - 1), bytes });
             }
-            Output::Connect { address } => {
+            ControlAction::Connect { address } => {
                 self.next_ask += 1;
-                self.effects.push(Effect::Dial { to: slot_of(&address), port: Port::Control, ask: self.next_ask });
+                self.actions.push(SimAction::Dial { to: slot_of(&address), port: Port::Control, ask: self.next_ask });
                 self.asks.insert(self.next_ask, address);
             }
-            Output::Send { conn, bytes } => {
+            ControlAction::Send { conn, bytes } => {
                 let (bytes, payload) = (bytes.len() as u64, Payload::Control(bytes));
-                self.effects.push(Effect::Send { conn, bytes, since: None, payload });
+                self.actions.push(SimAction::Send { conn, bytes, since: None, payload });
             }
-            Output::Disconnect { conn } => self.effects.push(Effect::Close { conn }),
-            Output::CreditorUp { instance, endpoints, .. } => {
+            ControlAction::Disconnect { conn } => self.actions.push(SimAction::Close { conn }),
+            ControlAction::CreditorUp { instance, endpoints, .. } => {
                 let slot = endpoints.first().and_then(|endpoint| slot_of(endpoint));
                 self.creditors.extend(slot.map(|slot| (instance, slot)));
                 self.unmeasured.push(instance);
             }
-            Output::CreditorDown { instance } => {
+            ControlAction::CreditorDown { instance } => {
                 self.creditors.remove(&instance);
-                self.events.push(EngineEvent::Output(output));
+                self.events.push(EngineEvent::Action(output));
             }
-            Output::Note(note) => {
-                self.effects.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(Effect::MemberDown));
-                self.effects.push(Effect::Log(format!("{note:?}")));
+            ControlAction::Note(note) => {
+                self.actions.extend(matches!(note, Note::Down(_) | Note::Rejoined(_)).then_some(SimAction::MemberDown));
+                self.actions.push(SimAction::Log(format!("{note:?}")));
                 if let Note::CreditorAvoided { time, reason, .. } = note {
-                    self.effects.push(Effect::Avoided { time, reason });
+                    self.actions.push(SimAction::Avoided { time, reason });
                 }
             }
-            Output::ClearCache { at_ms } => self.clear = Some(at_ms),
-            Output::Drained => {}
-            _ => self.events.push(EngineEvent::Output(output)),
+            ControlAction::ClearCache { at_ms } => self.clear = Some(at_ms),
+            ControlAction::Drained => {}
+            _ => self.events.push(EngineEvent::Action(output)),
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use distkv_cluster::lane::debtor::{self, BlockMove, Order, RemotePart};
+use distkv_cluster::lane::debtor::{self, BlockMove, LaneAction, RemotePart};
 use distkv_cluster::lane::error::LaneError;
 use distkv_cluster::lane::hello::LaneHello;
 use distkv_cluster::lane::iteration::Lanes;
@@ -16,7 +16,7 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 
 use super::control::slot_of;
 use super::cost::CostModel;
-use super::instance::{Effect, Payload};
+use super::instance::{Payload, SimAction};
 use super::network::{Port, Slot};
 use super::packet::Packet;
 use super::toy::{Memory, Partial};
@@ -33,7 +33,7 @@ const TRANSPORT: &str = "lane";
 const MESSAGE_OVERHEAD: u64 = 64;
 
 /// A connection to a creditor, with the buffers that the creditor writes into.
-pub struct Link {
+pub struct DebtorEnd {
     ask: u64,
     conn: Option<u64>,
     /// The arguments of the sends that wait for the connection to be established.
@@ -41,11 +41,11 @@ pub struct Link {
     partials: [Vec<Partial>; SLOTS],
 }
 
-impl Link {
+impl DebtorEnd {
     /// Sends a packet, or queues it until the connection is established.
-    fn send(&mut self, effects: &mut Vec<Effect>, bytes: u64, since: Option<Duration>, packet: Packet) {
+    fn send(&mut self, actions: &mut Vec<SimAction>, bytes: u64, since: Option<Duration>, packet: Packet) {
         match self.conn {
-            Some(conn) => effects.push(Effect::Send { conn, bytes, since, payload: Payload::Lane(packet) }),
+            Some(conn) => actions.push(SimAction::Send { conn, bytes, since, payload: Payload::Lane(packet) }),
             None => self.held.push((bytes, since, packet)),
         }
     }
@@ -54,7 +54,7 @@ impl Link {
 /// The debtor side of an instance, including its local KV.
 pub struct Debtor {
     /// The lane (debtor-to-creditor connection) state machine, the same code as in a real node.
-    pub lanes: debtor::Debtor<Link>,
+    pub lanes: debtor::Debtor<DebtorEnd>,
     /// The instance's simulated KV cache, one hash per token.
     pub memory: Memory,
     /// Number of rBlocks written to creditors.
@@ -63,7 +63,7 @@ pub struct Debtor {
     pub now: Duration,
     hello: Vec<u8>,
     asks: u64,
-    pub effects: Vec<Effect>,
+    pub actions: Vec<SimAction>,
     cost: CostModel,
     /// Start time of the current step.
     begun: Duration,
@@ -89,7 +89,7 @@ impl Debtor {
             now: Duration::ZERO,
             hello,
             asks: LANE_ASK | life << 32,
-            effects: Vec::new(),
+            actions: Vec::new(),
             cost: cost.clone(),
             begun: Duration::ZERO,
             first_half_time: None,
@@ -102,19 +102,19 @@ impl Debtor {
     pub fn open(&mut self, creditor: InstanceId, slot: Option<Slot>) {
         let address = slot.map(|slot| Address(format!("{TRANSPORT}://node-{slot}")));
         self.lanes.open(self.now, creditor, address.as_slice(), false);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Handles an established connection: sends the handshake, then the queued packets.
     pub fn connected(&mut self, ask: u64, conn: u64) {
         let Some((_, lane)) = self.lanes.find(|link| link.ask == ask) else {
-            return self.effects.push(Effect::Close { conn });
+            return self.actions.push(SimAction::Close { conn });
         };
         lane.link.conn = Some(conn);
         let held = std::mem::take(&mut lane.link.held);
-        lane.link.send(&mut self.effects, MESSAGE_OVERHEAD, None, Packet::Hello(self.hello.clone()));
+        lane.link.send(&mut self.actions, MESSAGE_OVERHEAD, None, Packet::Hello(self.hello.clone()));
         for (bytes, since, packet) in held {
-            lane.link.send(&mut self.effects, bytes, since, packet);
+            lane.link.send(&mut self.actions, bytes, since, packet);
         }
     }
 
@@ -124,10 +124,10 @@ impl Debtor {
     }
 
     /// Fails the lane whose link matches `predicate`.
-    fn broken(&mut self, predicate: impl Fn(&Link) -> bool, reason: &str) {
+    fn broken(&mut self, predicate: impl Fn(&DebtorEnd) -> bool, reason: &str) {
         if let Some(creditor) = self.lanes.find(predicate).map(|(creditor, _)| creditor) {
             self.lanes.handle_failed(self.now, creditor, LaneError::io(reason));
-            self.execute_orders();
+            self.execute_actions();
         }
     }
 
@@ -165,13 +165,13 @@ impl Debtor {
             }
             Packet::Hello(_) | Packet::Block { .. } => unreachable!("only a debtor sends these"),
         }
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Expires overdue lane handshakes.
     pub fn tick(&mut self) {
         self.lanes.tick(self.now);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Returns true while a creditor's partial attention result is outstanding.
@@ -202,7 +202,7 @@ impl Debtor {
         while self.awaits() {
             self.lanes.time_out_partials();
         }
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// The creditors' partial attention results for the sequence that has `rows` in `half` of this step.
@@ -219,13 +219,13 @@ impl Debtor {
     /// Sends the plans and queries of the step that has begun. One simulated round trip of query and partial result
     /// stands in for the round trips of all layers.
     pub fn send_queries(&mut self, is_split: bool) {
-        let Self { lanes, effects, cost, .. } = self;
+        let Self { lanes, actions, cost, .. } = self;
         for half in 0..=u8::from(is_split) {
             if is_split {
                 lanes.select_half(half);
             }
             lanes.send_plans(true, |link, plan| {
-                link.send(effects, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
+                link.send(actions, MESSAGE_OVERHEAD + plan.len() as u64, None, Packet::Message(plan.to_vec()));
                 Ok(())
             });
             for (_, lane) in lanes.queried() {
@@ -233,13 +233,13 @@ impl Debtor {
                 let bytes = MESSAGE_OVERHEAD + u64::from(post.header.rows) * cost.query_bytes;
                 let notify = SlotNotify::Query(post.slot).encode();
                 let packet = Packet::Slot { notify, header: post.header.encode(), partials: Vec::new() };
-                post.link.send(effects, bytes, None, packet);
+                post.link.send(actions, bytes, None, packet);
             }
         }
         if is_split {
             lanes.select_half(0);
         }
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Writes rBlocks to creditors, modeling a transfer that began at `since`.
@@ -249,30 +249,30 @@ impl Debtor {
             let Some(to) = self.lanes.target(self.now, moved, 0) else { continue };
             let packet = Packet::Block { offset: to.offset, values: self.memory.block(moved.local) };
             let bytes = self.cost.block_bytes();
-            to.link.send(&mut self.effects, bytes, Some(since), packet);
+            to.link.send(&mut self.actions, bytes, Some(since), packet);
         }
-        self.execute_orders();
+        self.execute_actions();
     }
 }
 
 impl Lanes for Debtor {
-    type Link = Link;
+    type End = DebtorEnd;
 
-    fn debtor(&mut self) -> &mut debtor::Debtor<Link> {
+    fn debtor(&mut self) -> &mut debtor::Debtor<DebtorEnd> {
         &mut self.lanes
     }
 
-    fn execute_orders(&mut self) {
-        while let Some(order) = self.lanes.poll_order() {
+    fn execute_actions(&mut self) {
+        while let Some(order) = self.lanes.poll_action() {
             match order {
-                Order::Connect { creditor, address, .. } => {
+                LaneAction::Connect { creditor, address, .. } => {
                     self.asks += 1;
                     let port = if creditor.is_host_tier() { Port::HostLane } else { Port::Lane };
-                    self.effects.push(Effect::Dial { ask: self.asks, to: slot_of(&address.0), port });
-                    let link = Link { ask: self.asks, conn: None, held: Vec::new(), partials: Default::default() };
+                    self.actions.push(SimAction::Dial { ask: self.asks, to: slot_of(&address.0), port });
+                    let link = DebtorEnd { ask: self.asks, conn: None, held: Vec::new(), partials: Default::default() };
                     self.lanes.handle_dialed(self.now, creditor, Ok(link));
                 }
-                Order::Close(link) => self.effects.extend(link.conn.map(|conn| Effect::Close { conn })),
+                LaneAction::Close(link) => self.actions.extend(link.conn.map(|conn| SimAction::Close { conn })),
             }
         }
     }
@@ -291,7 +291,7 @@ impl Lanes for Debtor {
         lanes.begin_step(self.now, parts.map(|part| RemotePart { held: Vec::new(), ..part }));
         (self.busy_until, self.first_half_time) = (Duration::ZERO, None);
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
-        self.execute_orders();
+        self.execute_actions();
     }
 
     fn end_step(&mut self, streaming: &[BlockMove]) {
@@ -303,9 +303,9 @@ impl Lanes for Debtor {
     }
 
     fn place(&mut self, moves: &[BlockMove]) {
-        let effects = &mut self.effects;
+        let actions = &mut self.actions;
         self.lanes.place(moves, |link, message| {
-            link.send(effects, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
+            link.send(actions, MESSAGE_OVERHEAD + message.len() as u64, None, Packet::Message(message.to_vec()));
             Ok(())
         });
     }

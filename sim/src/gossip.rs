@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use distkv_cluster::control::controller::{Config, Controller, Input, LocalStats, Note, Output};
+use distkv_cluster::control::controller::{Config, ControlAction, Controller, Input, LocalStats, Note};
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
 use distkv_cluster::control::row::Profile;
@@ -265,9 +265,9 @@ impl World {
                 node.controller.handle(now, Input::Tick);
             }
         }
-        while let Some(output) = self.nodes[i].controller.poll_output() {
+        while let Some(output) = self.nodes[i].controller.poll_action() {
             match output {
-                Output::Datagram { to, bytes } => {
+                ControlAction::Datagram { to, bytes } => {
                     let target = index(to).filter(|target| *target < self.nodes.len());
                     let delay = self.setup.delay.mul_f64(self.rng.random_range(0.1..=1.0));
                     let lost = self.rng.random_bool(self.setup.loss);
@@ -276,7 +276,7 @@ impl World {
                         self.queue.insert((now + delay, self.count), (target, address(i), bytes));
                     }
                 }
-                Output::Note(Note::Rejoined(_)) => self.results.false_positives += 1,
+                ControlAction::Note(Note::Rejoined(_)) => self.results.false_positives += 1,
                 _ => {}
             }
         }

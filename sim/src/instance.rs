@@ -2,9 +2,9 @@
 //! is a toy device whose step times come from the cost model. With several [`stages`], this is the first; its transfers
 //! stand for those of the others, which have their own links.
 
+mod actions;
 mod compute;
 mod cooperative;
-mod effects;
 pub mod requests;
 pub mod stages;
 mod worker;
@@ -12,14 +12,14 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_cluster::control::controller::{Input, Loan, LocalStats, Output};
+use distkv_cluster::control::controller::{ControlAction, Input, Loan, LocalStats};
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
 use distkv_cluster::control::row::{Backlog, LinkRow, RankLayout, Tier};
-use distkv_cluster::prefix::locator::ClusterLocator;
-use distkv_cluster::prefix::routing::Router;
+use distkv_cluster::policy::locator::ClusterLocator;
+use distkv_cluster::policy::routing::Router;
 use distkv_cluster::step_loop::{Executor, StepLoop};
 use distkv_cluster::transfer;
 use distkv_kv::rblock::InstanceId;
@@ -43,7 +43,7 @@ use super::packet::Packet;
 use super::toy;
 use super::transfers::{self, Driver, TRANSFER_ASK, Token};
 
-pub use self::effects::{Effect, Payload, Wake};
+pub use self::actions::{Payload, SimAction, Wake};
 
 const NEVER_ENDS: &str = "a simulated device is never lost";
 
@@ -174,9 +174,9 @@ impl Instance {
         }
     }
 
-    /// Drains the pending effects.
-    pub fn take_effects(&mut self) -> Vec<Effect> {
-        std::mem::take(&mut self.worker.effects)
+    /// Drains the pending actions.
+    pub fn take_actions(&mut self) -> Vec<SimAction> {
+        std::mem::take(&mut self.worker.actions)
     }
 
     /// Returns the numbers of queries served as a creditor, refusals as a creditor, and partials rejected as a debtor.
@@ -290,7 +290,7 @@ impl Instance {
         self.work(now);
     }
 
-    /// Handles a timer set by [`Effect::Wake`].
+    /// Handles a timer set by [`SimAction::Wake`].
     pub fn on_timer(&mut self, now: Duration, what: Wake) {
         self.worker.debtor.now = now;
         let current = self.worker.step.as_ref().map(|step| step.number);
@@ -298,10 +298,11 @@ impl Instance {
             Wake::StepEnd(step) if current == Some(step) => {
                 self.worker.step.iter_mut().for_each(|step| step.is_over = true);
                 self.steps.advance(&mut self.worker).expect(NEVER_ENDS);
+                self.deliver_returned();
             }
             Wake::StepDeadline(step) if current == Some(step) => {
                 match self.worker.debtor.busy_until + MIN_REPLY_TIMEOUT {
-                    at if at > now => self.worker.effects.push(Effect::Wake { at, what }),
+                    at if at > now => self.worker.actions.push(SimAction::Wake { at, what }),
                     _ => self.worker.debtor.give_up(),
                 }
             }
@@ -345,7 +346,7 @@ impl Instance {
         if at > now + MIN_REPLY_TIMEOUT / 2 {
             lender.report_busy(conn, at);
         }
-        self.worker.effects.push(Effect::Wake { at, what: Wake::Answer(conn) });
+        self.worker.actions.push(SimAction::Wake { at, what: Wake::Answer(conn) });
     }
 
     // ---- the step loop ----------------------------------------------------------
@@ -374,19 +375,19 @@ impl Instance {
             && self.worker.lanes_wake.is_none_or(|at| at > now + POLL_INTERVAL)
         {
             self.worker.lanes_wake = Some(now + POLL_INTERVAL);
-            self.worker.effects.push(Effect::Wake { at: now + POLL_INTERVAL, what: Wake::Lanes });
+            self.worker.actions.push(SimAction::Wake { at: now + POLL_INTERVAL, what: Wake::Lanes });
         }
     }
 
     /// Gathers the pending outputs of the controller, the lanes and the transfers.
     fn collect(&mut self) {
-        self.worker.effects.append(&mut self.worker.control.effects);
-        self.worker.effects.append(&mut self.worker.debtor.effects);
+        self.worker.actions.append(&mut self.worker.control.actions);
+        self.worker.actions.append(&mut self.worker.debtor.actions);
         for lender in std::iter::once(&mut self.lender).chain(&mut self.host_lender) {
-            self.worker.effects.append(&mut lender.effects);
+            self.worker.actions.append(&mut lender.actions);
         }
-        self.worker.driver.execute_orders(self.worker.debtor.now, &self.worker.debtor.memory);
-        self.worker.effects.append(&mut self.worker.driver.effects);
+        self.worker.driver.execute_actions(self.worker.debtor.now, &self.worker.debtor.memory);
+        self.worker.actions.append(&mut self.worker.driver.actions);
         self.worker
             .driver
             .delivered
@@ -395,11 +396,15 @@ impl Instance {
         self.inbox.append(&mut self.worker.control.events);
     }
 
-    fn iterate(&mut self, now: Duration) {
+    /// Delivers the steps that have passed all stages. A real leader would have been waiting for them.
+    fn deliver_returned(&mut self) {
         if self.worker.depth() > 1 {
-            // A real leader has been waiting for these steps.
             self.steps.drain(&mut self.worker).expect(NEVER_ENDS);
         }
+    }
+
+    fn iterate(&mut self, now: Duration) {
+        self.deliver_returned();
         loop {
             self.collect();
             if self.inbox.is_empty() {
@@ -427,7 +432,7 @@ impl Instance {
 
     fn handle_event(&mut self, event: EngineEvent) {
         match event {
-            EngineEvent::Output(output) => self.handle_output(output),
+            EngineEvent::Action(output) => self.handle_output(output),
             EngineEvent::Slack(slack) => {
                 self.lendable = slack.cap + slack.avoided.iter().map(|avoided| avoided.blocks).sum::<usize>();
                 self.steps.iteration.scheduler.handle(Event::Lendable(slack));
@@ -436,22 +441,24 @@ impl Instance {
         }
     }
 
-    fn handle_output(&mut self, output: Output) {
+    fn handle_output(&mut self, output: ControlAction) {
         let iteration = &mut self.steps.iteration;
         match output {
-            Output::Granted { request, loans } => {
+            ControlAction::Granted { request, loans } => {
                 for loan in &loans {
                     self.worker.debtor.open(loan.creditor, self.worker.control.creditor(loan.creditor));
                 }
                 let held = |l: Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);
                 iteration.granted(request, loans.into_iter().map(held).collect());
             }
-            Output::Refused { request, reason } => iteration.refused(request, &reason.to_string()),
-            Output::LoansLost { loans } => iteration.loans_lost(loans.iter().map(|l| (l.creditor, l.loan))),
-            Output::CreditorDown { instance } => iteration.creditor_lost(&mut self.worker.debtor, instance),
-            Output::LeaseUntil { creditor, until } => self.worker.debtor.lanes.set_lease(creditor, until),
-            Output::CreditorLeaves { creditor } => iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
-            Output::Moves(moves) => iteration.scheduler.handle(Event::Plan(moves.iter().map(Into::into).collect())),
+            ControlAction::Refused { request, reason } => iteration.refused(request, &reason.to_string()),
+            ControlAction::LoansLost { loans } => iteration.loans_lost(loans.iter().map(|l| (l.creditor, l.loan))),
+            ControlAction::CreditorDown { instance } => iteration.creditor_lost(&mut self.worker.debtor, instance),
+            ControlAction::LeaseUntil { creditor, until } => self.worker.debtor.lanes.set_lease(creditor, until),
+            ControlAction::CreditorLeaves { creditor } => iteration.scheduler.handle(Event::CreditorLeaves(creditor)),
+            ControlAction::Moves(moves) => {
+                iteration.scheduler.handle(Event::Plan(moves.iter().map(Into::into).collect()))
+            }
             _ => unreachable!("{output:?} is not for the engine"),
         }
     }

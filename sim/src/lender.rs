@@ -14,14 +14,14 @@ use distkv_kv::gathering::MAX_GATHERED_ROWS;
 use distkv_kv::rblock::KvRun;
 
 use super::cost::CostModel;
-use super::instance::{Effect, Payload, slot_of_instance};
+use super::instance::{Payload, SimAction, slot_of_instance};
 use super::launches::Query;
 use super::network::Slot;
 use super::packet::Packet;
 use super::toy::Memory;
 
 /// The simulator's state for one debtor's lane.
-struct Link {
+struct CreditorEnd {
     debtor: Slot,
     hello: Vec<u8>,
     /// Checks that each remote write targets a block lent to this debtor.
@@ -53,10 +53,10 @@ pub struct Lender {
     /// Debtors whose pipeline stages span several of this node's. The lane protocol cannot detect this mismatch here,
     /// because only one stage is simulated.
     pub mismatched: Vec<Slot>,
-    lanes: Creditor<u64, Link>,
+    lanes: Creditor<u64, CreditorEnd>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
-    pub effects: Vec<Effect>,
+    pub actions: Vec<SimAction>,
     /// Number of queries served.
     pub served: u64,
     /// Number of debtor operations refused: step plans (lists of blocks to attend to), queries and writes.
@@ -74,7 +74,7 @@ impl Lender {
             mismatched: Vec::new(),
             lanes,
             conns,
-            effects: Vec::new(),
+            actions: Vec::new(),
             served: 0,
             refused: 0,
         }
@@ -122,7 +122,7 @@ impl Lender {
                 Verdict::Store(_) | Verdict::Mapped | Verdict::Close(_) => self.disconnect(conn),
             },
             Packet::Block { offset, values } => {
-                let Link { guard, hello, .. } = &lane.link;
+                let CreditorEnd { guard, hello, .. } = &lane.link;
                 let layer_bytes = guard.pool.shape().layer_bytes() as u64;
                 match guard.admits(hello, offset, layer_bytes) {
                     true => memory.fill((offset / layer_bytes) as u32, &values),
@@ -146,7 +146,7 @@ impl Lender {
             return Err(NoLane::Refused(Refusal::Stages(valid.hello.pool_layers())));
         }
         let pool = &valid.pool;
-        let link = Link {
+        let link = CreditorEnd {
             debtor: slot_of_instance(valid.hello.debtor),
             hello,
             guard: self.lanes.guard(pool),
@@ -156,7 +156,7 @@ impl Lender {
         let blocks = pool.blocks();
         for (earlier, _) in self.lanes.open(conn, valid, link) {
             self.conns.remove(&earlier);
-            self.effects.push(Effect::Close { conn: earlier });
+            self.actions.push(SimAction::Close { conn: earlier });
         }
         Ok(LaneMessage::Accept(Accept { blocks, ..Accept::default() }))
     }
@@ -242,7 +242,7 @@ impl Lender {
     fn disconnect(&mut self, conn: u64) {
         self.refused += 1;
         self.closed(conn);
-        self.effects.push(Effect::Close { conn });
+        self.actions.push(SimAction::Close { conn });
     }
 
     fn reply(&mut self, conn: u64, message: &LaneMessage) {
@@ -251,7 +251,7 @@ impl Lender {
     }
 
     fn send(&mut self, conn: u64, bytes: u64, packet: Packet) {
-        self.effects.push(Effect::Send { conn, bytes, since: None, payload: Payload::Lane(packet) });
+        self.actions.push(SimAction::Send { conn, bytes, since: None, payload: Payload::Lane(packet) });
     }
 }
 

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::transfer::wire::Message;
-use distkv_cluster::transfer::{Adapter, BlockCopy, Config, LinkError, LinkId, Order, Place, Slot, Transfers, Write};
+use distkv_cluster::transfer::{
+    Adapter, BlockCopy, Config, LinkError, LinkId, Place, Slot, TransferAction, Transfers, Write,
+};
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
@@ -19,7 +21,7 @@ use distkv_schedule::cooperative;
 use super::control::slot_of;
 use super::cost::CostModel;
 use super::disk::Disk;
-use super::instance::{Effect, Payload, Wake};
+use super::instance::{Payload, SimAction, Wake};
 use super::network::Port;
 use super::toy::{Block, Memory};
 
@@ -83,7 +85,7 @@ pub struct Driver {
     pub host_memory: Memory,
     /// Messages for the scheduler.
     pub delivered: Vec<cooperative::wire::Message>,
-    pub effects: Vec<Effect>,
+    pub actions: Vec<SimAction>,
     /// The main pool, then the host tier if there is one.
     pools: Vec<Arc<KvPool>>,
     disk: Option<Arc<Disk>>,
@@ -111,7 +113,7 @@ impl Driver {
             transfers: Transfers::new(config),
             host_memory: Memory::new(pools.get(1).map_or(0, |pool| pool.blocks()), cost.block_tokens),
             delivered: Vec::new(),
-            effects: Vec::new(),
+            actions: Vec::new(),
             pools,
             disk,
             block_bytes: cost.block_bytes(),
@@ -166,7 +168,7 @@ impl Driver {
             self.persisting.extend(new.filter_map(|name| Some((name, cache.get(&name.hash)?))));
             if let count @ 1.. = self.persisting.len() {
                 let at = self.from_gpu.pass(now, count as f64).max(self.drive.pass(now, count as f64));
-                self.effects.push(Effect::Wake { at, what: Wake::Transfer(Timer::Persisted) });
+                self.actions.push(SimAction::Wake { at, what: Wake::Transfer(Timer::Persisted) });
             }
         }
     }
@@ -190,7 +192,7 @@ impl Driver {
                 self.transfers.handle_connected(now, link);
             }
             (Some((link, _)), None) => self.transfers.handle_closed(now, link, LinkError::Closed("refused".into())),
-            (None, conn) => self.effects.extend(conn.map(|conn| Effect::Close { conn })),
+            (None, conn) => self.actions.extend(conn.map(|conn| SimAction::Close { conn })),
         }
     }
 
@@ -217,46 +219,46 @@ impl Driver {
 
     fn send(&mut self, link: LinkId, packet: Packet) {
         let payload = Payload::Transfer(packet);
-        self.effects.extend(self.conn(link).map(|conn| Effect::Send { conn, bytes: 0, since: None, payload }));
+        self.actions.extend(self.conn(link).map(|conn| SimAction::Send { conn, bytes: 0, since: None, payload }));
     }
 
     // ---- orders -----------------------------------------------------------------------
 
     /// `main` is the KV of the main pool.
-    pub fn execute_orders(&mut self, now: Duration, main: &Memory) {
-        while let Some(order) = self.transfers.poll_order() {
+    pub fn execute_actions(&mut self, now: Duration, main: &Memory) {
+        while let Some(order) = self.transfers.poll_action() {
             match order {
-                Order::Connect { link, address, hello } => {
+                TransferAction::Connect { link, address, hello } => {
                     self.last_ask += 1;
                     self.dialing.insert(self.last_ask, (link, hello));
-                    self.effects.push(Effect::Dial {
+                    self.actions.push(SimAction::Dial {
                         to: slot_of(&address.0),
                         port: Port::Transfer,
                         ask: self.last_ask,
                     });
                 }
-                Order::Close { link, slots } => {
+                TransferAction::Close { link, slots } => {
                     self.dialing.retain(|_, (other, _)| *other != link);
-                    self.effects.extend(self.conn(link).map(|conn| Effect::Close { conn }));
+                    self.actions.extend(self.conn(link).map(|conn| SimAction::Close { conn }));
                     self.conns.retain(|_, other| *other != Some(link));
                     self.transfers.handle_released(now, &slots);
                 }
-                Order::Send { link, bytes } => self.send(link, Packet::Message(bytes)),
-                Order::Request { link, slot: Slot::Receive(slot) | Slot::Send(slot), mut get } => {
+                TransferAction::Send { link, bytes } => self.send(link, Packet::Message(bytes)),
+                TransferAction::Request { link, slot: Slot::Receive(slot) | Slot::Send(slot), mut get } => {
                     get.key = vec![slot as u8];
                     self.send(link, Packet::Message(Message::Get(get).encode()));
                 }
-                Order::Write(Write { id, link, key, sources, shape, layer }) => {
+                TransferAction::Write(Write { id, link, key, sources, shape, layer }) => {
                     let read = |(place, at): &(Place, Vec<u32>)| at.clone().into_iter().zip(self.read(place, main));
                     let blocks = sources.iter().flat_map(read).filter_map(|(at, block)| Some((at, block?)));
                     let blocks: Vec<_> = blocks.collect();
                     let bytes = (whole_blocks(blocks.len(), &shape, layer) * self.block_bytes as f64) as u64;
                     let payload = Payload::Transfer(Packet::Write(key.0[0].into(), blocks));
                     let then = Wake::Transfer(Timer::Written(id));
-                    self.effects.extend(self.conn(link).map(|conn| Effect::Write { conn, bytes, payload, then }));
+                    self.actions.extend(self.conn(link).map(|conn| SimAction::Write { conn, bytes, payload, then }));
                 }
-                Order::Copy(copy) => self.start_copy(now, copy),
-                Order::Deliver(message) => self.delivered.push(message),
+                TransferAction::Copy(copy) => self.start_copy(now, copy),
+                TransferAction::Deliver(message) => self.delivered.push(message),
             }
         }
     }
@@ -267,7 +269,7 @@ impl Driver {
         let read = self.drive.pass(now, blocks(matches!(copy.from, Place::Disk(_))));
         let at = read.max(self.from_gpu.pass(now, blocks(is_gpu(&copy.from))));
         let at = at.max(self.to_gpu.pass(now, blocks(is_gpu(&copy.to))));
-        self.effects.push(Effect::Wake { at, what: Wake::Transfer(Timer::Copied(copy.id)) });
+        self.actions.push(SimAction::Wake { at, what: Wake::Transfer(Timer::Copied(copy.id)) });
         self.copies.insert(copy.id, copy);
     }
 

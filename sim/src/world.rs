@@ -1,5 +1,5 @@
 //! The simulator's event loop: one seeded queue of events, ordered by virtual time and sequence number. It routes
-//! requests to instances, executes their effects, injects faults and checks invariants.
+//! requests to instances, executes their actions, injects faults and checks invariants.
 
 mod dispatch;
 mod faults;
@@ -24,7 +24,7 @@ use super::clients::{Clients, State};
 use super::config::{Routing, Setup};
 use super::disk::Disk;
 use super::fault::{Fault, Timed};
-use super::instance::{Effect, Instance, Payload, Start, Wake, slot_of_instance};
+use super::instance::{Instance, Payload, SimAction, Start, Wake, slot_of_instance};
 use super::liveness::Liveness;
 use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
@@ -415,17 +415,17 @@ impl World {
         self.nodes[slot].instance.as_ref().is_some_and(|it| it.id == to) && !self.network.is_cut(from, slot)
     }
 
-    /// Runs `act` on an instance, executes the resulting effects and schedules the instance's next tick.
+    /// Runs `act` on an instance, executes the resulting actions and schedules the instance's next tick.
     fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
         let rows = it.worker.rows;
         act(it, self.now);
         self.liveness.computed(it.worker.rows - rows);
-        let effects = it.take_effects();
+        let actions = it.take_actions();
         let (id, deadline) = (it.id, it.worker.control.deadline());
         self.nodes[slot].is_working = it.is_working();
-        for effect in effects {
-            self.apply_effect(id, effect)?;
+        for action in actions {
+            self.apply_action(id, action)?;
         }
         for (at, to, arrival) in self.network.take() {
             self.push(at, Event::Net(to, arrival));
@@ -442,59 +442,59 @@ impl World {
         Ok(())
     }
 
-    fn apply_effect(&mut self, from: InstanceId, effect: Effect) -> Result<(), String> {
+    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), String> {
         let (slot, now, rng) = (slot_of_instance(from), self.now, &mut self.rng);
-        match effect {
-            Effect::Dial { to, port, ask } => {
+        match action {
+            SimAction::Dial { to, port, ask } => {
                 let there = to.filter(|to| self.nodes.get(*to).is_some_and(|node| node.instance.is_some()));
                 self.network.dial(now, rng, slot, there, port, ask);
             }
-            Effect::Send { conn, bytes, since, payload } => {
+            SimAction::Send { conn, bytes, since, payload } => {
                 self.network.send(now, since.unwrap_or(now), rng, conn, bytes, payload);
             }
-            Effect::Datagram { to, bytes } => self.network.datagram(now, rng, slot, to, bytes),
-            Effect::Close { conn } => self.network.close(now, rng, conn),
-            Effect::Wake { at, what } => {
+            SimAction::Datagram { to, bytes } => self.network.datagram(now, rng, slot, to, bytes),
+            SimAction::Close { conn } => self.network.close(now, rng, conn),
+            SimAction::Wake { at, what } => {
                 let life = self.nodes[slot].life;
                 self.push(at, Event::Wake(slot, life, what));
             }
-            Effect::Write { conn, bytes, payload, then } => {
+            SimAction::Write { conn, bytes, payload, then } => {
                 if let Some(at) = self.network.send(now, now, rng, conn, bytes, payload) {
                     self.push(at, Event::Wake(slot, self.nodes[slot].life, then));
                 }
             }
-            Effect::Progress { request, tokens } => {
+            SimAction::Progress { request, tokens } => {
                 self.liveness.progressed();
                 self.clients.progress(now, request as usize, tokens as u32);
             }
-            Effect::Started { request } => {
+            SimAction::Started { request } => {
                 self.clients.requests[request as usize].first_token.get_or_insert(now);
                 self.note(format_args!("request {request} produced its first token"));
             }
-            Effect::Finished { request, output, cached } => return self.complete(request as usize, &output, cached),
-            Effect::Exhausted { request, output, cached, reason } => {
+            SimAction::Finished { request, output, cached } => return self.complete(request as usize, &output, cached),
+            SimAction::Exhausted { request, output, cached, reason } => {
                 self.note(format_args!("request {request} failed at {slot}: {reason}"));
                 return self.exhausted(request as usize, from, output, cached);
             }
-            Effect::Unavailable { request, reason } => {
+            SimAction::Unavailable { request, reason } => {
                 self.note(format_args!("request {request} failed at {slot}: {reason}"));
                 self.report.unavailable += 1;
                 self.requeue(request as usize);
             }
-            Effect::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
+            SimAction::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
                 return Err(format!("{slot} avoids a creditor for {time:?} without a fault: {reason}"));
             }
-            Effect::Avoided { time, .. } => {
+            SimAction::Avoided { time, .. } => {
                 self.report.avoidances += 1;
                 self.liveness.excuse(now + time);
             }
-            Effect::MemberDown => self.liveness.disturb(now),
-            Effect::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
+            SimAction::MemberDown => self.liveness.disturb(now),
+            SimAction::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
                 return Err(format!("{slot} {reason}, without a fault"));
             }
-            Effect::Stuck(waiter) if self.liveness.is_calm(now) => return Err(format!("{slot} reports {waiter:?}")),
-            Effect::Stuck(_) => {}
-            Effect::Log(line) | Effect::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
+            SimAction::Stuck(waiter) if self.liveness.is_calm(now) => return Err(format!("{slot} reports {waiter:?}")),
+            SimAction::Stuck(_) => {}
+            SimAction::Log(line) | SimAction::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use distkv_engine::node::host;
 use distkv_support::web::Trust;
-use distkv_tools::batch::plan::{self, Plan};
+use distkv_tools::batch::plan::{self, BatchPlan};
 use distkv_tools::batch::{Ending, remote};
 
 use super::serve;
@@ -105,7 +105,7 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Calls `run` unless every line has a result already.
-fn with_plan(args: &Args, run: impl FnOnce(Plan) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-    let plan = Plan::new(&args.plan_options())?;
+fn with_plan(args: &Args, run: impl FnOnce(BatchPlan) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+    let plan = BatchPlan::new(&args.plan_options())?;
     if plan.progress.remaining() == 0 { plan.finish(Ok(Ending::Finished)) } else { run(plan) }
 }

@@ -161,7 +161,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         "{prompt_len} prompt tokens in {:.2} s ({prefill:.0}/s), {} generated ({decode:.1}/s), {} local rBlocks of {} tokens, {} node(s)",
         ttft.as_secs_f64(),
         completion.ids.len(),
-        stats.blocks_total,
+        stats.blocks.total,
         args.engine.block_tokens,
         args.nodes,
     );
@@ -217,7 +217,7 @@ impl Cluster {
         let engine = |config: &NodeConfig| {
             let mut parts = args.engine.model_parts(files, Some(kv_bytes), threads)?;
             if args.nodes == 1 {
-                parts.gpu_request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
+                parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
             }
             anyhow::Ok(Node::engine(config, parts)?)
         };
@@ -288,7 +288,7 @@ fn complete(args: &Args, node: &Node, tokenizer: &Tokenizer, request: Request) -
 pub fn private_cluster(fabric: &FabricOptions) -> anyhow::Result<NodeConfig> {
     let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let mut config = fabric.node(anywhere, 1.0, 1, false)?;
-    config.cluster = format!("generate-{:016x}", rand::random::<u64>());
+    config.trust.cluster = format!("generate-{:016x}", rand::random::<u64>());
     // The nodes of one process cannot die separately, so a silent one is only waiting for a core.
     config.tuning.suspicion = config.tuning.suspicion.max(NODE_TIMEOUT);
     config.tuning.lost_after = config.tuning.lost_after.max(NODE_TIMEOUT);
@@ -338,7 +338,7 @@ fn emit(args: &Args, piece: &str) -> anyhow::Result<()> {
 /// Waits until `count` other members are up and the engine knows what they lend. Until then it would reject a long prompt.
 fn await_members(node: &Node, count: usize) -> anyhow::Result<()> {
     let (view, deadline) = (node.view(), Instant::now() + NODE_TIMEOUT);
-    while view.members() < count || !view.covers_lendable_memory(node.stats().reach_blocks) {
+    while view.members() < count || !view.covers_lendable_memory(node.stats().blocks.reach) {
         if Instant::now() > deadline {
             bail!("the memory of the cluster's {count} other node(s) was not available within {NODE_TIMEOUT:?}");
         }

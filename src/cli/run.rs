@@ -110,7 +110,7 @@ fn load(args: &Args) -> anyhow::Result<(Node, LocalModel)> {
     });
     let config = private_cluster(&FabricOptions::default())?;
     let mut parts = args.engine.model_parts(&files, kv_bytes, args.engine.threads())?;
-    parts.gpu_request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
+    parts.gpu.request.limit_to(distkv_engine::qualify::SOLO_FEATURES);
     let node = Node::engine(&config, parts)?;
     let engine = node.handle().cloned().ok_or_else(|| anyhow!("the node runs no model"))?;
     let eos = files.config.eos.clone();

@@ -29,7 +29,7 @@ static IN_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The names that filters and JSON logs use for modules, each with the module's path in its crate. The names do not
 /// depend on how the program is divided into crates.
-const TARGETS: [(&str, &str); 18] = [
+const TARGETS: [(&str, &str); 20] = [
     ("distkv::args::hub", "distkv_model::hub"),
     ("distkv::args::web", "distkv_support::web"),
     ("distkv::args", "distkv_command::args"),
@@ -47,6 +47,8 @@ const TARGETS: [(&str, &str); 18] = [
     ("distkv::ingress", "distkv_server::ingress"),
     ("distkv::server", "distkv_server"),
     ("distkv::model", "distkv_model"),
+    ("distkv_cluster::prefix::write_back", "distkv_cluster::transfer::write_back"),
+    ("distkv_cluster::prefix", "distkv_cluster::policy"),
     ("distkv_cluster::schedule", "distkv_schedule"),
 ];
 

@@ -115,7 +115,12 @@ fn adapters_match_with_borrowed_kv() {
                 lender.creditor_stats().rows.load(std::sync::atomic::Ordering::Relaxed)
             };
             assert!(cluster.lenders.iter().map(rows).sum::<u64>() > 0, "{}", model.name);
-            assert_eq!(cluster.node.stats().split_steps > 0, split_steps == SplitSteps::Always, "{}", model.name);
+            assert_eq!(
+                cluster.node.stats().counters.split_steps > 0,
+                split_steps == SplitSteps::Always,
+                "{}",
+                model.name
+            );
             cluster.stop();
         }
     });
@@ -135,12 +140,12 @@ fn each_adapter_hits_its_own_blocks_in_every_tier() {
                 collect(submit(&cluster, &name, &model.prompt, 16)).assert_matches(&expected, &what);
                 cluster.assert_all_returned();
                 tier.demote(&cluster);
-                let hits = || tier.hits(&cluster.node.stats().cache);
+                let hits = || tier.hits(&cluster.node.stats().counters.cache);
                 let (before, history) = (hits(), [&model.prompt, &expected.greedy[..8]].concat());
                 let rest = Completion { greedy: expected.greedy[8..].into(), logprobs: expected.logprobs[8..].into() };
                 collect(submit(&cluster, &name, &history, 8)).assert_matches(&rest, &what);
                 cluster.assert_all_returned();
-                assert!(hits() > before, "{what}: {:?}", cluster.node.stats().cache);
+                assert!(hits() > before, "{what}: {:?}", cluster.node.stats().counters.cache);
             }
             cluster.stop();
         }
@@ -156,7 +161,7 @@ fn helpers_compute_a_shared_prompt_with_its_adapter() {
     let [one, team] = [setup(&[4096]), team].map(|setup| start(setup, SLOTS, LLAMA, &files));
     team.await_all_ledgers();
     collect(submit(&team, "b", &prompt, 8)).assert_matches(&collect(submit(&one, "b", &prompt, 8)), "shared");
-    assert!(team.lenders.iter().any(|helper| helper.stats().helped_tokens > 0));
+    assert!(team.lenders.iter().any(|helper| helper.stats().counters.helped_tokens > 0));
     one.stop();
     team.stop();
 }

@@ -13,7 +13,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_engine::engine::{FinishReason, LogitTap, Output, Request, Stream};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
-use distkv_engine::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
+use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig, NodeError, Trust, Tuning};
 use distkv_engine::qualify;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_engine::updates::UpdateConfig;
@@ -158,21 +158,17 @@ impl Setup {
             kv_dtype: self.kv_dtype,
             block_tokens: 16,
             device: self.device,
-            host_experts: 0,
-            kv_bytes,
-            host_kv_bytes: 0,
+            memory: MemorySettings { kv_bytes, ..Default::default() },
             speculation: Default::default(),
             draft: None,
             vision: files.vision.clone(),
-            spare_bytes: 0,
-            peers: Default::default(),
             threads: self.threads,
             math: self.math,
             batch_invariant: self.batch_invariant,
-            gpu_request: qualify::Request::unchecked(GPU_FEATURES),
-            gpu: Default::default(),
-            captures_graphs: false,
-            gpu_lending: self.gpu_lending,
+            gpu: GpuSettings {
+                lending: self.gpu_lending,
+                ..GpuSettings::new(qualify::Request::unchecked(GPU_FEATURES))
+            },
             schedule: SchedulerConfig {
                 max_rows: self.chunk + max_sequences,
                 chunk_rows: self.chunk,
@@ -213,10 +209,10 @@ impl Setup {
             groups => self.tokens[0] + 16 * groups.min_blocks(usize::MAX, 16),
         };
         let parts = parts((!self.whole_device).then(|| bytes(pool_tokens)), tap);
-        let name = config.cluster.clone();
+        let name = config.trust.cluster.clone();
         let node = engine(
             &NodeConfig { join, disk: self.disk.clone(), ..config.clone() },
-            ModelParts { host_kv_bytes: bytes(self.host_tier), ..parts },
+            ModelParts { memory: MemorySettings { host_kv_bytes: bytes(self.host_tier), ..parts.memory }, ..parts },
         )?;
         let cluster = Cluster { name, node, lenders, logits, has_logits };
         let members = cluster.lenders.len();
@@ -225,7 +221,7 @@ impl Setup {
         });
         // The engine learns about the lenders' capacity slightly later.
         until("the engine to see all lendable memory", || match local_groups {
-            LocalGroups::Index { .. } => 16 * cluster.node.stats().reach_blocks >= reach - self.tokens[0] + pool_tokens,
+            LocalGroups::Index { .. } => 16 * cluster.node.stats().blocks.reach >= reach - self.tokens[0] + pool_tokens,
             _ => cluster.node.stats().reach_tokens >= reach,
         });
         Ok(cluster)
@@ -236,9 +232,7 @@ impl Setup {
             shares_cache: true,
             is_transient: false,
             disk: None,
-            cluster: format!("test-{}", unique_name()),
-            key: None,
-            insecure_fabric: false,
+            trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
             rdma: Default::default(),
             // libfabric's tcp provider is available on every machine.
             ofi: ofi::Selection { provider: Some("tcp".into()), ..Default::default() },
@@ -282,7 +276,7 @@ impl Cluster {
         until("all memory to be returned", || {
             let stats = self.node.stats();
             let lent = lending().all(|p| p.table().counts().used == 0);
-            lent && stats.running == 0 && stats.blocks_free + stats.blocks_cached == stats.blocks_total
+            lent && stats.running == 0 && stats.blocks.free + stats.blocks.cached == stats.blocks.total
         });
         for pool in lending().chain(self.node.pool().cloned()) {
             // The check needs a table at rest, but write-back may still allocate. Real damage outlasts that.

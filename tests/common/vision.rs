@@ -125,7 +125,11 @@ impl VisionModel {
         let found = tokens(submit(&cluster.node, request));
         cluster.assert_all_returned();
         let stats = cluster.node.stats();
-        assert!(tier.hits(&stats.cache) > 0 && stats.images_encoded == 2, "{}: {tier:?}: {stats:?}", self.name);
+        assert!(
+            tier.hits(&stats.counters.cache) > 0 && stats.images_encoded == 2,
+            "{}: {tier:?}: {stats:?}",
+            self.name
+        );
         self.verify(trial, cluster, found)
     }
 
@@ -143,7 +147,7 @@ impl VisionModel {
         drop(paused);
         let found = tokens(stream);
         cluster.assert_all_returned();
-        assert!(cluster.node.stats().recoveries > 0, "{}", self.name);
+        assert!(cluster.node.stats().counters.recoveries > 0, "{}", self.name);
         self.verify(trial, cluster, found)
     }
 

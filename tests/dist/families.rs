@@ -68,7 +68,7 @@ fn continue_from(tier: Tier) {
         assert_last_logits_match(&model, &cluster);
         cluster.assert_all_returned();
         let stats = cluster.node.stats();
-        assert!(tier.hits(&stats.cache) > 0, "{}: {:?}", model.name, stats.cache);
+        assert!(tier.hits(&stats.counters.cache) > 0, "{}: {:?}", model.name, stats.counters.cache);
         cluster.stop();
     }
 }
@@ -121,7 +121,7 @@ fn a_request_that_loses_a_creditor_matches_transformers() {
         assert_eq!(tokens(stream)[..rest.len()], *rest, "{}", model.name);
         assert_last_logits_match(&model, &cluster);
         cluster.assert_all_returned();
-        assert!(cluster.node.stats().recoveries > 0, "{}", model.name);
+        assert!(cluster.node.stats().counters.recoveries > 0, "{}", model.name);
         cluster.stop();
     }
 }
@@ -140,7 +140,7 @@ fn preempted_requests_of_a_hybrid_model_continue_unchanged() {
         drop(paused);
         let outputs: Vec<_> = streams.into_iter().map(tokens).collect();
         cluster.assert_all_returned();
-        let preemptions = cluster.node.stats().preemptions;
+        let preemptions = cluster.node.stats().counters.preemptions;
         cluster.stop();
         (outputs, preemptions)
     };

@@ -31,7 +31,10 @@ fn concurrent_requests_match_their_runs_alone() {
         assert_eq!(streams.into_iter().map(tokens).collect::<Vec<_>>(), alone, "{fabric:?}");
         cluster.assert_all_returned();
         let stats = cluster.node.stats();
-        assert!(stats.split_steps > 0 && (stats.recoveries, stats.partials_rejected) == (0, 0), "{stats:?}");
+        assert!(
+            stats.counters.split_steps > 0 && (stats.counters.recoveries, stats.partials_rejected) == (0, 0),
+            "{stats:?}"
+        );
         cluster.stop();
     }
 }
@@ -55,7 +58,7 @@ fn a_request_survives_the_loss_of_a_creditor() {
         cluster.assert_all_returned();
         let stats = cluster.node.stats();
         cluster.stop();
-        stats.split_steps > 0 && stats.recoveries > 0
+        stats.counters.split_steps > 0 && stats.counters.recoveries > 0
     };
     assert!((0..20).any(|_| is_interrupted()), "no request lost its creditor");
 }

@@ -31,7 +31,7 @@ fn with_two_helpers(fabric: FabricChoice, dtype: KvDtype) -> Setup {
 }
 
 fn helped_tokens(node: &Node) -> u64 {
-    node.stats().helped_tokens
+    node.stats().counters.helped_tokens
 }
 
 fn llama_matches_one_node(fabric: FabricChoice) {
@@ -72,9 +72,9 @@ fn same_as_one_node(files: &ModelFiles, fabric: FabricChoice, dtype: KvDtype, to
     assert!(helped.iter().all(|tokens| *tokens >= PROMPT as u64 * 3 / 10), "each member computes a third: {helped:?}");
     assert_eq!(team.node.stats().prompt_tokens, PROMPT as u64);
     // The runner caches the whole prompt, including the helpers' chunks.
-    let cached = team.node.stats().cached_tokens;
+    let cached = team.node.stats().counters.cached_tokens;
     tokens(team.submit(prompt(1, PROMPT), 1, false));
-    until("the prefix to be reused", || team.node.stats().cached_tokens >= cached + PROMPT as u64 - 16);
+    until("the prefix to be reused", || team.node.stats().counters.cached_tokens >= cached + PROMPT as u64 - 16);
     one.stop();
     team.stop();
 }
@@ -126,7 +126,7 @@ fn survives(interrupt: impl FnOnce(&mut Cluster)) {
     assert_eq!(tokens(stream), expected);
     team.assert_all_returned();
     let stats = team.node.stats();
-    assert_eq!((stats.recomputed_tokens, stats.preemptions), (0, 0), "{stats:?}");
+    assert_eq!((stats.counters.recomputed_tokens, stats.counters.preemptions), (0, 0), "{stats:?}");
     one.stop();
     team.stop();
 }

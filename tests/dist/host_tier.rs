@@ -23,7 +23,7 @@ fn a_request_larger_than_the_main_pool_runs_from_the_host_tier() {
         let mut stream = cluster.submit(prompt(1, 700), 20, false);
         assert_eq!((0..20).map_while(|_| next(&mut stream)).collect::<Vec<_>>(), expected);
         assert!(cluster.node.host_creditor_stats().rows.load(Ordering::Relaxed) > 0);
-        assert_eq!((cluster.node.view().members(), cluster.node.stats().recoveries), (0, 0));
+        assert_eq!((cluster.node.view().members(), cluster.node.stats().counters.recoveries), (0, 0));
         cluster.assert_all_returned();
         cluster.node.drain();
         until("the node to be drained", || cluster.node.view().drained());

@@ -189,7 +189,7 @@ fn a_client_disconnect_frees_all_memory() {
     let cluster = Setup::new(FabricChoice::Shm, KvDtype::Bf16, &[256, 1024]).start(&files);
     let mut stream = cluster.submit(prompt(1, 800), 400, false);
     assert!(stream.blocking_next().is_some());
-    until("a loan", || cluster.node.stats().blocks_borrowed > 0);
+    until("a loan", || cluster.node.stats().blocks.borrowed > 0);
     drop(stream);
     cluster.assert_all_returned();
     cluster.stop();

@@ -18,15 +18,23 @@ fn has_lent_blocks(lender: &Node) -> bool {
 /// Asserts that rBlocks were moved for one of the `reasons`, and that nothing was recomputed.
 fn assert_moved_without_recompute(cluster: &Cluster, reasons: &[&str]) {
     // The engine publishes its counters after the step, and a creditor may see the loan end before that.
-    until("the moves to be counted", || cluster.node.stats().blocks_sent + cluster.node.stats().blocks_fetched > 0);
+    until("the moves to be counted", || cluster.node.stats().blocks.sent + cluster.node.stats().blocks.fetched > 0);
     let stats = cluster.node.stats();
     let view = cluster.node.view().ledger();
     assert!(stats.running == 1, "the request finished too early: {stats:?}, {:?}, {:?}", view.decisions, view.control);
-    assert_eq!((stats.recoveries, stats.recomputed_tokens, stats.preemptions, stats.partials_rejected), (0, 0, 0, 0));
+    assert_eq!(
+        (
+            stats.counters.recoveries,
+            stats.counters.recomputed_tokens,
+            stats.counters.preemptions,
+            stats.partials_rejected
+        ),
+        (0, 0, 0, 0)
+    );
     // The view is a periodic snapshot, and a short move ends before the next one.
     let is_listed = || cluster.node.view().ledger().decisions.iter().any(|d| reasons.contains(&d.why.as_str()));
     until("the view to list the decision", is_listed);
-    println!("{} rBlocks sent, {} fetched", stats.blocks_sent, stats.blocks_fetched);
+    println!("{} rBlocks sent, {} fetched", stats.blocks.sent, stats.blocks.fetched);
 }
 
 /// Reads 300 tokens, stops the cluster, and compares the tokens with those of a single node.
@@ -85,11 +93,11 @@ fn kv_moves_between_two_creditors_without_passing_through_the_debtor() {
     let leaving = cluster.lenders.iter().max_by_key(|lender| lent(lender)).unwrap();
     leaving.drain();
     until("the creditor's rBlocks to move away", || leaving.view().drained() && !has_lent_blocks(leaving));
-    until("the moves to be counted", || cluster.node.stats().blocks_sent > before.blocks_sent);
+    until("the moves to be counted", || cluster.node.stats().blocks.sent > before.blocks.sent);
     assert_moved_without_recompute(&cluster, &["creditor_leaves"]);
     // By way of home, as many would be fetched as sent. The plan may also bring a few blocks home to stay.
     let stats = cluster.node.stats();
-    assert!(2 * (stats.blocks_fetched - before.blocks_fetched) < stats.blocks_sent - before.blocks_sent, "{stats:?}");
+    assert!(2 * (stats.blocks.fetched - before.blocks.fetched) < stats.blocks.sent - before.blocks.sent, "{stats:?}");
     finish_and_compare(cluster, stream, &[(1, PROMPT)]);
 }
 
@@ -107,9 +115,9 @@ fn kv_returns_to_the_debtor_when_the_only_creditor_drains() {
     // The debtor now has free blocks, and there is no other creditor to move the KV to.
     cluster.lenders[0].drain();
     until("the KV to return to the debtor", || {
-        !has_lent_blocks(&cluster.lenders[0]) && cluster.node.stats().blocks_borrowed == 0
+        !has_lent_blocks(&cluster.lenders[0]) && cluster.node.stats().blocks.borrowed == 0
     });
-    assert!(cluster.node.stats().blocks_fetched > 0);
+    assert!(cluster.node.stats().blocks.fetched > 0);
     // The KV may have returned before the drain, if the cost model predicted higher throughput.
     assert_moved_without_recompute(&cluster, &["creditor_leaves", "throughput"]);
     finish_and_compare(cluster, stream, &[(1, PROMPT)]);

@@ -127,7 +127,7 @@ fn opens_over_tcp(debtor: &mut Debtor, lender: &mut Lender, first: &Address) {
         // The second lane goes straight to the transport that worked.
         assert_eq!(lender.lanes, opened);
         debtor.debtor().close(CREDITOR);
-        debtor.execute_orders();
+        debtor.execute_actions();
     }
 }
 

@@ -74,10 +74,10 @@ fn kill_during_request(fabric: FabricChoice, wait: impl Fn(&Cluster, &mut Stream
     }
     assert_eq!(found, expected);
     let stats = cluster.node.stats();
-    println!("{fabric:?}: {lost} tokens lost, {} recomputed, {stats:?}", stats.recomputed_tokens);
-    assert!(lost > 0 && stats.recoveries >= 1);
-    assert!(stats.recomputed_tokens >= lost as u64 && stats.recomputed_tokens < PROMPT as u64);
-    assert_eq!((stats.preemptions, stats.partials_rejected), (0, 0));
+    println!("{fabric:?}: {lost} tokens lost, {} recomputed, {stats:?}", stats.counters.recomputed_tokens);
+    assert!(lost > 0 && stats.counters.recoveries >= 1);
+    assert!(stats.counters.recomputed_tokens >= lost as u64 && stats.counters.recomputed_tokens < PROMPT as u64);
+    assert_eq!((stats.counters.preemptions, stats.partials_rejected), (0, 0));
     cluster.assert_all_returned();
     cluster.stop();
 }
@@ -138,7 +138,7 @@ fn twelve_requests_at_once_outlive_a_creditor() {
         println!("{fabric:?}: {lost} tokens lost, {stats:?}");
         cluster.assert_all_returned();
         cluster.stop();
-        stats.recoveries
+        stats.counters.recoveries
     };
     for fabric in [FabricChoice::Shm, FabricChoice::Tcp] {
         // The victim's request may finish before the kill. Every run must give the right tokens, and one must have had
@@ -164,7 +164,7 @@ fn creditors_are_killed_one_after_the_other() {
         }
     }
     assert_eq!(found, expected);
-    assert_eq!(cluster.node.stats().recoveries, 2);
+    assert_eq!(cluster.node.stats().counters.recoveries, 2);
     cluster.assert_all_returned();
     cluster.stop();
 }
@@ -180,7 +180,7 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         let mut cluster = setup.start(&files);
         let mut stream = cluster.submit(prompt(1, 2_000), 64, false);
         let mut found: Vec<_> = (0..20).map(|_| next(&mut stream).unwrap()).collect();
-        assert_eq!(cluster.node.stats().unreplicated_blocks, 0);
+        assert_eq!(cluster.node.stats().blocks.unreplicated, 0);
         // Kill the creditor that serves the queries, not the one that holds the replica.
         let queries_served = |l: &Node| l.creditor_stats().answered.load(Ordering::Relaxed);
         let victim = (0..3).max_by_key(|&i| queries_served(&cluster.lenders[i])).unwrap();
@@ -190,7 +190,7 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         }
         assert_eq!(found, expected, "{fabric:?}");
         let stats = cluster.node.stats();
-        assert_eq!(stats.recomputed_tokens, 0);
+        assert_eq!(stats.counters.recomputed_tokens, 0);
         cluster.assert_all_returned();
         cluster.stop();
     }
@@ -260,7 +260,7 @@ fn an_unresponsive_creditor_is_replaced_and_frees_its_loans_on_return() {
         let others = || -> Vec<(String, u32)> {
             let ledger = cluster.node.view().ledger();
             let known = ledger.instances.iter().filter(|i| !i.me);
-            known.filter_map(|i| Some((i.id.clone(), i.row.as_ref()?.lent))).collect()
+            known.filter_map(|i| Some((i.id.clone(), i.row.as_ref()?.blocks.lent))).collect()
         };
         // Either lender can hold all the KV. The selected one is stopped, and the other replaces it.
         let mut lenders: Vec<(String, Process)> = Vec::new();
@@ -282,7 +282,7 @@ fn an_unresponsive_creditor_is_replaced_and_frees_its_loans_on_return() {
             found.push(token);
         }
         assert_eq!(found, expected, "{fabric:?}");
-        assert!(cluster.node.stats().recomputed_tokens > 0);
+        assert!(cluster.node.stats().counters.recomputed_tokens > 0);
         cluster.assert_all_returned();
         silent.signal(Signal::CONT);
         until("the process to free what it lent", || lent() == Some(0));

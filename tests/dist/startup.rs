@@ -12,7 +12,7 @@ use crate::common::cluster::{Setup, model};
 fn a_node_lists_itself_as_soon_as_it_has_started() {
     let dir = tempfile::tempdir().unwrap();
     let files = model(dir.path(), json!({}));
-    let status = |node: &Node| -> Value { node.cluster_json(None)() };
+    let status = |node: &Node| -> Value { distkv_engine::node::cluster_json(node, None)() };
     for _ in 0..5 {
         let cluster = Setup::new(FabricChoice::Tcp, KvDtype::F32, &[256]).start_by(&files, |config, parts| {
             let lender = Node::lender(config, 1 << 20)?;

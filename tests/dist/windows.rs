@@ -41,10 +41,10 @@ fn second_turn(files: &ModelFiles, setup: Setup, length: usize, tier: Tier) -> C
     assert_eq!(found, tokens(reference.submit(history, 30, false)));
     assert!(super::difference(&reference.logits, &cluster.logits) < 1e-4);
     let stats = cluster.node.stats();
-    assert_eq!(stats.cached_tokens, (length as u64 + 29) / 16 * 16, "{:?}", stats.cache);
+    assert_eq!(stats.counters.cached_tokens, (length as u64 + 29) / 16 * 16, "{:?}", stats.counters.cache);
     reference.stop();
     cluster.stop();
-    stats.cache
+    stats.counters.cache
 }
 
 #[test]

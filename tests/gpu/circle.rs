@@ -85,7 +85,7 @@ fn round(
     }
     let mut cycle = None;
     until("a cycle of loans or the end of a request", || {
-        let borrowed: Vec<usize> = engines.iter().map(|engine| engine.stats().blocks_borrowed).collect();
+        let borrowed: Vec<usize> = engines.iter().map(|engine| engine.stats().blocks.borrowed).collect();
         cycle = (!borrowed.contains(&0)).then_some(borrowed);
         cycle.is_some() || engines.iter().any(|engine| engine.stats().running == 0)
     });
@@ -117,7 +117,7 @@ pub fn circle_over(settings: &Settings, fabric: FabricChoice) -> Result<String, 
     });
     let borrowed = borrowed.expect("`until` waited for it")?;
     until("all loans to be repaid", || {
-        engines.iter().map(|engine| engine.stats()).all(|stats| (stats.blocks_lent, stats.blocks_borrowed) == (0, 0))
+        engines.iter().map(|engine| engine.stats()).all(|stats| (stats.blocks.lent, stats.blocks.borrowed) == (0, 0))
     });
     engines.iter().try_for_each(|engine| check_lanes(engine, fabric))?;
     cluster.stop();

@@ -62,7 +62,7 @@ pub fn complete(cluster: &Cluster, request: Request) -> Result<(Completion, Logi
     let host_tier = cluster.node.host_pool().map(|_| cluster.node.host_creditor_stats());
     let creditors: Vec<_> = cluster.lenders.iter().map(|lender| lender.creditor_stats()).chain(host_tier).collect();
     let rows: u64 = creditors.iter().map(|stats| stats.rows.load(Ordering::Relaxed)).sum();
-    let recoveries = cluster.node.stats().recoveries;
+    let recoveries = cluster.node.stats().counters.recoveries;
     if recoveries > 0 || (rows == 0 && !creditors.is_empty()) {
         return Err(format!("creditors attended to {rows} rows, with {recoveries} recoveries"));
     }
@@ -169,7 +169,7 @@ pub fn prefix_hits(settings: &Settings) -> Result<String, String> {
             tier.demote(&cluster);
             reference.compare(&Pending::submit(&cluster.node, greedy(history, 4))?.finish()?)?;
             cluster.assert_all_returned();
-            let stats = cluster.node.stats().cache;
+            let stats = cluster.node.stats().counters.cache;
             cluster.stop();
             if tier.hits(&stats) == 0 {
                 return Err(format!("{}: no hit in {tier:?}: {stats:?}", model.name));

@@ -36,10 +36,10 @@ pub fn halves(settings: &Settings) -> Result<String, String> {
             }
             let stats = cluster.node.stats();
             cluster.stop();
-            if stats.split_steps == 0 || stats.recoveries > 0 {
+            if stats.counters.split_steps == 0 || stats.counters.recoveries > 0 {
                 return Err(format!("{}, {placement:?}: {stats:?}", model.name));
             }
-            steps += stats.split_steps;
+            steps += stats.counters.split_steps;
             reference.verdict().map_err(|error| format!("{}, {placement:?}: {error}", model.name))?;
         }
     }

@@ -81,14 +81,14 @@ fn home_over(settings: &Settings, fabric: FabricChoice) -> Result<String, String
     let full = FullPool::new(&cluster.node)?;
     let mut pending = Pending::submit(&cluster.node, request(output_tokens))?;
     pending.wait_until_started()?;
-    until("the request to borrow", || cluster.node.stats().blocks_borrowed > 0);
+    until("the request to borrow", || cluster.node.stats().blocks.borrowed > 0);
     drop(full);
     cluster.lenders[0].drain();
     let completion = pending.finish()?;
     let (stats, lanes) = (cluster.node.stats(), check_lanes(&cluster.node, fabric));
     cluster.stop();
     lanes?;
-    let (fetched, recomputed) = (stats.blocks_fetched, stats.recomputed_tokens);
+    let (fetched, recomputed) = (stats.blocks.fetched, stats.counters.recomputed_tokens);
     if fetched == 0 || recomputed > 0 {
         return Err(format!("{fetched} rBlocks migrated back, and {recomputed} tokens were recomputed"));
     }

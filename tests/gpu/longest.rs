@@ -95,7 +95,7 @@ fn run_pooled(settings: &Settings, files: &ModelFiles, sizes: &Sizes) -> Result<
     cluster.assert_all_returned();
     let creditors = cluster.lenders.iter().map(Node::creditor_stats).chain([cluster.node.host_creditor_stats()]);
     let rows: Vec<u64> = creditors.map(|stats| stats.rows.load(Ordering::Relaxed)).collect();
-    let recoveries = cluster.node.stats().recoveries;
+    let recoveries = cluster.node.stats().counters.recoveries;
     cluster.stop();
     if rows.contains(&0) || recoveries > 0 {
         return Err(format!("the creditors and the host tier attended to {rows:?} rows, with {recoveries} recoveries"));

@@ -82,8 +82,12 @@ pub fn lost_creditor(settings: &Settings) -> Result<String, String> {
         cluster.assert_all_returned();
         cluster.stop();
         reference.compare(&completion)?;
-        if stats.recoveries > 0 {
-            return Ok(format!("{}; {} tokens were recomputed", reference.verdict()?, stats.recomputed_tokens));
+        if stats.counters.recoveries > 0 {
+            return Ok(format!(
+                "{}; {} tokens were recomputed",
+                reference.verdict()?,
+                stats.counters.recomputed_tokens
+            ));
         }
     }
     Err(format!("in {ROUNDS} rounds, the request finished without losing a creditor"))
@@ -104,7 +108,7 @@ pub fn preempted(settings: &Settings) -> Result<String, String> {
         let pending: Vec<_> = (0..REQUESTS).map(submit).collect();
         pending.into_iter().try_for_each(|pending| reference.compare(&pending?.finish()?))?;
         cluster.assert_all_returned();
-        let preemptions = cluster.node.stats().preemptions;
+        let preemptions = cluster.node.stats().counters.preemptions;
         if preemptions > 0 && cluster.lenders[0].creditor_stats().rows.load(Ordering::Relaxed) > 0 {
             cluster.stop();
             return Ok(format!("{}; {preemptions} preemptions", reference.verdict()?));

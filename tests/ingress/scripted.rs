@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::directory;
-use distkv_cluster::prefix::routing::{Candidate, Load, Router};
+use distkv_cluster::policy::routing::{Candidate, Load, Router};
 use distkv_cluster::updates::state::Mark;
 use distkv_engine::engine::{
-    EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit,
+    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit,
 };
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
@@ -89,7 +89,11 @@ impl Submit for Engine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { waiting: self.waiting, blocks_total: 100, blocks_free: 100, ..EngineStats::default() }
+        EngineStats {
+            waiting: self.waiting,
+            blocks: BlockStats { total: 100, free: 100, ..Default::default() },
+            ..EngineStats::default()
+        }
     }
 }
 

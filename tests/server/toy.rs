@@ -5,7 +5,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::bail;
-use distkv_engine::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
+use distkv_engine::engine::{
+    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
+};
 use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::structured_output::Constraint;
@@ -178,7 +180,11 @@ impl Submit for ToyEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { running: 2, blocks_total: 8, blocks_free: 4, ..EngineStats::default() }
+        EngineStats {
+            running: 2,
+            blocks: BlockStats { total: 8, free: 4, ..Default::default() },
+            ..EngineStats::default()
+        }
     }
 }
 

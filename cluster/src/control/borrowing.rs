@@ -7,7 +7,7 @@ use distkv_kv::rblock::{InstanceId, LoanId};
 
 use super::creditors::{Creditors, CreditorsView};
 use super::debts::{BorrowError, Debts, Lender, Lenders, Loan, LoanRequest, Progress};
-use super::event::{Note, Output};
+use super::event::{ControlAction, Note};
 use super::gossip::ROUND;
 use super::lending::Lending;
 use super::message::{MAX_RENEWALS, Message};
@@ -121,7 +121,7 @@ impl Borrower<'_> {
             }
             Message::Refused { ticket, reason, free } => {
                 self.correct_row(from, |tier, _| tier.free = tier.free.min(free));
-                self.peers.outputs.push_back(Output::Note(Note::CreditorRefused(from, reason)));
+                self.peers.outputs.push_back(ControlAction::Note(Note::CreditorRefused(from, reason)));
                 self.refused(from, ticket);
             }
             Message::Pinned { ticket, lease_ms, grant } => self.pin_replied(from, ticket, lease_ms, grant),
@@ -146,7 +146,7 @@ impl Borrower<'_> {
     /// Tells the engine that the loans from `creditor` are valid for one lease duration from `since`.
     fn lease_until(&mut self, creditor: InstanceId, since: Duration) {
         if let Some(lease) = self.loans.leases.get(&creditor) {
-            self.peers.outputs.push_back(Output::LeaseUntil { creditor, until: since + *lease });
+            self.peers.outputs.push_back(ControlAction::LeaseUntil { creditor, until: since + *lease });
         }
     }
 
@@ -226,7 +226,7 @@ impl Borrower<'_> {
         host_tiers: bool,
     ) {
         if blocks == 0 {
-            return self.peers.outputs.push_back(Output::Granted { request, loans: Vec::new() });
+            return self.peers.outputs.push_back(ControlAction::Granted { request, loans: Vec::new() });
         }
         let loan_requests = match self.peers.config.shape {
             None => Err(BorrowError::NoShape),
@@ -247,7 +247,7 @@ impl Borrower<'_> {
         };
         match loan_requests {
             Ok(loan_requests) => self.send_loan_requests(&loan_requests),
-            Err(reason) => self.peers.outputs.push_back(Output::Refused { request, reason }),
+            Err(reason) => self.peers.outputs.push_back(ControlAction::Refused { request, reason }),
         }
     }
 
@@ -274,10 +274,12 @@ impl Borrower<'_> {
     fn progress(&mut self, progress: Progress) {
         match progress {
             Progress::Waiting => {}
-            Progress::Done { request, loans } => self.peers.outputs.push_back(Output::Granted { request, loans }),
+            Progress::Done { request, loans } => {
+                self.peers.outputs.push_back(ControlAction::Granted { request, loans })
+            }
             Progress::Failed { request, error, repay } => {
                 repay.into_iter().for_each(|loan| self.repay(loan));
-                self.peers.outputs.push_back(Output::Refused { request, reason: error });
+                self.peers.outputs.push_back(ControlAction::Refused { request, reason: error });
             }
         }
     }
@@ -315,11 +317,11 @@ impl Borrower<'_> {
             if let Some(rest) = self.loans.debts.cancel(request) {
                 rest.into_iter().for_each(|loan| self.repay(loan));
                 let reason = BorrowError::Short { wanted, lendable: 0 };
-                self.peers.outputs.push_back(Output::Refused { request, reason });
+                self.peers.outputs.push_back(ControlAction::Refused { request, reason });
             }
         }
         if !reported.is_empty() {
-            self.peers.outputs.push_back(Output::LoansLost { loans: reported });
+            self.peers.outputs.push_back(ControlAction::LoansLost { loans: reported });
         }
     }
 
@@ -342,7 +344,7 @@ impl Borrower<'_> {
         }
         let held = |(creditor, loan): &(InstanceId, LoanId)| self.loans.debts.get(*creditor, *loan).cloned();
         let loans = pinning.granted.iter().filter_map(held).collect();
-        self.peers.outputs.push_back(Output::Granted { request, loans });
+        self.peers.outputs.push_back(ControlAction::Granted { request, loans });
     }
 
     /// Handles a reply to [`Message::Pin`]. A late, unsolicited or invalid grant is repaid.

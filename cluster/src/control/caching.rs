@@ -7,7 +7,7 @@ use std::time::Duration;
 use distkv_kv::tiers::CacheTier;
 
 use super::directory::Prefills;
-use super::event::Output;
+use super::event::ControlAction;
 use super::hints::Advertiser;
 use super::lending::Lending;
 use super::message::{HintDelta, Packet};
@@ -112,7 +112,7 @@ impl Caching {
     pub fn request_clear(&mut self, at_ms: u64, peers: &mut Peers) {
         if at_ms > self.clear_requested {
             self.clear_requested = at_ms;
-            peers.outputs.push_back(Output::ClearCache { at_ms });
+            peers.outputs.push_back(ControlAction::ClearCache { at_ms });
         }
     }
 

@@ -1,11 +1,11 @@
 //! The controller: one instance's control plane as a sans-IO state machine.
 //!
-//! To drive it, call [`handle`] with the current time and one input, then call [`poll_output`] until it returns `None`.
+//! To drive it, call [`handle`] with the current time and one input, then call [`poll_action`] until it returns `None`.
 //! Call `handle` with [`Input::Tick`] no later than [`deadline`]. Time must be monotonic. The same seed and inputs give
 //! the same outputs.
 //!
 //! [`handle`]: Controller::handle
-//! [`poll_output`]: Controller::poll_output
+//! [`poll_action`]: Controller::poll_action
 //! [`deadline`]: Controller::deadline
 
 use core::net::SocketAddr;
@@ -38,7 +38,7 @@ use super::view::{self, LedgerView};
 
 pub use super::config::{Config, ConfigError};
 pub use super::debts::{BorrowError, Loan};
-pub use super::event::{ControlStats, Input, LocalStats, Note, Output, Report};
+pub use super::event::{ControlAction, ControlStats, Input, LocalStats, Note, Report};
 
 /// Maximum number of members to which a leaving instance sends its final ledger row.
 const LEAVE_FANOUT: usize = 32;
@@ -189,7 +189,7 @@ impl Controller {
     }
 
     /// Returns the next action for the driver, or `None` if there is none pending.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_action(&mut self) -> Option<ControlAction> {
         self.peers.outputs.pop_front()
     }
 
@@ -356,7 +356,7 @@ impl Controller {
         for change in changes {
             match change {
                 Change::Up(member) => {
-                    self.peers.outputs.push_back(Output::Note(Note::Up(member.instance)));
+                    self.peers.outputs.push_back(ControlAction::Note(Note::Up(member.instance)));
                     self.caching.advertiser.reset(member.instance);
                     // The new member does not have this instance's ledger row yet.
                     self.publish_soon();
@@ -365,7 +365,7 @@ impl Controller {
                     let row = self.peers.gossip.ledger().get(member.instance);
                     let note =
                         if row.is_some_and(|row| row.service == Service::Draining) { Note::Left } else { Note::Down };
-                    self.peers.outputs.push_back(Output::Note(note(member.instance)));
+                    self.peers.outputs.push_back(ControlAction::Note(note(member.instance)));
                     self.down(member.instance);
                 }
                 Change::Replaced(member) => self.replaced(member.instance),
@@ -373,7 +373,7 @@ impl Controller {
                     self.own_row.stamp = Stamp { incarnation: me.incarnation, version: 0 };
                     self.peers
                         .outputs
-                        .extend(was_declared_dead.then_some(Output::Note(Note::Rejoined(me.incarnation))));
+                        .extend(was_declared_dead.then_some(ControlAction::Note(Note::Rejoined(me.incarnation))));
                     self.own_row.next = now;
                 }
             }
@@ -387,7 +387,7 @@ impl Controller {
     /// leases expire, because the member may only be partitioned and may still be writing to the blocks.
     fn down(&mut self, instance: InstanceId) {
         for conn in self.peers.links.remove(instance) {
-            self.peers.outputs.push_back(Output::Disconnect { conn });
+            self.peers.outputs.push_back(ControlAction::Disconnect { conn });
         }
         self.peers.gossip.forget(instance);
         self.peers.row_updated.remove(&instance);
@@ -417,7 +417,7 @@ impl Controller {
         self.peers.flush_swim();
         let conns: Vec<_> = self.peers.links.open().keys().copied().collect();
         for conn in conns {
-            self.peers.outputs.push_back(Output::Disconnect { conn });
+            self.peers.outputs.push_back(ControlAction::Disconnect { conn });
         }
         self.peers.has_left = true;
     }
@@ -453,7 +453,7 @@ impl Controller {
         if instance.is_host_tier() || !self.peers.gossip.learn(row) {
             return;
         }
-        self.peers.outputs.extend(mismatch.map(Output::Note));
+        self.peers.outputs.extend(mismatch.map(ControlAction::Note));
         self.peers.row_updated.insert(instance, now);
         self.peers.copy_row_to_directory(instance);
         self.creditors.announce(instance, incarnation, &mut self.peers);
@@ -489,7 +489,7 @@ impl Controller {
         let stale: Vec<_> =
             self.peers.links.expiries(&self.peers.config, &self.loans.debts).filter(|(_, at)| *at <= now).collect();
         for (conn, _) in stale {
-            self.peers.outputs.push_back(Output::Disconnect { conn });
+            self.peers.outputs.push_back(ControlAction::Disconnect { conn });
             self.peers.links.closed(conn);
         }
         if self.lending.expire(now, &mut self.peers) {
@@ -512,7 +512,7 @@ impl Controller {
         let settled = self.own_row.draining && self.lending.lent() == [0; 2] && self.loans.is_empty();
         if settled && !self.drained {
             self.drained = true;
-            self.peers.outputs.push_back(Output::Drained);
+            self.peers.outputs.push_back(ControlAction::Drained);
         }
     }
 }

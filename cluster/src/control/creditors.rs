@@ -7,7 +7,7 @@ use distkv_kv::rblock::InstanceId;
 use distkv_schedule::market::Market;
 
 use super::cost::{Prices, Sizes};
-use super::event::{Note, Output};
+use super::event::{ControlAction, Note};
 use super::lending::Lending;
 use super::offers::{Exchanges, market};
 use super::peers::Peers;
@@ -37,14 +37,14 @@ impl Creditors {
             self.announced.insert(instance, incarnation);
             self.standings.forget(instance);
             self.update_surcharges(peers);
-            peers.outputs.push_back(Output::CreditorUp { instance, host, endpoints });
+            peers.outputs.push_back(ControlAction::CreditorUp { instance, host, endpoints });
         }
     }
 
     /// The creditor's instance has left the cluster.
     pub fn forget(&mut self, instance: InstanceId, peers: &mut Peers) {
         self.standings.forget(instance);
-        peers.outputs.extend(self.announced.remove(&instance).map(|_| Output::CreditorDown { instance }));
+        peers.outputs.extend(self.announced.remove(&instance).map(|_| ControlAction::CreditorDown { instance }));
     }
 
     /// Compares the time that creditors took to reply with the prediction.
@@ -75,7 +75,11 @@ impl Creditors {
             return;
         }
         if let Some(time) = self.standings.failed(now, creditor, reason.into(), is_final) {
-            peers.outputs.push_back(Output::Note(Note::CreditorAvoided { creditor, time, reason: reason.into() }));
+            peers.outputs.push_back(ControlAction::Note(Note::CreditorAvoided {
+                creditor,
+                time,
+                reason: reason.into(),
+            }));
         }
         self.update_surcharges(peers);
     }

@@ -49,21 +49,21 @@ pub enum Input<'a> {
         from: SocketAddr,
         bytes: &'a [u8],
     },
-    /// An outgoing connection requested by [`Output::Connect`] is established.
+    /// An outgoing connection requested by [`ControlAction::Connect`] is established.
     PeerConnected {
         conn: u64,
-        /// The address given in `Output::Connect`.
+        /// The address given in `ControlAction::Connect`.
         address: &'a str,
     },
-    /// A connection requested by [`Output::Connect`] failed.
+    /// A connection requested by [`ControlAction::Connect`] failed.
     ConnectFailed { address: &'a str },
     /// An incoming connection was accepted.
     PeerAccepted { conn: u64 },
     /// An untrusted message was received on a connection.
     PeerMessage { conn: u64, bytes: &'a [u8] },
-    /// A connection was closed. Optional for connections closed by [`Output::Disconnect`].
+    /// A connection was closed. Optional for connections closed by [`ControlAction::Disconnect`].
     PeerClosed { conn: u64 },
-    /// The engine needs to borrow blocks. Results in [`Output::Granted`] or [`Output::Refused`].
+    /// The engine needs to borrow blocks. Results in [`ControlAction::Granted`] or [`ControlAction::Refused`].
     Borrow {
         request: u64,
         blocks: u32,
@@ -74,7 +74,7 @@ pub enum Input<'a> {
         /// Allows host tiers, where attention is slow, as creditors. One that `only` names is always allowed.
         host_tiers: bool,
     },
-    /// Pins cached blocks at creditors. Results in exactly one [`Output::Granted`], which may have no loans.
+    /// Pins cached blocks at creditors. Results in exactly one [`ControlAction::Granted`], which may have no loans.
     Pin {
         request: u64,
         /// `(index in the sequence, hash)`, ascending.
@@ -87,7 +87,7 @@ pub enum Input<'a> {
     /// The engine has stopped borrowing after a refusal. [`poll_slack`](super::controller::Controller::poll_slack) soon
     /// returns a summary, even if nothing has changed.
     RepeatSlack,
-    /// Triggers migration planning. Results in [`Output::Moves`] if anything should move.
+    /// Triggers migration planning. Results in [`ControlAction::Moves`] if anything should move.
     Report(Report),
     /// Only the first `keep` blocks of a loan (at least 1) are still needed.
     ShrinkLoan { creditor: InstanceId, loan: LoanId, keep: u32 },
@@ -110,11 +110,11 @@ pub enum Input<'a> {
     Advertise,
     /// Clears the cache of the whole cluster. `at_ms` must exceed `Controller::latest_clear`, or nothing happens.
     ClearCache { at_ms: u64 },
-    /// An [`Output::ClearCache`] has been carried out.
+    /// An [`ControlAction::ClearCache`] has been carried out.
     CacheCleared { at_ms: u64 },
     /// Runs due timers.
     Tick,
-    /// Stops granting loans; see [`Output::Drained`].
+    /// Stops granting loans; see [`ControlAction::Drained`].
     Drain,
     /// Leaves the cluster and closes every connection.
     Leave,
@@ -122,7 +122,7 @@ pub enum Input<'a> {
 
 /// An action for the driver or a notification for the engine.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Output {
+pub enum ControlAction {
     /// Send a datagram, best effort.
     Datagram {
         to: SocketAddr,
@@ -178,7 +178,7 @@ pub enum Output {
         /// Addresses at which to open lanes (data connections) to the creditor, in order of preference.
         endpoints: Vec<String>,
     },
-    /// A creditor is down. [`Output::LoansLost`] follows for its loans.
+    /// A creditor is down. [`ControlAction::LoansLost`] follows for its loans.
     CreditorDown {
         instance: InstanceId,
     },

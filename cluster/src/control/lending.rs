@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
 
-use super::event::{Note, Output};
+use super::event::{ControlAction, Note};
 use super::message::{Message, Refusal};
 use super::peers::Peers;
 use super::rmanager::{LoanRecord, RManager};
@@ -126,6 +126,6 @@ fn note_lapsed(ended: &[Arc<LoanRecord>], peers: &mut Peers) {
     peers.stats.lapsed += ended.len() as u64;
     for record in ended {
         let (debtor, loan, blocks) = (record.debtor, record.loan, record.blocks.len() as u32);
-        peers.outputs.push_back(Output::Note(Note::Lapsed { debtor, loan, blocks }));
+        peers.outputs.push_back(ControlAction::Note(Note::Lapsed { debtor, loan, blocks }));
     }
 }

@@ -19,7 +19,7 @@ const REDIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_QUEUE: usize = 1024;
 
 #[derive(Clone, Debug)]
-pub struct Link {
+pub struct ControlLink {
     /// The dialed address; `None` for an incoming connection.
     pub dialed: Option<String>,
     /// The instance expected at the dialed address.
@@ -41,7 +41,7 @@ struct Dial {
 
 #[derive(Default)]
 pub struct Links {
-    links: BTreeMap<u64, Link>,
+    links: BTreeMap<u64, ControlLink>,
     /// The connection used to send to each instance.
     by_instance: BTreeMap<InstanceId, u64>,
     dials: BTreeMap<String, Dial>,
@@ -67,11 +67,11 @@ pub type Rejection = &'static str;
 
 impl Links {
     /// Open connections, by id.
-    pub fn open(&self) -> &BTreeMap<u64, Link> {
+    pub fn open(&self) -> &BTreeMap<u64, ControlLink> {
         &self.links
     }
 
-    pub fn get(&self, conn: u64) -> Option<&Link> {
+    pub fn get(&self, conn: u64) -> Option<&ControlLink> {
         self.links.get(&conn)
     }
 
@@ -120,12 +120,14 @@ impl Links {
     pub fn connected(&mut self, now: Duration, conn: u64, address: &str) {
         let wanted = self.dials.remove(address).map(|dial| dial.instance);
         let dialed = Some(address.to_owned());
-        self.links.insert(conn, Link { dialed, wanted, instance: None, opened: now, last_received: now, used: now });
+        self.links
+            .insert(conn, ControlLink { dialed, wanted, instance: None, opened: now, last_received: now, used: now });
     }
 
     /// Registers an incoming connection.
     pub fn accepted(&mut self, now: Duration, conn: u64) {
-        let link = Link { dialed: None, wanted: None, instance: None, opened: now, last_received: now, used: now };
+        let link =
+            ControlLink { dialed: None, wanted: None, instance: None, opened: now, last_received: now, used: now };
         self.links.insert(conn, link);
     }
 
@@ -193,7 +195,7 @@ impl Links {
         self.rtt_us.remove(&instance);
         self.lanes.retain(|creditor, _| creditor.owner() != instance);
         self.dials.retain(|_, dial| dial.instance != instance);
-        let belongs = |l: &Link| l.instance == Some(instance) || l.wanted == Some(instance);
+        let belongs = |l: &ControlLink| l.instance == Some(instance) || l.wanted == Some(instance);
         let conns: Vec<_> = self.links.iter().filter(|(_, l)| belongs(l)).map(|(conn, _)| *conn).collect();
         conns.iter().for_each(|conn| self.closed(*conn));
         conns

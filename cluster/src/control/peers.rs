@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::config::Config;
-use super::event::{ControlStats, Note, Output};
+use super::event::{ControlAction, ControlStats, Note};
 use super::gossip::{Gossip, publish_interval};
 use super::links::{Links, Route};
 use super::message::{DecodeError, Message, Packet, Role};
@@ -34,7 +34,7 @@ pub(super) struct Peers {
     pub links: Links,
     /// Messages between this instance as a debtor and its own host tier. Empty between the controller's inputs.
     pub loopback: VecDeque<Message>,
-    pub outputs: VecDeque<Output>,
+    pub outputs: VecDeque<ControlAction>,
     pub stats: ControlStats,
     rng: ChaCha8Rng,
     /// Hosts whose datagrams were rejected, with the time at which that was logged.
@@ -132,7 +132,7 @@ impl Peers {
         let new = self.reject_logged.len() < MAX_REJECT_LOG_HOSTS && !self.reject_logged.contains_key(&from.ip());
         if new {
             self.reject_logged.insert(from.ip(), now);
-            self.outputs.push_back(Output::Note(Note::DatagramsRejected { from, reason }));
+            self.outputs.push_back(ControlAction::Note(Note::DatagramsRejected { from, reason }));
         }
         new
     }
@@ -144,7 +144,7 @@ impl Peers {
         let bytes = self.seal.seal(nonce, &plain);
         self.stats.datagrams += 1;
         self.stats.datagram_bytes += bytes.len() as u64;
-        self.outputs.push_back(Output::Datagram { to, bytes });
+        self.outputs.push_back(ControlAction::Datagram { to, bytes });
     }
 
     pub fn flush_swim(&mut self) {
@@ -187,7 +187,7 @@ impl Peers {
     pub fn send(&mut self, conn: u64, message: &Message) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        self.outputs.push_back(Output::Send { conn, bytes });
+        self.outputs.push_back(ControlAction::Send { conn, bytes });
     }
 
     /// Sends a message to `instance`, connecting first if necessary. Undeliverable messages are dropped, which is safe:
@@ -201,8 +201,8 @@ impl Peers {
         let row = self.gossip.ledger().get(instance);
         let address = row.and_then(|row| row.profile.control.first()).cloned();
         match self.links.route(now, instance, address.as_deref(), &bytes) {
-            Route::Send(conn) => self.outputs.push_back(Output::Send { conn, bytes }),
-            Route::Connect => self.outputs.extend(address.map(|address| Output::Connect { address })),
+            Route::Send(conn) => self.outputs.push_back(ControlAction::Send { conn, bytes }),
+            Route::Connect => self.outputs.extend(address.map(|address| ControlAction::Connect { address })),
             Route::Nothing => {}
         }
     }
@@ -245,7 +245,7 @@ impl Peers {
         }
         match self.links.hello(now, conn, instance) {
             Ok(waiting) => {
-                waiting.into_iter().for_each(|bytes| self.outputs.push_back(Output::Send { conn, bytes }));
+                waiting.into_iter().for_each(|bytes| self.outputs.push_back(ControlAction::Send { conn, bytes }));
             }
             Err(reason) => self.drop_link(conn, reason.into()),
         }
@@ -257,8 +257,8 @@ impl Peers {
     }
 
     fn drop_link(&mut self, conn: u64, reason: String) {
-        self.outputs.push_back(Output::Note(Note::Dropped { conn, reason }));
-        self.outputs.push_back(Output::Disconnect { conn });
+        self.outputs.push_back(ControlAction::Note(Note::Dropped { conn, reason }));
+        self.outputs.push_back(ControlAction::Disconnect { conn });
         self.links.closed(conn);
     }
 }

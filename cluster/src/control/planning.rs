@@ -7,7 +7,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::creditors::Creditors;
 use super::debts::Debts;
-use super::event::Output;
+use super::event::ControlAction;
 use super::lending::Lending;
 use super::peers::Peers;
 use super::plan::{Move, Reason, plan};
@@ -81,11 +81,11 @@ impl Planning {
             creditors.view(peers, lending).pool_row(*creditor).is_some_and(|pool| pool.draining)
         };
         let leaving: Vec<_> = debts.creditors().filter(leaves).collect();
-        peers.outputs.extend(leaving.into_iter().map(|creditor| Output::CreditorLeaves { creditor }));
+        peers.outputs.extend(leaving.into_iter().map(|creditor| ControlAction::CreditorLeaves { creditor }));
         // Repeat an unfinished plan, because the engine may have abandoned a migration.
         if !moves.is_empty() || !self.current.is_empty() {
             self.current.clone_from(&moves);
-            peers.outputs.push_back(Output::Moves(moves));
+            peers.outputs.push_back(ControlAction::Moves(moves));
         }
     }
 }

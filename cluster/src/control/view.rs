@@ -105,7 +105,19 @@ pub struct InstanceEntry {
     pub row_age_ms: u64,
 }
 
-/// An instance's ledger row. Block counts are rBlocks of the main pool.
+/// The rBlocks of an instance's main pool.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BlockCounts {
+    pub total: u32,
+    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
+    pub free: u32,
+    pub lent: u32,
+    /// Maximum number of rBlocks that may be lent.
+    pub lend_cap: u32,
+    pub borrowed: u32,
+}
+
+/// An instance's ledger row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowEntry {
     pub role: Role,
@@ -123,13 +135,8 @@ pub struct RowEntry {
     pub is_catching_up: bool,
     pub version: u32,
     pub service: Service,
-    pub total: u32,
-    /// rBlocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
-    pub free: u32,
-    pub lent: u32,
-    /// Maximum number of rBlocks that may be lent.
-    pub lend_cap: u32,
-    pub borrowed: u32,
+    #[serde(flatten)]
+    pub blocks: BlockCounts,
     /// Current KV shape of the pool.
     pub shape: Option<KvShape>,
     /// Lendable bytes that can still be divided into rBlocks of any KV shape.
@@ -259,11 +266,13 @@ impl From<&Row> for RowEntry {
             is_catching_up: row.updates.is_some_and(|updates| !updates.is_applied),
             version: row.stamp.version,
             service: row.service,
-            total: row.total(),
-            free: row.free(),
-            lent: row.lent(),
-            lend_cap: row.lend_cap(),
-            borrowed: row.borrowed,
+            blocks: BlockCounts {
+                total: row.total(),
+                free: row.free(),
+                lent: row.lent(),
+                lend_cap: row.lend_cap(),
+                borrowed: row.borrowed,
+            },
             shape: row.shape,
             shapeable_bytes: row.shapeable_bytes,
             tiers: row.tiers.clone(),

@@ -2,7 +2,7 @@
 //!
 //! # Driving it
 //!
-//! After any call, execute each [`Order`] of [`poll_order`](Debtor::poll_order). Call [`tick`](Debtor::tick) no later
+//! After any call, execute each [`LaneAction`] of [`poll_action`](Debtor::poll_action). Call [`tick`](Debtor::tick) no later
 //! than the [`deadline`](Debtor::deadline). Messages go to the `send` closure of the call that produces them. `L` is the
 //! driver's connection, which is stored with its lane and handed back when the lane closes.
 //!
@@ -43,7 +43,7 @@ pub struct Config {
 }
 
 #[derive(Debug)]
-pub enum Order<L> {
+pub enum LaneAction<L> {
     /// Start connecting and send the hello, then call [`Debtor::handle_dialed`].
     Connect {
         creditor: InstanceId,
@@ -100,7 +100,7 @@ pub struct Target<'a, L> {
 pub struct Debtor<L> {
     pub config: Config,
     lanes: BTreeMap<InstanceId, Lane<L>>,
-    /// Lanes whose [`Order::Connect`] has not been executed.
+    /// Lanes whose [`LaneAction::Connect`] has not been executed.
     dialing: BTreeMap<InstanceId, Route>,
     paths: Paths,
     /// Creditors to which the last attempt opened no lane over any transport.
@@ -116,7 +116,7 @@ pub struct Debtor<L> {
     half: Option<u8>,
     /// The number of placement messages sent so far, on all lanes.
     placements: u64,
-    orders: VecDeque<Order<L>>,
+    orders: VecDeque<LaneAction<L>>,
     lost: Vec<(InstanceId, LaneError)>,
     rejected: u64,
 }
@@ -141,7 +141,7 @@ impl<L> Debtor<L> {
         }
     }
 
-    pub fn poll_order(&mut self) -> Option<Order<L>> {
+    pub fn poll_action(&mut self) -> Option<LaneAction<L>> {
         self.orders.pop_front()
     }
 
@@ -221,22 +221,22 @@ impl<L> Debtor<L> {
         else {
             return self.give_up_opening(creditor, "no transport in common".into());
         };
-        self.orders.push_back(Order::Connect { creditor, transport, address: address.clone(), failed });
+        self.orders.push_back(LaneAction::Connect { creditor, transport, address: address.clone(), failed });
         self.dialing.insert(creditor, Route { transport, ..route });
     }
 
-    /// The result of an [`Order::Connect`]: the new connection, or why none could be started.
+    /// The result of an [`LaneAction::Connect`]: the new connection, or why none could be started.
     pub fn handle_dialed(&mut self, now: Duration, creditor: InstanceId, link: Result<L, LaneError>) {
         match (self.dialing.remove(&creditor), link) {
             (Some(route), Err(error)) => self.try_next_transport(now, creditor, route, &error),
             (Some(route), Ok(link)) => match self.lanes.get_mut(&creditor) {
                 Some(lane) => {
                     assert!(planted(Bug::Epoch), "a creditor has one lane at a time");
-                    self.orders.push_back(Order::Close(std::mem::replace(&mut lane.link, link)));
+                    self.orders.push_back(LaneAction::Close(std::mem::replace(&mut lane.link, link)));
                 }
                 None => drop(self.lanes.insert(creditor, Lane::new(now, route, link))),
             },
-            (None, link) => self.orders.extend(link.map(Order::Close)),
+            (None, link) => self.orders.extend(link.map(LaneAction::Close)),
         }
     }
 
@@ -286,7 +286,7 @@ impl<L> Debtor<L> {
     pub fn close(&mut self, creditor: InstanceId) {
         self.dialing.remove(&creditor);
         self.out_of_reach.remove(&creditor);
-        self.orders.extend(self.lanes.remove(&creditor).map(|lane| Order::Close(lane.link)));
+        self.orders.extend(self.lanes.remove(&creditor).map(|lane| LaneAction::Close(lane.link)));
     }
 
     /// Closes the lane to a creditor, if there is one, and reports the creditor as lost.

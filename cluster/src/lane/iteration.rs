@@ -32,12 +32,12 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The lanes to creditors together with their I/O driver.
 pub trait Lanes {
-    /// The driver's connection to a creditor.
-    type Link;
+    /// The driver's end of a lane: its connection and its buffers.
+    type End;
 
-    fn debtor(&mut self) -> &mut Debtor<Self::Link>;
+    fn debtor(&mut self) -> &mut Debtor<Self::End>;
     /// Executes the debtor's pending orders.
-    fn execute_orders(&mut self);
+    fn execute_actions(&mut self);
     /// Starts a step that attends to `parts`. The `streaming` blocks are written out as the step computes them.
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]);
     /// Waits until the step's `streaming` blocks have left.
@@ -141,7 +141,7 @@ impl Iteration {
             return;
         }
         lanes.debtor().close(creditor);
-        lanes.execute_orders();
+        lanes.execute_actions();
         self.drop_grants(creditor, None);
         self.scheduler.handle(Event::Lost(creditor, None));
     }

@@ -12,7 +12,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvRun, KvShape, LoanId};
 
 use super::creditor::{Creditor, Verdict};
-use super::debtor::{BlockMove, Config, Debtor, LaneState, Order, RemotePart};
+use super::debtor::{BlockMove, Config, Debtor, LaneAction, LaneState, RemotePart};
 use super::error::{LaneError, Refusal};
 use super::hello::{LaneHello, LayerKeys};
 use super::wire::{Accept, Key, LaneMessage, LoanView, Placement, PlanEntry, SlotHeader, StepPlan};
@@ -60,7 +60,7 @@ impl Rig {
         let mut creditor = Creditor::new(manager.lent_pool().clone());
         let mut debtor = debtor(&["tcp"]);
         debtor.open(at(0), CREDITOR, &[Address("tcp://a".into())], false);
-        assert!(matches!(debtor.poll_order(), Some(Order::Connect { creditor: CREDITOR, transport: 0, .. })));
+        assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { creditor: CREDITOR, transport: 0, .. })));
         debtor.handle_dialed(at(0), CREDITOR, Ok(()));
         assert_eq!(debtor.state(CREDITOR), LaneState::Opening);
         let valid = creditor.check_hello(&hello(DEBTOR)).unwrap();
@@ -128,7 +128,7 @@ impl Rig {
     fn lost(&mut self) -> LaneError {
         let lost = self.debtor.take_lost();
         assert_eq!((lost.len(), lost[0].0, self.debtor.state(CREDITOR)), (1, CREDITOR, LaneState::Absent));
-        assert!(matches!(self.debtor.poll_order(), Some(Order::Close(()))));
+        assert!(matches!(self.debtor.poll_action(), Some(LaneAction::Close(()))));
         lost[0].1.clone()
     }
 }
@@ -338,14 +338,14 @@ fn a_lane_that_does_not_open_is_tried_over_the_next_transport_then_lost() {
     let mut debtor = debtor(&["verbs", "tcp"]);
     let addresses = ["tcp://a", "verbs://a"].map(|address| Address(address.into()));
     debtor.open(at(0), CREDITOR, &addresses, false);
-    assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 0, .. })));
     debtor.handle_dialed(at(0), CREDITOR, Ok(()));
     assert_eq!(debtor.deadline(), Some(DEADLINE));
     debtor.tick(DEADLINE - at(1));
-    assert!(debtor.poll_order().is_none());
+    assert!(debtor.poll_action().is_none());
     debtor.tick(DEADLINE);
-    assert!(matches!(debtor.poll_order(), Some(Order::Close(()))));
-    assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 1, failed: Some((0, _)), .. })));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Close(()))));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 1, failed: Some((0, _)), .. })));
     assert_eq!((debtor.state(CREDITOR), debtor.take_lost()), (LaneState::Opening, Vec::new()));
     debtor.handle_dialed(DEADLINE, CREDITOR, Err(LaneError::io("refused")));
     assert_eq!(debtor.take_lost(), [(CREDITOR, LaneError::Unreachable("tcp://a: refused".into()))]);
@@ -359,9 +359,9 @@ fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     let addresses = ["tcp://a", "verbs://a"].map(|address| Address(address.into()));
     let (start, later) = (at(0), at(100_000));
     debtor.open(start, CREDITOR, &addresses, false);
-    assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 0, .. })));
     debtor.handle_dialed(start, CREDITOR, Err(LaneError::io("no port is up")));
-    assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 1, .. })));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 1, .. })));
     debtor.handle_dialed(start, CREDITOR, Ok(()));
     debtor.set_round_trip(CREDITOR, 0, Duration::from_micros(9));
     debtor.close_if_slower(later, CREDITOR, &addresses);
@@ -371,9 +371,9 @@ fn a_lane_without_loans_makes_way_for_a_better_path_that_works() {
     debtor.close_if_slower(start, CREDITOR, &addresses);
     assert_eq!(debtor.state(CREDITOR), LaneState::Open, "the other has failed just now");
     debtor.close_if_slower(later, CREDITOR, &addresses);
-    assert!(matches!(debtor.poll_order(), Some(Order::Close(()))));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Close(()))));
     debtor.open(later, CREDITOR, &addresses, false);
-    assert!(matches!(debtor.poll_order(), Some(Order::Connect { transport: 0, .. })));
+    assert!(matches!(debtor.poll_action(), Some(LaneAction::Connect { transport: 0, .. })));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use distkv_fabric::Address;
 use distkv_kv::rblock::InstanceId;
 
 use super::Config;
-use super::orders::{Order, Output};
+use super::actions::{Outbox, TransferAction};
 use super::wire::{Hello, Message};
 use crate::control::directory::Directory;
 use distkv_codec::DecodeError;
@@ -62,7 +62,7 @@ enum State {
     Open,
 }
 
-struct Link {
+struct TransferLink {
     peer: InstanceId,
     state: State,
     last_use: Duration,
@@ -82,7 +82,7 @@ pub(super) struct Links {
     adapters: Vec<Adapter>,
     directory: Directory,
     timeout: Duration,
-    links: BTreeMap<LinkId, Link>,
+    links: BTreeMap<LinkId, TransferLink>,
     last_serial: u64,
     /// When each adapter last failed to reach each peer.
     failures: BTreeMap<(InstanceId, usize), Duration>,
@@ -108,7 +108,7 @@ impl Links {
 
     /// The links over the best adapters to `peer` that have not failed `since` a given time, each with whether it is
     /// open yet. Connects those that are missing. An empty result means that the peer cannot be reached.
-    pub fn to(&mut self, now: Duration, peer: InstanceId, since: Duration, out: &mut Output) -> Vec<(LinkId, bool)> {
+    pub fn to(&mut self, now: Duration, peer: InstanceId, since: Duration, out: &mut Outbox) -> Vec<(LinkId, bool)> {
         let mut routes = self.routes(peer);
         self.failures.retain(|_, failed| now < *failed + PENALTY);
         let failed = |adapter: usize| self.failures.get(&(peer, adapter)).copied();
@@ -140,18 +140,22 @@ impl Links {
         now: Duration,
         peer: InstanceId,
         (adapter, address): (usize, Address),
-        out: &mut Output,
+        out: &mut Outbox,
     ) -> (LinkId, bool) {
         let mut outgoing = self.links.iter().filter(|(_, link)| link.state != State::Incoming);
         if let Some((&id, link)) = outgoing.find(|(id, link)| id.adapter == adapter && link.peer == peer) {
             return (id, link.state == State::Open);
         }
-        let link = self.add(adapter, Link { peer, state: State::Connecting, last_use: now });
-        out.orders.push_back(Order::Connect { link, address, hello: Hello { instance: self.instance }.encode() });
+        let link = self.add(adapter, TransferLink { peer, state: State::Connecting, last_use: now });
+        out.actions.push_back(TransferAction::Connect {
+            link,
+            address,
+            hello: Hello { instance: self.instance }.encode(),
+        });
         (link, false)
     }
 
-    fn add(&mut self, adapter: usize, link: Link) -> LinkId {
+    fn add(&mut self, adapter: usize, link: TransferLink) -> LinkId {
         self.last_serial += 1;
         let id = LinkId { adapter, serial: self.last_serial };
         self.links.insert(id, link);
@@ -161,7 +165,7 @@ impl Links {
     /// A link without a valid `hello` is attributed to this node.
     pub fn add_incoming(&mut self, adapter: usize, hello: Option<Hello>) -> LinkId {
         let peer = hello.map_or(self.instance, |hello| hello.instance);
-        self.add(adapter, Link { peer, state: State::Incoming, last_use: Duration::ZERO })
+        self.add(adapter, TransferLink { peer, state: State::Incoming, last_use: Duration::ZERO })
     }
 
     pub fn handle_connected(&mut self, now: Duration, link: LinkId) {
@@ -178,8 +182,8 @@ impl Links {
     }
 
     /// Returns false if the link was closed already. An `error` is counted, and makes later transfers avoid the adapter.
-    pub fn remove(&mut self, now: Duration, id: LinkId, error: Option<LinkError>, out: &mut Output) -> bool {
-        let Some(Link { peer, state, .. }) = self.links.remove(&id) else { return false };
+    pub fn remove(&mut self, now: Duration, id: LinkId, error: Option<LinkError>, out: &mut Outbox) -> bool {
+        let Some(TransferLink { peer, state, .. }) = self.links.remove(&id) else { return false };
         if let Some(error) = error {
             let transport = self.adapters.get(id.adapter).map(|adapter| adapter.scheme);
             tracing::info!(%peer, transport, reason = %error, "a connection for transfers failed");
@@ -212,7 +216,7 @@ impl Links {
     }
 
     /// Sends the posted messages that have a link. Returns the ids of the replies that will not come.
-    pub fn advance(&mut self, now: Duration, out: &mut Output) -> Vec<u64> {
+    pub fn advance(&mut self, now: Duration, out: &mut Outbox) -> Vec<u64> {
         let is_lost = |(link, deadline): &(LinkId, Duration)| *deadline <= now || !self.links.contains_key(link);
         let mut lost: Vec<_> = self.replies.iter().filter(|(_, reply)| is_lost(reply)).map(|(id, _)| *id).collect();
         self.replies.retain(|id, _| !lost.contains(id));
@@ -224,7 +228,7 @@ impl Links {
                 Some(&(link, true)) => {
                     self.touch(now, link);
                     self.replies.extend(message.reply.map(|id| (id, (link, now + self.timeout * REPLY_TIMEOUTS))));
-                    out.orders.push_back(Order::Send { link, bytes: message.bytes });
+                    out.actions.push_back(TransferAction::Send { link, bytes: message.bytes });
                 }
             }
         }

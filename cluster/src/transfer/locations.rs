@@ -7,7 +7,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::table::{BlockRef, State};
 
 use super::Config;
-use super::orders::Place;
+use super::actions::Place;
 use super::receiver::Origin;
 use super::wire::{Get, Lent, Selection};
 use crate::control::row::Row;

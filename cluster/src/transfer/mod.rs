@@ -20,17 +20,18 @@
 //! # Driving it
 //!
 //! [`Transfers`] does no I/O and reads no clock, so a node and the simulator run the same code. After any call, execute
-//! each [`Order`] of [`poll_order`](Transfers::poll_order) and deliver the results of
+//! each [`TransferAction`] of [`poll_action`](Transfers::poll_action) and deliver the results of
 //! [`poll_finished`](Transfers::poll_finished). Call [`tick`](Transfers::tick) at the
 //! [`deadline`](Transfers::deadline), and whenever blocks were allocated or released in a pool.
 
+mod actions;
 mod links;
 mod locations;
 mod offers;
-mod orders;
 mod receiver;
 mod sender;
 pub mod wire;
+pub mod write_back;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,10 +44,10 @@ use distkv_kv::table::BlockRef;
 use distkv_kv::tiers::{DiskIndex, Load, Source};
 use serde::{Deserialize, Serialize};
 
+use self::actions::Outbox;
 use self::links::Links;
 use self::locations::Locations;
 use self::offers::{Offers, Task};
-use self::orders::Output;
 use self::receiver::{Finished, Origin, Priority, Receiver};
 use self::sender::Sender;
 use self::wire::{Hello, Lent, Message, Reason, Selection};
@@ -54,8 +55,8 @@ use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use distkv_schedule::cooperative::{self, Turn};
 
+pub use self::actions::{BlockCopy, Place, Slot, TransferAction, Write};
 pub use self::links::{Adapter, LinkError, LinkId};
-pub use self::orders::{BlockCopy, Order, Place, Slot, Write};
 pub use self::receiver::TransferError;
 
 /// Interval between checks of the ledger for dead peers, while a reply is due.
@@ -145,7 +146,7 @@ pub struct Transfers<T> {
     sender: Sender,
     offers: Offers<T>,
     pull: Pull,
-    out: Output,
+    out: Outbox,
     finished: VecDeque<(T, Vec<bool>)>,
 }
 
@@ -158,13 +159,13 @@ impl<T> Transfers<T> {
             offers: Offers::new(&config),
             locations: Locations::new(config),
             pull: Pull::Ended(Ok(())),
-            out: Output::default(),
+            out: Outbox::default(),
             finished: VecDeque::new(),
         }
     }
 
-    pub fn poll_order(&mut self) -> Option<Order> {
-        self.out.orders.pop_front()
+    pub fn poll_action(&mut self) -> Option<TransferAction> {
+        self.out.actions.pop_front()
     }
 
     /// The next result: for each block of the transfer, whether it has arrived. Every token is returned exactly once,
@@ -191,7 +192,7 @@ impl<T> Transfers<T> {
         let (_, copy) = self.start(now, origin, (self.locations.main(), to), Purpose::Load(token));
         let is_returned = load.source == Source::Host;
         let (returned, ordered) = if is_returned { (copy, None) } else { (None, copy) };
-        self.out.orders.extend(ordered.map(Order::Copy));
+        self.out.actions.extend(ordered.map(TransferAction::Copy));
         self.advance(now);
         returned
     }
@@ -202,7 +203,7 @@ impl<T> Transfers<T> {
             Destination::Home(to) => {
                 let origin = self.locations.lent(from);
                 let (_, copy) = self.start(now, origin, (self.locations.main(), to), Purpose::Migration(token));
-                self.out.orders.extend(copy.map(Order::Copy));
+                self.out.actions.extend(copy.map(TransferAction::Copy));
             }
             Destination::Creditor(creditor, names) => {
                 self.offers.relay(now, (from, creditor, names), token, &self.locations, &mut self.links);
@@ -246,13 +247,13 @@ impl<T> Transfers<T> {
 
     // ---- cooperative prefill ----------------------------------------------------------
 
-    /// After [`Close`](cooperative::Order::Close), the turn's blocks may still be written while
+    /// After [`Close`](cooperative::RingAction::Close), the turn's blocks may still be written while
     /// [`is_pulling`](Self::is_pulling).
-    pub fn execute(&mut self, now: Duration, order: cooperative::Order) {
+    pub fn execute(&mut self, now: Duration, order: cooperative::RingAction) {
         match order {
-            cooperative::Order::Send { to, message } => self.links.post(now, to, &Message::Ring(message), None),
-            cooperative::Order::Open(ring) => self.locations.open_ring(Some(ring)),
-            cooperative::Order::Close => {
+            cooperative::RingAction::Send { to, message } => self.links.post(now, to, &Message::Ring(message), None),
+            cooperative::RingAction::Open(ring) => self.locations.open_ring(Some(ring)),
+            cooperative::RingAction::Close => {
                 self.locations.open_ring(None);
                 self.cancel_pull();
             }
@@ -340,7 +341,7 @@ impl<T> Transfers<T> {
                     self.finished.extend(self.offers.handle_stored(now, id, stored));
                 }
             }
-            Message::Ring(message) => self.out.orders.push_back(Order::Deliver(message)),
+            Message::Ring(message) => self.out.actions.push_back(TransferAction::Deliver(message)),
         }
         Ok(())
     }
@@ -358,7 +359,7 @@ impl<T> Transfers<T> {
         self.advance(now);
     }
 
-    /// The slots of an [`Order::Close`] can be used again.
+    /// The slots of an [`TransferAction::Close`] can be used again.
     pub fn handle_released(&mut self, now: Duration, slots: &[Slot]) {
         for &slot in slots {
             match slot {
@@ -391,7 +392,7 @@ impl<T> Transfers<T> {
         if self.links.remove(now, link, error, &mut self.out) {
             let slots = [self.receiver.handle_closed(link), self.sender.handle_closed(link)].concat();
             self.offers.handle_closed(link);
-            self.out.orders.push_back(Order::Close { link, slots });
+            self.out.actions.push_back(TransferAction::Close { link, slots });
         }
     }
 
@@ -400,7 +401,7 @@ impl<T> Transfers<T> {
         loop {
             while let Some(pull) = self.offers.next(now, &self.locations, &mut self.links, &mut self.out) {
                 let (_, copy) = self.start(now, pull.origin, (Some(pull.pool), pull.to), Purpose::Task(pull.task));
-                self.out.orders.extend(copy.map(Order::Copy));
+                self.out.actions.extend(copy.map(TransferAction::Copy));
             }
             let unanswered = self.links.advance(now, &mut self.out);
             let finished = self.receiver.advance(now, &mut self.links, &mut self.out);

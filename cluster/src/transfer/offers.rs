@@ -11,12 +11,12 @@ use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BlockRef;
 
 use super::Config;
+use super::actions::{Outbox, Place};
 use super::links::{LinkError, LinkId, Links};
 use super::locations::Locations;
-use super::orders::{Output, Place};
 use super::receiver::Origin;
 use super::wire::{Lent, MAX_GETS, Message, Offer, Reason, Selection};
-use crate::prefix::write_back::{Accepted, Demotion, Intake, Job, Outcome, WriteBack};
+use crate::transfer::write_back::{Accepted, Demotion, Intake, Job, Outcome, WriteBack};
 
 /// The most offers that are pulled at once. This leaves slots for loads, and bounds the blocks that offers allocate.
 const MAX_ACCEPTED: usize = 2;
@@ -74,7 +74,7 @@ impl<T> Offers<T> {
     }
 
     /// The next transfer to start. Also sends this node's offers, and refuses peers' offers.
-    pub fn next(&mut self, now: Duration, locations: &Locations, links: &mut Links, out: &mut Output) -> Option<Pull> {
+    pub fn next(&mut self, now: Duration, locations: &Locations, links: &mut Links, out: &mut Outbox) -> Option<Pull> {
         while self.accepted < MAX_ACCEPTED
             && let Some((link, peer, offer)) = self.waiting.pop_front()
         {
@@ -101,7 +101,7 @@ impl<T> Offers<T> {
     }
 
     /// Ends a task of [`next`](Self::next). Replies if it was a peer's offer.
-    pub fn finish(&mut self, now: Duration, task: Task, found: &[bool], locations: &Locations, out: &mut Output) {
+    pub fn finish(&mut self, now: Duration, task: Task, found: &[bool], locations: &Locations, out: &mut Outbox) {
         match task {
             Task::Demotion(blocks) => {
                 let outcome = if found.contains(&false) { Outcome::Failed } else { Outcome::Copied };

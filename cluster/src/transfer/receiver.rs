@@ -11,9 +11,9 @@ use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BlockRef;
 
 use super::Config;
+use super::actions::{BlockCopy, Outbox, Place, Slot, TransferAction};
 use super::links::{LinkError, LinkId, Links};
 use super::locations::Part;
-use super::orders::{BlockCopy, Order, Output, Place, Slot};
 use super::wire::{Get, MAX_GETS, Selection, chunk_blocks};
 use distkv_schedule::planted::{Bug, planted};
 
@@ -193,7 +193,7 @@ impl<P> Receiver<P> {
         origin: Origin,
         (pool, to): (Option<Arc<KvPool>>, Vec<BlockRef>),
         (priority, purpose): (Priority, P),
-        out: &mut Output,
+        out: &mut Outbox,
     ) -> (u64, Option<BlockCopy>) {
         let pool = pool.filter(|pool| retain_all(pool, &to));
         let by_layer = matches!(origin, Origin::Peer(_, Selection::Prompt { .. }));
@@ -234,7 +234,7 @@ impl<P> Receiver<P> {
     }
 
     /// Requests chunks into the free slots, and returns the transfers that have ended.
-    pub fn advance(&mut self, now: Duration, links: &mut Links, out: &mut Output) -> Vec<Finished<P>> {
+    pub fn advance(&mut self, now: Duration, links: &mut Links, out: &mut Outbox) -> Vec<Finished<P>> {
         let mut order: Vec<_> = self.transfers.iter().map(|(&id, transfer)| (transfer.priority, id)).collect();
         order.sort_unstable();
         let mut finished = Vec::new();
@@ -263,7 +263,7 @@ impl<P> Receiver<P> {
         now: Duration,
         (id, transfer): (u64, &mut Transfer<P>),
         links: &mut Links,
-        out: &mut Output,
+        out: &mut Outbox,
     ) {
         let (Origin::Peer(peer, selection), Some(pool)) = (&transfer.origin, &transfer.pool) else { return };
         let (peer, shape) = (peer.owner(), *pool.shape());
@@ -286,7 +286,7 @@ impl<P> Receiver<P> {
             let (blocks, deadline) = (positions.len(), now + self.timeout);
             let get = Get { id: out.next_id(), shape, selection: selection.slice(positions), layer, key: Vec::new() };
             self.requests.insert(get.id, Request { transfer: id, chunk, blocks, slot, peer, link, deadline });
-            out.orders.push_back(Order::Request { link, slot: Slot::Receive(slot), get });
+            out.actions.push_back(TransferAction::Request { link, slot: Slot::Receive(slot), get });
             links.touch(now, link);
             transfer.requested += 1;
         }
@@ -298,7 +298,7 @@ impl<P> Receiver<P> {
         now: Duration,
         (link, id): (LinkId, u64),
         found: &[bool],
-        out: &mut Output,
+        out: &mut Outbox,
     ) -> Result<(), LinkError> {
         let is_expected = self.requests.get(&id).is_some_and(|it| it.link == link && it.blocks == found.len());
         let request = is_expected.then(|| self.requests.remove(&id)).flatten();
@@ -321,7 +321,7 @@ impl<P> Receiver<P> {
             Some(copy) if transfer.error.is_none() => {
                 self.free.extend(planted(Bug::EarlySlotReuse).then_some(slot));
                 self.copies.insert(id, Copying { transfer: owner, positions, staged: Some((chunk, slot)) });
-                out.orders.push_back(Order::Copy(copy));
+                out.actions.push_back(TransferAction::Copy(copy));
             }
             _ => {
                 transfer.store(chunk);

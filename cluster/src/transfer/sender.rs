@@ -9,9 +9,9 @@ use std::time::Duration;
 use distkv_fabric::RemoteKey;
 
 use super::Config;
+use super::actions::{BlockCopy, Outbox, Place, Slot, TransferAction, Write};
 use super::links::{Adapter, LinkError, LinkId};
 use super::locations::{Locations, Part};
-use super::orders::{BlockCopy, Order, Output, Place, Slot, Write};
 use super::wire::{Get, MAX_GETS, Message, Selection, block_bytes, chunk_blocks};
 use distkv_schedule::planted::{Bug, planted};
 
@@ -83,7 +83,7 @@ impl Sender {
     }
 
     /// Moves each request as far as it can go, oldest first.
-    pub fn advance(&mut self, now: Duration, locations: &Locations, out: &mut Output) {
+    pub fn advance(&mut self, now: Duration, locations: &Locations, out: &mut Outbox) {
         for id in self.requests.keys().copied().collect::<Vec<_>>() {
             let mut request = self.requests.remove(&id).expect("the id was just listed");
             let mut has_ended = request.stage == Stage::Gathering(0) && request.link.is_none();
@@ -109,7 +109,7 @@ impl Sender {
     }
 
     /// Starts copying into a slot the `parts` that the link's transport cannot read directly.
-    fn gather(&mut self, (id, request): (u64, &mut Request), link: LinkId, parts: Vec<Part>, out: &mut Output) {
+    fn gather(&mut self, (id, request): (u64, &mut Request), link: LinkId, parts: Vec<Part>, out: &mut Outbox) {
         let Get { shape, layer, ref selection, .. } = request.get;
         if let Selection::Cached { names, .. } = selection {
             out.stats.requested_blocks += names.len() as u64;
@@ -124,7 +124,7 @@ impl Sender {
             let (to, blocks) = (Place::Slot(Slot::Send(slot), positions.clone()), positions.len());
             let copy = BlockCopy { id: out.next_id(), from: from.clone(), to, blocks, shape, layer };
             self.copies.insert(copy.id, (id, (from, positions)));
-            out.orders.push_back(Order::Copy(copy));
+            out.actions.push_back(TransferAction::Copy(copy));
         }
     }
 
@@ -137,7 +137,7 @@ impl Sender {
         mark_unchanged(&part, |at| copied[at], &mut request.found);
     }
 
-    pub fn handle_written(&mut self, id: u64, locations: &Locations, out: &mut Output) {
+    pub fn handle_written(&mut self, id: u64, locations: &Locations, out: &mut Outbox) {
         let Some(mut request) = self.requests.remove(&id) else { return };
         assert!(matches!(request.stage, Stage::Writing { .. }), "request {id} was not being written");
         self.free.extend(request.slot);
@@ -181,14 +181,21 @@ impl Sender {
 
 impl Request {
     /// Orders the write of the gathered and the direct blocks. Returns false if there are none.
-    fn write(&mut self, (id, link): (u64, LinkId), locations: &Locations, out: &mut Output) -> bool {
+    fn write(&mut self, (id, link): (u64, LinkId), locations: &Locations, out: &mut Outbox) -> bool {
         let staged: Vec<u32> = (0..).zip(&self.found).filter_map(|(at, found)| found.then_some(at)).collect();
         let slot = self.slot.filter(|_| !staged.is_empty());
         let mut sources = self.direct.clone();
         sources.extend(slot.map(|slot| (Place::Slot(Slot::Send(slot), staged.clone()), staged)));
         let (&Get { shape, layer, ref key, .. }, has_blocks) = (&self.get, !sources.is_empty());
         if has_blocks {
-            out.orders.push_back(Order::Write(Write { id, link, key: RemoteKey(key.clone()), sources, shape, layer }));
+            out.actions.push_back(TransferAction::Write(Write {
+                id,
+                link,
+                key: RemoteKey(key.clone()),
+                sources,
+                shape,
+                layer,
+            }));
         }
         // Gathered blocks have been validated, so the reply can follow the write at once.
         if self.direct.is_empty() {
@@ -197,7 +204,7 @@ impl Request {
         has_blocks
     }
 
-    fn reply(&mut self, link: LinkId, locations: &Locations, out: &mut Output) {
+    fn reply(&mut self, link: LinkId, locations: &Locations, out: &mut Outbox) {
         let (Get { id, shape, layer, selection, .. }, mut found) = (&self.get, std::mem::take(&mut self.found));
         if locations.was_cleared(selection) {
             found.fill(false);

@@ -6,7 +6,7 @@ use distkv_kv::name::BlockName;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
 use serde::{Deserialize, Serialize};
 
-use crate::prefix::write_back::MAX_JOB_BLOCKS;
+use crate::transfer::write_back::MAX_JOB_BLOCKS;
 use distkv_codec::{Protocol, Result, at_most, check_shape, ensure};
 use distkv_schedule::cooperative::{self, RingId};
 

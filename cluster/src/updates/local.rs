@@ -8,7 +8,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::message::{Check, Report, Result, UpdateError};
 use super::state::{Hash, INITIAL_VERSION, Key, PauseMode, Reader, Register, Value};
-use super::{Output, Replica};
+use super::{Replica, UpdateAction};
 
 /// A check's result, and an adapter that no entry names yet, are kept for this long after they were last asked for.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -158,7 +158,7 @@ impl Replica {
         let pause = (self.state.get(&Key::Pause).target().order.counter, self.state.pause());
         if std::mem::replace(&mut self.local.pause, pause) != pause {
             self.local.pauses += usize::from(pause.1.is_some());
-            self.outputs.push_back(Output::Pause(pause.1));
+            self.outputs.push_back(UpdateAction::Pause(pause.1));
         }
         self.reconcile_adapters(now);
         self.local.checks.retain(|check| check.result.is_none() || now < check.asked + RETENTION);
@@ -180,7 +180,7 @@ impl Replica {
             None => self.serve(hold),
             Some(Ok(hash)) if is_same || load.hash == Some(hash) => {
                 if load.hash.is_some() && std::mem::replace(&mut self.local.kept, hash) != hash {
-                    self.outputs.push_back(Output::Keep);
+                    self.outputs.push_back(UpdateAction::Keep);
                 }
                 self.serve(Serving::Version(version));
             }
@@ -194,7 +194,7 @@ impl Replica {
             Some(_) => {
                 self.serve(hold);
                 self.local.load = (goal, None);
-                self.outputs.push_back(Output::Load(load));
+                self.outputs.push_back(UpdateAction::Load(load));
             }
         }
     }
@@ -202,7 +202,7 @@ impl Replica {
     fn serve(&mut self, serving: Serving) {
         if serving != self.local.serving {
             self.local.serving = serving.clone();
-            self.outputs.push_back(Output::Serve(serving));
+            self.outputs.push_back(UpdateAction::Serve(serving));
         }
     }
 
@@ -242,7 +242,7 @@ impl Replica {
                 (self.peers[it].failure.is_some(), first.iter().all(|first| first != it), first.first() != Some(it))
             });
             fetches.insert(id, None);
-            self.outputs.push_back(Output::Fetch(id, holders));
+            self.outputs.push_back(UpdateAction::Fetch(id, holders));
         }
     }
 
@@ -278,7 +278,7 @@ impl Replica {
                 let known = checks.iter().position(|it| it.proposals.contains(&proposal));
                 let index = known.or_else(|| checks.iter().position(is_running)).unwrap_or_else(|| {
                     checks.push(Checking { path: path.clone(), proposals: BTreeSet::new(), result: None, asked: now });
-                    self.outputs.push_back(Output::Check(path.clone()));
+                    self.outputs.push_back(UpdateAction::Check(path.clone()));
                     checks.len() - 1
                 });
                 checks[index].proposals.insert(proposal);

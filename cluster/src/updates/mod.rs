@@ -38,7 +38,7 @@ pub enum Input {
     Members(BTreeMap<InstanceId, u64>),
     /// The node has found its cluster. Once it has the cluster's state, it adds those of these adapters whose names are new.
     Joined(Vec<(String, Value)>),
-    /// Ends with [`Output::Done`]. The id is unique.
+    /// Ends with [`UpdateAction::Done`]. The id is unique.
     Propose(u64, Box<Change>),
     /// The end of the call to a member that had this serial.
     Reply(InstanceId, u64, std::result::Result<Box<Report>, String>),
@@ -52,7 +52,7 @@ pub enum Input {
 }
 
 #[derive(Debug)]
-pub enum Output {
+pub enum UpdateAction {
     /// Must end with [`Input::Reply`], within a deadline.
     Call(InstanceId, Call),
     /// Has the version of the weights.
@@ -113,7 +113,7 @@ pub struct Replica {
     /// Set between [`Input::Joined`] and the arrival of the cluster's state.
     joining: Option<Vec<(String, Value)>>,
     has_joined: bool,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<UpdateAction>,
 }
 
 impl Replica {
@@ -153,7 +153,7 @@ impl Replica {
         self.has_joined
     }
 
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_action(&mut self) -> Option<UpdateAction> {
         self.outputs.pop_front()
     }
 
@@ -260,7 +260,8 @@ impl Replica {
         let is_known = peer.report.as_ref().is_some_and(|(_, report)| report.digest == self.digest);
         let checks = self.proposals.iter().filter_map(|proposal| proposal.check_at(to)).collect();
         let state = (!is_known).then(|| self.state.clone());
-        self.outputs.push_back(Output::Call(to, Call { serial: self.serial, digest: self.digest, state, checks }));
+        self.outputs
+            .push_back(UpdateAction::Call(to, Call { serial: self.serial, digest: self.digest, state, checks }));
     }
 
     /// Applies `judge` to the reports of all members, this one included, that answer a call with at least this `serial`.

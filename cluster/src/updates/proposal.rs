@@ -9,7 +9,7 @@ use distkv_kv::rblock::InstanceId;
 
 use super::message::{Check, Report, Result, UpdateError};
 use super::state::{Entry, Key, Order, Reader, Register, Value};
-use super::{Output, PATIENCE, Replica, Standing};
+use super::{PATIENCE, Replica, Standing, UpdateAction};
 use distkv_schedule::planted::{Bug, planted};
 
 /// The most adapters that can be loaded.
@@ -120,7 +120,7 @@ impl Replica {
         let phase = match self.validate(now, &change) {
             Ok(true) => Phase::Announce(Ok(String::new())),
             Ok(false) => Phase::Check { passed: BTreeMap::new(), holders: [(self.own, self.own)].into() },
-            Err(error) => return self.outputs.push_back(Output::Done(id, Err(error))),
+            Err(error) => return self.outputs.push_back(UpdateAction::Done(id, Err(error))),
         };
         let Change { key, value, replaces, .. } = change;
         // It joins an identical trial, and follows any other.
@@ -163,7 +163,7 @@ impl Replica {
             match self.drive(now, &mut proposal).transpose() {
                 Some(result) => {
                     self.unanswered.remove(&proposal.key);
-                    self.outputs.push_back(Output::Done(proposal.id, result));
+                    self.outputs.push_back(UpdateAction::Done(proposal.id, result));
                 }
                 None => self.proposals.push(proposal),
             }

@@ -15,7 +15,7 @@ use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host;
 use distkv_engine::node::rank::Rank;
 use distkv_engine::node::transports::{FabricChoice, Ports};
-use distkv_engine::node::{ModelParts, NodeConfig, Tuning};
+use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, NodeConfig, Trust, Tuning};
 use distkv_engine::qualify;
 use distkv_fabric::ofi;
 use distkv_fabric::verbs::device::{GpuDirectLevel, Near, Pkey, VerbsConfig};
@@ -293,26 +293,23 @@ impl EngineOptions {
         bar.set_style(progress_style("loading weights {bar:30} {bytes}/{total_bytes} {bytes_per_sec}"));
         Ok(ModelParts {
             config,
-            host_kv_bytes: 0,
             weights: Arc::clone(&files.weights),
             chunk_source: None,
             kv_dtype: self.kv_dtype.into(),
             block_tokens: self.block_tokens,
             device: self.device,
-            host_experts: self.host_experts(&files.config),
-            kv_bytes,
-            spare_bytes: 0,
-            peers: Default::default(),
+            memory: MemorySettings { kv_bytes, host_experts: self.host_experts(&files.config), ..Default::default() },
             threads,
             math: match self.math {
                 MathArg::Exact => Math::Exact,
                 MathArg::Fast => Math::Fast,
             },
             batch_invariant: self.batch_invariant,
-            gpu_request: self.gpu_request(),
-            gpu: Default::default(),
-            captures_graphs: true,
-            gpu_lending: self.gpu.lending(),
+            gpu: GpuSettings {
+                captures_graphs: true,
+                lending: self.gpu.lending(),
+                ..GpuSettings::new(self.gpu_request())
+            },
             schedule,
             max_model_len,
             speculation: SpeculationConfig { fixed_costs, ..self.speculation.config() },
@@ -397,8 +394,7 @@ impl FabricOptions {
     ) -> anyhow::Result<NodeConfig> {
         let key = self.cluster_key_file.as_deref().map(cluster_key).transpose()?;
         Ok(NodeConfig {
-            key,
-            insecure_fabric: self.insecure_fabric,
+            trust: Trust { cluster: self.cluster.clone(), key, insecure_fabric: self.insecure_fabric },
             rdma: self.rdma.config()?,
             ofi: self.rdma.ofi(),
             require_rdma: self.require_rdma || self.rdma.require_gpudirect,

@@ -41,7 +41,7 @@ const PROOF_WAIT: Duration = Duration::from_millis(1);
 pub struct Creditor {
     transport: Box<dyn Transport>,
     kernel: Box<dyn HolderKernel>,
-    lanes: creditor::Creditor<PeerId, Link>,
+    lanes: creditor::Creditor<PeerId, CreditorEnd>,
     /// The pool that debtors write into, as registered with the transport. A memory-only node replaces its pool when
     /// the KV shape changes.
     exported: Option<(Arc<KvPool>, RegionId, RemoteKey)>,
@@ -60,7 +60,7 @@ pub struct Creditor {
 }
 
 /// The connection and the buffers of one lane.
-struct Link {
+struct CreditorEnd {
     inbox: Mailbox,
     outbox: Mailbox,
     writer: SlotWriter,
@@ -196,7 +196,7 @@ impl Creditor {
         lane.confirm(&header)?;
 
         let header = SlotHeader { replied_ns: monotonic_ns(), ..header };
-        let Link { writer, outbox, partial_key, .. } = &lane.link;
+        let CreditorEnd { writer, outbox, partial_key, .. } = &lane.link;
         let sent = writer.write(&mut *self.transport, (outbox, partial_key), (SlotNotify::Partial(slot), &header, len));
         self.stats.record_query(&header, lane.plan(), lane.layers().len());
         Ok(sent)
@@ -250,11 +250,11 @@ impl Creditor {
 /// the outbox; or copies the selected keys there, if the debtor asks for that. Returns the size of the reply in bytes.
 fn attend(
     kernel: &mut dyn HolderKernel,
-    query: Query<'_, Link>,
+    query: Query<'_, CreditorEnd>,
     slot: u8,
     header: &SlotHeader,
 ) -> device::Result<usize> {
-    let Query { link: Link { inbox, outbox, writer, plan_id, .. }, pool, plan, layer } = query;
+    let Query { link: CreditorEnd { inbox, outbox, writer, plan_id, .. }, pool, plan, layer } = query;
     let (seqs, runs) = plan.attended();
     if header.gathers {
         let len = HEADER + runs.len() * pool.shape().layer_bytes();

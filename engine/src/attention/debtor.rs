@@ -5,10 +5,14 @@
 //! keys. Then [`local_done`](LayerHook::local_done) waits for the creditors' partials and merges them.
 //!
 //! The engine thread writes and polls the transports itself, because a network thread would add two wake-ups per layer.
+//!
+//! When a step is launched as one CUDA graph, the GPU does not return to the host between layers. It counts in host
+//! memory the layers whose queries it has put into the outbox, and waits at a *gate*, a flag that is opened when the
+//! layer's partial has arrived. [`Debtor::finish`] follows the GPU through the layers: it relays the queries and
+//! opens the gates. On a direct lane the creditor's GPU opens them, and the host only watches for a stall.
 
 mod connect;
 mod full_queue;
-mod graph;
 mod source;
 mod sparse;
 mod writes;
@@ -18,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::lane::debtor::{self, BlockMove, RemotePart};
 use distkv_cluster::lane::error::LaneError;
-use distkv_cluster::lane::exchange::Post;
+use distkv_cluster::lane::exchange::{Lane, Post};
 use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::lane::wire::{SlotHeader, SlotNotify};
 use distkv_compute::device::mailbox::{HEADER, LanePort};
@@ -32,7 +36,6 @@ use distkv_model::hook::{LayerHook, SplitHook};
 
 use self::connect::PeerMapping;
 use self::full_queue::post_with_patience;
-use self::graph::Launch;
 use self::sparse::Sparse;
 use self::writes::Writes;
 use super::fallback::Fallback;
@@ -51,7 +54,7 @@ pub struct Debtor {
     config: DebtorConfig,
     pool: Arc<KvPool>,
     transports: Vec<Box<dyn Transport>>,
-    lanes: debtor::Debtor<Link>,
+    lanes: debtor::Debtor<DebtorEnd>,
     /// The origin of the clock that `lanes` uses.
     start: Instant,
     writes: Writes,
@@ -71,8 +74,20 @@ pub struct Debtor {
     deferred: Vec<(usize, OwnedEvent)>,
 }
 
+/// The number of reads of a GPU's flag between two checks of the device's health.
+const SPINS_PER_CHECK: u32 = 1 << 12;
+
+/// How the current step was launched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Launch {
+    /// As one graph, whose exchanges are still to be relayed.
+    Graph,
+    /// Layer by layer, and the hook has relayed each exchange.
+    Eager,
+}
+
 /// The connection and the buffers of one lane.
-pub struct Link {
+pub struct DebtorEnd {
     creditor: InstanceId,
     /// An index into the debtor's transports.
     transport: usize,
@@ -104,7 +119,10 @@ impl<D: Device> LayerHook<D> for Debtor {
     }
 
     fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
-        self.distribute_selection(device, selection, rows);
+        if self.sparse.distribute_selection((&mut self.lanes, &self.config), device, selection, rows).is_err() {
+            // The device's next call reports the cause.
+            self.abort_step();
+        }
     }
 
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
@@ -117,7 +135,7 @@ impl<D: Device> LayerHook<D> for Debtor {
             return;
         }
         self.send_plans(false);
-        self.choose_gathers();
+        Sparse::choose_gathers(&mut self.lanes, &self.config, self.pool.shape());
         if D::IS_ASYNC {
             self.write_marked_layer();
             self.post_queries_when_ready(layer, device);
@@ -133,7 +151,8 @@ impl<D: Device> LayerHook<D> for Debtor {
         if is_running {
             self.mark_layer(layer);
             has_waited = self.await_partials();
-            self.attend_gathered(layer);
+            self.sparse.attend_gathered((&mut self.lanes, &mut self.config), layer, self.pool.shape(), &self.stats);
+            self.execute_actions();
         }
         let (arrived, mut has_merged) = (Instant::now(), false);
         // A lost creditor is no longer among these. The scheduler discards the rows that needed its keys.
@@ -184,7 +203,7 @@ impl Debtor {
             post_with_patience(&mut *self.transports[transport], self.config.deadline, defer, send)
                 .map_err(LaneError::io)
         });
-        self.execute_orders();
+        self.execute_actions();
         is_first
     }
 
@@ -219,7 +238,7 @@ impl Debtor {
             let has_departed = || self.leased.contains(&creditor) && self.config.leases.until(creditor).is_none();
             if elapsed > self.config.deadline {
                 self.lanes.time_out_partials();
-                self.execute_orders();
+                self.execute_actions();
             } else if elapsed > LIVENESS_CHECK_AFTER && has_departed() {
                 self.lose(creditor, LaneError::Departed);
             } else {
@@ -260,7 +279,7 @@ impl Debtor {
         }
         self.events = events;
         self.lanes.tick(self.now());
-        self.execute_orders();
+        self.execute_actions();
     }
 
     fn handle_event(&mut self, transport: usize, event: OwnedEvent) {
@@ -311,7 +330,7 @@ impl Debtor {
 
     fn lose(&mut self, creditor: InstanceId, error: LaneError) {
         self.lanes.lose(creditor, error);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     fn now(&self) -> Duration {
@@ -320,19 +339,19 @@ impl Debtor {
 }
 
 /// The function through which the lanes' state machine sends its messages.
-fn sender(transports: &mut [Box<dyn Transport>]) -> impl FnMut(&mut Link, &[u8]) -> Result<(), LaneError> {
+fn sender(transports: &mut [Box<dyn Transport>]) -> impl FnMut(&mut DebtorEnd, &[u8]) -> Result<(), LaneError> {
     |link, bytes| transports[link.transport].send(link.writer.peer, bytes).map_err(LaneError::io)
 }
 
 impl Lanes for Debtor {
-    type Link = Link;
+    type End = DebtorEnd;
 
-    fn debtor(&mut self) -> &mut debtor::Debtor<Link> {
+    fn debtor(&mut self) -> &mut debtor::Debtor<DebtorEnd> {
         &mut self.lanes
     }
 
-    fn execute_orders(&mut self) {
-        while let Some(order) = self.lanes.poll_order() {
+    fn execute_actions(&mut self) {
+        while let Some(order) = self.lanes.poll_action() {
             self.execute(order);
         }
         self.stats.set_rejected(self.lanes.rejected());
@@ -342,7 +361,7 @@ impl Lanes for Debtor {
         self.writes.begin_step(streaming);
         self.refresh_leases();
         self.lanes.begin_step(self.now(), parts);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     fn end_step(&mut self, streaming: &[BlockMove]) {
@@ -356,6 +375,100 @@ impl Lanes for Debtor {
 
     fn place(&mut self, moves: &[BlockMove]) {
         self.lanes.place(moves, sender(&mut self.transports));
-        self.execute_orders();
+        self.execute_actions();
     }
+}
+
+// ---- steps that a GPU runs asynchronously ---------------------------------------------
+
+impl Debtor {
+    /// See [`LayerHook::launched`](distkv_model::hook::LayerHook::launched).
+    fn handle_launched(&mut self, whole: bool) {
+        if !whole {
+            return self.abort_step();
+        }
+        // An eager step has sent its plans with its first query.
+        self.launch = Some(if self.send_plans(true) { Launch::Graph } else { Launch::Eager });
+    }
+
+    /// Completes the exchanges of the step that was launched, and posts the rest of the KV that it sends to creditors.
+    /// The GPU may still be computing what follows the last exchange.
+    pub fn finish<D: Device>(&mut self, device: &mut D) {
+        let Some(launch) = self.launch.take() else { return };
+        if launch == Launch::Graph {
+            for layer in 0..self.config.layers.len() {
+                if self.lanes.queried().all(|(_, lane)| lane.is_direct()) {
+                    break;
+                }
+                self.post_queries_when_ready(layer, device);
+                self.await_partials();
+            }
+            self.await_direct_lanes(device);
+            for (_, lane) in self.lanes.queried() {
+                let times = (0..self.config.layers.len()).filter_map(|layer| lane.link.port.words.exchange_ns(layer));
+                times.for_each(|ns| self.stats.record(Stage::Device, ns));
+            }
+        }
+        self.write_remaining_layers();
+    }
+
+    /// Waits until the GPU has put the queries of `layer` into the outboxes, and posts them.
+    fn post_queries_when_ready<D: Device>(&mut self, layer: usize, device: &mut D) {
+        let is_ready = |lane: &Lane<DebtorEnd>| lane.is_direct() || lane.link.port.words.sent() != lane.link.relayed;
+        let mut spins = 0;
+        while !self.lanes.queried().all(|(_, lane)| is_ready(lane)) {
+            if spin(&mut spins) {
+                if !device.is_healthy() {
+                    // The device's next call reports the cause.
+                    return self.abort_step();
+                }
+                self.poll();
+            }
+        }
+        self.post_queries(layer);
+    }
+
+    /// Waits until the GPU has passed the last gate of each direct lane, or that lane's creditor is lost.
+    fn await_direct_lanes<D: Device>(&mut self, device: &mut D) {
+        let is_direct = |lane: &Lane<DebtorEnd>| lane.is_used() && lane.is_direct();
+        let is_pending = |lane: &Lane<DebtorEnd>| is_direct(lane) && !lane.link.port.words.is_passed();
+        let (mut spins, mut progress) = (0, (0, Instant::now()));
+        while self.lanes.lanes().any(|(_, lane)| is_pending(lane)) {
+            if !spin(&mut spins) {
+                continue;
+            }
+            if !device.is_healthy() {
+                return self.abort_step();
+            }
+            let pending = self.lanes.lanes().filter(|(_, lane)| is_pending(lane));
+            let sent: u64 = pending.map(|(_, lane)| u64::from(lane.link.port.words.sent())).sum();
+            if sent != progress.0 {
+                progress = (sent, Instant::now());
+            } else if progress.1.elapsed() > self.config.deadline {
+                self.lanes.lose_all(is_pending, &LaneError::TimedOut("a partial"));
+            }
+            self.poll();
+        }
+        self.refresh_leases();
+        self.lanes.check_leases(self.now(), is_direct);
+        self.execute_actions();
+    }
+
+    /// Closes the lanes of a step that cannot complete. That opens their gates, so that no GPU keeps waiting.
+    fn abort_step(&mut self) {
+        self.lanes.lose_all(Lane::is_used, &LaneError::Aborted);
+        self.execute_actions();
+    }
+}
+
+/// Pauses between two reads of a flag. After a while it yields the core, which the creditor's thread may need. Returns
+/// true when the periodic checks are due.
+fn spin(spins: &mut u32) -> bool {
+    *spins = spins.wrapping_add(1);
+    if *spins < SPINS_PER_CHECK {
+        std::hint::spin_loop()
+    } else {
+        std::thread::yield_now()
+    }
+    spins.is_multiple_of(SPINS_PER_CHECK)
 }

@@ -15,7 +15,7 @@ use distkv_schedule::batch::Batch;
 
 use super::command::GrantedLoan;
 use super::turn::{LayerMap, TurnError, TurnHook};
-use crate::attention::debtor::{Debtor, Link};
+use crate::attention::debtor::{Debtor, DebtorEnd};
 use crate::parallel::{Ending, Leader, Wanted};
 use crate::transfer::TransferService;
 
@@ -152,14 +152,14 @@ impl<D: Device> Backend<D> {
 }
 
 impl<D: Device> Lanes for Backend<D> {
-    type Link = Link;
+    type End = DebtorEnd;
 
-    fn debtor(&mut self) -> &mut debtor::Debtor<Link> {
+    fn debtor(&mut self) -> &mut debtor::Debtor<DebtorEnd> {
         self.debtor.debtor()
     }
 
-    fn execute_orders(&mut self) {
-        self.debtor.execute_orders();
+    fn execute_actions(&mut self) {
+        self.debtor.execute_actions();
     }
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]) {

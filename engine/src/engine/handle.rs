@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
 use distkv_kv::name::{Salt, Variant};
-use distkv_kv::tiers::CacheStats;
 use distkv_model::adapter::Adapter;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::vision::PromptImage;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::fairness::Flow;
+use distkv_schedule::interface::Counters;
 use distkv_schedule::waits::Waiter;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -205,48 +205,18 @@ pub struct EngineStats {
     pub waiters: Arc<[Waiter]>,
     /// Steps computed since start.
     pub steps: u64,
-    /// Size of the local pool in rBlocks.
-    pub blocks_total: usize,
-    /// Free local rBlocks.
-    pub blocks_free: usize,
-    /// Local rBlocks that are only cache.
-    pub blocks_cached: usize,
-    /// The free and cached rBlocks that are set aside for admitted prompts.
-    pub blocks_promised: usize,
-    /// rBlocks borrowed from creditors.
-    pub blocks_borrowed: usize,
-    /// rBlocks lent to debtors.
-    pub blocks_lent: usize,
+    pub blocks: BlockStats,
+    pub counters: Counters,
     /// Prompt tokens computed since start.
     pub prompt_tokens: u64,
-    /// Prompt tokens found in the prefix cache since start.
-    pub cached_tokens: u64,
     /// Tokens generated since start.
     pub generated_tokens: u64,
-    /// Requests preempted since start.
-    pub preemptions: u64,
     /// Partial results dropped since start: late, foreign or malformed.
     pub partials_rejected: u64,
-    /// Times since start that a request lost KV at a creditor and continued.
-    pub recoveries: u64,
-    /// Tokens computed again since start because their KV was lost.
-    pub recomputed_tokens: u64,
-    /// Tokens computed for other nodes' long prompts since start.
-    pub helped_tokens: u64,
     /// Images that the vision tower has encoded since start.
     pub images_encoded: u64,
-    /// Steps computed in two halves since start.
-    pub split_steps: u64,
     pub speculation: super::speculation::SpeculationStats,
-    /// rBlocks migrated to creditors since start.
-    pub blocks_sent: u64,
-    /// rBlocks migrated home since start.
-    pub blocks_fetched: u64,
-    /// Borrowed rBlocks that lack their replica.
-    pub unreplicated_blocks: usize,
-    /// rBlocks of local and lendable memory.
-    pub reach_blocks: usize,
-    /// The longest context that fits in them.
+    /// The longest context that fits in local and lendable memory.
     pub reach_tokens: usize,
     /// Nanoseconds since start that the device computed, and that it waited for the host between consecutive steps.
     /// Measured by its own clock, if it has one.
@@ -254,12 +224,34 @@ pub struct EngineStats {
     /// Decode step time, fitted to recent steps.
     pub perf: Option<PerfModel>,
     pub backlog: Backlog,
-    /// `cached_tokens` by where they were found.
-    pub cache: CacheStats,
     /// See [`Variant::weights`].
     pub weights: Option<[u8; 32]>,
     /// Why the device was lost, and with it the engine.
     pub lost: Option<Arc<str>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct BlockStats {
+    /// Size of the local pool in rBlocks.
+    pub total: usize,
+    /// Free local rBlocks.
+    pub free: usize,
+    /// Local rBlocks that are only cache.
+    pub cached: usize,
+    /// The free and cached rBlocks that are set aside for admitted prompts.
+    pub promised: usize,
+    /// rBlocks borrowed from creditors.
+    pub borrowed: usize,
+    /// rBlocks lent to debtors.
+    pub lent: usize,
+    /// Borrowed rBlocks that lack their replica.
+    pub unreplicated: usize,
+    /// rBlocks of local and lendable memory.
+    pub reach: usize,
+    /// rBlocks migrated to creditors since start.
+    pub sent: u64,
+    /// rBlocks migrated home since start.
+    pub fetched: u64,
 }
 
 impl EngineStats {

@@ -84,14 +84,14 @@ impl Submit for Shared {
         let counts = self.pool.table().counts();
         let mut stats = self.lock_stats().clone();
         stats.queued = self.lock_queue().submitted();
-        stats.blocks_total = counts.total as usize;
-        stats.blocks_free = counts.free as usize;
-        stats.blocks_cached = counts.cached as usize;
-        stats.blocks_lent = self.pool.lent() as usize;
+        stats.blocks.total = counts.total as usize;
+        stats.blocks.free = counts.free as usize;
+        stats.blocks.cached = counts.cached as usize;
+        stats.blocks.lent = self.pool.lent() as usize;
         stats.lost = self.lost.reason();
         stats.partials_rejected = self.exchange.rejected();
         let capacity = self.capacity();
-        (stats.reach_blocks, stats.reach_tokens) = (capacity.reach(), capacity.tokens());
+        (stats.blocks.reach, stats.reach_tokens) = (capacity.reach(), capacity.tokens());
         stats
     }
 }

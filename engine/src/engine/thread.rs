@@ -16,7 +16,7 @@ use distkv_compute::device::{Device, DeviceError, LayerAttention};
 use distkv_kv::pool::KvPool;
 use distkv_kv::tiers::Tiers;
 use distkv_model::transformer::Transformer;
-use distkv_schedule::cooperative::Order;
+use distkv_schedule::cooperative::RingAction;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event, Mode, SchedulerConfig};
 use distkv_schedule::locate::Locator;
@@ -214,7 +214,7 @@ where
         }
         let Worker { clients, transfers, .. } = &mut self.worker;
         clients.all().into_iter().for_each(|seq| clients.fail(seq, RequestError::node_ends("the node was stopped")));
-        transfers.execute(Order::Close);
+        transfers.execute(RingAction::Close);
         self.steps.abandon();
         (!self.was_told_to_stop).then_some((self.inbox, self.worker.control))
     }
@@ -298,12 +298,12 @@ where
         // Under the lock, so that every request is counted in one of the two.
         self.worker.shared.lock_queue().publish(std::mem::take(&mut self.received), waiting);
         let state = scheduler.stats();
-        let counters = state.counters;
+        stats.counters = state.counters;
         stats.running = state.running;
         stats.waiting = state.waiting + held.clone().count();
         stats.weights = self.intake.as_ref().and_then(Intake::weights);
         stats.deferred = state.deferred;
-        stats.blocks_promised = state.promised;
+        stats.blocks.promised = state.promised;
         stats.steps = state.steps;
         if let Some(waiters) = self.watchdog.poll(self.worker.now(), scheduler) {
             let was_stuck = stats.stuck().is_some();
@@ -314,18 +314,11 @@ where
                 _ => {}
             }
         }
-        stats.blocks_borrowed = state.borrowed;
-        stats.preemptions = counters.preemptions;
-        stats.cached_tokens = counters.cached_tokens;
-        stats.cache = counters.cache;
-        stats.helped_tokens = counters.helped_tokens;
+        stats.blocks.borrowed = state.borrowed;
         stats.images_encoded = self.worker.images.as_ref().map_or(0, |images| images.encoded);
-        stats.split_steps = counters.split_steps;
         stats.speculation = self.worker.speculation.stats;
-        stats.recoveries = counters.recoveries;
-        stats.recomputed_tokens = counters.recomputed_tokens;
-        (stats.blocks_sent, stats.blocks_fetched) = state.planned_moves;
-        stats.unreplicated_blocks = state.unreplicated;
+        (stats.blocks.sent, stats.blocks.fetched) = state.planned_moves;
+        stats.blocks.unreplicated = state.unreplicated;
         stats.perf = self.worker.timing.decode_model();
         stats.backlog = Backlog {
             prefill: self.worker.timing.prefill_model().map(PerfModel::rounded),

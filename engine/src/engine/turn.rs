@@ -8,7 +8,7 @@ use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_model::hook::LayerHook;
 use distkv_schedule::batch::Batch;
-use distkv_schedule::cooperative::Order;
+use distkv_schedule::cooperative::RingAction;
 
 use crate::attention::debtor::Debtor;
 use crate::transfer::{TransferError, TransferService};
@@ -93,7 +93,7 @@ impl<'a> TurnHook<'a> {
     fn check(&mut self, result: Result<(), TurnError>) {
         if let Err(reason) = result {
             // At once, so that the successor need not wait for the rest of this step.
-            self.transfers.execute(Order::Close);
+            self.transfers.execute(RingAction::Close);
             self.failure = Some(reason);
         }
     }

@@ -26,6 +26,7 @@ use super::datagrams::Datagrams;
 use super::identity::{host_id, machine_tag};
 use super::listen::parse;
 use super::measure::PathProber;
+use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::start::NodeError;
 use super::transports::Transports;
@@ -239,12 +240,8 @@ impl Assembly {
             threads,
             describe,
             pages: None,
-            ranks: Vec::new(),
-            gpu_features: Vec::new(),
-            vision: None,
             updates: None,
-            model,
-            block_fingerprint: None,
+            model: ModelInfo { fingerprint: model, ..ModelInfo::default() },
             peer_key: *peer_key.finalize().as_bytes(),
         })
     }

@@ -40,10 +40,10 @@ impl Snapshot {
     fn new(stats: &EngineStats, row: Option<&Row>, disk: Option<Usage>) -> Self {
         let block_bytes = row.and_then(|row| row.shape).map_or(0, |shape| shape.block_bytes() as u64);
         let in_bytes = |cached: u64, total: u64| Usage { used: cached * block_bytes, capacity: total * block_bytes };
-        let main = in_bytes(stats.blocks_cached as u64, stats.blocks_total as u64);
+        let main = in_bytes(stats.blocks.cached as u64, stats.blocks.total as u64);
         let of_row = |TierRow { cached, total, .. }| in_bytes(cached.into(), total.into());
         let host_usage = row.and_then(|row| row.host_tier.as_ref()).map(|host| of_row(host.usage));
-        let CacheStats { local, host, disk: disk_hits, peer, pinned } = stats.cache;
+        let CacheStats { local, host, disk: disk_hits, peer, pinned } = stats.counters.cache;
         let tiers = [
             ("local", local, Some(main)),
             ("host", host, host_usage),
@@ -52,7 +52,7 @@ impl Snapshot {
             ("pinned", pinned, None),
         ];
         let tiers = tiers.map(|(name, hits, usage)| Tier { name, hits, usage });
-        Self { prompt_tokens: stats.prompt_tokens + stats.cached_tokens, tiers }
+        Self { prompt_tokens: stats.prompt_tokens + stats.counters.cached_tokens, tiers }
     }
 }
 
@@ -60,18 +60,16 @@ impl Snapshot {
 #[derive(Clone)]
 pub struct CacheMetrics(Arc<dyn Fn() -> Snapshot + Send + Sync>);
 
-impl Node {
-    pub fn cache_metrics(&self) -> CacheMetrics {
-        let (view, stats, disk) = (self.view().clone(), self.stats_source(), self.cache().disk.clone());
-        CacheMetrics(Arc::new(move || {
+impl CacheMetrics {
+    pub fn of(node: &Node) -> Self {
+        let (view, stats, disk) = (node.view().clone(), node.stats_source(), node.cache().disk.clone());
+        Self(Arc::new(move || {
             let disk = disk.as_ref().map(|disk| disk.stats()).filter(|disk| disk.enabled);
             let (disk, stats) = (disk.map(|disk| Usage { used: disk.used_bytes, capacity: disk.limit_bytes }), stats());
             view.read(|own, ledger| Snapshot::new(&stats, ledger.get(own), disk))
         }))
     }
-}
 
-impl CacheMetrics {
     /// The `cache` object of `/cluster`.
     pub fn json(&self) -> Value {
         let Snapshot { prompt_tokens, tiers } = (self.0)();
@@ -127,6 +125,7 @@ impl Collector for CacheMetrics {
 
 #[cfg(test)]
 mod tests {
+    use distkv_schedule::interface::Counters;
     use prometheus_client::registry::Registry;
 
     use super::*;
@@ -135,7 +134,11 @@ mod tests {
     fn hits_bytes_latency_and_usage_are_reported_per_tier() {
         let disk = Hits { tokens: 48, bytes: 4800, operations: 2, nanoseconds: 500_000_000 };
         let cache = CacheStats { disk, ..CacheStats::default() };
-        let stats = EngineStats { prompt_tokens: 52, cached_tokens: 48, cache, ..EngineStats::default() };
+        let stats = EngineStats {
+            prompt_tokens: 52,
+            counters: Counters { cached_tokens: 48, cache, ..Counters::default() },
+            ..EngineStats::default()
+        };
         let metrics = CacheMetrics(Arc::new(move || Snapshot::new(&stats, None, Some(Usage { used: 7, capacity: 9 }))));
         let expected = json!({"tier": "disk", "used_bytes": 7, "capacity_bytes": 9, "hit_tokens": 48, "hit_bytes": 4800,
                               "operations": 2, "mean_latency_ms": 250.0});

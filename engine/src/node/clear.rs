@@ -6,7 +6,6 @@ use std::time::{Duration, Instant, SystemTime};
 use distkv_cluster::control::directory::Directory;
 use distkv_kv::rblock::InstanceId;
 
-use super::Node;
 use super::control_loop::{NodeCommand, NodeLink};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -23,16 +22,7 @@ pub struct ClearReport {
     pub pending: Vec<InstanceId>,
 }
 
-impl Node {
-    /// Returns a function that clears the cache of all nodes. It blocks until all have confirmed, or for at most the
-    /// given time.
-    pub fn cache_clearer(&self) -> impl Fn(Duration) -> ClearReport + Send + Sync + 'static + use<> {
-        let (link, directory) = (self.link.clone(), self.directory.clone());
-        move |timeout| clear(&link, &directory, timeout)
-    }
-}
-
-fn clear(link: &NodeLink, directory: &Directory, timeout: Duration) -> ClearReport {
+pub(super) fn clear(link: &NodeLink, directory: &Directory, timeout: Duration) -> ClearReport {
     let start = Instant::now();
     let now_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
     let (reply, chosen) = mpsc::channel();

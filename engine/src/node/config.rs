@@ -52,7 +52,7 @@ pub struct Job {
     pub ports: u16,
 }
 
-/// How the host tier serves loans, if the node has one ([`host_kv_bytes`](super::ModelParts::host_kv_bytes)).
+/// How the host tier serves loans, if the node has one ([`host_kv_bytes`](super::MemorySettings::host_kv_bytes)).
 #[derive(Clone, Copy, Debug)]
 pub struct HostTierConfig {
     /// Fraction that may be lent, to this node's engine and to others, from 0 to 1. With 0 it is only a cache.
@@ -69,15 +69,21 @@ impl Default for HostTierConfig {
     }
 }
 
-/// Configuration common to engine and lender nodes.
+/// Which nodes are accepted as members.
 #[derive(Clone, Debug)]
-pub struct NodeConfig {
+pub struct Trust {
     /// Cluster name; nodes with a different name are ignored.
     pub cluster: String,
     /// Cluster key; nodes with a different key are ignored. `None` derives it from the name, which is not secret.
     pub key: Option<[u8; KEY_BYTES]>,
     /// Disables encryption and authentication of fabric connections. Must be the same on all nodes.
     pub insecure_fabric: bool,
+}
+
+/// Configuration common to engine and lender nodes.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    pub trust: Trust,
     /// RDMA ports to use.
     pub rdma: VerbsConfig,
     /// libfabric provider and domain selection.
@@ -119,9 +125,7 @@ impl NodeConfig {
     /// A node of the cluster with this name that joins nobody and may lend all its memory.
     pub fn new(cluster: String, fabric_listen: SocketAddr) -> Self {
         Self {
-            cluster,
-            key: None,
-            insecure_fabric: false,
+            trust: Trust { cluster, key: None, insecure_fabric: false },
             rdma: VerbsConfig::default(),
             ofi: ofi::Selection::default(),
             require_rdma: false,
@@ -146,13 +150,13 @@ impl NodeConfig {
 
     /// The cluster's ID and key.
     pub(super) fn credentials(&self) -> ([u8; 16], [u8; KEY_BYTES]) {
-        let key = self.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &self.cluster));
-        (derive("distkv cluster id v1", &self.cluster), key)
+        let key = self.trust.key.unwrap_or_else(|| derive("distkv cluster key from its name v1", &self.trust.cluster));
+        (derive("distkv cluster id v1", &self.trust.cluster), key)
     }
 
     pub fn security(&self) -> Security {
         let (cluster, key) = self.credentials();
-        security(&key, &cluster, self.insecure_fabric)
+        security(&key, &cluster, self.trust.insecure_fabric)
     }
 
     pub fn fabric_options(&self, security: Security) -> Options {

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::control::controller::{ControlStats, Controller, Input, Loan, LocalStats, Note, Output, Report};
+use distkv_cluster::control::controller::{
+    ControlAction, ControlStats, Controller, Input, Loan, LocalStats, Note, Report,
+};
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::view::LedgerView;
 use distkv_cluster::lane::iteration::with_control_input;
@@ -269,15 +271,15 @@ impl ControlLoop {
 
     fn feed(&mut self, now: Duration, state: &mut State, input: Input<'_>) {
         self.controller.handle(now, input);
-        while let Some(output) = self.controller.poll_output() {
+        while let Some(output) = self.controller.poll_action() {
             self.execute(now, state, output);
         }
     }
 
-    fn execute(&mut self, now: Duration, state: &mut State, output: Output) {
+    fn execute(&mut self, now: Duration, state: &mut State, output: ControlAction) {
         match output {
-            Output::Datagram { to, bytes } => self.datagrams.send(to, &bytes),
-            Output::Connect { address } => match self.transport.connect(&Address(address.clone()), b"") {
+            ControlAction::Datagram { to, bytes } => self.datagrams.send(to, &bytes),
+            ControlAction::Connect { address } => match self.transport.connect(&Address(address.clone()), b"") {
                 Ok(peer) => {
                     state.dialing.insert(peer.0, address);
                 }
@@ -286,49 +288,49 @@ impl ControlLoop {
                     self.controller.handle(now, Input::ConnectFailed { address: &address });
                 }
             },
-            Output::Send { conn, bytes } => {
+            ControlAction::Send { conn, bytes } => {
                 if let Err(error) = self.transport.send(PeerId(conn), &bytes) {
                     tracing::debug!(conn, %error, "cannot send a control message");
                     self.transport.disconnect(PeerId(conn));
                     self.controller.handle(now, Input::PeerClosed { conn });
                 }
             }
-            Output::Disconnect { conn } => self.transport.disconnect(PeerId(conn)),
-            Output::Granted { request, loans } => {
+            ControlAction::Disconnect { conn } => self.transport.disconnect(PeerId(conn)),
+            ControlAction::Granted { request, loans } => {
                 let loans = loans.into_iter().map(|loan| self.locate(state, loan)).collect();
                 self.send_to_engine(Command::Granted { seq: request, loans });
             }
-            Output::Refused { request, reason } => {
+            ControlAction::Refused { request, reason } => {
                 self.send_to_engine(Command::Refused { seq: request, reason: reason.to_string() });
             }
-            Output::LeaseUntil { creditor, until } => {
+            ControlAction::LeaseUntil { creditor, until } => {
                 self.leases.renew(creditor, state.start + until);
                 self.send_to_engine(Command::LeaseUntil { creditor, until: state.start + until });
             }
-            Output::CreditorLeaves { creditor } => {
+            ControlAction::CreditorLeaves { creditor } => {
                 self.send_to_engine(Command::Scheduler(Event::CreditorLeaves(creditor)))
             }
-            Output::Moves(moves) => {
+            ControlAction::Moves(moves) => {
                 for planned in &moves {
                     tracing::debug!(?planned, "planned a migration");
                 }
                 self.send_to_engine(Command::Scheduler(Event::Plan(moves.iter().map(Into::into).collect())));
             }
-            Output::LoansLost { loans } => {
+            ControlAction::LoansLost { loans } => {
                 let loans = loans.iter().map(|l| (l.creditor, l.loan)).collect();
                 self.send_to_engine(Command::LoansLost { loans });
             }
-            Output::CreditorUp { instance, host, endpoints } => {
+            ControlAction::CreditorUp { instance, host, endpoints } => {
                 let endpoints = endpoints.into_iter().map(Address).collect();
                 state.creditors.insert(instance, Creditor { host, endpoints });
             }
-            Output::CreditorDown { instance } => {
+            ControlAction::CreditorDown { instance } => {
                 state.creditors.remove(&instance);
                 self.leases.forget(instance);
                 let reason = "the creditor left the cluster or stopped responding".to_string();
                 self.send_to_engine(Command::CreditorLost { creditor: instance, reason });
             }
-            Output::ClearCache { at_ms } => {
+            ControlAction::ClearCache { at_ms } => {
                 tracing::info!("clearing the prefix cache");
                 self.clear_pools();
                 match &self.clear_disk {
@@ -337,9 +339,9 @@ impl ControlLoop {
                     Some(_) => tracing::error!("cannot clear the disk tier: the thread for that has panicked"),
                 }
             }
-            Output::Note(Note::Down(_)) if self.is_transient => {}
-            Output::Note(note) => log(&note),
-            Output::Drained => state.drained = true,
+            ControlAction::Note(Note::Down(_)) if self.is_transient => {}
+            ControlAction::Note(note) => log(&note),
+            ControlAction::Drained => state.drained = true,
         }
     }
 

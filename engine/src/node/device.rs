@@ -13,9 +13,10 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_model::transformer::Transformer;
 use distkv_model::vision::Tower;
 
+use super::ModelParts;
 use super::config::NodeConfig;
 use super::rank::{self, Rank};
-use super::start::{ModelParts, NodeError};
+use super::start::NodeError;
 
 /// A device: `cpu`, `cuda:N`, `cuda` for this rank's GPU, or `auto` for that GPU if one is usable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -211,11 +212,11 @@ impl EngineDevice for CudaDevice {
     fn create(_: bool, model: &ModelParts) -> Result<Self, NodeError> {
         let DeviceName::Cuda(ordinal) = model.device else { unreachable!("a CUDA device needs a cuda:N name") };
         let options = CudaOptions {
-            host_experts: model.host_experts,
+            host_experts: model.memory.host_experts,
             math: model.math,
             batch_invariant: model.batch_invariant,
-            lending: model.gpu_lending,
-            features: model.gpu.on,
+            lending: model.gpu.lending,
+            features: model.gpu.qualified.on,
             ..CudaOptions::new(
                 ordinal,
                 Element::for_kv(model.kv_dtype)?,

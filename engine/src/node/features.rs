@@ -13,9 +13,9 @@ impl ModelParts {
     /// Decides which features a rank of `layout` uses, also for the draft model. Call it before anything opens the GPU.
     pub fn qualify(&mut self, layout: Layout) -> Result<(), NodeError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
-        self.gpu = qualify::run(ordinal, &self.subject(layout)?, &self.gpu_request)?;
+        self.gpu.qualified = qualify::run(ordinal, &self.subject(layout)?, &self.gpu.request)?;
         let Some(draft) = &mut self.draft else { return Ok(()) };
-        draft.gpu_request.limit_to(KERNEL_FEATURES);
+        draft.gpu.request.limit_to(KERNEL_FEATURES);
         draft.qualify(Layout::SINGLE)
     }
 
@@ -27,8 +27,13 @@ impl ModelParts {
         }
         self.require_features(config);
         self.qualify(group.layout)?;
-        self.gpu.on = Features::from_bits(group.common_bits(self.gpu.on.bits())?);
-        qualify::check_nccl(ordinal, (&self.subject(group.layout)?, &self.gpu_request), group, &mut self.gpu)?;
+        self.gpu.qualified.on = Features::from_bits(group.common_bits(self.gpu.qualified.on.bits())?);
+        qualify::check_nccl(
+            ordinal,
+            (&self.subject(group.layout)?, &self.gpu.request),
+            group,
+            &mut self.gpu.qualified,
+        )?;
         self.apply_features(config)
     }
 
@@ -38,7 +43,7 @@ impl ModelParts {
             kv_dtype: self.kv_dtype,
             math: self.math,
             batch_invariant: self.batch_invariant,
-            host_experts: self.host_experts,
+            host_experts: self.memory.host_experts,
             max_rows: self.schedule.max_rows,
             adapters: self.adapter_limits(),
             reloads: self.updates.as_ref().is_some_and(|updates| updates.checkpoint.is_some()),
@@ -54,20 +59,20 @@ impl ModelParts {
             (Feature::Adapters, self.adapter_limits().is_some()),
         ];
         let required: Features = required.into_iter().filter_map(|(feature, is)| is.then_some(feature)).collect();
-        self.gpu_request.forced = self.gpu_request.forced | required;
+        self.gpu.request.forced = self.gpu.request.forced | required;
     }
 
     /// Takes the fallback of each feature that is off.
     pub(super) fn apply_features(&mut self, config: &mut NodeConfig) -> Result<(), NodeError> {
         let DeviceName::Cuda(ordinal) = self.device else { return Ok(()) };
-        let on = self.gpu.on;
+        let on = self.gpu.qualified.on;
         tracing::info!(features = %on, "the GPU's features are decided");
         if !on.has(Feature::Speculation) {
             (self.speculation.tokens, self.draft) = (0, None);
         }
         self.vision.take_if(|_| !on.has(Feature::Images));
         if !on.has(Feature::Copies) {
-            (self.host_kv_bytes, config.shares_cache) = (0, false);
+            (self.memory.host_kv_bytes, config.shares_cache) = (0, false);
         }
         if !on.has(Feature::SplitSteps) {
             self.schedule.split_steps = SplitSteps::Never;
@@ -75,9 +80,9 @@ impl ModelParts {
         if !on.has(Feature::SharedPrompts) {
             self.schedule.share_prompts = SharePrompts::Off;
         }
-        self.gpu_lending.overlap_transfers |= on.has(Feature::OverlappedTransfers);
-        if on.has(Feature::ReservedSms) && self.gpu_lending.reserved_sms == 0 {
-            self.gpu_lending.reserved_sms = qualify::reserved_sms(&driver::describe(ordinal)?);
+        self.gpu.lending.overlap_transfers |= on.has(Feature::OverlappedTransfers);
+        if on.has(Feature::ReservedSms) && self.gpu.lending.reserved_sms == 0 {
+            self.gpu.lending.reserved_sms = qualify::reserved_sms(&driver::describe(ordinal)?);
         }
         Ok(())
     }

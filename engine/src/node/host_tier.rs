@@ -14,13 +14,6 @@ use super::start::spin;
 use super::transports::Transports;
 use super::{ModelParts, NodeConfig, NodeError, Tuning};
 
-impl ModelParts {
-    /// Whether the node has a host tier that needs listeners for lanes.
-    pub(super) fn lends_host_tier(&self, config: &NodeConfig) -> bool {
-        self.host_kv_bytes > 0 && !config.host_tier.is_optional
-    }
-}
-
 /// Allocates and pins the tier for rBlocks of `shape` next to this rank's `main` pool, with an attention kernel for each
 /// of its `listeners`. The device of the `engine` may attend to it too, unless that has several ranks.
 pub(super) fn create<D: EngineDevice>(
@@ -30,7 +23,7 @@ pub(super) fn create<D: EngineDevice>(
     engine: Option<InstanceId>,
     listeners: Option<Transports>,
 ) -> Result<Option<HostTierParts>, NodeError> {
-    if model.host_kv_bytes == 0 {
+    if model.memory.host_kv_bytes == 0 {
         return Ok(None);
     }
     let allocate = |bytes| Ok::<_, NodeError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?));
@@ -38,14 +31,15 @@ pub(super) fn create<D: EngineDevice>(
     let pin =
         |host: &KvPool| main.on_accelerator().map_or(Ok(()), |gpu| gpu.pin(host.memory())).map_err(DeviceError::from);
     let pool = if config.host_tier.is_optional {
-        let bytes = model.host_kv_bytes.min(MAX_DEFAULT_TIER_POOLS * main.blocks() as usize * shape.block_bytes());
+        let bytes =
+            model.memory.host_kv_bytes.min(MAX_DEFAULT_TIER_POOLS * main.blocks() as usize * shape.block_bytes());
         let pinned = allocate(bytes).and_then(|pool| Ok(pin(&pool).map(|()| pool)?));
         let warn =
             |error: &NodeError| tracing::warn!(%error, "this node has no host tier; --host-kv-memory sets its size");
         let Ok(pool) = pinned.inspect_err(warn) else { return Ok(None) };
         pool
     } else {
-        let pool = allocate(model.host_kv_bytes)?;
+        let pool = allocate(model.memory.host_kv_bytes)?;
         if let Err(error) = pin(&pool) {
             tracing::warn!(%error, "cannot pin the host tier; copies to it will be slow");
         }

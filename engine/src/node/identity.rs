@@ -4,8 +4,8 @@ use distkv_compute::device::cpu::Math;
 use distkv_kv::rblock::{InstanceId, KvDtype};
 use distkv_model::fingerprint::hash_config;
 
+use super::ModelParts;
 use super::device::DeviceName;
-use super::start::ModelParts;
 
 pub(super) fn new_instance() -> InstanceId {
     InstanceId::from_bits(rand::random())

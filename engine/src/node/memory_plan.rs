@@ -220,24 +220,24 @@ impl ModelParts {
         let draft = self.draft.as_ref().map_or(0, |it| weight_bytes(&Share::whole(&it.config), &*it.weights, 0));
         let needs = Needs {
             share,
-            weights: weight_bytes(share, &*self.weights, self.host_experts) + draft,
+            weights: weight_bytes(share, &*self.weights, self.memory.host_experts) + draft,
             shape: share.config.kv_shape(self.block_tokens, self.kv_dtype),
             schedule: &self.schedule,
-            kv_bytes: self.kv_bytes,
-            spare_bytes: self.spare_bytes,
-            host_tier: if leads > 0 { self.host_kv_bytes } else { 0 },
+            kv_bytes: self.memory.kv_bytes,
+            spare_bytes: self.memory.spare_bytes,
+            host_tier: if leads > 0 { self.memory.host_kv_bytes } else { 0 },
             is_default_tier: config.host_tier.is_optional,
             ranks: leads,
-            peers: self.peers,
+            peers: self.memory.peers,
         };
         let plan = MemoryPlan::new(driver::describe(ordinal)?.memory, &needs);
         // The miniatures of checks capture no graphs in advance, and the nodes of one process are alike.
-        if leads > 0 && self.captures_graphs {
+        if leads > 0 && self.gpu.captures_graphs {
             static PRINTED: std::sync::Once = std::sync::Once::new();
             PRINTED.call_once(|| status_line(format_args!("memory plan for {}: {plan}", self.device)));
         }
-        if self.kv_bytes.is_none() {
-            self.spare_bytes = plan.left_free();
+        if self.memory.kv_bytes.is_none() {
+            self.memory.spare_bytes = plan.left_free();
         }
         Ok(())
     }

@@ -22,12 +22,13 @@ use serde::Serialize;
 
 use self::collectives::RankDevice;
 use self::load::{LoadedShare, agree_on_settings, load};
+use super::ModelParts;
 use super::assembly::Threads;
 use super::config::NodeConfig;
 use super::device::DeviceName;
 use super::identity::{block_fingerprint, host_id, new_instance};
 use super::sockets::Sockets;
-use super::start::{Loaded, ModelParts, NodeError, debtor_config};
+use super::start::{Loaded, NodeError, debtor_config};
 use super::transports::{self, FabricChoice, Transports};
 use super::{Node, host, rank};
 use crate::attention::debtor::{Debtor, DebtorConfig};
@@ -53,7 +54,7 @@ pub struct RankInfo {
 /// What a rank needs besides its [`ModelParts`], which describe the whole model.
 pub struct RankParts {
     pub group: Group,
-    /// Replaces [`ModelParts::kv_bytes`], because the size of a token differs among the ranks.
+    /// Replaces [`kv_bytes`](super::MemorySettings::kv_bytes), because the size of a token differs among the ranks.
     pub kv_tokens: Option<usize>,
     /// A step that takes longer ends the instance.
     pub step_timeout: Option<Duration>,
@@ -118,10 +119,6 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         (model.schedule.share_prompts != SharePrompts::Off, "cooperative prefill"),
         (model.schedule.split_steps != SplitSteps::Never, "splitting steps"),
     ];
-    // On a GPU, these are features that its qualification excludes.
-    for (_, feature) in wanted.into_iter().filter(|(is_wanted, _)| *is_wanted && model.device == DeviceName::Cpu) {
-        crate::unused::report(feature, "the instance has several ranks");
-    }
     (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
     let mut prepare = || {
         agree_on_settings(&mut config, &mut model, &group)?;
@@ -153,7 +150,7 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         (RankPools { others, propagate: Some(group.loan_propagation()), ..own }, part)
     });
     if pools.is_none() {
-        (config.lend, model.host_kv_bytes) = (0.0, 0);
+        (config.lend, model.memory.host_kv_bytes) = (0.0, 0);
         sockets.creditors.clear();
         sockets.cache.clear();
     }
@@ -175,7 +172,13 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         leader,
         pools,
     };
-    Ok(Node { ranks: info, ..Node::start_engine(&config, model, sockets, loaded)? })
+    // On a GPU, these are features that its qualification excludes.
+    for (_, feature) in wanted.into_iter().filter(|(is_wanted, _)| *is_wanted && model.device == DeviceName::Cpu) {
+        crate::unused::report(feature, "the instance has several ranks");
+    }
+    let mut node = Node::start_engine(&config, model, sockets, loaded)?;
+    node.model.ranks = info;
+    Ok(node)
 }
 
 /// `layers` has each rank's layer range, and `index` is this rank's position in it.
@@ -246,7 +249,8 @@ fn follow<D: RankDevice>(config: &NodeConfig, mut model: ModelParts, rank: RankP
             block_tokens: pool.shape().block_tokens * share.token_part().count,
             local_groups,
         };
-        let (targets, reloader) = (model.adapter_targets().cloned(), model.reloader(config, weights_hash));
+        let (targets, reloader) =
+            (model.adapter_targets().cloned(), super::updates::reloader(&model, config, weights_hash));
         Follower { rank, device, model: transformer, share, pool: &pool, debtor, leases, limits, targets, reloader }
             .run()
     });

@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
+use distkv_cluster::control::row::Row;
 use distkv_cluster::control::seal::KEY_BYTES;
 use distkv_fabric::Pages;
 use distkv_kv::pool::KvPool;
@@ -16,12 +18,16 @@ use distkv_model::vision::Vision;
 use super::Updates;
 use super::assembly::Threads;
 use super::cache::Cache;
+use super::clear::{self, ClearReport};
 use super::control_loop::{ClusterView, NodeCommand, NodeLink};
 use super::parallel::RankInfo;
 use crate::attention::creditor::CreditorStats;
 use crate::attention::stats::ExchangeStats;
-use crate::engine::{Command, EngineHandle, EngineStats, Lost, Running};
+use crate::engine::{BlockStats, Command, EngineHandle, EngineStats, Lost, Running};
 use crate::qualify::FeatureStatus;
+
+/// A node that is shutting down stops waiting when its lent and borrowed KV blocks have not decreased for this long.
+const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running node.
 pub struct Node {
@@ -41,13 +47,19 @@ pub struct Node {
     pub(super) threads: Threads,
     pub(super) describe: String,
     pub(super) pages: Option<Pages>,
-    pub(super) model: Option<[u8; 32]>,
-    pub(super) block_fingerprint: Option<[u8; 32]>,
     pub(super) peer_key: [u8; KEY_BYTES],
-    pub(super) ranks: Vec<RankInfo>,
-    pub(super) gpu_features: Vec<FeatureStatus>,
-    pub(super) vision: Option<Arc<Vision>>,
     pub(super) updates: Option<Updates>,
+    pub(super) model: ModelInfo,
+}
+
+/// What a node tells of its model; empty on a lender.
+#[derive(Default)]
+pub(super) struct ModelInfo {
+    pub fingerprint: Option<[u8; 32]>,
+    pub block_fingerprint: Option<[u8; 32]>,
+    pub ranks: Vec<RankInfo>,
+    pub gpu_features: Vec<FeatureStatus>,
+    pub vision: Option<Arc<Vision>>,
 }
 
 impl Node {
@@ -71,7 +83,7 @@ impl Node {
 
     /// Set if the engine takes images.
     pub fn vision(&self) -> Option<&Arc<Vision>> {
-        self.vision.as_ref()
+        self.model.vision.as_ref()
     }
 
     /// Set if the node takes adapters or new weights.
@@ -92,11 +104,10 @@ impl Node {
         let lent = self.rmanager_pool.clone();
         Arc::new(move || {
             let counts = lent.current().map(|p| p.table().counts()).unwrap_or_default();
+            let (total, free, cached) = (counts.total as usize, counts.free as usize, counts.cached as usize);
+            let lent = lent.current().map_or(0, |pool| pool.lent() as usize);
             EngineStats {
-                blocks_total: counts.total as usize,
-                blocks_free: counts.free as usize,
-                blocks_cached: counts.cached as usize,
-                blocks_lent: lent.current().map_or(0, |pool| pool.lent() as usize),
+                blocks: BlockStats { total, free, cached, lent, ..BlockStats::default() },
                 ..EngineStats::default()
             }
         })
@@ -142,12 +153,12 @@ impl Node {
 
     /// Fingerprint of the model, without the weights if the node takes updates; `None` on a lender.
     pub fn model(&self) -> Option<[u8; 32]> {
-        self.model
+        self.model.fingerprint
     }
 
     /// What the names of this node's blocks are derived from; `None` on a lender.
     pub fn block_fingerprint(&self) -> Option<[u8; 32]> {
-        self.block_fingerprint
+        self.model.block_fingerprint
     }
 
     /// Key that protects requests forwarded between the nodes of this cluster.
@@ -167,12 +178,12 @@ impl Node {
 
     /// The instance's ranks, stage by stage; empty unless it has several.
     pub fn ranks(&self) -> &[RankInfo] {
-        &self.ranks
+        &self.model.ranks
     }
 
     /// Empty unless the model runs on a GPU.
     pub fn gpu_features(&self) -> &[FeatureStatus] {
-        &self.gpu_features
+        &self.model.gpu_features
     }
 
     /// Returns a function, callable from any thread, that joins a further seed address.
@@ -192,6 +203,31 @@ impl Node {
     /// Signals loss of the engine's device, after which the node must exit. Never fires on a lender.
     pub fn lost(&self) -> Lost {
         self.engine.as_ref().map(|engine| engine.lost.clone()).unwrap_or_default()
+    }
+
+    /// Returns a function that clears the cache of all nodes. It blocks until all have confirmed, or for at most the
+    /// given time.
+    pub fn cache_clearer(&self) -> impl Fn(Duration) -> ClearReport + Send + Sync + 'static + use<> {
+        let (link, directory) = (self.link.clone(), self.directory.clone());
+        move |timeout| clear::clear(&link, &directory, timeout)
+    }
+
+    /// Waits up to a second for the engine to learn what other nodes lend; until then it would reject long prompts.
+    pub async fn wait_for_lendable_memory(&self) {
+        let Some(engine) = self.handle() else { return };
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while !self.view().covers_lendable_memory(engine.stats().blocks.reach) && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    /// Stops a draining node once no KV memory is on loan and its cache is handed over, or at `deadline`.
+    pub fn shut_down(self, deadline: Instant) {
+        wait_until_drained(self.view(), deadline);
+        if self.lost().reason().is_none() {
+            self.cache.hand_over(deadline);
+        }
+        self.stop();
     }
 
     /// Stops the engine, failing any running requests, and then leaves the cluster.
@@ -215,5 +251,22 @@ impl Node {
         self.cache.stop();
         self.link.send(last);
         self.threads.stop();
+    }
+}
+
+/// Waits until no rBlocks are lent or borrowed. After a timeout, debtors lose the remaining rBlocks and recompute them.
+fn wait_until_drained(view: &ClusterView, deadline: Instant) {
+    let (mut least, mut since) = (u32::MAX, Instant::now());
+    while !view.drained() {
+        let on_loan = |row: &Row| row.lent() + row.host_pool().map_or(0, |host| host.usage.lent) + row.borrowed;
+        let left = view.read(|own, ledger| ledger.get(own).map_or(0, on_loan));
+        if left < least {
+            (least, since) = (left, Instant::now());
+        }
+        if since.elapsed() > DRAIN_STALL_TIMEOUT || Instant::now() > deadline {
+            tracing::warn!(blocks = left, "drain timed out; leaving with rBlocks still lent or borrowed");
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(20));
     }
 }

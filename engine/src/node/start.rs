@@ -10,95 +10,38 @@ use distkv_cluster::control::message::Role;
 use distkv_cluster::control::rmanager::{PoolSource, RankPools};
 use distkv_cluster::control::row::{RankLayout, Tier};
 use distkv_cluster::lane::hello::BlockPart;
-use distkv_cluster::prefix::locator::ClusterLocator;
-use distkv_compute::device::cpu::{CpuDevice, Math};
-use distkv_compute::device::cuda::{CudaDevice, Features, LendingOptions};
+use distkv_cluster::policy::locator::ClusterLocator;
+use distkv_compute::device::cpu::CpuDevice;
+use distkv_compute::device::cuda::CudaDevice;
 use distkv_compute::device::{DeviceError, IndexShape, nvtx};
 use distkv_fabric::Memory;
-use distkv_kv::groups::LocalGroups;
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
+use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Tiers;
-use distkv_model::config::ModelConfig;
 use distkv_model::share::{Layout, LayoutError, Share};
-use distkv_model::stream::{ChunkSource, WeightStream};
 use distkv_model::transformer::{LoadError, Transformer};
-use distkv_model::vision::Vision;
-use distkv_model::weights::WeightSource;
-use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+use distkv_schedule::interface::SplitSteps;
 
-use super::Node;
 use super::assembly::Assembly;
 use super::cache::Cache;
 use super::config::NodeConfig;
-use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks, cpu_holder};
+use super::device::{DeviceName, EngineDevice, cpu_holder};
 use super::identity::{fingerprint, new_instance};
-use super::memory_plan::Peers;
+use super::running::ModelInfo;
 use super::sockets::Sockets;
 use super::transports::FabricChoice;
+use super::{ModelParts, Node};
 use crate::attention::debtor::{Debtor, DebtorConfig, SparseConfig};
 use crate::attention::stats::ExchangeStats;
-use crate::engine::speculation::{Drafter, SpeculationConfig};
-use crate::engine::{Engine, EngineConfig, ImageParts, LogitTap, Parts};
+use crate::engine::speculation::Drafter;
+use crate::engine::{Engine, EngineConfig, ImageParts, Parts};
 use crate::parallel::{Ending, Leader};
-use crate::qualify::{self, Qualified};
+use crate::qualify;
 use crate::transfer::disk::DiskError;
-use crate::updates::UpdateConfig;
 
 /// Spin time of threads that a GPU waits on. It covers one model layer, since waking a thread would take as long.
 const GPU_SPIN: Duration = Duration::from_millis(1);
-
-/// The model and engine settings of a node that runs a model.
-pub struct ModelParts {
-    pub config: ModelConfig,
-    pub weights: Arc<dyn WeightSource>,
-    /// Set if the ranks of a job [divide the reading](super::weights) of the weights.
-    pub chunk_source: Option<Arc<dyn ChunkSource>>,
-    pub kv_dtype: KvDtype,
-    /// Tokens per rBlock.
-    pub block_tokens: usize,
-    pub device: DeviceName,
-    /// Bytes of local KV cache memory; `None` takes all remaining GPU memory.
-    pub kv_bytes: Option<usize>,
-    /// Bytes of the host tier, a second pool in host memory; 0 for none.
-    pub host_kv_bytes: usize,
-    /// Number of leading layers whose expert weights stay in host memory.
-    pub host_experts: usize,
-    /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
-    pub spare_bytes: usize,
-    /// The instances whose lanes get GPU memory.
-    pub peers: Peers,
-    /// Number of CPU compute threads.
-    pub threads: usize,
-    /// Precision of activations in matrix multiplications.
-    pub math: Math,
-    /// Makes logits independent of the rest of the batch.
-    pub batch_invariant: bool,
-    /// The GPU features to use. The other settings assume that all of them pass their checks.
-    pub gpu_request: qualify::Request,
-    /// Set by [`qualify`](Self::qualify).
-    pub gpu: Qualified,
-    /// Capture the CUDA graphs of local steps at startup, instead of when a step first needs one.
-    pub captures_graphs: bool,
-    pub gpu_lending: LendingOptions,
-    pub schedule: SchedulerConfig,
-    pub speculation: SpeculationConfig,
-    /// A smaller model that proposes tokens.
-    pub draft: Option<Box<ModelParts>>,
-    /// Without it, the node takes no images.
-    pub vision: Option<Arc<Vision>>,
-    /// Without it, the node takes neither adapters nor new weights.
-    pub updates: Option<UpdateConfig>,
-    /// Maximum context length, in tokens.
-    pub max_model_len: usize,
-    /// Maximum number of queued requests.
-    pub max_waiting: usize,
-    /// Optional callback that observes all logits.
-    pub tap: Option<LogitTap>,
-    /// Called with the bytes of weights loaded so far.
-    pub progress: Box<dyn FnMut(u64) + Send>,
-}
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -154,122 +97,6 @@ pub enum NodeError {
     },
 }
 
-impl ModelParts {
-    /// Settings for a small test model that runs one request at a time, in steps of up to `chunk_rows` prompt tokens. The
-    /// caller sizes the pool.
-    pub fn small(
-        config: ModelConfig,
-        weights: Arc<dyn WeightSource>,
-        device: DeviceName,
-        kv_dtype: KvDtype,
-        chunk_rows: usize,
-    ) -> Self {
-        let schedule = SchedulerConfig {
-            max_rows: chunk_rows + 1,
-            chunk_rows,
-            longest_step: None,
-            free_rows: chunk_rows,
-            light_rows: None,
-            max_logits: 1,
-            max_sequences: 1,
-            replicas: 1,
-            move_blocks: 0,
-            share_prompts: SharePrompts::Off,
-            split_steps: SplitSteps::Never,
-        };
-        Self {
-            max_model_len: config.max_positions,
-            config,
-            weights,
-            chunk_source: None,
-            kv_dtype,
-            block_tokens: 16,
-            device,
-            kv_bytes: None,
-            host_kv_bytes: 0,
-            host_experts: 0,
-            spare_bytes: 0,
-            peers: Peers::default(),
-            threads: 1,
-            math: Math::Exact,
-            batch_invariant: false,
-            gpu_request: qualify::Request::unchecked(Features::BASIC),
-            gpu: Qualified::default(),
-            captures_graphs: false,
-            gpu_lending: LendingOptions::default(),
-            schedule,
-            speculation: SpeculationConfig::default(),
-            draft: None,
-            vision: None,
-            updates: None,
-            max_waiting: 1,
-            tap: None,
-            progress: Box::new(drop),
-        }
-    }
-
-    pub fn kv_shape(&self) -> KvShape {
-        self.config.kv_shape(self.block_tokens, self.kv_dtype)
-    }
-
-    /// Loads `share`, whose progress counts `scale` times. The caller finishes the stream.
-    pub(super) fn load<D: EngineDevice>(
-        &mut self,
-        device: &mut D,
-        share: &Share,
-        local_groups: Option<LocalGroups>,
-        scale: f64,
-    ) -> Result<(Transformer<D>, WeightStream), NodeError> {
-        let _watched = crate::watchdog::watching("loading the weights");
-        let Self { weights, chunk_source, schedule, progress, .. } = self;
-        let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
-        let (rows, logits) = (schedule.max_rows, schedule.max_logits);
-        let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
-        let loaded =
-            Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
-        let mut transformer = loaded.map_err(|error| super::parallel::with_advice(error, self))?;
-        self.adapter_limits().map_or(Ok(()), |limits| transformer.reserve_adapters(device, limits))?;
-        Ok((transformer, stream))
-    }
-
-    /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
-    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
-        let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
-        if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
-            let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());
-            let problem = format!(
-                "a layer of an rBlock has {bytes} bytes, less than the recurrent state's rows of {row}; raise --block-tokens"
-            );
-            return Err(DeviceError::Unsupported(problem).into());
-        }
-        match self.device {
-            DeviceName::Cpu => blocks(&shape, bytes.unwrap_or(0)).map(drop),
-            DeviceName::Cuda(_) => Ok(()),
-        }
-    }
-
-    /// `kv_bytes`, raised if necessary to hold what cannot be borrowed: one sliding window or recurrent state, and an
-    /// image that is computed in one step.
-    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
-        let given = self.kv_bytes?;
-        let image =
-            self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(shape.blocks_for(tokens) + 1, 0));
-        // Index keys grow with the context, so a small pool only limits its length.
-        let longest = if matches!(groups, LocalGroups::Index { .. }) { 0 } else { self.max_model_len + 1 };
-        let local = groups.min_blocks(shape.blocks_for(longest), self.block_tokens);
-        let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
-        if local + image == 0 || given >= minimum {
-            return Some(given);
-        }
-        tracing::warn!(
-            given,
-            minimum,
-            "the KV pool is enlarged to hold a sliding window, a recurrent state or an image"
-        );
-        Some(minimum)
-    }
-}
-
 /// A model or the first share of one, ready for steps.
 pub(super) struct Loaded<D: EngineDevice> {
     pub device: D,
@@ -307,7 +134,7 @@ impl Node {
     pub fn engine_on<D: EngineDevice>(config: &NodeConfig, mut model: ModelParts) -> Result<Self, NodeError> {
         let shape = model.kv_shape();
         model.make_room_for_images();
-        model.check_pool(&model.config, model.kv_bytes)?;
+        model.check_pool(&model.config, model.memory.kv_bytes)?;
         let sockets = Sockets::open(config, model.lends_host_tier(config))?;
         nvtx::open();
         let whole_model = Share::whole(&model.config);
@@ -378,7 +205,7 @@ impl Node {
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
-        let (updates, intake) = model.prepare_updates(config, weights_hash)?.unzip();
+        let (updates, intake) = super::updates::prepare(&mut model, config, weights_hash)?.unzip();
         assembly.config.profile.updates = updates.as_ref().map(|start| start.group.clone());
         assembly.updates = updates.as_ref().map(|start| start.snapshots.subscribe());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
@@ -432,9 +259,10 @@ impl Node {
         let commands = running.commands.clone();
         let mut node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         node.updates = updates.map(|start| start.finish(&mut node, commands)).transpose()?;
-        model.gpu.excluded.iter().for_each(|(feature, reason)| crate::unused::report(feature.name(), reason));
-        let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.statuses());
-        Ok(Self { pool: Some(whole), pages, host_pool, block_fingerprint, gpu_features, vision, ..node })
+        model.gpu.qualified.excluded.iter().for_each(|(feature, reason)| crate::unused::report(feature.name(), reason));
+        let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.qualified.statuses());
+        let model = ModelInfo { block_fingerprint, gpu_features, vision, ..std::mem::take(&mut node.model) };
+        Ok(Self { pool: Some(whole), pages, host_pool, model, ..node })
     }
 
     /// Starts a node that only lends `bytes` of memory.

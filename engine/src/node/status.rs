@@ -19,44 +19,42 @@ use crate::attention::paths::{LaneEntry, PathEntry, PathTable};
 use crate::attention::stats::Stage;
 use crate::engine::EngineStats;
 
-impl Node {
-    /// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
-    pub fn cluster_json(&self, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
-        let (view, stats, me) = (self.view().clone(), self.stats_source(), self.instance().to_string());
-        let (exchange, ranks) = (self.exchange().clone(), json!(self.ranks()));
-        let gpu_features = json!(self.gpu_features());
-        move || {
-            let (stats, control) = (stats(), view.control());
-            let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
-            cluster["ranks"] = ranks.clone();
-            cluster["gpu_features"] = gpu_features.clone();
-            cluster["unused_features"] = json!(crate::unused::all());
-            cluster["steps"] = json!(stats.steps);
-            cluster["waits"] = stats.waiters.iter().map(wait_json).collect();
-            cluster["paths"] = paths_json(&exchange.paths, &me);
-            let stages = exchange.histograms();
-            let stages = stages.iter().filter(|(_, h)| !h.is_empty());
-            let figures = |h: &hdrhistogram::Histogram<u64>| {
-                let us = |q: f64| h.value_at_quantile(q) as f64 / 1e3;
-                json!({"count": h.len(), "p50": us(0.5), "p99": us(0.99), "max": h.max() as f64 / 1e3})
-            };
-            cluster["exchange_us"] = stages.map(|(s, h)| (Stage::name(*s), figures(h))).collect();
-            cluster["moves"] = json!({
-                "sent_blocks": stats.blocks_sent,
-                "fetched_blocks": stats.blocks_fetched,
-                "planned_for_throughput": control.planned_throughput,
-                "planned_for_debt_circles": control.planned_circles,
-                "planned_for_short_creditors": control.planned_short,
-                "planned_for_leaving_creditors": control.planned_leaves,
-            });
-            cluster["recovery"] = json!({
-                "recoveries": stats.recoveries,
-                "recomputed_tokens": stats.recomputed_tokens,
-                "unreplicated_blocks": stats.unreplicated_blocks,
-                "partials_rejected": stats.partials_rejected,
-            });
-            cluster
-        }
+/// Returns a function that builds the JSON of `/cluster`. `name` is the served model name.
+pub fn cluster_json(node: &Node, name: Option<String>) -> impl Fn() -> Value + Send + Sync + use<> {
+    let (view, stats, me) = (node.view().clone(), node.stats_source(), node.instance().to_string());
+    let (exchange, ranks) = (node.exchange().clone(), json!(node.ranks()));
+    let gpu_features = json!(node.gpu_features());
+    move || {
+        let (stats, control) = (stats(), view.control());
+        let mut cluster = ledger_json(&view, &stats, &me, name.as_deref());
+        cluster["ranks"] = ranks.clone();
+        cluster["gpu_features"] = gpu_features.clone();
+        cluster["unused_features"] = json!(crate::unused::all());
+        cluster["steps"] = json!(stats.steps);
+        cluster["waits"] = stats.waiters.iter().map(wait_json).collect();
+        cluster["paths"] = paths_json(&exchange.paths, &me);
+        let stages = exchange.histograms();
+        let stages = stages.iter().filter(|(_, h)| !h.is_empty());
+        let figures = |h: &hdrhistogram::Histogram<u64>| {
+            let us = |q: f64| h.value_at_quantile(q) as f64 / 1e3;
+            json!({"count": h.len(), "p50": us(0.5), "p99": us(0.99), "max": h.max() as f64 / 1e3})
+        };
+        cluster["exchange_us"] = stages.map(|(s, h)| (Stage::name(*s), figures(h))).collect();
+        cluster["moves"] = json!({
+            "sent_blocks": stats.blocks.sent,
+            "fetched_blocks": stats.blocks.fetched,
+            "planned_for_throughput": control.planned_throughput,
+            "planned_for_debt_circles": control.planned_circles,
+            "planned_for_short_creditors": control.planned_short,
+            "planned_for_leaving_creditors": control.planned_leaves,
+        });
+        cluster["recovery"] = json!({
+            "recoveries": stats.counters.recoveries,
+            "recomputed_tokens": stats.counters.recomputed_tokens,
+            "unreplicated_blocks": stats.blocks.unreplicated,
+            "partials_rejected": stats.partials_rejected,
+        });
+        cluster
     }
 }
 
@@ -122,12 +120,12 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
             "life": i.life,
             "row_version": row.map(|r| r.version),
             "state": row.map(|r| r.service),
-            "blocks_total": row.map(|r| r.total),
-            "blocks_free": row.map(|r| r.free),
+            "blocks_total": row.map(|r| r.blocks.total),
+            "blocks_free": row.map(|r| r.blocks.free),
             "blocks_cached": row.map(|r| r.tiers.iter().map(|tier| u64::from(tier.cached)).sum::<u64>()),
-            "blocks_lent": row.map(|r| r.lent),
-            "blocks_borrowed": row.map(|r| r.borrowed),
-            "lend_cap": row.map(|r| r.lend_cap),
+            "blocks_lent": row.map(|r| r.blocks.lent),
+            "blocks_borrowed": row.map(|r| r.blocks.borrowed),
+            "lend_cap": row.map(|r| r.blocks.lend_cap),
             "lendable_bytes": row.map(|r| r.shapeable_bytes),
             "block_tokens": row.and_then(|r| r.shape).map(|s| s.block_tokens),
             "running": row.map(|r| r.running),
@@ -140,7 +138,7 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
             "row_age_ms": i.row_age_ms,
         });
         if i.me {
-            entry["blocks_cached"] = json!(stats.blocks_cached);
+            entry["blocks_cached"] = json!(stats.blocks.cached);
         }
         entry
     });

@@ -7,25 +7,10 @@ use distkv_model::vision::{Tower, Vision};
 use super::device::{DeviceName, EngineDevice};
 use super::{ModelParts, NodeError};
 use crate::engine::ImageParts;
-use crate::qualify::Qualified;
 
 /// The patches in one piece of the tower's work: few enough for a short piece, and enough for efficient GEMMs.
 const CPU_ROWS: usize = 256;
 const GPU_ROWS: usize = 4096;
-
-impl ModelParts {
-    /// The most tokens of an image, if they attend to each other in both directions and so must be in one step.
-    pub(super) fn image_step_tokens(&self) -> Option<usize> {
-        self.vision.as_ref().filter(|vision| vision.is_bidirectional()).map(|vision| vision.max_frame_tokens())
-    }
-
-    /// Raises the rows of a step, so that such an image fits alongside all decodes.
-    pub(super) fn make_room_for_images(&mut self) {
-        if let Some(tokens) = self.image_step_tokens() {
-            self.schedule.max_rows = self.schedule.max_rows.max(tokens + self.schedule.max_logits);
-        }
-    }
-}
 
 /// Call this after the model is loaded on `device`, and before its KV pool takes the remaining memory. A tower that does
 /// not fit is left out, with a warning.
@@ -45,19 +30,19 @@ fn load_beside<D: EngineDevice>(
     vision: &Vision,
 ) -> Result<Tower<D>, NodeError> {
     let rows = if model.device == DeviceName::Cpu { CPU_ROWS } else { GPU_ROWS }.max(vision.config.group());
-    let parts = ModelParts {
+    let mut parts = ModelParts {
         threads: model.threads,
         math: model.math,
         // Only a GPU chooses kernels by timing them.
         batch_invariant: model.batch_invariant && D::IS_ASYNC,
-        gpu: Qualified { on: Features::of(&[Feature::Kernels]), ..Qualified::default() },
         ..ModelParts::small(model.config.clone(), model.weights.clone(), model.device, model.kv_dtype, rows)
     };
+    parts.gpu.qualified.on = Features::of(&[Feature::Kernels]);
     let before = device.free_bytes()?;
     let mut tower = Tower::load(D::create(pin, &parts)?, vision, rows)?;
     D::warm_tower(&mut tower)?;
     if let Some((before, left)) = before.zip(device.free_bytes()?)
-        && left < model.kv_bytes.map_or(before / 2, |bytes| bytes + model.spare_bytes)
+        && left < model.memory.kv_bytes.map_or(before / 2, |bytes| bytes + model.memory.spare_bytes)
     {
         let taken = before.saturating_sub(left) >> 20;
         let problem = format!("the vision tower would take {taken} MiB and leave only {} for KV", left >> 20);

@@ -46,13 +46,13 @@ impl WarmUp<'_> {
                 let graphs = self.measure_graphs()?;
                 // The device already keeps its reserve free, which counts toward the spare bytes.
                 self.available(graphs)?
-                    .saturating_sub(self.model.spare_bytes.saturating_sub(self.device.memory_reserve()))
+                    .saturating_sub(self.model.memory.spare_bytes.saturating_sub(self.device.memory_reserve()))
             }
         };
         let blocks = self.transformer.min_over_ranks(blocks(&self.shape, bytes)? as usize)?;
         let (pool, started) = (self.device.pool(self.shape, blocks)?, Instant::now());
         let tokens = self.first_steps(&pool)?;
-        if self.model.captures_graphs && self.has_graphs() {
+        if self.model.gpu.captures_graphs && self.has_graphs() {
             self.capture(&pool, tokens)?;
         }
         tracing::info!(tokens, graphs = self.device.graph_count(), took = ?started.elapsed(), "warmed up");
@@ -60,7 +60,7 @@ impl WarmUp<'_> {
     }
 
     fn has_graphs(&self) -> bool {
-        self.model.gpu.on.has(Feature::Graphs)
+        self.model.gpu.qualified.on.has(Feature::Graphs)
     }
 
     fn longest_prompt(&self) -> usize {
@@ -155,7 +155,7 @@ impl WarmUp<'_> {
 
     /// The most rows that a sequence has in a step with a graph.
     fn most_verified_rows(&self) -> usize {
-        let proposes = self.model.gpu.on.has(Feature::Speculation) && !self.model.batch_invariant;
+        let proposes = self.model.gpu.qualified.on.has(Feature::Speculation) && !self.model.batch_invariant;
         let layers =
             self.transformer.config().attention_layers().map(|layer| self.device.max_decode_rows(&layer.heads));
         layers.fold(1 + if proposes { self.model.speculation.tokens } else { 0 }, usize::min)

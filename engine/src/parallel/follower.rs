@@ -83,7 +83,7 @@ impl<D: Device> Follower<'_, D> {
             }
             Order::Close(creditor) => {
                 debtor.debtor().close(creditor);
-                debtor.execute_orders();
+                debtor.execute_actions();
             }
             Order::Write(moves) => {
                 debtor.write(&moves);

@@ -13,7 +13,7 @@ use super::leader::Leader;
 use super::links::{Ending, Queue};
 use super::order::{self, Order};
 use super::rank::Rank;
-use crate::attention::debtor::{Debtor, Link};
+use crate::attention::debtor::{Debtor, DebtorEnd};
 
 /// Where a method cannot report that the instance has ended, the next step does.
 pub struct RankLanes<'a, D: Device> {
@@ -58,7 +58,7 @@ impl<D: Device> RankLanes<'_, D> {
             }
             reports.start += 1;
         }
-        self.own.execute_orders();
+        self.own.execute_actions();
         Ok(())
     }
 
@@ -85,14 +85,14 @@ impl<D: Device> RankLanes<'_, D> {
 }
 
 impl<D: Device> Lanes for RankLanes<'_, D> {
-    type Link = Link;
+    type End = DebtorEnd;
 
-    fn debtor(&mut self) -> &mut debtor::Debtor<Link> {
+    fn debtor(&mut self) -> &mut debtor::Debtor<DebtorEnd> {
         self.own.debtor()
     }
 
-    fn execute_orders(&mut self) {
-        self.own.execute_orders();
+    fn execute_actions(&mut self) {
+        self.own.execute_actions();
     }
 
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]) {

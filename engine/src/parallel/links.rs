@@ -227,7 +227,7 @@ impl Links {
             }
             incoming.insert(peer.index, receivers);
             let id = greeting.connect(&peer, |address, hello| messenger.connect(address, hello))?;
-            links.push(Link { peer, id, queues, services: services.clone(), is_heard: false });
+            links.push(RankLink { peer, id, queues, services: services.clone(), is_heard: false });
         }
         let (outgoing, queue) = channel();
         let worker = Worker { messenger, greeting, links, queue, watch: watch.clone(), silence };
@@ -302,7 +302,7 @@ impl Drop for Links {
     }
 }
 
-struct Link {
+struct RankLink {
     peer: Peer,
     /// `None` until the peer has connected, and after the connection has closed.
     id: Option<PeerId>,
@@ -314,7 +314,7 @@ struct Link {
     is_heard: bool,
 }
 
-impl Link {
+impl RankLink {
     fn failed(&self, problem: impl std::fmt::Display) -> Ending {
         Ending::Failed(format!("{} {problem}", self.peer.name))
     }
@@ -344,7 +344,7 @@ impl Link {
 struct Worker {
     messenger: Messenger,
     greeting: Greeting,
-    links: Vec<Link>,
+    links: Vec<RankLink>,
     queue: Receiver<Outgoing>,
     watch: Watch,
     silence: Duration,

@@ -35,3 +35,4 @@ pub use links::{Ending, Watch};
 pub use loans::LeaseCopy;
 pub use rank::Rank;
 pub use step::Limits;
+pub use votes::peers;

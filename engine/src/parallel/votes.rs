@@ -14,11 +14,9 @@ struct Votes {
     followers: Range<usize>,
 }
 
-impl Group {
-    /// Each step and each decision restarts the time limit of [`Watch::within`](super::Watch::within).
-    pub fn peers(&self) -> Box<dyn Peers> {
-        Box::new(Votes { caller: self.links.caller.clone(), is_leader: self.is_leader(), followers: self.followers() })
-    }
+/// Each step and each decision restarts the time limit of [`Watch::within`](super::Watch::within).
+pub fn peers(group: &Group) -> Box<dyn Peers> {
+    Box::new(Votes { caller: group.links.caller.clone(), is_leader: group.is_leader(), followers: group.followers() })
 }
 
 impl Votes {

@@ -14,7 +14,7 @@ use super::{Inconclusive, Rig};
 use crate::engine::{Output, Request};
 use crate::node::device::DeviceName;
 use crate::node::transports::FabricChoice;
-use crate::node::{ModelParts, Node, NodeConfig, NodeError, Tuning};
+use crate::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig, NodeError, Tuning};
 use crate::qualify::{self, Verdict};
 
 pub const PROMPT_TOKENS: usize = 128;
@@ -38,15 +38,15 @@ pub fn parts(rig: &Rig, features: Features) -> ModelParts {
     let (miniature, device) = (rig.miniature(Size::Small), DeviceName::Cuda(rig.gpu.options().ordinal));
     ModelParts {
         max_model_len: MAX_TOKENS,
-        host_experts: miniature.host_experts,
-        gpu_request: qualify::Request::unchecked(features),
+        memory: MemorySettings { host_experts: miniature.host_experts, ..Default::default() },
+        gpu: GpuSettings::new(qualify::Request::unchecked(features)),
         batch_invariant: rig.subject.batch_invariant,
         ..ModelParts::small(miniature.config.clone(), miniature.clone(), device, rig.subject.kv_dtype, CHUNK_TOKENS)
     }
 }
 
 pub fn start(config: &NodeConfig, mut parts: ModelParts, pool_tokens: usize) -> Result<Node> {
-    parts.kv_bytes = Some(parts.config.kv_bytes(pool_tokens, parts.block_tokens, parts.kv_dtype));
+    parts.memory.kv_bytes = Some(parts.config.kv_bytes(pool_tokens, parts.block_tokens, parts.kv_dtype));
     Node::engine(config, parts).map_err(|error| match error {
         NodeError::Device(error) => error.into(),
         NodeError::Model(error) => super::load_failed(error).into(),

@@ -42,14 +42,14 @@ pub fn check(rig: &Rig, feature: Feature, features: Features) -> Result<Verdict>
         }
         last == Some(tokens)
     })?;
-    let (stats, helped) = (first.stats(), second.stats().helped_tokens);
+    let (stats, helped) = (first.stats(), second.stats().counters.helped_tokens);
     ensure!(
-        stats.recoveries == 0 && stats.partials_rejected == 0,
+        stats.counters.recoveries == 0 && stats.partials_rejected == 0,
         "an engine lost its creditor or rejected its partials"
     );
     let was_used = match feature {
         Feature::SharedPrompts => helped > 0,
-        Feature::SplitSteps => stats.split_steps > 0,
+        Feature::SplitSteps => stats.counters.split_steps > 0,
         _ => last == Some(found.len()),
     };
     ensure!(was_used, Inconclusive("the engines did not use it".into()));

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
-use distkv_cluster::transfer::{Adapter, Config, Order, Transfers};
+use distkv_cluster::transfer::{Adapter, Config, TransferAction, Transfers};
 use distkv_fabric::{Address, Transport, Waker};
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Load;
@@ -74,7 +74,7 @@ struct State {
 }
 
 struct Queues {
-    workers: Vec<(Sender<Order>, Waker)>,
+    workers: Vec<(Sender<TransferAction>, Waker)>,
     /// Copies between two pools have a thread of their own, because they are much larger than a chunk.
     pool_copies: Sender<BlockCopy>,
     other_copies: Sender<BlockCopy>,
@@ -101,11 +101,11 @@ impl Shared {
         let mut state = lock(&self.state);
         let (State { transfers, queues, wakes_at }, now) = (&mut *state, self.start.elapsed());
         let (result, mut messages) = (event(transfers, now), Vec::new());
-        while let Some(order) = transfers.poll_order() {
+        while let Some(order) = transfers.poll_action() {
             match (order, &*queues) {
-                (Order::Deliver(message), _) => messages.push(message),
-                (Order::Copy(copy), None) => transfers.handle_copied(now, copy.id, &vec![false; copy.blocks]),
-                (Order::Copy(copy), Some(queues)) => match (&copy.from, &copy.to) {
+                (TransferAction::Deliver(message), _) => messages.push(message),
+                (TransferAction::Copy(copy), None) => transfers.handle_copied(now, copy.id, &vec![false; copy.blocks]),
+                (TransferAction::Copy(copy), Some(queues)) => match (&copy.from, &copy.to) {
                     (Place::Pool(..), Place::Pool(..)) => drop(queues.pool_copies.send(copy)),
                     _ => drop(queues.other_copies.send(copy)),
                 },
@@ -246,9 +246,9 @@ impl TransferService {
         assert!(self.0.shared.listener.set(listener).is_ok(), "a node has one engine");
     }
 
-    /// After [`Close`](cooperative::Order::Close), nothing more is written to the turn's blocks.
-    pub fn execute(&self, order: cooperative::Order) {
-        let (shared, is_close) = (&self.0.shared, order == cooperative::Order::Close);
+    /// After [`Close`](cooperative::RingAction::Close), nothing more is written to the turn's blocks.
+    pub fn execute(&self, order: cooperative::RingAction) {
+        let (shared, is_close) = (&self.0.shared, order == cooperative::RingAction::Close);
         shared.apply(|transfers, now| transfers.execute(now, order));
         drop(shared.changed.wait_while(lock(&shared.state), |state| is_close && state.transfers.is_pulling()));
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
-use distkv_cluster::transfer::{self, LinkError, LinkId, Order, Place, Slot};
+use distkv_cluster::transfer::{self, LinkError, LinkId, Place, Slot, TransferAction};
 use distkv_fabric::{Access, Memory, PeerId, RegionId, Result, Transport, Write};
 
 use super::Shared;
@@ -39,22 +39,22 @@ impl Worker {
         Self { shared, adapter, transport, connections: BTreeMap::new(), regions: Vec::new() }
     }
 
-    pub fn run(mut self, orders: &Receiver<Order>) {
+    pub fn run(mut self, orders: &Receiver<TransferAction>) {
         let Err(error) = self.serve(orders) else { return };
         tracing::error!(%error, transport = self.transport.name(), "a transport failed; no blocks are transferred over it");
         // Failing every link makes transfers use the other adapters.
         self.connections.keys().for_each(|&link| self.fail(link, &error));
         for order in orders {
             match order {
-                Order::Connect { link, .. } => self.fail(link, &error),
-                Order::Close { link, slots } => self.close(link, &slots),
+                TransferAction::Connect { link, .. } => self.fail(link, &error),
+                TransferAction::Close { link, slots } => self.close(link, &slots),
                 _ => {}
             }
         }
     }
 
     /// Returns when the service stops.
-    fn serve(&mut self, orders: &Receiver<Order>) -> Result<()> {
+    fn serve(&mut self, orders: &Receiver<TransferAction>) -> Result<()> {
         let mut events = Vec::new();
         loop {
             self.transport.poll(&mut |event| events.push(OwnedEvent::from(event)))?;
@@ -102,22 +102,22 @@ impl Worker {
         !finished.is_empty()
     }
 
-    fn execute(&mut self, order: Order) {
+    fn execute(&mut self, order: TransferAction) {
         let link = order.link().expect("a worker gets only orders for its links");
         let result = match (order, self.connections.get(&link).map(|connection| connection.peer)) {
-            (Order::Connect { address, hello, .. }, _) => {
+            (TransferAction::Connect { address, hello, .. }, _) => {
                 self.transport.connect(&address, &hello).map(|peer| self.add(link, peer))
             }
-            (Order::Close { slots, .. }, _) => return self.close(link, &slots),
-            (Order::Send { bytes, .. }, Some(peer)) => self.transport.send(peer, &bytes),
-            (Order::Request { slot, mut get, .. }, Some(peer)) => {
+            (TransferAction::Close { slots, .. }, _) => return self.close(link, &slots),
+            (TransferAction::Send { bytes, .. }, Some(peer)) => self.transport.send(peer, &bytes),
+            (TransferAction::Request { slot, mut get, .. }, Some(peer)) => {
                 let memory = self.shared.staging.memory(slot, &get.shape);
                 memory.and_then(|memory| self.region(Some(slot), &memory)).and_then(|region| {
                     get.key = self.transport.remote_key(region)?.0;
                     self.transport.send(peer, &Message::Get(get).encode())
                 })
             }
-            (Order::Write(write), Some(peer)) => self.write(peer, &write),
+            (TransferAction::Write(write), Some(peer)) => self.write(peer, &write),
             _ => Ok(()),
         };
         if let Err(error) = result {

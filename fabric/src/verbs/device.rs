@@ -136,14 +136,14 @@ impl Transport {
 
 /// A port's link layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Link {
+pub enum LinkLayer {
     InfiniBand,
     /// RoCE.
     Ethernet,
     Unknown(u8),
 }
 
-impl Link {
+impl LinkLayer {
     fn from_raw(number: u8) -> Self {
         match number {
             // Old kernels report no link layer, and support only InfiniBand.
@@ -154,7 +154,7 @@ impl Link {
     }
 }
 
-impl fmt::Display for Link {
+impl fmt::Display for LinkLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InfiniBand => f.write_str("InfiniBand"),
@@ -206,7 +206,7 @@ pub struct Port {
     /// Port numbers start at 1.
     pub number: u8,
     pub state: PortState,
-    pub link: Link,
+    pub link: LinkLayer,
     /// The active MTU in bytes; 0 if the device reports none.
     pub mtu: u32,
     /// The address within an InfiniBand subnet; 0 on Ethernet.
@@ -275,7 +275,7 @@ fn query_device(lib: &'static Lib, sysfs: &Path, name: &str, transport: Transpor
 pub struct Rail {
     pub device: String,
     pub port: u8,
-    pub link: Link,
+    pub link: LinkLayer,
     pub gid: Gid,
     /// Index in the port's P_Key table.
     pub pkey_index: u16,
@@ -304,7 +304,7 @@ impl Rail {
             return Err(format!("the port is {}", port.state));
         }
         let gid = gid::select(port.link, &port.gids, config.gid_index)?;
-        if port.link == Link::InfiniBand && port.lid == 0 && !port.grh_required {
+        if port.link == LinkLayer::InfiniBand && port.lid == 0 && !port.grh_required {
             return Err("the port has no LID: is a subnet manager running?".into());
         }
         let mtu = port.mtu.min(config.mtu_cap);
@@ -319,7 +319,7 @@ impl Rail {
             pkey_index: pkey::select(&port.pkeys, config.pkey)?,
             mtu,
             lid: port.lid,
-            global: port.link != Link::InfiniBand || port.grh_required,
+            global: port.link != LinkLayer::InfiniBand || port.grh_required,
             gigabits: port.gigabits,
             distance,
         })
@@ -328,7 +328,7 @@ impl Rail {
     /// Ports with equal keys are interchangeable. The link layer is part of the key because it determines the reachable
     /// peers.
     fn class(&self) -> (Distance, std::cmp::Reverse<Option<u32>>, bool) {
-        (self.distance, std::cmp::Reverse(self.gigabits), self.link != Link::InfiniBand)
+        (self.distance, std::cmp::Reverse(self.gigabits), self.link != LinkLayer::InfiniBand)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 
 use super::objects::{CHAIN, Channel, Cq, Path, Qp, Srq};
-use super::request::{Request, Source, Work};
+use super::request::{LocalData, Request, Work};
 use super::sys::{IBV_WC_SUCCESS, IBV_WC_WR_FLUSH_ERR, ibv_wc};
 use super::wire::Endpoint;
 use crate::Result;
@@ -61,7 +61,7 @@ impl<'a> Batch<'a> {
     }
 
     /// A batch holds at most [`CHAIN`] work requests.
-    pub fn push(&mut self, work: Work<'a>, source: Source<'a>, holds: Holds) {
+    pub fn push(&mut self, work: Work<'a>, source: LocalData<'a>, holds: Holds) {
         self.requests.push(Request { id: 0, work, source, signaled: false });
         self.holds.push(holds);
     }
@@ -148,7 +148,7 @@ impl SendQueue {
     /// Posts one work request; the queue must have a free entry. Always inlined, so that the branches on `work` and
     /// `source` fold away.
     #[inline(always)]
-    pub fn post_one(&mut self, work: Work<'_>, source: Source<'_>, holds: Holds) -> Result<()> {
+    pub fn post_one(&mut self, work: Work<'_>, source: LocalData<'_>, holds: Holds) -> Result<()> {
         debug_assert!(self.free_entries() > 0);
         let (id, signaled) = self.hold(holds);
         self.qp.post_one(&Request { id, work, source, signaled })
@@ -183,7 +183,7 @@ impl SendQueue {
             return Ok(());
         }
         self.unsignaled = SIGNAL_EVERY;
-        self.post_one(Work::Write { address: 0, rkey: 0, immediate: None }, Source::Nothing, Holds::default())
+        self.post_one(Work::Write { address: 0, rkey: 0, immediate: None }, LocalData::Nothing, Holds::default())
     }
 
     /// Polls completions and passes the resources of each completed work request to `free`. After a failure, every call

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arrayvec::ArrayVec;
 
 use super::Config;
-use super::device::{self, Context, Link, Mr, MrAccess, Pd, VerbsConfig};
+use super::device::{self, Context, LinkLayer, Mr, MrAccess, Pd, VerbsConfig};
 use super::objects::{CHAIN, Channel, Cq, Path, Srq};
 use super::queue::SendQueue;
 use super::receives::{PER_CONNECTION, Receives};
@@ -235,7 +235,7 @@ impl Rail {
         let queue = SendQueue::new(&self.pd, &self.channel, &self.srq, &self.recv_cq, SEND_DEPTH)?;
         queue.initialize(self.port.port, self.port.pkey_index)?;
         let endpoint = Endpoint {
-            ethernet: self.port.link == Link::Ethernet,
+            ethernet: self.port.link == LinkLayer::Ethernet,
             gid: self.port.gid.raw.raw,
             lid: self.port.lid,
             queue_pair: queue.number(),
@@ -252,7 +252,7 @@ impl Rail {
 
     /// Connects a queue pair to the peer's.
     pub fn connect(&self, sender: &mut Sender, peer: &Endpoint, first_psn: u32) -> Result<()> {
-        if peer.ethernet != (self.port.link == Link::Ethernet) {
+        if peer.ethernet != (self.port.link == LinkLayer::Ethernet) {
             return Err(Error::Protocol("an InfiniBand port cannot connect to an Ethernet port".into()));
         }
         sender.queue.connect(&self.path, peer, first_psn)?;

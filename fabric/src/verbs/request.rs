@@ -25,7 +25,7 @@ pub enum Work<'a> {
 
 /// The payload of a work request.
 #[derive(Clone, Copy)]
-pub enum Source<'a> {
+pub enum LocalData<'a> {
     Nothing,
     /// Copied during the call; at most [`Qp::inline`](super::objects::Qp::inline) bytes.
     Inline(&'a [u8]),
@@ -49,7 +49,7 @@ pub struct Request<'a> {
     /// The `wr_id`, returned in the completion.
     pub id: u64,
     pub work: Work<'a>,
-    pub source: Source<'a>,
+    pub source: LocalData<'a>,
     /// Generates a completion on success too.
     pub signaled: bool,
 }
@@ -63,16 +63,16 @@ impl Request<'_> {
     pub(super) unsafe fn write_raw(&self, run: *mut ibv_sge, to: *mut ibv_send_wr, next: *mut ibv_send_wr) {
         let mut send_flags = if self.signaled { IBV_SEND_SIGNALED } else { 0 };
         let (sge, num_sge) = match self.source {
-            Source::Nothing => (ibv_sge::default(), 0),
-            Source::Inline(bytes) => {
+            LocalData::Nothing => (ibv_sge::default(), 0),
+            LocalData::Inline(bytes) => {
                 send_flags |= IBV_SEND_INLINE;
                 (ibv_sge { addr: bytes.as_ptr().addr() as u64, length: bytes.len() as u32, lkey: 0 }, 1)
             }
-            Source::InlineFrom { mr, offset, len } => {
+            LocalData::InlineFrom { mr, offset, len } => {
                 send_flags |= IBV_SEND_INLINE;
                 (ibv_sge { addr: mr.address() + offset, length: len, lkey: mr.lkey() }, 1)
             }
-            Source::Registered { mr, offset, len } => {
+            LocalData::Registered { mr, offset, len } => {
                 (ibv_sge { addr: mr.address() + offset, length: len, lkey: mr.lkey() }, 1)
             }
         };

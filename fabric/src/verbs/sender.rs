@@ -9,7 +9,7 @@ use super::device::{Mr, MrAccess, Pd};
 use super::objects::CHAIN;
 use super::queue::{Batch, Failed, Holds, SendQueue};
 use super::receives::BUFFER;
-use super::request::{Source, Work};
+use super::request::{LocalData, Work};
 use super::staging::RemoteStaging;
 use super::wire::{MAX_IMMEDIATE_NOTIFY, SendImmediate, StagedWrite, Target, WriteImmediate};
 use crate::key::{self, Issuer, Key, Token};
@@ -251,9 +251,9 @@ impl Sender {
         let work = Work::Write { address: address + write.remote_offset, rkey, immediate };
         let holds = Holds { write: !inline, ..Holds::default() };
         let source = match len {
-            0 => Source::Nothing,
-            _ if inline => Source::InlineFrom { mr, offset, len: len32 },
-            _ => Source::Registered { mr, offset, len: len32 },
+            0 => LocalData::Nothing,
+            _ if inline => LocalData::InlineFrom { mr, offset, len: len32 },
+            _ => LocalData::Registered { mr, offset, len: len32 },
         };
         self.queue.post_one(work, source, holds)?;
         Ok(true)
@@ -327,7 +327,7 @@ impl Sender {
             self.posts += 1;
             let work =
                 Work::Send { immediate: SendImmediate::Fragment { rest: 0, receives: self.owed.piggyback() }.encode() };
-            self.queue.post_one(work, Source::Inline(payload), Holds::default())?;
+            self.queue.post_one(work, LocalData::Inline(payload), Holds::default())?;
             return Ok(Progress::Done);
         }
         let mut is_last = false;
@@ -345,14 +345,14 @@ impl Sender {
                     immediate: SendImmediate::Fragment { rest, receives: self.owed.piggyback() }.encode(),
                 };
                 if is_inline {
-                    batch.push(work, Source::Inline(fragment), Holds::default());
+                    batch.push(work, LocalData::Inline(fragment), Holds::default());
                 } else {
                     let offset = self.ring_next * BUFFER;
                     self.ring.write(offset, fragment)?;
                     self.ring_next = (self.ring_next + 1) % RING;
                     self.ring_used += 1;
                     let source =
-                        Source::Registered { mr: &self.ring_mr, offset: offset as u64, len: fragment.len() as u32 };
+                        LocalData::Registered { mr: &self.ring_mr, offset: offset as u64, len: fragment.len() as u32 };
                     batch.push(work, source, Holds { slot: true, ..Holds::default() });
                 }
                 at += fragment.len();
@@ -446,7 +446,7 @@ impl Sender {
         write: &Outgoing,
         at: u64,
         len: u64,
-    ) -> (Option<u32>, Source<'a>, Holds) {
+    ) -> (Option<u32>, LocalData<'a>, Holds) {
         let is_last = at + len == write.len;
         let immediate = match write.notify {
             Some(Notify(notify)) if is_last && notify <= MAX_IMMEDIATE_NOTIFY => {
@@ -459,9 +459,9 @@ impl Sender {
         let (offset, len32) = (write.offset + at, len as u32);
         let inline = self.can_inline(mr, len);
         let source = match len {
-            0 => Source::Nothing,
-            _ if inline => Source::InlineFrom { mr, offset, len: len32 },
-            _ => Source::Registered { mr, offset, len: len32 },
+            0 => LocalData::Nothing,
+            _ if inline => LocalData::InlineFrom { mr, offset, len: len32 },
+            _ => LocalData::Registered { mr, offset, len: len32 },
         };
         let holds = Holds { write: is_last && !(inline && at == 0), ..Holds::default() };
         self.writes_in_flight += usize::from(holds.write);
@@ -520,7 +520,7 @@ impl Sender {
             let at_slot = self.copy_to_ring(&descriptor)?;
             let mut batch = Batch::new();
             if len > 0 {
-                let source = Source::Registered { mr, offset: write.offset + at, len };
+                let source = LocalData::Registered { mr, offset: write.offset + at, len };
                 let work = Work::Write { address, rkey, immediate: None };
                 batch.push(work, source, Holds { write: is_last, ..Holds::default() });
                 self.writes_in_flight += usize::from(is_last);
@@ -544,7 +544,7 @@ impl Sender {
             && self.queue.free_entries() > 0
         {
             let work = Work::Send { immediate: SendImmediate::Credits { receives, slots }.encode() };
-            self.queue.post_one(work, Source::Nothing, Holds::default())?;
+            self.queue.post_one(work, LocalData::Nothing, Holds::default())?;
             self.posts += 1;
             self.owed.returned((receives, slots));
         }
@@ -557,17 +557,17 @@ impl Sender {
             return Ok(false);
         }
         let holds = Holds { window: Some(region), ..Holds::default() };
-        self.queue.post_one(Work::Bind(window), Source::Nothing, holds)?;
+        self.queue.post_one(Work::Bind(window), LocalData::Nothing, holds)?;
         Ok(true)
     }
 }
 
 /// The source and held resources for a SEND payload: inline, or at offset `at` of the send ring.
-fn send_source<'a>(ring: &'a Mr, bytes: &'a [u8], at: Option<u64>) -> (Source<'a>, Holds) {
+fn send_source<'a>(ring: &'a Mr, bytes: &'a [u8], at: Option<u64>) -> (LocalData<'a>, Holds) {
     match at {
-        None => (Source::Inline(bytes), Holds::default()),
+        None => (LocalData::Inline(bytes), Holds::default()),
         Some(offset) => {
-            let source = Source::Registered { mr: ring, offset, len: bytes.len() as u32 };
+            let source = LocalData::Registered { mr: ring, offset, len: bytes.len() as u32 };
             (source, Holds { slot: true, ..Holds::default() })
         }
     }

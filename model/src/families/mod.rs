@@ -1,4 +1,4 @@
-//! The model families, one file per lineage. To add one, describe it here and give it a golden model in
+//! The model families, one file per lineage; start with `llama`. To add one, describe it here and give it a golden model in
 //! `scripts/goldens.py`.
 //!
 //! A family is described once, in terms of the fields of Hugging Face's `config.json`. For GGUF it only says which keys
@@ -11,6 +11,7 @@ mod gemma4;
 mod glm;
 mod gpt_oss;
 mod granite;
+mod llama;
 mod mamba;
 mod minimax;
 mod mistral;
@@ -35,6 +36,7 @@ use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
 use crate::safetensors::{ExpertTensors, Naming};
 use crate::weights::LayerParam as P;
+use llama::{BASE, LLAMA};
 pub(crate) use mamba::MAMBA_INPUTS;
 pub(crate) use qwen3_5::tiles_value_heads;
 pub(crate) use reader::Reader;
@@ -108,33 +110,6 @@ pub(crate) fn of(family: Family) -> &'static Description {
 
 /// For a family with sliding windows. In GGUF files of other families, the key is an error.
 const WINDOW_KEY: &[GgufKey] = &[("sliding_window", "attention.sliding_window")];
-
-/// Llama, without a GGUF architecture.
-const BASE: Description = Description {
-    family: Family::Llama,
-    describe: |reader| {
-        reader.reject_windows()?;
-        reader.llama()
-    },
-    names: &[("llama", "LlamaForCausalLM")],
-    fields: &[],
-    rope_fields: &[],
-    rope_by_layer_type: false,
-    full_attention: &["full_attention", "attention"],
-    defaults: &[("mlp_bias", 0.0)],
-    bos: Some(1),
-    eos: &[2],
-    activation: ("hidden_act", &["silu", "swish"]),
-    naming: Naming::LLAMA,
-    gguf_names: &[],
-    gguf_matches: |_| true,
-    gguf_keys: &[],
-    gguf_fields: |_| Ok(json!({})),
-    gguf_interleaves_rope: false,
-    gguf_naming: GgufNaming::LLAMA,
-};
-
-const LLAMA: Description = Description { gguf_names: &["llama"], gguf_interleaves_rope: true, ..BASE };
 
 pub(crate) static ALL: &[Description] = &[
     LLAMA,

@@ -45,7 +45,7 @@ struct Assigned {
     /// Scales of the FP8 parameters.
     scales: HashMap<Param, OwnedScales>,
     /// Parameters that must be repacked when they are loaded.
-    repacks: HashMap<Param, (Repack, Vec<Source>)>,
+    repacks: HashMap<Param, (Repack, Vec<RepackSource>)>,
     /// By layer.
     kv_scales: Vec<Option<KvScales>>,
     total: u64,
@@ -61,14 +61,14 @@ struct TensorInfo {
 }
 
 /// The owned form of a [`RepackInput`].
-struct Source {
+struct RepackSource {
     file: usize,
     start: usize,
     len: usize,
     encoding: String,
 }
 
-impl Source {
+impl RepackSource {
     fn new(name: &str, tensor: &TensorInfo, packing: Packing) -> Self {
         let packing = match packing {
             Packing::None => "none",
@@ -112,7 +112,7 @@ impl WeightSource for SafetensorsWeights {
     }
 
     fn repack_inputs(&self, param: Param) -> Vec<RepackInput<'_>> {
-        let input = |source: &Source| {
+        let input = |source: &RepackSource| {
             let mapping = &self.files[source.file];
             let stored = Stored { file: mapping.file(), offset: source.start as u64 };
             RepackInput {
@@ -235,7 +235,7 @@ fn assign(
         if let Some(RepackPlan { repack, file, extent, used: sources }) =
             repack::find(&tensors, &params, config, param, &location, shape)?
         {
-            let source = |name: &String| Some(Source::new(name, found.get(name)?, params.packing));
+            let source = |name: &String| Some(RepackSource::new(name, found.get(name)?, params.packing));
             assigned.repacks.insert(param, (repack, sources.iter().filter_map(source).collect()));
             used.extend(sources);
             assigned.total += extent.len as u64;

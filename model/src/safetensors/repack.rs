@@ -8,7 +8,7 @@ use half::{bf16, f16};
 use safetensors::Dtype;
 
 use super::names::ExpertTensors;
-use super::{File, Source, TensorInfo};
+use super::{File, RepackSource, TensorInfo};
 use super::{fp4, fused_experts, int4, int8};
 use crate::config::ModelConfig;
 use crate::error::{ModelError, Result};
@@ -36,7 +36,7 @@ pub(super) struct TensorData<'a> {
 
 /// The tensors that a parameter is repacked from, and the bytes of each.
 pub(super) struct Inputs<'a> {
-    pub sources: &'a [Source],
+    pub sources: &'a [RepackSource],
     pub bytes: &'a [&'a [u8]],
 }
 
@@ -47,7 +47,8 @@ impl TensorRef {
     }
 
     pub fn data<'a>(&self, inputs: &Inputs<'a>) -> TensorData<'a> {
-        let is_own = |source: &Source| (source.file, source.start, source.len) == (self.file, self.start, self.len);
+        let is_own =
+            |source: &RepackSource| (source.file, source.start, source.len) == (self.file, self.start, self.len);
         let index = inputs.sources.iter().position(is_own).expect("a repack plan lists the tensors that it uses");
         TensorData { bytes: inputs.bytes[index], dtype: self.dtype }
     }

@@ -17,7 +17,7 @@ use distkv_compute::progress::{self, Progress};
 use memmap2::{Advice, MmapMut};
 use rayon::prelude::*;
 
-use self::plan::{Plan, Span};
+use self::plan::{ReadPlan, Span};
 use super::config::ModelConfig;
 use super::fingerprint::{self, crcs};
 use super::share::Share;
@@ -37,7 +37,7 @@ pub trait ChunkSource: Send + Sync {
 
 /// The files that hold a model's parameters, in an order that depends only on the model.
 pub fn files(config: &ModelConfig, source: &dyn WeightSource) -> Vec<Arc<StoredFile>> {
-    Plan::new(config, source).files
+    ReadPlan::new(config, source).files
 }
 
 /// For each extent and chunk that was read, the [`crcs`] of its bytes.
@@ -75,7 +75,7 @@ enum Buffer {
 
 /// Reads the weights of one share.
 pub struct WeightStream {
-    plan: Arc<Plan>,
+    plan: Arc<ReadPlan>,
     chunk_source: Option<Arc<dyn ChunkSource>>,
     threads: rayon::ThreadPool,
     slots: Vec<Slot>,
@@ -92,7 +92,7 @@ impl WeightStream {
         share: &Share,
         chunk_source: Option<Arc<dyn ChunkSource>>,
     ) -> Result<Self, String> {
-        let plan = Plan::new(share.model(), source);
+        let plan = ReadPlan::new(share.model(), source);
         let slots = slots(&plan, source, share);
         let chunks: usize = slots.iter().map(|slot| slot.chunks.len()).sum();
         let threads = rayon::ThreadPoolBuilder::new().num_threads(chunks.clamp(1, READ_THREADS));
@@ -192,7 +192,7 @@ impl WeightStream {
 }
 
 /// The spans that `share` needs, in order.
-fn slots(plan: &Plan, source: &dyn WeightSource, share: &Share) -> Vec<Slot> {
+fn slots(plan: &ReadPlan, source: &dyn WeightSource, share: &Share) -> Vec<Slot> {
     let mut slots = BTreeMap::new();
     for (&param, extents) in plan.params.iter().filter(|(param, _)| share.holds(**param)) {
         let rows = share.row_bytes(source, param);

@@ -34,7 +34,7 @@ pub(super) struct Span {
 }
 
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct ReadPlan {
     pub files: Vec<Arc<StoredFile>>,
     pub extents: Vec<Extent>,
     /// In about the order in which a model is loaded.
@@ -43,7 +43,7 @@ pub(super) struct Plan {
     pub params: HashMap<Param, Vec<usize>>,
 }
 
-impl Plan {
+impl ReadPlan {
     pub fn new(config: &ModelConfig, source: &dyn WeightSource) -> Self {
         let mut params: Vec<_> = possible_params(config).collect();
         params.sort_by_key(|param| load_order(*param));

@@ -8,7 +8,7 @@ use image::RgbaImage;
 
 use super::config::{Projector, TowerConfig};
 use super::processor::{Filter, Geometry, Size};
-use super::tower::Source;
+use super::tower::TowerSource;
 use super::{Encoder, Pixels, Tower};
 use crate::owned::OwnedTensor;
 use crate::synth::tower::random_values;
@@ -42,7 +42,8 @@ impl TowerConfig {
             let shape = shapes.get(name)?;
             Some(OwnedTensor::dense(DType::Bf16, *shape.last().unwrap_or(&1), &random_values(name, shape)))
         };
-        let source = Source { config, tensors: &tensors, mean: [0.5; 3], deviation: [0.5; 3], max_tokens: GRID.area() };
+        let source =
+            TowerSource { config, tensors: &tensors, mean: [0.5; 3], deviation: [0.5; 3], max_tokens: GRID.area() };
         let color = |x: u32, y: u32| [x * 37 + y * 11, x * y, y * 53, 255].map(|channel| channel as u8);
         let pixels = Pixels::painted(GRID, self.patch * self.merge, color);
         let embeddings = Tower::load_from(device, &source, self.miniature_rows())?.encode(pixels)?;

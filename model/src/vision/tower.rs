@@ -48,7 +48,7 @@ enum Pass {
 }
 
 /// What a tower is loaded from.
-pub(super) struct Source<'a> {
+pub(super) struct TowerSource<'a> {
     pub config: &'a TowerConfig,
     pub tensors: Lookup<'a>,
     /// See [`Processor`].
@@ -103,14 +103,15 @@ impl<D: Device> Tower<D> {
     /// [token's](TowerConfig::group).
     pub fn load(device: D, vision: &Vision, max_rows: usize) -> Result<Self> {
         let (tensors, Processor { mean, deviation, .. }) = (&|name: &str| vision.tensors.get(name), vision.processor);
-        let source = Source { config: &vision.config, tensors, mean, deviation, max_tokens: vision.max_frame_tokens() };
+        let source =
+            TowerSource { config: &vision.config, tensors, mean, deviation, max_tokens: vision.max_frame_tokens() };
         let tower = Self::load_from(device, &source, max_rows);
         vision.tensors.release();
         tower
     }
 
-    pub(super) fn load_from(mut device: D, source: &Source<'_>, max_rows: usize) -> Result<Self> {
-        let Source { config, tensors, mean, deviation, max_tokens } = *source;
+    pub(super) fn load_from(mut device: D, source: &TowerSource<'_>, max_rows: usize) -> Result<Self> {
+        let TowerSource { config, tensors, mean, deviation, max_tokens } = *source;
         let patches = max_tokens * config.group();
         let rows = (max_rows - max_rows % config.group()).min(patches);
         let heads = AttentionShape { head_dim: device.tower_head_dim(config.heads.head_dim), ..config.heads };

@@ -5,7 +5,7 @@ use distkv_compute::device::tensor::DType;
 use distkv_compute::device::{self, AttentionShape, Device, HeadNorms, Result};
 
 use super::config::{self, LIMITS, Merge, TowerConfig};
-use crate::buffers::{Buffers, Plan, Slot};
+use crate::buffers::{BufferPlan, Buffers, Slot};
 use crate::owned::{CowTensor, OwnedTensor};
 
 /// Returns the tensor with a name, if the tower has it.
@@ -18,7 +18,7 @@ pub(super) struct Loader<'a, 'd, D: Device> {
     /// The heads as the device computes them, which may be padded.
     pub heads: AttentionShape,
     /// The buffers of [clipped](Linear::Clipped) matrices.
-    pub clipping: Plan,
+    pub clipping: BufferPlan,
 }
 
 /// The elements of a matrix that belong to attention heads.

@@ -6,9 +6,9 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::name::{BlockHash, Chain, Variant};
 use distkv_kv::rblock::InstanceId;
 
-use super::plan::Plan;
+use super::plan::RingPlan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
-use super::{Order, RingId, Turn};
+use super::{RingAction, RingId, Turn};
 use crate::interface::{Action, Outstanding};
 use crate::memory::Memory;
 use crate::sequence::{NewSequence, SeqId, Sequence};
@@ -32,7 +32,7 @@ struct Membership {
 }
 
 struct Assignment {
-    plan: Plan,
+    plan: RingPlan,
     position: usize,
     predecessor: InstanceId,
 }
@@ -139,7 +139,7 @@ impl Helper {
             if let Some(sequence) = tokens.and_then(|tokens| self.admit(&invitation, tokens, memory)) {
                 let deadline = Some(now + RUNNER_TIMEOUT);
                 self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
-                memory.actions.push(Action::Ring(Order::Open(ring)));
+                memory.actions.push(Action::Ring(RingAction::Open(ring)));
                 max_rows = self.chunk_rows as u32;
             }
             memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
@@ -230,7 +230,7 @@ impl Membership {
         let mut cache = memory.pool.cache();
         s.blocks.full.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
         drop(cache);
-        memory.actions.push(Action::Ring(Order::Close));
+        memory.actions.push(Action::Ring(RingAction::Close));
     }
 }
 

@@ -1,6 +1,6 @@
 //! Cooperative prefill: idle instances of the same model compute a long prompt together with its runner.
 //!
-//! The members form a ring and take turns by chunk, following a [`Plan`](plan::Plan). A chunk's layer needs only that
+//! The members form a ring and take turns by chunk, following a [`RingPlan`](plan::RingPlan). A chunk's layer needs only that
 //! layer's KV of the earlier chunks, so all members compute at once, each at most a layer behind its predecessor. During
 //! a [`Turn`], a member pulls the KV that it lacks from its predecessor, layer by layer. KV travels instead of queries
 //! because every key meets all later queries, and is sent only once per member.
@@ -31,7 +31,7 @@ pub use plan::RingId;
 
 /// Work for the driver of a ring's member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum RingAction {
     /// The message may be lost. On arrival it is an [`Event::Ring`](super::interface::Event::Ring).
     Send { to: InstanceId, message: Message },
     /// From now on, a successor's pulls for this ring wait until a turn provides their blocks.

@@ -16,7 +16,7 @@ pub struct RingId {
 
 /// In each round, every member computes one chunk, in the order of the ring. The runner is last. All sizes are in rBlocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Plan {
+pub struct RingPlan {
     /// Including the runner.
     pub members: u32,
     /// Where the first round starts. The runner computes everything before, and after the last round.
@@ -47,7 +47,7 @@ impl Sizing {
     }
 }
 
-impl Plan {
+impl RingPlan {
     /// Covers `blocks`, except for fewer than `members` at the end.
     pub fn new(members: usize, blocks: Range<usize>, sizing: &Sizing) -> Self {
         let (mut rounds, mut at) = (Vec::new(), blocks.start);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use distkv_kv::rblock::InstanceId;
 
-use super::plan::{Plan, Sizing};
+use super::plan::{RingPlan, Sizing};
 use super::wire::{Body, Invitation, MAX_LIST, MAX_TOKENS};
-use super::{Order, RingId, Turn};
+use super::{RingAction, RingId, Turn};
 use crate::exclusions::{self, Exclusion};
 use crate::interface::{Action, Mode, SchedulerConfig, SharePrompts};
 use crate::locate::{Locator, Team, TeamQuery};
@@ -41,7 +41,7 @@ enum Phase {
         max_rows: Vec<Option<usize>>,
         deadline: Duration,
     },
-    Running(Plan),
+    Running(RingPlan),
 }
 
 pub(crate) struct Runner {
@@ -179,7 +179,7 @@ impl Runner {
         // The runner's first turn only completes a block. Its purpose is to provide the prefix.
         let (start, helpers) = (s.progress.scheduled() / block_tokens + 1, &ring.team.helpers);
         let end = if helpers.is_empty() { start } else { coverable_blocks(s) };
-        let mut plan = Plan::new(helpers.len() + 1, start..end, &sizing);
+        let mut plan = RingPlan::new(helpers.len() + 1, start..end, &sizing);
         plan.rounds.truncate(MAX_LIST);
         if !plan.rounds.is_empty() {
             tracing::info!(
@@ -272,7 +272,7 @@ impl Runner {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
         let prompt = &s.tokens[..coverable_blocks(s) * s.block_tokens()];
-        memory.actions.push(Action::Ring(Order::Open(ring)));
+        memory.actions.push(Action::Ring(RingAction::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
             let (fingerprint, tokens, computed) =
@@ -288,7 +288,7 @@ impl Runner {
 
 impl Ring {
     fn end(self, completed: bool, memory: &mut Memory) {
-        memory.actions.push(Action::Ring(Order::Close));
+        memory.actions.push(Action::Ring(RingAction::Close));
         self.team.helpers.iter().for_each(|&helper| memory.send(helper, self.id, Body::End { completed }));
     }
 }

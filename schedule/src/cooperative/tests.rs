@@ -9,9 +9,9 @@ use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use proptest::prelude::*;
 
 use super::helper::Helper;
-use super::plan::{Plan, Sizing};
+use super::plan::{RingPlan, Sizing};
 use super::wire::{Body, Invitation, Message};
-use super::{Order, RingId};
+use super::{RingAction, RingId};
 use crate::interface::{Action, SchedulerConfig};
 use crate::memory::Memory;
 
@@ -23,7 +23,7 @@ const SIZING: Sizing =
 proptest! {
     #[test]
     fn the_members_chunks_tile_the_prompt(members in 2..=16usize, start in 1..5000usize, len in 0..50_000usize) {
-        let plan = Plan::new(members, start..start + len, &SIZING);
+        let plan = RingPlan::new(members, start..start + len, &SIZING);
         let (mut at, mut position) = (start, 0);
         let mut reached = vec![0; members];
         while let Some(chunk) = plan.chunk(position, at) {
@@ -38,7 +38,7 @@ proptest! {
 
 #[test]
 fn chunks_shrink_so_that_turns_take_equally_long() {
-    let plan = Plan::new(8, 1..50_000, &SIZING);
+    let plan = RingPlan::new(8, 1..50_000, &SIZING);
     let turn_ms =
         |keys: usize| plan.chunk(0, keys / 16).unwrap().len() as f64 * 16.0 * (29e3 + 0.95 * keys as f64) / 1e6;
     assert_eq!(plan.rounds[0], 256);
@@ -57,7 +57,7 @@ fn invitation() -> Invitation {
 }
 
 fn start(start: u32, rounds: &[u32], position: u32) -> Body {
-    Body::Start { plan: Plan { members: 2, start, rounds: rounds.to_vec() }, position, predecessor: RING.runner }
+    Body::Start { plan: RingPlan { members: 2, start, rounds: rounds.to_vec() }, position, predecessor: RING.runner }
 }
 
 #[test]
@@ -97,7 +97,9 @@ impl Rig {
             self.tell(body);
         }
         self.helper.advance(Duration::ZERO, is_idle, &mut self.memory);
-        let Some(Action::Ring(Order::Send { message, .. })) = self.memory.actions.pop() else { panic!("no reply") };
+        let Some(Action::Ring(RingAction::Send { message, .. })) = self.memory.actions.pop() else {
+            panic!("no reply")
+        };
         message.body == Body::Reply { candidate: 3, max_rows: 64 }
     }
 
@@ -110,7 +112,7 @@ impl Rig {
     }
 
     fn has_left(&self) -> bool {
-        let is_closed = self.memory.actions.last() == Some(&Action::Ring(Order::Close));
+        let is_closed = self.memory.actions.last() == Some(&Action::Ring(RingAction::Close));
         is_closed && self.helper.sequence().is_none() && self.memory.pool.table().counts().used == 0
     }
 }

@@ -4,7 +4,7 @@ use distkv_kv::name::{Salt, Variant};
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{Plan, RingId};
+use super::plan::{RingId, RingPlan};
 use distkv_codec::{Result, at_most, ensure};
 
 /// Most members of a ring.
@@ -32,7 +32,7 @@ pub enum Body {
         max_rows: u32,
     },
     Start {
-        plan: Plan,
+        plan: RingPlan,
         position: u32,
         predecessor: InstanceId,
     },
@@ -60,7 +60,7 @@ pub struct Invitation {
 impl Message {
     /// Rejects a decoded plan that no runner would send.
     pub fn check(&self) -> Result<()> {
-        let Body::Start { plan: Plan { members, rounds, .. }, position, .. } = &self.body else { return Ok(()) };
+        let Body::Start { plan: RingPlan { members, rounds, .. }, position, .. } = &self.body else { return Ok(()) };
         let has_position = *members as usize <= MAX_MEMBERS && *position < members.saturating_sub(1);
         ensure(has_position && !rounds.contains(&0), "a ring's plan has an invalid position or an empty chunk")
     }

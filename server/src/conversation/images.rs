@@ -70,10 +70,10 @@ pub(crate) struct Attachments {
 struct Attachment {
     field: String,
     media: Media,
-    source: Source,
+    source: ImageSource,
 }
 
-enum Source {
+enum ImageSource {
     Base64(String),
     Url(String),
     /// A part without data, such as one with a `file_id`.
@@ -89,11 +89,11 @@ impl Attachments {
     pub fn add(&mut self, field: &str, part: &Value, media: Media) -> String {
         let urls = [&part["image_url"]["url"], &part["image_url"], &part["source"]["url"]];
         let source = match (urls.into_iter().find_map(Value::as_str), part["source"]["data"].as_str()) {
-            (Some(url), _) if !url.starts_with("data:") => Source::Url(url.into()),
+            (Some(url), _) if !url.starts_with("data:") => ImageSource::Url(url.into()),
             (Some(data), _) | (None, Some(data)) => {
-                Source::Base64(data.split_once(',').map_or(data, |(_media_type, data)| data).into())
+                ImageSource::Base64(data.split_once(',').map_or(data, |(_media_type, data)| data).into())
             }
-            (None, None) => Source::Missing,
+            (None, None) => ImageSource::Missing,
         };
         self.images.push(Attachment { field: field.into(), media, source });
         image_mark(self.images.len() - 1)
@@ -134,7 +134,7 @@ impl Attachments {
     }
 }
 
-impl Source {
+impl ImageSource {
     /// The outer error is the server's, and the inner one the image's. A wait for memory extends the `deadline`.
     async fn read(
         self,

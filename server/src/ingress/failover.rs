@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use distkv_cluster::prefix::resumption::{Rejection, Resumption};
+use distkv_cluster::policy::resumption::{Rejection, Resumption};
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Submission};
 use distkv_kv::rblock::InstanceId;
 use distkv_model::sampler::TokenLogprobs;

@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use distkv_cluster::prefix::resumption::Resumption;
-use distkv_cluster::prefix::routing::{self, Candidate, Demand, Load, Router, Ticket};
+use distkv_cluster::policy::resumption::Resumption;
+use distkv_cluster::policy::routing::{self, Candidate, Demand, Load, Router, Ticket};
 use distkv_cluster::updates::state::Mark;
 use distkv_engine::engine::{EngineStats, Rejected, Request, Submission, Submit};
 use distkv_engine::node::{ClusterView, Updates};
@@ -306,12 +306,12 @@ impl Shared {
     fn local_load(&self) -> Load {
         let stats = self.local.stats();
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let free = (stats.blocks_free + stats.blocks_cached).saturating_sub(stats.blocks_promised);
+        let free = (stats.blocks.free + stats.blocks.cached).saturating_sub(stats.blocks.promised);
         Load {
-            total: count(stats.blocks_total),
+            total: count(stats.blocks.total),
             free: count(free),
-            cached: count(stats.blocks_cached.min(free)),
-            lent: count(stats.blocks_lent),
+            cached: count(stats.blocks.cached.min(free)),
+            lent: count(stats.blocks.lent),
             running: count(stats.running),
             waiting: count(stats.waiting - stats.deferred),
             queued: count(stats.queued),

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use distkv_cluster::lane::iteration::Iteration;
-use distkv_schedule::cooperative::Order;
+use distkv_schedule::cooperative::RingAction;
 use distkv_schedule::interface::Event;
 
-use super::effects::{Effect, Wake};
+use super::actions::{SimAction, Wake};
 use super::worker::Worker;
 
 /// A turn whose last layer has not started.
@@ -45,7 +45,7 @@ impl Worker {
             Ok(false) => return,
             Err(_) => {
                 iteration.scheduler.handle(Event::TurnFailed(turn.seq));
-                self.driver.transfers.execute(now, Order::Close);
+                self.driver.transfers.execute(now, RingAction::Close);
                 return self.turn = None;
             }
         }
@@ -57,7 +57,7 @@ impl Worker {
         self.driver.transfers.provide(now, layers);
         match &mut self.step {
             Some(step) if layers == self.tiers.main.shape().layers as usize => (step.local, self.turn) = (end, None),
-            _ => self.effects.push(Effect::Wake { at: end, what: Wake::Layer }),
+            _ => self.actions.push(SimAction::Wake { at: end, what: Wake::Layer }),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::prefix::routing::{self, Demand, Load, Ticket};
+use distkv_cluster::policy::routing::{self, Demand, Load, Ticket};
 use distkv_cluster::step_loop::Verdict;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::batch::BatchItem;
@@ -12,7 +12,7 @@ use distkv_schedule::fairness::Flow;
 use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_workload::Job;
 
-use super::{Effect, Instance};
+use super::{Instance, SimAction};
 
 struct Running {
     request: u64,
@@ -78,7 +78,7 @@ impl Instance {
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
         self.worker.clients.0.insert(seq, running);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
-            self.worker.driver.transfers.execute(now, distkv_schedule::cooperative::Order::Close);
+            self.worker.driver.transfers.execute(now, distkv_schedule::cooperative::RingAction::Close);
         }
         self.work(now);
     }
@@ -100,7 +100,7 @@ impl Clients {
         sequence: &Sequence,
         token: u32,
         tokens: &mut Vec<u32>,
-        effects: &mut Vec<Effect>,
+        actions: &mut Vec<SimAction>,
     ) -> Verdict {
         let Some(running) = self.0.get_mut(&item.seq) else { return Verdict::Continues };
         // Later chunks may still be in flight.
@@ -108,14 +108,14 @@ impl Clients {
         let request = running.request;
         if known > running.furthest {
             running.furthest = known;
-            effects.push(Effect::Progress { request, tokens: known });
+            actions.push(SimAction::Progress { request, tokens: known });
         }
         if !item.ends {
             return Verdict::Continues;
         }
         if running.output.is_empty() {
             running.cached = sequence.lookup.cached_tokens();
-            effects.push(Effect::Started { request });
+            actions.push(SimAction::Started { request });
         }
         running.output.push(token);
         if running.output.len() < running.want {
@@ -123,15 +123,15 @@ impl Clients {
             return Verdict::Continues;
         }
         let finished = self.0.remove(&item.seq);
-        effects.extend(finished.map(|Running { output, cached, .. }| Effect::Finished { request, output, cached }));
+        actions.extend(finished.map(|Running { output, cached, .. }| SimAction::Finished { request, output, cached }));
         Verdict::Over
     }
 
-    pub fn give_up(&mut self, seq: SeqId, error: RequestError) -> Option<Effect> {
+    pub fn give_up(&mut self, seq: SeqId, error: RequestError) -> Option<SimAction> {
         let Running { request, output, cached, .. } = self.0.remove(&seq)?;
         Some(match error {
-            RequestError::MemoryUnavailable(reason) => Effect::Unavailable { request, reason },
-            error => Effect::Exhausted { request, output, cached, reason: error.to_string() },
+            RequestError::MemoryUnavailable(reason) => SimAction::Unavailable { request, reason },
+            error => SimAction::Exhausted { request, output, cached, reason: error.to_string() },
         })
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use distkv_cluster::control::controller::Input;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::lane::iteration::{Iteration, with_control_input};
-use distkv_cluster::prefix::split::SWITCH_NS;
+use distkv_cluster::policy::split::SWITCH_NS;
 use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_kv::step::AttnSeq;
 use distkv_kv::tiers::Tiers;
@@ -17,8 +17,8 @@ use distkv_schedule::scheduler::Scheduler;
 use distkv_schedule::sequence::{SeqId, Sequence};
 use distkv_schedule::waits::Watchdog;
 
+use super::actions::{SimAction, Wake};
 use super::cooperative::Progress;
-use super::effects::{Effect, Wake};
 use super::requests::Clients;
 use super::stages::{InFlight, Stages};
 use crate::config::Setup;
@@ -70,7 +70,7 @@ pub struct Worker {
     /// Device time spent on debtors' queries during the last step.
     pub(super) lent_time: Duration,
     pub(super) lanes_wake: Option<Duration>,
-    pub(super) effects: Vec<Effect>,
+    pub(super) actions: Vec<SimAction>,
     watchdog: Watchdog,
 }
 
@@ -96,14 +96,14 @@ impl Executor for Worker {
 
     fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended> {
         let waiters = self.watchdog.poll(self.now(), &iteration.scheduler);
-        self.effects.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(Effect::Stuck));
+        self.actions.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(SimAction::Stuck));
         Ok(())
     }
 
     fn execute(&mut self, iteration: &mut Iteration, actions: Vec<Action>) -> Result<bool, Ended> {
         let now = self.now();
         for failure in iteration.take_failed() {
-            self.effects.push(Effect::LaneFailed(format!("lost {}: {}", failure.creditor, failure.reason)));
+            self.actions.push(SimAction::LaneFailed(format!("lost {}: {}", failure.creditor, failure.reason)));
             failure.input().into_iter().for_each(|input| self.control.feed(now, input));
         }
         for action in actions {
@@ -152,7 +152,7 @@ impl Executor for Worker {
         let (number, tokens) = (self.steps, BTreeMap::new());
         if self.debtor.awaits() {
             let at = now + MIN_REPLY_TIMEOUT + self.debtor.remote_time() * 8;
-            self.effects.push(Effect::Wake { at, what: Wake::StepDeadline(number) });
+            self.actions.push(SimAction::Wake { at, what: Wake::StepDeadline(number) });
         }
         self.step = Some(Step {
             number,
@@ -182,7 +182,7 @@ impl Executor for Worker {
         let Step { begun, tokens, .. } = self.step.take().expect("a step was submitted");
         let (cost, table) = (&self.setup.cost, self.tiers.main.table());
         let ticket = self.stages.enter(begun..self.now(), (&iteration.batch, tokens), cost, table);
-        self.effects.extend((cost.stages > 1).then_some(Effect::Wake { at: ticket.returns, what: Wake::Returned }));
+        self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
         Ok(Launched { ticket, is_sampling: false })
     }
 
@@ -202,7 +202,7 @@ impl Executor for Worker {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         ticket.undelivered -= 1;
-        let verdict = self.clients.deliver(item, sequence, ticket.tokens[&item.seq], tokens, &mut self.effects);
+        let verdict = self.clients.deliver(item, sequence, ticket.tokens[&item.seq], tokens, &mut self.actions);
         ticket.ends_request |= verdict == Verdict::Over;
         verdict
     }
@@ -215,7 +215,7 @@ impl Executor for Worker {
     }
 
     fn fail(&mut self, seq: SeqId, error: RequestError) {
-        self.effects.extend(self.clients.give_up(seq, error));
+        self.actions.extend(self.clients.give_up(seq, error));
     }
 }
 
@@ -236,7 +236,7 @@ impl Worker {
             turn: None,
             lent_time: Duration::ZERO,
             lanes_wake: None,
-            effects: Vec::new(),
+            actions: Vec::new(),
             watchdog: Watchdog::default(),
         }
     }
@@ -257,7 +257,7 @@ impl Worker {
             self.debtor.lanes.deadline().into_iter().chain(polls.then_some(self.now() + POLL_INTERVAL)).min();
         if let Some(at) = deadline.filter(|at| self.lanes_wake.is_none_or(|set| *at < set)) {
             self.lanes_wake = Some(at);
-            self.effects.push(Effect::Wake { at, what: Wake::Lanes });
+            self.actions.push(SimAction::Wake { at, what: Wake::Lanes });
         }
     }
 
@@ -267,7 +267,7 @@ impl Worker {
         if let Some(step) = self.step.as_mut().filter(|step| !step.is_ending && is_ready()) {
             step.is_ending = true;
             let at = step.local.max(self.debtor.end_of_exchanges(self.debtor.now, step.gemms));
-            self.effects.push(Effect::Wake { at, what: Wake::StepEnd(step.number) });
+            self.actions.push(SimAction::Wake { at, what: Wake::StepEnd(step.number) });
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distkv_cluster::updates::message::{Call, UpdateError};
 use distkv_cluster::updates::state::{Hash, INITIAL_VERSION, Key, PauseMode, Value};
-use distkv_cluster::updates::{Change, Input, Output, Replica, Serving};
+use distkv_cluster::updates::{Change, Input, Replica, Serving, UpdateAction};
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use rand::seq::IndexedRandom;
@@ -373,10 +373,10 @@ impl World {
     }
 
     fn execute(&mut self, index: usize) -> Result<(), String> {
-        while let Some(output) = self.nodes[index].replica.poll_output() {
+        while let Some(output) = self.nodes[index].replica.poll_action() {
             let (id, short, long) = (self.nodes[index].id, ms(&mut self.rng, 20.0), ms(&mut self.rng, 2000.0));
             match output {
-                Output::Call(to, call) => match self.index_of(to).filter(|to| self.carries(index, *to, true)) {
+                UpdateAction::Call(to, call) => match self.index_of(to).filter(|to| self.carries(index, *to, true)) {
                     Some(to) => self.post(short, to, Event::Call(index, id, call)),
                     None => self.post(
                         CALL_PATIENCE,
@@ -384,13 +384,13 @@ impl World {
                         Event::Input(Input::Reply(to, call.serial, Err("silent".into()))),
                     ),
                 },
-                Output::Done(request, result) => self.check_reply(request, result)?,
-                Output::Check(path) => {
+                UpdateAction::Done(request, result) => self.check_reply(request, result)?,
+                UpdateAction::Check(path) => {
                     let result = self.read(&path).map(|_| Vec::new());
                     self.post(short, index, Event::Input(Input::Checked(path, result)));
                 }
-                Output::Fetch(adapter, holders) => self.post(long / 4, index, Event::Fetch(adapter, holders)),
-                Output::Load(load) => {
+                UpdateAction::Fetch(adapter, holders) => self.post(long / 4, index, Event::Fetch(adapter, holders)),
+                UpdateAction::Load(load) => {
                     let result = match self.has(index, &[Fault::FailingLoads]) {
                         true => Err(UpdateError::Failed("I/O error".into())),
                         false => self.read(&load.path),
@@ -398,9 +398,9 @@ impl World {
                     self.nodes[index].device = None;
                     self.post(long, index, Event::Loaded(result));
                 }
-                Output::Keep => {}
-                Output::Serve(serving) => self.nodes[index].serving = serving,
-                Output::Pause(mode) => {
+                UpdateAction::Keep => {}
+                UpdateAction::Serve(serving) => self.nodes[index].serving = serving,
+                UpdateAction::Pause(mode) => {
                     self.nodes[index].pause = mode;
                     mode.into_iter().for_each(|_| self.post(long / 4, index, Event::Input(Input::Quiet)));
                 }

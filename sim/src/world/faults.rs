@@ -1,4 +1,4 @@
-//! The effects of faults on the simulated nodes and their network.
+//! The actions of faults on the simulated nodes and their network.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use distkv_cluster::prefix::resumption::{Rejection, Resumption};
-use distkv_cluster::prefix::routing::Demand;
+use distkv_cluster::policy::resumption::{Rejection, Resumption};
+use distkv_cluster::policy::routing::Demand;
 use distkv_kv::rblock::InstanceId;
 
 use super::{Event, World};

@@ -14,7 +14,7 @@ use distkv_server::local_router;
 use distkv_support::error_line;
 use distkv_support::log::status_line;
 use distkv_tools::batch::driver::{self, Backend, Failure, Reply, Settings};
-use distkv_tools::batch::plan::Plan;
+use distkv_tools::batch::plan::BatchPlan;
 use distkv_tools::batch::{Ending, interrupted};
 use futures_util::future::BoxFuture;
 use hyper::service::Service;
@@ -29,7 +29,7 @@ const REQUESTS_PER_SEQUENCE: usize = 2;
 /// Ranks whose output one of the server's threads detokenizes.
 const RANKS_PER_THREAD: usize = 2;
 
-pub fn run_alone(args: &Args, role: &mut Role, plan: Plan) -> anyhow::Result<ExitCode> {
+pub fn run_alone(args: &Args, role: &mut Role, plan: BatchPlan) -> anyhow::Result<ExitCode> {
     run(args, role, async { Ok(plan) })
 }
 
@@ -41,12 +41,16 @@ pub fn lead(args: &Args, role: &mut Role) -> anyhow::Result<ExitCode> {
     std::thread::Builder::new().name("plan".into()).spawn(move || {
         let report =
             |error: &_| status_line(format_args!("{}; stopping once all ranks have joined", error_line(error)));
-        drop(sender.send(Plan::new(&options).inspect_err(report)));
+        drop(sender.send(BatchPlan::new(&options).inspect_err(report)));
     })?;
     run(args, role, async { planned.await.context("reading the input failed")? })
 }
 
-fn run(args: &Args, role: &mut Role, planned: impl Future<Output = anyhow::Result<Plan>>) -> anyhow::Result<ExitCode> {
+fn run(
+    args: &Args,
+    role: &mut Role,
+    planned: impl Future<Output = anyhow::Result<BatchPlan>>,
+) -> anyhow::Result<ExitCode> {
     ensure!(!args.node.no_model, "--no-model is only for the ranks other than 0");
     let (ranks, cores) = (role.nodes, host::cores(None, 1).max(2));
     // Without a limit, each request in flight could tokenize on a thread of its own.

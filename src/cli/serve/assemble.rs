@@ -9,7 +9,7 @@ use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::host::{self, HostMemory, Launcher};
 use distkv_engine::node::memory_plan::Peers;
 use distkv_engine::node::weights::Loaders;
-use distkv_engine::node::{HostTierConfig, ModelParts, Node, NodeConfig, numa, rank::Rank};
+use distkv_engine::node::{HostTierConfig, MemorySettings, ModelParts, Node, NodeConfig, numa, rank::Rank};
 use distkv_engine::parallel::Group;
 use distkv_engine::transfer::disk::DiskConfig;
 use distkv_model::load::ModelFiles;
@@ -82,14 +82,10 @@ pub fn model_parts(
     }
     let chunk_source = loaders.map_or(Ok(None), |loaders| loaders.share(files)).context("cannot read the weights")?;
     let updates = updates::config(args, files)?;
-    Ok(ModelParts {
-        spare_bytes,
-        peers: Peers::expected(rank, args.parallel.layout().ranks(), gpus),
-        host_kv_bytes,
-        chunk_source,
-        updates,
-        ..args.engine.model_parts(files, kv_bytes, threads)?
-    })
+    let parts = args.engine.model_parts(files, kv_bytes, threads)?;
+    let peers = Peers::expected(rank, args.parallel.layout().ranks(), gpus);
+    let memory = MemorySettings { spare_bytes, peers, host_kv_bytes, ..parts.memory };
+    Ok(ModelParts { memory, chunk_source, updates, ..parts })
 }
 
 pub fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {

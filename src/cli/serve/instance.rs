@@ -119,7 +119,8 @@ impl Instance {
 pub fn meeting_config(args: &Args, rank: &Rank, listen: SocketAddr) -> Result<NodeConfig> {
     let mut config = args.fabric.node(listen, 0.0, 1, false)?;
     // A name of its own keeps the nodes of the rendezvous out of the cluster.
-    (config.cluster, config.rank, config.shares_cache) = (format!("{}/ranks", config.cluster), rank.rank, false);
+    (config.trust.cluster, config.rank, config.shares_cache) =
+        (format!("{}/ranks", config.trust.cluster), rank.rank, false);
     args.engine.device.locate(&mut config.rdma);
     Ok(config)
 }

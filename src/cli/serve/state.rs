@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use distkv_cluster::control::cost::Sizes;
-use distkv_cluster::prefix::routing::Router;
+use distkv_cluster::policy::routing::Router;
 use distkv_engine::engine::EngineHandle;
 use distkv_engine::node::{ControlMetrics, Node, RankMetrics, host};
 use distkv_model::{load::ModelFiles, structured_output::GrammarCompiler};
@@ -24,8 +24,9 @@ const DECODING_MEMORY_DIVISOR: usize = 4;
 pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
     let ingress = IngressStats::default();
     let (model, runner) = files.map(|files| model(args, files, node, &ingress)).transpose()?.unzip();
-    let (snapshot, requests) = (node.cluster_json(model.as_ref().map(|m| m.name.clone())), ingress.clone());
-    let cache = node.cache_metrics();
+    let (snapshot, requests) =
+        (distkv_engine::node::cluster_json(node, model.as_ref().map(|m| m.name.clone())), ingress.clone());
+    let cache = distkv_engine::node::CacheMetrics::of(node);
     let tiers = cache.clone();
     let cluster = Arc::new(move || {
         let mut cluster = snapshot();

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::plan::{InputLine, Plan};
+use super::plan::{BatchPlan, InputLine};
 use super::progress::Tokens;
 use super::record::{Origin, Response};
 
@@ -68,7 +68,7 @@ struct Task {
 }
 
 /// Returns once every pending line has been attempted. Dropping the future abandons the requests in flight.
-pub async fn run(plan: &mut Plan, backend: Arc<dyn Backend>, settings: Settings) -> anyhow::Result<()> {
+pub async fn run(plan: &mut BatchPlan, backend: Arc<dyn Backend>, settings: Settings) -> anyhow::Result<()> {
     if let (Some(from), Some(to)) = (&plan.usual_model, &settings.model) {
         plan.progress.note(format_args!("the requests for the model `{from}` run on `{to}`"));
     }
@@ -105,7 +105,7 @@ pub async fn run(plan: &mut Plan, backend: Arc<dyn Backend>, settings: Settings)
 }
 
 struct Driver<'a> {
-    plan: &'a mut Plan,
+    plan: &'a mut BatchPlan,
     backend: Arc<dyn Backend>,
     settings: Settings,
     tasks: JoinSet<(Task, Result<Reply, Failure>)>,

@@ -23,7 +23,7 @@ use distkv_command::signals;
 use distkv_support::log::status_line;
 use tokio::signal::unix::SignalKind;
 
-use self::plan::Plan;
+use self::plan::BatchPlan;
 
 /// How a run ended, if not with an error.
 pub enum Ending {
@@ -32,7 +32,7 @@ pub enum Ending {
     Signal(SignalKind),
 }
 
-impl Plan {
+impl BatchPlan {
     /// Syncs and unlocks the output, prints the summary, and returns the exit code.
     pub fn finish(self, ending: anyhow::Result<Ending>) -> anyhow::Result<ExitCode> {
         let Self { mut output, progress, .. } = self;

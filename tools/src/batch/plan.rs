@@ -35,7 +35,7 @@ pub struct Options {
     pub wait_limit: Duration,
 }
 
-pub struct Plan {
+pub struct BatchPlan {
     pub input: Input,
     pub output: Output,
     /// The lines without a record. Those with a common prompt prefix are adjacent.
@@ -70,7 +70,7 @@ struct OutputLine {
     failed: u32,
 }
 
-impl Plan {
+impl BatchPlan {
     /// Reads both files, and leaves the output ready for appending. After an error the output has lost nothing.
     pub fn new(options: &Options) -> anyhow::Result<Self> {
         let context = || format!("--input {}", options.input.display());

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::Ending;
 use super::driver::{self, Backend, Failure, Reply, Settings};
-use super::plan::Plan;
+use super::plan::BatchPlan;
 
 const DEFAULT_CONCURRENCY: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ pub struct Options {
     pub is_launched: bool,
 }
 
-pub fn run(options: &Options, mut plan: Plan) -> anyhow::Result<ExitCode> {
+pub fn run(options: &Options, mut plan: BatchPlan) -> anyhow::Result<ExitCode> {
     let (url, wait_limit) = (&options.url, options.wait_limit);
     let concurrency = options.concurrency.unwrap_or(DEFAULT_CONCURRENCY);
     let config =

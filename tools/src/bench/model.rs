@@ -99,10 +99,10 @@ where
     // Prefill runs one prompt at a time, so it can reuse the blocks of the decode sequences.
     let blocks_per_sequence = shape.blocks_for(deepest + args.steps);
     let blocks = groups.pool_blocks((blocks_per_sequence * batch).max(shape.blocks_for(longest)).max(4), batch);
-    parts.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
+    parts.memory.kv_bytes = Some(blocks * parts.kv_shape().block_bytes());
     (parts.schedule.max_rows, parts.schedule.max_sequences) = (longest.max(batch).max(1), batch);
     let (rows, bytes) = (parts.schedule.max_rows, share.weight_bytes(weights) as f64);
-    parts.gpu_request.limit_to(KERNEL_FEATURES);
+    parts.gpu.request.limit_to(KERNEL_FEATURES);
     parts.qualify(layout)?;
     nvtx::open();
     let mut device = D::create(!args.engine.no_pin, &parts)?;

@@ -33,7 +33,7 @@ use super::report::{Output, Report};
 use client::Client;
 use load::{Pace, Requester, drive};
 use metrics::{Limits, Metrics};
-use prompts::{Scale, Source};
+use prompts::{PromptSource, Scale};
 use template::{RequestTemplate, Route};
 
 /// Arguments of `distkv bench serve`.
@@ -211,7 +211,7 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
         notes.push("the server accepts neither ignore_eos nor min_tokens: responses may end early");
     }
     if let Some(path) = &args.prompts {
-        let source = Source::File(prompts::from_file(path)?);
+        let source = PromptSource::File(prompts::from_file(path)?);
         return Ok((Requester { client, template, source }, notes));
     }
     let mut lengths: Vec<_> = loads.iter().flat_map(|load| &load.jobs).map(|job| job.prompt).collect();
@@ -221,7 +221,7 @@ async fn prepare(args: &Args, loads: &[Load]) -> anyhow::Result<(Requester, Vec<
     if scale.is_none() {
         notes.push("the server does not report prompt tokens: assuming one token per word");
     }
-    let source = Source::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
+    let source = PromptSource::Random { scale: scale.unwrap_or(Scale { fixed: 0.0, each: 1.0 }), salt: rand::random() };
     Ok((Requester { client, template, source }, notes))
 }
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::network::{LEASE, NodeSpec, World, gossip, ms};
 use super::shape;
-use crate::control::controller::{BorrowError, Config, ConfigError, Controller, Input, Note, Output};
+use crate::control::controller::{BorrowError, Config, ConfigError, ControlAction, Controller, Input, Note};
 use crate::control::message::{BlockRange, Digest, Message, Packet, Refusal, Renewal, Role, Service, VERSION};
 use crate::control::plan::{Held, Place, Reason};
 use crate::control::rmanager::{PoolSource, RManager};
@@ -125,9 +125,11 @@ fn node_of_the_previous_release_is_refused_and_told_the_version() {
     let mut outputs = Vec::new();
     for _ in 0..2 {
         control.handle(world.now, Input::Datagram { from, bytes: &old });
-        outputs.extend(std::iter::from_fn(|| control.poll_output()));
+        outputs.extend(std::iter::from_fn(|| control.poll_action()));
     }
-    let [Output::Note(Note::DatagramsRejected { reason, .. }), Output::Datagram { to, bytes }] = &outputs[..] else {
+    let [ControlAction::Note(Note::DatagramsRejected { reason, .. }), ControlAction::Datagram { to, bytes }] =
+        &outputs[..]
+    else {
         panic!("expected one log entry and one reply: {outputs:?}");
     };
     assert!(reason.contains("the peer speaks version 6 of the control protocol"), "{reason}");
@@ -586,7 +588,7 @@ fn memory_only_lender_lends_but_never_borrows() {
     world.run_for(ms(500));
     assert_eq!(world.nodes[0].loans[&1][0].blocks, (0..64).collect::<Vec<_>>());
     let row = world.nodes[0].control.view(world.now).instances[1].row.clone().unwrap();
-    assert_eq!((row.total, row.free, row.lent, row.shape), (64, 0, 64, Some(shape(2))));
+    assert_eq!((row.blocks.total, row.blocks.free, row.blocks.lent, row.shape), (64, 0, 64, Some(shape(2))));
     assert!(world.nodes[1].creditors.is_empty() && world.nodes[0].creditors.len() == 1);
     world.check_quiet();
 }

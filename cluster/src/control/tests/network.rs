@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::shape;
-use crate::control::controller::{Config, Controller, Input, Loan, Note, Output};
+use crate::control::controller::{Config, ControlAction, Controller, Input, Loan, Note};
 use crate::control::message::Role;
 use crate::control::rmanager::{PoolSource, RManager};
 use crate::control::row::Profile;
@@ -373,7 +373,7 @@ impl World {
             assert!(self.nodes[node].pinning.insert(request));
         }
         self.nodes[node].control.handle(self.now, input);
-        while let Some(output) = self.nodes[node].control.poll_output() {
+        while let Some(output) = self.nodes[node].control.poll_action() {
             let _ = writeln!(self.log, "{:?} {node} > {output:?}", self.now);
             self.output(node, output);
         }
@@ -394,10 +394,10 @@ impl World {
         }
     }
 
-    fn output(&mut self, node: usize, output: Output) {
+    fn output(&mut self, node: usize, output: ControlAction) {
         let now = self.now;
         match output {
-            Output::Datagram { to, bytes } => {
+            ControlAction::Datagram { to, bytes } => {
                 assert!(bytes.len() <= 1400, "a datagram of {} bytes exceeds the MTU", bytes.len());
                 let from = gossip(&self.nodes[node].plan.address);
                 let mut copies = 1;
@@ -410,19 +410,19 @@ impl World {
                     self.events.insert(key, Event::Datagram { from, to, bytes: bytes.clone() });
                 }
             }
-            Output::Connect { address } => {
+            ControlAction::Connect { address } => {
                 let at = now + self.delay();
                 let key = (at, self.next_id());
                 self.events.insert(key, Event::Dial { node, address });
             }
-            Output::Send { conn, bytes } => {
+            ControlAction::Send { conn, bytes } => {
                 assert!(bytes.len() <= distkv_fabric::MAX_SEND);
                 let end = self.ends[&conn];
                 if end.open && !end.stalled {
                     self.post(end.peer, Event::Message { conn: end.peer, bytes });
                 }
             }
-            Output::Disconnect { conn } => self.hang_up(conn),
+            ControlAction::Disconnect { conn } => self.hang_up(conn),
             output => self.engine(node, output),
         }
     }
@@ -448,11 +448,11 @@ impl World {
     }
 
     /// Applies an output to the node's mock engine.
-    fn engine(&mut self, node: usize, output: Output) {
+    fn engine(&mut self, node: usize, output: ControlAction) {
         let now = self.now;
         let node = &mut self.nodes[node];
         match output {
-            Output::Granted { request, loans } => {
+            ControlAction::Granted { request, loans } => {
                 if node.pinning.remove(&request) {
                     self.pins += loans.len() as u64;
                     let indices: BTreeSet<_> = loans.iter().flat_map(|l| &l.pinned_at).collect();
@@ -470,13 +470,13 @@ impl World {
                     node.loans.entry(request).or_default().push(loan);
                 }
             }
-            Output::Moves(moves) => node.moves = moves,
-            Output::CreditorLeaves { creditor } => node.leaving = Some(creditor),
-            Output::Refused { request, .. } => {
+            ControlAction::Moves(moves) => node.moves = moves,
+            ControlAction::CreditorLeaves { creditor } => node.leaving = Some(creditor),
+            ControlAction::Refused { request, .. } => {
                 assert!(node.borrowing.remove(&request).is_some(), "refusal without a pending borrow");
                 node.refused.push(request);
             }
-            Output::LoansLost { loans } => {
+            ControlAction::LoansLost { loans } => {
                 for lost in loans {
                     let held = node.loans.get_mut(&lost.request).expect("a lost loan was granted earlier");
                     let at = held.iter().position(|l| *l == lost).expect("a lost loan was granted earlier");
@@ -487,20 +487,23 @@ impl World {
                     node.lost.push(lost);
                 }
             }
-            Output::CreditorUp { instance, endpoints, .. } => {
+            ControlAction::CreditorUp { instance, endpoints, .. } => {
                 node.creditors.insert(instance, endpoints);
             }
-            Output::CreditorDown { instance } => {
+            ControlAction::CreditorDown { instance } => {
                 node.creditors.remove(&instance);
             }
-            Output::Note(note) => node.notes.push(note),
-            Output::LeaseUntil { creditor, until } => {
+            ControlAction::Note(note) => node.notes.push(note),
+            ControlAction::LeaseUntil { creditor, until } => {
                 assert!(until > now, "the reported lease has already expired");
                 node.leases.insert(creditor, until);
             }
-            Output::Drained => node.drained = true,
-            Output::ClearCache { at_ms } => node.clears.push(at_ms),
-            Output::Datagram { .. } | Output::Connect { .. } | Output::Send { .. } | Output::Disconnect { .. } => {
+            ControlAction::Drained => node.drained = true,
+            ControlAction::ClearCache { at_ms } => node.clears.push(at_ms),
+            ControlAction::Datagram { .. }
+            | ControlAction::Connect { .. }
+            | ControlAction::Send { .. }
+            | ControlAction::Disconnect { .. } => {
                 unreachable!()
             }
         }

@@ -51,7 +51,7 @@ pub(super) struct Attend<'a> {
 
 /// The KV splits of a sequence, or of one row for the decode kernel. Split `p` of row `r` and head `h` writes partial `first + (p · rows + r) · heads + h`.
 #[derive(Clone, Copy)]
-struct Plan {
+struct AttentionPlan {
     seq: AttnSeq,
     parts: u32,
     first: u32,
@@ -108,7 +108,7 @@ unsafe impl Sync for Partials {}
 /// Work list and scratch buffers for attention.
 pub(super) struct Attention {
     isa: Isa,
-    plans: Vec<Plan>,
+    plans: Vec<AttentionPlan>,
     items: Vec<Item>,
     partials: Aligned,
     scratch: Vec<Aligned>,
@@ -167,7 +167,7 @@ impl Attention {
             let scratch = unsafe { &mut scratch.range(thread..thread + 1)[0] };
             let scratch = scratch.f32s_mut().as_mut_ptr();
             for item in &items[range] {
-                let plan @ Plan { seq, .. } = &plans[item.plan as usize];
+                let plan @ AttentionPlan { seq, .. } = &plans[item.plan as usize];
                 let runs = runs_of(seq, runs);
                 let part = item.part.unwrap_or(0);
                 let first = plan.first as usize + (part * seq.rows) as usize * heads;
@@ -230,7 +230,7 @@ impl Attention {
         let grain = (65536 / (heads * padded)).max(1);
         threads.run(rows, grain, &|_, range| {
             let mut before = 0;
-            for plan @ Plan { seq, .. } in plans {
+            for plan @ AttentionPlan { seq, .. } in plans {
                 let start = range.start.clamp(before, before + seq.rows as usize) - before;
                 let end = range.end.clamp(before, before + seq.rows as usize) - before;
                 before += seq.rows as usize;
@@ -265,8 +265,8 @@ impl Attention {
         // KV split needs its own partials.
         let split = seqs.iter().filter(|seq| is_prefill(seq)).map(tiles).sum::<usize>() < 4 * threads && threads > 1;
         let mut partials = 0;
-        let mut add_plan = |plans: &mut Vec<Plan>, seq: AttnSeq, parts: usize| {
-            plans.push(Plan { seq, parts: parts as u32, first: partials as u32 });
+        let mut add_plan = |plans: &mut Vec<AttentionPlan>, seq: AttnSeq, parts: usize| {
+            plans.push(AttentionPlan { seq, parts: parts as u32, first: partials as u32 });
             partials += parts * seq.rows as usize * shape.heads;
         };
         for seq in seqs {

@@ -14,7 +14,7 @@ use distkv_fabric::{Access, Memory, PeerId, RegionId, RemoteKey, WriteGuard};
 use distkv_kv::exchange::Joins;
 use distkv_kv::pool::KvPool;
 
-use super::{Creditor, Link};
+use super::{Creditor, CreditorEnd};
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::peer_mapping::{self, Imported, Mapping};
 use crate::attention::slots::{GpuDirect, SlotWriter};
@@ -90,7 +90,7 @@ impl Creditor {
         &mut self,
         peer: PeerId,
         ValidHello { hello, pool, first_layer }: &ValidHello,
-    ) -> anyhow::Result<(Link, Accept)> {
+    ) -> anyhow::Result<(CreditorEnd, Accept)> {
         let (layers, allocator, mut regions) = (hello.attention(), self.kernel.inbox_allocator(), Vec::new());
         let geometry = Geometry::of(&layers, hello.max_rows as usize, hello.queries);
         let (inbox, outbox) = (Mailbox::new(geometry)?, Mailbox::new(geometry)?);
@@ -150,7 +150,7 @@ impl Creditor {
             first_layer: *first_layer,
         };
         let (writer, partial_key) = (SlotWriter { peer, outbox_region, gpudirect }, hello.partial_key.clone().into());
-        Ok((Link { inbox, outbox, writer, partial_key, plan_id: 0, ring, direct, regions }, accept))
+        Ok((CreditorEnd { inbox, outbox, writer, partial_key, plan_id: 0, ring, direct, regions }, accept))
     }
 
     /// Makes host memory accessible to both the device and the transport.
@@ -189,7 +189,8 @@ impl Creditor {
 
     /// The debtor's GPU has mapped this one's inbox, and from now on copies KV into the staging ring there.
     pub(super) fn handle_mapped(&mut self, peer: PeerId) {
-        let Some(Link { direct: Some(direct), ring, .. }) = self.lanes.lane(peer).map(|lane| &mut lane.link) else {
+        let Some(CreditorEnd { direct: Some(direct), ring, .. }) = self.lanes.lane(peer).map(|lane| &mut lane.link)
+        else {
             return self.close(peer, &Refusal::Violation("a mapping that was not offered"));
         };
         self.offered.retain(|offered| *offered != peer);
@@ -203,7 +204,7 @@ impl Creditor {
     pub(super) fn map_debtor_inbox(&mut self, peer: PeerId) {
         let Some(lane) = self.lanes.lane(peer) else { return };
         let layers = lane.layers().clone();
-        let Link { inbox, partial_key, direct: Some(direct), .. } = &mut lane.link else { return };
+        let CreditorEnd { inbox, partial_key, direct: Some(direct), .. } = &mut lane.link else { return };
         let (keys, size) = ([&*partial_key, &direct.debtor_key], InboxSize { ring: 0, ..direct.size });
         let allocator = self.kernel.inbox_allocator();
         let peer_inbox = match peer_mapping::map(
@@ -234,7 +235,7 @@ impl Creditor {
         }
     }
 
-    fn release(&mut self, peer: PeerId, link: &Link) {
+    fn release(&mut self, peer: PeerId, link: &CreditorEnd) {
         self.abandon_stores(peer);
         if let Some(direct) = &link.direct {
             // Layers that are enqueued on the GPU must be able to finish without their queries.

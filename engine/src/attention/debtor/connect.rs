@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv_cluster::lane::debtor::{self, Order};
+use distkv_cluster::lane::debtor::{self, LaneAction};
 use distkv_cluster::lane::error::LaneError;
 use distkv_cluster::lane::hello::{BlockPart, LaneHello};
 use distkv_cluster::lane::iteration::Lanes;
@@ -18,9 +18,9 @@ use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 
-use super::source::Source;
+use super::source::WriteSource;
 use super::writes::Writes;
-use super::{Debtor, Link, SparseConfig};
+use super::{Debtor, DebtorEnd, SparseConfig};
 use crate::attention::fallback::{Cause, Fallback};
 use crate::attention::paths::LaneEntry;
 use crate::attention::peer_mapping::{self, Imported, Mapping};
@@ -74,7 +74,7 @@ impl Debtor {
         transports: Vec<Box<dyn Transport>>,
         stats: Arc<ExchangeStats>,
     ) -> distkv_fabric::Result<Self> {
-        let mut writes = Writes::new(Source::new(&pool)?);
+        let mut writes = Writes::new(WriteSource::new(&pool)?);
         let (count, mut usable, mut no_gpudirect) = (transports.len(), Vec::new(), Vec::new());
         let gpu_memory = pool.on_accelerator().and_then(|memory| memory.for_nic());
         for (index, mut transport) in transports.into_iter().enumerate() {
@@ -125,7 +125,7 @@ impl Debtor {
     /// See [`debtor::Debtor::set_epoch`].
     pub fn set_epoch(&mut self, creditor: InstanceId, epoch: u32) {
         self.lanes.set_epoch(creditor, epoch);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Starts opening a lane to a creditor that listens at `addresses`. An existing lane is kept, unless nothing is
@@ -143,7 +143,7 @@ impl Debtor {
             self.lanes.close_if_slower(self.now(), creditor, addresses);
         }
         self.lanes.open(self.now(), creditor, addresses, same_host);
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Records that the loans from `creditor` are valid at least until this time.
@@ -161,9 +161,9 @@ impl Debtor {
         });
     }
 
-    pub(super) fn execute(&mut self, order: Order<Link>) {
+    pub(super) fn execute(&mut self, order: LaneAction<DebtorEnd>) {
         match order {
-            Order::Connect { creditor, transport, address, failed } => {
+            LaneAction::Connect { creditor, transport, address, failed } => {
                 if let Some((failed, reason)) = failed {
                     let cause = Cause::NotConnected(self.transports[failed].name());
                     self.stats.paths.report(creditor, Fallback::new(cause, reason));
@@ -174,7 +174,7 @@ impl Debtor {
                 self.stats.paths.set_lane(creditor, link.is_ok().then_some(entry));
                 self.lanes.handle_dialed(self.now(), creditor, link);
             }
-            Order::Close(link) => {
+            LaneAction::Close(link) => {
                 self.stats.paths.set_lane(link.creditor, None);
                 // A GPU that waits for this creditor's partials continues without them.
                 link.port.words.open_all_gates();
@@ -187,7 +187,7 @@ impl Debtor {
     }
 
     /// Allocates a lane's buffers, and sends the hello that describes them.
-    fn connect(&mut self, creditor: InstanceId, index: usize, address: &Address) -> distkv_fabric::Result<Link> {
+    fn connect(&mut self, creditor: InstanceId, index: usize, address: &Address) -> distkv_fabric::Result<DebtorEnd> {
         let (DebtorConfig { layers, .. }, transport) = (&self.config, &mut *self.transports[index]);
         let geometry = Geometry::of(layers, self.config.max_rows, self.config.queries);
         let (inbox, outbox) = (Arc::new(Mailbox::new(geometry)?), Arc::new(Mailbox::new(geometry)?));
@@ -220,7 +220,7 @@ impl Debtor {
         let regions: Vec<_> = [inbox_region, outbox_region].into_iter().chain(device_region).collect();
         let peer = transport.connect(address, &hello.encode());
         let peer = peer.inspect_err(|_| regions.iter().for_each(|region| drop(transport.deregister(*region))))?;
-        Ok(Link {
+        Ok(DebtorEnd {
             creditor,
             transport: index,
             writer: SlotWriter { peer, outbox_region, gpudirect },

@@ -13,7 +13,7 @@ const BUFFER_BYTES: usize = 64 << 20;
 /// Each slot holds one layer of one block.
 const MIN_SLOTS: usize = 16;
 
-pub(super) struct Source {
+pub(super) struct WriteSource {
     pool: Arc<KvPool>,
     /// `None` for a pool in host memory.
     buffer: Option<Arc<Memory>>,
@@ -21,7 +21,7 @@ pub(super) struct Source {
     used: usize,
 }
 
-impl Source {
+impl WriteSource {
     pub fn new(pool: &Arc<KvPool>) -> distkv_fabric::Result<Self> {
         let bytes = BUFFER_BYTES.max(MIN_SLOTS * pool.shape().layer_bytes());
         let buffer = pool.on_accelerator().map(|_| Memory::new(bytes)).transpose()?;
@@ -112,7 +112,7 @@ mod tests {
         let bytes = (0..3 * shape.block_bytes()).map(|i| (i / shape.layer_bytes()) as u8 + 1).collect();
         let pool = Arc::new(KvPool::on_device(shape, Arc::new(MockGpu(Mutex::new(bytes)))));
         assert_eq!(pool.blocks(), 3);
-        let mut source = Source::new(&pool).unwrap();
+        let mut source = WriteSource::new(&pool).unwrap();
         let mut staged = Vec::new();
         for layer in 0..2 {
             staged.extend(source.stage(layer, (0..MIN_SLOTS as u32 / 2).map(|i| i % 3), None).unwrap());

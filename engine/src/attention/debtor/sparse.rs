@@ -8,14 +8,16 @@ use std::sync::Arc;
 use distkv_cluster::lane::error::LaneError;
 use distkv_cluster::lane::selection::HeldSelection;
 use distkv_compute::device::mailbox::{HEADER, LanePort, Mailbox};
-use distkv_compute::device::{Device, HeldStep, HolderKernel, LayerAttention, SlotBody, selected_positions};
+use distkv_compute::device::{self, Device, HeldStep, HolderKernel, LayerAttention, SlotBody, selected_positions};
 use distkv_kv::gathering::MAX_GATHERED_ROWS;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvShape;
 use distkv_kv::step::TokenLists;
 
-use super::Debtor;
-use crate::attention::stats::monotonic_ns;
+use super::{DebtorConfig, DebtorEnd};
+use crate::attention::stats::{ExchangeStats, monotonic_ns};
+
+type Lanes = distkv_cluster::lane::debtor::Debtor<DebtorEnd>;
 
 /// The settings of a model with sparse attention.
 pub struct SparseConfig {
@@ -43,30 +45,34 @@ struct GatherBuffers {
     steps: u64,
 }
 
-impl Debtor {
+impl Sparse {
     /// See [`LayerHook::keys_selected`](distkv_model::hook::LayerHook::keys_selected).
-    pub(super) fn distribute_selection<D: Device>(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
-        let Some(SparseConfig { top_k, .. }) = self.config.sparse.as_ref().filter(|_| !self.lanes.is_local()) else {
-            return;
+    pub(super) fn distribute_selection<D: Device>(
+        &mut self,
+        (lanes, config): (&mut Lanes, &DebtorConfig),
+        device: &mut D,
+        selection: &D::Buffer,
+        rows: usize,
+    ) -> device::Result<()> {
+        let Some(SparseConfig { top_k, .. }) = config.sparse.as_ref().filter(|_| !lanes.is_local()) else {
+            return Ok(());
         };
-        let (width, values) = (2 * top_k, &mut self.sparse.selection);
+        let (width, values) = (2 * top_k, &mut self.selection);
         values.resize(rows * width, 0.0);
-        if device.download(selection, rows, values).is_err() {
-            // The device's next call reports the cause.
-            return self.abort_step();
-        }
-        for (_, lane) in self.lanes.lanes_mut() {
+        device.download(selection, rows, values)?;
+        for (_, lane) in lanes.lanes_mut() {
             lane.select(|row| selected_positions(&values[row as usize * width..][..width]));
         }
+        Ok(())
     }
 
     /// Decides for each queried lane whether its next query asks for keys or for a partial.
-    pub(super) fn choose_gathers(&mut self) {
-        if self.config.sparse.as_ref().is_none_or(|sparse| sparse.gather_kernel.is_none()) {
+    pub(super) fn choose_gathers(lanes: &mut Lanes, config: &DebtorConfig, shape: &KvShape) {
+        if config.sparse.as_ref().is_none_or(|sparse| sparse.gather_kernel.is_none()) {
             return;
         }
-        let token_bytes = self.pool.shape().layer_bytes() / self.pool.shape().block_tokens as usize;
-        for (_, lane) in self.lanes.queried() {
+        let token_bytes = shape.layer_bytes() / shape.block_tokens as usize;
+        for (_, lane) in lanes.queried() {
             let (selection, link) = (lane.selection(), &lane.link);
             let fits = HEADER + selection.keys() * token_bytes <= link.port.inbox.geometry().stride();
             let is_on_host = lane.exports.ring_slots() == 0 && link.writer.row_buffer().is_none();
@@ -76,25 +82,31 @@ impl Debtor {
     }
 
     /// Turns the keys that creditors have returned into their partials, and records how long each lane's way took.
-    pub(super) fn attend_gathered(&mut self, layer: usize) {
-        let Some(kernel) = self.config.sparse.as_mut().and_then(|sparse| sparse.gather_kernel.as_deref_mut()) else {
+    pub(super) fn attend_gathered(
+        &mut self,
+        (lanes, config): (&mut Lanes, &mut DebtorConfig),
+        layer: usize,
+        shape: &KvShape,
+        stats: &ExchangeStats,
+    ) {
+        let Some(kernel) = config.sparse.as_mut().and_then(|sparse| sparse.gather_kernel.as_deref_mut()) else {
             return;
         };
-        let (layer, mut failed) = (LayerAttention { kv: 0, ..self.config.layers[layer] }, Vec::new());
-        for (creditor, lane) in self.lanes.queried() {
+        let (layer, mut failed) = (LayerAttention { kv: 0, ..config.layers[layer] }, Vec::new());
+        for (creditor, lane) in lanes.queried() {
             let (Some(gathers), started_ns) = (lane.gathers(), monotonic_ns()) else { continue };
             if gathers {
-                let (buffers, port) = (&mut self.sparse.buffers, &lane.link.port);
-                let attended = GatherBuffers::get(buffers, kernel, self.pool.shape(), port)
+                let (buffers, port) = (&mut self.buffers, &lane.link.port);
+                let attended = GatherBuffers::get(buffers, kernel, shape, port)
                     .and_then(|buffers| buffers.attend(kernel, &layer, (port, lane.slot()), lane.selection()));
                 failed.extend(attended.err().map(|error| (creditor, LaneError::io(error))));
-                self.stats.record_gather();
+                stats.record_gather();
             }
             let (keys, ns) = (lane.selection().keys(), lane.link.round_trip_ns + monotonic_ns() - started_ns);
             lane.link.gather_choice.record(gathers, keys, ns);
         }
         for (creditor, error) in failed {
-            self.lose(creditor, error);
+            lanes.lose(creditor, error);
         }
     }
 }

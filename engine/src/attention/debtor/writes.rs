@@ -14,11 +14,11 @@ use distkv_compute::device::LayerAttention;
 use distkv_fabric::{RegionId, Write};
 use distkv_kv::rblock::{InstanceId, KvShape};
 
-use super::source::{Source, copy_out};
-use super::{Debtor, Link, sender};
+use super::source::{WriteSource, copy_out};
+use super::{Debtor, DebtorEnd, sender};
 
 pub(super) struct Writes {
-    pub source: Source,
+    pub source: WriteSource,
     /// For each transport: the region of `source`, and the region of the pool if it is registered for GPUDirect.
     pub regions: Vec<(RegionId, Option<RegionId>)>,
     /// The blocks that the current step sends to creditors as it computes them.
@@ -32,7 +32,7 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    pub fn new(source: Source) -> Self {
+    pub fn new(source: WriteSource) -> Self {
         let (regions, streaming, streamed, marked, copies) = Default::default();
         Self { source, regions, streaming, streamed, marked, copies }
     }
@@ -122,7 +122,7 @@ impl Debtor {
 
     /// The pool's region, if the lane's transport can write from it to the creditor. A transport that writes from a GPU
     /// only to a GPU needs a creditor that has exported GPU memory.
-    fn gpudirect_region(&self, lane: &Lane<Link>) -> Option<RegionId> {
+    fn gpudirect_region(&self, lane: &Lane<DebtorEnd>) -> Option<RegionId> {
         let transport = lane.link.transport;
         let is_reachable = lane.exports.device.is_some() || self.transports[transport].writes_between_gpu_and_host();
         self.writes.regions[transport].1.filter(|_| is_reachable)
@@ -193,12 +193,12 @@ impl Debtor {
             self.lanes.lose_all(|lane| lane.link.mapped_ring.is_some(), &LaneError::io(error));
         }
         self.lanes.announce(sender(&mut self.transports));
-        self.execute_orders();
+        self.execute_actions();
     }
 
     /// Waits until the transports have read the sources of `moves`, so that their blocks can be reused.
     pub(super) fn flush(&mut self, moves: &[BlockMove]) {
-        let is_involved = |lane: &Lane<Link>| moves.iter().any(|moved| moved.creditor == lane.link.creditor);
+        let is_involved = |lane: &Lane<DebtorEnd>| moves.iter().any(|moved| moved.creditor == lane.link.creditor);
         self.await_writes(self.lanes.creditors(is_involved));
     }
 

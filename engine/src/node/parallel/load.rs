@@ -67,7 +67,7 @@ pub(super) fn load<D: RankDevice>(
     let (share, local_groups) =
         (partition.share(group.index), partition.local_groups(model.block_tokens, model.kv_dtype));
     let (weight_bytes, memory) = (share.weight_bytes(&*model.weights), group.members[group.index].memory);
-    if weight_bytes > memory && model.host_experts == 0 {
+    if weight_bytes > memory && model.memory.host_experts == 0 {
         return Err(too_large(format!("its share of the weights has {}", gib(weight_bytes)), model, memory));
     }
     let shape = share.config.kv_shape(model.block_tokens, model.kv_dtype);
@@ -82,13 +82,13 @@ pub(super) fn load<D: RankDevice>(
     if let Some(tokens) = kv_tokens {
         // A size that suffices for one device stays valid with larger blocks.
         let blocks = shape.blocks_for(tokens.div_ceil(token_parts)).max(shape.blocks_for(tokens).min(MIN_BLOCKS));
-        model.kv_bytes = Some(local_groups.scheduled_blocks(blocks, 2) * shape.block_bytes());
+        model.memory.kv_bytes = Some(local_groups.scheduled_blocks(blocks, 2) * shape.block_bytes());
     }
     let layers = pool_layers(&partition, model);
     if layers.is_none() && group.is_leader() {
         keep_kv_local(config, model)?;
     }
-    model.check_pool(&share.config, model.kv_bytes)?;
+    model.check_pool(&share.config, model.memory.kv_bytes)?;
     model.plan_memory(config, &share, if group.is_leader() { group.layout.ranks() } else { 0 })?;
     nvtx::open();
     let mut device = D::create(config.pin, model)?;
@@ -105,7 +105,7 @@ pub(super) fn load<D: RankDevice>(
     let images = if group.is_leader() { tower::load(config.pin, &mut device, model) } else { None };
     let bytes = model.pool_bytes(&shape, local_groups);
     let (pool, Lockstep { collectives, .. }) = transformer
-        .run_in_lockstep(Lockstep { peers: group.peers(), collectives }, |share| {
+        .run_in_lockstep(Lockstep { peers: crate::parallel::peers(group), collectives }, |share| {
             group.watch().within(limit, "a warm-up step", || device.warm_pool(share, model, shape, bytes))
         });
     group.set_hidden(model.config.hidden);

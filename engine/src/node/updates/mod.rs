@@ -10,9 +10,7 @@ use std::sync::Arc;
 
 use distkv_cluster::control::row::UpdateGroup;
 use distkv_cluster::updates::state::{Hash, Reader, short_hash};
-use distkv_compute::device::adapters::AdapterLimits;
 use distkv_fabric::select::Kind;
-use distkv_model::adapter::Targets;
 
 use self::wire::Codec;
 use super::identity::{fingerprint, host_id};
@@ -26,44 +24,33 @@ use crate::updates::{AdapterStore, Fit, UpdateError};
 pub use self::handle::{Snapshot, Updates};
 pub(super) use self::worker::Start;
 
-impl ModelParts {
-    /// Set if the node takes adapters.
-    pub(super) fn adapter_targets(&self) -> Option<&Arc<Targets>> {
-        Some(self.updates.as_ref()?.adapters.as_ref()?.targets())
-    }
+/// `hash` is the hash of the weights that have been loaded.
+pub(super) fn reloader(parts: &ModelParts, config: &NodeConfig, hash: Hash) -> Option<Reloader> {
+    let fit = Fit::new(parts.updates.as_ref()?, &*parts.weights, parts.vision.is_some())?;
+    let config = config.clone();
+    Some(Reloader::new(Box::new(move || listen(&config)), Arc::new(fit), (parts.weights.clone(), hash)))
+}
 
-    pub(super) fn adapter_limits(&self) -> Option<AdapterLimits> {
-        self.adapter_targets().map(|targets| targets.limits())
-    }
-
-    /// `hash` is the hash of the weights that have been loaded.
-    pub(super) fn reloader(&self, config: &NodeConfig, hash: Hash) -> Option<Reloader> {
-        let fit = Fit::new(self.updates.as_ref()?, &*self.weights, self.vision.is_some())?;
-        let config = config.clone();
-        Some(Reloader::new(Box::new(move || listen(&config)), Arc::new(fit), (self.weights.clone(), hash)))
-    }
-
-    /// `hash` is the hash of the model's weights. Unlike its fingerprint, that is the same on all kinds of devices.
-    pub(super) fn prepare_updates(
-        &mut self,
-        node: &NodeConfig,
-        hash: Hash,
-    ) -> Result<Option<(Start, Intake)>, NodeError> {
-        let (slots, reloader) = (self.adapter_limits().map_or(0, |it| it.slots), self.reloader(node, hash));
-        let Some(config) = self.updates.take() else { return Ok(None) };
-        let (fit, (cluster, key)) = (reloader.as_ref().map(|it| it.fit.clone()), node.credentials());
-        // Weights that can be replaced do not identify a model: a node may restart on any of its checkpoints.
-        let model = fit.as_ref().map_or(hash, |fit| fit.identity);
-        let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v2");
-        hasher.update(&cluster).update(&key).update(&model).update(&[config.adapters.is_some().into()]);
-        let key = *hasher.update(config.secret.as_bytes()).finalize().as_bytes();
-        let transport = transports::bind(Kind::Tcp, node.fabric_listen.ip(), node.ports, &node.security().into())?;
-        let id = short_hash(&blake3::derive_key("distkv update group id v1", &key));
-        let group = UpdateGroup { id, address: transport.address().0, runs: fingerprint(self, Hash::default()) };
-        let store = AdapterStore::default();
-        let intake = Intake::new(slots, store.clone(), reloader);
-        Ok(Some((Start::new(config, (group, transport, Codec(key)), (fit, hash), store), intake)))
-    }
+/// `hash` is the hash of the model's weights. Unlike its fingerprint, that is the same on all kinds of devices.
+pub(super) fn prepare(
+    parts: &mut ModelParts,
+    node: &NodeConfig,
+    hash: Hash,
+) -> Result<Option<(Start, Intake)>, NodeError> {
+    let (slots, reloader) = (parts.adapter_limits().map_or(0, |it| it.slots), reloader(parts, node, hash));
+    let Some(config) = parts.updates.take() else { return Ok(None) };
+    let (fit, (cluster, key)) = (reloader.as_ref().map(|it| it.fit.clone()), node.credentials());
+    // Weights that can be replaced do not identify a model: a node may restart on any of its checkpoints.
+    let model = fit.as_ref().map_or(hash, |fit| fit.identity);
+    let mut hasher = blake3::Hasher::new_derive_key("distkv update group key v2");
+    hasher.update(&cluster).update(&key).update(&model).update(&[config.adapters.is_some().into()]);
+    let key = *hasher.update(config.secret.as_bytes()).finalize().as_bytes();
+    let transport = transports::bind(Kind::Tcp, node.fabric_listen.ip(), node.ports, &node.security().into())?;
+    let id = short_hash(&blake3::derive_key("distkv update group id v1", &key));
+    let group = UpdateGroup { id, address: transport.address().0, runs: fingerprint(parts, Hash::default()) };
+    let store = AdapterStore::default();
+    let intake = Intake::new(slots, store.clone(), reloader);
+    Ok(Some((Start::new(config, (group, transport, Codec(key)), (fit, hash), store), intake)))
 }
 
 /// Opens the transports over which this rank shares the reading of a checkpoint.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::row::{UpdateGroup, UpdateRow};
 use distkv_cluster::updates::state::{Hash, Key, Value, short_hash};
-use distkv_cluster::updates::{Change, Input, Output, Replica, Serving};
+use distkv_cluster::updates::{Change, Input, Replica, Serving, UpdateAction};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, Error, PeerId, Transport, Waker};
 use distkv_kv::name::AdapterId;
@@ -275,40 +275,42 @@ impl Worker {
     /// The engine learns of a change before the server can see it, and the server before the call for it returns.
     fn execute(&mut self) {
         let mut results = Vec::new();
-        while let Some(output) = self.replica.poll_output() {
+        while let Some(output) = self.replica.poll_action() {
             let (tasks, inbox) = (&self.tasks, self.tasks.inbox.clone());
             match output {
-                Output::Call(to, call) => {
+                UpdateAction::Call(to, call) => {
                     let id = rand::random();
                     let caller = Caller::Replica(to, id, call.serial);
                     self.call(to, id, Request::Report(call), caller);
                 }
-                Output::Done(id, result) => results.extend(self.proposals.remove(&id).map(|caller| (caller, result))),
-                Output::Check(path) => {
+                UpdateAction::Done(id, result) => {
+                    results.extend(self.proposals.remove(&id).map(|caller| (caller, result)))
+                }
+                UpdateAction::Check(path) => {
                     let checked = path.clone();
                     tasks.spawn(
                         |it| it.check(path),
                         move |result| Command::Input(Input::Checked(checked.clone(), result)),
                     );
                 }
-                Output::Fetch(id, holders) => {
+                UpdateAction::Fetch(id, holders) => {
                     tasks.spawn(move |it| it.fetch(id, holders), move |it| Command::Fetched(id, it))
                 }
-                Output::Load(load) => {
+                UpdateAction::Load(load) => {
                     let report = move |outcome: Result<Outcome>| {
                         inbox.send(Command::Input(Input::Loaded(outcome.map(|it| it.hash))))
                     };
                     tasks.tell(Update::Reload(Task::Load(load), Box::new(report)));
                 }
-                Output::Keep => tasks.tell(Update::Reload(Task::Keep, Box::new(drop))),
-                Output::Serve(serving) => {
+                UpdateAction::Keep => tasks.tell(Update::Reload(Task::Keep, Box::new(drop))),
+                UpdateAction::Serve(serving) => {
                     if let Serving::Refuse(cause) = &serving {
                         tracing::error!(cause, "this node takes no requests until it has the cluster's weights");
                     }
                     tasks.tell(Update::Serve(serving));
                 }
-                Output::Pause(None) => tasks.tell(Update::Resume),
-                Output::Pause(Some(mode)) => {
+                UpdateAction::Pause(None) => tasks.tell(Update::Resume),
+                UpdateAction::Pause(Some(mode)) => {
                     tasks.tell(Update::Pause(mode, Box::new(move || inbox.send(Command::Input(Input::Quiet)))))
                 }
             }

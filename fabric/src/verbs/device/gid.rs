@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 
 use crate::verbs::sys::{self, ibv_gid};
 
-use super::Link;
+use super::LinkLayer;
 
 /// The GID type, which determines the packet format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,10 +29,10 @@ impl GidKind {
     }
 
     /// Parses a sysfs `gid_attrs/types` entry, which uses one name for InfiniBand and RoCE v1.
-    pub(super) fn from_sysfs(text: &str, link: Link) -> Option<Self> {
+    pub(super) fn from_sysfs(text: &str, link: LinkLayer) -> Option<Self> {
         match (text.trim(), link) {
             ("RoCE v2", _) => Some(Self::RoceV2),
-            ("IB/RoCE v1", Link::InfiniBand) => Some(Self::InfiniBand),
+            ("IB/RoCE v1", LinkLayer::InfiniBand) => Some(Self::InfiniBand),
             ("IB/RoCE v1", _) => Some(Self::RoceV1),
             _ => None,
         }
@@ -94,7 +94,7 @@ impl fmt::Display for Gid {
 
 /// Selects a port's GID: index `wanted` if given, otherwise index 0 on InfiniBand. On Ethernet it prefers RoCE v2 over
 /// v1, then IPv4 over global IPv6 over link-local, then the lowest index.
-pub fn select(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
+pub fn select(link: LinkLayer, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
     if let Some(index) = wanted {
         return gids.iter().find(|gid| gid.index == index).copied().ok_or_else(|| {
             let used: Vec<String> = gids.iter().map(|gid| format!("{} ({gid}, {})", gid.index, gid.kind)).collect();
@@ -105,15 +105,15 @@ pub fn select(link: Link, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, Strin
         });
     }
     match link {
-        Link::InfiniBand => {
+        LinkLayer::InfiniBand => {
             let first = gids.iter().find(|gid| gid.index == 0).copied();
             first.ok_or_else(|| "GID 0 is empty: is a subnet manager running?".to_string())
         }
-        Link::Ethernet => {
+        LinkLayer::Ethernet => {
             let best = gids.iter().min_by_key(|gid| (gid.kind != GidKind::RoceV2, gid.rank(), gid.index)).copied();
             best.ok_or_else(|| "no GID: give the network interface an IP address and bring it up".to_string())
         }
-        Link::Unknown(number) => Err(format!("unknown link layer {number}: set a GID index to use this port")),
+        LinkLayer::Unknown(number) => Err(format!("unknown link layer {number}: set a GID index to use this port")),
     }
 }
 
@@ -156,40 +156,40 @@ mod tests {
             (2, "RoCE v1, IPv6"),
             (0, "RoCE v1, link-local"),
         ] {
-            let chosen = select(Link::Ethernet, &gids, None).expect("a GID is selected");
+            let chosen = select(LinkLayer::Ethernet, &gids, None).expect("a GID is selected");
             assert_eq!((chosen.index, chosen.describe().as_str()), (index, description));
             gids.retain(|gid| gid.index != index);
         }
-        assert!(select(Link::Ethernet, &gids, None).unwrap_err().starts_with("no GID"));
+        assert!(select(LinkLayer::Ethernet, &gids, None).unwrap_err().starts_with("no GID"));
     }
 
     #[test]
     fn link_local_ipv4_ranks_below_global_ipv6() {
         let gids = [gid(0, "169.254.7.7", GidKind::RoceV2), gid(1, "2001:db8::5", GidKind::RoceV2)];
-        assert_eq!(select(Link::Ethernet, &gids, None).map(|gid| gid.index), Ok(1));
+        assert_eq!(select(LinkLayer::Ethernet, &gids, None).map(|gid| gid.index), Ok(1));
     }
 
     #[test]
     fn infiniband_uses_gid_0() {
         let gids = [gid(0, "fe80::1", GidKind::InfiniBand), gid(1, "2001:db8::5", GidKind::InfiniBand)];
-        assert_eq!(select(Link::InfiniBand, &gids, None).map(|gid| gid.index), Ok(0));
-        assert!(select(Link::InfiniBand, &gids[1..], None).unwrap_err().contains("subnet manager"));
+        assert_eq!(select(LinkLayer::InfiniBand, &gids, None).map(|gid| gid.index), Ok(0));
+        assert!(select(LinkLayer::InfiniBand, &gids[1..], None).unwrap_err().contains("subnet manager"));
     }
 
     #[test]
     fn explicit_index_is_used_or_rejected_with_alternatives() {
-        assert_eq!(select(Link::Ethernet, &table(), Some(2)).map(|gid| gid.index), Ok(2));
-        let refused = select(Link::Ethernet, &table()[5..], Some(9)).unwrap_err();
+        assert_eq!(select(LinkLayer::Ethernet, &table(), Some(2)).map(|gid| gid.index), Ok(2));
+        let refused = select(LinkLayer::Ethernet, &table()[5..], Some(9)).unwrap_err();
         assert_eq!(refused, "GID index 9 is empty; in use: 5 (10.1.2.3, RoCE v2), 6 (10.1.2.4, RoCE v2)");
-        assert_eq!(select(Link::Unknown(7), &table(), Some(5)).map(|gid| gid.index), Ok(5));
-        assert!(select(Link::Unknown(7), &table(), None).is_err());
+        assert_eq!(select(LinkLayer::Unknown(7), &table(), Some(5)).map(|gid| gid.index), Ok(5));
+        assert!(select(LinkLayer::Unknown(7), &table(), None).is_err());
     }
 
     #[test]
     fn sysfs_gid_type_depends_on_the_link_layer() {
-        assert_eq!(GidKind::from_sysfs("RoCE v2\n", Link::Ethernet), Some(GidKind::RoceV2));
-        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", Link::Ethernet), Some(GidKind::RoceV1));
-        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", Link::InfiniBand), Some(GidKind::InfiniBand));
-        assert_eq!(GidKind::from_sysfs("RoCE v3\n", Link::Ethernet), None);
+        assert_eq!(GidKind::from_sysfs("RoCE v2\n", LinkLayer::Ethernet), Some(GidKind::RoceV2));
+        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", LinkLayer::Ethernet), Some(GidKind::RoceV1));
+        assert_eq!(GidKind::from_sysfs("IB/RoCE v1\n", LinkLayer::InfiniBand), Some(GidKind::InfiniBand));
+        assert_eq!(GidKind::from_sysfs("RoCE v3\n", LinkLayer::Ethernet), None);
     }
 }

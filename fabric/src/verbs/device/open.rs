@@ -16,7 +16,7 @@ use crate::{Error, Memory, Result};
 
 use super::gid::{Gid, GidKind};
 use super::gpu_direct::DmabufSupport;
-use super::{Link, Pkey, Port, PortState, Transport, mtu_bytes};
+use super::{LinkLayer, Pkey, Port, PortState, Transport, mtu_bytes};
 
 /// The result of `ibv_get_device_list`. Its device pointers are valid until it is dropped.
 struct List {
@@ -142,7 +142,7 @@ impl Context {
     /// Queries a port (numbered from 1), including its GID and P_Key tables.
     pub fn port(&self, number: u8, sysfs: &Path) -> Result<Port> {
         let attributes = self.port_attributes(number)?;
-        let link = Link::from_raw(attributes.link_layer);
+        let link = LinkLayer::from_raw(attributes.link_layer);
         let port_dir = sysfs.join("class/infiniband").join(&self.name).join("ports").join(number.to_string());
         // A queue pair's `sgid_index` has 8 bits.
         let entries = attributes.gid_tbl_len.clamp(0, 256);
@@ -173,7 +173,7 @@ impl Context {
     }
 
     /// Returns the GID at `index`, unless the entry is empty or of an unknown type.
-    fn gid(&self, port: u8, index: u8, link: Link, port_dir: &Path) -> Option<Gid> {
+    fn gid(&self, port: u8, index: u8, link: LinkLayer, port_dir: &Path) -> Option<Gid> {
         if let Some(query) = self.lib._ibv_query_gid_ex {
             let mut entry = sys::ibv_gid_entry::default();
             let size = size_of::<sys::ibv_gid_entry>();

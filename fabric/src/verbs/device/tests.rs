@@ -3,8 +3,8 @@
 use super::topology::tests::Tree;
 use super::*;
 
-fn port(number: u8, link: Link, address: &str) -> Port {
-    let kind = if link == Link::InfiniBand { GidKind::InfiniBand } else { GidKind::RoceV2 };
+fn port(number: u8, link: LinkLayer, address: &str) -> Port {
+    let kind = if link == LinkLayer::InfiniBand { GidKind::InfiniBand } else { GidKind::RoceV2 };
     let raw = match address.parse().expect("a valid IP address") {
         std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         std::net::IpAddr::V6(v6) => v6.octets(),
@@ -14,7 +14,7 @@ fn port(number: u8, link: Link, address: &str) -> Port {
         state: PortState::Active,
         link,
         mtu: 4096,
-        lid: if link == Link::InfiniBand { 17 } else { 0 },
+        lid: if link == LinkLayer::InfiniBand { 17 } else { 0 },
         grh_required: false,
         gigabits: Some(400),
         gids: vec![Gid { index: 0, raw: sys::ibv_gid { raw }, kind }],
@@ -44,8 +44,8 @@ fn machine() -> (Tree, Vec<Device>) {
     tree.nic("mlx5_0", Some(("pci0000:97/0000:97:01.0/0000:98:00.0", 1)));
     tree.nic("mlx5_9", Some(("pci0000:97/0000:97:01.0/0000:99:00.0", 1)));
     tree.nic("roce_0", Some(("pci0000:a7/0000:a7:01.0/0000:a8:00.0", 1)));
-    let ib = |name| device(&tree, name, vec![port(1, Link::InfiniBand, "fe80::1")]);
-    let mut ethernet = vec![port(1, Link::Ethernet, "10.0.0.1"), port(2, Link::Ethernet, "10.0.0.2")];
+    let ib = |name| device(&tree, name, vec![port(1, LinkLayer::InfiniBand, "fe80::1")]);
+    let mut ethernet = vec![port(1, LinkLayer::Ethernet, "10.0.0.1"), port(2, LinkLayer::Ethernet, "10.0.0.2")];
     ethernet[0].gigabits = Some(100);
     ethernet[1].gigabits = Some(100);
     let mut devices: Vec<Device> = ["mlx5_10", "mlx5_9", "mlx5_2", "mlx5_0"].map(ib).into();
@@ -84,13 +84,13 @@ fn gpu_host() -> (Tree, Vec<Device>) {
                 tree.pci(&format!("{above}/0000:{bus}:1{slot}.0"), socket as i32);
                 let name = format!("mlx5_{}", socket * 4 + switch * 2 + slot);
                 tree.nic(&name, Some((&format!("{above}/0000:{bus}:2{slot}.0"), socket as i32)));
-                let ports = [1, 2].map(|number| port(number, Link::InfiniBand, "fe80::1"));
+                let ports = [1, 2].map(|number| port(number, LinkLayer::InfiniBand, "fe80::1"));
                 devices.push(device(&tree, &name, ports.into()));
             }
         }
     }
     tree.nic("roce_0", Some(("pci0000:31/0000:31:01.0/0000:32:00.0", 0)));
-    devices.push(device(&tree, "roce_0", vec![port(1, Link::Ethernet, "10.0.0.1")]));
+    devices.push(device(&tree, "roce_0", vec![port(1, LinkLayer::Ethernet, "10.0.0.1")]));
     (tree, devices)
 }
 
@@ -182,7 +182,7 @@ fn filter_matches_devices_and_ports_and_reports_missing_ones() {
 fn unusable_ports_are_skipped_with_a_reason() {
     let (tree, _) = machine();
     let why = |change: &dyn Fn(&mut Device)| {
-        let mut one = device(&tree, "mlx5_2", vec![port(1, Link::InfiniBand, "fe80::1")]);
+        let mut one = device(&tree, "mlx5_2", vec![port(1, LinkLayer::InfiniBand, "fe80::1")]);
         change(&mut one);
         let found = rails(&[one], &Location::default(), &VerbsConfig::default());
         assert!(found.selected.is_empty());

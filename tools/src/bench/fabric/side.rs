@@ -23,7 +23,7 @@ const DATA: u8 = 0;
 const KEY: u8 = b'k';
 
 /// A connection to another benchmark process or thread.
-pub(super) struct Link {
+pub(super) struct BenchLink {
     peer: PeerId,
     /// Key of the peer's receive buffer.
     remote: RemoteKey,
@@ -35,7 +35,7 @@ pub(super) struct Link {
 
 pub(super) struct Side {
     transport: Box<dyn Transport>,
-    pub links: Vec<Link>,
+    pub links: Vec<BenchLink>,
     /// Source buffer of outgoing writes.
     local: RegionId,
     /// Target buffer of incoming writes.
@@ -126,7 +126,7 @@ impl Side {
                     }
                 }
             }
-            Event::Accepted { peer, .. } => links.push(Link::new(peer)),
+            Event::Accepted { peer, .. } => links.push(BenchLink::new(peer)),
             Event::Connected { .. } => {}
             Event::Closed { reason, .. } => *closed = Some(reason),
         })?;
@@ -154,7 +154,7 @@ impl Side {
     /// Peer side: connects to the measuring side and exchanges remote keys.
     pub fn join(&mut self, address: &Address) -> Result<()> {
         let peer = self.transport.connect(address, b"bench")?;
-        self.links.push(Link::new(peer));
+        self.links.push(BenchLink::new(peer));
         self.exchange_keys(0)
     }
 
@@ -242,7 +242,7 @@ impl Side {
 
     /// Posts transfer `i` of `size` bytes, cycling through `places` offsets. Returns false if the send queue is full.
     pub fn try_post(&mut self, link: usize, verb: Verb, i: usize, places: usize, size: usize) -> Result<bool> {
-        let Link { peer, remote, .. } = &self.links[link];
+        let BenchLink { peer, remote, .. } = &self.links[link];
         match verb {
             Verb::Write => {
                 let at = (i % places * size) as u64;
@@ -317,7 +317,7 @@ impl Side {
     }
 }
 
-impl Link {
+impl BenchLink {
     fn new(peer: PeerId) -> Self {
         Self { peer, remote: RemoteKey(Vec::new()), commands: VecDeque::new(), arrived: 0, awaited: 0 }
     }

@@ -11,7 +11,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::client::Client;
 use super::metrics::{Metrics, Outcome};
-use super::prompts::Source;
+use super::prompts::PromptSource;
 use super::template::RequestTemplate;
 
 /// Arrival process of the requests.
@@ -27,7 +27,7 @@ pub enum Pace {
 pub struct Requester {
     pub client: Client,
     pub template: RequestTemplate,
-    pub source: Source,
+    pub source: PromptSource,
 }
 
 /// A request that is ready to be sent.
@@ -165,7 +165,10 @@ mod tests {
         let (client, seen) = server(respond).await;
         let optional = OptionalFields { ignore_eos: false, min_tokens: false, usage: true };
         let template = RequestTemplate { route: Route::Completions, model: "toy".into(), extra: Map::new(), optional };
-        (Arc::new(Requester { client, template, source: Source::File(vec![Prompt::Text("a".into()).into()]) }), seen)
+        (
+            Arc::new(Requester { client, template, source: PromptSource::File(vec![Prompt::Text("a".into()).into()]) }),
+            seen,
+        )
     }
 
     fn jobs(count: u64) -> impl Iterator<Item = (u64, Job)> + Send {

@@ -69,7 +69,7 @@ impl Scale {
     }
 }
 
-pub enum Source {
+pub enum PromptSource {
     /// Random words, matching each request's input length.
     Random {
         scale: Scale,
@@ -80,7 +80,7 @@ pub enum Source {
     File(Vec<RequestInput>),
 }
 
-impl Source {
+impl PromptSource {
     /// Returns the prompt of request number `index`.
     pub fn input(&self, job: &Job, index: u64) -> RequestInput {
         match self {
@@ -160,7 +160,7 @@ mod tests {
         Job { at: Duration::ZERO, prompt, output: 1, shared: shared.into(), shared_tokens, ..Job::default() }
     }
 
-    fn words(source: &Source, job: &Job, index: u64) -> Vec<String> {
+    fn words(source: &PromptSource, job: &Job, index: u64) -> Vec<String> {
         let Prompt::Text(text) = source.input(job, index).prompt else { panic!("no text") };
         text.split(' ').map(str::to_owned).collect()
     }
@@ -170,7 +170,7 @@ mod tests {
         // A byte-level tokenizer with a 12-token chat template.
         let tokens = |words: usize| 12 + 5 * words as u64 - 1;
         let scale = Scale::fit((4, tokens(4)), (16, tokens(16))).unwrap();
-        let source = Source::Random { scale, salt: 1 };
+        let source = PromptSource::Random { scale, salt: 1 };
         for requested in [20, 100, 1001] {
             let got = tokens(words(&source, &job(requested, &[], 0), 0).len());
             assert!(got.abs_diff(u64::from(requested)) <= 3, "{got} for {requested}");
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn prompts_share_only_the_requested_prefix() {
         let scale = Scale { fixed: 0.0, each: 1.0 };
-        let (source, later) = (Source::Random { scale, salt: 1 }, Source::Random { scale, salt: 2 });
+        let (source, later) = (PromptSource::Random { scale, salt: 1 }, PromptSource::Random { scale, salt: 2 });
         let same = |a: &[String], b: &[String]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
         let alone = job(100, &[], 0);
         assert_eq!(words(&source, &alone, 1), words(&source, &alone, 1));

@@ -86,7 +86,7 @@ impl Agent {
 
     /// Works for the coordinator at `address` until it has finished.
     pub fn run(self, address: &Address) -> Result<()> {
-        let mut link = Link::connect(&self.config, address, self.timeout)?;
+        let mut link = CoordinatorLink::connect(&self.config, address, self.timeout)?;
         link.send(&Reply::Info(Box::new(self.info.clone())))?;
         loop {
             match link.next(Duration::from_millis(100))? {
@@ -109,13 +109,13 @@ impl Agent {
         }
         let open = || transports::bind(kind, self.config.fabric_listen.ip(), self.config.ports, &options);
         let mut node = NodeConfig {
-            cluster: format!("{} {:x}", self.config.cluster, partner.check),
             fabric: FabricChoice::only(kind),
             require_rdma: false,
             rdma: options.rdma.clone(),
             ofi: options.ofi.clone(),
             ..self.config.clone()
         };
+        node.trust.cluster = format!("{} {:x}", self.config.trust.cluster, partner.check);
         node.fabric_listen.set_port(0);
         node.rdma.require_gpu_direct &= kind == Kind::Verbs;
         let model = || self.model.as_ref().context("this rank cannot run the test model");
@@ -135,13 +135,13 @@ fn describe(adapter: &Adapter) -> String {
 }
 
 /// The connection to the coordinator.
-struct Link {
+struct CoordinatorLink {
     messenger: Messenger,
     peer: PeerId,
     events: VecDeque<(PeerId, Incoming)>,
 }
 
-impl Link {
+impl CoordinatorLink {
     fn connect(config: &NodeConfig, address: &Address, timeout: Duration) -> Result<Self> {
         let transport = TcpTransport::bind((config.fabric_listen.ip(), 0).into(), TcpConfig::new(config.security()))?;
         let mut messenger = Messenger::new(Box::new(transport), MAX_MESSAGE_BYTES);
@@ -172,7 +172,7 @@ impl Link {
 
 /// The other rank of a check, reached through the coordinator.
 pub struct Partner<'a> {
-    link: &'a mut Link,
+    link: &'a mut CoordinatorLink,
     check: u64,
     /// The check fails if it has not ended by then.
     pub deadline: Instant,

@@ -12,7 +12,7 @@ use distkv_engine::attention::paths::LaneEntry;
 use distkv_engine::engine::{LogitTap, Output, Request};
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::node::transports::FabricChoice;
-use distkv_engine::node::{ModelParts, Node, NodeConfig};
+use distkv_engine::node::{GpuSettings, MemorySettings, ModelParts, Node, NodeConfig};
 use distkv_engine::qualify;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::{self, ModelFiles};
@@ -78,7 +78,7 @@ impl TestModel {
         let mut model = Self { files: load::open(dir.path())?, device, expected: Vec::new() };
         let mut alone =
             NodeConfig { fabric: FabricChoice::Loopback, require_rdma: false, ports: None, ..config.clone() };
-        (alone.cluster, alone.rdma) = (format!("{:x}", rand::random::<u64>()), Default::default());
+        (alone.trust.cluster, alone.rdma) = (format!("{:x}", rand::random::<u64>()), Default::default());
         alone.fabric_listen.set_port(0);
         model.expected = model.generate(&alone, AMPLE_TOKENS, timeout, |_| Ok(()), |_| Ok(()))?.0;
         Ok(model)
@@ -91,12 +91,15 @@ impl TestModel {
     fn engine(&self, config: &NodeConfig, tokens: usize, tap: Option<LogitTap>) -> Result<Running> {
         let ModelFiles { config: model, weights, .. } = &self.files;
         let parts = ModelParts {
-            kv_bytes: Some(model.kv_bytes(tokens, BLOCK_TOKENS, self.kv_dtype())),
+            memory: MemorySettings {
+                kv_bytes: Some(model.kv_bytes(tokens, BLOCK_TOKENS, self.kv_dtype())),
+                ..Default::default()
+            },
             // Exchanges are what this check tests.
-            gpu_request: qualify::Request {
+            gpu: GpuSettings::new(qualify::Request {
                 forced: Features::BASIC.without(Feature::Kernels),
                 ..qualify::Request::checked(Features::NONE.with(Feature::Kernels))
-            },
+            }),
             tap,
             ..ModelParts::small(model.clone(), weights.clone(), self.device, self.kv_dtype(), CHUNK_TOKENS)
         };
@@ -172,7 +175,7 @@ impl TestModel {
         };
         let interrupt = |node: &Node| {
             let lane = node.exchange().paths.lanes().pop().context("the request did not use remote KV")?;
-            ensure!(node.stats().recoveries == 0, "the connection to the creditor broke during the request");
+            ensure!(node.stats().counters.recoveries == 0, "the connection to the creditor broke during the request");
             let fallback = on_gpu.then(|| why_through_host(node, lane)).flatten();
             // The lost KV is computed again, and needs another place.
             let join = vec![node.control_address().into()];
@@ -185,7 +188,7 @@ impl TestModel {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let (logits, (lane, fallback, _spare), node) =
             self.generate(&config, DEBTOR_TOKENS, timeout, prepare, interrupt)?;
-        wait_until(deadline, "the stop of the creditor went unnoticed", || node.stats().recoveries > 0)?;
+        wait_until(deadline, "the stop of the creditor went unnoticed", || node.stats().counters.recoveries > 0)?;
         let tolerance = if self.device == DeviceName::Cpu { CPU_TOLERANCE } else { GPU_TOLERANCE };
         let errors: Vec<f64> = logits.iter().zip(&self.expected).map(|(row, local)| difference(row, local)).collect();
         if let Some(at) = errors.iter().position(|error| error.is_nan() || *error > tolerance) {

@@ -63,7 +63,7 @@ impl AttentionIo {
 }
 
 /// The work lists that the planner kernels write, shared by a group's layers with the same sliding window and head shape.
-struct Plan {
+struct WorkLists {
     group: usize,
     window: u32,
     kernel_set: usize,
@@ -87,7 +87,7 @@ pub struct Attention {
     batch_invariant: bool,
     decode_plan: Kernel,
     prefill_plan: Kernel,
-    plans: Vec<Plan>,
+    plans: Vec<WorkLists>,
     kernel_sets: Vec<KernelSet>,
     /// Index of the current layer's kernel set.
     current: usize,
@@ -416,7 +416,7 @@ impl Attention {
             Some(index) => index,
             None => {
                 let items = 48 * (self.sm_count() + self.max_seqs * shape.kv_heads / tiled.unit.heads_per_box as usize);
-                self.plans.push(Plan {
+                self.plans.push(WorkLists {
                     group: at.group,
                     window,
                     kernel_set,

@@ -117,7 +117,7 @@ type Key = (usize, usize, usize, usize, usize, OutputMode, Operands);
 type AlgorithmKey = (usize, usize, usize, OutputMode, Operands);
 
 /// The cuBLASLt descriptors of one shape, and its algorithm.
-pub(super) struct Plan {
+pub(super) struct MatmulPlan {
     operation: sys::cublasLtMatmulDesc_t,
     w: sys::cublasLtMatrixLayout_t,
     x: sys::cublasLtMatrixLayout_t,
@@ -134,7 +134,7 @@ pub struct CublasLt {
     context: Arc<Context>,
     workspace: GpuMemory,
     element: Element,
-    plans: BTreeMap<Key, Plan>,
+    plans: BTreeMap<Key, MatmulPlan>,
     algorithms: BTreeMap<AlgorithmKey, sys::cublasLtMatmulAlgo_t>,
     /// The latest GEMM with the most rows for each layer shape, collected until [`autotune`](Self::autotune).
     largest: Option<BTreeMap<Key, Gemm>>,
@@ -178,7 +178,7 @@ impl CublasLt {
             factors,
             scales,
         };
-        let found = Plan::new(self.element, &gemm).and_then(|plan| self.candidates(&plan, |_| {}));
+        let found = MatmulPlan::new(self.element, &gemm).and_then(|plan| self.candidates(&plan, |_| {}));
         found.is_ok_and(|found| !found.is_empty())
     }
 
@@ -192,12 +192,12 @@ impl CublasLt {
     }
 
     /// Gives `plan` the algorithm that the heuristic proposes first; false if there is none. `hint` may set preferences.
-    pub(super) fn choose(&self, plan: &mut Plan, hint: impl FnOnce(sys::cublasLtMatmulPreference_t)) -> bool {
+    pub(super) fn choose(&self, plan: &mut MatmulPlan, hint: impl FnOnce(sys::cublasLtMatmulPreference_t)) -> bool {
         plan.algorithm = self.candidates(plan, hint).ok().and_then(|found| found.first().copied());
         plan.algorithm.is_some()
     }
 
-    pub(super) fn run_planned(&self, stream: &Stream, gemm: &Gemm, plan: &Plan) -> Result<()> {
+    pub(super) fn run_planned(&self, stream: &Stream, gemm: &Gemm, plan: &MatmulPlan) -> Result<()> {
         plan.set_scales(gemm).map_err(|e| failed("setting FP8 scales", e))?;
         let algorithm = plan.algorithm.as_ref();
         self.matmul(stream, gemm, plan, algorithm, gemm.out).map_err(|e| failed(&format!("running {gemm:?}"), e))
@@ -230,7 +230,7 @@ impl CublasLt {
 
     fn plan(&mut self, stream: &Stream, gemm: &Gemm) -> Result<()> {
         if !self.plans.contains_key(&key(gemm)) {
-            let mut plan = Plan::new(self.element, gemm).map_err(|e| failed("creating GEMM descriptors", e))?;
+            let mut plan = MatmulPlan::new(self.element, gemm).map_err(|e| failed("creating GEMM descriptors", e))?;
             let algorithm_key = (row_bucket(gemm.rows), gemm.outs, gemm.ins, gemm.into, gemm.factors);
             plan.algorithm = self.algorithms.get(&algorithm_key).copied().filter(|known| self.fits(&plan, known));
             if plan.algorithm.is_none() {
@@ -243,18 +243,18 @@ impl CublasLt {
     }
 
     /// True if `algorithm` supports the shape of `plan` within the workspace.
-    fn fits(&self, plan: &Plan, algorithm: &sys::cublasLtMatmulAlgo_t) -> bool {
+    fn fits(&self, plan: &MatmulPlan, algorithm: &sys::cublasLtMatmulAlgo_t) -> bool {
         // SAFETY: all handles are valid; the result is plain data, which the library fills.
         unsafe {
             let mut needs: sys::cublasLtMatmulHeuristicResult_t = std::mem::zeroed();
-            let Plan { operation, w, x, out, .. } = plan;
+            let MatmulPlan { operation, w, x, out, .. } = plan;
             let checked =
                 sys::cublasLtMatmulAlgoCheck(self.handle, *operation, *w, *x, *out, *out, algorithm, &mut needs);
             checked.result().is_ok() && needs.workspaceSize <= WORKSPACE
         }
     }
 
-    fn tune(&self, stream: &Stream, product: &Gemm, plan: &mut Plan) -> Result<()> {
+    fn tune(&self, stream: &Stream, product: &Gemm, plan: &mut MatmulPlan) -> Result<()> {
         let mut found = self.proposals(product, plan)?;
         let shape = (product.outs, product.ins, product.into, product.factors);
         let is_larger = |&(rows, outs, ins, .., into, of): &Key| rows > product.rows && (outs, ins, into, of) == shape;
@@ -302,13 +302,13 @@ impl CublasLt {
         Ok(())
     }
 
-    fn proposals(&self, gemm: &Gemm, plan: &Plan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
+    fn proposals(&self, gemm: &Gemm, plan: &MatmulPlan) -> Result<Vec<sys::cublasLtMatmulAlgo_t>> {
         self.candidates(plan, |_| {}).map_err(|e| failed(&format!("finding an algorithm for {gemm:?}"), e))
     }
 
     fn candidates(
         &self,
-        plan: &Plan,
+        plan: &MatmulPlan,
         hint: impl FnOnce(sys::cublasLtMatmulPreference_t),
     ) -> std::result::Result<Vec<sys::cublasLtMatmulAlgo_t>, CublasError> {
         let preference = result::create_matmul_pref()?;
@@ -344,7 +344,7 @@ impl CublasLt {
         &self,
         stream: &Stream,
         gemm: &Gemm,
-        plan: &Plan,
+        plan: &MatmulPlan,
         algorithm: Option<&sys::cublasLtMatmulAlgo_t>,
         out: u64,
     ) -> std::result::Result<(), CublasError> {
@@ -391,7 +391,7 @@ fn key(p: &Gemm) -> Key {
     (p.rows, p.outs, p.ins, p.x_stride, p.out_stride, p.into, p.factors)
 }
 
-impl Plan {
+impl MatmulPlan {
     /// cuBLASLt is column-major, so it sees a row-major `[a, b]` as `b × a`. The result is therefore `outs × rows` = Wᵀ
     /// · X, where W is `ins × outs`.
     fn new(element: Element, p: &Gemm) -> std::result::Result<Self, CublasError> {
@@ -498,7 +498,7 @@ impl Plan {
     }
 }
 
-impl Drop for Plan {
+impl Drop for MatmulPlan {
     fn drop(&mut self) {
         // SAFETY: created in `new` and not used afterwards. Errors cannot be handled here.
         unsafe {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::mem::offset_of;
 use std::sync::Arc;
 
-use super::cublaslt::{CublasLt, Gemm, Operands, OutputMode, Plan, Scales, failed};
+use super::cublaslt::{CublasLt, Gemm, MatmulPlan, Operands, OutputMode, Scales, failed};
 use crate::device::Result;
 use crate::device::cuda::api::GemmGroups;
 use crate::device::cuda::driver::{Context, Stream, launch_log, symbols};
@@ -58,7 +58,7 @@ impl Groups {
 
 /// A cuBLASLt handle with a workspace of its own, and one algorithm for each set of GEMMs.
 pub struct GroupedGemm {
-    plans: BTreeMap<Groups, Plan>,
+    plans: BTreeMap<Groups, MatmulPlan>,
     blas: CublasLt,
     functions: symbols::GroupedGemm,
     element: Element,
@@ -84,7 +84,7 @@ impl GroupedGemm {
         let (ins, outs) = (offset_of!(GemmGroups, in_features), offset_of!(GemmGroups, out_features));
         let (counts, stride) = (offset_of!(GemmGroups, rows), offset_of!(GemmGroups, weight_stride));
         let shapes = [[ins, outs, stride], [ins, counts, ins], [outs, counts, outs]];
-        let plan = Plan::with_layouts(self.element, &groups.gemm(), shapes, |kind, shape| {
+        let plan = MatmulPlan::with_layouts(self.element, &groups.gemm(), shapes, |kind, shape| {
             let ([rows, cols, stride], mut layout) = (shape.map(|offset| groups.field(offset)), std::ptr::null_mut());
             // SAFETY: the call writes one handle, and only stores the addresses of the arrays of 32-bit sizes.
             unsafe { create_layout(&mut layout, kind, groups.count as i32, rows, cols, stride) }

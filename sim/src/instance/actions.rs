@@ -19,7 +19,7 @@ pub enum Payload {
 
 /// An action or notification from an instance to the event loop.
 #[derive(Clone, Debug)]
-pub enum Effect {
+pub enum SimAction {
     /// Opens a connection.
     Dial {
         /// `None` if no instance has the address.

@@ -55,7 +55,7 @@ pub struct Write {
 }
 
 /// The orders for one link must be executed in sequence. Those for a link that has closed are ignored.
-pub enum Order {
+pub enum TransferAction {
     /// Ends in [`handle_connected`](super::Transfers::handle_connected) or
     /// [`handle_closed`](super::Transfers::handle_closed).
     Connect {
@@ -87,7 +87,7 @@ pub enum Order {
     Deliver(cooperative::wire::Message),
 }
 
-impl Order {
+impl TransferAction {
     /// The link that the order concerns, if any.
     pub fn link(&self) -> Option<LinkId> {
         match *self {
@@ -103,13 +103,13 @@ impl Order {
 
 /// What all parts of the state machine write to.
 #[derive(Default)]
-pub(super) struct Output {
-    pub orders: VecDeque<Order>,
+pub(super) struct Outbox {
+    pub actions: VecDeque<TransferAction>,
     pub stats: TransferStats,
     last_id: u64,
 }
 
-impl Output {
+impl Outbox {
     /// Returns a number that no other transfer, request, copy or write has.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
@@ -117,6 +117,6 @@ impl Output {
     }
 
     pub fn send(&mut self, link: LinkId, message: &Message) {
-        self.orders.push_back(Order::Send { link, bytes: message.encode() });
+        self.actions.push_back(TransferAction::Send { link, bytes: message.encode() });
     }
 }

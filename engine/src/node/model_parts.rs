@@ -1,0 +1,228 @@
+//! The model of a node, and the settings of its engine.
+
+use std::sync::Arc;
+
+use distkv_compute::device::DeviceError;
+use distkv_compute::device::adapters::AdapterLimits;
+use distkv_compute::device::cpu::Math;
+use distkv_compute::device::cuda::{Features, LendingOptions};
+use distkv_kv::groups::LocalGroups;
+use distkv_kv::rblock::{KvDtype, KvShape};
+use distkv_model::adapter::Targets;
+use distkv_model::config::ModelConfig;
+use distkv_model::share::Share;
+use distkv_model::stream::{ChunkSource, WeightStream};
+use distkv_model::transformer::{LoadError, Transformer};
+use distkv_model::vision::Vision;
+use distkv_model::weights::WeightSource;
+use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
+
+use super::device::{DeviceName, EngineDevice, MIN_BLOCKS, blocks};
+use super::memory_plan::Peers;
+use super::{NodeConfig, NodeError};
+use crate::engine::LogitTap;
+use crate::engine::speculation::SpeculationConfig;
+use crate::qualify::{self, Qualified};
+use crate::updates::UpdateConfig;
+
+/// The model and engine settings of a node that runs a model.
+pub struct ModelParts {
+    pub config: ModelConfig,
+    pub weights: Arc<dyn WeightSource>,
+    /// Set if the ranks of a job [divide the reading](super::weights) of the weights.
+    pub chunk_source: Option<Arc<dyn ChunkSource>>,
+    pub kv_dtype: KvDtype,
+    /// Tokens per rBlock.
+    pub block_tokens: usize,
+    pub device: DeviceName,
+    pub memory: MemorySettings,
+    pub gpu: GpuSettings,
+    /// Number of CPU compute threads.
+    pub threads: usize,
+    /// Precision of activations in matrix multiplications.
+    pub math: Math,
+    /// Makes logits independent of the rest of the batch.
+    pub batch_invariant: bool,
+    pub schedule: SchedulerConfig,
+    pub speculation: SpeculationConfig,
+    /// A smaller model that proposes tokens.
+    pub draft: Option<Box<ModelParts>>,
+    /// Without it, the node takes no images.
+    pub vision: Option<Arc<Vision>>,
+    /// Without it, the node takes neither adapters nor new weights.
+    pub updates: Option<UpdateConfig>,
+    /// Maximum context length, in tokens.
+    pub max_model_len: usize,
+    /// Maximum number of queued requests.
+    pub max_waiting: usize,
+    /// Optional callback that observes all logits.
+    pub tap: Option<LogitTap>,
+    /// Called with the bytes of weights loaded so far.
+    pub progress: Box<dyn FnMut(u64) + Send>,
+}
+
+/// How a node divides its memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemorySettings {
+    /// Bytes of local KV cache memory; `None` takes all remaining GPU memory.
+    pub kv_bytes: Option<usize>,
+    /// Bytes of the host tier, a second pool in host memory; 0 for none.
+    pub host_kv_bytes: usize,
+    /// Number of leading layers whose expert weights stay in host memory.
+    pub host_experts: usize,
+    /// Bytes of GPU memory to leave free when `kv_bytes` is `None`.
+    pub spare_bytes: usize,
+    /// The instances whose lanes get GPU memory.
+    pub peers: Peers,
+}
+
+pub struct GpuSettings {
+    /// The GPU features to use. The other settings assume that all of them pass their checks.
+    pub request: qualify::Request,
+    /// Set by [`qualify`](ModelParts::qualify).
+    pub qualified: Qualified,
+    /// Capture the CUDA graphs of local steps at startup, instead of when a step first needs one.
+    pub captures_graphs: bool,
+    pub lending: LendingOptions,
+}
+
+impl GpuSettings {
+    pub fn new(request: qualify::Request) -> Self {
+        Self { request, qualified: Qualified::default(), captures_graphs: false, lending: LendingOptions::default() }
+    }
+}
+
+impl ModelParts {
+    /// Settings for a small test model that runs one request at a time, in steps of up to `chunk_rows` prompt tokens. The
+    /// caller sizes the pool.
+    pub fn small(
+        config: ModelConfig,
+        weights: Arc<dyn WeightSource>,
+        device: DeviceName,
+        kv_dtype: KvDtype,
+        chunk_rows: usize,
+    ) -> Self {
+        let schedule = SchedulerConfig {
+            max_rows: chunk_rows + 1,
+            chunk_rows,
+            longest_step: None,
+            free_rows: chunk_rows,
+            light_rows: None,
+            max_logits: 1,
+            max_sequences: 1,
+            replicas: 1,
+            move_blocks: 0,
+            share_prompts: SharePrompts::Off,
+            split_steps: SplitSteps::Never,
+        };
+        Self {
+            max_model_len: config.max_positions,
+            config,
+            weights,
+            chunk_source: None,
+            kv_dtype,
+            block_tokens: 16,
+            device,
+            memory: MemorySettings::default(),
+            threads: 1,
+            math: Math::Exact,
+            batch_invariant: false,
+            gpu: GpuSettings::new(qualify::Request::unchecked(Features::BASIC)),
+            schedule,
+            speculation: SpeculationConfig::default(),
+            draft: None,
+            vision: None,
+            updates: None,
+            max_waiting: 1,
+            tap: None,
+            progress: Box::new(drop),
+        }
+    }
+
+    pub fn kv_shape(&self) -> KvShape {
+        self.config.kv_shape(self.block_tokens, self.kv_dtype)
+    }
+
+    /// Loads `share`, whose progress counts `scale` times. The caller finishes the stream.
+    pub(super) fn load<D: EngineDevice>(
+        &mut self,
+        device: &mut D,
+        share: &Share,
+        local_groups: Option<LocalGroups>,
+        scale: f64,
+    ) -> Result<(Transformer<D>, WeightStream), NodeError> {
+        let _watched = crate::watchdog::watching("loading the weights");
+        let Self { weights, chunk_source, schedule, progress, .. } = self;
+        let mut stream = WeightStream::new(&**weights, share, chunk_source.take()).map_err(LoadError::Stream)?;
+        let (rows, logits) = (schedule.max_rows, schedule.max_logits);
+        let progress = |bytes| progress((bytes as f64 * scale).ceil() as u64);
+        let loaded =
+            Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
+        let mut transformer = loaded.map_err(|error| super::parallel::with_advice(error, self))?;
+        self.adapter_limits().map_or(Ok(()), |limits| transformer.reserve_adapters(device, limits))?;
+        Ok((transformer, stream))
+    }
+
+    /// Fails if a pool of `bytes` for `config` cannot work, so that this shows before the weights are loaded.
+    pub(super) fn check_pool(&self, config: &ModelConfig, bytes: Option<usize>) -> Result<(), NodeError> {
+        let shape = config.kv_shape(self.block_tokens, self.kv_dtype);
+        if let Some(delta) = config.delta_shape().filter(|delta| !delta.fits(&shape)) {
+            let (bytes, row) = (shape.layer_bytes(), delta.row_bytes());
+            let problem = format!(
+                "a layer of an rBlock has {bytes} bytes, less than the recurrent state's rows of {row}; raise --block-tokens"
+            );
+            return Err(DeviceError::Unsupported(problem).into());
+        }
+        match self.device {
+            DeviceName::Cpu => blocks(&shape, bytes.unwrap_or(0)).map(drop),
+            DeviceName::Cuda(_) => Ok(()),
+        }
+    }
+
+    /// `kv_bytes`, raised if necessary to hold what cannot be borrowed: one sliding window or recurrent state, and an
+    /// image that is computed in one step.
+    pub(super) fn pool_bytes(&self, shape: &KvShape, groups: LocalGroups) -> Option<usize> {
+        let given = self.memory.kv_bytes?;
+        let image =
+            self.image_step_tokens().map_or(0, |tokens| groups.scheduled_blocks(shape.blocks_for(tokens) + 1, 0));
+        // Index keys grow with the context, so a small pool only limits its length.
+        let longest = if matches!(groups, LocalGroups::Index { .. }) { 0 } else { self.max_model_len + 1 };
+        let local = groups.min_blocks(shape.blocks_for(longest), self.block_tokens);
+        let minimum = (local + image.max(MIN_BLOCKS)) * shape.block_bytes();
+        if local + image == 0 || given >= minimum {
+            return Some(given);
+        }
+        tracing::warn!(
+            given,
+            minimum,
+            "the KV pool is enlarged to hold a sliding window, a recurrent state or an image"
+        );
+        Some(minimum)
+    }
+
+    /// Whether the node has a host tier that needs listeners for lanes.
+    pub(super) fn lends_host_tier(&self, config: &NodeConfig) -> bool {
+        self.memory.host_kv_bytes > 0 && !config.host_tier.is_optional
+    }
+
+    /// The most tokens of an image, if they attend to each other in both directions and so must be in one step.
+    pub(super) fn image_step_tokens(&self) -> Option<usize> {
+        self.vision.as_ref().filter(|vision| vision.is_bidirectional()).map(|vision| vision.max_frame_tokens())
+    }
+
+    /// Raises the rows of a step, so that such an image fits alongside all decodes.
+    pub(super) fn make_room_for_images(&mut self) {
+        if let Some(tokens) = self.image_step_tokens() {
+            self.schedule.max_rows = self.schedule.max_rows.max(tokens + self.schedule.max_logits);
+        }
+    }
+
+    /// Set if the node takes adapters.
+    pub(super) fn adapter_targets(&self) -> Option<&Arc<Targets>> {
+        Some(self.updates.as_ref()?.adapters.as_ref()?.targets())
+    }
+
+    pub(super) fn adapter_limits(&self) -> Option<AdapterLimits> {
+        self.adapter_targets().map(|targets| targets.limits())
+    }
+}
