@@ -284,11 +284,7 @@ fn a_size_that_cannot_work_is_one_error_that_lists_those_that_do() {
             &job,
             "6 ranks; the product of --tensor-parallel-size and --pipeline-parallel-size may be 1, 2, 3, 6",
         ),
-        (
-            &["-pp", "2", "--share-prompts", "auto"],
-            &[],
-            "unsupported: --share-prompts with tensor or pipeline parallelism",
-        ),
+        (&["-pp", "2", "--share-prompts", "auto"], &[], "unsupported: --share-prompts with pipeline parallelism"),
     ] {
         let message = refusal(dir.path(), args, variables);
         assert!(message.contains(expected), "{message}");

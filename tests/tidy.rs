@@ -546,7 +546,8 @@ fn the_control_plane_and_its_simulation_are_pure() {
         ];
         folders.iter().any(|folder| path.starts_with(folder))
     };
-    for file in tree().iter().filter(|f| pure(&f.path) && !f.path.contains("tests/")) {
+    let is_test = |path: &str| path.contains("tests/") || path.starts_with("schedule/") && path.ends_with("_tests.rs");
+    for file in tree().iter().filter(|f| pure(&f.path) && !is_test(&f.path)) {
         for (word, meaning) in IMPURE {
             if contains_word(&file.code, word) {
                 violations.push(format!("{}: {word} ({meaning})", file.path));

@@ -11,6 +11,8 @@
 //!
 //! The [index keys](super::index) of sparse attention are group 1. They stay in the local pool for the whole context.
 
+pub mod slices;
+
 use super::heads::{AttentionShape, LayerAttention};
 use super::index::IndexKeys;
 use super::rblock::{KvDtype, KvRun, KvShape};

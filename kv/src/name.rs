@@ -80,12 +80,14 @@ impl BlockHash {
 }
 
 /// The tokens of a prompt that stand for an image. They are the same for all images of one size.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ImageSpan {
     /// From the first placeholder to the last.
     pub tokens: Range<usize>,
     /// Hash of everything that determines the image's embeddings.
     pub content: [u8; 32],
+    /// With multimodal RoPE: by how much the positions of the following tokens are lower than their indices.
+    pub shift: u32,
 }
 
 fn finish(hasher: &blake3::Hasher) -> [u8; 16] {
@@ -268,7 +270,7 @@ mod tests {
     #[test]
     fn an_image_changes_the_names_from_its_first_token_on() {
         let names = |start: usize, content: u8| {
-            let image = ImageSpan { tokens: start..7, content: [content; 32] };
+            let image = ImageSpan { tokens: start..7, content: [content; 32], shift: 0 };
             let mut chain = Chain::new(BlockHash::root(b"model", Salt::NONE), 2).with_images(vec![image]);
             chain.extend(&[7; 10]);
             chain.names().iter().map(|name| name.hash).collect::<Vec<_>>()

@@ -194,6 +194,20 @@ impl StepImages {
         self.embeddings.len().checked_div(self.rows.len() * hidden).unwrap_or(0)
     }
 
+    /// The part of a step that has only `rows`, which must not cut a span.
+    pub fn part(&self, rows: Range<u32>) -> Self {
+        let [first, end] = [rows.start, rows.end].map(|limit| self.rows.partition_point(|&row| row < limit));
+        let width = self.embeddings.len().checked_div(self.rows.len()).unwrap_or(0);
+        let spans = self.spans.iter().filter(|span| rows.contains(&span.start));
+        assert!(spans.clone().all(|span| span.end <= rows.end), "a bidirectional image is not cut");
+        Self {
+            positions: self.positions.get(rows.start as usize..rows.end as usize).unwrap_or_default().to_vec(),
+            rows: self.rows[first..end].iter().map(|row| row - rows.start).collect(),
+            embeddings: self.embeddings[first * width..end * width].to_vec(),
+            spans: spans.map(|span| span.start - rows.start..span.end - rows.start).collect(),
+        }
+    }
+
     /// Whether all refers to a step of `rows` rows.
     pub fn fits(&self, rows: usize) -> bool {
         [0, rows].contains(&self.positions.len())

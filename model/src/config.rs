@@ -6,6 +6,7 @@ use distkv_compute::device::{
     AttentionShape, DeltaShape, IndexShape, LatentShape, LayerAttention, PositionEncoding, QueryScaling, Rope,
 };
 use distkv_kv::groups::LayerGroups;
+use distkv_kv::groups::slices::Slice;
 use distkv_kv::index::IndexKeys;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use serde::{Deserialize, Serialize};
@@ -411,6 +412,11 @@ impl ModelConfig {
             return LayerGroups::sparse(&layers, IndexKeys { layers: indexers, dim: shape.dim });
         }
         if self.extras.keeps_all_kv { LayerGroups::single(&layers) } else { LayerGroups::new(&layers) }
+    }
+
+    /// What a cooperative prefill passes on, in a pool of this shape.
+    pub fn slices(&self, shape: &KvShape) -> Vec<Slice> {
+        self.layer_groups().slices(shape, |layer| self.mixers[layer].indexer().is_some())
     }
 
     /// Shape of an rBlock.

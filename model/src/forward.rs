@@ -178,6 +178,7 @@ impl<D: Device> Forward<'_, D> {
             images,
             is_local: *is_local,
         };
+        pass.hook.layer_begins(index);
         weights.layers[index].mixer.start(
             pass,
             ranks.as_mut(),

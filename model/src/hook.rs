@@ -9,6 +9,9 @@ pub trait LayerHook<D: Device> {
     /// that have keys at its creditor.
     fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>>;
 
+    /// The model's layer `index`, pooled or not, is about to read or write the pool.
+    fn layer_begins(&mut self, _index: usize) {}
+
     /// Sparse attention has selected the keys of the following layers, up to the next call. The queries go only to the
     /// creditors that hold some of them.
     fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize);

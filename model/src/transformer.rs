@@ -384,7 +384,6 @@ impl<D: Device> Transformer<D> {
         hook.select_half(0);
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
-        assert!(step.images.rows.is_empty(), "a step with image rows is not split");
         let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step));
         let mut pass = Forward {
             weights,
@@ -400,6 +399,7 @@ impl<D: Device> Transformer<D> {
         for index in 0..=layers {
             for ((half, state), number) in halves.iter().zip(&mut states).zip(0..) {
                 let (_layer, rows) = (range(c"layer"), half.tokens.len());
+                pass.images = half.images;
                 pass.device.switch_half(number, half, pool, &hook.select_half(number))?;
                 match index.checked_sub(1) {
                     None => pass.embed(rows, state),
@@ -411,6 +411,7 @@ impl<D: Device> Transformer<D> {
             }
         }
         let [first, second] = states;
+        pass.images = images;
         pass.device.join_halves(step, pool, &second.residual, &mut first.residual)?;
         pass.finish(step.logit_rows, logits, first);
         device.end_step()

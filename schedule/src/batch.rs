@@ -99,11 +99,8 @@ impl Batch {
         [0..cut, cut..rows].into_iter().filter(|rows| !rows.is_empty())
     }
 
-    /// A step with image rows is never split, so its halves need only their positions.
     pub fn set_images(&mut self, images: StepImages) {
-        for Half { rows, images: own, .. } in self.halves.iter_mut().flatten() {
-            own.positions = images.positions.get(rows.start as usize..rows.end as usize).unwrap_or_default().to_vec();
-        }
+        self.halves.iter_mut().flatten().for_each(|half| half.images = images.part(half.rows.clone()));
         self.images = images;
     }
 

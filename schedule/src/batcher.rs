@@ -222,7 +222,10 @@ impl Batcher {
             if end < next.end && end / size * size > start {
                 end = end / size * size;
             }
-            if let Some(state) = s.blocks.local.state().filter(|state| self.checkpoint_budget >= state.size()) {
+            let may_stop = s.progress.turn.is_none();
+            if let Some(state) =
+                s.blocks.local.state().filter(|state| may_stop && self.checkpoint_budget >= state.size())
+            {
                 end = state.step_end(start..end);
             }
             end = end_for_images(s, start..end, self.config.max_rows - batch.tokens.len(), memory);

@@ -24,6 +24,8 @@ pub struct BlockMap {
     pub(super) pending_spills: usize,
     /// The blocks that each helper of a ring has kept, and that are not pinned yet.
     pub(super) helper_shares: Vec<(InstanceId, Range<usize>)>,
+    /// The sequence has needed the memory of a replica, so its pinned blocks get no further ones.
+    pub(super) gave_up_replica: bool,
     /// Local blocks of group 0 that the sequence may hold by the end of its prefill; they are not given to others.
     quota: usize,
 }
@@ -31,7 +33,15 @@ pub struct BlockMap {
 impl BlockMap {
     pub(super) fn new(groups: LocalGroups, block_tokens: usize, prompt_tokens: usize) -> Self {
         let (full, local) = (BlockTable::new(block_tokens), LocalTable::new(groups, block_tokens, prompt_tokens));
-        Self { full, local, committed: 0, pending_spills: 0, helper_shares: Vec::new(), quota: 0 }
+        Self {
+            full,
+            local,
+            committed: 0,
+            pending_spills: 0,
+            helper_shares: Vec::new(),
+            gave_up_replica: false,
+            quota: 0,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -74,7 +84,7 @@ impl BlockMap {
             blocks.get(index).into_iter().flatten().for_each(|&block| cache.release(block));
             self.local.release(index, names.get(index), cache);
         }
-        (self.committed, self.pending_spills, self.quota) = (0, 0, 0);
+        (self.committed, self.pending_spills, self.quota, self.gave_up_replica) = (0, 0, 0, false);
         self.helper_shares.clear();
         assert!(self.is_empty(), "a layer group has kept blocks");
         loans

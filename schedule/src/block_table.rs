@@ -160,6 +160,11 @@ impl BlockTable {
         self.remote().saturating_sub(mirrored.map(|loan| loan.placed).sum())
     }
 
+    /// The offset in a loan at which its last replica ends.
+    pub fn replicated(&self, key: LoanKey) -> usize {
+        self.loans.iter().filter_map(|loan| Some(loan.mirrors(key)? + loan.blocks.len())).max().unwrap_or(0)
+    }
+
     pub fn local_block(&self, index: usize) -> Option<BlockRef> {
         self.slot(index).local
     }
@@ -306,6 +311,20 @@ impl BlockTable {
         Vec::new()
     }
 
+    /// Makes `pinned` the next replica of the loan `of`. Returns it if it does not have that loan's next blocks.
+    pub(super) fn add_pinned_replica(&mut self, of: LoanKey, pinned: HeldLoan) -> Option<HeldLoan> {
+        let first = self.replicated(of);
+        let continues = |loan: &HeldLoan| {
+            let rest = loan.indices.get(first..loan.placed).filter(|_| loan.key() == of);
+            rest.is_some_and(|rest| rest.starts_with(&pinned.indices))
+        };
+        if !self.with_role(Role::Primary).any(continues) {
+            return Some(pinned);
+        }
+        self.loans.push(HeldLoan { role: Role::Replica { of, first }, ..pinned });
+        None
+    }
+
     // ---- dropping locations -------------------------------------------------------
 
     pub(super) fn drop_local(&mut self, index: usize) -> Option<BlockRef> {
@@ -372,12 +391,21 @@ impl BlockTable {
         (self.slots.drain(..).map(|slot| slot.local).collect(), std::mem::take(&mut self.loans))
     }
 
-    /// Checks that the counts are right, and that no block is attended to twice.
+    /// Checks that the counts are right, that replicas mirror their loans, and that no block is attended to twice.
     pub fn check_invariants(&self) -> Result<(), String> {
         let mut attending = vec![0; self.slots.len()];
         for loan in &self.loans {
             if loan.placed > loan.indices.len() || loan.indices.len() > loan.blocks.len() {
                 return Err(format!("{loan:?} has placed or assigned too many blocks"));
+            }
+            if let Role::Replica { of, first } = loan.role {
+                let primary =
+                    self.loans.iter().find(|primary| primary.key() == of && of.0.owner() != loan.creditor.owner());
+                if !primary
+                    .is_some_and(|primary| primary.indices.iter().skip(first).zip(&loan.indices).all(|(a, b)| a == b))
+                {
+                    return Err(format!("{loan:?} is not a copy of {primary:?} on another node"));
+                }
             }
             loan.indices[..loan.placed].iter().filter(|_| loan.attends()).for_each(|&i| attending[i as usize] += 1);
         }

@@ -21,9 +21,9 @@ fn an_instance_that_cannot_have_helpers_says_why_at_its_first_long_prompt() {
     let plain = Mode::default();
     for (mode, expected) in [
         (plain, None),
-        (Mode { local_groups: LocalGroups::State(2), ..plain }, Some(exclusions::HELPERS_LOCAL_GROUPS)),
+        (Mode { local_groups: LocalGroups::State(2), ..plain }, None),
         (Mode { batch_invariant: true, ..plain }, Some(exclusions::HELPERS_BATCH_INVARIANT)),
-        (Mode { local_only: true, ..plain }, Some(exclusions::HELPERS_RANKS)),
+        (Mode { local_only: true, ..plain }, Some(exclusions::HELPERS_STAGES)),
     ] {
         let mut world = world(200, 1);
         world.scheduler = world.scheduler.with_mode(mode);
@@ -45,12 +45,12 @@ fn prompt_logits_rule_out_helpers_and_the_prefix_cache() {
 }
 
 #[test]
-fn borrowed_kv_rules_out_helpers_and_pins_get_no_replicas() {
+fn borrowed_kv_rules_out_helpers() {
     let mut world = world(16, 2);
     world.add_tokens(1, (0..1000).collect(), 2);
     world.finish(1);
     assert_eq!(noted(&world), [exclusions::HELPERS_BORROWED]);
     world.add_tokens(2, (0..1010).collect(), 2);
     world.finish(1);
-    assert_eq!(noted(&world), [exclusions::REPLICAS_PINS, exclusions::HELPERS_BORROWED]);
+    assert_eq!(noted(&world), [exclusions::HELPERS_BORROWED], "pinned blocks get replicas");
 }

@@ -12,20 +12,13 @@ const fn no_helpers(reason: &'static str) -> Exclusion {
     Exclusion { feature: "cooperative prefill", reason }
 }
 
-pub(super) const HELPERS_LOCAL_GROUPS: Exclusion =
-    no_helpers("the model has sliding windows, a recurrent state or index keys, which helpers do not pass on");
-pub(super) const HELPERS_RANKS: Exclusion = no_helpers("the instance has several ranks, and a ring links single pools");
+pub(super) const HELPERS_STAGES: Exclusion = no_helpers("the instance has pipeline stages");
 pub(super) const HELPERS_BATCH_INVARIANT: Exclusion =
     no_helpers("--batch-invariant is set, and another device may round differently");
 pub(super) const HELPERS_PROMPT_LOGITS: Exclusion =
     no_helpers("the request needs the logits of its prompt, and helpers return only KV");
-pub(super) const HELPERS_IMAGES: Exclusion = no_helpers("the prompt has images, and helpers receive only tokens");
 pub(super) const HELPERS_BORROWED: Exclusion =
     no_helpers("the prompt has borrowed or pinned KV, and each member needs the whole context in its own pool");
-pub(super) const REPLICAS_PINS: Exclusion = Exclusion {
-    feature: "--kv-replicas",
-    reason: "pinned blocks are in one creditor's cache; if it is lost, they are looked up again or recomputed",
-};
 pub(super) const CACHE_PROMPT_LOGITS: Exclusion =
     Exclusion { feature: "prefix reuse", reason: "the request needs the logits of its prompt, which are not cached" };
 

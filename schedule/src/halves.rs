@@ -8,7 +8,7 @@ use std::ops::Range;
 use distkv_kv::rblock::KvRun;
 use distkv_kv::step::{AttnSeq, GroupInput, StepInput};
 
-use super::batch::{Batch, Half};
+use super::batch::{Batch, BatchItem, Half};
 use super::interface::SplitSteps;
 use super::locate::{HalfWork, Locator};
 use super::sequence::Sequence;
@@ -21,21 +21,32 @@ pub fn intersect(a: &Range<u32>, b: &Range<u32>) -> Option<Range<u32>> {
     Some(a.start.max(b.start)..a.end.min(b.end)).filter(|rows| !rows.is_empty())
 }
 
-/// Splits `batch` if `mode` asks for it, unless it has image rows. The second half is never the larger one.
+/// Splits `batch` if `mode` asks for it. The second half is never the larger one.
 pub(super) fn split(batch: &mut Batch, mode: SplitSteps, admitted: &[Sequence], locator: &dyn Locator) {
     let rows = batch.tokens.len();
     let is_remote = |s: &Sequence| s.progress.is_in_step() && s.blocks.full.loans().iter().any(|loan| loan.attends());
     if mode == SplitSteps::Never || rows < 2 || batch.turn.is_some() || !admitted.iter().any(is_remote) {
         return;
     }
-    if admitted.iter().any(|s| !s.images.within(s.progress.step()).is_empty()) {
+    let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;
+    let cut = after_image(batch, cut, admitted);
+    if cut == rows as u32 {
         return;
     }
-    let cut = rows.div_ceil(2).next_multiple_of(if rows >= 4 * TILE_ROWS { TILE_ROWS } else { 1 }) as u32;
     let halves = [0..cut, cut..rows as u32];
     if mode == SplitSteps::Always || locator.pays_to_split(&halves.clone().map(|rows| work(batch, &rows, admitted))) {
         batch.halves = Some(halves.map(|rows| half(&batch.input(), rows)));
     }
+}
+
+/// Moves a cut before the batch's row `cut` to the end of the bidirectional image that it would divide.
+fn after_image(batch: &Batch, cut: u32, admitted: &[Sequence]) -> u32 {
+    let image_end = |item: &BatchItem| {
+        let s = admitted.iter().find(|s| s.id == item.seq)?;
+        let image = s.images.cut_by((item.position + cut - item.rows.start) as usize)?;
+        Some(item.rows.start + image.end as u32 - item.position)
+    };
+    batch.items.iter().find(|item| item.rows.contains(&cut)).and_then(image_end).unwrap_or(cut)
 }
 
 /// The part of `step` that `rows` cover.

@@ -12,13 +12,15 @@ use distkv_kv::name::BlockName;
 use distkv_kv::step::{AttnSeq, GroupInput};
 use distkv_kv::table::BlockRef;
 
+use super::turn_blocks::TurnBlocks;
+
 /// Lengths and indices count blocks of group 0.
 #[derive(Debug)]
 pub struct IndexTable {
     span: usize,
     block_tokens: usize,
     blocks: Vec<BlockRef>,
-    /// The leading index blocks that have been offered to the prefix cache. They must not be written again.
+    /// The leading index blocks that are full and, except on a helper, named. They must not be written again.
     named: usize,
 }
 
@@ -81,6 +83,15 @@ impl IndexTable {
             cache.insert(name, self.blocks[self.named]);
             self.named += 1;
         }
+    }
+
+    /// An index block that is not full is received again in each turn.
+    pub(super) fn turn(&self, chunk: Range<usize>) -> Vec<TurnBlocks> {
+        vec![TurnBlocks { first: 0, blocks: self.blocks.clone(), receive: self.named..self.need(chunk.start) }]
+    }
+
+    pub(super) fn pass(&mut self, length: usize, _: &mut PrefixCache) {
+        self.named = length / self.span;
     }
 
     /// Called for each index of an ending sequence, from last to first: releases the index block that starts there.

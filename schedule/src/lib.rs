@@ -15,8 +15,9 @@
 //! | `residency` | the contexts that have just ended, and the preference for resident ones |
 //! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
-//! | [`cooperative`] | a long prompt that several instances compute together |
+//! | [`cooperative`], [`turn_blocks`] | a long prompt that several instances compute together |
 //! | [`migration`], [`relay`], `pace` | planned moves of running sequences |
+//! | `replication` | second copies of pinned blocks |
 //!
 //! `borrowing`, [`claims`], `oversized` and `recovery` are policies over that state, [`locate`] and [`pricing`] ask the
 //! cost model, and [`waits`] watches the scheduler from outside. No two files import each other, directly or indirectly.
@@ -64,6 +65,7 @@ pub mod progress;
 mod queue;
 mod recovery;
 pub mod relay;
+mod replication;
 mod residency;
 pub mod scheduler;
 pub mod sequence;
@@ -71,6 +73,7 @@ pub mod speculation;
 #[cfg(test)]
 mod speculation_tests;
 mod state;
+pub mod turn_blocks;
 mod variants;
 mod waiting;
 pub mod waits;

@@ -15,6 +15,7 @@ use distkv_kv::table::BlockRef;
 use super::checkpoint::{PROMPT_SUFFIX_TOKENS, in_groups};
 use super::index::IndexTable;
 use super::state::StateTable;
+use super::turn_blocks::TurnBlocks;
 use super::windows::WindowTable;
 
 /// Lengths are in blocks.
@@ -75,7 +76,7 @@ impl LocalTable {
     /// The number of [`blocks`](Self::blocks).
     pub(super) fn held(&self) -> usize {
         match self {
-            Self::Windows(windows) => windows.blocks().len(),
+            Self::Windows(windows) => windows.held(),
             Self::State(state) => state.held(),
             Self::Index(table) => table.blocks().len(),
         }
@@ -195,6 +196,44 @@ impl LocalTable {
             Self::State(state) => state.commit(tokens, names, cache),
             Self::Index(table) => table.commit(names, cache),
         }
+    }
+
+    /// The first checkpoint after `length` that is not a regular one. A ring's runner must end a step there.
+    pub(super) fn next_checkpoint(&self, length: usize) -> Option<usize> {
+        let wanted = match self {
+            Self::Windows(windows) => windows.wanted(),
+            Self::State(state) => state.wanted(),
+            Self::Index(_) => &[],
+        };
+        wanted.iter().copied().filter(|wanted| *wanted > length).min()
+    }
+
+    /// Prepares a turn that starts at `length`, after other members' chunks. What the table holds stays intact, for the
+    /// successor and in case the turn fails. Returns false if the pool is full.
+    pub(super) fn skip_to(&mut self, length: usize, cache: &mut PrefixCache) -> bool {
+        match self {
+            Self::Windows(windows) => windows.skip_to(length),
+            Self::State(state) => return state.keep_before_step(&mut state.size(), cache),
+            Self::Index(_) => {}
+        }
+        true
+    }
+
+    /// Undoes [`skip_to`](Self::skip_to), unless the turn has been committed.
+    pub(super) fn cancel_turn(&mut self, cache: &mut PrefixCache) {
+        if let Self::Windows(windows) = self {
+            windows.cancel_turn(cache);
+        }
+    }
+
+    /// The blocks of each group in a turn that computes `chunk`.
+    pub(super) fn turn(&self, chunk: Range<usize>) -> Vec<TurnBlocks> {
+        any_table!(self.turn(chunk))
+    }
+
+    /// Like [`commit`](Self::commit) for a helper, which names nothing. Its turn has ended at `length`.
+    pub(super) fn pass(&mut self, length: usize, cache: &mut PrefixCache) {
+        any_table!(self.pass(length, cache))
     }
 
     /// Call this for each index of an ending sequence, from the last, or from [`end`](Self::end), to the first.

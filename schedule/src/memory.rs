@@ -217,10 +217,28 @@ impl Memory {
         if has_all { tokens.end } else { s.blocks.allocate(tokens, &mut self.pool.cache()) }
     }
 
-    /// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. False if there is none.
-    pub fn assign_chunk(&self, s: &mut Sequence, chunk: Range<usize>) -> bool {
-        s.progress.turn = (self.allocate(s, s.progress.scheduled()..chunk.end) == chunk.end).then_some(chunk);
-        s.progress.turn.is_some()
+    /// Makes `chunk` the next tokens of `s`, with memory for them and for the blocks before. Its local groups may take
+    /// `spare` blocks beyond those that they are guaranteed. Returns false if there is too little memory.
+    pub fn assign_turn(&self, s: &mut Sequence, chunk: Range<usize>, spare: usize) -> bool {
+        self.cancel_turn(s);
+        let (done, limit) = (s.progress.scheduled(), s.blocks.local.held().max(s.local_need()) + spare);
+        let length = chunk.start / s.block_tokens();
+        let fits = (chunk.start == done || s.blocks.local.skip_to(length, &mut self.pool.cache()))
+            && self.allocate(s, done..chunk.end) == chunk.end
+            && s.blocks.local.held() <= limit;
+        match fits {
+            true => s.progress.turn = Some(chunk),
+            false => self.cancel_turn(s),
+        }
+        fits
+    }
+
+    /// Makes `s` continue after its own last step.
+    pub fn cancel_turn(&self, s: &mut Sequence) {
+        s.progress.turn = None;
+        if s.blocks.local.groups() > 0 {
+            s.blocks.local.cancel_turn(&mut self.pool.cache());
+        }
     }
 
     /// Offers the complete local blocks among `indices` to the prefix cache. The device must have finished them.

@@ -1,5 +1,5 @@
 //! Executes the gManager's plan for running sequences: moves rBlocks to a creditor, back home, or between two
-//! creditors. The last is a [relay](super::relay). If that fails, or loans have replicas, the blocks go by way of home.
+//! creditors. The last is a [relay](super::relay). If that fails, the blocks go by way of home.
 //!
 //! A few blocks move per step, at the [`Pace`], and no sequence stops for it. Outgoing blocks are written during a
 //! step and attended to locally until it ends. Incoming blocks are requested between two steps and used from a later
@@ -19,6 +19,7 @@ use super::interface::Action;
 use super::memory::Memory;
 use super::pace::Pace;
 use super::relay::{self, Relay};
+use super::replication::Replication;
 use super::sequence::{Pending, SeqId, Sequence};
 
 /// By way of home, how many blocks may leave before others have arrived. They free blocks for the arrivals.
@@ -59,8 +60,7 @@ pub(super) struct Migrations {
     plan: Vec<Progress>,
     pub fetches: Vec<Fetch>,
     pub relays: Vec<Relay>,
-    /// False if loans have replicas, which pinned blocks would lack.
-    may_relay: bool,
+    pub replication: Replication,
     /// The pairs of creditors in the plan between which a relay has failed.
     detours: BTreeSet<(InstanceId, InstanceId)>,
     next_ticket: u64,
@@ -83,8 +83,8 @@ pub(super) fn return_unused(s: &mut Sequence, creditor: InstanceId, memory: &mut
 }
 
 impl Migrations {
-    pub fn new(max_blocks: usize, may_relay: bool) -> Self {
-        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, may_relay, ..Self::default() }
+    pub fn new(max_blocks: usize) -> Self {
+        Self { pace: Pace::new(max_blocks), installment: INSTALLMENT_STEPS * max_blocks, ..Self::default() }
     }
 
     /// Replaces the plan. Blocks in flight count toward the new one.
@@ -92,7 +92,7 @@ impl Migrations {
         let progress = |migration: Migration| {
             let belongs = |seq, creditor| seq == migration.request && Some(creditor) == migration.from;
             let fetching = self.fetches.iter().filter(|fetch| belongs(fetch.seq, fetch.creditor)).count();
-            let relays = self.relays.iter().filter(|relay| belongs(relay.seq, relay.from.0));
+            let relays = self.relays.iter().filter(|relay| !relay.is_copy && belongs(relay.seq, relay.from.0));
             let requested = fetching + relays.map(|relay| relay.blocks.len()).sum::<usize>();
             Progress { migration, requested, arrived: 0, sent: 0 }
         };
@@ -116,7 +116,7 @@ impl Migrations {
 
     /// The two creditors of an entry whose blocks go directly from one to the other.
     fn relayed(&self, entry: &Progress) -> Option<(InstanceId, InstanceId)> {
-        entry.creditors().filter(|pair| self.may_relay && !self.detours.contains(pair))
+        entry.creditors().filter(|pair| !self.detours.contains(pair))
     }
 
     /// True if a relay of `s` is copying blocks or waits for its pin.
@@ -257,6 +257,10 @@ impl Migrations {
     pub fn next_relays(&mut self, admitted: &mut [Sequence], memory: &mut Memory) -> Vec<Relay> {
         self.relays.retain(|relay| admitted.iter_mut().any(|s| s.id == relay.seq && !relay.pin(s, memory)));
         let first = self.relays.len();
+        // Copies go first, so that a migration leaves only one installment without a replica.
+        if memory.config.replicas > 1 {
+            self.begin_copies(admitted, memory);
+        }
         for index in 0..self.plan.len() {
             let (entry, ticket) = (&self.plan[index], self.next_ticket + 1);
             let Some(pair) = self.relayed(entry) else { continue };
@@ -277,12 +281,30 @@ impl Migrations {
         self.relays[first..].to_vec()
     }
 
+    fn begin_copies(&mut self, admitted: &mut [Sequence], memory: &Memory) {
+        self.replication.prune(admitted);
+        for s in admitted.iter_mut().filter(|s| s.is_steady()) {
+            let seq = s.id;
+            let keeps = |creditor| {
+                !self.plan.iter().any(|it| (it.migration.request, it.migration.from) == (seq, Some(creditor)))
+            };
+            if !self.is_relaying(s)
+                && let Some(copy) = self.replication.next(self.next_ticket + 1, s, keeps, memory)
+            {
+                self.next_ticket += 1;
+                self.relays.push(copy);
+            }
+        }
+    }
+
     /// The transfer of a relay has ended. `stored` says for each block whether the new creditor has it.
     pub fn finish_relay(&mut self, ticket: u64, stored: &[bool]) {
         let Some(index) = self.relays.iter().position(|relay| relay.ticket == ticket) else { return };
         if !self.relays[index].handle_stored(stored) {
-            let Relay { seq, from, to, .. } = self.relays.remove(index);
-            self.record_relay(seq, (from.0, to), 0);
+            match self.relays.remove(index) {
+                Relay { seq, to, is_copy: true, .. } => self.replication.fail(seq, to),
+                Relay { seq, from, to, .. } => self.record_relay(seq, (from.0, to), 0),
+            }
         }
     }
 

@@ -44,7 +44,7 @@ pub(super) fn lose(s: &mut Sequence, creditor: InstanceId, loan: Option<LoanId>,
         s.undo_step();
     }
     if dropped.loans.iter().any(|lost| lost.role != Role::Helper) {
-        s.lose_memory(dropped.loans.iter().any(|lost| lost.pinned));
+        s.lose_memory(tokens > 0 && dropped.loans.iter().any(|lost| lost.pinned));
         tracing::info!(seq = s.id, %creditor, lost = s.progress.gaps.tokens(), "loans were lost");
     }
     undone || undone_in_flight || tokens > 0

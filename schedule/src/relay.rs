@@ -1,7 +1,10 @@
 //! Migration from one creditor directly to another, in installments taken from the end of a loan.
 //!
 //! The new creditor pulls an installment into its cache. The sequence then pins the blocks there, and returns them to
-//! the old creditor. Neither the debtor's memory nor its links carry any of the KV.
+//! the old creditor. Neither the debtor's memory nor its links carry any of the KV. A relay that is a
+//! [copy](super::replication) returns nothing.
+
+use std::ops::Range;
 
 use distkv_kv::name::BlockName;
 use distkv_kv::rblock::{BlockIndex, InstanceId};
@@ -22,13 +25,15 @@ pub struct Relay {
     pub from: LoanKey,
     pub epoch: u32,
     pub to: InstanceId,
-    /// The last blocks of the loan, in the old creditor's pool.
+    /// Blocks of the loan, in the old creditor's pool.
     pub blocks: Vec<BlockIndex>,
     pub names: Vec<BlockName>,
     /// The index of each block in the sequence.
     indices: Vec<u32>,
     /// The new creditor has the blocks, and they are yet to be pinned.
     is_stored: bool,
+    /// The old creditor keeps the blocks.
+    pub(super) is_copy: bool,
 }
 
 impl Relay {
@@ -47,12 +52,23 @@ impl Relay {
         // Nothing more is written to a loan that is being emptied.
         memory.truncate_loan(s, from, last.end);
         let names = indices.iter().map(|&index| s.name(index as usize)).collect();
-        Some(Self { ticket, seq: s.id, from, epoch, to, blocks, names, indices, is_stored: false })
+        Some(Self { ticket, seq: s.id, from, epoch, to, blocks, names, indices, is_stored: false, is_copy: false })
     }
 
-    /// Keeps the blocks at the end that the new creditor has `stored`. Returns false if there are none.
+    /// Selects the blocks at these `offsets` of a loan of `s`.
+    pub(super) fn copy(ticket: u64, s: &mut Sequence, loan: &HeldLoan, offsets: Range<usize>, to: InstanceId) -> Self {
+        let (blocks, indices) = (loan.blocks[offsets.clone()].to_vec(), loan.indices[offsets].to_vec());
+        let names = indices.iter().map(|&index| s.name(index as usize)).collect();
+        let (seq, from, epoch) = (s.id, loan.key(), loan.epoch);
+        Self { ticket, seq, from, epoch, to, blocks, names, indices, is_stored: false, is_copy: true }
+    }
+
+    /// Keeps the blocks at the end that the new creditor has `stored`; a copy needs all. Returns false if there are none.
     pub(super) fn handle_stored(&mut self, stored: &[bool]) -> bool {
         let missed = self.blocks.len() - stored.iter().rev().take_while(|&&stored| stored).count();
+        if self.is_copy && missed > 0 {
+            return false;
+        }
         self.blocks.drain(..missed);
         self.names.drain(..missed);
         self.indices.drain(..missed);
@@ -67,7 +83,7 @@ impl Relay {
         }
         let mut wanted: Vec<_> = self.indices.iter().zip(&self.names).map(|(&at, name)| (at, name.hash)).collect();
         wanted.sort_unstable_by_key(|&(index, _)| index);
-        s.ask(Pending::Relay { from: self.from, to: self.to });
+        s.ask(Pending::Relay { from: self.from, to: self.to, is_copy: self.is_copy });
         memory.actions.push(Action::Pin { seq: s.id, wanted, creditors: vec![self.to] });
         true
     }

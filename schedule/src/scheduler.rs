@@ -90,7 +90,7 @@ impl Scheduler {
             admission: Admission::new(tiers, locator),
             loads: Loads::default(),
             batcher: Batcher::new(config),
-            migrations: Migrations::new(config.move_blocks, config.replicas == 1),
+            migrations: Migrations::new(config.move_blocks),
             runner: Runner::new(config, fingerprint),
             helper: Helper::new(fingerprint, config.chunk_rows),
             counters: Counters::default(),
@@ -428,7 +428,7 @@ impl Scheduler {
         batch.clear();
         if let Some(s) = self.helper.advance(now, may_help && is_idle, &mut self.memory) {
             self.batcher.fill(batch, std::slice::from_mut(s), &self.queue, &self.memory, &*self.admission.locator);
-            batch.turn = self.helper.turn();
+            self.helper.add_turn(batch);
         }
         if self.helper.sequence().is_some() {
             return self.update_demand();
@@ -594,14 +594,12 @@ impl Scheduler {
         let (memory, s) = (&mut self.memory, find(&mut self.admitted, seq));
         match s.and_then(|s| Some((s.take_pending()?, s))) {
             None => loans.iter().for_each(|loan| memory.repay(loan)),
-            Some((Pending::Pin, s)) => {
-                if memory.config.replicas > 1 && !loans.is_empty() {
-                    memory.exclusions.note(exclusions::REPLICAS_PINS);
-                }
-                admission::add_pins(s, loans);
-            }
+            Some((Pending::Pin, s)) => admission::add_pins(s, loans),
             Some((Pending::Helper, s)) => decode::add_helper(s, loans, memory),
-            Some((Pending::Relay { from, to }, s)) => self.migrations.switch_creditor(s, (from, to), loans, memory),
+            Some((Pending::Relay { from, to, is_copy: true }, s)) => {
+                self.migrations.replication.finish(s, (from, to), loans, memory)
+            }
+            Some((Pending::Relay { from, to, .. }, s)) => self.migrations.switch_creditor(s, (from, to), loans, memory),
             Some((Pending::Replica(of), s)) => borrowing::add_replicas(s, of, loans, memory),
             Some((Pending::Blocks(_) | Pending::Migration, s)) => {
                 let replicate = memory.config.replicas > 1 && memory.rival_of(s).is_none();

@@ -78,6 +78,7 @@ pub enum Pending {
     Relay {
         from: LoanKey,
         to: InstanceId,
+        is_copy: bool,
     },
 }
 

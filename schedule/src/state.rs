@@ -18,6 +18,7 @@ use distkv_kv::step::{AttnSeq, GroupInput};
 use distkv_kv::table::BlockRef;
 
 use super::checkpoint::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
+use super::turn_blocks::TurnBlocks;
 
 /// A checkpoint is about this many times as large as the KV between two points of the grid.
 const GRID_RATIO: usize = 8;
@@ -161,7 +162,9 @@ impl StateTable {
 
     pub(super) fn add_rows(&self, seq: AttnSeq, inputs: &mut Vec<GroupInput>) {
         inputs.resize_with(1, GroupInput::default);
-        let checkpoint = self.checkpoint().into_iter().flat_map(|held| &held.blocks);
+        // A turn that starts later continues from the state that it receives.
+        let checkpoint = self.checkpoint().filter(|held| held.tokens == seq.position as usize);
+        let checkpoint = checkpoint.into_iter().flat_map(|held| &held.blocks);
         inputs[0].add_state(seq, self.current.iter().map(|block| block.index), checkpoint.map(|block| block.index));
     }
 
@@ -182,9 +185,7 @@ impl StateTable {
     /// The device has finished the step that ends at `end`, up to which `names` covers the full blocks: names the
     /// checkpoint that the step has written, and releases the one that it has read.
     pub(super) fn commit(&mut self, end: usize, names: &[BlockName], cache: &mut PrefixCache) {
-        while self.held.front().is_some_and(|held| held.tokens < end) {
-            self.held.pop_front().into_iter().flat_map(|held| held.blocks).for_each(|block| cache.release(block));
-        }
+        self.release_before(end, cache);
         let Some(held) = self.held.front().filter(|held| held.tokens == end && !held.is_named) else { return };
         let length = held.tokens / self.block_tokens;
         let is_permanent = self.is_permanent(length);
@@ -199,6 +200,24 @@ impl StateTable {
             }
         }
         self.held[0].is_named = true;
+    }
+
+    pub(super) fn wanted(&self) -> &[usize] {
+        &self.wanted
+    }
+
+    pub(super) fn turn(&self, _: Range<usize>) -> Vec<TurnBlocks> {
+        vec![TurnBlocks { first: 0, blocks: self.current.clone(), receive: 0..self.size }]
+    }
+
+    pub(super) fn pass(&mut self, length: usize, cache: &mut PrefixCache) {
+        self.release_before(length * self.block_tokens, cache);
+    }
+
+    fn release_before(&mut self, tokens: usize, cache: &mut PrefixCache) {
+        while self.held.front().is_some_and(|held| held.tokens < tokens) {
+            self.held.pop_front().into_iter().flat_map(|held| held.blocks).for_each(|block| cache.release(block));
+        }
     }
 
     /// Called for each index of an ending sequence, from last to first: releases its blocks, and marks the checkpoint at

@@ -19,6 +19,15 @@ use distkv_kv::step::{AttnSeq, GroupInput, RowSlot};
 use distkv_kv::table::BlockRef;
 
 use super::checkpoint::{CHECKPOINT_RATIO, PROMPT_SUFFIX_TOKENS, in_groups};
+use super::turn_blocks::TurnBlocks;
+
+/// The window that a turn in a ring has left behind, because the turn's own window does not reach it.
+#[derive(Debug)]
+struct Skipped {
+    first: usize,
+    named: usize,
+    blocks: VecDeque<BlockRef>,
+}
 
 #[derive(Debug)]
 pub struct WindowTable {
@@ -28,8 +37,9 @@ pub struct WindowTable {
     first: usize,
     /// For each index from `first`, the block of each group.
     blocks: VecDeque<BlockRef>,
-    /// Blocks below this index have been offered to the prefix cache.
+    /// Blocks below this index are complete and, except on a helper, have been offered to the prefix cache.
     named: usize,
+    skipped: Option<Skipped>,
     /// Prefix lengths, in blocks, that have a checkpoint besides the regular ones.
     checkpoints: Vec<usize>,
 }
@@ -39,7 +49,7 @@ impl WindowTable {
         let prompt_end =
             prompt_tokens.saturating_sub(PROMPT_SUFFIX_TOKENS) / block_tokens..=prompt_tokens / block_tokens;
         let checkpoints = prompt_end.filter(|_| windows.groups > 0).collect();
-        Self { windows, block_tokens, first: 0, blocks: VecDeque::new(), named: 0, checkpoints }
+        Self { windows, block_tokens, first: 0, blocks: VecDeque::new(), named: 0, skipped: None, checkpoints }
     }
 
     /// 0 if the model has no sliding-window groups.
@@ -48,8 +58,12 @@ impl WindowTable {
     }
 
     /// The blocks of all groups.
-    pub fn blocks(&self) -> impl ExactSizeIterator<Item = BlockRef> + '_ {
-        self.blocks.iter().copied()
+    pub fn blocks(&self) -> impl Iterator<Item = BlockRef> + '_ {
+        self.skipped.iter().flat_map(|skipped| &skipped.blocks).chain(&self.blocks).copied()
+    }
+
+    pub(super) fn held(&self) -> usize {
+        self.blocks.len() + self.skipped.as_ref().map_or(0, |skipped| skipped.blocks.len())
     }
 
     /// The blocks of all groups that a sequence of `length` blocks is guaranteed. A prefill chunk takes more for a
@@ -138,24 +152,72 @@ impl WindowTable {
         for (name, &block) in self.names(&names[self.named..]).zip(named) {
             cache.insert_transient(name, block);
         }
-        self.named = names.len();
-        while self.first + 1 < self.window_before(names.len()).start {
-            let is_checkpoint = self.is_in_checkpoint(self.first);
-            for block in self.blocks.drain(..self.groups()) {
-                if is_checkpoint {
-                    cache.persist(block);
-                    cache.release(block);
-                } else {
-                    cache.release_duplicate(block);
-                }
-            }
-            self.first += 1;
+        self.pass(names.len(), cache);
+    }
+
+    /// The first `length` blocks are complete: releases those behind the window.
+    pub(super) fn pass(&mut self, length: usize, cache: &mut PrefixCache) {
+        self.named = length;
+        self.release_skipped(cache);
+        let behind = self.window_before(length).start.saturating_sub(self.first + 1);
+        let blocks: Vec<_> = self.blocks.drain(..behind * self.groups()).collect();
+        self.retire(self.first, blocks, cache);
+        self.first += behind;
+    }
+
+    fn release_skipped(&mut self, cache: &mut PrefixCache) {
+        if let Some(Skipped { first, blocks, .. }) = self.skipped.take() {
+            self.retire(first, blocks, cache);
         }
+    }
+
+    /// Releases `blocks`, which start at the index `first`.
+    fn retire(&self, first: usize, blocks: impl IntoIterator<Item = BlockRef>, cache: &mut PrefixCache) {
+        for (at, block) in blocks.into_iter().enumerate() {
+            if self.is_in_checkpoint(first + at / self.groups()) {
+                cache.persist(block);
+                cache.release(block);
+            } else {
+                cache.release_duplicate(block);
+            }
+        }
+    }
+
+    pub(super) fn wanted(&self) -> &[usize] {
+        &self.checkpoints
+    }
+
+    /// See [`LocalTable::skip_to`](super::local::LocalTable::skip_to).
+    pub(super) fn skip_to(&mut self, length: usize) {
+        let start = self.window_before(length).start;
+        if self.groups() > 0 && start > self.named {
+            assert!(self.skipped.is_none(), "the previous turn is committed or cancelled");
+            self.skipped =
+                Some(Skipped { first: self.first, named: self.named, blocks: std::mem::take(&mut self.blocks) });
+            (self.first, self.named) = (start, start);
+        }
+    }
+
+    pub(super) fn cancel_turn(&mut self, cache: &mut PrefixCache) {
+        if let Some(Skipped { first, named, blocks }) = self.skipped.take() {
+            (self.first, self.named) = (first, named);
+            std::mem::replace(&mut self.blocks, blocks).into_iter().for_each(|block| cache.release(block));
+        }
+    }
+
+    pub(super) fn turn(&self, chunk: Range<usize>) -> Vec<TurnBlocks> {
+        let of_group = |group: usize| TurnBlocks {
+            first: self.first,
+            blocks: self.blocks.iter().skip(group).step_by(self.groups()).copied().collect(),
+            receive: self.named..chunk.start,
+        };
+        (0..self.groups()).map(of_group).collect()
     }
 
     /// Called for each index of an ending sequence, from last to first: releases that index's blocks, or marks its
     /// checkpoint as used. Eviction then shortens the cached context from its end, in all groups alike.
     pub(super) fn release(&mut self, index: usize, name: Option<&BlockName>, cache: &mut PrefixCache) {
+        self.release_skipped(cache);
         if (self.first..self.end()).contains(&index) {
             for block in self.blocks.drain((index - self.first) * self.groups()..) {
                 cache.persist(block);

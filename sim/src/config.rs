@@ -13,6 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
+use super::features::Features;
 use super::router::Policy;
 use super::workload;
 
@@ -36,6 +37,7 @@ pub struct Setup {
     pub disk_blocks: u32,
     /// The model's sliding-window or recurrent layers, which take memory but no time.
     pub local_groups: LocalGroups,
+    pub features: Features,
 }
 
 impl Setup {
@@ -139,8 +141,8 @@ impl Config {
 
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
-    /// replicas, sliding windows, recurrent state, split steps, pipeline stages and clearing. Some are
-    /// [crowded](Self::crowd).
+    /// replicas, sliding windows, recurrent state, split steps, pipeline stages, clearing and [`Features`].
+    /// Some are [crowded](Self::crowd).
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -175,6 +177,8 @@ impl Config {
         let setup = Setup {
             cost: CostModel { blocks: blocks + unlendable as u32, ..cost },
             local_groups,
+            // Its own generator keeps the rest of the scenario independent of these.
+            features: Features::draw(&mut ChaCha8Rng::seed_from_u64(seed ^ 0xfea7)),
             lend: 0.6,
             // Shorter than some faults, so that leases of live debtors expire too.
             lease: Duration::from_secs(3),

@@ -25,6 +25,7 @@ fn config(instances: usize, prompt: u32) -> Config {
         host_blocks: 0,
         disk_blocks: 0,
         local_groups: Default::default(),
+        features: Default::default(),
     };
     Config::new(1, instances, setup, vec![Job { prompt, output: 200, ..Job::default() }])
 }
@@ -47,6 +48,16 @@ fn n_instances_are_at_least_four_fifths_of_n_times_as_fast() {
         assert!((0.8..=1.01).contains(&(speedup / instances as f64)), "{speedup} times as fast on {instances}");
         assert!(report.between_ms.max < 0.7 * alone.between_ms.max, "the helpers must attend during decode");
     }
+}
+
+#[test]
+fn four_instances_of_two_tensor_ranks_take_about_a_third_of_the_time_of_one() {
+    let [alone, four] = [1, 4].map(|instances| {
+        let mut config = config(instances, LONG);
+        config.setup.cost = config.setup.cost.tensor_parallel(2);
+        run(config).first_token_ms.max
+    });
+    assert!(four <= 0.35 * alone, "{four} ms against {alone} ms");
 }
 
 #[test]
@@ -114,7 +125,7 @@ fn most_instances_keep_helping_while_short_requests_arrive() {
 /// The seeded stress scenario, with room for every prompt, idle instances, and prefills that last until a fault.
 #[test]
 fn rings_compute_the_right_tokens_under_faults() {
-    let (seeds, mut helped) = (60, 0);
+    let (seeds, mut helped) = (60, [0; 5]);
     for seed in 0..seeds {
         let mut config = Config::small(seed);
         config.setup.cost.blocks *= 2 + seed as u32 % 2;
@@ -123,8 +134,9 @@ fn rings_compute_the_right_tokens_under_faults() {
         config.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(1.5));
         let report = World::new(config).run().report;
         assert_eq!((report.violation, report.finished + report.too_long), (None, 8), "seed {seed}");
-        helped += report.helped;
+        // The seed also chooses among index keys, a recurrent state and windows.
+        helped[seed as usize % 5] += report.helped;
     }
-    println!("{helped} tokens by helpers");
-    assert!(helped > 20 * seeds);
+    println!("{helped:?} tokens by helpers");
+    assert!(helped.iter().sum::<u64>() > 20 * seeds && !helped.contains(&0));
 }

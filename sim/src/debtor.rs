@@ -277,7 +277,7 @@ impl Lanes for Debtor {
         }
     }
 
-    fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, _: &[BlockMove]) {
+    fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, writes: &[BlockMove]) {
         let Self { lanes, cost, .. } = self;
         let mut remote_time = 0.0;
         let parts = parts.inspect(|part| {
@@ -288,7 +288,7 @@ impl Lanes for Debtor {
             remote_time += 2.0 * cost.wire_ns(rows as u64 * cost.query_bytes);
         });
         // The toy model attends to all keys, so no selection is sent.
-        lanes.begin_step(self.now, parts.map(|part| RemotePart { held: Vec::new(), ..part }));
+        lanes.begin_step(self.now, parts.map(|part| RemotePart { held: Vec::new(), ..part }), writes);
         (self.busy_until, self.first_half_time) = (Duration::ZERO, None);
         (self.begun, self.remote_time) = (self.now, Duration::from_nanos(remote_time as u64));
         self.execute_actions();

@@ -96,6 +96,7 @@ impl Config {
             host_blocks: cost.blocks * pick(rng, &[0, 0, 2]),
             disk_blocks: cost.blocks * pick(rng, &[0, 0, 0, 4]),
             local_groups: cost.local_groups(),
+            features: Default::default(),
             cost,
         };
         let config = Self::new(seed, engines as usize + memory_nodes.len(), setup, jobs);

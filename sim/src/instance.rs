@@ -5,7 +5,8 @@
 mod actions;
 mod compute;
 mod cooperative;
-pub mod requests;
+pub mod inputs;
+mod requests;
 pub mod stages;
 mod worker;
 
@@ -319,7 +320,7 @@ impl Instance {
             }
             Wake::Transfer(timer) => self.worker.driver.on_timer(now, timer, &mut self.worker.debtor.memory),
             Wake::Lanes => self.worker.lanes_wake = self.worker.lanes_wake.filter(|at| *at > now),
-            Wake::StepEnd(_) | Wake::StepDeadline(_) | Wake::Returned | Wake::Layer => {}
+            Wake::StepEnd(_) | Wake::StepDeadline(_) | Wake::Returned | Wake::Layer | Wake::Encoded => {}
         }
         self.work(now);
     }

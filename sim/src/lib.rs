@@ -27,6 +27,7 @@ pub mod debtor;
 pub mod disk;
 pub mod drawn;
 pub mod fault;
+pub mod features;
 pub mod gossip;
 pub mod instance;
 pub mod launches;

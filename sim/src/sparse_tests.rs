@@ -21,6 +21,7 @@ fn largest_batch(host_tier: u32, memory_nodes: &[u32]) -> LargestBatch {
     let blocks = |requests: u32| requests * PROMPT / BLOCK_TOKENS;
     let setup = Setup {
         local_groups: cost.local_groups(),
+        features: Default::default(),
         cost: CostModel { blocks: blocks(3), block_tokens: BLOCK_TOKENS, ..cost },
         lend: 0.5,
         lease: Duration::from_secs(10),

@@ -17,6 +17,11 @@ use super::world::{Config, World};
 
 const DYNAMO: Policy = Policy::Dynamo(1.0);
 
+/// A small instance without images or the other drawn features.
+fn plain_setup() -> Setup {
+    Setup { features: Default::default(), ..Config::small(1).setup }
+}
+
 #[test]
 fn the_same_seed_gives_the_same_log() {
     let small = |seed| World::new(Config { keep_log: true, ..Config::small(seed) }).run();
@@ -36,7 +41,7 @@ fn turns(instances: usize, conversations: u64, tokens: u32, host_blocks: u32, di
         shared_tokens: 1024,
         ..Job::default()
     };
-    let mut setup = Setup { cost: CostModel::small(64), lend: 0.9, host_blocks, disk_blocks, ..Config::small(1).setup };
+    let mut setup = Setup { cost: CostModel::small(64), lend: 0.9, host_blocks, disk_blocks, ..plain_setup() };
     setup.schedule.replicas = 1;
     Config { every_event: false, ..Config::new(1, instances, setup, (0..8 * conversations).map(job).collect()) }
 }
@@ -89,6 +94,16 @@ fn each_ablation_lacks_its_mechanism() {
     };
     let found = [Baseline::RoutingOnly, Baseline::NoLending, Baseline::NoHelpers].map(run);
     assert_eq!(found, [(false, false), (true, false), (true, true)]);
+}
+
+/// In these runs, a request ends with a stop token while the device runs ahead with a step that migrates its blocks.
+#[test]
+fn a_repayment_does_not_overtake_the_writes_of_a_discarded_step() {
+    for seed in [501, 1844] {
+        let config = Config::small(seed);
+        assert!(config.setup.features.runs_ahead);
+        assert_eq!(World::new(config).run().report.violation, None, "seed {seed}");
+    }
 }
 
 #[test]
@@ -151,7 +166,7 @@ fn a_turn_at_another_ingress_joins_the_prefill_of_the_previous_one() {
 pub(super) fn gpus(instances: usize, cost: &str, block_tokens: u32, jobs: Vec<Job>) -> Config {
     let cost = CostModel::preset(cost).unwrap().with_block_tokens(block_tokens);
     let schedule = SchedulerConfig { move_blocks: 1, ..SchedulerConfig::GPU };
-    let setup = Setup { cost, schedule, lend: DEFAULT_LEND, host_blocks: 0, disk_blocks: 0, ..Config::small(1).setup };
+    let setup = Setup { cost, schedule, lend: DEFAULT_LEND, host_blocks: 0, disk_blocks: 0, ..plain_setup() };
     Config::new(1, instances, setup, jobs)
 }
 

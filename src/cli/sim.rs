@@ -447,6 +447,7 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         host_blocks,
         disk_blocks,
         local_groups: cost.local_groups(),
+        features: Default::default(),
     };
     let max_model_len = args.max_model_len.map_or(u64::MAX, u64::from);
     Ok(Config { faults, memory_nodes, max_model_len, warm_up: args.warm_up, ..Config::new(seed, nodes, setup, jobs) })

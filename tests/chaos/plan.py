@@ -134,8 +134,8 @@ class Plan:
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model
         options += ["--enable-training-api", *LORA_OPTIONS] * self.updates
-        # Instances with several ranks refuse these.
-        options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and not layout)
+        # Pipeline stages refuse the first, and all instances with several ranks the second.
+        options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and "-pp" not in layout)
         options += ["--split-steps", "always"] * (self.split_steps and not layout)
         return options + self.block_options()
 

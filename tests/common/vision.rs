@@ -11,6 +11,7 @@ use distkv_engine::node::Node;
 use distkv_model::load::{self, ModelFiles};
 use distkv_model::synth::{synth_to, write_tokenizer};
 use distkv_model::vision::{self, ImageFile};
+use distkv_schedule::interface::SplitSteps;
 use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -72,10 +73,15 @@ impl VisionModel {
     /// A request for the golden's last tokens, and one more.
     fn request(&self, trial: &Trial) -> Request {
         let Golden { prompt, greedy: expected, .. } = &self.golden;
-        let files = ["circle.png", "flag.png"].map(|name| ImageFile::new(&std::fs::read(path(name)).unwrap()).unwrap());
-        let images = self.files.vision.as_ref().unwrap().locate(prompt, &files).unwrap();
         let given = &expected[..expected.len() - trial.generated];
+        let images = self.with_images(greedy(prompt.clone(), 1)).images;
         Request { images, ..greedy([prompt, given].concat(), trial.generated + 1) }
+    }
+
+    /// Adds the golden's two images to a request whose prompt has their placeholders.
+    pub fn with_images(&self, request: Request) -> Request {
+        let files = ["circle.png", "flag.png"].map(|name| ImageFile::new(&std::fs::read(path(name)).unwrap()).unwrap());
+        Request { images: self.files.vision.as_ref().unwrap().locate(&request.prompt, &files).unwrap(), ..request }
     }
 
     /// Compares the tokens of a finished [request](Self::request) and the logits that the cluster has seen, and stops it.
@@ -108,6 +114,12 @@ impl VisionModel {
         let found = tokens(submit(&cluster.node, self.request(trial)));
         assert!(cluster.lenders.iter().any(has_attended), "{}: nothing was borrowed", self.name);
         self.verify(trial, cluster, found)
+    }
+
+    /// Like [`run_borrowing`](Self::run_borrowing), with images in the first half of steps, in the second, and in both.
+    pub fn run_in_halves(&self, trial: &Trial) -> f32 {
+        let trial = Trial { setup: Setup { split_steps: SplitSteps::Always, ..trial.setup.clone() }, ..*trial };
+        [29, 64].map(|chunk| self.run_borrowing(&trial, chunk)).into_iter().fold(0.0, f32::max)
     }
 
     /// A request whose prefix is in `tier`. The prefix comes from a prompt that ends with the second image, so it
@@ -162,7 +174,7 @@ impl VisionModel {
     }
 }
 
-fn submit(node: &Node, request: Request) -> Stream {
+pub fn submit(node: &Node, request: Request) -> Stream {
     node.handle().unwrap().submit(request).unwrap()
 }
 

@@ -1,10 +1,11 @@
 //! Idle engines compute a long prompt together with its runner. The completion is unchanged, also if a helper is lost or
 //! gets a request of its own.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use distkv_compute::device::tensor::DType;
-use distkv_engine::engine::Output;
+use distkv_engine::engine::{Output, Request};
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
@@ -13,9 +14,10 @@ use distkv_schedule::interface::SharePrompts;
 use serde_json::json;
 
 use super::{difference, with_software_hca};
-use crate::common::cluster::{Cluster, Setup, model, prompt, tokens, until};
+use crate::common::cluster::{Cluster, Setup, greedy, model, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::hooked::Stepper;
+use crate::common::vision::{VisionModel, submit};
 
 const PROMPT: usize = 3_000;
 const OUTPUT: usize = 32;
@@ -103,6 +105,63 @@ fn idle_engines_compute_a_prompt_together_with_shared_and_packed_kv_layers() {
         let mut files = models.iter().find(|model| model.name == name).unwrap().open(dir.path(), DType::F32);
         (files.config.max_positions, files.config.extras.keeps_all_kv) = (CONTEXT, true);
         same_as_one_node(&files, FabricChoice::Shm, KvDtype::F32, 1e-3);
+    }
+}
+
+fn golden(name: &str, dir: &Path) -> ModelFiles {
+    let mut files = GoldenModel::all().iter().find(|model| model.name == name).unwrap().open(dir, DType::F32);
+    files.config.max_positions = CONTEXT;
+    files
+}
+
+/// Compares the logits of `request` with those of one node, and returns the team.
+fn helpers_change_nothing(files: &ModelFiles, request: &Request) -> Cluster {
+    let (fabric, dtype) = (FabricChoice::Shm, KvDtype::F32);
+    let (one, team) = (alone(fabric, dtype).start(files), with_two_helpers(fabric, dtype).start(files));
+    team.await_all_ledgers();
+    assert_eq!(tokens(submit(&team.node, request.clone())), tokens(submit(&one.node, request.clone())));
+    team.assert_all_returned();
+    let error = difference(&one.logits, &team.logits);
+    assert!(error <= 1e-3, "logits differ by {error} of their range");
+    one.stop();
+    team
+}
+
+#[test]
+fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
+    for name in ["qwen3.5", "granite4-h", "nemotron-h", "gemma3", "gemma4-e", "gpt-oss", "deepseek-v3.2", "glm5"] {
+        println!("{name}");
+        let dir = tempfile::tempdir().unwrap();
+        let files = golden(name, dir.path());
+        assert!(files.config.layer_groups().local(&files.config.kv_shape(16, KvDtype::F32)).count() > 0);
+        let team = helpers_change_nothing(&files, &greedy(prompt(1, PROMPT), OUTPUT));
+        let helped: Vec<_> = team.lenders.iter().map(helped_tokens).collect();
+        assert!(helped.iter().all(|tokens| *tokens >= PROMPT as u64 / 4), "each member computes its part: {helped:?}");
+        // The runner has a checkpoint near the end of the prompt, although it has not computed all that precedes it.
+        let first = tokens(team.submit(prompt(1, PROMPT - 32), OUTPUT, false));
+        until("the prefix to be reused", || team.node.stats().counters.cached_tokens >= PROMPT as u64 * 3 / 4);
+        team.stop();
+        let one = alone(FabricChoice::Shm, KvDtype::F32).start(&files);
+        assert_eq!(first, tokens(one.submit(prompt(1, PROMPT - 32), OUTPUT, false)));
+        one.stop();
+    }
+}
+
+#[test]
+fn idle_engines_compute_the_text_around_images() {
+    for name in ["qwen3-vl", "qwen3.5", "gemma4", "smolvlm"] {
+        println!("{name}");
+        let mut model = VisionModel::write(name);
+        model.files.config.max_positions = CONTEXT;
+        let golden = model.with_images(greedy(model.golden.prompt.clone(), 1));
+        let is_text = |token: &&u32| **token != golden.prompt[golden.images[0].span.tokens.start];
+        let words: Vec<u32> = model.golden.prompt.iter().filter(is_text).copied().collect();
+        let text: Vec<u32> = prompt(1, PROMPT).iter().map(|token| words[*token as usize % words.len()]).collect();
+        let request = model.with_images(greedy([&text[..PROMPT / 2], &model.golden.prompt, &text].concat(), OUTPUT));
+        let team = helpers_change_nothing(&model.files, &request);
+        let helped: u64 = team.lenders.iter().map(helped_tokens).sum();
+        assert!(helped > PROMPT as u64 / 2, "the helpers compute text after the images too: {helped}");
+        team.stop();
     }
 }
 

@@ -42,6 +42,11 @@ fn images_with_borrowed_kv_match_transformers() {
 }
 
 #[test]
+fn images_in_split_steps_match_transformers() {
+    for_each_model(|model, trial| model.run_in_halves(trial));
+}
+
+#[test]
 fn a_prefix_hit_in_each_tier_matches_transformers() {
     for_each_model(|model, trial| {
         Tier::ALL.map(|tier| model.run_after_hit(trial, tier)).into_iter().fold(0.0, f32::max)

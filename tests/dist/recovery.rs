@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv_engine::engine::{FinishReason, Output, Rejected, Stream, Submission, Submit};
+use distkv_engine::engine::{EngineStats, FinishReason, Output, Rejected, Stream, Submission, Submit};
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::entry::State;
@@ -194,6 +194,37 @@ fn with_two_replicas_a_killed_creditor_costs_no_recompute() {
         cluster.assert_all_returned();
         cluster.stop();
     }
+}
+
+#[test]
+fn a_prefix_that_is_pinned_at_a_creditor_gets_a_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = model(dir.path(), json!({}));
+    let setup =
+        Setup { replicas: 2, move_blocks: 0, ..Setup::new(FabricChoice::Shm, KvDtype::F32, &[1024, 8192, 8192, 8192]) };
+    let mut cluster = setup.start(&files);
+    cluster.await_all_ledgers();
+    tokens(cluster.submit(prompt(1, 2_000), 1, false));
+    cluster.assert_all_returned();
+    let (mut stream, mut found) = (cluster.submit(prompt(1, 2_000), 6_000, false), Vec::new());
+    let is_replicated = |stats: EngineStats| stats.counters.cache.pinned.tokens > 0 && stats.blocks.unreplicated == 0;
+    while !is_replicated(cluster.node.stats()) {
+        found.push(next(&mut stream).expect("the pins get replicas before the request ends"));
+    }
+    let served = |node: &Node| node.creditor_stats().answered.load(Ordering::Relaxed);
+    let before: Vec<_> = cluster.lenders.iter().map(served).collect();
+    let attending = || cluster.lenders.iter().zip(&before).position(|(node, before)| served(node) > *before);
+    until("a creditor to attend", || attending().is_some());
+    let victim = attending().unwrap();
+    cluster.lenders.remove(victim).vanish();
+    let length = cluster.node.stats().generated_tokens as usize + 20;
+    found.extend((found.len()..length).map(|_| next(&mut stream).unwrap()));
+    drop(stream);
+    assert_eq!(found, alone(&files, 8192, &[(1, 2_000)], found.len()).remove(0));
+    let counters = cluster.node.stats().counters;
+    assert_eq!((counters.recoveries > 0, counters.recomputed_tokens), (true, 0));
+    cluster.assert_all_returned();
+    cluster.stop();
 }
 
 #[test]

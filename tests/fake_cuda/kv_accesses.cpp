@@ -87,21 +87,29 @@ template <class A> std::vector<Range> planned_pages(const Launch &launch, const 
     return pages_of(heads_layer(p.kv, p, plan->second.head_dim, launch.is_fp8(), p.block_stride), plan->second.batch);
 }
 
-// Each sequence writes its state, and may read a checkpoint. The first bytes of a block stand for all of it.
+// Each sequence writes the blocks that have this layer's part of its state, and may read those of a checkpoint.
+// The first bytes of a block stand for all of it.
 Accesses state_accesses(const GatedDelta &p) {
     const Layer layer{p.pool, sizeof(float), sizeof(float) * p.page_floats};
+    const uint32_t channels = 2 * p.key_heads * p.key_dim + p.value_heads * p.value_dim;
+    const uint32_t lines = p.key_dim * p.value_heads + (p.taps - 1) * ((channels + p.value_dim - 1) / p.value_dim);
+    const uint32_t block_lines = p.page_floats / p.value_dim * p.pool_layers;
+    const uint32_t first = p.first_line / block_lines, last = (p.first_line + lines - 1) / block_lines;
     Accesses accesses;
     for (const Seq *seq = p.seqs; seq < p.seqs + p.step->seqs; seq++) {
         const Page *pages = p.pages + seq->page;
         const bool has_checkpoint = seq->pages > p.blocks && pages[p.blocks].position == seq->position;
         for (uint32_t i = 0; i < (has_checkpoint ? seq->pages : std::min(p.blocks, seq->pages)); i++)
-            (i < p.blocks ? accesses.writes : accesses.reads).push_back(layer.tokens(pages[i].block, 0, 1));
+            if (first <= i % p.blocks && i % p.blocks <= last)
+                (i < p.blocks ? accesses.writes : accesses.reads).push_back(layer.tokens(pages[i].block, 0, 1));
     }
     return accesses;
 }
 
-// The first bytes of an index block stand for all of it.
-Layer index_layer(const IndexKeys &keys) { return {keys.pool, 1, keys.layer_bytes}; }
+// The first bytes of the pool layer that has a model layer's first tile stand for all its keys in an index block.
+Layer index_layer(const IndexKeys &keys) {
+    return {static_cast<const char *>(keys.pool) + keys.first_tile / keys.page_tiles * keys.layer_stride, 1, keys.layer_bytes};
+}
 
 std::vector<Range> kv_reads(const Launch &launch, const software_grid &grid) {
     if (const auto *p = launch.of<Decode>("attention_decode_"))

@@ -32,10 +32,10 @@ pub fn whole(settings: &Settings) -> Result<String, String> {
     for_each_model(settings, |model, trial| model.run(trial, 512))
 }
 
-/// In short chunks, with borrowed KV, after a hit in each tier, and after a creditor's death.
+/// In short chunks, with borrowed KV, in split steps, after a hit in each tier, and after a creditor's death.
 pub fn pooled(settings: &Settings) -> Result<String, String> {
     for_each_model(settings, |model, trial| {
-        let runs = [model.run_borrowing(trial, 29), model.run_losing_a_creditor(trial)];
+        let runs = [model.run_borrowing(trial, 29), model.run_in_halves(trial), model.run_losing_a_creditor(trial)];
         runs.into_iter().chain(Tier::ALL.map(|tier| model.run_after_hit(trial, tier))).fold(0.0, f32::max)
     })
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rustix::process::{Signal, kill_process};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{LAYOUTS, TWO_BY_TWO, assert_close, complete, golden, llama, long_request, pids};
 use crate::ingress::cluster::{Node, name, until};
@@ -75,6 +75,28 @@ fn a_creditor_that_only_a_follower_cannot_reach_is_given_up() {
 
 fn matches_with_kv_at_an_equal_instance(model_name: &str) {
     matches_one_device(model_name, &LAYOUTS.each_ref().map(|layout| (&layout[..], Some(&layout[..]))));
+}
+
+#[test]
+fn instances_of_two_tensor_ranks_compute_a_prompt_together() {
+    for model_name in ["qwen3", "qwen3.5", "gemma3", "deepseek-v3.2"] {
+        let (model, dir) = golden(model_name);
+        let prompt: Vec<_> = model.prompt.iter().cycle().step_by(3).take(236).copied().collect();
+        let expected = complete(&engine(dir.path(), &name(), 8192, None, &[]), &prompt, 16);
+        let (cluster, args) = (name(), ["-tp", "2", "--share-prompts", "64"]);
+        let helper = engine(dir.path(), &cluster, 8192, None, &args);
+        let runner = engine(dir.path(), &cluster, 8192, Some(&helper), &args);
+        let is_serving = |instance: &&Value| instance["state"] == "serving";
+        let knows_both =
+            |node: &&Node| node.cluster()["instances"].as_array().unwrap().iter().filter(is_serving).count() == 2;
+        until("the instances to know each other", || [&helper, &runner].iter().all(knows_both));
+        let found = complete(&runner, &prompt, 16);
+        assert_eq!(found.0, expected.0, "{model_name}");
+        assert_close(&found.1, &expected.1, model_name);
+        let metrics = helper.get("/metrics");
+        let helped = metrics.lines().find(|line| line.starts_with("helped_tokens_total")).unwrap();
+        assert!(helped.rsplit(' ').next().unwrap().parse::<f64>().unwrap() >= 48.0, "{model_name}: {helped}");
+    }
 }
 
 #[test]

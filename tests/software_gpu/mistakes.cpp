@@ -237,7 +237,8 @@ static void assumed_free_graphs() {
     CU(cuStreamBeginCapture_v2(first, THREAD_LOCAL));
     CU(cuMemsetD8Async(on_gpu, 0, BYTES, first));
     CU(cuStreamEndCapture(first, &graph));
-    CU(cuMemAlloc_v2(&on_gpu, free_bytes() - (is_wrong ? 0 : 2 * MIB)));
+    // The page tables of pinned memory leave a part of a page, which no allocation can use.
+    CU(cuMemAlloc_v2(&on_gpu, free_bytes() / (2 * MIB) * (2 * MIB) - (is_wrong ? 0 : 2 * MIB)));
     CU(cuGraphInstantiateWithFlags(&graph, graph, 0));
 }
 

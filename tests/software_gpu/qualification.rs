@@ -295,12 +295,12 @@ fn a_feature_that_an_option_rules_out_is_reported() {
     const REASON: &str = "it has no kernel for FP8 KV";
     let machine = Machine::new(AMPERE, model);
     let mut command = machine.serve_with(&[Feature::SharedPrefixes]);
-    command.args(["--kv-dtype", "fp8", "--kv-replicas", "2"]);
+    command.args(["--kv-dtype", "fp8"]);
     let server = Server::start(command);
     assert_eq!(server.said.matches(&format!("distkv: shared-prefixes is not used: {REASON}")).count(), 1);
     let mut show = Command::new(env!("CARGO_BIN_EXE_distkv"));
     let shown = String::from_utf8(show.args(["status", "--url", &server.url]).output().unwrap().stdout).unwrap();
-    assert!(shown.contains(REASON) && shown.contains("direct migration between creditors: "), "{shown}");
+    assert!(shown.contains(REASON), "{shown}");
 }
 
 #[test]

@@ -372,9 +372,12 @@ impl<L> Debtor<L> {
     // ---- a step -----------------------------------------------------------------------
 
     /// Begins a step that attends to `parts`. Creditors without an open lane or a valid lease are lost.
-    pub fn begin_step(&mut self, now: Duration, parts: impl IntoIterator<Item = RemotePart>) {
+    pub fn begin_step(&mut self, now: Duration, parts: impl IntoIterator<Item = RemotePart>, writes: &[BlockMove]) {
         (self.has_sent_plans, self.half) = (false, None);
-        self.lanes.values_mut().for_each(Lane::begin_step);
+        for (creditor, lane) in &mut self.lanes {
+            lane.begin_step();
+            lane.has_unplaced_writes |= writes.iter().any(|write| write.creditor == *creditor);
+        }
         for part in parts {
             match self.lanes.get_mut(&part.creditor).filter(|lane| lane.is_open()) {
                 Some(lane) => lane.add(part),
@@ -482,19 +485,27 @@ impl<L> Debtor<L> {
     }
 
     /// Tells the creditors that all layers of `moves` have been written, so that later steps may attend to them.
+    ///
+    /// A creditor that the step has written to gets a message even if none of those blocks is wanted any more, for
+    /// example because their sequence has ended. Its acknowledgment keeps the repayment from overtaking the writes.
     pub fn place(&mut self, moves: &[BlockMove], send: impl FnMut(&mut L, &[u8]) -> Result<(), LaneError>) {
         let mut count = self.placements;
         let messages = |creditor, lane: &mut Lane<L>| {
             let placements: Vec<_> = moves.iter().filter(|it| it.creditor == creditor).map(|it| it.placement).collect();
+            let is_empty = std::mem::take(&mut lane.has_unplaced_writes) && placements.is_empty();
             let message = |part: &[Placement]| {
                 count += 1;
                 lane.unacknowledged.push_back(count);
                 LaneMessage::Place(part.to_vec()).encode()
             };
-            placements.chunks(MAX_PLACEMENTS).map(message).collect::<Vec<_>>()
+            placements.chunks(MAX_PLACEMENTS).chain(is_empty.then_some(&[][..])).map(message).collect::<Vec<_>>()
         };
         self.send_to_each(messages, send);
         self.placements = count;
+    }
+
+    pub fn has_unplaced_writes(&self) -> bool {
+        self.lanes.values().any(|lane| lane.has_unplaced_writes)
     }
 
     /// The number of placement messages sent so far.

@@ -86,6 +86,8 @@ pub struct Lane<L> {
     pub(super) opening_since: Option<Duration>,
     /// The serial numbers of the placement messages that the creditor has not acknowledged.
     pub(super) unacknowledged: VecDeque<u64>,
+    /// A step has written blocks since the last placement message.
+    pub(super) has_unplaced_writes: bool,
     /// Set once both GPUs have mapped each other's inbox: the kinds of steps that use the mapping.
     pub(super) mapped: Option<Joins>,
     /// The value of `mapped` when the step began. A step never changes its path midway.
@@ -111,6 +113,7 @@ impl<L> Lane<L> {
             route,
             opening_since: Some(now),
             unacknowledged: VecDeque::new(),
+            has_unplaced_writes: false,
             mapped: None,
             mapped_in_step: None,
             is_direct: false,

@@ -103,7 +103,7 @@ impl Rig {
     fn step(&mut self, view: LoanView) -> Verdict {
         let entry = PlanEntry { rows: 2, position: 4, loans: vec![view] };
         let part = RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry, held: Vec::new() };
-        self.debtor.begin_step(at(2), [part]);
+        self.debtor.begin_step(at(2), [part], &[]);
         let sent = self.debtor.send_plans(true, |(), plan| {
             self.sent.push_back(plan.to_vec());
             Ok(())
@@ -170,7 +170,7 @@ fn a_creditor_gets_only_its_own_selected_keys_and_no_query_without_any() {
     let (grant, moved) = rig.lend();
     let entry = PlanEntry { rows: 2, position: 8, loans: vec![view(&grant)] };
     let held = std::iter::once(0..4).collect();
-    rig.debtor.begin_step(at(2), [RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry, held }]);
+    rig.debtor.begin_step(at(2), [RemotePart { creditor: CREDITOR, half: 0, rows: 3..5, entry, held }], &[]);
     for (layer, selected, expected) in [(0, [[4, 6, 8], [5, 6, 9]], &[][..]), (1, [[1, 3, 8], [2, 6, 9]], &[1, 3, 2])] {
         rig.debtor.lanes_mut().for_each(|(_, lane)| lane.select(|row| selected[row as usize - 3].into_iter()));
         rig.debtor.send_plans(false, |(), message| {
@@ -197,7 +197,7 @@ fn the_halves_of_a_split_step_each_have_a_query_in_flight() {
         let entry = PlanEntry { rows, position, loans: vec![view(&grant)] };
         RemotePart { creditor: CREDITOR, half, rows: 0..rows, entry, held: Vec::new() }
     };
-    rig.debtor.begin_step(at(2), [part(0, 2, 4), part(1, 1, 6)]);
+    rig.debtor.begin_step(at(2), [part(0, 2, 4), part(1, 1, 6)], &[]);
     let mut in_flight = VecDeque::new();
     for (layer, half) in (0..3).flat_map(|layer| [(layer, 0), (layer, 1)]) {
         rig.debtor.select_half(half);
@@ -293,6 +293,7 @@ fn a_host_tier_maps_the_rows_of_prefill_steps_and_has_no_direct_steps() {
             debtor.begin_step(
                 at(1),
                 [RemotePart { creditor: CREDITOR, half: 0, rows: 0..rows, entry, held: Vec::new() }],
+                &[],
             );
         };
         let ways = |debtor: &mut Debtor<()>| {
@@ -327,7 +328,11 @@ fn nothing_is_written_or_queried_after_a_lease_may_have_expired() {
     assert!(rig.debtor.target(at(2), &moved, 0).is_none());
     assert_eq!(rig.lost(), LaneError::LeaseExpired);
     let entry = PlanEntry { rows: 1, position: 4, loans: vec![view(&grant)] };
-    rig.debtor.begin_step(at(3), [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry, held: Vec::new() }]);
+    rig.debtor.begin_step(
+        at(3),
+        [RemotePart { creditor: CREDITOR, half: 0, rows: 0..1, entry, held: Vec::new() }],
+        &[],
+    );
     rig.debtor.send_plans(true, |(), _| panic!("sent"));
     assert!(rig.debtor.is_local());
     assert_eq!(rig.debtor.take_lost(), [(CREDITOR, LaneError::NotOpen)]);

@@ -57,7 +57,8 @@ fn candidates(prices: &Prices<'_>, runner: &Row, query: &TeamQuery<'_>) -> Vec<I
     let (work, blocks) = (Work::prefill(query.tokens.clone()), query.tokens.end / prices.sizes.block_tokens as usize);
     let work_ns = |row: &Row| prices.speed(row.instance).prefill_ns(work);
     let is_replica = |row: &Row| {
-        let is_alike = row.profile.is_replica_of(&runner.profile) && row.shape == runner.shape;
+        let is_alike = row.profile.is_replica_of(&runner.profile)
+            && (row.shape, &row.profile.layout) == (runner.shape, &runner.profile.layout);
         is_alike && row.profile.role == Role::Engine && row.tier() == runner.tier() && row.instance != runner.instance
     };
     let is_available = |row: &Row| {

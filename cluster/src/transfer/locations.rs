@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
-use distkv_kv::table::{BlockRef, State};
+use distkv_kv::table::State;
 
 use super::Config;
 use super::actions::Place;
 use super::receiver::Origin;
+use super::ring::Ring;
 use super::wire::{Get, Lent, Selection};
 use crate::control::row::Row;
-use distkv_schedule::cooperative::RingId;
 
 /// The largest block that a peer may request from this node's disk while this node has no pool. The request then
 /// determines the size of a staging buffer.
@@ -20,24 +20,15 @@ const MAX_DISK_BLOCK_BYTES: usize = 64 << 20;
 /// Blocks that were found in one tier, with their positions in the request.
 pub(super) type Part = (Place, Vec<u32>);
 
-/// What the successor in a cooperative prefill may pull.
-struct Prompt {
-    ring: RingId,
-    blocks: Vec<BlockRef>,
-    /// This many leading blocks, from earlier turns, have all layers.
-    complete: usize,
-    /// The other blocks have this many layers.
-    layers: usize,
-}
-
 pub(super) struct Locations {
     pub config: Config,
-    prompt: Option<Prompt>,
+    /// The cooperative prefill in which this node is a member.
+    pub ring: Option<Ring>,
 }
 
 impl Locations {
     pub fn new(config: Config) -> Self {
-        Self { config, prompt: None }
+        Self { config, ring: None }
     }
 
     pub fn pools(&self) -> Vec<Arc<KvPool>> {
@@ -81,24 +72,6 @@ impl Locations {
         }
     }
 
-    // ---- the prompt of a cooperative prefill ------------------------------------------
-
-    pub fn open_ring(&mut self, ring: Option<RingId>) {
-        self.prompt = ring.map(|ring| Prompt { ring, blocks: Vec::new(), complete: 0, layers: 0 });
-    }
-
-    /// `blocks` are the prompt's blocks up to the end of this turn's chunk.
-    pub fn begin_turn(&mut self, blocks: &[BlockRef]) {
-        if let Some(prompt) = &mut self.prompt {
-            assert!(prompt.blocks.len() <= blocks.len(), "a turn extends the previous one");
-            (prompt.complete, prompt.layers, prompt.blocks) = (prompt.blocks.len(), 0, blocks.to_vec());
-        }
-    }
-
-    pub fn provide(&mut self, layers: usize) {
-        self.prompt.iter_mut().for_each(|prompt| prompt.layers = layers);
-    }
-
     // ---- peers' requests --------------------------------------------------------------
 
     /// The requested blocks that this node has, or `None` if the request has to wait for a step. No references are
@@ -112,14 +85,12 @@ impl Locations {
         let mut parts = match get.selection {
             Selection::Cached { ref names, .. } => self.find_cached(&pools, names),
             Selection::Lent(ref lent) => self.find_lent(lent).into_iter().collect(),
-            Selection::Prompt { ring, first, count } => {
-                let Some((prompt, main)) = self.prompt.as_ref().filter(|it| it.ring == ring).zip(pools.first()) else {
+            Selection::Prompt { ring, end, slice, first, count } => {
+                let Some((ring, main)) = self.ring.as_ref().filter(|it| it.id == ring).zip(pools.first()) else {
                     return Some(Vec::new());
                 };
-                let is_provided = get.layer.is_some_and(|layer| (layer as usize) < prompt.layers);
-                let ready = if is_provided { &prompt.blocks } else { &prompt.blocks[..prompt.complete] };
-                let blocks = ready.get(first as usize..first as usize + count as usize)?;
-                vec![(Place::Pool(main.clone(), blocks.to_vec()), (0..count).collect())]
+                let blocks = ring.find(end as usize, (slice as usize, get.layer), first as usize, count as usize)?;
+                vec![(Place::Pool(main.clone(), blocks.to_vec()), (0..blocks.len() as u32).collect())]
             }
         };
         parts.retain(|(_, positions)| !positions.is_empty());

@@ -14,6 +14,7 @@
 //! | `receiver` | this node's transfers, their chunks and the receive slots |
 //! | `sender` | peers' requests and the send slots |
 //! | `locations` | the lookup of requested blocks in this node's pools and on its disk |
+//! | `ring` | the turns of a cooperative prefill |
 //! | `links` | connections, and the choice among a peer's addresses |
 //! | `offers` | write-back, and peers' requests to pull blocks |
 //!
@@ -29,6 +30,7 @@ mod links;
 mod locations;
 mod offers;
 mod receiver;
+mod ring;
 mod sender;
 pub mod wire;
 pub mod write_back;
@@ -37,6 +39,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distkv_kv::groups::slices::{Point, Slice};
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -49,8 +52,9 @@ use self::links::Links;
 use self::locations::Locations;
 use self::offers::{Offers, Task};
 use self::receiver::{Finished, Origin, Priority, Receiver};
+use self::ring::Ring;
 use self::sender::Sender;
-use self::wire::{Hello, Lent, Message, Reason, Selection};
+use self::wire::{Hello, Lent, Message, Reason};
 use crate::control::directory::Directory;
 use crate::control::rmanager::LentPool;
 use distkv_schedule::cooperative::{self, Turn};
@@ -134,7 +138,8 @@ enum Purpose<T> {
 
 /// The pull of the current turn in a cooperative prefill.
 enum Pull {
-    Active(u64),
+    /// With the slices that are its legs.
+    Active(u64, Arc<[Slice]>),
     Ended(Result<(), TransferError>),
 }
 
@@ -252,46 +257,47 @@ impl<T> Transfers<T> {
     pub fn execute(&mut self, now: Duration, order: cooperative::RingAction) {
         match order {
             cooperative::RingAction::Send { to, message } => self.links.post(now, to, &Message::Ring(message), None),
-            cooperative::RingAction::Open(ring) => self.locations.open_ring(Some(ring)),
+            cooperative::RingAction::Open(ring) => self.locations.ring = Some(Ring::new(ring)),
             cooperative::RingAction::Close => {
-                self.locations.open_ring(None);
+                self.locations.ring = None;
                 self.cancel_pull();
             }
         }
         self.advance(now);
     }
 
-    /// Starts pulling the blocks of a turn from the predecessor, one layer after the other.
-    pub fn begin_turn(&mut self, now: Duration, turn: &Turn) {
+    /// Starts pulling the blocks of a turn from the predecessor, one of the model's `slices` after the other.
+    pub fn begin_turn(&mut self, now: Duration, turn: &Turn, slices: &Arc<[Slice]>) {
         self.cancel_pull();
-        self.locations.begin_turn(&turn.blocks);
-        let (first, count) = (turn.receive.start as u32, turn.receive.len() as u32);
-        let origin = Origin::Peer(turn.predecessor, Selection::Prompt { ring: turn.ring, first, count });
-        let to = (self.locations.main(), turn.blocks[turn.receive.clone()].to_vec());
-        self.pull = Pull::Active(self.start(now, origin, to, Purpose::Turn).0);
+        self.locations.ring.iter_mut().for_each(|ring| ring.begin_turn(turn, slices));
+        let (legs, to) = ring::pull(turn, slices);
+        let (id, _) = self.start(now, Origin::Legs(turn.predecessor, legs), (self.locations.main(), to), Purpose::Turn);
+        self.pull = Pull::Active(id, slices.clone());
         self.advance(now);
     }
 
-    /// True if the first `layers` layers of the turn's pull are in the pool. Fails if they will never be.
-    pub fn has_received(&self, layers: usize) -> Result<bool, TransferError> {
+    /// True if the slices that the turn needs at `point` are in the pool. Fails if they will never be.
+    pub fn has_received(&self, point: Point) -> Result<bool, TransferError> {
         match self.pull {
-            Pull::Active(id) => Ok(self.receiver.complete_layers(id) >= layers),
+            Pull::Active(id, ref slices) => {
+                Ok(slices.get(self.receiver.complete_legs(id)).is_none_or(|next| next.needed_at > point))
+            }
             Pull::Ended(result) => result.map(|()| true),
         }
     }
 
     pub fn is_pulling(&self) -> bool {
-        matches!(self.pull, Pull::Active(_))
+        matches!(self.pull, Pull::Active(..))
     }
 
-    /// Lets the successor pull the first `layers` layers of all the turn's blocks.
-    pub fn provide(&mut self, now: Duration, layers: usize) {
-        self.locations.provide(layers);
+    /// Lets the successor pull the slices that are complete at `point`.
+    pub fn provide(&mut self, now: Duration, point: Point) {
+        self.locations.ring.iter_mut().for_each(|ring| ring.reached = point);
         self.advance(now);
     }
 
     fn cancel_pull(&mut self) {
-        if let Pull::Active(id) = self.pull {
+        if let Pull::Active(id, _) = self.pull {
             self.receiver.fail(id, TransferError::Cancelled);
         }
     }
@@ -428,7 +434,7 @@ impl<T> Transfers<T> {
                 self.finished.push_back((token, found));
             }
             Purpose::Migration(token) => self.finished.push_back((token, found)),
-            Purpose::Turn if matches!(self.pull, Pull::Active(current) if current == id) => {
+            Purpose::Turn if matches!(self.pull, Pull::Active(current, _) if current == id) => {
                 self.out.stats.fetched_bytes += result.map_or(0, |()| bytes);
                 self.pull = Pull::Ended(result);
             }

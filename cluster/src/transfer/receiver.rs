@@ -50,8 +50,29 @@ pub(super) enum Priority {
     Background,
 }
 
+/// A part of a transfer from a peer.
+#[derive(Clone)]
+pub(super) struct Leg {
+    pub selection: Selection,
+    /// `None` for whole blocks.
+    pub layer: Option<u32>,
+    /// The position of its first block in the transfer.
+    pub offset: usize,
+}
+
+/// A leg that is divided into chunks.
+struct Divided {
+    leg: Leg,
+    blocks_per_chunk: usize,
+    /// Its chunks among those of the transfer.
+    chunks: Range<usize>,
+}
+
 pub(super) enum Origin {
+    /// Whole blocks, any of which may be missing.
     Peer(InstanceId, Selection),
+    /// They are requested in order, and the transfer fails unless all arrive.
+    Legs(InstanceId, Vec<Leg>),
     /// One block on this node for each destination. The caller validates them after the copy.
     Local(Place),
     /// Blocks on this node, with their positions in the transfer, which references them until it ends.
@@ -89,9 +110,7 @@ struct Transfer<P> {
     pool: Option<Arc<KvPool>>,
     to: Vec<BlockRef>,
     started: Duration,
-    /// A prompt arrives layer by layer, and other blocks arrive whole.
-    by_layer: bool,
-    blocks_per_chunk: usize,
+    legs: Vec<Divided>,
     /// For each chunk from a peer, whether it is in the pool.
     stored: Vec<bool>,
     /// The number of leading chunks that have been requested, and of those that are in the pool.
@@ -102,15 +121,12 @@ struct Transfer<P> {
 }
 
 impl<P> Transfer<P> {
-    fn chunks_per_layer(&self) -> usize {
-        self.to.len().div_ceil(self.blocks_per_chunk)
-    }
-
-    /// The layer of a chunk, and its positions in the transfer.
-    fn chunk(&self, index: usize) -> (Option<u32>, Range<usize>) {
-        let start = index % self.chunks_per_layer() * self.blocks_per_chunk;
-        let layer = self.by_layer.then_some((index / self.chunks_per_layer()) as u32);
-        (layer, start..self.to.len().min(start + self.blocks_per_chunk))
+    /// The leg of a chunk, and its positions in that leg.
+    fn chunk(&self, index: usize) -> (&Leg, Range<usize>) {
+        let Divided { leg, blocks_per_chunk, chunks } =
+            &self.legs[self.legs.partition_point(|it| it.chunks.end <= index)];
+        let start = (index - chunks.start) * blocks_per_chunk;
+        (leg, start..leg.selection.blocks().min(start + blocks_per_chunk))
     }
 
     /// The copy of `from` to these `positions` of the destination.
@@ -124,11 +140,11 @@ impl<P> Transfer<P> {
         match &self.origin {
             Origin::Local(place) => Some((place.clone(), (0..self.to.len() as u32).collect())),
             Origin::Referenced(pool, blocks, at) => Some((Place::Pool(pool.clone(), blocks.clone()), at.clone())),
-            Origin::Peer(..) | Origin::Nowhere => None,
+            Origin::Peer(..) | Origin::Legs(..) | Origin::Nowhere => None,
         }
     }
 
-    /// Records that a chunk has ended. After an error, no further layer counts as complete.
+    /// Records that a chunk has ended. After an error, no further leg counts as complete.
     fn store(&mut self, chunk: usize) {
         assert!(!std::mem::replace(&mut self.stored[chunk], true), "chunk {chunk} has arrived twice");
         if self.error.is_none() {
@@ -196,13 +212,20 @@ impl<P> Receiver<P> {
         out: &mut Outbox,
     ) -> (u64, Option<BlockCopy>) {
         let pool = pool.filter(|pool| retain_all(pool, &to));
-        let by_layer = matches!(origin, Origin::Peer(_, Selection::Prompt { .. }));
-        let (mut blocks_per_chunk, mut chunks) = (1, 0);
-        if let (Origin::Peer(_, selection), Some(pool)) = (&origin, &pool) {
-            assert_eq!(selection.blocks(), to.len(), "each selected block has a destination");
-            blocks_per_chunk = chunk_blocks(self.chunk_bytes, pool.shape(), by_layer.then_some(0));
-            chunks = to.len().div_ceil(blocks_per_chunk) * if by_layer { pool.shape().layers as usize } else { 1 };
-        }
+        let legs = match &origin {
+            Origin::Peer(_, selection) => vec![Leg { selection: selection.clone(), layer: None, offset: 0 }],
+            Origin::Legs(_, legs) => legs.clone(),
+            _ => Vec::new(),
+        };
+        let mut chunks = 0;
+        let divide = |leg: Leg| {
+            let (blocks, first) = (leg.selection.blocks(), chunks);
+            assert!(blocks == 0 || leg.offset + blocks <= to.len(), "each selected block has a destination");
+            let blocks_per_chunk = chunk_blocks(self.chunk_bytes, pool.as_ref()?.shape(), leg.layer);
+            chunks += blocks.div_ceil(blocks_per_chunk);
+            Some(Divided { leg, blocks_per_chunk, chunks: first..chunks })
+        };
+        let legs = legs.into_iter().filter_map(divide).collect();
         let transfer = Transfer {
             error: pool.is_none().then_some(TransferError::Cancelled),
             found: vec![false; to.len()],
@@ -215,8 +238,7 @@ impl<P> Receiver<P> {
             origin,
             pool,
             to,
-            by_layer,
-            blocks_per_chunk,
+            legs,
         };
         let (id, local) = (out.next_id(), transfer.local_source());
         let copy = local.and_then(|(from, positions)| {
@@ -265,7 +287,9 @@ impl<P> Receiver<P> {
         links: &mut Links,
         out: &mut Outbox,
     ) {
-        let (Origin::Peer(peer, selection), Some(pool)) = (&transfer.origin, &transfer.pool) else { return };
+        let (Origin::Peer(peer, _) | Origin::Legs(peer, _), Some(pool)) = (&transfer.origin, &transfer.pool) else {
+            return;
+        };
         let (peer, shape) = (peer.owner(), *pool.shape());
         let candidates = links.to(now, peer, transfer.started, out);
         if candidates.is_empty() {
@@ -282,9 +306,9 @@ impl<P> Receiver<P> {
                 return;
             }
             let Some(slot) = self.free.pop_back() else { return };
-            let (chunk, (layer, positions)) = (transfer.requested, transfer.chunk(transfer.requested));
-            let (blocks, deadline) = (positions.len(), now + self.timeout);
-            let get = Get { id: out.next_id(), shape, selection: selection.slice(positions), layer, key: Vec::new() };
+            let (chunk, (leg, within)) = (transfer.requested, transfer.chunk(transfer.requested));
+            let (blocks, deadline, layer) = (within.len(), now + self.timeout, leg.layer);
+            let get = Get { id: out.next_id(), shape, selection: leg.selection.slice(within), layer, key: Vec::new() };
             self.requests.insert(get.id, Request { transfer: id, chunk, blocks, slot, peer, link, deadline });
             out.actions.push_back(TransferAction::Request { link, slot: Slot::Receive(slot), get });
             links.touch(now, link);
@@ -311,10 +335,10 @@ impl<P> Receiver<P> {
             self.free.push_back(slot);
             return Ok(());
         };
-        let (layer, range) = transfer.chunk(chunk);
+        let (&Leg { layer, offset, .. }, range) = transfer.chunk(chunk);
         let in_slot: Vec<u32> = (0..).zip(found).filter_map(|(at, found)| found.then_some(at)).collect();
-        let positions: Vec<u32> = in_slot.iter().map(|at| range.start as u32 + at).collect();
-        if transfer.by_layer && positions.len() < range.len() {
+        let positions: Vec<u32> = in_slot.iter().map(|at| (offset + range.start) as u32 + at).collect();
+        if matches!(transfer.origin, Origin::Legs(..)) && positions.len() < range.len() {
             transfer.error = Some(TransferError::Refused);
         }
         match transfer.copy(id, Place::Slot(Slot::Receive(slot), in_slot), &positions, layer) {
@@ -376,10 +400,10 @@ impl<P> Receiver<P> {
         self.transfers.is_empty()
     }
 
-    /// The number of leading layers of a prompt's transfer that are in the pool.
-    pub fn complete_layers(&self, id: u64) -> usize {
+    /// The number of leading legs of a transfer that are in the pool.
+    pub fn complete_legs(&self, id: u64) -> usize {
         let transfer = &self.transfers[&id];
-        transfer.leading / transfer.chunks_per_layer().max(1)
+        transfer.legs.partition_point(|leg| leg.chunks.end <= transfer.leading)
     }
 
     /// The references in `pool`. `per_destination` gives their number for each destination block of a transfer.

@@ -12,7 +12,7 @@ use distkv_schedule::cooperative::{self, RingId};
 
 const MAGIC: &[u8] = b"DKvC";
 /// The version changes with any message, and with the limits on requests.
-const PROTOCOL: Protocol = Protocol { name: "transfer protocol", version: 4 };
+const PROTOCOL: Protocol = Protocol { name: "transfer protocol", version: 5 };
 const MAX_KEY: usize = 64;
 /// The most blocks in a message.
 pub const MAX_BLOCKS: usize = MAX_JOB_BLOCKS;
@@ -71,9 +71,12 @@ pub enum Selection {
         names: Vec<BlockName>,
     },
     Lent(Lent),
-    /// Consecutive blocks of the prompt of a cooperative prefill. The request waits until they have been computed.
+    /// One [slice](distkv_kv::groups::slices) of consecutive blocks in a cooperative prefill, as the turn that ends at
+    /// block `end` leaves it. The request waits until it has been computed.
     Prompt {
         ring: RingId,
+        end: u32,
+        slice: u32,
         first: u32,
         count: u32,
     },
@@ -92,8 +95,8 @@ impl Selection {
         match *self {
             Self::Cached { cleared_at, ref names } => Self::Cached { cleared_at, names: names[range].to_vec() },
             Self::Lent(ref lent) => Self::Lent(Lent { blocks: lent.blocks[range].to_vec(), ..*lent }),
-            Self::Prompt { ring, first, .. } => {
-                Self::Prompt { ring, first: first + range.start as u32, count: range.len() as u32 }
+            Self::Prompt { ring, end, slice, first, .. } => {
+                Self::Prompt { ring, end, slice, first: first + range.start as u32, count: range.len() as u32 }
             }
         }
     }
@@ -106,7 +109,7 @@ pub struct Get {
     /// A peer whose blocks have another shape finds nothing.
     pub shape: KvShape,
     pub selection: Selection,
-    /// A [`Selection::Prompt`] is pulled one layer at a time. Other selections are pulled whole, and have `None`.
+    /// A [`Selection::Prompt`] has the layer of its slice. Other selections are pulled whole, and have `None`.
     pub layer: Option<u32>,
     #[serde(deserialize_with = "at_most::<MAX_KEY, _, _>")]
     pub key: Vec<u8>,
@@ -164,7 +167,7 @@ impl Message {
             Self::Get(Get { shape, selection, layer, .. }) => {
                 check_shape(shape)?;
                 let is_prompt = matches!(selection, Selection::Prompt { .. });
-                let is_valid = layer.map_or(!is_prompt, |layer| is_prompt && layer < shape.layers);
+                let is_valid = layer.is_none_or(|layer| is_prompt && layer < shape.layers);
                 ensure(is_valid, "a request has an invalid layer")?;
             }
             Self::Offer(Offer { names, reason: Reason::Migration { from, .. }, .. }) => {

@@ -107,6 +107,12 @@ pub struct DebtorEnd {
     regions: Vec<RegionId>,
 }
 
+impl AsMut<Debtor> for Debtor {
+    fn as_mut(&mut self) -> &mut Self {
+        self
+    }
+}
+
 impl<D: Device> LayerHook<D> for Debtor {
     fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>> {
         // A direct plan makes the creditor's GPU wait for queries, so a GPU sends its plans only once its own step has
@@ -360,7 +366,7 @@ impl Lanes for Debtor {
     fn begin_step(&mut self, parts: impl Iterator<Item = RemotePart>, streaming: &[BlockMove]) {
         self.writes.begin_step(streaming);
         self.refresh_leases();
-        self.lanes.begin_step(self.now(), parts);
+        self.lanes.begin_step(self.now(), parts, streaming);
         self.execute_actions();
     }
 

@@ -8,13 +8,14 @@ use distkv_cluster::lane::iteration::Lanes;
 use distkv_cluster::step_loop::{Ended, StepError};
 use distkv_compute::device::nvtx::range;
 use distkv_compute::device::{Device, DeviceError, SampleRequest, SampledToken};
+use distkv_kv::groups::slices::of_tensor_ranks;
 use distkv_kv::pool::KvPool;
 use distkv_model::adapter::Adapter;
 use distkv_model::transformer::Transformer;
 use distkv_schedule::batch::Batch;
 
 use super::command::GrantedLoan;
-use super::turn::{LayerMap, TurnError, TurnHook};
+use super::turn::{TurnError, TurnHook};
 use crate::attention::debtor::{Debtor, DebtorEnd};
 use crate::parallel::{Ending, Leader, Wanted};
 use crate::transfer::TransferService;
@@ -96,13 +97,19 @@ impl<D: Device> Backend<D> {
         transfers: &TransferService,
         is_cancelled: &dyn Fn() -> bool,
     ) -> (Result<(), StepError>, Result<Duration, TurnError>) {
-        let Self { device, model, pool, debtor, .. } = self;
+        let Self { device, model, pool, debtor, leader } = self;
         let _pass = range(c"prefill");
-        let layers = LayerMap::new(model.groups().pooled(), pool.shape());
-        let mut hook = TurnHook::start(batch, (debtor, transfers), (pool, &layers), is_cancelled);
-        let computed = model.forward(device, pool, &batch.input(), &mut hook);
+        let mut slices = model.config().slices(pool.shape());
+        if let Some(leader) = leader {
+            slices = of_tensor_ranks(&slices, leader.layout().tensor as u32, pool.shape().layers);
+        }
+        let mut hook = TurnHook::start(batch, (debtor, transfers), (pool, slices.into()), is_cancelled);
+        let computed = match leader {
+            Some(leader) => leader.start((device, model, pool), &mut hook, &batch.input()).map_err(of_ranks),
+            None => model.forward(device, pool, &batch.input(), &mut hook).map_err(of_device),
+        };
         let waited = hook.finish(device, computed.is_err());
-        (computed.map_err(of_device), waited)
+        (computed, waited)
     }
 
     /// Starts sampling from the newest step's logits. Returns false if the host must read them instead.

@@ -174,6 +174,9 @@ impl Images {
 
     /// Adds to `batch` what the images of its sequences contribute.
     pub fn fill(&self, batch: &mut Batch) {
+        if !batch.items.iter().any(|item| self.prompts.contains_key(&item.seq)) {
+            return;
+        }
         let mut step = StepImages::default();
         for (item, prompt) in batch.items.iter().filter_map(|item| Some((item, self.prompts.get(&item.seq)?))) {
             if self.vision.has_rope_axes() && step.positions.is_empty() {

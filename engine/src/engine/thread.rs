@@ -137,9 +137,6 @@ where
         if host_loads.is_some() && (local_groups.count() > 0 || parts.leader.is_some()) {
             unused::report("loading cached KV during a step", "there are several ranks, sliding windows or a state");
         }
-        if config.schedule.replicas > 1 && config.schedule.move_blocks > 0 {
-            unused::report("direct migration between creditors", "the blocks would arrive without a replica");
-        }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();
         parts.transfers.listen(Box::new(move |message| drop(queue.try_send(Command::Ring(message)))));

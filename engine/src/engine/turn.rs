@@ -1,33 +1,18 @@
 //! A step that is a turn in a [cooperative prefill](distkv_schedule::cooperative): each layer waits for the
-//! predecessor's KV, and provides its own to the successor.
+//! predecessor's KV or state, and provides its own to the successor.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::{self, Device, LaneRows, LayerAttention};
+use distkv_compute::device::{self, Device, LaneRows};
+use distkv_kv::groups::slices::{Point, Slice};
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::KvShape;
 use distkv_model::hook::LayerHook;
 use distkv_schedule::batch::Batch;
 use distkv_schedule::cooperative::RingAction;
 
 use crate::attention::debtor::Debtor;
 use crate::transfer::{TransferError, TransferService};
-
-/// For each layer of the model, the pool layers that it needs and that are complete after it has appended its KV. They
-/// differ from its index if layers are packed or share their KV.
-pub(super) struct LayerMap(Vec<(usize, usize)>);
-
-impl LayerMap {
-    pub fn new(layers: impl Iterator<Item = LayerAttention>, shape: &KvShape) -> Self {
-        let locate = |layer: LayerAttention| shape.locate(&layer.heads, layer.kv).expect("the pool holds each layer");
-        let places: Vec<(usize, usize)> = layers.map(locate).collect();
-        let entry = |index: usize| {
-            let later_writes = places[index + 1..].iter().filter(|place| !places[..=index].contains(place));
-            (places[index].0 + 1, later_writes.map(|place| place.0).min().unwrap_or(shape.layers as usize))
-        };
-        Self((0..places.len()).map(entry).collect())
-    }
-}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TurnError {
@@ -44,12 +29,15 @@ pub(super) struct TurnHook<'a> {
     debtor: &'a mut Debtor,
     transfers: &'a TransferService,
     pool: &'a KvPool,
-    layers: &'a LayerMap,
+    slices: Arc<[Slice]>,
     is_cancelled: &'a dyn Fn() -> bool,
     /// False for a step of single rows, which a GPU may launch as one graph or with fused kernels.
     by_layer: bool,
-    /// Pool layers that have arrived.
+    /// The model's layer that is being enqueued.
+    layer: usize,
+    /// The number of leading slices that have arrived, and the number of slices that have been provided.
     received: usize,
+    provided: usize,
     waited: Duration,
     failure: Option<TurnError>,
 }
@@ -59,34 +47,54 @@ impl<'a> TurnHook<'a> {
     pub fn start(
         batch: &Batch,
         (debtor, transfers): (&'a mut Debtor, &'a TransferService),
-        (pool, layers): (&'a KvPool, &'a LayerMap),
+        (pool, slices): (&'a KvPool, Arc<[Slice]>),
         is_cancelled: &'a dyn Fn() -> bool,
     ) -> Self {
-        batch.turn.iter().for_each(|turn| transfers.begin_turn(turn));
+        batch.turn.iter().for_each(|turn| transfers.begin_turn(turn, &slices));
         let (by_layer, waited) = (!batch.is_decode(), Duration::ZERO);
-        let mut hook =
-            Self { debtor, transfers, pool, layers, is_cancelled, by_layer, received: 0, waited, failure: None };
+        let first = slices.first().filter(|_| by_layer).map_or(Point::END, |slice| slice.needed_at);
+        let (layer, received, provided, failure) = Default::default();
+        let mut hook = Self {
+            debtor,
+            transfers,
+            pool,
+            slices,
+            is_cancelled,
+            by_layer,
+            layer,
+            received,
+            provided,
+            waited,
+            failure,
+        };
         // The step starts after the predecessor's, because engines that share a GPU enqueue one step at a time.
-        hook.receive(if by_layer { 1 } else { pool.shape().layers as usize });
+        hook.receive(first);
         hook
     }
 
-    fn receive(&mut self, layers: usize) {
-        if self.failure.is_none() && layers > self.received {
+    fn receive(&mut self, point: Point) {
+        let needed = self.slices.partition_point(|slice| slice.needed_at <= point);
+        if self.failure.is_none() && needed > self.received {
             let started = Instant::now();
-            let received = self.transfers.await_layers(layers, self.is_cancelled);
-            (self.received, self.waited) = (layers, self.waited + started.elapsed());
+            let received = self.transfers.await_slices(point, self.is_cancelled);
+            (self.received, self.waited) = (needed, self.waited + started.elapsed());
             self.check(received.map_err(TurnError::from));
         }
     }
 
-    fn provide(&mut self, layers: usize) {
-        self.receive(layers);
-        if self.failure.is_none() {
-            self.check(self.pool.settle().map_err(TurnError::from));
+    fn provide(&mut self, point: Point) {
+        let is_complete = |slice: &&Slice| slice.complete_at <= point;
+        let complete = self.slices.iter().filter(is_complete).count();
+        if self.failure.is_some() || std::mem::replace(&mut self.provided, complete) == complete {
+            return;
         }
+        assert!(
+            !self.slices[self.received..].iter().any(|slice| is_complete(&slice)),
+            "a slice is received before it is provided"
+        );
+        self.check(self.pool.settle().map_err(TurnError::from));
         if self.failure.is_none() {
-            self.transfers.provide(layers);
+            self.transfers.provide(point);
         }
     }
 
@@ -105,7 +113,8 @@ impl<'a> TurnHook<'a> {
         if failed {
             self.check(Err(TurnError::Step));
         }
-        self.provide(self.pool.shape().layers as usize);
+        self.receive(Point::END);
+        self.provide(Point::END);
         match self.failure {
             None => Ok(self.waited),
             // The turn's blocks may be released next.
@@ -114,9 +123,23 @@ impl<'a> TurnHook<'a> {
     }
 }
 
+impl AsMut<Debtor> for TurnHook<'_> {
+    fn as_mut(&mut self) -> &mut Debtor {
+        self.debtor
+    }
+}
+
 impl<D: Device> LayerHook<D> for TurnHook<'_> {
     fn begin(&mut self, device: &mut D) -> device::Result<Vec<LaneRows<'_>>> {
         self.debtor.begin(device)
+    }
+
+    fn layer_begins(&mut self, index: usize) {
+        self.layer = index;
+        if self.by_layer {
+            self.provide(Point::before(index));
+            self.receive(Point::before(index));
+        }
     }
 
     fn keys_selected(&mut self, device: &mut D, selection: &D::Buffer, rows: usize) {
@@ -126,9 +149,8 @@ impl<D: Device> LayerHook<D> for TurnHook<'_> {
     fn queries_ready(&mut self, layer: usize, device: &mut D, qkv: &D::Buffer) {
         self.debtor.queries_ready(layer, device, qkv);
         if self.by_layer {
-            let (needed, complete) = self.layers.0[layer];
-            self.receive(needed);
-            self.provide(complete.min(self.received));
+            self.receive(Point::appended(self.layer));
+            self.provide(Point::appended(self.layer));
         }
     }
 

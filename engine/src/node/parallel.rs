@@ -115,11 +115,14 @@ impl Node {
 
 fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: RankParts) -> Result<Node, NodeError> {
     let RankParts { mut group, kv_tokens, step_timeout } = rank;
-    let wanted = [
-        (model.schedule.share_prompts != SharePrompts::Off, "cooperative prefill"),
-        (model.schedule.split_steps != SplitSteps::Never, "splitting steps"),
-    ];
-    (model.schedule.share_prompts, model.schedule.split_steps) = (SharePrompts::Off, SplitSteps::Never);
+    let (has_stages, schedule) = (group.layout.pipeline > 1, &mut model.schedule);
+    let mut unused = Vec::new();
+    if has_stages && std::mem::replace(&mut schedule.share_prompts, SharePrompts::Off) != SharePrompts::Off {
+        unused.push(("cooperative prefill", "the instance has pipeline stages"));
+    }
+    if std::mem::replace(&mut schedule.split_steps, SplitSteps::Never) != SplitSteps::Never {
+        unused.push(("splitting steps", "the instance has several ranks"));
+    }
     let mut prepare = || {
         agree_on_settings(&mut config, &mut model, &group)?;
         let sockets = Sockets::open(&config, model.lends_host_tier(&config))?;
@@ -173,8 +176,8 @@ fn lead<D: RankDevice>(mut config: NodeConfig, mut model: ModelParts, rank: Rank
         pools,
     };
     // On a GPU, these are features that its qualification excludes.
-    for (_, feature) in wanted.into_iter().filter(|(is_wanted, _)| *is_wanted && model.device == DeviceName::Cpu) {
-        crate::unused::report(feature, "the instance has several ranks");
+    for (feature, reason) in unused.into_iter().filter(|_| model.device == DeviceName::Cpu) {
+        crate::unused::report(feature, reason);
     }
     let mut node = Node::start_engine(&config, model, sockets, loaded)?;
     node.model.ranks = info;

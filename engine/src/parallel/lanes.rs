@@ -118,7 +118,7 @@ impl<D: Device> Lanes for RankLanes<'_, D> {
     }
 
     fn place(&mut self, moves: &[BlockMove]) {
-        if !moves.is_empty() {
+        if !moves.is_empty() || self.own.debtor().has_unplaced_writes() {
             self.leader.broadcast(&Order::Place(moves.to_vec()).encode());
             self.leader.placements.place(self.own, moves);
         }

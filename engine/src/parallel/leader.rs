@@ -10,6 +10,7 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::adapter::Adapter;
+use distkv_model::hook::LayerHook;
 use distkv_model::share::{Layout, Partition};
 use distkv_model::transformer::Transformer;
 
@@ -121,7 +122,7 @@ impl<D: Device> Leader<D> {
     pub fn start(
         &mut self,
         (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
-        debtor: &mut Debtor,
+        hook: &mut (impl LayerHook<D> + AsMut<Debtor>),
         step: &StepInput<'_>,
     ) -> Result<(), Ending> {
         let ((parts, streaming), packed) =
@@ -131,7 +132,7 @@ impl<D: Device> Leader<D> {
         self.broadcast(&order);
         self.await_report();
         self.steps.push_back(self.reports.end);
-        self.rank.forward((device, model, pool), step, (debtor, is_remote))
+        self.rank.forward((device, model, pool), step, (hook, is_remote))
     }
 
     /// Call this after each [`start`](Self::start).

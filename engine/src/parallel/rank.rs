@@ -3,6 +3,7 @@
 use distkv_compute::device::{Device, StepInput};
 use distkv_kv::pool::KvPool;
 use distkv_kv::step::CHOSEN;
+use distkv_model::hook::LayerHook;
 use distkv_model::share::Collectives;
 use distkv_model::transformer::Transformer;
 
@@ -22,7 +23,7 @@ impl<D: Device> Rank<D> {
         &mut self,
         (device, model, pool): (&mut D, &mut Transformer<D>, &KvPool),
         step: &StepInput<'_>,
-        (debtor, is_remote): (&mut Debtor, bool),
+        (hook, is_remote): (&mut (impl LayerHook<D> + AsMut<Debtor>), bool),
     ) -> Result<(), Ending> {
         // A stage's ranks must capture their graphs together, but each may lose a lane at any time.
         let step = &StepInput { eager: is_remote && self.group.layout.tensor > 1, ..*step };
@@ -33,8 +34,8 @@ impl<D: Device> Rank<D> {
         if step.tokens.iter().any(|token| token & CHOSEN != 0) {
             collectives.share_sampled(device);
         }
-        let computed = model.forward_share(device, pool, step, debtor, collectives);
-        debtor.finish(device);
+        let computed = model.forward_share(device, pool, step, hook, collectives);
+        hook.as_mut().finish(device);
         computed.map_err(|error| self.group.watch().fail(error))?;
         self.group.watch().check()
     }

@@ -56,17 +56,17 @@ pub(super) fn builds_on(feature: Feature) -> Features {
 /// The reason for which the model or an option rules out `feature`; see docs/combinations.md.
 pub(super) fn exclusion(feature: Feature, subject: &Subject, is_preferred: bool) -> Option<&'static str> {
     let config = &subject.config;
-    let has_local_groups = config.layer_groups().local(&config.kv_shape(16, subject.kv_dtype)).count() > 0;
     Some(match feature {
         _ if subject.batch_invariant && TIMED.has(feature) && !is_preferred => {
             "--batch-invariant rules out timed choices"
         }
         F::SharedPrefixes if subject.kv_dtype == KvDtype::Fp8 => "it has no kernel for FP8 KV",
         F::SharedPrefixes if config.attention.latent.is_some() => "it has no kernel for MLA",
-        F::SplitSteps | F::SharedPrompts | F::ReservedSms if subject.layout.ranks() > 1 => {
-            "the instance has several ranks"
+        F::SplitSteps | F::ReservedSms if subject.layout.ranks() > 1 => "the instance has several ranks",
+        F::SharedPrompts if subject.layout.pipeline > 1 => "the instance has pipeline stages",
+        F::SharedPrompts if subject.layout.tensor > 1 && !is_preferred => {
+            "its check does not cover tensor ranks, so it needs --share-prompts"
         }
-        F::SharedPrompts if has_local_groups => "the model has sliding windows, a recurrent state or index keys",
         F::SharedPrompts if subject.batch_invariant => "--batch-invariant is set",
         _ => return None,
     })

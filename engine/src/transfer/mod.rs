@@ -25,6 +25,7 @@ use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
 use distkv_cluster::transfer::{Adapter, Config, TransferAction, Transfers};
 use distkv_fabric::{Address, Transport, Waker};
+use distkv_kv::groups::slices::{Point, Slice};
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::Load;
 use distkv_schedule::cooperative::{self, Turn};
@@ -254,15 +255,15 @@ impl TransferService {
     }
 
     /// Starts pulling the turn's blocks from the predecessor.
-    pub fn begin_turn(&self, turn: &Turn) {
-        self.0.shared.apply(|transfers, now| transfers.begin_turn(now, turn));
+    pub fn begin_turn(&self, turn: &Turn, slices: &Arc<[Slice]>) {
+        self.0.shared.apply(|transfers, now| transfers.begin_turn(now, turn, slices));
     }
 
-    /// Waits until the first `layers` pool layers of the turn have arrived, or until `is_cancelled`.
-    pub fn await_layers(&self, layers: usize, is_cancelled: &dyn Fn() -> bool) -> Result<(), TransferError> {
+    /// Waits until the slices that the turn needs at `point` have arrived, or until `is_cancelled`.
+    pub fn await_slices(&self, point: Point, is_cancelled: &dyn Fn() -> bool) -> Result<(), TransferError> {
         let Shared { state, changed, .. } = &*self.0.shared;
         let mut state = lock(state);
-        while !state.transfers.has_received(layers)? {
+        while !state.transfers.has_received(point)? {
             if is_cancelled() {
                 return Err(TransferError::Cancelled);
             }
@@ -271,9 +272,9 @@ impl TransferService {
         Ok(())
     }
 
-    /// Lets the successor pull the first `layers` pool layers of all the turn's blocks.
-    pub fn provide(&self, layers: usize) {
-        self.0.shared.apply(|transfers, now| transfers.provide(now, layers));
+    /// Lets the successor pull the slices that are complete at `point`.
+    pub fn provide(&self, point: Point) {
+        self.0.shared.apply(|transfers, now| transfers.provide(now, point));
     }
 }
 

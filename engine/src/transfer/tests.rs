@@ -416,12 +416,13 @@ fn blocks_migrate_between_two_creditors_without_passing_through_the_debtor() {
 fn messages_round_trip_and_reject_truncation_and_other_versions() {
     let (names, ring) = (names(1, 2), RingId { runner: InstanceId(9), serial: 1 });
     let layer = |layer| {
-        let selection = Selection::Prompt { ring, first: 3, count: 1 };
+        let selection = Selection::Prompt { ring, end: 4, slice: 2, first: 3, count: 1 };
         Message::Get(Get { id: 5, shape: SMALL, selection, layer, key: vec![4; 9] })
     };
     for message in [
         Message::Get(cached(SMALL, names.clone(), vec![4; 9])),
         layer(Some(2)),
+        layer(None),
         Message::Found { id: 2, found: vec![true, false] },
         Message::Offer(Offer { id: 3, shape: SMALL, cleared_at: 3, names, reason: Reason::Drain }),
         Message::Stored { id: 4, stored: vec![false, true] },
@@ -432,7 +433,10 @@ fn messages_round_trip_and_reject_truncation_and_other_versions() {
         assert!((0..bytes.len()).all(|len| Message::decode(&bytes[..len]).is_err()));
         assert_eq!(Message::decode(&[&bytes[..], &[0]].concat()), Err(DecodeError::Trailing(1)));
     }
-    assert!([None, Some(SMALL.layers)].into_iter().all(|invalid| Message::decode(&layer(invalid).encode()).is_err()));
+    let cached_layer = Message::Get(Get { layer: Some(0), ..cached(SMALL, Vec::new(), Vec::new()) });
+    assert!(
+        [cached_layer, layer(Some(SMALL.layers))].iter().all(|invalid| Message::decode(&invalid.encode()).is_err())
+    );
     let mut hello = Hello { instance: InstanceId(1) }.encode();
     hello[4] -= 1;
     assert!(matches!(Hello::decode(&hello), Err(DecodeError::Version { .. })));

@@ -57,8 +57,6 @@ pub struct PromptImage {
     geometry: Geometry,
     /// The positions of its placeholders in the prompt. Other tokens may separate rows or tiles.
     placeholders: Vec<u32>,
-    /// With multimodal RoPE: by how much the positions of the following tokens are lower than their indices.
-    shift: u32,
 }
 
 impl Vision {
@@ -97,9 +95,9 @@ impl Vision {
             }
             let mut hasher = blake3::Hasher::new_derive_key("distkv image v1");
             geometry.feed(hasher.update(&self.fingerprint).update(file.digest()));
-            let span = ImageSpan { tokens, content: *hasher.finalize().as_bytes() };
-            shift += (geometry.tokens() - geometry.grid.longest()) as u32;
-            images.push(PromptImage { file: file.clone(), span, geometry, placeholders, shift });
+            shift += if self.has_rope_axes { (geometry.tokens() - geometry.grid.longest()) as u32 } else { 0 };
+            let span = ImageSpan { tokens, content: *hasher.finalize().as_bytes(), shift };
+            images.push(PromptImage { file: file.clone(), span, geometry, placeholders });
         }
         if positions.next().is_some() && !files.is_empty() { Err(mismatch()) } else { Ok(images) }
     }
@@ -139,7 +137,7 @@ impl Vision {
 /// The time, height and width of the token at `index`. An image takes as many positions as its longer side has tokens.
 fn rope_position(images: &[PromptImage], index: u32) -> [u32; 3] {
     let passed = images.partition_point(|image| image.span.tokens.end <= index as usize);
-    let shift = images[..passed].last().map_or(0, |image| image.shift);
+    let shift = images[..passed].last().map_or(0, |image| image.span.shift);
     match images.get(passed).filter(|image| image.placeholders[0] <= index) {
         None => [index - shift; 3],
         Some(PromptImage { placeholders, geometry, .. }) => {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use distkv_kv::groups::LocalGroups;
 use distkv_kv::name::{BlockHash, Chain, Variant};
 use distkv_kv::rblock::InstanceId;
 
 use super::plan::RingPlan;
 use super::wire::{Body, Invitation, MAX_TOKENS, Message};
 use super::{RingAction, RingId, Turn};
+use crate::batch::Batch;
+use crate::images::Images;
 use crate::interface::{Action, Outstanding};
 use crate::memory::Memory;
 use crate::sequence::{NewSequence, SeqId, Sequence};
@@ -85,8 +86,8 @@ impl Helper {
                 let s = &membership.sequence;
                 let tokens = |blocks: usize| blocks.saturating_mul(s.block_tokens());
                 let fits = plan.rounds.iter().all(|&size| tokens(size as usize) <= self.chunk_rows);
-                if fits && s.progress.scheduled() <= tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len()
-                {
+                let earliest = s.images.spans().last().map_or(0, |image| image.tokens.end).max(s.progress.scheduled());
+                if fits && earliest < tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len() {
                     membership.assignment = Some(Assignment { plan, position: position as usize, predecessor });
                 } else {
                     self.fail();
@@ -151,24 +152,27 @@ impl Helper {
     fn admit(&mut self, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
         let (size, len) = (memory.pool.shape().block_tokens as usize, prompt.len());
         let is_valid = invitation.fingerprint == self.fingerprint && len == invitation.tokens as usize && len > 0;
-        // A debtor's queries would wait for each turn.
+        let (blocks, groups) = (len.div_ceil(size), memory.mode.local_groups);
+        // A debtor's queries would wait for each turn. The local groups may count on the blocks that write-back is using.
         if !is_valid
-            || len.div_ceil(size) > memory.pool.obtainable()
+            || blocks > memory.pool.obtainable()
+            || blocks + groups.min_blocks(blocks, size) > memory.blocks()
             || memory.pool.lent() > 0
             || self.chunk_rows < size
         {
             return None;
         }
         let Invitation { salt, variant, .. } = *invitation;
-        let new = NewSequence { id: HELPED, prompt, limit: len, salt, variant, ..NewSequence::default() };
+        let images = Images::new(invitation.images.clone(), false);
+        let new = NewSequence { id: HELPED, prompt, images, limit: len, salt, variant, ..NewSequence::default() };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(variant)), size);
-        let mut s = Sequence::new(new, chain, size, LocalGroups::default());
+        let mut s = Sequence::new(new, chain, size, groups);
         let mut cache = memory.pool.cache();
         // The first turn allocates the computed part at once, faster than write-back could save what that evicts.
         let computed = || s.chain.names().iter().take(invitation.computed as usize / size);
         let missing = computed().skip_while(|name| cache.get(&name.hash).is_some()).count();
         if cache.writes_back() && missing > cache.spare() {
-            self.declined_blocks = len.div_ceil(size);
+            self.declined_blocks = blocks;
             return None;
         }
         self.declined_blocks = 0;
@@ -181,9 +185,13 @@ impl Helper {
         Some(s)
     }
 
-    pub fn turn(&self) -> Option<Turn> {
-        let Membership { ring, sequence, assignment, .. } = self.membership.as_ref()?;
-        Turn::of(sequence, *ring, assignment.as_ref()?.predecessor)
+    /// Completes a batch that has only the helper's chunk.
+    pub fn add_turn(&self, batch: &mut Batch) {
+        let Some(Membership { ring, sequence, assignment: Some(assignment), .. }) = &self.membership else { return };
+        batch.turn = Turn::of(sequence, *ring, assignment.predecessor);
+        if let Some(shift @ 1..) = sequence.images.spans().last().map(|image| image.shift) {
+            batch.images.positions = batch.slots.iter().map(|slot| [slot.position - shift; 3]).collect();
+        }
     }
 
     /// The device has finished a turn. Names the helper's share early, so that the runner finds it when it pins it.
@@ -192,6 +200,7 @@ impl Helper {
         let (share, end) = (assignment.plan.share(assignment.position), s.progress.scheduled() / s.block_tokens());
         name_copies(s, share.start.max(s.blocks.committed)..share.end.min(end), memory);
         s.blocks.committed = end;
+        s.blocks.local.pass(end, &mut memory.pool.cache());
         s.progress.flight.pop();
     }
 
@@ -214,7 +223,7 @@ impl Membership {
         match self.assignment.as_ref().and_then(|a| a.plan.chunk(a.position, s.progress.scheduled() / size)) {
             Some(blocks) => {
                 self.deadline = None;
-                memory.assign_chunk(s, blocks.start * size..blocks.end * size)
+                memory.assign_turn(s, blocks.start * size..blocks.end * size, memory.blocks())
             }
             // The successor may still be pulling.
             None => now < *self.deadline.get_or_insert(now + RUNNER_TIMEOUT),
@@ -229,6 +238,7 @@ impl Membership {
         // The runner has all these blocks too.
         let mut cache = memory.pool.cache();
         s.blocks.full.clear().0.into_iter().flatten().for_each(|block| cache.release_duplicate(block));
+        s.blocks.release(&[], &mut cache);
         drop(cache);
         memory.actions.push(Action::Ring(RingAction::Close));
     }

@@ -5,6 +5,9 @@
 //! a [`Turn`], a member pulls the KV that it lacks from its predecessor, layer by layer. KV travels instead of queries
 //! because every key meets all later queries, and is sent only once per member.
 //!
+//! Sliding windows, a recurrent state and index keys travel in the same way, as further
+//! [slices](distkv_kv::groups::slices). Of a window or a state, a member needs only what its predecessor has left.
+//!
 //! Every member thus has the whole context up to its last turn, and no member depends on another afterwards. If a helper
 //! leaves or dies, its successor's turn fails, and so on around the ring. The runner loses one turn and forms a new ring.
 //!
@@ -22,9 +25,9 @@ pub mod wire;
 use std::ops::Range;
 
 use distkv_kv::rblock::InstanceId;
-use distkv_kv::table::BlockRef;
 
 use super::sequence::{SeqId, Sequence};
+use super::turn_blocks::TurnBlocks;
 use wire::Message;
 
 pub use plan::RingId;
@@ -46,18 +49,24 @@ pub struct Turn {
     pub ring: RingId,
     pub seq: SeqId,
     pub predecessor: InstanceId,
-    /// The sequence's blocks up to the end of the chunk. The successor may pull each layer of them once the step has
-    /// received and computed that layer.
-    pub blocks: Vec<BlockRef>,
-    /// The indices of the blocks to pull. Each layer must have arrived before the step attends to it.
-    pub receive: Range<usize>,
+    /// Indices of the blocks that the step computes. The predecessor's chunk ends where this one starts.
+    pub chunk: Range<usize>,
+    /// Layer group 0, then the local groups.
+    pub groups: Vec<TurnBlocks>,
 }
 
 impl Turn {
     /// The turn in which `s` computes its chunk, if the step in progress includes that.
     fn of(s: &Sequence, ring: RingId, predecessor: InstanceId) -> Option<Self> {
-        let (chunk, size) = (s.progress.turn.as_ref().filter(|_| s.progress.is_in_step())?, s.block_tokens());
-        let blocks = s.blocks.full.local_blocks().take(chunk.end / size).collect();
-        Some(Self { ring, seq: s.id, predecessor, blocks, receive: s.progress.scheduled() / size..chunk.start / size })
+        let (tokens, size) = (s.progress.turn.as_ref().filter(|_| s.progress.is_in_step())?, s.block_tokens());
+        let chunk = tokens.start / size..tokens.end / size;
+        let blocks = s.blocks.full.local_blocks().take(chunk.end).collect();
+        let mut groups = vec![TurnBlocks { first: 0, blocks, receive: s.progress.scheduled() / size..chunk.start }];
+        groups.extend(s.blocks.local.turn(chunk.clone()));
+        if tokens.start == s.progress.scheduled() {
+            // The runner's first turn has no predecessor.
+            groups.iter_mut().for_each(|group| group.receive = group.first..group.first);
+        }
+        Some(Self { ring, seq: s.id, predecessor, chunk, groups })
     }
 }

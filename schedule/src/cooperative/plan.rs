@@ -58,6 +58,18 @@ impl RingPlan {
         Self { members: members as u32, start: blocks.start as u32, rounds }
     }
 
+    /// Like [`new`](Self::new), but a round ends exactly at `stop`, so that the runner has the state there. For that, the
+    /// runner computes a few more blocks before the first round. If they are too many for a step, the plan ends early.
+    pub fn with_stop(members: usize, blocks: Range<usize>, stop: usize, sizing: &Sizing) -> Self {
+        let more = (stop - blocks.start) % members;
+        if more > 0 && (more + 1) * sizing.block_tokens > sizing.max_rows {
+            return Self::new(members, blocks.start..stop, sizing);
+        }
+        let mut plan = Self::new(members, blocks.start + more..stop, sizing);
+        plan.rounds.extend(Self::new(members, stop..blocks.end, sizing).rounds);
+        plan
+    }
+
     /// Where the last round ends.
     pub fn end(&self) -> usize {
         self.start as usize + self.rounds.iter().map(|&size| size as usize * self.members as usize).sum::<usize>()

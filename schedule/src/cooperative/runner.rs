@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use distkv_kv::name::ImageSpan;
 use distkv_kv::rblock::InstanceId;
 
 use super::plan::{RingPlan, Sizing};
-use super::wire::{Body, Invitation, MAX_LIST, MAX_TOKENS};
+use super::wire::{Body, Invitation, MAX_IMAGES, MAX_LIST, MAX_TOKENS};
 use super::{RingAction, RingId, Turn};
 use crate::exclusions::{self, Exclusion};
 use crate::interface::{Action, Mode, SchedulerConfig, SharePrompts};
+use crate::local::LocalTable;
 use crate::locate::{Locator, Team, TeamQuery};
 use crate::memory::Memory;
 use crate::sequence::{SeqId, Sequence, State};
@@ -29,6 +31,8 @@ const MIN_CHUNKS: usize = 4;
 struct Ring {
     id: RingId,
     seq: SeqId,
+    /// The blocks of the prompt that the candidates were sent.
+    blocks: usize,
     /// Once the plan is made, only the helpers that have accepted, in the order of their turns.
     team: Team,
     phase: Phase,
@@ -61,8 +65,7 @@ pub(crate) struct Runner {
 /// The reason why an instance is never a member of a ring, if there is one.
 pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
     let reasons = [
-        (mode.local_groups.count() > 0, exclusions::HELPERS_LOCAL_GROUPS),
-        (mode.stages > 1 || mode.local_only, exclusions::HELPERS_RANKS),
+        (mode.stages > 1 || mode.local_only, exclusions::HELPERS_STAGES),
         (mode.batch_invariant, exclusions::HELPERS_BATCH_INVARIANT),
     ];
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
@@ -71,8 +74,7 @@ pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
 /// The reason why `s` cannot have helpers, if there is one.
 fn exclusion(s: &Sequence, mode: Mode) -> Option<Exclusion> {
     let borrows = (!s.blocks.full.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
-    let has_images = (!s.images.spans().is_empty()).then_some(exclusions::HELPERS_IMAGES);
-    excluded_by(mode).or(s.params.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(has_images).or(borrows)
+    excluded_by(mode).or(s.params.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
 }
 
 /// True if `s` has the KV before its next token, and local memory for the rest.
@@ -84,9 +86,26 @@ fn is_ready(s: &Sequence) -> bool {
         && s.shortfall() == 0
 }
 
-/// The blocks of `s` that a ring may cover.
+/// The images that `s` has computed.
+fn passed_images(s: &Sequence) -> &[ImageSpan] {
+    let spans = s.images.spans();
+    &spans[..spans.partition_point(|span| span.tokens.end <= s.progress.scheduled())]
+}
+
+/// The next checkpoint of a recurrent state. Such checkpoints are far apart, so a ring passes one instead of ending.
+fn state_checkpoint(s: &Sequence) -> Option<usize> {
+    let has_state = matches!(s.blocks.local, LocalTable::State(_));
+    s.blocks.local.next_checkpoint(s.progress.scheduled() / s.block_tokens()).filter(|_| has_state)
+}
+
+/// The leading blocks of `s` that a ring may cover. It ends before the next image, whose embeddings only the runner has,
+/// and at a checkpoint that it cannot pass. Another ring continues afterwards.
 fn coverable_blocks(s: &Sequence) -> usize {
-    (s.tokens.len() - 1).min(MAX_TOKENS) / s.block_tokens()
+    let (passed, size) = (passed_images(s).len(), s.block_tokens());
+    let text_end = s.images.spans().get(passed).map_or(s.tokens.len() - 1, |image| image.tokens.start);
+    let after = state_checkpoint(s).unwrap_or(s.progress.scheduled() / size);
+    let checkpoint = s.blocks.local.next_checkpoint(after).unwrap_or(usize::MAX);
+    if passed > MAX_IMAGES { 0 } else { checkpoint.min(text_end.min(MAX_TOKENS) / size) }
 }
 
 impl Runner {
@@ -131,16 +150,17 @@ impl Runner {
         let is_allowed = memory.hold() == 0;
         if let Some(mut ring) = self.ring.take() {
             for s in admitted.iter_mut() {
-                s.progress.turn = None;
+                memory.cancel_turn(s);
                 if s.state() == State::AwaitingHelpers {
                     s.resume();
                 }
             }
+            let spare = memory.available(admitted);
             let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory.mode).is_none();
             match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
                     self.start(now, step_rows, &mut ring, s, memory);
-                    self.ring = self.proceed(now, ring, s, memory);
+                    self.ring = self.proceed(now, ring, s, spare, memory);
                 }
                 None => ring.end(false, memory),
             }
@@ -178,8 +198,11 @@ impl Runner {
         let sizing = Sizing { row_ns: ring.team.row_ns, pair_ns: ring.team.pair_ns, turn_time, max_rows, block_tokens };
         // The runner's first turn only completes a block. Its purpose is to provide the prefix.
         let (start, helpers) = (s.progress.scheduled() / block_tokens + 1, &ring.team.helpers);
-        let end = if helpers.is_empty() { start } else { coverable_blocks(s) };
-        let mut plan = RingPlan::new(helpers.len() + 1, start..end, &sizing);
+        let end = if helpers.is_empty() { start } else { ring.blocks };
+        let mut plan = match state_checkpoint(s).filter(|stop| *stop <= end) {
+            Some(stop) => RingPlan::with_stop(helpers.len() + 1, start..end, stop, &sizing),
+            None => RingPlan::new(helpers.len() + 1, start..end, &sizing),
+        };
         plan.rounds.truncate(MAX_LIST);
         if !plan.rounds.is_empty() {
             tracing::info!(
@@ -197,7 +220,14 @@ impl Runner {
     }
 
     /// Assigns the next chunk to `s`. Returns the ring unless it has ended.
-    fn proceed(&mut self, now: Duration, ring: Ring, s: &mut Sequence, memory: &mut Memory) -> Option<Ring> {
+    fn proceed(
+        &mut self,
+        now: Duration,
+        ring: Ring,
+        s: &mut Sequence,
+        spare: usize,
+        memory: &mut Memory,
+    ) -> Option<Ring> {
         let size = s.block_tokens();
         let plan = match &ring.phase {
             Phase::Inviting { .. } if !ring.failed => return Some(ring),
@@ -213,12 +243,15 @@ impl Runner {
         let Some(chunk) = (s.progress.scheduled() < start).then_some(s.progress.scheduled()..start).or_else(in_plan)
         else {
             let shares = ring.team.helpers.iter().enumerate().map(|(position, &helper)| (helper, plan.share(position)));
-            s.blocks.helper_shares = shares.filter(|_| ring.team.shares_decode).collect();
+            // Losing a helper in a step would cost a recurrent state, and sparse attention reads too few keys to gain.
+            let shares_decode = ring.team.shares_decode && matches!(s.blocks.local, LocalTable::Windows(_));
+            s.blocks.helper_shares = shares.filter(|_| shares_decode).collect();
             self.failures = 0;
-            ring.end(true, memory);
+            // After an image, the next ring needs the helpers' blocks again.
+            ring.end(passed_images(s).len() == s.images.spans().len(), memory);
             return None;
         };
-        if !ring.failed && memory.assign_chunk(s, chunk) {
+        if !ring.failed && memory.assign_turn(s, chunk, spare) {
             return Some(ring);
         }
         tracing::info!(seq = s.id, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
@@ -238,7 +271,9 @@ impl Runner {
         };
         let is_eligible = |s: &&mut Sequence| {
             let may_change = |ring: &Ring| ring.seq == s.id && matches!(ring.phase, Phase::Running(_));
-            let is_long = s.tokens.len() >= min_tokens && s.remaining() >= min_remaining.max(2 * s.block_tokens());
+            let rest = || (coverable_blocks(s) * s.block_tokens()).saturating_sub(s.progress.scheduled());
+            let is_long =
+                s.tokens.len() >= min_tokens && !s.is_decoding() && rest() >= min_remaining.max(3 * s.block_tokens());
             is_long && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
         };
         let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
@@ -262,7 +297,7 @@ impl Runner {
             };
             if let Some(team) = locator.team(&query) {
                 self.ring.take().into_iter().for_each(|ring| ring.end(false, memory));
-                s.progress.turn = None;
+                memory.cancel_turn(s);
                 return self.invite(now, s, team, memory);
             }
         }
@@ -271,18 +306,19 @@ impl Runner {
     fn invite(&mut self, now: Duration, s: &Sequence, team: Team, memory: &mut Memory) {
         self.serial += 1;
         let ring = RingId { runner: team.runner, serial: self.serial };
-        let prompt = &s.tokens[..coverable_blocks(s) * s.block_tokens()];
+        let blocks = coverable_blocks(s);
+        let prompt = &s.tokens[..blocks * s.block_tokens()];
         memory.actions.push(Action::Ring(RingAction::Open(ring)));
         for (candidate, &helper) in (0..).zip(&team.helpers) {
             prompt.chunks(MAX_LIST).for_each(|part| memory.send(helper, ring, Body::Tokens(part.to_vec())));
             let (fingerprint, tokens, computed) =
                 (self.fingerprint.clone(), prompt.len() as u32, s.progress.scheduled() as u32);
-            let invitation =
-                Invitation { candidate, fingerprint, salt: s.params.salt, variant: s.params.variant, tokens, computed };
+            let (salt, variant, images) = (s.params.salt, s.params.variant, passed_images(s).to_vec());
+            let invitation = Invitation { candidate, fingerprint, salt, variant, tokens, computed, images };
             memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };
-        self.ring = Some(Ring { id: ring, seq: s.id, team, phase, failed: false });
+        self.ring = Some(Ring { id: ring, seq: s.id, blocks, team, phase, failed: false });
     }
 }
 

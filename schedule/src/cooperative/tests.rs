@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_kv::name::{BlockHash, Chain, Salt};
+use distkv_kv::name::{BlockHash, Chain, ImageSpan, Salt};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
 use proptest::prelude::*;
@@ -21,6 +21,14 @@ const SIZING: Sizing =
     Sizing { row_ns: 29e3, pair_ns: 0.95, turn_time: Duration::from_millis(250), max_rows: 4096, block_tokens: 16 };
 
 proptest! {
+    #[test]
+    fn a_turn_of_the_runner_ends_at_the_stop(members in 2..=16usize, before in 0..5000usize, after in 0..5000usize) {
+        let stop = 7 + before;
+        let plan = RingPlan::with_stop(members, 7..stop + after, stop, &SIZING);
+        let mut ends = std::iter::successors(Some(plan.start as usize), |at| Some(plan.chunk(members - 1, *at)?.end));
+        prop_assert!(ends.any(|end| end == stop) && stop + after - plan.end() < members);
+    }
+
     #[test]
     fn the_members_chunks_tile_the_prompt(members in 2..=16usize, start in 1..5000usize, len in 0..50_000usize) {
         let plan = RingPlan::new(members, start..start + len, &SIZING);
@@ -53,6 +61,7 @@ fn invitation() -> Invitation {
         variant: Default::default(),
         tokens: 160,
         computed: 0,
+        images: Vec::new(),
     }
 }
 
@@ -74,6 +83,14 @@ fn messages_round_trip_and_invalid_plans_do_not_decode() {
         [Body::Tokens(vec![1, 2]), Body::Invite(invitation()), reply, start(1, &[4], 0), Body::End { completed: true }];
     assert_eq!(valid.map(round_trip), [true; 5]);
     assert_eq!([start(1, &[4], 1), start(1, &[4, 0], 0)].map(round_trip), [false; 2]);
+    let invite = |spans: &[(usize, usize, u32)]| {
+        let span = |&(start, end, shift)| ImageSpan { tokens: start..end, content: [1; 32], shift };
+        round_trip(Body::Invite(Invitation { computed: 40, images: spans.iter().map(span).collect(), ..invitation() }))
+    };
+    assert!(invite(&[(2, 9, 3), (9, 40, 20)]));
+    assert!(
+        !invite(&[(9, 41, 0)]) && !invite(&[(2, 9, 9)]) && !invite(&[(2, 9, 0), (8, 12, 0)]) && !invite(&[(5, 5, 0)])
+    );
 }
 
 /// An idle helper with chunks of up to 64 tokens.

@@ -1,6 +1,6 @@
 //! The messages between a ring's runner and its helpers. Decoding bounds their size; the receiver checks the rest.
 
-use distkv_kv::name::{Salt, Variant};
+use distkv_kv::name::{ImageSpan, Salt, Variant};
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,8 @@ pub const MAX_MEMBERS: usize = 16;
 pub const MAX_LIST: usize = 1 << 17;
 /// A ring covers at most this many tokens, which fit in a connection's send queue.
 pub const MAX_TOKENS: usize = 3 << 19;
+/// Most images before the tokens that a ring covers.
+pub const MAX_IMAGES: usize = 4096;
 const MAX_FINGERPRINT: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -55,11 +57,21 @@ pub struct Invitation {
     pub tokens: u32,
     /// Leading tokens that no helper will compute.
     pub computed: u32,
+    /// The images among those, which determine the names of the blocks and the positions of later tokens.
+    #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
+    pub images: Vec<ImageSpan>,
 }
 
 impl Message {
-    /// Rejects a decoded plan that no runner would send.
+    /// Rejects a decoded invitation or plan that no runner would send.
     pub fn check(&self) -> Result<()> {
+        if let Body::Invite(Invitation { images, computed, .. }) = &self.body {
+            let is_valid = |ImageSpan { tokens, shift, .. }: &ImageSpan| {
+                !tokens.is_empty() && tokens.end <= *computed as usize && (*shift as usize) < tokens.end
+            };
+            let are_ordered = images.is_sorted_by(|a, b| a.tokens.end <= b.tokens.start);
+            return ensure(are_ordered && images.iter().all(is_valid), "a ring's invitation has invalid images");
+        }
         let Body::Start { plan: RingPlan { members, rounds, .. }, position, .. } = &self.body else { return Ok(()) };
         let has_position = *members as usize <= MAX_MEMBERS && *position < members.saturating_sub(1);
         ensure(has_position && !rounds.contains(&0), "a ring's plan has an invalid position or an empty chunk")

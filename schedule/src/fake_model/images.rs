@@ -14,7 +14,7 @@ impl World {
         let Some(is_bidirectional) = self.images else { return Images::default() };
         let spans =
             (0..len).step_by(200).flat_map(|at| [at + 3..at + 20, at + 20..at + 20 + CHUNK, at + 130..at + 165]);
-        let spans = spans.filter(|span| span.end <= len).map(|tokens| ImageSpan { tokens, content: [0; 32] });
+        let spans = spans.filter(|span| span.end <= len).map(|tokens| ImageSpan { tokens, content: [0; 32], shift: 0 });
         Images::new(spans.collect(), is_bidirectional)
     }
 

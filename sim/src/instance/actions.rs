@@ -109,6 +109,8 @@ pub enum Wake {
     Transfer(Timer),
     /// A layer of a turn in a cooperative prefill finishes.
     Layer,
+    /// The tower has finished an image.
+    Encoded,
     /// A step has passed the last stage.
     Returned,
 }

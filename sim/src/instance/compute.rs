@@ -1,38 +1,43 @@
 //! The toy model's forward pass over a step's local KV and the creditors' partials.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use distkv_cluster::lane::iteration::Iteration;
 use distkv_kv::rblock::KvRun;
+use distkv_kv::step::CHOSEN;
 use distkv_schedule::halves::intersect;
-use distkv_schedule::sequence::SeqId;
+use distkv_schedule::sequence::{SeqId, Sequence};
 
 use super::worker::Worker;
+use crate::features::ImageAttention;
 use crate::local_groups::Rows;
 use crate::toy;
 
 impl Worker {
-    /// Computes one sequence's rows of the batch. Returns the sequence id and its next token.
-    pub(super) fn compute(&mut self, iteration: &Iteration, index: usize) -> (SeqId, u32) {
-        let (item, mut total) = (iteration.batch.items[index].clone(), 0);
+    /// Computes one sequence's rows of the batch. Returns the sequence id and the tokens sampled from its last
+    /// row and from its proposal.
+    pub(super) fn compute(&mut self, iteration: &Iteration, index: usize) -> (SeqId, Vec<u32>) {
+        let (item, mut next) = (iteration.batch.items[index].clone(), Vec::new());
         for (half_rows, half) in iteration.batch.half_rows().zip(0..) {
             if let Some(rows) = intersect(&item.rows, &half_rows) {
                 let in_half = rows.start - half_rows.start..rows.end - half_rows.start;
-                total = self.compute_rows(iteration, index, rows, (half, &in_half));
+                self.compute_rows(iteration, index, rows, (half, &in_half), &mut next);
             }
         }
-        (item.seq, toy::next(total))
+        (item.seq, next)
     }
 
-    /// Computes the batch's `rows` of item `index`, which are also given by their half and their place in it. Returns the
-    /// sum of the KV up to the last of them.
+    /// Computes the batch's `rows` of item `index`, which are also given by their half and their place in it. Appends the
+    /// sampled tokens to `next`.
     fn compute_rows(
         &mut self,
         iteration: &Iteration,
         index: usize,
         rows: Range<u32>,
         (half, in_half): (u8, &Range<u32>),
-    ) -> u64 {
+        next: &mut Vec<u32>,
+    ) {
         let batch = &iteration.batch;
         let (item, seq) = (&batch.items[index], &batch.seqs[index]);
         let start = item.position + (rows.start - item.rows.start);
@@ -47,25 +52,39 @@ impl Worker {
         let of_context = || runs.first().map_or(0, |run| self.debtor.memory.block(run.block).tenant);
         let tenant = self.clients.tenant(item.seq).unwrap_or_else(of_context);
         let mut total = merged.before.wrapping_add(tenant);
-        if let Some(sequence) = iteration.scheduler.get(item.seq).filter(|_| start == item.position) {
-            let rows = Rows { index, tokens: &sequence.tokens, before: total };
+        let sequence = iteration.scheduler.computed(item.seq);
+        total ^= u64::from(sequence.is_some_and(|s| !self.may_compute(s, start as usize..start as usize + rows.len())));
+        if let Some(sequence) = sequence.filter(|_| start == item.position && self.setup.local_groups.count() > 0) {
+            let tokens = match item.proposal.is_empty() {
+                true => Cow::from(&sequence.tokens),
+                false => Cow::from([&sequence.tokens[..], &item.proposal].concat()),
+            };
+            let rows = Rows { index, tokens: &tokens, before: total };
             total ^= u64::from(!rows.compute(&mut self.debtor.memory, &batch.local_groups, self.setup.local_groups));
         }
         let rows = rows.start as usize..rows.end as usize;
-        let mut tokens = batch.tokens[rows.clone()].iter();
+        let sampled = |&token: &u32| if token & CHOSEN == 0 { token } else { self.sampled[(token ^ CHOSEN) as usize] };
+        let (mut tokens, first_sampled) = (batch.tokens[rows.clone()].iter().map(sampled), item.end() as u32 - 1);
         let mut values = Vec::new();
         for slots in batch.slots[rows].chunk_by(|a, b| (a.block, a.offset + 1) == (b.block, b.offset)) {
             values.clear();
             for (slot, token) in slots.iter().zip(&mut tokens) {
-                let value = toy::kv(*token, slot.position, total);
+                let value = toy::kv(token, slot.position, total);
                 values.push(value);
                 // If a creditor also holds KV for this token position, the position counts twice, as in real attention.
                 let remote = merged.within.iter().filter(|(position, _)| *position == slot.position);
                 total = remote.fold(total.wrapping_add(value), |total, (_, value)| total.wrapping_add(*value));
+                next.extend((slot.position >= first_sampled).then(|| toy::next(total)));
             }
             self.debtor.memory.write(slots[0].block, slots[0].offset, &values);
             self.debtor.memory.set_tenant(slots[0].block, tenant);
         }
-        total
+    }
+
+    /// False if `tokens` need embeddings that the instance lacks, or are only a part of a bidirectional image.
+    fn may_compute(&self, s: &Sequence, tokens: Range<usize>) -> bool {
+        let is_bidirectional = self.setup.features.images == Some(ImageAttention::Bidirectional);
+        let is_cut = |image: usize| is_bidirectional && s.images.spans()[image].tokens.end > tokens.end;
+        s.images.within(tokens.clone()).all(|image| s.images.ready() == Some(image) && !is_cut(image))
     }
 }

@@ -63,16 +63,19 @@ impl Instance {
     pub fn submit(&mut self, now: Duration, request: u64, (prompt, output): (Vec<u32>, Vec<u32>), job: &Job) {
         let (seq, want) = (self.next_seq, job.output as usize);
         self.next_seq += 1;
-        let limit = prompt.len() + want;
+        let features = self.worker.setup.features;
+        let (salt, variant) = features.salt_and_variant(job);
+        // These requests end with a stop token, which a device that runs ahead does not expect.
+        let limit = prompt.len() + want + usize::from(features.runs_ahead && request % 2 == 1);
         self.steps.iteration.scheduler.add(NewSequence {
-            images: Default::default(),
-            variant: Default::default(),
+            images: features.images(&prompt),
+            variant,
             id: seq,
             prompt,
             limit,
             generated: output.clone(),
             prompt_logits: false,
-            salt: job.salt(),
+            salt,
             flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
         });
         let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
@@ -93,12 +96,12 @@ impl Clients {
         self.0.get(&seq).map(|running| running.tenant)
     }
 
-    /// `token` follows the rows of `item`. It is appended to `tokens` if the sequence continues with it.
+    /// `next` has the tokens sampled for `item`. Those that the sequence continues with are appended to `tokens`.
     pub fn deliver(
         &mut self,
         item: &BatchItem,
         sequence: &Sequence,
-        token: u32,
+        next: &[u32],
         tokens: &mut Vec<u32>,
         actions: &mut Vec<SimAction>,
     ) -> Verdict {
@@ -117,10 +120,15 @@ impl Clients {
             running.cached = sequence.lookup.cached_tokens();
             actions.push(SimAction::Started { request });
         }
-        running.output.push(token);
-        if running.output.len() < running.want {
+        for (index, &token) in next.iter().enumerate() {
+            running.output.push(token);
+            if running.output.len() == running.want {
+                break;
+            }
             tokens.push(token);
-            return Verdict::Continues;
+            if item.proposal.get(index) != Some(&token) {
+                return Verdict::Continues;
+            }
         }
         let finished = self.0.remove(&item.seq);
         actions.extend(finished.map(|Running { output, cached, .. }| SimAction::Finished { request, output, cached }));

@@ -15,7 +15,7 @@ use crate::cost::CostModel;
 
 /// A step that has left the first stage.
 pub struct InFlight {
-    pub(super) tokens: BTreeMap<SeqId, u32>,
+    pub(super) tokens: BTreeMap<SeqId, Vec<u32>>,
     /// The local blocks that the later stages read or write.
     blocks: Vec<BlockRef>,
     /// When the step leaves each stage.
@@ -64,7 +64,7 @@ impl Stages {
     pub(super) fn enter(
         &mut self,
         time: Range<Duration>,
-        (batch, tokens): (&Batch, BTreeMap<SeqId, u32>),
+        (batch, tokens): (&Batch, BTreeMap<SeqId, Vec<u32>>),
         cost: &CostModel,
         table: &RBlockTable,
     ) -> InFlight {

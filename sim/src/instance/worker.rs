@@ -19,6 +19,7 @@ use distkv_schedule::waits::Watchdog;
 
 use super::actions::{SimAction, Wake};
 use super::cooperative::Progress;
+use super::inputs::Inputs;
 use super::requests::Clients;
 use super::stages::{InFlight, Stages};
 use crate::config::Setup;
@@ -48,8 +49,8 @@ pub(super) struct Step {
     /// The timer for its end has been set, and has fired.
     is_ending: bool,
     pub is_over: bool,
-    /// The next token of each sequence, once the step is over.
-    tokens: BTreeMap<SeqId, u32>,
+    /// The sampled tokens of each sequence that has been computed.
+    pub tokens: BTreeMap<SeqId, Vec<u32>>,
 }
 
 pub struct Worker {
@@ -71,6 +72,9 @@ pub struct Worker {
     pub(super) lent_time: Duration,
     pub(super) lanes_wake: Option<Duration>,
     pub(super) actions: Vec<SimAction>,
+    /// The token that the last step has sampled from each row of its logits.
+    pub(super) sampled: Vec<u32>,
+    inputs: Inputs,
     watchdog: Watchdog,
 }
 
@@ -90,13 +94,16 @@ impl Executor for Worker {
         self.setup.cost.stages as usize
     }
 
-    fn may_run_ahead(&self, _: &Scheduler, _: Option<&Batch>) -> bool {
-        false
+    fn may_run_ahead(&self, _: &Scheduler, batch: Option<&Batch>) -> bool {
+        batch.is_none_or(|batch| batch.turn.is_none() && batch.halves.is_none())
     }
 
     fn before_step(&mut self, iteration: &mut Iteration) -> Result<(), Ended> {
         let waiters = self.watchdog.poll(self.now(), &iteration.scheduler);
         self.actions.extend(waiters.into_iter().flatten().find(|waiter| waiter.is_stuck).map(SimAction::Stuck));
+        let (now, Self { inputs, setup, clients, actions, .. }) = (self.debtor.now, self);
+        let events = inputs.prepare(now, &iteration.scheduler, (setup, clients), actions);
+        events.into_iter().for_each(|event| iteration.scheduler.handle(event));
         Ok(())
     }
 
@@ -173,7 +180,11 @@ impl Executor for Worker {
         let &Step { begun, decode_ns, .. } = self.step.as_ref().filter(|step| step.is_over)?;
         self.report_time(self.now() - begun, decode_ns, iteration);
         // Also compute the batch rows invalidated by a lost loan, to verify that their garbage output is harmless.
-        let tokens = (0..iteration.batch.items.len()).map(|index| self.compute(iteration, index)).collect();
+        let (mut tokens, batch) = (std::mem::take(&mut self.step.as_mut()?.tokens), &iteration.batch);
+        for (index, item) in batch.items.iter().enumerate() {
+            tokens.entry(item.seq).or_insert_with(|| self.compute(iteration, index).1);
+        }
+        self.sampled = batch.items.iter().filter(|item| item.ends).flat_map(|item| tokens[&item.seq].clone()).collect();
         self.step.as_mut()?.tokens = tokens;
         Some(Ok(()))
     }
@@ -183,7 +194,7 @@ impl Executor for Worker {
         let (cost, table) = (&self.setup.cost, self.tiers.main.table());
         let ticket = self.stages.enter(begun..self.now(), (&iteration.batch, tokens), cost, table);
         self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
-        Ok(Launched { ticket, is_sampling: false })
+        Ok(Launched { ticket, is_sampling: self.setup.features.runs_ahead && cost.stages == 1 })
     }
 
     fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
@@ -202,7 +213,7 @@ impl Executor for Worker {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         ticket.undelivered -= 1;
-        let verdict = self.clients.deliver(item, sequence, ticket.tokens[&item.seq], tokens, &mut self.actions);
+        let verdict = self.clients.deliver(item, sequence, &ticket.tokens[&item.seq], tokens, &mut self.actions);
         ticket.ends_request |= verdict == Verdict::Over;
         verdict
     }
@@ -237,6 +248,8 @@ impl Worker {
             lent_time: Duration::ZERO,
             lanes_wake: None,
             actions: Vec::new(),
+            sampled: Vec::new(),
+            inputs: Inputs::default(),
             watchdog: Watchdog::default(),
         }
     }

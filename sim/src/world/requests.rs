@@ -23,7 +23,7 @@ impl World {
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
         let slots = 0..if self.config.stages.is_empty() { 1 } else { self.nodes.len() };
-        let limits = slots.map(|slot| self.config.capacity(slot).tokens() as u64);
+        let limits = slots.map(|slot| self.longest(slot, index) as u64);
         if tokens > limits.fold(self.config.max_model_len, u64::min) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
@@ -31,7 +31,9 @@ impl World {
         }
         let block_tokens = self.config.setup.cost.block_tokens;
         let prompt = job.tokens(index as u64);
-        let (output, chain) = (self.oracle.output(job, &prompt), self.oracle.names(job, &prompt, block_tokens));
+        let (output, chain) =
+            (self.oracle.output(job, &prompt), self.config.setup.features.names(job, &prompt, block_tokens));
+        let chain = chain.unwrap_or_else(|| self.oracle.names(job, &prompt, block_tokens));
         // The last prompt token is always computed.
         let names = &chain.names()[..((job.prompt - 1) / block_tokens) as usize];
         let runner = match self.config.routing {
@@ -52,6 +54,15 @@ impl World {
         self.submit(index, slot, prompt, Vec::new())
     }
 
+    /// The most tokens that a request can have on the node `slot`.
+    fn longest(&self, slot: Slot, index: usize) -> usize {
+        let (mut capacity, setup) = (self.config.capacity(slot), &self.config.setup);
+        if setup.features.images.is_some() {
+            capacity.local -= setup.features.image_blocks(&self.config.jobs[index].tokens(index as u64), setup);
+        }
+        capacity.tokens()
+    }
+
     fn submit(&mut self, index: usize, slot: Slot, prompt: Vec<u32>, output: Vec<u32>) -> Result<(), String> {
         self.clients.requests[index].state = State::At(slot);
         self.nodes[slot].requests.insert(index);
@@ -69,9 +80,9 @@ impl World {
         output: Vec<u32>,
         cached: usize,
     ) -> Result<(), String> {
-        let (request, slot) = (&mut self.clients.requests[index], slot_of_instance(runner));
+        let slot = slot_of_instance(runner);
         let tokens = self.config.jobs[index].prompt as usize + output.len();
-        let longest = self.config.capacity(slot).tokens();
+        let (longest, request) = (self.longest(slot, index), &mut self.clients.requests[index]);
         if !self.config.truncates || tokens < longest {
             if self.config.truncates && self.liveness.is_calm(self.now) {
                 return Err(format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}"));

@@ -132,18 +132,16 @@ pub fn coordinator() -> Option<Address> {
 
 fn refuse_unsupported(args: &Args) -> Result<()> {
     ensure!(!args.no_model, "--no-model takes no tensor- or pipeline-parallel size");
-    let options = [
-        ("--share-prompts", args.engine.share_prompts.is_some_and(|mode| mode != SharePrompts::Off)),
-        ("--split-steps", args.engine.split_steps.is_some_and(|mode| mode != SplitSteps::Never)),
-    ];
-    match options.iter().find(|(_, is_set)| *is_set) {
-        Some((option, _)) => {
-            bail!(
-                "unsupported: {option} with tensor or pipeline parallelism, because ranks run each step whole and together"
-            )
-        }
-        None => Ok(()),
-    }
+    let has_stages = args.parallel.layout().pipeline > 1;
+    ensure!(
+        !has_stages || args.engine.share_prompts.is_none_or(|mode| mode == SharePrompts::Off),
+        "unsupported: --share-prompts with pipeline parallelism, because only the first stage could wait for other instances"
+    );
+    ensure!(
+        args.engine.split_steps.is_none_or(|mode| mode == SplitSteps::Never),
+        "unsupported: --split-steps with tensor or pipeline parallelism, because ranks run each step whole and together"
+    );
+    Ok(())
 }
 
 /// Gets this rank's assignment. The coordinator is found through the job's `meeting`, or is `inherited`. With neither,

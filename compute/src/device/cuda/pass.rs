@@ -37,9 +37,7 @@ impl CudaDevice {
         self.info = self.step.upload(&self.stream, step, pool.blocks(), pool.shape().block_tokens)?;
         let adapted = Adapters::begin(self.adapters.as_mut(), step.adapters, self.info.rows)?;
         let has_images = !step.images.rows.is_empty();
-        if has_images {
-            self.images.stage(&self.stream, step.images)?;
-        }
+        self.images.begin(&self.stream, step.images)?;
         let is_eager = step.eager || has_images || lanes.iter().any(|lane| lane.is_eager);
         if let Some(sharing) = self.sharing.as_mut().filter(|_| self.indexer.is_none())
             && sharing.plan(&self.stream, step.seqs, step.runs, pool)?
@@ -110,6 +108,7 @@ impl CudaDevice {
         pool: &KvPool,
         lanes: &[LaneRows<'_>],
     ) -> Result<()> {
+        self.images.switch(&self.stream, half.into(), step.images)?;
         self.lanes.begin(&self.stream, Some(half), lanes)?;
         self.replace_metadata(step, pool)?;
         self.ropes.fill(&self.stream, &self.metadata, self.info.rows)

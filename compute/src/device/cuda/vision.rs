@@ -27,8 +27,12 @@ pub struct Images {
     layer_norm: Kernel,
     gelu: Kernel,
     clamp: Kernel,
-    /// The step's image rows, then their embeddings. Each is read once, so the kernel reads them from host memory.
-    staged: Option<Pinned>,
+    /// For each half of the step, its image rows and then their embeddings. Each is read once, so the kernel reads them
+    /// from host memory.
+    staged: [Option<Pinned>; 2],
+    /// The half that is being enqueued, and how many halves have begun.
+    half: usize,
+    begun: usize,
 }
 
 impl Images {
@@ -40,21 +44,35 @@ impl Images {
             layer_norm: kernels.typed("layer_norm", 0)?,
             gelu: kernels.typed("gelu", 0)?,
             clamp: kernels.typed("clamp_slice", 0)?,
-            staged: None,
+            staged: [None, None],
+            half: 0,
+            begun: 0,
         })
     }
 
-    /// Call it at the start of a step that has image rows.
-    pub fn stage(&mut self, stream: &Stream, images: &StepImages) -> Result<()> {
+    /// Call it at the start of each step, with the images of its first half if it is split.
+    pub fn begin(&mut self, stream: &Stream, images: &StepImages) -> Result<()> {
+        self.begun = 0;
+        self.switch(stream, 0, images)
+    }
+
+    /// A half's rows are staged before its first layer. No kernel of the step waits for a creditor by then.
+    pub fn switch(&mut self, stream: &Stream, half: usize, images: &StepImages) -> Result<()> {
+        let is_new = half >= self.begun;
+        (self.half, self.begun) = (half, self.begun.max(half + 1));
+        if is_new && !images.rows.is_empty() { self.stage(stream, images) } else { Ok(()) }
+    }
+
+    fn stage(&mut self, stream: &Stream, images: &StepImages) -> Result<()> {
         let parts: [&[u8]; 2] = [bytemuck::cast_slice(&images.rows), bytemuck::cast_slice(&images.embeddings)];
         let len = parts[0].len() + parts[1].len();
         // The previous step may still be reading the buffer.
         stream.synchronize()?;
-        let staged = match self.staged.take().filter(|staged| staged.bytes().len() >= len) {
+        let staged = match self.staged[self.half].take().filter(|staged| staged.bytes().len() >= len) {
             Some(staged) => staged,
             None => Pinned::new(&self.context, len.next_power_of_two())?,
         };
-        let (rows, embeddings) = self.staged.insert(staged).bytes_mut()[..len].split_at_mut(parts[0].len());
+        let (rows, embeddings) = self.staged[self.half].insert(staged).bytes_mut()[..len].split_at_mut(parts[0].len());
         rows.copy_from_slice(parts[0]);
         embeddings.copy_from_slice(parts[1]);
         Ok(())
@@ -67,7 +85,7 @@ impl ImageKernels for CudaDevice {
         let is_inside = images.rows.iter().all(|&row| (row as usize) < residual.rows());
         assert!(residual.is_f32() && is_inside && level < images.levels(cols), "image rows: shape or dtype mismatch");
         self.try_launch(|d| {
-            let staged = d.images.staged.as_ref().expect("the step's images are staged");
+            let staged = d.images.staged[d.images.half].as_ref().expect("the step's images are staged");
             assert!(staged.bytes().len() >= 4 * (count + images.embeddings.len()), "other images are staged");
             let arguments = api::PlaceImages {
                 embeddings: staged.address() + (4 * (count + level * cols)) as u64,
