@@ -18,6 +18,8 @@ use tokio::net::TcpListener;
 const PORT: u16 = 8000;
 /// Number of launched jobs on one host for which free HTTP ports are found automatically.
 const JOBS: u32 = 16;
+/// Connections that may wait to be accepted. With the default of 128, the kernel resets some of a larger burst.
+const BACKLOG: i32 = 4096;
 
 /// `HOST:PORT`, `PORT` or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +126,7 @@ pub async fn listen(given: Option<&HttpAddress>, rank: Option<&Rank>) -> anyhow:
         for address in addresses.iter().map(|address| SocketAddr::new(address.ip(), port)) {
             match TcpListener::bind(address).await {
                 Ok(listener) => {
+                    rustix::net::listen(&listener, BACKLOG).with_context(|| bind_context(&address))?;
                     let address = format!("http://{}", listener.local_addr()?);
                     return Ok((listener.into(), address));
                 }
