@@ -1,4 +1,4 @@
-//! All of a sequence's rBlocks: where those of each layer group are, and how many local ones it is promised.
+//! All of a sequence's rBlocks: their locations in each layer group, and its quota of local blocks.
 
 use std::ops::Range;
 

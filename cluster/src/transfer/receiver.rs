@@ -64,7 +64,7 @@ pub(super) struct Leg {
 struct Divided {
     leg: Leg,
     blocks_per_chunk: usize,
-    /// Its chunks among those of the transfer.
+    /// The indices of its chunks in the transfer.
     chunks: Range<usize>,
 }
 
