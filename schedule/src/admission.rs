@@ -6,6 +6,7 @@ use distkv_kv::name::Segment;
 use distkv_kv::tiers::{CacheStats, CacheTier, Hits, Tiers};
 
 use super::block_table::HeldLoan;
+use super::blocked::Blocked;
 use super::capacity::MIN_LOCAL_BLOCKS;
 use super::interface::{Action, Counters};
 use super::locate::{Locations, Locator, Query};
@@ -25,6 +26,9 @@ pub(super) struct Admission {
     pub tiers: Tiers,
     pub locator: Box<dyn Locator>,
     pub residency: Residency,
+    pub blocked: Option<Blocked>,
+    /// The local blocks that were available before the last lookup.
+    available: usize,
     announced: Vec<SeqId>,
     /// The sequence whose pin request is in flight, and when it was made.
     pin_started: Option<(SeqId, Duration)>,
@@ -65,13 +69,16 @@ impl Headroom {
 
 impl Admission {
     pub fn new(tiers: Tiers, locator: Box<dyn Locator>) -> Self {
-        Self { tiers, locator, residency: Residency::new(), announced: Vec::new(), pin_started: None }
+        let residency = Residency::new();
+        Self { tiers, locator, residency, blocked: None, available: 0, announced: Vec::new(), pin_started: None }
     }
 
-    /// Looks at a new sequence. Returns true if it may be admitted although the head of the queue has to wait.
-    pub fn arrived(&mut self, s: &mut Sequence) -> bool {
+    /// Looks at a new sequence. With a resident context, it may be admitted although the head of the queue has to wait.
+    pub fn arrived(&mut self, s: &mut Sequence) {
         s.lookup.expected = residency::resident_tokens(s, &self.tiers);
-        self.residency.arrived(s) || residency::is_resident(s, &self.tiers)
+        if self.residency.arrived(s) || residency::is_resident(s, &self.tiers) {
+            self.blocked = None;
+        }
     }
 
     /// The first step of `s` has finished, so the main pool has the blocks that were loaded from the host tier.
@@ -111,18 +118,19 @@ impl Admission {
 
     /// Admits sequences until one has to wait.
     pub fn admit(&mut self, now: Duration, queue: &mut Queue, admitted: &mut Vec<Sequence>, memory: &mut Memory) {
-        if queue.wake(admitted) | self.residency.advance(now) {
-            memory.blocked = false;
+        queue.wake(admitted);
+        if self.residency.advance(now) {
+            self.blocked = None;
         }
-        memory.watch_pool(admitted.is_empty());
         let mut reuse = true;
         loop {
             oversized::reorder(now, queue, admitted, memory);
+            self.blocked.take_if(|blocked| blocked.is_over(queue, admitted, memory));
             let mut s = match admitted.iter().position(|s| s.state() == State::Pinning) {
                 // Later sequences wait for the reply, or they could take this one's memory.
                 Some(index) if admitted[index].pending().is_some() => return,
                 Some(index) => admitted.remove(index),
-                None if memory.blocked || admitted.len() >= memory.config.max_sequences => return,
+                None if self.blocked.is_some() || admitted.len() >= memory.config.max_sequences => return,
                 None if !queue.waiting.is_empty() && is_exhausted(admitted, memory) => return,
                 None => {
                     let may_try = |s: &&Sequence| {
@@ -133,6 +141,7 @@ impl Admission {
                     let Some(mut s) = head.map(|s| s.params.flow).and_then(|flow| queue.waiting.pop(flow)) else {
                         return;
                     };
+                    self.available = memory.available(admitted);
                     s.precedence.backfill_of = memory.rival_of(&s).map(|rival| rival.seniority);
                     s.precedence.claim_had_share = memory.cluster.hold > 0;
                     if std::mem::replace(&mut reuse, true) {
@@ -180,9 +189,9 @@ impl Admission {
             }
             // If its own hits fill the pool, nothing will ever be freed alongside them; try again without.
             reuse = !(headroom.alone && had_hits);
-            memory.blocked = reuse;
             s.precedence.is_starved |= headroom.alone && reuse;
             queue.waiting.push_front(s);
+            self.blocked = reuse.then(|| Blocked::new(self.available, queue, admitted, memory));
         }
     }
 

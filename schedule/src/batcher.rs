@@ -163,7 +163,8 @@ impl Batcher {
             let blocks = memory.available(admitted).saturating_sub(admitted.iter().map(Sequence::missing_next).sum());
             let replayed: usize = ready.iter().map(|&index| admitted[index].remaining() - 1).sum();
             let rows = self.config.max_logits.min(self.config.max_rows.saturating_sub(replayed));
-            let rows = rows.saturating_sub(admitted.len());
+            let scored_turn = admitted.iter().find_map(|s| s.progress.turn.as_ref().filter(|_| s.scores_next()));
+            let rows = rows.saturating_sub(admitted.len() + scored_turn.map_or(0, Range::len));
             self.proposal_budget = Budget { rows, blocks };
         }
         for &index in &ready {
@@ -210,11 +211,14 @@ impl Batcher {
     fn add_rows(&mut self, batch: &mut Batch, s: &mut Sequence, limit: usize, memory: &Memory) -> usize {
         let size = s.block_tokens();
         let (next, fills_gap, decoding) = (s.next(), !s.progress.gaps.is_empty(), s.is_decoding());
-        let start = next.start;
+        let (start, scores) = (next.start, s.scores_next());
         let mut end = start + limit.min(next.len());
         if !decoding {
-            if s.params.prompt_logits && !fills_gap {
+            if scores {
                 end = end.min(start + self.config.max_logits.saturating_sub(batch.logit_rows.len()));
+                if end < next.end && s.progress.turn.is_some() {
+                    return 0;
+                }
             }
             // Stay within the quota, so that other sequences get theirs.
             end = s.blocks.full.reach(start..end, s.blocks.promised().max(1));
@@ -264,7 +268,7 @@ impl Batcher {
         s.blocks.local.add_rows(seq, memory.mode.batch_invariant, fills_gap, &mut batch.local_groups);
 
         let first_logit = batch.logit_rows.len() as u32;
-        if !fills_gap && s.params.prompt_logits && start < s.params.prompt_len || !proposal.is_empty() {
+        if scores || !proposal.is_empty() {
             batch.logit_rows.extend(rows.clone());
         } else if ends {
             batch.logit_rows.push(rows.end - 1);

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
+use distkv_kv::groups::{LocalGroups, Windows};
 use distkv_kv::name::{BlockHash, BlockName, Chain, Salt};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::tiers::{Load, Loaded, Source, Tiers};
 
-use super::interface::{Action, Event};
+use super::interface::{Action, Event, Mode};
 use super::locate::{Locations, Locator, Query};
 use super::scheduler::Scheduler;
 use super::sequence::NewSequence;
@@ -184,6 +185,36 @@ fn the_host_tier_first_evicts_what_the_main_pool_has_loaded() {
     assert_eq!(host.cache().spare(), 0, "an overlapped load still reads them");
     world.step();
     assert!(host.cache().dirty().map(|(name, _)| name).eq(other));
+}
+
+#[test]
+fn a_checkpoint_is_loaded_first_so_that_a_step_can_overlap_with_the_rest() {
+    let windows = Windows { groups: 1, tokens: 32 };
+    for (groups, checkpoint) in [(LocalGroups::State(1), 7..8), (LocalGroups::Windows(windows), 6..8)] {
+        let (mut world, names) = (World::new(32, 0), names(&prompt(160)));
+        let host = Arc::new(KvPool::new(*world.pool.shape(), 16).unwrap());
+        let checkpoint: Vec<_> = names[checkpoint].iter().map(|name| name.in_group(1)).collect();
+        for &name in names.iter().chain(&checkpoint) {
+            let mut cache = host.cache();
+            let block = cache.allocate().unwrap();
+            cache.insert(name, block);
+            cache.release(block);
+        }
+        let tiers = Tiers { host: Some(host), ..Tiers::single(world.pool.clone()) };
+        let mode = Mode { local_groups: groups, ..Mode::default() };
+        world.scheduler = Scheduler::new(World::config(), tiers, b"test", Box::new(OwnTiers)).with_mode(mode);
+        world.add_tokens(1, prompt(200), 5);
+        for (expected, may_overlap) in [(&checkpoint[..], false), (&names[..8], true)] {
+            world.step();
+            let Load { ticket, blocks, .. } = world.loads.pop().expect("a load has started");
+            assert!(blocks.iter().map(|(name, _)| name).eq(expected), "{groups:?}");
+            assert_eq!(world.scheduler.may_overlap(ticket), may_overlap);
+            world.scheduler.handle(Event::Loaded(world.now, Loaded { ticket, found: vec![true; blocks.len()] }));
+        }
+        world.step();
+        assert_eq!((world.batch.items[0].position, world.loads.len()), (128, 0));
+        world.finish(1);
+    }
 }
 
 #[test]

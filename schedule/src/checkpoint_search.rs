@@ -23,11 +23,19 @@ pub(super) enum Next {
     Rewind(usize),
 }
 
-/// `s` has all the full-attention blocks that it could get.
+/// `s` has all the full-attention blocks that it could get, except for those that the sources of `plan` list.
 pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator: &mut dyn Locator) -> Next {
-    let size = s.block_tokens();
-    if let Some(gap) = s.progress.gaps.first().filter(|_| !s.blocks.local.allows_gaps()) {
+    let (size, mut gaps) = (s.block_tokens(), s.progress.gaps.clone());
+    let listed = plan.sources.iter().flat_map(|(_, ranges)| ranges);
+    listed.for_each(|blocks| gaps.remove(blocks.start * size..blocks.end * size));
+    if let Some(gap) = gaps.first().filter(|_| !s.blocks.local.allows_gaps()) {
+        if gap.end == s.progress.scheduled() {
+            s.blocks.local.add_checkpoint(gap.start / size);
+        }
         return Next::Rewind(s.blocks.local.round_down(gap.start / size));
+    }
+    if plan.has_checkpoint {
+        return Next::Run;
     }
     let names = &s.chain.names()[..s.progress.scheduled() / size];
     s.blocks.local.add_checkpoint(names.len());
@@ -36,6 +44,7 @@ pub(super) fn next(s: &mut Sequence, plan: &mut LoadPlan, tiers: &Tiers, locator
     }
     let mut cache = tiers.main.cache();
     if s.blocks.local.pin(names, &mut cache) {
+        plan.has_checkpoint = true;
         return Next::Run;
     }
     // Touching keeps the load from evicting the blocks that are here already.

@@ -188,9 +188,9 @@ impl World {
 
     pub fn add(&mut self, id: SeqId, prompt: Vec<u32>, generate: usize) {
         let limit = prompt.len() + generate;
-        let prompt_logits = self.slow && id.is_multiple_of(4) && self.images != Some(true);
+        let prompt_logprobs = (self.slow && id.is_multiple_of(4) && self.images != Some(true)).then_some(0);
         let images = self.images_in(prompt.len());
-        self.scheduler.add(NewSequence { id, prompt, images, limit, prompt_logits, ..NewSequence::default() });
+        self.scheduler.add(NewSequence { id, prompt, images, limit, prompt_logprobs, ..NewSequence::default() });
     }
 
     pub fn prompt(id: u64, len: usize) -> Vec<u32> {
@@ -206,7 +206,9 @@ impl World {
                 // These creditors cache nothing; the simulator tests pins under faults.
                 Action::Pin { seq, .. } => self.scheduler.handle(Event::Granted(seq, Vec::new())),
                 Action::Claim(_) | Action::RequestReport => {}
-                Action::Load(_) | Action::Ring(_) => unreachable!("there are no other tiers or engines"),
+                Action::Load(_) | Action::Ring(_) | Action::Scores { .. } => {
+                    unreachable!("there are no other tiers or engines")
+                }
                 Action::Repay { creditor, loan } => {
                     let loan = self.loans.get_mut(&(creditor, loan)).unwrap();
                     assert!(!std::mem::replace(&mut loan.repaid, true), "repaid twice");

@@ -1,4 +1,4 @@
-//! The ranges of a sequence's tokens whose KV is missing although later tokens have theirs.
+//! The ranges of a sequence's tokens that lack something, such as their KV although later tokens have theirs.
 
 use std::ops::Range;
 
@@ -43,6 +43,14 @@ impl Gaps {
         let gap = self.0.get(at).cloned().filter(|gap| gap.start <= filled.start).expect("the tokens are in a gap");
         let rest = [gap.start..filled.start, filled.end..gap.end];
         self.0.splice(at..=at, rest.into_iter().filter(|part| !part.is_empty()));
+    }
+
+    /// Removes whatever part of `tokens` is in gaps.
+    pub(super) fn remove(&mut self, tokens: Range<usize>) {
+        if self.touch(tokens.clone()) && !tokens.is_empty() {
+            self.add(tokens.clone());
+            self.fill(tokens);
+        }
     }
 
     /// Removes a gap that ends at `end`, and returns the position after the last token that has its KV.

@@ -11,7 +11,7 @@ use distkv_kv::tiers::{CacheStats, Load, Loaded};
 
 use super::block_table::HeldLoan;
 use super::cooperative::RingAction;
-use super::cooperative::wire::Message;
+use super::cooperative::wire::{Message, Score};
 use super::sequence::SeqId;
 
 pub use crate::lendable::{Avoided, Claim, Lendable};
@@ -161,8 +161,6 @@ pub enum Event<'a> {
     Lost(InstanceId, Option<LoanId>),
     CreditorLeaves(InstanceId),
     Lendable(Lendable),
-    /// A debtor has returned memory of the local pool.
-    MemoryReturned,
     /// A load has ended at this time.
     Loaded(Duration, Loaded),
     /// Replaces the planned migrations.
@@ -173,6 +171,8 @@ pub enum Event<'a> {
     Relayed(u64, &'a [bool]),
     /// Takes effect with the next batch. The driver must have checked that any tokens are in the vocabulary.
     Ring(Message),
+    /// The logprobs of the turn that this instance has just computed as a helper, which starts at this position.
+    Scored(u32, &'a [Score]),
     /// Invalidates the rows of a sequence in the step in progress, and ends its ring, if it has one.
     TurnFailed(SeqId),
     /// A step with `rows` prefill rows took `took_ns`, and would have taken `without_ns` without them. With stages,
@@ -226,6 +226,12 @@ pub enum Action {
     /// Results in [`Event::Loaded`].
     Load(Load),
     Ring(RingAction),
+    /// Logprobs of a sequence's prompt that a helper has computed, for the positions from `first` on.
+    Scores {
+        seq: SeqId,
+        first: u32,
+        scores: Vec<Score>,
+    },
     /// A sequence was removed for lack of memory.
     Fail {
         seq: SeqId,

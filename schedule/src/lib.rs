@@ -12,6 +12,7 @@
 //! | `queue`, `waiting`, [`fairness`] | the sequences that are not admitted yet, and their order |
 //! | `memory`, [`capacity`], `exclusions` | the local pool, what the cluster can lend, and the outputs to the driver |
 //! | `admission` | the prefix cache lookup, and the decision to run, borrow or wait |
+//! | `blocked` | what admission saw when it last had to wait |
 //! | `residency` | the contexts that have just ended, and the preference for resident ones |
 //! | `loads`, `checkpoint_search` | cached blocks on their way from slower tiers and peers |
 //! | [`batch`], `batcher`, `chunk`, [`halves`] | the step, the policy that fills it, its prefill budget, and its split |
@@ -31,6 +32,7 @@ pub mod batch;
 mod batcher;
 pub mod block_map;
 pub mod block_table;
+mod blocked;
 mod borrowing;
 pub mod capacity;
 mod checkpoint;

@@ -2,7 +2,10 @@
 //!
 //! A sequence tries its sources one after another. The blocks that none of them has stay gaps and are recomputed.
 //! If a borrowing sequence has more to load than fits locally, the blocks pass through the pool to its creditors.
-//! Its checkpoint, if the model needs one, is loaded last.
+//!
+//! Windows or a recurrent state need a checkpoint too. If only the host tier is left, whose contents are known, the
+//! checkpoint is loaded first: no blocks after it are loaded in vain, and the first step can overlap with the others.
+//! Otherwise it is loaded last.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +53,15 @@ impl Loads {
         self.in_flight.values().rfind(|entry| entry.seq == seq).map(|entry| entry.load.source)
     }
 
+    /// True if `s` can run as soon as the load with this ticket is reported to have found all its blocks.
+    pub fn is_last(&self, ticket: u64, s: &Sequence) -> bool {
+        let (Some(InFlight { indices, .. }), Some(plan)) = (self.in_flight.get(&ticket), &s.lookup.plan) else {
+            return false;
+        };
+        let fills_all = s.tokens_of(indices.len()).start == s.progress.gaps.tokens();
+        plan.ticket == Some(ticket) && (s.blocks.local.groups() == 0 || plan.has_checkpoint && fills_all)
+    }
+
     /// Starts each sequence's next load, or lets the sequence run if no source is left.
     pub fn advance(
         &mut self,
@@ -60,9 +72,14 @@ impl Loads {
     ) {
         for s in admitted.iter_mut().filter(|s| s.state() == State::Loading) {
             let mut plan = s.lookup.plan.take().expect("a loading sequence has a plan");
+            if needs_checkpoint_first(s, &plan) {
+                self.load_checkpoint(now, s, &mut plan, memory, admission);
+            }
             while plan.ticket.is_none() && !plan.sources.is_empty() && self.start(now, s, &mut plan, memory) {}
-            if plan.ticket.is_none() && plan.sources.is_empty() {
-                s.progress.trim_gap();
+            if plan.ticket.is_none() && plan.sources.is_empty() && !s.must_requeue() {
+                if !plan.has_checkpoint {
+                    s.progress.trim_gap();
+                }
                 self.load_checkpoint(now, s, &mut plan, memory, admission);
             }
             s.lookup.plan = Some(plan).filter(|plan| plan.ticket.is_some() || !plan.sources.is_empty());
@@ -82,7 +99,10 @@ impl Loads {
         while s.blocks.local.groups() > 0 && plan.ticket.is_none() {
             match checkpoint_search::next(s, plan, &admission.tiers, &mut *admission.locator) {
                 Next::Run => return,
-                Next::Rewind(length) => return s.look_up_again(length),
+                Next::Rewind(length) => {
+                    plan.sources.clear();
+                    return s.look_up_again(length);
+                }
                 Next::Load(source, names) => {
                     let mut cache = memory.pool.cache();
                     let blocks = names.into_iter().map_while(|name| Some((name, cache.allocate()?))).collect();
@@ -195,7 +215,6 @@ impl Loads {
             cache.release(block);
         }
         drop(cache);
-        memory.blocked &= owner.is_some();
         let Some(s) = owner else { return };
         for filled in ranges(indices.iter().zip(&loaded.found).filter(|(_, found)| **found).map(|(index, _)| *index)) {
             s.progress.gaps.fill(s.tokens_of(filled.start).start..s.tokens_of(filled.end).start);
@@ -207,6 +226,11 @@ impl Loads {
         }
         s.lookup.plan.iter_mut().for_each(|plan| plan.ticket = None);
     }
+}
+
+fn needs_checkpoint_first(s: &Sequence, plan: &LoadPlan) -> bool {
+    let has_only_host = plan.sources.len() == 1 && plan.sources[0].0 == Source::Host;
+    has_only_host && !s.blocks.local.allows_gaps() && s.blocks.full.loans().is_empty()
 }
 
 fn of_source(stats: &mut CacheStats, source: Source) -> &mut Hits {

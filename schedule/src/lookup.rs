@@ -17,6 +17,8 @@ pub(super) struct LoadPlan {
     /// The sources that are left to ask for the checkpoint; `None` before the first attempt.
     pub checkpoint_sources: Option<VecDeque<Source>>,
     pub asked_peers: bool,
+    /// The sequence holds its checkpoint, which is for the prefix that it has been looked up with.
+    pub has_checkpoint: bool,
 }
 
 #[derive(Debug)]

@@ -36,14 +36,9 @@ pub(super) struct Memory {
     pub returning: usize,
     /// No loan for a spill was worth its price. It is not priced again until the market or the requests change.
     pub prefers_pausing: bool,
-    /// The last report, unadjusted.
-    reported: Lendable,
-    /// The pool's obtainable blocks when admission last looked at them.
-    obtainable: usize,
-    /// Admission failed for lack of memory, and is not retried until some is released or becomes lendable.
-    pub blocked: bool,
-    /// Admission is retried with the next report, even if that shows no more memory.
-    retry_on_report: bool,
+    /// The last report, unadjusted, and the number of reports so far.
+    pub reported: Lendable,
+    pub reports: u64,
     /// The creditors that blocks were last written to, newest first. Gossip may not have announced those blocks yet.
     recent_creditors: Vec<InstanceId>,
 }
@@ -62,37 +57,15 @@ impl Memory {
             returning: 0,
             prefers_pausing: false,
             reported: Lendable::default(),
-            obtainable: 0,
-            blocked: false,
-            retry_on_report: false,
+            reports: 0,
             recent_creditors: Vec::new(),
         }
     }
 
-    /// `is_idle`: no sequence is admitted, so none will release memory, and any change is worth another attempt.
-    pub fn report(&mut self, new: Lendable, is_idle: bool) {
+    pub fn report(&mut self, new: Lendable) {
         let new = if self.mode.local_only { Lendable::default() } else { new };
-        let old = &self.reported;
-        let has_more =
-            new.free + new.host_free > old.free + old.host_free || new.market.idle_blocks() > old.market.idle_blocks();
-        let has_improved = has_more || new.cap != old.cap || new.hold < old.hold || new.rival != old.rival;
-        if std::mem::take(&mut self.retry_on_report) || has_improved || is_idle && new != *old {
-            self.blocked = false;
-        }
         (self.cluster, self.reported, self.prefers_pausing) = (new.clone(), new, false);
-    }
-
-    /// Retries the admission of an idle instance whenever its pool has changed. Debtors and the cache's transfers hold
-    /// blocks too, and the latter announce no release.
-    pub fn watch_pool(&mut self, is_idle: bool) {
-        let before = std::mem::replace(&mut self.obtainable, self.pool.obtainable());
-        self.blocked &= !is_idle || self.obtainable == before || self.retry_on_report;
-    }
-
-    /// Stops admission until the report that this requests.
-    pub fn block_until_report(&mut self) {
-        (self.blocked, self.retry_on_report) = (true, true);
-        self.actions.push(Action::RequestReport);
+        self.reports += 1;
     }
 
     /// Stops borrowing until the report that this requests.
@@ -274,7 +247,6 @@ impl Memory {
     /// Takes the oldest step of `s` out of flight, and gives up what was kept for it.
     pub fn finish_step(&mut self, s: &mut Sequence) {
         let Some(step) = s.progress.flight.pop() else { return };
-        self.blocked &= step.blocks.is_empty();
         step.blocks.into_iter().for_each(|block| self.pool.cache().release_duplicate(block));
         self.actions.extend(step.repayments.into_iter().map(shrink));
     }
@@ -286,7 +258,7 @@ impl Memory {
         }
         let loans = s.blocks.release(s.chain.names(), &mut self.pool.cache());
         loans.into_iter().for_each(|loan| self.repay(&loan));
-        (self.blocked, self.prefers_pausing) = (false, false);
+        self.prefers_pausing = false;
     }
 
     /// Requests `blocks` from any creditor, for a sequence that must borrow. If `wait` is set, the sequence pauses until
@@ -344,7 +316,6 @@ impl Memory {
             if unused.is_some() && s.tokens.len() > s.params.prompt_len && s.remaining() <= 1 {
                 // A prefill reuses the block for its next chunk, but a decoding sequence leaves it to the queue.
                 s.blocks.give_up_quota();
-                self.blocked = false;
             }
             match s.progress.flight.last_reader() {
                 Some(step) => step.blocks.extend(unused),

@@ -118,7 +118,6 @@ impl World {
             let block = self.lent.swap_remove(self.rng.random_range(0..self.lent.len()));
             assert_eq!(self.cells[block.index as usize], [THEIRS; SIZE], "a step wrote into others' memory");
             self.pool.cache().release(block);
-            self.scheduler.handle(Event::MemoryReturned);
         }
     }
 

@@ -74,19 +74,15 @@ pub(super) fn reorder(now: Duration, queue: &mut Queue, admitted: &[Sequence], m
         let order = |s: &Sequence| (s.params.flow.seniority(), s.precedence.deferred_at);
         let place = queue.deferred.partition_point(|other| order(other) <= order(&s));
         queue.deferred.insert(place, s);
-        memory.blocked = false;
     }
-    let mut claimed = 0;
+    memory.claimed = 0;
     if let Some(next) = next_deferred(queue, admitted, memory) {
         if !must_defer(next, now, admitted, memory) {
             queue.deferred.pop_front().into_iter().for_each(|s| queue.waiting.push_front(s));
-            memory.blocked = false;
         } else if memory.cluster.contention.is_some() && may_claim(next, memory) {
-            claimed = local_share(next, memory);
+            memory.claimed = local_share(next, memory);
         }
     }
-    memory.blocked &= claimed >= memory.claimed;
-    memory.claimed = claimed;
 }
 
 /// The next oversized prompt, with the rBlocks that other instances should keep free for it.

@@ -11,6 +11,8 @@ pub struct Progress {
     scheduled: usize,
     /// Tokens below `scheduled` whose KV was lost or not found in any cache. They are computed first, in order.
     pub gaps: Gaps,
+    /// The positions in the prompt whose logprobs the client wants, and has not been given. They outlast a preemption.
+    pub(super) unscored: Gaps,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     step: Range<usize>,
     /// The device may still be writing the blocks of these steps, so they must not be released.
@@ -52,6 +54,16 @@ impl Progress {
     /// The sequence is computing tokens for the first time, rather than repeating those whose KV was lost.
     pub fn is_past_its_losses(&self) -> bool {
         self.scheduled > self.restarted_at && self.gaps.is_empty()
+    }
+
+    /// The leading tokens that need no logits.
+    pub(super) fn scored(&self) -> usize {
+        self.unscored.first().map_or(usize::MAX, |unscored| unscored.start)
+    }
+
+    /// True if tokens have their KV from a ring's helper, whose logprobs have not arrived.
+    pub(super) fn lacks_scores(&self) -> bool {
+        self.flight.is_empty() && self.scored() < self.scheduled
     }
 
     pub(super) fn has_lost_tokens(&self) -> bool {
@@ -134,6 +146,6 @@ impl Progress {
     pub(super) fn reset(&mut self) {
         assert!(self.flight.is_empty(), "a step is in flight");
         let (flight, restarted_at) = (std::mem::take(&mut self.flight), self.restarted_at);
-        *self = Self { flight, restarted_at, ..Self::default() };
+        *self = Self { flight, restarted_at, unscored: std::mem::take(&mut self.unscored), ..Self::default() };
     }
 }

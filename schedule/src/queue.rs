@@ -91,14 +91,12 @@ impl Queue {
         Some(leader.tokens_of(shared).start)
     }
 
-    /// Moves followers whose prefix is ready, or whose leader is gone, to the front of the queue. True if there were any.
-    pub fn wake(&mut self, admitted: &[Sequence]) -> bool {
+    /// Moves followers whose prefix is ready, or whose leader is gone, to the front of the queue.
+    pub fn wake(&mut self, admitted: &[Sequence]) {
         let waits = |follower: &Follower| {
             admitted.iter().any(|s| s.id == follower.leader && s.blocks.committed < follower.shared)
         };
         let ready: Vec<_> = self.followers.extract_if(.., |follower| !waits(follower)).collect();
-        let any = !ready.is_empty();
         ready.into_iter().rev().for_each(|follower| self.waiting.push_front(follower.sequence));
-        any
     }
 }

@@ -27,6 +27,7 @@ use super::admission::{self, Admission};
 use super::batch::{Batch, BatchItem};
 use super::batcher::Batcher;
 use super::block_table::HeldLoan;
+use super::blocked::Blocked;
 use super::claims::{self, Verdict};
 use super::cooperative::decode;
 use super::cooperative::helper::{HELPED, Helper};
@@ -73,7 +74,7 @@ impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut f = f.debug_struct("Scheduler");
         f.field("queue", &self.queue).field("admitted", &self.admitted).field("lendable", &self.memory.cluster);
-        f.field("blocked", &self.memory.blocked).finish_non_exhaustive()
+        f.field("blocked", &self.admission.blocked).finish_non_exhaustive()
     }
 }
 
@@ -92,7 +93,7 @@ impl Scheduler {
             batcher: Batcher::new(config),
             migrations: Migrations::new(config.move_blocks),
             runner: Runner::new(config, fingerprint),
-            helper: Helper::new(fingerprint, config.chunk_rows),
+            helper: Helper::new(fingerprint),
             counters: Counters::default(),
             claim: None,
             retries: false,
@@ -119,16 +120,13 @@ impl Scheduler {
         let salt = if planted(Bug::IgnoreSalt) { Salt::NONE } else { new.salt };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(new.variant)), size);
         let mut s = Sequence::new(new, chain, size, self.memory.mode.local_groups);
-        if s.params.prompt_logits {
+        if s.params.prompt_logprobs.is_some() {
             self.memory.exclusions.note(exclusions::CACHE_PROMPT_LOGITS);
         }
         s.progress.flight.staged = self.batcher.chunk.stages > 1;
-        let (id, may_pass) = (s.id, self.admission.arrived(&mut s));
+        self.admission.arrived(&mut s);
         self.queue.waiting.push_back(s);
         self.memory.prefers_pausing = false;
-        if self.memory.blocked && (may_pass || self.queue.head(&self.admitted).is_some_and(|head| head.id == id)) {
-            self.memory.blocked = false;
-        }
     }
 
     /// Removes a sequence and releases its memory.
@@ -189,11 +187,10 @@ impl Scheduler {
             }
             Event::CreditorLeaves(at) => admitted.iter_mut().for_each(|s| migration::return_unused(s, at, memory)),
             Event::Lendable(lendable) => {
-                memory.report(lendable, admitted.is_empty());
+                memory.report(lendable);
                 decode::drop_busy(admitted, memory);
                 self.needs_review = true;
             }
-            Event::MemoryReturned => memory.blocked = false,
             Event::Loaded(now, loaded) => {
                 let (locator, stats) = (&mut *self.admission.locator, &mut self.counters.cache);
                 self.loads.finish(now, loaded, admitted, memory, (locator, stats));
@@ -207,6 +204,10 @@ impl Scheduler {
             Event::Ring(Message { ring, body: Body::Reply { candidate, max_rows } }) => {
                 self.runner.on_reply(ring, candidate, max_rows)
             }
+            Event::Ring(Message { ring, body: Body::Scores { first, scores } }) => {
+                self.runner.on_scores(ring, first, scores, admitted, memory)
+            }
+            Event::Scored(first, scores) => self.helper.send_scores(first, scores, memory),
             Event::Ring(message) => {
                 runner::excluded_by(memory.mode).into_iter().for_each(|reason| memory.exclusions.note(reason));
                 self.helper.on_message(message, memory);
@@ -301,6 +302,7 @@ impl Scheduler {
                 self.helper.commit(&self.memory);
             }
             if let Some(s) = find(&mut self.admitted, item.seq) {
+                s.progress.unscored.remove(item.end() - item.logits.len()..item.end());
                 let is_first = s.blocks.committed == 0;
                 self.memory.commit(s, item.position as usize..item.end(), item.ends);
                 if is_first {
@@ -322,9 +324,9 @@ impl Scheduler {
 
     // ---- views ----------------------------------------------------------------------
 
-    /// Looks up an admitted sequence.
+    /// Looks up an admitted sequence, or the one that this instance helps with.
     pub fn get(&self, seq: SeqId) -> Option<&Sequence> {
-        self.admitted.iter().find(|s| s.id == seq)
+        self.admitted.iter().chain(self.helper.sequence()).find(|s| s.id == seq)
     }
 
     pub fn admitted(&self) -> &[Sequence] {
@@ -361,6 +363,12 @@ impl Scheduler {
     /// True if steps need no creditor.
     pub fn is_local(&self) -> bool {
         self.admitted.iter().all(|s| s.blocks.full.loans().is_empty() && !s.progress.has_lost_tokens())
+    }
+
+    /// True if the next step may start before the load with this ticket has finished, and wait for it layer by layer.
+    pub fn may_overlap(&self, ticket: u64) -> bool {
+        // The rows of other sequences would have to wait for the load too.
+        matches!(&self.admitted[..], [s] if self.is_local() && self.loads.is_last(ticket, s))
     }
 
     /// True if the last step left out prefill because of [`Event::EncodedImages`], so that the next should have it.
@@ -442,11 +450,11 @@ impl Scheduler {
             self.update_demand();
             self.loads.advance(now, &mut self.admitted, &mut self.memory, &mut self.admission);
             self.admitted.iter_mut().for_each(recovery::avoid_gap_in_image);
+            let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
+            self.runner.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
             if self.admitted.iter().any(Sequence::can_requeue) {
                 continue;
             }
-            let (rows, locator) = (self.batcher.prefill_rows, &*self.admission.locator);
-            self.runner.advance(now, rows, &mut self.admitted, locator, &mut self.memory);
             decode::pin_shares(&mut self.admitted, &mut self.memory);
             self.batcher.fill(batch, &mut self.admitted, &self.queue, &self.memory, &*self.admission.locator);
             batch.turn = self.runner.turn(&self.admitted);
@@ -481,8 +489,7 @@ impl Scheduler {
             let preempted = pricing::leave_slow_creditors(queue, admitted, memory);
             self.counters.preemptions += preempted as u64;
         }
-        let returning = self.migrations.returning(admitted);
-        memory.blocked &= returning >= std::mem::replace(&mut memory.returning, returning);
+        memory.returning = self.migrations.returning(admitted);
     }
 
     /// Tells write-back how many blocks are about to be allocated.
@@ -523,7 +530,6 @@ impl Scheduler {
                 // The next lookup finds the blocks that were loaded.
                 self.memory.name_blocks(s, 0..s.progress.scheduled() / s.block_tokens());
                 self.requeue(index);
-                self.memory.blocked = false;
             }
         }
         let needs_memory = |s: &Sequence| s.needs_replacement() && s.has_memory() && s.pending().is_none();
@@ -546,6 +552,7 @@ impl Scheduler {
         if !alone {
             tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted for lack of KV memory");
             self.requeue(index);
+            self.block_admission();
             self.counters.preemptions += 1;
             return true;
         }
@@ -573,6 +580,7 @@ impl Scheduler {
             s.progress.count_restart();
         }
         self.requeue(index);
+        self.block_admission();
     }
 
     fn requeue(&mut self, index: usize) {
@@ -580,8 +588,15 @@ impl Scheduler {
         self.release_memory(&mut s);
         s.reset();
         self.queue.waiting.push_front(s);
-        // The released memory is for the sequences that stay.
-        self.memory.blocked = !self.admitted.is_empty();
+    }
+
+    /// Keeps the memory that has just been released for the sequences that stay.
+    fn block_admission(&mut self) {
+        self.admission.blocked = (!self.admitted.is_empty()).then(|| self.blocked());
+    }
+
+    fn blocked(&self) -> Blocked {
+        Blocked::new(self.memory.available(&self.admitted), &self.queue, &self.admitted, &self.memory)
     }
 
     fn fail(&mut self, index: usize, error: RequestError) {
@@ -638,7 +653,8 @@ impl Scheduler {
         } else {
             s.precedence.is_starved |= alone;
             self.requeue(index);
-            self.memory.block_until_report();
+            self.admission.blocked = Some(self.blocked().until_next_report(&self.memory));
+            self.memory.actions.push(Action::RequestReport);
         }
     }
 }

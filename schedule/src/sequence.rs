@@ -30,8 +30,9 @@ pub struct NewSequence {
     pub generated: Vec<u32>,
     /// Maximum length, prompt included.
     pub limit: usize,
-    /// The logits of every prompt position are wanted, so cached blocks are of no use.
-    pub prompt_logits: bool,
+    /// Set if the logprobs of the prompt's tokens are wanted, each with this many alternatives. Cached blocks are then
+    /// of no use.
+    pub prompt_logprobs: Option<u32>,
     pub salt: Salt,
     pub variant: Variant,
     pub flow: Flow,
@@ -43,7 +44,7 @@ pub struct Params {
     pub flow: Flow,
     pub prompt_len: usize,
     pub limit: usize,
-    pub prompt_logits: bool,
+    pub prompt_logprobs: Option<u32>,
     pub salt: Salt,
     pub variant: Variant,
 }
@@ -59,7 +60,7 @@ pub enum State {
     Borrowing,
     /// It has its memory, and waits for the last [`Event::Loaded`](super::interface::Event::Loaded) of its cached blocks.
     Loading,
-    /// It could run, but waits until the invited helpers have replied or the invitation has timed out.
+    /// It could run, but waits until its helpers have replied or sent their logprobs, or until their time is up.
     AwaitingHelpers,
     Runnable,
 }
@@ -144,20 +145,23 @@ pub struct Sequence {
 
 impl Sequence {
     pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logits, flow, salt, variant } = new;
+        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logprobs, flow, salt, variant } =
+            new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         tokens.extend(generated);
         let mut chain = chain.with_images(images.spans().to_vec());
         chain.extend(&tokens);
+        let mut progress = Progress::default();
+        progress.unscored.add(0..prompt_logprobs.map_or(0, |_| prompt_len - 1));
         Self {
             id,
-            params: Params { flow, prompt_len, limit, prompt_logits, salt, variant },
+            params: Params { flow, prompt_len, limit, prompt_logprobs, salt, variant },
             tokens,
             images,
             chain,
             blocks: BlockMap::new(groups, block_tokens, prompt_len),
-            progress: Progress::default(),
+            progress,
             lookup: Lookup::new(),
             precedence: Precedence::default(),
             state: State::Queued,
@@ -326,6 +330,11 @@ impl Sequence {
             .unwrap_or(self.progress.scheduled()..self.tokens.len())
     }
 
+    /// True if every row of its next step needs logits.
+    pub(super) fn scores_next(&self) -> bool {
+        self.progress.gaps.is_empty() && self.progress.unscored.touch(self.next().start..usize::MAX)
+    }
+
     /// The fewest tokens that its next step can compute: one, or the rest of a bidirectional image.
     pub(super) fn shortest_step(&self) -> Range<usize> {
         let start = self.next().start;
@@ -398,7 +407,7 @@ impl Sequence {
 
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
     pub(super) fn reusable(&self) -> usize {
-        let length = if self.params.prompt_logits { 0 } else { (self.tokens.len() - 1) / self.block_tokens() };
+        let length = (self.tokens.len() - 1).min(self.progress.scored()) / self.block_tokens();
         self.blocks.local.round_down(length.min(self.lookup.reuse_limit()))
     }
 

@@ -169,7 +169,7 @@ impl World {
                 Action::Claim(_) | Action::RequestReport => {}
                 Action::Repay { loan, .. } => self.lendable += self.loans.insert(loan, 0).unwrap(),
                 Action::Shrink { loan, keep, .. } => self.lendable += self.loans.insert(loan, keep).unwrap() - keep,
-                Action::Ring(_) => unreachable!("there are no helpers"),
+                Action::Ring(_) | Action::Scores { .. } => unreachable!("there are no helpers"),
                 Action::Fail { seq, error } => {
                     self.failed.insert(seq, error.to_string());
                 }

@@ -2,7 +2,6 @@
 
 use distkv_kv::name::Variant;
 
-use super::cooperative::helper::HELPED;
 use super::scheduler::Scheduler;
 use super::sequence::{SeqId, Sequence};
 
@@ -17,14 +16,9 @@ impl Scheduler {
         self.sequences().map(|s| s.params.variant).chain(self.helper.variants())
     }
 
-    /// Like [`get`](Self::get), but also finds the sequence that this instance computes as a helper.
-    pub fn computed(&self, seq: SeqId) -> Option<&Sequence> {
-        if seq == HELPED { self.helper.sequence() } else { self.get(seq) }
-    }
-
     /// The variant of a sequence that is in the batch.
     pub fn variant_of(&self, seq: SeqId) -> Variant {
-        self.computed(seq).expect("the batch has only admitted sequences").params.variant
+        self.get(seq).expect("the batch has only admitted sequences").params.variant
     }
 
     /// Ends this instance's part in another instance's prefill. No step may be in flight.

@@ -61,6 +61,16 @@ fn four_instances_of_two_tensor_ranks_take_about_a_third_of_the_time_of_one() {
 }
 
 #[test]
+fn a_prompt_whose_logprobs_are_wanted_is_shared_too() {
+    let [alone, four] = [1, 4].map(|instances| {
+        let mut config = config(instances, LONG / 4);
+        (config.setup.features.scores_prompts, config.setup.schedule.max_logits) = (true, 256);
+        run(config).first_token_ms.max
+    });
+    assert!(four <= 0.35 * alone, "{four} ms against {alone} ms");
+}
+
+#[test]
 fn prompts_that_gain_too_little_are_computed_alone() {
     assert_eq!(run(config(4, 20_000)).helped, 0);
     let mut config = config(4, 200_000);

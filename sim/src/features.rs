@@ -1,4 +1,5 @@
-//! The engine's features that change a step, but not the tokens: run-ahead, speculation, images and adapters.
+//! The engine's features that change a step, but not the tokens: run-ahead, speculation, images, adapters and
+//! prompt logprobs.
 
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::name::{AdapterId, BlockHash, Chain, ImageSpan, Salt, Variant};
@@ -23,6 +24,8 @@ pub struct Features {
     pub images: Option<ImageAttention>,
     /// A job's tenant stands for an adapter instead of a cache salt.
     pub has_adapters: bool,
+    /// Every second request wants the logprobs of its prompt.
+    pub scores_prompts: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +42,7 @@ impl Features {
             proposed_tokens: if rng.random_bool(0.3) { rng.random_range(1..=5) } else { 0 },
             images: rng.random_bool(0.3).then_some(attention),
             has_adapters: rng.random_bool(0.3),
+            scores_prompts: rng.random_bool(0.3) && attention == ImageAttention::Causal,
         }
     }
 

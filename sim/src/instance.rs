@@ -438,7 +438,8 @@ impl Instance {
                 self.lendable = slack.cap + slack.avoided.iter().map(|avoided| avoided.blocks).sum::<usize>();
                 self.steps.iteration.scheduler.handle(Event::Lendable(slack));
             }
-            EngineEvent::MemoryReturned => self.steps.iteration.scheduler.handle(Event::MemoryReturned),
+            // The next iteration finds the memory.
+            EngineEvent::MemoryReturned => {}
         }
     }
 

@@ -148,6 +148,30 @@ fn idle_engines_pass_on_recurrent_states_windows_and_index_keys() {
 }
 
 #[test]
+fn helpers_compute_the_logprobs_of_their_chunks() {
+    for name in ["qwen3", "qwen3.5", "gemma3"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, mut request) = (golden(name, dir.path()), greedy(prompt(1, PROMPT), 1));
+        (request.prompt_logprobs, request.sampling.logprobs) = (true, Some(2));
+        let [(expected, _), (found, helped)] = [alone, with_two_helpers].map(|setup| {
+            let cluster = setup(FabricChoice::Shm, KvDtype::F32).start(&files);
+            cluster.await_all_ledgers();
+            let mut stream = submit(&cluster.node, request.clone());
+            let mut outputs = std::iter::from_fn(|| stream.blocking_next());
+            let logprobs = outputs.find_map(|it| if let Output::PromptLogprobs(all) = it { Some(all) } else { None });
+            let helped: u64 = cluster.lenders.iter().map(helped_tokens).sum();
+            cluster.stop();
+            (logprobs.expect("the prompt's logprobs"), helped)
+        });
+        assert!(helped > PROMPT as u64 / 2 && found.len() == PROMPT - 1, "{name}: helpers computed {helped} tokens");
+        for (position, (found, expected)) in found.iter().zip(&expected).enumerate() {
+            let errors = [found.sampled - expected.sampled, found.top[1].1 - expected.top[1].1];
+            assert!(errors.iter().all(|error| error.abs() < 1e-2), "{name} at {position}: {found:?}, {expected:?}");
+        }
+    }
+}
+
+#[test]
 fn idle_engines_compute_the_text_around_images() {
     for name in ["qwen3-vl", "qwen3.5", "gemma4", "smolvlm"] {
         println!("{name}");

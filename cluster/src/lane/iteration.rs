@@ -163,7 +163,7 @@ impl Iteration {
         let mut ready = Vec::new();
         for action in self.actions.drain(..).chain(self.scheduler.poll_actions()) {
             let after = match action {
-                Action::Load(_) | Action::Ring(_) | Action::Fail { .. } => {
+                Action::Load(_) | Action::Ring(_) | Action::Scores { .. } | Action::Fail { .. } => {
                     ready.push(action);
                     continue;
                 }
@@ -351,7 +351,7 @@ pub fn with_control_input(action: Action, feed: impl FnOnce(Input<'_>)) {
         Action::Repay { creditor, loan } => feed(Input::RepayLoan { creditor, loan }),
         Action::Claim(claim) => feed(Input::Claim(claim)),
         Action::RequestReport => feed(Input::RepeatSlack),
-        Action::Load(_) | Action::Ring(_) | Action::Fail { .. } => {
+        Action::Load(_) | Action::Ring(_) | Action::Scores { .. } | Action::Fail { .. } => {
             panic!("{action:?} is not for the control plane")
         }
     }

@@ -12,7 +12,7 @@ use distkv_schedule::cooperative::{self, RingId};
 
 const MAGIC: &[u8] = b"DKvC";
 /// The version changes with any message, and with the limits on requests.
-const PROTOCOL: Protocol = Protocol { name: "transfer protocol", version: 5 };
+const PROTOCOL: Protocol = Protocol { name: "transfer protocol", version: 6 };
 const MAX_KEY: usize = 64;
 /// The most blocks in a message.
 pub const MAX_BLOCKS: usize = MAX_JOB_BLOCKS;

@@ -148,7 +148,7 @@ mod tests {
             GrantedLoan { loan, addresses: Vec::new(), same_host: true }
         };
         let ((commands, inbox), (control, actions)) = (channel(), channel());
-        commands.send(Command::Scheduler(Event::MemoryReturned)).unwrap();
+        commands.send(Command::Wake).unwrap();
         commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
         commands.send(Command::Stop).unwrap();
         repay_late_grants((inbox, Box::new(control)));

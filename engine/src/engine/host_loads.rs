@@ -33,8 +33,8 @@ impl HostLoads {
         !self.copies.is_empty()
     }
 
-    /// Starts a load. With `overlap` its result is returned at once, and [`order_step`](Self::order_step) must precede
-    /// each step. Otherwise [`poll`](Self::poll) returns it.
+    /// Starts a load. With `overlap`, and if the host tier has all its blocks, the result is returned at once, and
+    /// [`order_step`](Self::order_step) must precede each step. Otherwise [`poll`](Self::poll) returns it.
     pub fn start(&mut self, load: Load, overlap: bool) -> Result<Option<Loaded>, MemoryError> {
         let (ticket, wanted) = (load.ticket, load.blocks.clone());
         // The transfer references its sources, so the blocks that it will find are known from the start.
@@ -47,7 +47,9 @@ impl HostLoads {
             Loaded { ticket, found: wanted.iter().map(|(_, block)| copied.next_if_eq(&block).is_some()).collect() };
         let number =
             self.copier.start(Direction::IntoPool, &HostBlocks::of_pool(host), &pairs(&copy.to, &copy.from))?;
-        let (early, result) = if overlap { (Some(loaded), None) } else { (None, Some(loaded)) };
+        // After a miss, the scheduler may cache the blocks that it has, and look the prompt up again.
+        let (early, result) =
+            if overlap && !loaded.found.contains(&false) { (Some(loaded), None) } else { (None, Some(loaded)) };
         self.copies.push_back(Copying { copy, number, result });
         Ok(early)
     }
@@ -119,15 +121,16 @@ mod tests {
             deadline: Duration::from_secs(60),
         };
         let mut loads = HostLoads::new(&main, TransferService::start(parts).unwrap()).unwrap();
-        for overlap in [false, true] {
-            let blocks: Vec<_> = chain.names().iter().map(|name| (*name, main.cache().allocate().unwrap())).collect();
+        for (overlap, first) in [(false, 1), (true, 0), (true, 1)] {
+            let blocks: Vec<_> =
+                chain.names()[first..].iter().map(|name| (*name, main.cache().allocate().unwrap())).collect();
             let early = loads.start(Load { ticket: 3, source: Source::Host, blocks: blocks.clone() }, overlap).unwrap();
-            assert_eq!((early.is_some(), host.table().counts().used), (overlap, 1));
+            assert_eq!((early.is_some(), host.table().counts().used), (overlap && first == 1, 1));
             loads.order_step().unwrap();
             let results: Vec<_> = early.into_iter().chain(loads.poll().unwrap()).collect();
-            assert_eq!(results, [Loaded { ticket: 3, found: vec![false, true] }]);
+            assert_eq!(results, [Loaded { ticket: 3, found: [false, true][first..].to_vec() }]);
             let mut bytes = [0; 32];
-            main.memory().read(main.offset(1, blocks[1].1.index), &mut bytes).unwrap();
+            main.memory().read(main.offset(1, blocks[1 - first].1.index), &mut bytes).unwrap();
             assert_eq!((bytes, loads.is_busy(), host.table().counts().cached), ([7; 32], false, 1));
         }
         assert_eq!(main.table().counts().used, 4);

@@ -10,6 +10,7 @@ mod lost;
 mod masks;
 mod queue_limit;
 mod requests;
+mod scores;
 mod shared;
 mod slots;
 pub mod speculation;

@@ -7,14 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
-use distkv_model::sampler::{Sampler, TokenLogprobs};
+use distkv_model::sampler::Sampler;
 use distkv_schedule::batch::BatchItem;
+use distkv_schedule::cooperative::helper::HELPED;
+use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::sequence::{SeqId, Sequence};
 use tokio::sync::mpsc;
 
 use super::handle::{FinishReason, Output, Request};
 use super::masks::{GrammarState, Masks, Pending};
+use super::scores::{self, Collected};
 
 /// Observes every row of logits as `(sequence, position, logits)`, to compare runs.
 pub type LogitTap = Box<dyn FnMut(SeqId, usize, &[f32]) + Send>;
@@ -33,7 +36,7 @@ pub(super) struct Client {
     started: bool,
     has_borrowed: bool,
     /// The prompt's logprobs, until they are reported.
-    prompt_logprobs: Option<Vec<TokenLogprobs>>,
+    prompt_logprobs: Option<Collected>,
     keeps_stop_token: bool,
     /// If the engine may suspend the request: what resumes it after the tokens that have been sent.
     request: Option<Box<Request>>,
@@ -97,7 +100,7 @@ impl Clients {
             generated: request.resume.len(),
             started: false,
             has_borrowed: false,
-            prompt_logprobs: request.prompt_logprobs.then(Vec::new),
+            prompt_logprobs: request.prompt_logprobs.then(Collected::default),
             keeps_stop_token: sampling.keeps_stop_token,
             request: None,
         };
@@ -188,10 +191,18 @@ impl Clients {
         self.by_seq.len()
     }
 
+    /// Takes the logprobs that a helper has computed.
+    pub(super) fn add_scores(&mut self, seq: SeqId, first: u32, rows: Vec<Score>) {
+        if let Some(collected) = self.by_seq.get_mut(&seq).and_then(|client| client.prompt_logprobs.as_mut()) {
+            collected.insert(first as usize, rows.into_iter().map(scores::decode));
+        }
+    }
+
     /// True if the host needs a sequence's rows of logits, for an embedding or for logprobs that a device lacks.
     pub(super) fn wants_logits(&self, item: &BatchItem) -> bool {
         let wants = |c: &Client| c.prompt_logprobs.is_some() || c.max_tokens == 0 || c.sampler.needs_host();
-        self.by_seq.get(&item.seq).is_some_and(wants)
+        // A helper has no client, and computes logits only for the prompt's logprobs.
+        self.by_seq.get(&item.seq).map_or(item.seq == HELPED && !item.logits.is_empty(), wants)
     }
 
     /// The sampling requests of the items that reach the end of their sequence, each with the item's index: one, and one
@@ -247,24 +258,17 @@ impl Clients {
         }
         let end = item.end();
         if let (Some(collected), Computed::Logits(logits)) = (&mut client.prompt_logprobs, &computed) {
-            let first = end - item.logits.len();
-            if first == 0 {
-                // Prefill starts, possibly again after a preemption.
-                collected.clear();
-            }
-            for (row, position) in logits.chunks_exact(vocab).zip(first..sequence.params.prompt_len - 1) {
-                match client.sampler.prompt_logprobs(row, sequence.tokens[position + 1]) {
-                    Ok(logprobs) => collected.push(logprobs),
-                    Err(error) => {
-                        self.fail(item.seq, RequestError::Internal(error.to_string()));
-                        return Verdict::Over;
-                    }
+            match scores::of_step(item, sequence, (logits, vocab)) {
+                Ok((first, rows)) => collected.insert(first, rows.into_iter()),
+                Err(error) => {
+                    self.fail(item.seq, RequestError::Internal(error.to_string()));
+                    return Verdict::Over;
                 }
             }
             if end >= sequence.params.prompt_len
                 && let Some(collected) = client.prompt_logprobs.take()
             {
-                client.send(Output::PromptLogprobs(collected));
+                client.send(Output::PromptLogprobs(collected.finish(sequence.params.prompt_len)));
             }
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {

@@ -134,8 +134,8 @@ where
             lost: lost.clone(),
         });
         let host_loads = parts.tiers.host.as_ref().map(|_| HostLoads::new(&parts.tiers.main, parts.transfers.clone()));
-        if host_loads.is_some() && (local_groups.count() > 0 || parts.leader.is_some()) {
-            unused::report("loading cached KV during a step", "there are several ranks, sliding windows or a state");
+        if host_loads.is_some() && parts.leader.is_some() {
+            unused::report("loading cached KV during a step", "there are several ranks");
         }
         // A message that finds the queue full is lost, which cooperative prefill tolerates.
         let queue = commands.clone();

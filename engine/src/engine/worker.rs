@@ -13,6 +13,7 @@ use distkv_kv::error::MemoryError;
 use distkv_kv::tiers::{Load, Loaded, Source};
 use distkv_schedule::batch::{Batch, BatchItem};
 use distkv_schedule::cooperative::helper::HELPED;
+use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event};
 use distkv_schedule::scheduler::Scheduler;
@@ -23,6 +24,7 @@ use super::command::{Command, ControlPlane};
 use super::host_loads::HostLoads;
 use super::images::Images;
 use super::requests::{Clients, Computed, LogitTap};
+use super::scores;
 use super::shared::Shared;
 use super::slots::AdapterSlots;
 use super::speculation::Speculation;
@@ -57,6 +59,8 @@ pub(super) struct Ticket {
     /// Tokens that have been delivered.
     prompt_tokens: usize,
     generated_tokens: usize,
+    /// As a helper: the position of the turn, and its logprobs.
+    scores: Option<(u32, Vec<Score>)>,
 }
 
 enum Results {
@@ -130,6 +134,7 @@ impl<D: Device> Executor for Worker<D> {
                     assert!(copy.is_none(), "the engine copies only from the host tier");
                 }
                 Action::Ring(order) => self.transfers.execute(order),
+                Action::Scores { seq, first, scores } => self.clients.add_scores(seq, first, scores),
                 Action::Fail { seq, error } => self.clients.out_of_memory(seq, error),
                 action => self.control.execute(action),
             }
@@ -165,7 +170,8 @@ impl<D: Device> Executor for Worker<D> {
         let results = sampled.map_or(Results::Logits { rows: logit_rows.len(), with_hidden }, Results::Sampling);
         // The steps of several ranks overlap, so the cost of a migration cannot be told from their times.
         let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.backend.leader.is_none());
-        Ok(Launched { ticket: Ticket { results, work, prompt_tokens: 0, generated_tokens: 0 }, is_sampling })
+        let ticket = Ticket { results, work, prompt_tokens: 0, generated_tokens: 0, scores: None };
+        Ok(Launched { ticket, is_sampling })
     }
 
     fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
@@ -193,11 +199,17 @@ impl<D: Device> Executor for Worker<D> {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         let (vocab, width) = (self.backend.model.config().vocab, self.backend.model.config().hidden);
+        let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
+        if item.seq == HELPED {
+            // After an error, the runner computes these rows itself, and tells its client.
+            let scored = scores::of_step(item, sequence, (logits, vocab)).ok();
+            ticket.scores = scored.map(|(first, rows)| (first as u32, rows.into_iter().map(scores::encode).collect()));
+            return Verdict::Continues;
+        }
         if !item.repeats {
             let start = (item.position - item.received) as usize;
             ticket.prompt_tokens += item.end().min(sequence.params.prompt_len).saturating_sub(start);
         }
-        let logits = &mut self.logits[item.logits.start as usize * vocab..item.logits.end as usize * vocab];
         if let Some(tap) = &mut self.tap {
             // A later step repeats the positions of rejected tokens.
             let first = item.position as usize + item.rows.len() - item.logits.len();
@@ -222,6 +234,7 @@ impl<D: Device> Executor for Worker<D> {
 
     fn delivered(&mut self, ticket: Ticket, scheduler: &mut Scheduler) {
         self.timing.observe(&ticket.work, scheduler);
+        ticket.scores.iter().for_each(|(first, scores)| scheduler.handle(Event::Scored(*first, scores)));
         let mut stats = self.shared.lock_stats();
         stats.prompt_tokens += ticket.prompt_tokens as u64;
         stats.generated_tokens += ticket.generated_tokens as u64;
@@ -282,10 +295,7 @@ impl<D: Device> Worker<D> {
 
     /// Returns true if the load has been reported as done.
     fn start_host_load(&mut self, load: Load, scheduler: &mut Scheduler) -> Result<bool, Ended> {
-        // Rows of other sequences would have to wait for the load too. With local groups, the blocks may be given
-        // up again before the first step.
-        let is_plain = self.shared.local_groups.count() == 0 && self.backend.leader.is_none();
-        let overlap = scheduler.admitted().len() == 1 && scheduler.is_local() && is_plain;
+        let overlap = scheduler.may_overlap(load.ticket) && self.backend.leader.is_none();
         let Some(loaded) = self.with_host_loads(|loads| loads.start(load, overlap))? else { return Ok(false) };
         scheduler.handle(Event::Loaded(self.now(), loaded));
         Ok(true)

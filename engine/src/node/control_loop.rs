@@ -370,7 +370,7 @@ impl ControlLoop {
             self.send_to_engine(command);
         }
         if lent < state.lent {
-            self.send_to_engine(Command::Scheduler(Event::MemoryReturned));
+            self.send_to_engine(Command::Wake);
         }
         state.lent = lent;
     }

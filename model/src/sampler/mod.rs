@@ -238,11 +238,7 @@ impl Sampler {
 
     /// Returns the logprobs of the prompt token `next`, given the logits `[vocab]` of the preceding position.
     pub fn prompt_logprobs(&self, logits: &[f32], next: u32) -> Result<TokenLogprobs, SampleError> {
-        let max = checked_max(logits)?;
-        if next as usize >= logits.len() {
-            return Err(SampleError::OutsideVocabulary { token: next, vocab: logits.len() });
-        }
-        Ok(self.logprobs(logits, max, next))
+        prompt_logprobs(logits, next, self.params.logprobs.unwrap_or(0))
     }
 
     /// Checks that all token ids in the logit bias are below `vocab`.
@@ -370,14 +366,26 @@ impl Sampler {
 
     /// `token` must be a valid index into `logits`.
     fn logprobs(&self, logits: &[f32], max: f32, token: u32) -> TokenLogprobs {
-        let normalizer = ops::log_sum_exp(logits, max);
-        let logprob = |logit: f32| (f64::from(logit) - normalizer) as f32;
-        let count = self.params.logprobs.unwrap_or(0) as usize;
-        let mut top = Vec::with_capacity(count);
-        ops::top(logits, count, &mut top);
-        top.iter_mut().for_each(|(_, value)| *value = logprob(*value));
-        TokenLogprobs { sampled: logprob(logits[token as usize]), top }
+        logprobs(logits, max, token, self.params.logprobs.unwrap_or(0))
     }
+}
+
+/// [`Sampler::prompt_logprobs`] with this many `alternatives`.
+pub fn prompt_logprobs(logits: &[f32], next: u32, alternatives: u32) -> Result<TokenLogprobs, SampleError> {
+    let max = checked_max(logits)?;
+    if next as usize >= logits.len() {
+        return Err(SampleError::OutsideVocabulary { token: next, vocab: logits.len() });
+    }
+    Ok(logprobs(logits, max, next, alternatives))
+}
+
+fn logprobs(logits: &[f32], max: f32, token: u32, alternatives: u32) -> TokenLogprobs {
+    let normalizer = ops::log_sum_exp(logits, max);
+    let logprob = |logit: f32| (f64::from(logit) - normalizer) as f32;
+    let mut top = Vec::with_capacity(alternatives as usize);
+    ops::top(logits, alternatives as usize, &mut top);
+    top.iter_mut().for_each(|(_, value)| *value = logprob(*value));
+    TokenLogprobs { sampled: logprob(logits[token as usize]), top }
 }
 
 /// Draws a uniform number in [0, 1), once per token. It has 53 bits, so every value is exact in f64.

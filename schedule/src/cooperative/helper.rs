@@ -6,7 +6,7 @@ use distkv_kv::name::{BlockHash, Chain, Variant};
 use distkv_kv::rblock::InstanceId;
 
 use super::plan::RingPlan;
-use super::wire::{Body, Invitation, MAX_TOKENS, Message};
+use super::wire::{Body, Invitation, MAX_SCORES, MAX_TOKENS, Message, Score};
 use super::{RingAction, RingId, Turn};
 use crate::batch::Batch;
 use crate::images::Images;
@@ -40,7 +40,6 @@ struct Assignment {
 
 pub(crate) struct Helper {
     fingerprint: Vec<u8>,
-    chunk_rows: usize,
     /// The parts of a prompt whose invitation has yet to arrive.
     prompt: Option<(RingId, Vec<u32>)>,
     /// The last invitation that has no reply yet.
@@ -51,9 +50,9 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    pub fn new(fingerprint: &[u8], chunk_rows: usize) -> Self {
+    pub fn new(fingerprint: &[u8]) -> Self {
         let fingerprint = fingerprint.to_vec();
-        Self { fingerprint, chunk_rows, prompt: None, invitation: None, membership: None, declined_blocks: 0 }
+        Self { fingerprint, prompt: None, invitation: None, membership: None, declined_blocks: 0 }
     }
 
     pub fn sequence(&self) -> Option<&Sequence> {
@@ -85,7 +84,7 @@ impl Helper {
             (Body::Start { plan, position, predecessor }, Some(membership)) if membership.assignment.is_none() => {
                 let s = &membership.sequence;
                 let tokens = |blocks: usize| blocks.saturating_mul(s.block_tokens());
-                let fits = plan.rounds.iter().all(|&size| tokens(size as usize) <= self.chunk_rows);
+                let fits = plan.rounds.iter().all(|&size| tokens(size as usize) <= max_rows(s, memory));
                 let earliest = s.images.spans().last().map_or(0, |image| image.tokens.end).max(s.progress.scheduled());
                 if fits && earliest < tokens(plan.start as usize) && tokens(plan.end()) <= s.tokens.len() {
                     membership.assignment = Some(Assignment { plan, position: position as usize, predecessor });
@@ -136,14 +135,14 @@ impl Helper {
         if let Some((ring, invitation)) = self.invitation.take() {
             let tokens = self.prompt.take().filter(|(of, _)| *of == ring).map(|(_, tokens)| tokens);
             let tokens = tokens.filter(|_| is_available && self.membership.is_none());
-            let mut max_rows = 0;
+            let mut rows = 0;
             if let Some(sequence) = tokens.and_then(|tokens| self.admit(&invitation, tokens, memory)) {
+                rows = max_rows(&sequence, memory) as u32;
                 let deadline = Some(now + RUNNER_TIMEOUT);
                 self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
                 memory.actions.push(Action::Ring(RingAction::Open(ring)));
-                max_rows = self.chunk_rows as u32;
             }
-            memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows });
+            memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows: rows });
         }
         self.sequence_mut().filter(|s| s.progress.turn.is_some())
     }
@@ -158,13 +157,22 @@ impl Helper {
             || blocks > memory.pool.obtainable()
             || blocks + groups.min_blocks(blocks, size) > memory.blocks()
             || memory.pool.lent() > 0
-            || self.chunk_rows < size
+            || memory.config.chunk_rows < size
         {
             return None;
         }
-        let Invitation { salt, variant, .. } = *invitation;
+        let Invitation { salt, variant, prompt_logprobs, .. } = *invitation;
         let images = Images::new(invitation.images.clone(), false);
-        let new = NewSequence { id: HELPED, prompt, images, limit: len, salt, variant, ..NewSequence::default() };
+        let new = NewSequence {
+            id: HELPED,
+            prompt,
+            images,
+            limit: len,
+            prompt_logprobs,
+            salt,
+            variant,
+            ..Default::default()
+        };
         let chain = Chain::new(BlockHash::root(&self.fingerprint, salt.for_variant(variant)), size);
         let mut s = Sequence::new(new, chain, size, groups);
         let mut cache = memory.pool.cache();
@@ -202,6 +210,14 @@ impl Helper {
         s.blocks.committed = end;
         s.blocks.local.pass(end, &mut memory.pool.cache());
         s.progress.flight.pop();
+    }
+
+    /// Sends the runner the logprobs of a turn that starts at position `first`.
+    pub fn send_scores(&self, first: u32, scores: &[Score], memory: &mut Memory) {
+        let Some(Membership { ring, .. }) = self.membership else { return };
+        for (first, part) in (first..).step_by(MAX_SCORES).zip(scores.chunks(MAX_SCORES)) {
+            memory.send(ring.runner, ring, Body::Scores { first, scores: part.to_vec() });
+        }
     }
 
     pub fn outstanding(&self) -> Outstanding {
@@ -242,6 +258,11 @@ impl Membership {
         drop(cache);
         memory.actions.push(Action::Ring(RingAction::Close));
     }
+}
+
+/// The longest turn that this instance can compute.
+fn max_rows(s: &Sequence, memory: &Memory) -> usize {
+    s.params.prompt_logprobs.map_or(usize::MAX, |_| memory.config.max_logits).min(memory.config.chunk_rows)
 }
 
 /// Offers blocks to the prefix cache, but not to the disk tier.

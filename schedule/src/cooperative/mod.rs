@@ -11,6 +11,8 @@
 //! Every member thus has the whole context up to its last turn, and no member depends on another afterwards. If a helper
 //! leaves or dies, its successor's turn fails, and so on around the ring. The runner loses one turn and forms a new ring.
 //!
+//! If the client wants the prompt's logprobs, each helper computes those of its chunks and sends them to the runner.
+//!
 //! [`runner`] and [`helper`] are the two roles, and [`wire`] their messages. An instance is in one ring at most. After
 //! the prefill, `decode` has the helpers attend to their shares of the prompt.
 

@@ -7,7 +7,7 @@ use distkv_kv::name::ImageSpan;
 use distkv_kv::rblock::InstanceId;
 
 use super::plan::{RingPlan, Sizing};
-use super::wire::{Body, Invitation, MAX_IMAGES, MAX_LIST, MAX_TOKENS};
+use super::wire::{Body, Invitation, MAX_IMAGES, MAX_LIST, MAX_TOKENS, Score};
 use super::{RingAction, RingId, Turn};
 use crate::exclusions::{self, Exclusion};
 use crate::interface::{Action, Mode, SchedulerConfig, SharePrompts};
@@ -19,7 +19,7 @@ use crate::sequence::{SeqId, Sequence, State};
 /// Duration of a turn. It bounds the work that a failure loses, and the wait of a request that arrives at a helper.
 const TURN_TIME: Duration = Duration::from_millis(250);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-/// The wait for replies to an invitation. Only a dead helper or a lost message uses it up.
+/// The wait for replies to an invitation, and for a round's logprobs. Only a dead helper or a lost message uses it up.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// An instance that has declined, or not replied, is not invited for this long.
 const DECLINE_PENALTY: Duration = Duration::from_secs(10);
@@ -36,6 +36,8 @@ struct Ring {
     /// Once the plan is made, only the helpers that have accepted, in the order of their turns.
     team: Team,
     phase: Phase,
+    /// Set while the runner waits for the logprobs of the last round.
+    scores_due: Option<Duration>,
     failed: bool,
 }
 
@@ -71,10 +73,16 @@ pub(crate) fn excluded_by(mode: Mode) -> Option<Exclusion> {
     reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
 }
 
+/// The longest turn for which a step has rows of logits, besides one for each other of the `admitted` sequences.
+fn scorable_rows(s: &Sequence, admitted: usize, memory: &Memory) -> usize {
+    if s.scores_next() { memory.config.max_logits.saturating_sub(admitted - 1) } else { usize::MAX }
+}
+
 /// The reason why `s` cannot have helpers, if there is one.
-fn exclusion(s: &Sequence, mode: Mode) -> Option<Exclusion> {
+fn exclusion(s: &Sequence, memory: &Memory) -> Option<Exclusion> {
     let borrows = (!s.blocks.full.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
-    excluded_by(mode).or(s.params.prompt_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
+    let has_few_logits = scorable_rows(s, 1, memory) < s.block_tokens();
+    excluded_by(memory.mode).or(has_few_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
 }
 
 /// True if `s` has the KV before its next token, and local memory for the rest.
@@ -127,6 +135,26 @@ impl Runner {
         }
     }
 
+    /// Passes a helper's logprobs on to the driver.
+    pub fn on_scores(
+        &self,
+        id: RingId,
+        first: u32,
+        scores: Vec<Score>,
+        admitted: &mut [Sequence],
+        memory: &mut Memory,
+    ) {
+        let Some(ring) = self.ring.as_ref().filter(|ring| ring.id == id) else { return };
+        let positions = first as usize..first as usize + scores.len();
+        if let Some(s) = admitted.iter_mut().find(|s| s.id == ring.seq && positions.end < s.params.prompt_len)
+            && let Some(alternatives) = s.params.prompt_logprobs
+            && scores.iter().all(|score| score.alternatives.len() <= alternatives as usize)
+        {
+            s.progress.unscored.remove(positions);
+            memory.actions.push(Action::Scores { seq: s.id, first, scores });
+        }
+    }
+
     /// A turn of `seq` has failed, or `seq` has lost its blocks.
     pub fn fail(&mut self, seq: SeqId) {
         self.ring.iter_mut().for_each(|ring| ring.failed |= ring.seq == seq);
@@ -155,15 +183,22 @@ impl Runner {
                     s.resume();
                 }
             }
-            let spare = memory.available(admitted);
-            let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory.mode).is_none();
+            let (seq, spare, count) = (ring.seq, memory.available(admitted), admitted.len());
+            let may_continue = |s: &Sequence| is_allowed && is_ready(s) && exclusion(s, memory).is_none();
             match admitted.iter_mut().find(|s| s.id == ring.seq && may_continue(s)) {
                 Some(s) => {
-                    self.start(now, step_rows, &mut ring, s, memory);
-                    self.ring = self.proceed(now, ring, s, spare, memory);
+                    let scorable = scorable_rows(s, count, memory);
+                    self.start(now, step_rows.min(scorable), &mut ring, s, memory);
+                    self.ring = match s.progress.lacks_scores() {
+                        true => self.await_scores(now, ring, s, memory),
+                        false => self.proceed(now, ring, s, (spare, scorable), memory),
+                    };
                 }
                 None => ring.end(false, memory),
             }
+            // Logprobs that can no longer arrive are computed again, after the cached blocks that precede them.
+            let is_unscored = |s: &&mut Sequence| s.id == seq && self.ring.is_none() && s.progress.lacks_scores();
+            admitted.iter_mut().filter(is_unscored).for_each(Sequence::preempt);
         }
         if is_allowed && now >= self.next_search {
             self.search(now, admitted, locator, memory);
@@ -219,16 +254,29 @@ impl Runner {
         ring.phase = Phase::Running(plan);
     }
 
-    /// Assigns the next chunk to `s`. Returns the ring unless it has ended.
+    /// Returns the ring unless the time for its helpers' logprobs is up.
+    fn await_scores(&mut self, now: Duration, mut ring: Ring, s: &mut Sequence, memory: &mut Memory) -> Option<Ring> {
+        if now < *ring.scores_due.get_or_insert(now + REPLY_TIMEOUT) {
+            s.wait(State::AwaitingHelpers);
+            return Some(ring);
+        }
+        tracing::info!(seq = s.id, from = s.progress.scored(), "a long prompt's helpers sent no logprobs");
+        self.declined.extend(ring.team.helpers.iter().map(|&helper| (helper, now + DECLINE_PENALTY)));
+        ring.end(false, memory);
+        None
+    }
+
+    /// Assigns `s` its next chunk, if that fits in `spare` blocks and `max_rows` rows. Returns the ring unless it has ended.
     fn proceed(
         &mut self,
         now: Duration,
-        ring: Ring,
+        mut ring: Ring,
         s: &mut Sequence,
-        spare: usize,
+        (spare, max_rows): (usize, usize),
         memory: &mut Memory,
     ) -> Option<Ring> {
         let size = s.block_tokens();
+        ring.scores_due = None;
         let plan = match &ring.phase {
             Phase::Inviting { .. } if !ring.failed => return Some(ring),
             Phase::Running(plan) if !plan.rounds.is_empty() => plan,
@@ -251,7 +299,7 @@ impl Runner {
             ring.end(passed_images(s).len() == s.images.spans().len(), memory);
             return None;
         };
-        if !ring.failed && memory.assign_turn(s, chunk, spare) {
+        if !ring.failed && chunk.len() <= max_rows && memory.assign_turn(s, chunk, spare) {
             return Some(ring);
         }
         tracing::info!(seq = s.id, at = s.progress.scheduled(), "a long prompt's helpers were interrupted");
@@ -269,6 +317,7 @@ impl Runner {
             SharePrompts::Auto => (0, MIN_CHUNKS * self.config.chunk_rows),
             SharePrompts::From(tokens) => (tokens, tokens / 4),
         };
+        let count = admitted.len();
         let is_eligible = |s: &&mut Sequence| {
             let may_change = |ring: &Ring| ring.seq == s.id && matches!(ring.phase, Phase::Running(_));
             let rest = || (coverable_blocks(s) * s.block_tokens()).saturating_sub(s.progress.scheduled());
@@ -277,7 +326,8 @@ impl Runner {
             is_long && is_ready(s) && self.ring.as_ref().is_none_or(may_change)
         };
         let mut prompts: Vec<_> = admitted.iter_mut().filter(is_eligible).collect();
-        prompts.retain(|s| exclusion(s, memory.mode).inspect(|&reason| memory.exclusions.note(reason)).is_none());
+        prompts.retain(|s| exclusion(s, memory).inspect(|&reason| memory.exclusions.note(reason)).is_none());
+        prompts.retain(|s| scorable_rows(s, count, memory) >= s.block_tokens());
         if prompts.is_empty() || self.config.chunk_rows < memory.pool.shape().block_tokens as usize {
             return;
         }
@@ -314,11 +364,13 @@ impl Runner {
             let (fingerprint, tokens, computed) =
                 (self.fingerprint.clone(), prompt.len() as u32, s.progress.scheduled() as u32);
             let (salt, variant, images) = (s.params.salt, s.params.variant, passed_images(s).to_vec());
-            let invitation = Invitation { candidate, fingerprint, salt, variant, tokens, computed, images };
+            let prompt_logprobs = s.params.prompt_logprobs.filter(|_| s.scores_next());
+            let invitation =
+                Invitation { candidate, fingerprint, salt, variant, tokens, computed, images, prompt_logprobs };
             memory.send(helper, ring, Body::Invite(invitation));
         }
         let phase = Phase::Inviting { max_rows: vec![None; team.helpers.len()], deadline: now + REPLY_TIMEOUT };
-        self.ring = Some(Ring { id: ring, seq: s.id, blocks, team, phase, failed: false });
+        self.ring = Some(Ring { id: ring, seq: s.id, blocks, team, phase, scores_due: None, failed: false });
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of plans, messages and a helper's checks. The simulator's `cooperative_tests` run whole rings.
+//! Tests of plans, messages, a helper's checks and a runner's waits. The simulator's `cooperative_tests` run whole rings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,14 +6,19 @@ use std::time::Duration;
 use distkv_kv::name::{BlockHash, Chain, ImageSpan, Salt};
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
+use distkv_kv::tiers::Tiers;
 use proptest::prelude::*;
 
 use super::helper::Helper;
 use super::plan::{RingPlan, Sizing};
-use super::wire::{Body, Invitation, Message};
+use super::wire::{Body, Invitation, Message, Score};
 use super::{RingAction, RingId};
-use crate::interface::{Action, SchedulerConfig};
+use crate::batch::Batch;
+use crate::interface::{Action, Event, SchedulerConfig, SharePrompts};
+use crate::locate::{Locations, Locator, Query, Team, TeamQuery};
 use crate::memory::Memory;
+use crate::scheduler::Scheduler;
+use crate::sequence::NewSequence;
 
 const RING: RingId = RingId { runner: InstanceId(7), serial: 1 };
 /// An 8B model on an H200.
@@ -62,6 +67,7 @@ fn invitation() -> Invitation {
         tokens: 160,
         computed: 0,
         images: Vec::new(),
+        prompt_logprobs: None,
     }
 }
 
@@ -87,6 +93,10 @@ fn messages_round_trip_and_invalid_plans_do_not_decode() {
         let span = |&(start, end, shift)| ImageSpan { tokens: start..end, content: [1; 32], shift };
         round_trip(Body::Invite(Invitation { computed: 40, images: spans.iter().map(span).collect(), ..invitation() }))
     };
+    let scores = |alternatives| Body::Scores { first: 4, scores: vec![Score { logprob: 1, alternatives }] };
+    assert_eq!([20, 21].map(|count| round_trip(scores(vec![(1, 2); count]))), [true, false]);
+    let asks_for = |count| round_trip(Body::Invite(Invitation { prompt_logprobs: Some(count), ..invitation() }));
+    assert_eq!([20, 21].map(asks_for), [true, false]);
     assert!(invite(&[(2, 9, 3), (9, 40, 20)]));
     assert!(
         !invite(&[(9, 41, 0)]) && !invite(&[(2, 9, 9)]) && !invite(&[(2, 9, 0), (8, 12, 0)]) && !invite(&[(5, 5, 0)])
@@ -104,7 +114,7 @@ impl Rig {
     fn invited(invitation: Invitation, blocks: u32, is_idle: bool) -> (Self, bool) {
         let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
         let memory = Memory::new(Arc::new(KvPool::new(shape, blocks).unwrap()), SchedulerConfig::GPU.sized(64, 8));
-        let mut rig = Self { helper: Helper::new(b"model", 64), memory };
+        let mut rig = Self { helper: Helper::new(b"model"), memory };
         let accepted = rig.invite(invitation, is_idle);
         (rig, accepted)
     }
@@ -185,4 +195,46 @@ fn a_helper_leaves_for_a_request_of_its_own_and_when_the_runner_is_silent() {
     let (mut rig, _) = Rig::invited(invitation(), 10, true);
     assert!(rig.chunk_at(9, true).is_none() && !rig.has_left());
     assert!(rig.chunk_at(10, true).is_none() && rig.has_left());
+}
+
+/// Offers one helper, unless it is to be avoided.
+struct OneHelper;
+
+impl Locator for OneHelper {
+    fn locate(&mut self, _: &Query<'_>) -> Locations {
+        Locations { pin: Vec::new(), load: Vec::new() }
+    }
+
+    fn team(&self, query: &TeamQuery<'_>) -> Option<Team> {
+        let (runner, helpers) = (RING.runner, vec![InstanceId(8)]);
+        let team = Team { runner, helpers, row_ns: 1.0, pair_ns: 0.0, shares_decode: false };
+        (query.avoid.is_empty() && !query.is_running).then_some(team)
+    }
+}
+
+#[test]
+fn a_runner_waits_for_each_rounds_logprobs_and_computes_those_that_do_not_arrive() {
+    let shape = KvShape { layers: 1, kv_heads: 1, head_dim: 2, block_tokens: 16, dtype: KvDtype::F32 };
+    let config = SchedulerConfig { share_prompts: SharePrompts::From(100), ..SchedulerConfig::GPU.sized(64, 32) };
+    let tiers = Tiers::single(Arc::new(KvPool::new(shape, 64).unwrap()));
+    let mut scheduler = Scheduler::new(config, tiers, b"model", Box::new(OneHelper));
+    let prompt = (0..400).collect();
+    scheduler.add(NewSequence { id: 1, prompt, limit: 401, prompt_logprobs: Some(0), ..NewSequence::default() });
+    // Returns the positions that the step scores.
+    let mut step = |seconds, body: Option<Body>| {
+        body.into_iter().for_each(|body| scheduler.handle(Event::Ring(Message { ring: RING, body })));
+        let mut batch = Batch::default();
+        scheduler.poll_batch(Duration::from_secs(seconds), &mut batch);
+        scheduler.complete(&mut batch);
+        scheduler.commit(&batch.items);
+        batch.items.first().map(|item| item.end() - item.logits.len()..item.end())
+    };
+    let scores =
+        |first, rows| Body::Scores { first, scores: vec![Score { logprob: 0, alternatives: Vec::new() }; rows] };
+    assert_eq!(step(0, None), None);
+    assert_eq!(step(0, Some(Body::Reply { candidate: 0, max_rows: 64 })), Some(0..16));
+    assert_eq!([step(0, None), step(0, None)], [Some(48..80), None]);
+    assert_eq!(step(0, Some(scores(16, 400))), None, "these exceed the prompt");
+    assert_eq!([step(0, Some(scores(16, 32))), step(0, None)], [Some(112..144), None]);
+    assert_eq!([step(1, None), step(1, None)], [Some(80..112), Some(112..144)]);
 }

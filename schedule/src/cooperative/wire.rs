@@ -15,6 +15,9 @@ pub const MAX_LIST: usize = 1 << 17;
 pub const MAX_TOKENS: usize = 3 << 19;
 /// Most images before the tokens that a ring covers.
 pub const MAX_IMAGES: usize = 4096;
+/// Most positions in a [`Body::Scores`], and most alternatives at each.
+pub const MAX_SCORES: usize = 2048;
+pub const MAX_ALTERNATIVES: usize = 20;
 const MAX_FINGERPRINT: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -28,7 +31,7 @@ pub enum Body {
     /// The next part of the prompt. All parts precede the invitation.
     Tokens(#[serde(deserialize_with = "at_most::<MAX_LIST, _, _>")] Vec<u32>),
     Invite(Invitation),
-    /// The only message to the runner. `max_rows` is the helper's largest chunk, or 0 if it declines.
+    /// To the runner. `max_rows` is the helper's largest chunk, or 0 if it declines.
     Reply {
         candidate: u32,
         max_rows: u32,
@@ -37,6 +40,12 @@ pub enum Body {
         plan: RingPlan,
         position: u32,
         predecessor: InstanceId,
+    },
+    /// To the runner: the logprobs of the tokens that follow the positions from `first` on.
+    Scores {
+        first: u32,
+        #[serde(deserialize_with = "at_most::<MAX_SCORES, _, _>")]
+        scores: Vec<Score>,
     },
     /// Unless the plan was `completed`, the helper keeps all blocks cached, for the next ring.
     End {
@@ -60,12 +69,24 @@ pub struct Invitation {
     /// The images among those, which determine the names of the blocks and the positions of later tokens.
     #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
     pub images: Vec<ImageSpan>,
+    /// Set if the runner wants [`Body::Scores`] for each turn, with this many alternatives.
+    pub prompt_logprobs: Option<u32>,
+}
+
+/// The logprob of a prompt's token, and the likeliest tokens in its place. Logprobs are the bits of an `f32`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Score {
+    pub logprob: u32,
+    #[serde(deserialize_with = "at_most::<MAX_ALTERNATIVES, _, _>")]
+    pub alternatives: Vec<(u32, u32)>,
 }
 
 impl Message {
     /// Rejects a decoded invitation or plan that no runner would send.
     pub fn check(&self) -> Result<()> {
-        if let Body::Invite(Invitation { images, computed, .. }) = &self.body {
+        if let Body::Invite(Invitation { images, computed, prompt_logprobs, .. }) = &self.body {
+            let alternatives = prompt_logprobs.unwrap_or(0) as usize;
+            ensure(alternatives <= MAX_ALTERNATIVES, "a ring's invitation asks for too many logprobs")?;
             let is_valid = |ImageSpan { tokens, shift, .. }: &ImageSpan| {
                 !tokens.is_empty() && tokens.end <= *computed as usize && (*shift as usize) < tokens.end
             };

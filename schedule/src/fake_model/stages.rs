@@ -156,17 +156,15 @@ impl Stages {
             let Some(s) = self.world.scheduler.get(item.seq) else { continue };
             assert!(!context.lost, "a step of sequence {} was committed without its remote KV", s.id);
             let end = item.end();
-            if s.params.prompt_logits && !item.fills_gap {
+            if s.params.prompt_logprobs.is_some() && !item.logits.is_empty() {
                 let known = self.logits.entry(s.id).or_default();
-                assert!(end + item.proposal.len() - item.logits.len() <= *known, "sequence {} skipped logits", s.id);
+                let first = end + item.proposal.len() - item.logits.len();
+                assert!(first.min(s.params.prompt_len - 1) <= *known, "sequence {} skipped logits", s.id);
                 *known = end.max(*known);
             }
             if !item.proposal.is_empty() {
                 if self.world.verify(item) {
                     self.detach(item.seq);
-                } else if let Some(known) = self.logits.get_mut(&item.seq) {
-                    // The accepted tokens had logits too.
-                    *known = self.world.scheduler.get(item.seq).unwrap().tokens.len() - 1;
                 }
             } else if item.ends {
                 assert_eq!(end, s.tokens.len(), "sequence {} got a token twice", s.id);
@@ -222,10 +220,11 @@ pub fn one_seed(seed: u64, groups: LocalGroups, local_only: bool) -> (Counters, 
     for id in 1..=count {
         let longest = [100, 600][chance.random_range(0..2)];
         let prompt = World::prompt(if chance.random_bool(0.4) { 0 } else { id }, chance.random_range(1..longest));
-        let (limit, prompt_logits) = (prompt.len() + chance.random_range(1..60), chance.random_bool(0.1));
+        let (limit, prompt_logprobs) =
+            (prompt.len() + chance.random_range(1..60), chance.random_bool(0.1).then_some(0));
         let flow = Flow { priority: -chance.random_range(0..=id as i64 / 9), ..Flow::default() };
         whole.insert(id, limit.div_ceil(SIZE) + 1);
-        stages.world.scheduler.add(NewSequence { id, prompt, limit, prompt_logits, flow, ..NewSequence::default() });
+        stages.world.scheduler.add(NewSequence { id, prompt, limit, prompt_logprobs, flow, ..NewSequence::default() });
         (0..chance.random_range(0..8)).for_each(|_| stages.turn(rate));
         let cancelled = stages.world.scheduler.admitted().last().map(|s| s.id).filter(|_| chance.random_bool(0.1));
         cancelled.into_iter().for_each(|seq| stages.detach(seq));

@@ -52,7 +52,7 @@ impl Worker {
         let of_context = || runs.first().map_or(0, |run| self.debtor.memory.block(run.block).tenant);
         let tenant = self.clients.tenant(item.seq).unwrap_or_else(of_context);
         let mut total = merged.before.wrapping_add(tenant);
-        let sequence = iteration.scheduler.computed(item.seq);
+        let sequence = iteration.scheduler.get(item.seq);
         total ^= u64::from(sequence.is_some_and(|s| !self.may_compute(s, start as usize..start as usize + rows.len())));
         if let Some(sequence) = sequence.filter(|_| start == item.position && self.setup.local_groups.count() > 0) {
             let tokens = match item.proposal.is_empty() {

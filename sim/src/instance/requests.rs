@@ -7,6 +7,7 @@ use distkv_cluster::policy::routing::{self, Demand, Load, Ticket};
 use distkv_cluster::step_loop::Verdict;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::batch::BatchItem;
+use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
@@ -23,6 +24,8 @@ struct Running {
     cached: usize,
     /// High-water mark of the number of tokens with computed KV.
     furthest: usize,
+    /// For each position of the prompt, the token whose logprob has yet to arrive.
+    unscored: BTreeMap<usize, u32>,
 }
 
 impl Instance {
@@ -67,6 +70,8 @@ impl Instance {
         let (salt, variant) = features.salt_and_variant(job);
         // These requests end with a stop token, which a device that runs ahead does not expect.
         let limit = prompt.len() + want + usize::from(features.runs_ahead && request % 2 == 1);
+        let is_scored = features.scores_prompts && request.is_multiple_of(2) && output.is_empty();
+        let unscored = prompt[1..].iter().copied().enumerate().take_while(|_| is_scored).collect();
         self.steps.iteration.scheduler.add(NewSequence {
             images: features.images(&prompt),
             variant,
@@ -74,17 +79,24 @@ impl Instance {
             prompt,
             limit,
             generated: output.clone(),
-            prompt_logits: false,
+            prompt_logprobs: is_scored.then_some(0),
             salt,
             flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
         });
-        let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0 };
+        let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0, unscored };
         self.worker.clients.0.insert(seq, running);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
             self.worker.driver.transfers.execute(now, distkv_schedule::cooperative::RingAction::Close);
         }
         self.work(now);
     }
+}
+
+/// The logprobs that `item` yields within its prompt, and their first position. A toy logprob is its token.
+pub(super) fn scores(item: &BatchItem, sequence: &Sequence) -> (u32, Vec<Score>) {
+    let first = item.position as usize + item.rows.len() - item.logits.len();
+    let next = sequence.tokens[..sequence.params.prompt_len].iter().skip(first + 1).take(item.logits.len());
+    (first as u32, next.map(|&logprob| Score { logprob, alternatives: Vec::new() }).collect())
 }
 
 /// The requests that run on this instance.
@@ -94,6 +106,14 @@ pub(super) struct Clients(BTreeMap<SeqId, Running>);
 impl Clients {
     pub fn tenant(&self, seq: SeqId) -> Option<u64> {
         self.0.get(&seq).map(|running| running.tenant)
+    }
+
+    pub fn add_scores(&mut self, seq: SeqId, first: u32, scores: &[Score]) {
+        let Some(running) = self.0.get_mut(&seq) else { return };
+        for (position, score) in (first as usize..).zip(scores) {
+            let token = running.unscored.remove(&position);
+            assert!(token.is_none_or(|token| token == score.logprob), "position {position} has another's logprob");
+        }
     }
 
     /// `next` has the tokens sampled for `item`. Those that the sequence continues with are appended to `tokens`.
@@ -117,6 +137,7 @@ impl Clients {
             return Verdict::Continues;
         }
         if running.output.is_empty() {
+            assert!(running.unscored.is_empty(), "request {request} lacks logprobs: {:?}", running.unscored);
             running.cached = sequence.lookup.cached_tokens();
             actions.push(SimAction::Started { request });
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use distkv_kv::table::{BlockRef, RBlockTable, State};
 use distkv_schedule::batch::Batch;
+use distkv_schedule::cooperative::wire::Score;
 use distkv_schedule::sequence::SeqId;
 
 use crate::cost::CostModel;
@@ -24,6 +25,8 @@ pub struct InFlight {
     pub(super) returns: Duration,
     pub(super) undelivered: usize,
     pub(super) ends_request: bool,
+    /// As a helper: the position of the turn, and its logprobs.
+    pub(super) scores: Option<(u32, Vec<Score>)>,
 }
 
 impl InFlight {
@@ -83,7 +86,7 @@ impl Stages {
             blocks.extend(runs.filter_map(|run| current(run.block)));
         }
         self.busy_until.clone_from(&leaves);
-        InFlight { tokens, blocks, leaves, returns, undelivered: batch.items.len(), ends_request: false }
+        InFlight { tokens, blocks, leaves, returns, undelivered: batch.items.len(), ends_request: false, scores: None }
     }
 
     pub(super) fn has_returned(&self, step: &InFlight, now: Duration) -> bool {

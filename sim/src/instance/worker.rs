@@ -11,6 +11,7 @@ use distkv_cluster::step_loop::{Ended, Executor, Launched, StepError, Verdict};
 use distkv_kv::step::AttnSeq;
 use distkv_kv::tiers::Tiers;
 use distkv_schedule::batch::{Batch, BatchItem};
+use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event};
 use distkv_schedule::scheduler::Scheduler;
@@ -20,7 +21,7 @@ use distkv_schedule::waits::Watchdog;
 use super::actions::{SimAction, Wake};
 use super::cooperative::Progress;
 use super::inputs::Inputs;
-use super::requests::Clients;
+use super::requests::{self, Clients};
 use super::stages::{InFlight, Stages};
 use crate::config::Setup;
 use crate::control::Control;
@@ -117,6 +118,7 @@ impl Executor for Worker {
             match action {
                 Action::Load(load) => self.driver.load(now, load),
                 Action::Ring(order) => self.driver.transfers.execute(now, order),
+                Action::Scores { seq, first, scores } => self.clients.add_scores(seq, first, &scores),
                 Action::Fail { seq, error } => self.fail(seq, error),
                 action => with_control_input(action, |input| self.control.feed(now, input)),
             }
@@ -194,7 +196,10 @@ impl Executor for Worker {
         let (cost, table) = (&self.setup.cost, self.tiers.main.table());
         let ticket = self.stages.enter(begun..self.now(), (&iteration.batch, tokens), cost, table);
         self.actions.extend((cost.stages > 1).then_some(SimAction::Wake { at: ticket.returns, what: Wake::Returned }));
-        Ok(Launched { ticket, is_sampling: self.setup.features.runs_ahead && cost.stages == 1 })
+        // The host reads the logits of a prompt, and samples from them too.
+        let is_scored = |item: &BatchItem| item.logits.len() > usize::from(item.ends) + item.proposal.len();
+        let may_sample = cost.stages == 1 && !iteration.batch.items.iter().any(is_scored);
+        Ok(Launched { ticket, is_sampling: self.setup.features.runs_ahead && may_sample })
     }
 
     fn continues(&self, item: &BatchItem, sequence: &Sequence) -> bool {
@@ -213,12 +218,18 @@ impl Executor for Worker {
         tokens: &mut Vec<u32>,
     ) -> Verdict {
         ticket.undelivered -= 1;
+        let (first, scores) = requests::scores(item, sequence);
+        self.clients.add_scores(item.seq, first, &scores);
+        if item.seq == HELPED {
+            ticket.scores = Some((first, scores));
+        }
         let verdict = self.clients.deliver(item, sequence, &ticket.tokens[&item.seq], tokens, &mut self.actions);
         ticket.ends_request |= verdict == Verdict::Over;
         verdict
     }
 
-    fn delivered(&mut self, ticket: InFlight, _: &mut Scheduler) {
+    fn delivered(&mut self, ticket: InFlight, scheduler: &mut Scheduler) {
+        ticket.scores.iter().for_each(|(first, scores)| scheduler.handle(Event::Scored(*first, scores)));
         self.stages.discarded += if self.depth() > 1 { ticket.undelivered as u64 } else { 0 };
         if ticket.ends_request {
             self.control.feed(self.now(), Input::Advertise);

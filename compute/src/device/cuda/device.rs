@@ -461,8 +461,7 @@ impl MixerKernels for CudaDevice {
     ) {
         let rows = self.graphs.capturing_rows().unwrap_or(self.info.rows);
         self.try_launch(|d| {
-            // A layer's state is spread over all layers of the pool.
-            d.kv_loads.finish()?;
+            // A state is loaded before its step, so it need not wait for `kv_loads`.
             let (at, info) = d.step.group(STATE_GROUP)?;
             d.delta.run(&d.stream, (&at, &info), rows, net, layer, (pool_address(pool)?, pool), buffers)
         });

@@ -24,6 +24,7 @@ use distkv_schedule::waits::{Wait, Waiter};
 use super::Engine;
 use crate::engine::backend::Backend;
 use crate::engine::requests::Clients;
+use crate::engine::scores;
 use crate::engine::slots::Grant;
 use crate::engine::{FinishReason, Request, RequestError, Submission, Update};
 use crate::parallel::reload::{Outcome, Reloader, Task};
@@ -107,7 +108,8 @@ impl<D: Device + 'static> Engine<D> {
 
     /// Validates a request.
     fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
-        let Request { prompt, resume: generated, max_tokens, prompt_logprobs: prompt_logits, salt, flow, .. } = request;
+        let prompt_logprobs = request.prompt_logprobs.then(|| request.sampling.logprobs.unwrap_or(0));
+        let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
         let vocab = self.worker.backend.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
             return Err(RequestError::Internal(format!("token {bad} is outside the vocabulary of {vocab}")));
@@ -123,7 +125,7 @@ impl<D: Device + 'static> Engine<D> {
         let images = match &mut self.worker.images {
             _ if request.images.is_empty() => Default::default(),
             None => return Err(RequestError::Internal("this instance has no vision tower".into())),
-            Some(images) if prompt_logits && images.vision.is_bidirectional() => {
+            Some(images) if prompt_logprobs.is_some() && images.vision.is_bidirectional() => {
                 let problem = ModelError::Image("this model has no prompt logprobs for a prompt with images".into());
                 return Err(RequestError::Image(problem.to_string()));
             }
@@ -132,7 +134,7 @@ impl<D: Device + 'static> Engine<D> {
                 distkv_schedule::images::Images::new(spans, images.vision.is_bidirectional())
             }
         };
-        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logits, salt, variant, flow })
+        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logprobs, salt, variant, flow })
     }
 
     /// Gives the scheduler the held requests that can run now.
@@ -184,10 +186,12 @@ impl<D: Device + 'static> Engine<D> {
 
     pub(super) fn on_ring_message(&mut self, mut message: Message) {
         // The scheduler declines an invitation whose prompt is incomplete.
-        let is_unknown = |token: &u32| *token as usize >= self.worker.backend.model.config().vocab;
+        let vocab = self.worker.backend.model.config().vocab;
+        let is_unknown = |token: &u32| *token as usize >= vocab;
         let is_draining = self.worker.shared.draining.load(Ordering::Acquire);
         match &mut message.body {
             Body::Tokens(tokens) if is_draining || tokens.iter().any(is_unknown) => tokens.clear(),
+            Body::Scores { scores, .. } if !scores.iter().all(|score| scores::is_valid(score, vocab)) => return,
             Body::Invite(invitation)
                 if invitation.tokens as usize > self.config.max_model_len
                     || !self.prepare_to_help(invitation.variant) =>
