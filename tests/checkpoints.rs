@@ -97,7 +97,7 @@ fn kv_scales_bring_large_keys_and_values_into_the_range_of_fp8() {
 fn kv_scales_of_a_latent_cache_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let files = edited(&golden("deepseek-v2-lite"), dir.path(), |tensors| add_kv_scales(tensors, 0.03, 5.0));
-    assert!(kv_scales::read(&files.config, &*files.weights).unwrap_err().contains("latent"));
+    assert!(kv_scales::read(&files.config, &*files.weights).unwrap_err().to_string().contains("latent"));
 }
 
 #[test]

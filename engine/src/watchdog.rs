@@ -7,6 +7,19 @@ use std::time::Duration;
 
 use distkv_compute::progress::{self, Progress};
 
+/// Why [`read_files`] has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum StalledRead {
+    #[error("{0} earlier reads still wait for the file system")]
+    Backlog(usize),
+    #[error("the file system has not responded for {} s", READ_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("reading the files has panicked")]
+    Panicked,
+    #[error(transparent)]
+    NoThread(#[from] std::io::Error),
+}
+
 /// Work that makes no [progress](distkv_compute::progress) for this long hangs.
 pub const STALL_AFTER: Duration = Duration::from_secs(60);
 /// The time that [`read_files`] waits.
@@ -113,7 +126,7 @@ pub fn total_progress() -> u64 {
 }
 
 /// Calls `read` on another thread, and gives up if the file system hangs. The error says so.
-pub fn read_files<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+pub fn read_files<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, StalledRead> {
     static READS: AtomicUsize = AtomicUsize::new(0);
     struct Counted;
     impl Drop for Counted {
@@ -123,14 +136,14 @@ pub fn read_files<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
     }
     let ((sender, result), others, counted) = (sync_channel(1), READS.fetch_add(1, Ordering::Relaxed), Counted);
     if others >= MAX_BLOCKED_READS {
-        return Err(format!("{others} earlier reads still wait for the file system"));
+        return Err(StalledRead::Backlog(others));
     }
     // The caller may have given up.
     let work = move || drop((sender.send(read()), counted));
-    std::thread::Builder::new().name("files".into()).spawn(work).map_err(|error| error.to_string())?;
+    std::thread::Builder::new().name("files".into()).spawn(work)?;
     result.recv_timeout(READ_TIMEOUT).map_err(|error| match error {
-        RecvTimeoutError::Timeout => format!("the file system has not responded for {} s", READ_TIMEOUT.as_secs()),
-        RecvTimeoutError::Disconnected => "reading the files has panicked".into(),
+        RecvTimeoutError::Timeout => StalledRead::Timeout,
+        RecvTimeoutError::Disconnected => StalledRead::Panicked,
     })
 }
 

@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 }
 
 fn run(device: Option<String>, rounds: usize) -> Outcome<()> {
-    let lib = Lib::get()?;
+    let lib = Lib::get().map_err(text)?;
     let found = discover(lib, Path::new(SYSFS)).map_err(text)?;
     let config = VerbsConfig { devices: device.into_iter().collect(), ..VerbsConfig::default() };
     let mut chosen = rails(&found.devices, &Location::default(), &config);

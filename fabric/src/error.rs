@@ -1,4 +1,4 @@
-//! The fabric's error type.
+//! The fabric's error types.
 
 use crate::{Address, PeerId, RegionId};
 
@@ -77,6 +77,51 @@ pub enum Error {
         /// The description of the error code.
         errno: String,
     },
+}
+
+/// What is wrong with a peer's message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Violation(pub &'static str);
+
+impl From<Violation> for Error {
+    fn from(Violation(what): Violation) -> Self {
+        Self::Protocol(what.into())
+    }
+}
+
+/// Why a library, a port or a kind of memory cannot be used on this machine, with the remedy if one is known.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Unusable(pub String);
+
+impl<S: Into<String>> From<S> for Unusable {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
+/// A call to the GPU's driver or to NCCL has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct GpuError(pub String);
+
+impl<S: Into<String>> From<S> for GpuError {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
+impl From<Unusable> for GpuError {
+    fn from(Unusable(reason): Unusable) -> Self {
+        Self(reason)
+    }
+}
+
+impl From<GpuError> for Error {
+    fn from(GpuError(reason): GpuError) -> Self {
+        Self::Device(reason)
+    }
 }
 
 impl Error {

@@ -19,7 +19,7 @@
 
 use crate::Write;
 use crate::key::{Issuer, Key, Token};
-use crate::{MAX_SEND, Notify};
+use crate::{MAX_SEND, Notify, Violation};
 
 const MESSAGE: u8 = 1;
 const WRITE: u8 = 2;
@@ -87,29 +87,29 @@ pub fn write_header(write: &WriteFrame) -> [u8; WRITE_HEADER] {
 
 /// Decodes the header at the start of `bytes`. Returns the frame and the header's length, `None` if the header is
 /// incomplete, or an error if it is malformed.
-pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, &'static str> {
+pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>, Violation> {
     let Some(&kind) = bytes.first() else { return Ok(None) };
     let length = match kind {
         MESSAGE => MESSAGE_HEADER,
         WRITE => WRITE_HEADER,
-        _ => return Err("unknown frame kind"),
+        _ => return Err(Violation("unknown frame kind")),
     };
     let Some(header) = bytes.get(..length) else { return Ok(None) };
     let (flags, notify, len) = (header[1], u32_at(header, 4), u64_at(header, 8));
     if header[2..4] != [0, 0] {
-        return Err("reserved bytes of a frame are set");
+        return Err(Violation("reserved bytes of a frame are set"));
     }
     if kind == MESSAGE {
         if flags != 0 || notify != 0 {
-            return Err("message frame has flags or a notification set");
+            return Err(Violation("message frame has flags or a notification set"));
         }
         if len > MAX_SEND as u64 {
-            return Err("message exceeds the size limit");
+            return Err(Violation("message exceeds the size limit"));
         }
         return Ok(Some((Frame::Message { len: len as usize }, length)));
     }
     if flags & !NOTIFIES != 0 || (flags == 0 && notify != 0) || u32_at(header, 20) != 0 {
-        return Err("reserved bits of a write are set");
+        return Err(Violation("reserved bits of a write are set"));
     }
     let mut token = [0; 16];
     token.copy_from_slice(&header[32..48]);
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn a_message_over_the_limit_is_refused() {
         assert!(decode(&message_header(MAX_SEND)).is_ok());
-        assert_eq!(decode(&message_header(MAX_SEND + 1)).err(), Some("message exceeds the size limit"));
-        assert_eq!(decode(b"GET / HTTP/1.1\r\n").err(), Some("unknown frame kind"));
+        assert_eq!(decode(&message_header(MAX_SEND + 1)).err(), Some(Violation("message exceeds the size limit")));
+        assert_eq!(decode(b"GET / HTTP/1.1\r\n").err(), Some(Violation("unknown frame kind")));
     }
 }

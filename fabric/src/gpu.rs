@@ -5,6 +5,8 @@ use std::ffi::c_void;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use crate::GpuError;
+
 /// GPU memory exported as a dma-buf, which another device's driver can map.
 #[derive(Debug)]
 pub struct Dmabuf {
@@ -26,11 +28,11 @@ pub unsafe trait GpuRange: Send + Sync + 'static {
     fn device_address(&self) -> u64;
     fn bytes(&self) -> usize;
     /// Called before the range is registered with a NIC by any method, to do the setup that the GPU driver requires.
-    fn prepare(&self) -> std::result::Result<(), String>;
+    fn prepare(&self) -> std::result::Result<(), GpuError>;
     /// Exports the whole range as a dma-buf.
-    fn export(&self) -> std::result::Result<Dmabuf, String>;
+    fn export(&self) -> std::result::Result<Dmabuf, GpuError>;
     /// Creates a stream on the range's GPU, for a library that copies with its own kernels (NCCL).
-    fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, String> {
+    fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, GpuError> {
         Err("this GPU memory does not provide a CUDA stream".into())
     }
 }
@@ -44,9 +46,9 @@ pub unsafe trait GpuQueue: Send {
     /// The driver's `CUstream`.
     fn handle(&self) -> *mut c_void;
     /// Makes the GPU's context current on the calling thread, as the driver requires before other calls.
-    fn bind(&self) -> std::result::Result<(), String>;
+    fn bind(&self) -> std::result::Result<(), GpuError>;
     /// Returns true if all submitted work has finished, or an error if the GPU failed.
-    fn is_done(&self) -> std::result::Result<bool, String>;
+    fn is_done(&self) -> std::result::Result<bool, GpuError>;
     /// A small scratch buffer on the GPU, for the NCCL warm-up copies on this stream.
     fn spare(&self) -> Arc<dyn GpuRange>;
 }

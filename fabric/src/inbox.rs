@@ -2,7 +2,7 @@
 
 use crate::frame::{self, Frame};
 use crate::regions::Regions;
-use crate::{Error, Event, Notify, PeerId, Result};
+use crate::{Event, Notify, PeerId, Result};
 
 /// The payload that is being received.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Inbox {
                         start += header;
                         self.body = self.open(frame, regions)?;
                     }
-                    Err(what) => return Err(Error::Protocol(what.into())),
+                    Err(violation) => return Err(violation.into()),
                 },
                 Body::Message { len, got } => {
                     let n = rest.len().min(*len - got.len());

@@ -42,7 +42,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use error::{Error, Result};
+pub use error::{Error, GpuError, Result, Unusable, Violation};
 pub use gpu::{Dmabuf, GpuQueue, GpuRange};
 pub use memory::Memory;
 pub use pages::Pages;

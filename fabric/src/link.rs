@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 
 use crate::secure::{Kind, MAX_PLAIN, Purpose, Refused, Secret, Session};
-use crate::{Address, Error, MAX_SEND, Result};
+use crate::{Address, Error, MAX_SEND, Result, Violation};
 
 /// Maximum size of a control message: an `Offer` that carries the largest `connect` payload.
 const MAX_MESSAGE: usize = MAX_SEND + 256;
@@ -30,7 +30,7 @@ pub trait ControlMessage: Sized {
     fn encode(&self) -> Vec<u8>;
 
     /// Parses a control message. The error describes how the message is malformed.
-    fn decode(bytes: &[u8]) -> std::result::Result<Self, &'static str>;
+    fn decode(bytes: &[u8]) -> std::result::Result<Self, Violation>;
 }
 
 /// A control channel.
@@ -178,7 +178,7 @@ impl<W: ControlMessage> Link<W> {
                 return Err(Error::Protocol("control message exceeds the size limit".into()));
             }
             let Some(bytes) = self.plain[at + 4..].get(..len) else { break };
-            into.push(W::decode(bytes).map_err(|what| Error::Protocol(what.into()))?);
+            into.push(W::decode(bytes)?);
             at += 4 + len;
         }
         self.plain.drain(..at);

@@ -156,7 +156,7 @@ impl LoopbackTransport {
                 Ok(())
             }
             Ok(_) => Err(Error::Protocol("packet does not contain exactly one message".into())),
-            Err(what) => Err(Error::Protocol(what.into())),
+            Err(violation) => Err(violation.into()),
         }
     }
 
@@ -173,7 +173,7 @@ impl LoopbackTransport {
         let write = match frame::decode(header) {
             Ok(Some((Frame::Write(write), _))) => write,
             Ok(_) => return Err(Error::Protocol("packet does not contain a write header".into())),
-            Err(what) => return Err(Error::Protocol(what.into())),
+            Err(violation) => return Err(violation.into()),
         };
         let target = self.regions.target(write.region, &write.token, write.offset, write.len, &connection.hello)?;
         from.copy_to(offset, target, write.offset as usize, write.len as usize)?;

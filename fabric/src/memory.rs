@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 
 use crate::pages::{self, HUGE_PAGE, Pages};
-use crate::{Error, Result};
+use crate::{Error, Result, Unusable};
 
 /// The `statfs(2)` file system type of a file on reserved huge pages.
 const HUGETLBFS_MAGIC: u64 = 0x9584_58f6;
@@ -53,7 +53,7 @@ impl Memory {
         };
         let pages = match if len < HUGE_PAGE { Err(None) } else { transparent().map_err(Some) } {
             Ok(()) => Pages::Transparent,
-            Err(None) => Pages::Base { reason: not_reserved },
+            Err(None) => Pages::Base { reason: not_reserved.to_string() },
             Err(Some(reason)) => Pages::Base { reason: format!("{not_reserved}; {reason}") },
         };
         Self::on_base_pages(len, pages).map(Arc::new)
@@ -70,7 +70,7 @@ impl Memory {
 
     /// Allocates on reserved huge pages; `len` must be a multiple of their size. The pages are prefaulted, so a
     /// shortage is an error here and not a fault on first access.
-    fn on_reserved(len: usize) -> std::result::Result<Self, String> {
+    fn on_reserved(len: usize) -> std::result::Result<Self, Unusable> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
         let failed = |what: &str| format!("cannot allocate {} huge pages of 2 MiB: {what}", len / HUGE_PAGE);
         let file = rustix::fs::memfd_create("distkv", flags).map_err(|e| failed(&e.to_string()))?;
@@ -227,8 +227,8 @@ fn resize_and_seal(file: &OwnedFd, len: usize) -> Result<()> {
 }
 
 /// Checks that the kernel backs shared memory with transparent huge pages, by touching one. The result is cached.
-fn transparent() -> std::result::Result<(), String> {
-    static SUPPORTED: OnceLock<std::result::Result<(), String>> = OnceLock::new();
+fn transparent() -> std::result::Result<(), Unusable> {
+    static SUPPORTED: OnceLock<std::result::Result<(), Unusable>> = OnceLock::new();
     let tried = || {
         pages::transparent(Path::new(pages::SYSFS_MM))?;
         let memory = Memory::on_base_pages(2 * HUGE_PAGE, Pages::Transparent).map_err(|e| e.to_string())?;

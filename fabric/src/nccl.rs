@@ -39,7 +39,7 @@ pub struct NcclTransport {
 impl NcclTransport {
     /// Listens at `address`; port 0 picks a free port. Fails if NCCL cannot be loaded.
     pub fn bind(address: SocketAddr, config: TcpConfig) -> Result<Self> {
-        let lib = Lib::get().map_err(|because| Error::Unavailable { transport: "nccl", reason: because.into() })?;
+        let lib = Lib::get().map_err(|because| Error::Unavailable { transport: "nccl", reason: because.0 })?;
         if matches!(lib.version, Version(2, 26, _)) {
             tracing::warn!("NCCL 2.26 is known to hang in the non-blocking mode that --fabric nccl needs; use another");
         }

@@ -32,7 +32,9 @@ use crate::regions::Regions;
 use crate::secure::Secret;
 use crate::stats::Stats;
 use crate::verbs::device::{Near, SYSFS};
-use crate::{Access, Address, Error, Event, MAX_SEND, Memory, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result};
+use crate::{
+    Access, Address, Error, Event, MAX_SEND, Memory, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result, Violation,
+};
 use crate::{Transport, Waker, Write};
 use connection::Connection;
 pub use discovery::Interface;
@@ -125,7 +127,7 @@ impl Adapters {
 
 /// Lists the usable interfaces, best first. Fails if there is none.
 pub fn interfaces(config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
-    let lib = Lib::get().map_err(|reason| unavailable(reason.into()))?;
+    let lib = Lib::get().map_err(|reason| unavailable(reason.0))?;
     discovery::discover(lib, config, host)
 }
 
@@ -146,7 +148,7 @@ pub struct OfiTransport {
 impl OfiTransport {
     /// Opens an endpoint and listens for control channels at `address`; port 0 picks a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let lib = Lib::get().map_err(|reason| unavailable(reason.into()))?;
+        let lib = Lib::get().map_err(|reason| unavailable(reason.0))?;
         let offer = discovery::discover(lib, &config, address.ip())?.swap_remove(0);
         let endpoint = Endpoint::open(lib, offer).map_err(|error| unavailable(error.to_string()))?;
         let connections = Connections::listen(address, None, config.max_half_open, config.handshake_timeout)?;
@@ -189,9 +191,9 @@ impl OfiTransport {
                 .connections
                 .peers
                 .get_mut(PeerId(header.name))
-                .map_err(|_| "message names an unknown connection")?;
+                .map_err(|_| Violation("message names an unknown connection"))?;
             let genuine = connection.token.matches(&header.token) && connection.state.broken.is_none();
-            if genuine { Ok((header, connection)) } else { Err("message has a wrong token") }
+            if genuine { Ok((header, connection)) } else { Err(Violation("message has a wrong token")) }
         });
         // Drop messages for closed connections and messages from unauthenticated senders.
         let Ok((header, connection)) = connection else { return self.slots.repost(slot) };
@@ -205,11 +207,11 @@ impl OfiTransport {
         }
     }
 
-    fn on_send_completion(&mut self, peer: PeerId, outcome: std::result::Result<(), String>) {
+    fn on_send_completion(&mut self, peer: PeerId, outcome: Result<()>) {
         if let Ok(connection) = self.connections.peers.get_mut(peer) {
             connection.in_flight -= 1;
             if let Err(reason) = outcome {
-                connection.state.broken.get_or_insert(Error::Lost(reason));
+                connection.state.broken.get_or_insert(reason);
                 connection.state.mark_active(peer, &mut self.connections.active);
             }
         } else if let Some((_, connection, _)) = self.connections.lingering.iter_mut().find(|(of, ..)| *of == peer) {

@@ -4,6 +4,8 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
+use crate::Unusable;
+
 /// Size of a huge page in bytes.
 pub const HUGE_PAGE: usize = 2 << 20;
 
@@ -38,7 +40,7 @@ pub(crate) const SYSFS_MM: &str = "/sys/kernel/mm";
 
 /// Rounds `len` up to whole huge pages. Fails if too few reserved pages are free, or if rounding would waste more than
 /// an eighth of `len`.
-pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
+pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, Unusable> {
     if len < HUGE_PAGE {
         return Err("the allocation is smaller than a huge page".into());
     }
@@ -60,18 +62,20 @@ pub(crate) fn reserved(mm: &Path, len: usize) -> Result<usize, String> {
     match free.saturating_sub(committed) + overcommit {
         0 if count("nr_hugepages") == Some(0) => Err("no huge pages are reserved: vm.nr_hugepages is 0".into()),
         available if available < needed => {
-            Err(format!("{needed} huge pages are needed, but only {available} are free"))
+            Err(Unusable(format!("{needed} huge pages are needed, but only {available} are free")))
         }
         _ => Ok(whole),
     }
 }
 
 /// Checks that transparent huge pages are enabled for shared memory.
-pub(crate) fn transparent(mm: &Path) -> Result<(), String> {
+pub(crate) fn transparent(mm: &Path) -> Result<(), Unusable> {
     let path = mm.join("transparent_hugepage/shmem_enabled");
     let Ok(text) = fs::read_to_string(&path) else { return Err("this kernel has no transparent huge pages".into()) };
     match text.split_once('[').and_then(|(_, rest)| rest.split_once(']')) {
-        Some((word @ ("never" | "deny"), _)) => Err(format!("transparent huge pages are off: shmem_enabled is {word}")),
+        Some((word @ ("never" | "deny"), _)) => {
+            Err(Unusable(format!("transparent huge pages are off: shmem_enabled is {word}")))
+        }
         _ => Ok(()),
     }
 }
@@ -122,22 +126,28 @@ mod tests {
         let asked = |len| reserved(kernel.path(), len);
         assert_eq!((asked(2 * MIB), asked(12 * MIB)), (Ok(2 * MIB), Ok(12 * MIB)));
         assert_eq!(asked(9 * MIB), Ok(10 * MIB), "wasting a ninth is accepted");
-        assert!(asked(7 * MIB).is_err_and(|e| e.contains("would waste")), "wasting a seventh is rejected");
-        assert!(asked(2 * MIB - 1).is_err_and(|e| e.contains("smaller")));
+        assert!(asked(7 * MIB).is_err_and(|e| e.to_string().contains("would waste")), "wasting a seventh is rejected");
+        assert!(asked(2 * MIB - 1).is_err_and(|e| e.to_string().contains("smaller")));
         assert_eq!(asked(14 * MIB), Err("7 huge pages are needed, but only 6 are free".into()));
-        assert!(asked(usize::MAX - 5).is_err_and(|e| e.contains("larger than all memory")));
+        assert!(asked(usize::MAX - 5).is_err_and(|e| e.to_string().contains("larger than all memory")));
     }
 
     #[test]
     fn overcommit_pages_count_as_available() {
         let none = [("nr_hugepages", 0), ("free_hugepages", 0), ("nr_overcommit_hugepages", 0)];
-        assert!(reserved(kernel(&none, None).path(), 2 * MIB).is_err_and(|e| e.contains("vm.nr_hugepages is 0")));
+        assert!(
+            reserved(kernel(&none, None).path(), 2 * MIB)
+                .is_err_and(|e| e.to_string().contains("vm.nr_hugepages is 0"))
+        );
         let overcommit =
             [("nr_hugepages", 3), ("free_hugepages", 0), ("nr_overcommit_hugepages", 4), ("surplus_hugepages", 3)];
         let kernel = kernel(&overcommit, None);
         assert_eq!(reserved(kernel.path(), 2 * MIB), Ok(2 * MIB));
-        assert!(reserved(kernel.path(), 4 * MIB).is_err_and(|e| e.contains("2 huge pages are needed, but only 1")));
-        assert!(reserved(Path::new("/nonexistent"), 2 * MIB).is_err_and(|e| e.contains("this kernel")));
+        assert!(
+            reserved(kernel.path(), 4 * MIB)
+                .is_err_and(|e| e.to_string().contains("2 huge pages are needed, but only 1"))
+        );
+        assert!(reserved(Path::new("/nonexistent"), 2 * MIB).is_err_and(|e| e.to_string().contains("this kernel")));
     }
 
     #[test]
@@ -148,9 +158,11 @@ mod tests {
         {
             assert_eq!(check(word), Ok(()), "{word}");
         }
-        assert!(check("always [never] deny").is_err_and(|e| e.contains("shmem_enabled is never")));
-        assert!(check("never [deny]").is_err_and(|e| e.contains("shmem_enabled is deny")));
-        assert!(transparent(Path::new("/nonexistent")).is_err_and(|e| e.contains("no transparent huge pages")));
+        assert!(check("always [never] deny").is_err_and(|e| e.to_string().contains("shmem_enabled is never")));
+        assert!(check("never [deny]").is_err_and(|e| e.to_string().contains("shmem_enabled is deny")));
+        assert!(
+            transparent(Path::new("/nonexistent")).is_err_and(|e| e.to_string().contains("no transparent huge pages"))
+        );
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl VerbsTransport {
     /// Opens the devices named in `config` (by default all) and listens for control channels at `address`; port 0 picks
     /// a free port.
     pub fn bind(address: SocketAddr, secret: Secret, config: Config) -> Result<Self> {
-        let lib = Lib::get().map_err(|because| config::unavailable(because.into()))?;
+        let lib = Lib::get().map_err(|because| config::unavailable(because.0))?;
         Self::with_library(lib, address, secret, config)
     }
 

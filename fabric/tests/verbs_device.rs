@@ -152,11 +152,11 @@ unsafe impl GpuRange for FakeGpuRange {
         5000
     }
 
-    fn prepare(&self) -> Result<(), String> {
+    fn prepare(&self) -> Result<(), distkv_fabric::GpuError> {
         Ok(())
     }
 
-    fn export(&self) -> Result<Dmabuf, String> {
+    fn export(&self) -> Result<Dmabuf, distkv_fabric::GpuError> {
         let file = fs::File::open("/dev/null").map_err(|e| e.to_string())?;
         Ok(Dmabuf { file: file.into(), offset: 8192, len: 8192 })
     }

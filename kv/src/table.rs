@@ -23,6 +23,17 @@ use super::entry::{Entry, GENERATION_MASK};
 use super::rblock::{BlockIndex, LoanId};
 use super::sync::{AtomicU32, AtomicU64, Ordering, SHARDS, fence, home, spin_loop};
 
+/// What a consistency check has found.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BrokenInvariant(pub String);
+
+impl<S: Into<String>> From<S> for BrokenInvariant {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// End of a free list.
 const NIL: u32 = u32::MAX;
 /// Maximum blocks popped at once, which bounds the work that a lost race repeats.
@@ -357,7 +368,7 @@ impl RBlockTable {
     }
 
     /// Checks the free lists and the counts against the entries. No other call may be in progress.
-    pub fn check_invariants(&self) -> Result<Counts, String> {
+    pub fn check_invariants(&self) -> Result<Counts, BrokenInvariant> {
         let mut on_list = vec![false; self.entries.len()];
         let mut listed = 0;
         for head in &self.heads {
@@ -366,18 +377,21 @@ impl RBlockTable {
             while block != NIL {
                 let seen = on_list.get_mut(block as usize).ok_or(format!("a free list leads to block {block}"))?;
                 if std::mem::replace(seen, true) {
-                    return Err(format!("block {block} is on the free lists twice"));
+                    return Err(BrokenInvariant(format!("block {block} is on the free lists twice")));
                 }
                 let link = self.links[block as usize].load(Ordering::Acquire);
                 if high(link) != depth {
-                    return Err(format!("block {block} has depth {depth}, but its link records {}", high(link)));
+                    return Err(BrokenInvariant(format!(
+                        "block {block} has depth {depth}, but its link records {}",
+                        high(link)
+                    )));
                 }
                 listed += 1;
                 depth = depth.wrapping_sub(1);
                 block = low(link);
             }
             if depth != 0 {
-                return Err(format!("a free list is {depth} blocks shorter than its recorded depth"));
+                return Err(BrokenInvariant(format!("a free list is {depth} blocks shorter than its recorded depth")));
             }
         }
         let mut found = Counts { total: self.len(), ..Counts::default() };
@@ -389,14 +403,20 @@ impl RBlockTable {
                 State::Held { .. } | State::Reserved(_) => found.used += 1,
             }
             if (entry.state == State::Free) != *listed {
-                return Err(format!("block {index} is {:?} and on the free list: {listed}", entry.state));
+                return Err(BrokenInvariant(format!(
+                    "block {index} is {:?} and on the free list: {listed}",
+                    entry.state
+                )));
             }
             if matches!(entry.state, State::Held { refs: 0, .. }) {
-                return Err(format!("block {index} is {:?} without a holder", entry.state));
+                return Err(BrokenInvariant(format!("block {index} is {:?} without a holder", entry.state)));
             }
         }
         if listed != found.free || self.counts() != found {
-            return Err(format!("the table holds {found:?}, counts {:?}, lists {listed} free", self.counts()));
+            return Err(BrokenInvariant(format!(
+                "the table holds {found:?}, counts {:?}, lists {listed} free",
+                self.counts()
+            )));
         }
         Ok(found)
     }

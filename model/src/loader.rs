@@ -27,7 +27,7 @@ pub enum LoadError {
     #[error("cannot read parameter {param:?}: {problem}")]
     Read { param: Param, problem: String },
     #[error("{0}")]
-    Stream(String),
+    Stream(distkv_compute::device::disk::ReadError),
     /// The device failed to load a parameter.
     #[error("cannot load parameter {param:?}: {source}")]
     Device { param: Param, source: device::DeviceError },
@@ -191,7 +191,9 @@ impl<'a, D: Device> Loader<'a, D> {
     ) -> Result<T, LoadError> {
         let locate = |&param: &Param| self.share.locate(param).ok_or(LoadError::Missing(param));
         let located: Vec<_> = params.iter().map(locate).collect::<Result<_, _>>()?;
-        let take = |&param: &Param| self.stream.take(param).map_err(|problem| LoadError::Read { param, problem });
+        let take = |&param: &Param| {
+            self.stream.take(param).map_err(|problem| LoadError::Read { param, problem: problem.to_string() })
+        };
         let read: Vec<_> = located.iter().map(take).collect::<Result<_, _>>()?;
         let slices = located.iter().zip(&read).map(|(&param, read)| self.slice(param, read));
         let mut slices: Vec<_> = slices.collect::<Result<_, _>>()?;

@@ -10,6 +10,11 @@ use distkv_kv::groups::LocalGroups;
 
 use crate::lendable::Avoided;
 
+/// Why the cluster can never hold a sequence.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TooLong(pub String);
+
 /// Fewest local blocks with which a borrowing prompt makes progress: one being filled while another is written out.
 pub(super) const MIN_LOCAL_BLOCKS: usize = 2;
 
@@ -41,7 +46,7 @@ impl Capacity {
     }
 
     /// Fails with the reason if a sequence needs KV for more than [`tokens`](Self::tokens) tokens.
-    pub fn check(&self, tokens: usize) -> Result<(), String> {
+    pub fn check(&self, tokens: usize) -> Result<(), TooLong> {
         if tokens <= self.tokens() {
             return Ok(());
         }
@@ -49,19 +54,19 @@ impl Capacity {
         let unlendable = self.unlendable(length);
         let need = length + unlendable;
         Err(match (self.lendable, self.groups) {
-            (None, _) => {
-                format!("it needs {need} rBlocks of KV memory; this instance has {local} rBlocks and cannot borrow")
-            }
-            (Some(lent), _) if need > self.reach() || unlendable == 0 => {
-                format!("it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}")
-            }
+            (None, _) => TooLong(format!(
+                "it needs {need} rBlocks of KV memory; this instance has {local} rBlocks and cannot borrow"
+            )),
+            (Some(lent), _) if need > self.reach() || unlendable == 0 => TooLong(format!(
+                "it needs {need} rBlocks of KV memory; this node has {local}, others lend at most {lent}"
+            )),
             (Some(_), groups) => {
                 let subject = match groups {
                     LocalGroups::Windows(_) => "sliding windows need",
                     LocalGroups::State(_) => "recurrent state needs",
                     LocalGroups::Index { .. } => "index keys need",
                 };
-                format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}")
+                TooLong(format!("its {subject} {unlendable} rBlocks, which cannot be borrowed; this node has {local}"))
             }
         })
     }

@@ -61,7 +61,7 @@ use tower_http::decompression::RequestDecompressionLayer;
 use keys::ApiKeys;
 
 pub use accept::Listener;
-pub use conversation::images::{FetchImage, ImageInput};
+pub use conversation::images::{FetchError, FetchImage, ImageInput};
 pub use error::ApiError;
 pub use lifecycle::{Server, serve};
 pub use loading::LoadProgress;
@@ -70,7 +70,7 @@ pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
-pub use updates::{LocateAdapter, UpdateApi};
+pub use updates::{LocateAdapter, LocateError, UpdateApi};
 
 /// The routes that need the API key.
 fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {

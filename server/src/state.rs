@@ -13,7 +13,7 @@ use distkv_model::adapter::Adapter;
 use distkv_model::chat::{Chat, Prompt};
 use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::SamplingParams;
-use distkv_model::structured_output::Constraint;
+use distkv_model::structured_output::{Constraint, GrammarError};
 use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::{ImageFile, PromptImage};
 use futures_util::future::OptionFuture;
@@ -75,7 +75,7 @@ pub trait TextModel: Send + Sync {
     /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
     /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
-    fn compile(&self, grammar: &str) -> Result<Constraint, String>;
+    fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError>;
     /// The text of the BOS and EOS tokens.
     fn bos_eos(&self) -> [Option<String>; 2];
     /// Whether requests may supply their own chat template. A malicious template can exhaust memory.

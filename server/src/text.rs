@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use distkv_model::chat::{Chat, ChatTemplate, Prompt};
 use distkv_model::error::ModelError;
-use distkv_model::structured_output::{Constraint, GrammarCompiler};
+use distkv_model::structured_output::{Constraint, GrammarCompiler, GrammarError};
 use distkv_model::tokenizer::{DecodeStream, Purpose, Tokenizer};
 use distkv_model::vision::{ImageFile, PromptImage};
 use serde_json::{Map, Value};
@@ -147,7 +147,7 @@ impl TextModel for ModelText {
         Ok(self.chat_template(template)?.text(&self.with_defaults(chat))?)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, String> {
+    fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError> {
         self.compiler.compile(grammar)
     }
 

@@ -23,8 +23,13 @@ use super::keys::Caller;
 use super::state::ServerState;
 use super::upload::Upload;
 
+/// Why an adapter's name on the Hub does not lead to its files.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LocateError(pub String);
+
 /// Finds the files of an adapter that is given by a name on a model hub. Returns `None` for a path.
-pub type LocateAdapter = Arc<dyn Fn(&Path) -> Result<Option<PathBuf>, String> + Send + Sync>;
+pub type LocateAdapter = Arc<dyn Fn(&Path) -> Result<Option<PathBuf>, LocateError> + Send + Sync>;
 
 /// What the routes of a node that takes updates need.
 #[derive(Clone)]
@@ -169,7 +174,8 @@ async fn load(state: &Arc<ServerState>, fields: &Fields, replaces: bool) -> Resu
     }
     operate(state, move |api| {
         let locate = api.locate_adapter.as_ref().filter(|_| api.updates.config.root.is_none());
-        let downloaded = || locate.map_or(Ok(None), |locate| locate(&path)).map_err(UpdateError::NotFound);
+        let downloaded =
+            || locate.map_or(Ok(None), |locate| locate(&path)).map_err(|error| UpdateError::NotFound(error.0));
         api.updates.load_adapter(&name, replaces, || Ok(downloaded()?.unwrap_or_else(|| path.clone())))?;
         tracing::info!(name, path = %path.display(), "loaded an adapter");
         Ok(name)

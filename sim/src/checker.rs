@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::Stamp;
 use distkv_kv::rblock::{InstanceId, LoanId};
-use distkv_kv::table::{BlockRef, State};
+use distkv_kv::table::{BlockRef, BrokenInvariant, State};
 
 use super::instance::Instance;
 
 /// Checks one instance's memory: in each pool, every block has exactly the references of the sequences, loans and
 /// transfers that use it.
-pub fn instance(it: &Instance) -> Result<(), String> {
+pub fn instance(it: &Instance) -> Result<(), BrokenInvariant> {
     it.steps.in_flight().try_for_each(|step| step.check(it.worker.tiers.main.table()))?;
     let mut own = it.steps.iteration.scheduler.audit()?;
     own.extend(it.steps.detached().flat_map(|sequence| sequence.references()));
@@ -24,29 +24,35 @@ pub fn instance(it: &Instance) -> Result<(), String> {
 }
 
 /// `references` are those to the manager's pool other than its loans'.
-fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), String> {
+fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), BrokenInvariant> {
     let pool = manager.pool().ok_or("there is no pool")?;
     let table = pool.table();
     table.check_invariants()?;
     pool.cache().check_invariants()?;
     let lent = manager.loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
     if lent != manager.lent() {
-        return Err(format!("loans reference {lent} blocks, but the rManager counts {}", manager.lent()));
+        return Err(BrokenInvariant(format!(
+            "loans reference {lent} blocks, but the rManager counts {}",
+            manager.lent()
+        )));
     }
     if lent > manager.lend_cap() {
-        return Err(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap()));
+        return Err(BrokenInvariant(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap())));
     }
     for record in manager.loans() {
         let is_foreign = |block: &&BlockRef| table.writer(block.index).is_some_and(|loan| loan != record.loan);
         if let Some(block) = record.blocks.iter().find(is_foreign) {
-            return Err(format!("loan {} lists block {}, which another loan has reserved", record.loan.0, block.index));
+            return Err(BrokenInvariant(format!(
+                "loan {} lists block {}, which another loan has reserved",
+                record.loan.0, block.index
+            )));
         }
         references.extend(&record.blocks);
     }
     let mut expected = vec![0; table.len() as usize];
     for block in references {
         if !table.is_unchanged(block) {
-            return Err(format!("block {} was freed while it is in use", block.index));
+            return Err(BrokenInvariant(format!("block {} was freed while it is in use", block.index)));
         }
         expected[block.index as usize] += 1;
     }
@@ -58,7 +64,7 @@ fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), String>
             State::Reserved(_) => 1,
         };
         if counted != expected {
-            return Err(format!("block {index} is {state:?}, but has {expected} users"));
+            return Err(BrokenInvariant(format!("block {index} is {state:?}, but has {expected} users")));
         }
     }
     Ok(())
@@ -66,17 +72,23 @@ fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), String>
 
 /// Checks one instance's ledger: no row is newer than its owner's copy, and no row is replaced by an older one. `seen`
 /// carries the rows' version stamps from the previous call.
-pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), String> {
+pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, Stamp>) -> Result<(), BrokenInvariant> {
     let ledger = it.worker.control.controller().ledger();
     let now: BTreeMap<InstanceId, Stamp> = ledger.rows().map(|row| (row.instance, row.stamp)).collect();
     for (instance, stamp) in &now {
         if seen.get(instance).is_some_and(|before| stamp < before) {
-            return Err(format!("the stamp of {instance}'s row regressed from {:?} to {stamp:?}", seen.get(instance)));
+            return Err(BrokenInvariant(format!(
+                "the stamp of {instance}'s row regressed from {:?} to {stamp:?}",
+                seen.get(instance)
+            )));
         }
         let owner = all.iter().find(|other| other.id == *instance);
         let own = owner.and_then(|owner| owner.worker.control.controller().ledger().get(*instance));
         if let Some(own) = own.filter(|own| own.stamp < *stamp) {
-            return Err(format!("{instance} has only published {:?}, but a peer has its row at {stamp:?}", own.stamp));
+            return Err(BrokenInvariant(format!(
+                "{instance} has only published {:?}, but a peer has its row at {stamp:?}",
+                own.stamp
+            )));
         }
     }
     *seen = now;
@@ -84,18 +96,21 @@ pub fn ledger(it: &Instance, all: &[&Instance], seen: &mut BTreeMap<InstanceId, 
 }
 
 /// Checks that the ledgers have converged: each has the latest row of every live instance, and no other rows.
-pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
+pub fn ledgers(all: &[&Instance]) -> Result<(), BrokenInvariant> {
     let written: Vec<_> = all.iter().map(|it| (it.id, it.worker.control.controller().ledger().get(it.id))).collect();
     for it in all {
         let ledger = it.worker.control.controller().ledger();
         if let Some(row) = ledger.rows().find(|row| all.iter().all(|other| other.id != row.instance)) {
-            return Err(format!("{} still has a row of dead instance {}", it.id, row.instance));
+            return Err(BrokenInvariant(format!("{} still has a row of dead instance {}", it.id, row.instance)));
         }
         for (instance, own) in &written {
             let known = ledger.get(*instance);
             if known != *own {
                 let stamps = (known.map(|row| row.stamp), own.map(|row| row.stamp));
-                return Err(format!("{}'s copy of {instance}'s row differs from the original: {stamps:?}", it.id));
+                return Err(BrokenInvariant(format!(
+                    "{}'s copy of {instance}'s row differs from the original: {stamps:?}",
+                    it.id
+                )));
             }
         }
     }
@@ -103,7 +118,7 @@ pub fn ledgers(all: &[&Instance]) -> Result<(), String> {
 }
 
 /// Checks that creditors and debtors agree on all loans once the cluster is quiescent.
-pub fn settled(all: &[&Instance]) -> Result<(), String> {
+pub fn settled(all: &[&Instance]) -> Result<(), BrokenInvariant> {
     type Loan = (InstanceId, InstanceId, LoanId, u32, Vec<u32>);
     let (mut given, mut taken): (Vec<Loan>, Vec<Loan>) = (Vec::new(), Vec::new());
     for it in all {
@@ -118,34 +133,40 @@ pub fn settled(all: &[&Instance]) -> Result<(), String> {
     taken.sort();
     match given == taken {
         true => Ok(()),
-        false => Err(format!("creditors list {} loans, debtors {}: {given:?} vs. {taken:?}", given.len(), taken.len())),
+        false => Err(BrokenInvariant(format!(
+            "creditors list {} loans, debtors {}: {given:?} vs. {taken:?}",
+            given.len(),
+            taken.len()
+        ))),
     }
 }
 
 /// Checks that no transfer between tiers or instances is in progress, and that all stages are alive and idle.
-pub fn idle(all: &[&Instance]) -> Result<(), String> {
+pub fn idle(all: &[&Instance]) -> Result<(), BrokenInvariant> {
     if let Some(it) = all.iter().find(|it| it.worker.stages.has_stopped() || it.steps.in_flight().len() > 0) {
-        return Err(format!("{} has a stopped stage or a step in flight", it.id));
+        return Err(BrokenInvariant(format!("{} has a stopped stage or a step in flight", it.id)));
     }
     // A helper that a fault has cut off from its runner leaves after a timeout.
     if let Some(it) = all.iter().find(|it| it.steps.iteration.scheduler.stats().is_helping) {
-        return Err(format!("{} still helps with a prompt", it.id));
+        return Err(BrokenInvariant(format!("{} still helps with a prompt", it.id)));
     }
     all.iter()
         .find(|it| !it.worker.driver.transfers.is_idle())
-        .map_or(Ok(()), |it| Err(format!("{} still has a transfer", it.id)))
+        .map_or(Ok(()), |it| Err(BrokenInvariant(format!("{} still has a transfer", it.id))))
 }
 
 /// Checks for leaks after all requests have completed: with the prefix cache cleared, every block must be free and
 /// nothing borrowed.
-pub fn no_leaks(it: &Instance) -> Result<(), String> {
+pub fn no_leaks(it: &Instance) -> Result<(), BrokenInvariant> {
     let controller = it.worker.control.controller();
     let debts = controller.debts().borrowed();
     for pool in controller.pools() {
         pool.cache().clear();
         let counts = pool.table().check_invariants()?;
         if counts.free != counts.total || debts > 0 {
-            return Err(format!("blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed"));
+            return Err(BrokenInvariant(format!(
+                "blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed"
+            )));
         }
     }
     Ok(())

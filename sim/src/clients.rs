@@ -7,6 +7,7 @@ use distkv_cluster::policy::resumption::Resumption;
 use distkv_cluster::policy::routing::Ticket;
 use distkv_kv::name::Chain;
 use distkv_kv::rblock::InstanceId;
+use distkv_kv::table::BrokenInvariant;
 use distkv_workload::Job;
 use hdrhistogram::Histogram;
 
@@ -114,17 +115,21 @@ impl Clients {
     }
 
     /// Ends a request. Fails unless `output` is the expected one, or the start of it if the memory was exhausted.
-    pub fn complete(&mut self, now: Duration, index: usize, output: &[u32]) -> Result<(), String> {
+    pub fn complete(&mut self, now: Duration, index: usize, output: &[u32]) -> Result<(), BrokenInvariant> {
         let request = &mut self.requests[index];
         let (expected, _) = request.expected.take().ok_or(format!("request {index} completed twice"))?;
         if let Some(at) = output.iter().zip(&expected).position(|(a, b)| a != b) {
             let count = expected.len();
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "request {index}: output token {at} of {count} differs from the single-instance reference"
-            ));
+            )));
         }
         if !(1..=expected.len()).contains(&output.len()) {
-            return Err(format!("request {index}: got {} output tokens, expected {}", output.len(), expected.len()));
+            return Err(BrokenInvariant(format!(
+                "request {index}: got {} output tokens, expected {}",
+                output.len(),
+                expected.len()
+            )));
         }
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;

@@ -6,6 +6,17 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{KvDtype, KvShape};
 use serde::{Deserialize, Serialize};
 
+/// What is wrong with a cost model, or with the stages that it is asked for.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidCostModel(pub String);
+
+impl<S: Into<String>> From<S> for InvalidCostModel {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// The latency of an all-reduce over NVLink. vLLM has published 7 µs for 0.5 MB on two H100s (its pull request 24111).
 const ALL_REDUCE_NS: f64 = 5e3;
 
@@ -293,7 +304,7 @@ impl CostModel {
         }
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), InvalidCostModel> {
         let Self { layer_rtt_ns, host_layer_rtt_ns, .. } = self;
         let times = [self.fixed_ns, self.row_ns, self.logit_ns, self.key_ns, self.pair_ns, self.control_ns];
         let times = [&times[..], &[*layer_rtt_ns, *host_layer_rtt_ns]].concat();
@@ -328,13 +339,13 @@ impl CostModel {
             return Err("blocks must be at least 4 and below 2^30, block_tokens 1 to 4096, layers at least 1".into());
         }
         if !(1..=self.layers).contains(&self.stages) {
-            return Err(format!("stages must be from 1 to the model's {} layers", self.layers));
+            return Err(InvalidCostModel(format!("stages must be from 1 to the model's {} layers", self.layers)));
         }
         Ok(())
     }
 
     /// The same model on `stages` devices per instance. The pool gets all the memory that the weights leave.
-    pub fn with_stages(&self, stages: u32) -> Result<Self, String> {
+    pub fn with_stages(&self, stages: u32) -> Result<Self, InvalidCostModel> {
         if stages == self.stages {
             return Ok(self.clone());
         }
@@ -346,7 +357,7 @@ impl CostModel {
         let device = (weights + block * f64::from(self.blocks)) / f64::from(self.stages);
         let least = ((weights + 4.0 * block) / device).ceil();
         if f64::from(stages) < least {
-            return Err(format!("{} needs at least {least} stages to fit", self.name));
+            return Err(InvalidCostModel(format!("{} needs at least {least} stages to fit", self.name)));
         }
         let blocks = ((device * f64::from(stages) - weights) / block) as u32;
         let host_instances = (self.host_instances.saturating_mul(self.stages) / stages).max(1);
@@ -537,9 +548,9 @@ mod tests {
         // 72 GB per device, less 138 GB, in rBlocks of 5 MiB.
         assert_eq!([two.blocks, eight.blocks], [1144, 83_541]);
         assert_eq!([two.host_instances, eight.host_instances], [4, 1]);
-        assert_eq!(cost.with_stages(1).unwrap_err(), "a100-70b needs at least 2 stages to fit");
-        assert!([0, 81].iter().all(|&stages| cost.with_stages(stages).unwrap_err().contains("80 layers")));
-        assert!(CostModel::small(8).with_stages(2).unwrap_err().contains("weight_bytes"));
+        assert_eq!(cost.with_stages(1).unwrap_err(), "a100-70b needs at least 2 stages to fit".into());
+        assert!([0, 81].iter().all(|&stages| cost.with_stages(stages).unwrap_err().to_string().contains("80 layers")));
+        assert!(CostModel::small(8).with_stages(2).unwrap_err().to_string().contains("weight_bytes"));
     }
 
     #[test]

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::network::Slot;
 
+/// What is wrong with a file of faults.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidFaults(pub String);
+
 /// How long a stage may be silent before its instance ends; an assumption.
 pub const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -85,20 +90,20 @@ impl Timed {
 }
 
 /// Parses a fault file: `[{"at_ms": 5000, "fault": {"crash": {"node": 1, "back_ms": 3000}}}, …]`.
-pub fn read(text: &str, instances: usize, stages: usize) -> Result<Vec<Timed>, String> {
-    let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| error.to_string())?;
+pub fn read(text: &str, instances: usize, stages: usize) -> Result<Vec<Timed>, InvalidFaults> {
+    let faults: Vec<Timed> = serde_json::from_str(text).map_err(|error| InvalidFaults(error.to_string()))?;
     for timed in &faults {
         if let Some(node) = timed.nodes().into_iter().find(|node| *node >= instances) {
-            return Err(format!(
+            return Err(InvalidFaults(format!(
                 "fault refers to node {node}, outside the range of {instances} instances (numbered from 0)"
-            ));
+            )));
         }
         if let Fault::KillStage { stage, .. } | Fault::HangStage { stage, .. } = timed.fault
             && stage >= stages
         {
-            return Err(format!(
+            return Err(InvalidFaults(format!(
                 "fault refers to stage {stage}, outside the range of {stages} stages (numbered from 0)"
-            ));
+            )));
         }
     }
     Ok(faults)
@@ -156,9 +161,9 @@ mod tests {
         let faults = random_faults(&mut ChaCha8Rng::seed_from_u64(3), 4, 2, Duration::from_secs(60));
         let text = serde_json::to_string(&faults).unwrap();
         assert_eq!(read(&text, 4, 2).unwrap(), faults);
-        assert!(read(&text, 1, 2).unwrap_err().contains("of 1 instances"));
-        assert!(read(r#"[{"at_ms": 1, "fault": {"flood": {}}}]"#, 4, 1).unwrap_err().contains("flood"));
+        assert!(read(&text, 1, 2).unwrap_err().to_string().contains("of 1 instances"));
+        assert!(read(r#"[{"at_ms": 1, "fault": {"flood": {}}}]"#, 4, 1).unwrap_err().to_string().contains("flood"));
         let hang = r#"[{"at_ms": 1, "fault": {"hang_stage": {"node": 0, "stage": 2, "back_ms": 1}}}]"#;
-        assert!(read(hang, 4, 3).is_ok() && read(hang, 4, 2).unwrap_err().contains("of 2 stages"));
+        assert!(read(hang, 4, 3).is_ok() && read(hang, 4, 2).unwrap_err().to_string().contains("of 2 stages"));
     }
 }

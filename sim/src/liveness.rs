@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use distkv_kv::table::BrokenInvariant;
+
 /// The longest time for which no instance may work while a request waits.
 pub const MAX_IDLE: Duration = Duration::from_secs(1);
 /// Without a new token anywhere, the open requests may be computed this many times over.
@@ -48,20 +50,22 @@ impl Liveness {
     }
 
     /// Call after every event. `is_stalled`: requests wait, and no instance works.
-    pub fn check_idle(&mut self, now: Duration, is_stalled: bool) -> Result<(), String> {
+    pub fn check_idle(&mut self, now: Duration, is_stalled: bool) -> Result<(), BrokenInvariant> {
         let is_calm = self.is_calm(now);
         self.idle_since = (is_stalled && is_calm).then(|| self.idle_since.unwrap_or(now));
         self.repeated_rows *= u64::from(is_calm);
         match self.idle_since {
-            Some(since) if now - since > MAX_IDLE => Err(format!("the cluster has been idle since {since:?}")),
+            Some(since) if now - since > MAX_IDLE => {
+                Err(BrokenInvariant(format!("the cluster has been idle since {since:?}")))
+            }
             _ => Ok(()),
         }
     }
 
     /// `open_tokens` is the total length of the requests that have arrived and not ended.
-    pub fn check_repetition(&self, open_tokens: u64) -> Result<(), String> {
+    pub fn check_repetition(&self, open_tokens: u64) -> Result<(), BrokenInvariant> {
         match self.repeated_rows > MAX_RECOMPUTATIONS * open_tokens && open_tokens > 0 {
-            true => Err(format!("{} rows were computed without a new token", self.repeated_rows)),
+            true => Err(BrokenInvariant(format!("{} rows were computed without a new token", self.repeated_rows))),
             false => Ok(()),
         }
     }

@@ -31,6 +31,7 @@ use super::oracle::Oracle;
 use super::report::{Report, Violation};
 use super::toy::Digest;
 use super::transfers::Packet;
+use distkv_kv::table::BrokenInvariant;
 
 pub use super::config::Config;
 
@@ -202,7 +203,7 @@ impl World {
                 }
             }
             self.step()?;
-            self.check_liveness().map_err(|broken| self.describe_stall(broken))?;
+            self.check_liveness().map_err(|broken| self.describe_stall(broken.to_string()))?;
         }
         // Let leases expire and repayments arrive.
         for slot in 0..self.nodes.len() {
@@ -215,10 +216,10 @@ impl World {
         while self.now < quiet {
             self.step()?;
         }
-        let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), String>| {
+        let alive = |world: &Self, check: fn(&[&Instance]) -> Result<(), BrokenInvariant>| {
             check(&world.nodes.iter().filter_map(|node| node.instance.as_ref()).collect::<Vec<_>>())
         };
-        alive(self, checker::settled).map_err(|broken| self.violation("settled", broken))?;
+        alive(self, checker::settled).map_err(|broken| self.violation("settled", broken.to_string()))?;
         // Datagram loss can get a member wrongly declared dead at any time, so allow time for it to rejoin.
         let deadline = self.now + CONVERGENCE_TIMEOUT;
         let pooled = self.config.routing == Routing::Pooled;
@@ -226,15 +227,15 @@ impl World {
             alive(self, checker::idle).and_then(|()| if pooled { alive(self, checker::ledgers) } else { Ok(()) })
         {
             if self.now > deadline {
-                return Err(self.violation("ledgers", broken));
+                return Err(self.violation("ledgers", broken.to_string()));
             }
             self.step()?;
         }
         let mut instances = self.nodes.iter().filter_map(|node| node.instance.as_ref());
-        instances.try_for_each(checker::no_leaks).map_err(|broken| self.violation("the end", broken))
+        instances.try_for_each(checker::no_leaks).map_err(|broken| self.violation("the end", broken.to_string()))
     }
 
-    fn check_liveness(&mut self) -> Result<(), String> {
+    fn check_liveness(&mut self) -> Result<(), BrokenInvariant> {
         let is_stalled = !self.nodes.iter().any(|node| node.is_working) && !self.clients.is_idle();
         self.liveness.check_idle(self.now, is_stalled)?;
         if !self.done.is_multiple_of(CHECK_INTERVAL) {
@@ -305,7 +306,7 @@ impl World {
         let description = (self.config.keep_log || self.config.every_event).then(|| self.describe(&event));
         let what = description.as_deref().unwrap_or(event.kind());
         self.note(format_args!("{what}"));
-        self.apply(event).map_err(|broken| self.violation(what, broken))?;
+        self.apply(event).map_err(|broken| self.violation(what, broken.to_string()))?;
         let audited = match slot {
             Some(slot) if self.config.every_event => slot..slot + 1,
             _ if self.done.is_multiple_of(self.audit_interval) => 0..self.nodes.len(),
@@ -346,7 +347,7 @@ impl World {
         }
     }
 
-    fn audit(&mut self, slot: Slot) -> Result<(), String> {
+    fn audit(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
         let mut seen = std::mem::take(&mut self.nodes[slot].seen);
         if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
@@ -361,7 +362,7 @@ impl World {
         Ok(())
     }
 
-    fn apply(&mut self, event: Event) -> Result<(), String> {
+    fn apply(&mut self, event: Event) -> Result<(), BrokenInvariant> {
         match event {
             Event::Job(index) => {
                 self.clients.upcoming -= 1;
@@ -416,7 +417,7 @@ impl World {
     }
 
     /// Runs `act` on an instance, executes the resulting actions and schedules the instance's next tick.
-    fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), String> {
+    fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), BrokenInvariant> {
         let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
         let rows = it.worker.rows;
         act(it, self.now);
@@ -442,7 +443,7 @@ impl World {
         Ok(())
     }
 
-    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), String> {
+    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), BrokenInvariant> {
         let (slot, now, rng) = (slot_of_instance(from), self.now, &mut self.rng);
         match action {
             SimAction::Dial { to, port, ask } => {
@@ -482,7 +483,9 @@ impl World {
                 self.requeue(request as usize);
             }
             SimAction::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(format!("{slot} avoids a creditor for {time:?} without a fault: {reason}"));
+                return Err(BrokenInvariant(format!(
+                    "{slot} avoids a creditor for {time:?} without a fault: {reason}"
+                )));
             }
             SimAction::Avoided { time, .. } => {
                 self.report.avoidances += 1;
@@ -490,16 +493,18 @@ impl World {
             }
             SimAction::MemberDown => self.liveness.disturb(now),
             SimAction::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(format!("{slot} {reason}, without a fault"));
+                return Err(BrokenInvariant(format!("{slot} {reason}, without a fault")));
             }
-            SimAction::Stuck(waiter) if self.liveness.is_calm(now) => return Err(format!("{slot} reports {waiter:?}")),
+            SimAction::Stuck(waiter) if self.liveness.is_calm(now) => {
+                return Err(BrokenInvariant(format!("{slot} reports {waiter:?}")));
+            }
             SimAction::Stuck(_) => {}
             SimAction::Log(line) | SimAction::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
         }
         Ok(())
     }
 
-    fn restart(&mut self, slot: Slot) -> Result<(), String> {
+    fn restart(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
         if self.nodes[slot].instance.is_some() {
             return Ok(());
         }

@@ -88,7 +88,7 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
 pub fn main(line: CommandLine) -> ExitCode {
-    let (words, notes) = line.finish(distkv_engine::node::device::check_gpu);
+    let (words, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
     let cli = Cli::parse_from(words);
     distkv_engine::qualify::set_build(VERSION);
     // The cluster check stops nodes on purpose, and reports what their warnings would say.

@@ -25,7 +25,7 @@ struct Side {
 
 impl Side {
     fn new(context: &Arc<Context>) -> Result<Self, String> {
-        let lib = library::Lib::get().map_err(str::to_owned)?;
+        let lib = library::Lib::get().map_err(|error| error.0)?;
         let security = Security::Sealed(Secret::new([1; 32]));
         let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
         let transport = NcclTransport::with_library(lib, any, TcpConfig::new(security)).map_err(|e| e.to_string())?;

@@ -35,13 +35,13 @@ pub fn export(settings: &Settings) -> Result<String, String> {
     if !device.properties().dma_buf {
         return match exported {
             Ok(_) => Err("the export succeeded although the driver reports no dmabuf support".into()),
-            Err(why) if why.contains("CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED is 0") => {
+            Err(why) if why.to_string().contains("CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED is 0") => {
                 Ok(format!("this driver exports no dmabufs, and the error says so: {why}"))
             }
             Err(why) => Err(format!("the error does not name the missing driver feature: {why}")),
         };
     }
-    let dmabuf = exported?;
+    let dmabuf = exported.map_err(|error| error.0)?;
     let page = rustix::param::page_size();
     let size = rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("lseek: {e}"))?;
     let stat = rustix::fs::fstat(&dmabuf.file).map_err(|e| format!("fstat: {e}"))?;

@@ -83,7 +83,7 @@ impl TextModel for ToyText {
         Ok(prompt)
     }
 
-    fn compile(&self, grammar: &str) -> Result<Constraint, String> {
+    fn compile(&self, grammar: &str) -> Result<Constraint, distkv_model::structured_output::GrammarError> {
         Ok(Constraint::from_text(grammar))
     }
 

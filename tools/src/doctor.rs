@@ -175,7 +175,7 @@ fn probe(kind: Kind) -> TransportLine {
 fn verbs_line(verbs: &rdma::Verbs) -> TransportLine {
     let (usable, because) = match verbs.ports() {
         Ok(ports) => (true, format!("RDMA between hosts, over {ports}")),
-        Err(because) => (false, because),
+        Err(because) => (false, because.0),
     };
     TransportLine { name: Kind::Verbs.name(), usable, because, next: (!usable).then_some(Kind::Tcp.name()) }
 }

@@ -8,6 +8,23 @@ use serde::{Deserialize, Deserializer, de::Error};
 
 use crate::Job;
 
+/// What is wrong with a trace.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TraceError(pub String);
+
+impl TraceError {
+    fn at_line(self, number: u64) -> Self {
+        Self(format!("line {number}: {self}"))
+    }
+}
+
+impl<S: Into<String>> From<S> for TraceError {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// Bound on the pause before a turn. The simulator steps through all of it.
 const MAX_DELAY_MS: f64 = 86_400e3;
 
@@ -42,13 +59,13 @@ impl Format {
 }
 
 /// Reads up to `limit` requests of a trace, shifted so that the first arrives at time 0.
-pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, String> {
+pub fn read(format: Format, text: &str, limit: usize) -> Result<Vec<Job>, TraceError> {
     let text = text.trim_start_matches('\u{feff}');
-    let jobs: Box<dyn Iterator<Item = Result<Job, String>>> = match format {
+    let jobs: Box<dyn Iterator<Item = Result<Job, TraceError>>> = match format {
         Format::Mooncake => {
             let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
             let mut sessions = Sessions::new();
-            let job = move |(line, number)| mooncake(line, &mut sessions).map_err(|e| format!("line {number}: {e}"));
+            let job = move |(line, number)| mooncake(line, &mut sessions).map_err(|error| error.at_line(number));
             Box::new(lines.map(job))
         }
         _ if text.trim().is_empty() => Box::new(std::iter::empty()),
@@ -81,7 +98,7 @@ struct Table<'a> {
 
 impl<'a> Table<'a> {
     /// Detects the delimiter and locates the columns.
-    fn open(format: Format, text: &'a str) -> Result<Self, String> {
+    fn open(format: Format, text: &'a str) -> Result<Self, TraceError> {
         let mut missing = None;
         for delimiter in [b',', b';', b'\t'] {
             let mut rows = ReaderBuilder::new()
@@ -110,17 +127,17 @@ impl<'a> Table<'a> {
                 }
             }
         }
-        Err(missing.unwrap_or_default())
+        Err(TraceError(missing.unwrap_or_default()))
     }
 
-    fn jobs(self) -> impl Iterator<Item = Result<Job, String>> + use<'a> {
+    fn jobs(self) -> impl Iterator<Item = Result<Job, TraceError>> + use<'a> {
         let Self { format, rows, delimiter, columns } = self;
         // Spreadsheets save an empty row as a line of delimiters.
         let rows = rows.into_records().filter(|row| row.as_ref().map_or(true, |row| row.iter().any(|f| !f.is_empty())));
         rows.map(move |row| {
             let row = row.map_err(|error| error.to_string())?;
             let job = job(format, &row, delimiter, &columns);
-            job.map_err(|error| format!("line {}: {error}", row.position().map_or(0, csv::Position::line)))
+            job.map_err(|error| error.at_line(row.position().map_or(0, csv::Position::line)))
         })
     }
 }
@@ -130,7 +147,7 @@ fn normalize(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) -> Result<Job, String> {
+fn job(format: Format, row: &StringRecord, delimiter: u8, columns: &[usize; 3]) -> Result<Job, TraceError> {
     let field =
         |at: usize| row.get(columns[at]).ok_or(format!("missing column: the row has only {} fields", row.len()));
     let number = |at| {
@@ -203,7 +220,7 @@ fn time_of_day(text: &str) -> Option<Duration> {
 /// For each session id, its number and the time of its latest request.
 type Sessions = BTreeMap<String, (u64, Duration)>;
 
-fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, String> {
+fn mooncake(line: &str, sessions: &mut Sessions) -> Result<Job, TraceError> {
     #[derive(Deserialize)]
     struct Line {
         timestamp: Option<f64>,
@@ -291,19 +308,19 @@ mod tests {
         assert_eq!(turns, [(41, Some(1), None), (43, Some(1), Some(0)), (40, Some(0), None), (42, Some(0), Some(30))]);
         assert_eq!(jobs[0].shared_tokens, 16);
         let orphan = read(Format::Mooncake, text.lines().last().unwrap(), 10).unwrap_err();
-        assert!(orphan.starts_with("line 1: missing field `timestamp`"), "{orphan}");
+        assert!(orphan.to_string().starts_with("line 1: missing field `timestamp`"), "{orphan}");
         let endless = read(Format::Mooncake, &text.replace(": 30", ": 1e22"), 10).unwrap_err();
-        assert_eq!(endless, "line 3: a delay is longer than a day");
+        assert_eq!(endless, "line 3: a delay is longer than a day".into());
     }
 
     #[test]
     fn errors_name_the_line() {
         let read = |format, text| read(format, text, 10).unwrap_err();
-        assert!(read(Format::Azure, "TIMESTAMP,ContextTokens\n").contains("GeneratedTokens"));
+        assert!(read(Format::Azure, "TIMESTAMP,ContextTokens\n").to_string().contains("GeneratedTokens"));
         let bad = "TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 18:15:46,many,4\n";
-        assert_eq!(read(Format::Azure, bad), "line 2: \"many\" is not a number of tokens");
-        assert!(read(Format::Mooncake, "{\"timestamp\": 1}").starts_with("line 1: missing field"));
-        assert!(read(Format::Azure, "").contains("no request"));
+        assert_eq!(read(Format::Azure, bad), "line 2: \"many\" is not a number of tokens".into());
+        assert!(read(Format::Mooncake, "{\"timestamp\": 1}").to_string().starts_with("line 1: missing field"));
+        assert!(read(Format::Azure, "").to_string().contains("no request"));
     }
 
     #[test]

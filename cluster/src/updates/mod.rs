@@ -5,6 +5,17 @@
 //! state, and replicas whose digests differ [call](message) each other and merge. The replica that receives a request
 //! [proposes](proposal) the change, but any other can complete or undo it.
 
+/// Why a call to another node has no usable reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CallFailed(pub String);
+
+impl<S: Into<String>> From<S> for CallFailed {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 mod local;
 pub mod message;
 mod proposal;
@@ -41,7 +52,7 @@ pub enum Input {
     /// Ends with [`UpdateAction::Done`]. The id is unique.
     Propose(u64, Box<Change>),
     /// The end of the call to a member that had this serial.
-    Reply(InstanceId, u64, std::result::Result<Box<Report>, String>),
+    Reply(InstanceId, u64, std::result::Result<Box<Report>, CallFailed>),
     Checked(String, Result<Vec<Reader>>),
     Fetched(AdapterId, Result<()>),
     Loaded(Result<Hash>),
@@ -195,7 +206,7 @@ impl Replica {
         now: Duration,
         from: InstanceId,
         serial: u64,
-        reply: std::result::Result<Box<Report>, String>,
+        reply: std::result::Result<Box<Report>, CallFailed>,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.called.1 = false;
@@ -207,7 +218,7 @@ impl Replica {
                 state.into_iter().for_each(|state| self.merge(now, state));
             }
             Err(error) => {
-                peer.failure = Some((peer.failure.take().map_or(now, |(since, ..)| since), serial, error));
+                peer.failure = Some((peer.failure.take().map_or(now, |(since, ..)| since), serial, error.to_string()));
                 peer.next_call = now + POLL_INTERVALS[1];
             }
         }

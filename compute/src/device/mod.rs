@@ -89,6 +89,12 @@ impl From<DeviceError> for MemoryError {
     }
 }
 
+impl From<distkv_fabric::GpuError> for DeviceError {
+    fn from(error: distkv_fabric::GpuError) -> Self {
+        Self::System(error.0)
+    }
+}
+
 impl From<MemoryError> for DeviceError {
     fn from(error: MemoryError) -> Self {
         match error {

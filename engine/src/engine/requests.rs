@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use distkv_cluster::step_loop::Verdict;
 use distkv_compute::device::{SampleRequest, SampledToken};
 use distkv_model::sampler::Sampler;
+use distkv_model::structured_output::GrammarError;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::cooperative::wire::Score;
@@ -53,11 +54,11 @@ struct Ahead {
 enum Mask {
     Pending(Pending),
     /// The mask has been received, or computing it failed.
-    Known(Box<Result<GrammarState, String>>),
+    Known(Box<Result<GrammarState, GrammarError>>),
 }
 
 impl Mask {
-    fn wait(self) -> Result<GrammarState, String> {
+    fn wait(self) -> Result<GrammarState, GrammarError> {
         match self {
             Self::Pending(pending) => pending.wait(),
             Self::Known(step) => *step,
@@ -298,7 +299,7 @@ impl Clients {
             Ok(Some(step)) if step.is_terminated => return ControlFlow::Break(self.finish(seq, FinishReason::Stop)),
             Ok(step) => step,
             Err(message) => {
-                self.fail(seq, RequestError::Internal(message));
+                self.fail(seq, RequestError::Internal(message.to_string()));
                 return ControlFlow::Break(Verdict::Over);
             }
         };

@@ -18,6 +18,17 @@ use super::config::NodeConfig;
 use super::rank::{self, Rank};
 use super::start::NodeError;
 
+/// Why this process has no GPU to use.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NoGpu(pub String);
+
+impl<S: Into<String>> From<S> for NoGpu {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// A device: `cpu`, `cuda:N`, `cuda` for this rank's GPU, or `auto` for that GPU if one is usable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeviceName {
@@ -35,26 +46,28 @@ impl FromStr for DeviceName {
         match text.split_once(':') {
             None if text == "cpu" => Ok(Self::Cpu),
             None if text == "auto" && check_gpu().is_err() => Ok(Self::Cpu),
-            None if text == "cuda" || text == "auto" => own_gpu(None).map(Self::Cuda),
-            Some(("cuda", ordinal)) => own_gpu(Some(ordinal.parse().map_err(|_| unknown())?)).map(Self::Cuda),
+            None if text == "cuda" || text == "auto" => own_gpu(None).map(Self::Cuda).map_err(|error| error.0),
+            Some(("cuda", ordinal)) => {
+                own_gpu(Some(ordinal.parse().map_err(|_| unknown())?)).map(Self::Cuda).map_err(|error| error.0)
+            }
             _ => Err(unknown()),
         }
     }
 }
 
 /// Says why no GPU is usable. Creates no CUDA context, so it takes no GPU memory.
-pub fn check_gpu() -> Result<(), String> {
+pub fn check_gpu() -> Result<(), NoGpu> {
     if driver::count().map_err(|error| error.to_string())? == 0 {
         return Err("CUDA: the driver reports no GPUs".into());
     }
     if images::IMAGES.is_empty() {
         return Err(images::WITHOUT_KERNELS.into());
     }
-    matrix_library().map(drop).map_err(|error| error.to_string())
+    matrix_library().map(drop).map_err(|error| NoGpu(error.to_string()))
 }
 
 /// GPU ordinal for this process, taking the launcher's local rank into account.
-fn own_gpu(requested: Option<usize>) -> Result<usize, String> {
+fn own_gpu(requested: Option<usize>) -> Result<usize, NoGpu> {
     let env = |name: &str| std::env::var(name).ok();
     let rank = rank::discover(env).map_err(|error| format!("the launcher's rank variables are invalid: {error}"))?;
     gpu_of(rank.as_ref(), env("CUDA_VISIBLE_DEVICES").as_deref(), requested)
@@ -71,23 +84,23 @@ pub fn own_mig(env: impl Fn(&str) -> Option<String>) -> Option<String> {
 }
 
 /// Gives each rank of a host its own GPU: the only visible one, or the one at its local rank.
-fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) -> Result<usize, String> {
+fn gpu_of(rank: Option<&Rank>, visible: Option<&str>, requested: Option<usize>) -> Result<usize, NoGpu> {
     let Some(Rank { local_rank, local_size: 2.., .. }) = rank else { return Ok(requested.unwrap_or(0)) };
     let visible: Option<Vec<&str>> = visible.map(|list| list.split(',').filter(|name| !name.is_empty()).collect());
     let local_rank = *local_rank as usize;
     match (requested, visible) {
         (_, Some(visible)) if visible.len() == 1 => Ok(requested.unwrap_or(0)),
-        (Some(requested), _) => Err(format!(
+        (Some(requested), _) => Err(NoGpu(format!(
             "all ranks on this host would share cuda:{requested}; use `--device cuda` to give each its own GPU"
-        )),
-        (None, Some(visible)) if local_rank >= visible.len() => Err(format!(
+        ))),
+        (None, Some(visible)) if local_rank >= visible.len() => Err(NoGpu(format!(
             "no GPU for local rank {local_rank}: CUDA_VISIBLE_DEVICES lists only {}; start one rank per GPU",
             visible.len()
-        )),
-        (None, Some(visible)) if visible.iter().any(|name| name.starts_with("MIG")) => Err(format!(
+        ))),
+        (None, Some(visible)) if visible.iter().any(|name| name.starts_with("MIG")) => Err(NoGpu(format!(
             "CUDA exposes only the first of {} MIG devices; give each rank its own in CUDA_VISIBLE_DEVICES",
             visible.len()
-        )),
+        ))),
         (None, _) => Ok(local_rank),
     }
 }
@@ -299,15 +312,15 @@ mod tests {
         // Slurm and other launchers may make only one GPU visible to each rank.
         assert_eq!((own(5, Some("5")), own(5, Some("MIG-1a"))), (Ok(0), Ok(0)));
         assert_eq!(gpu_of(Some(&rank(5, 8)), Some("5"), Some(0)), Ok(0));
-        assert!(own(4, Some("0,1")).is_err_and(|e| e.contains("local rank 4")));
-        assert!(own(1, Some("MIG-1a,MIG-1b")).is_err_and(|e| e.contains("MIG")));
+        assert!(own(4, Some("0,1")).is_err_and(|e| e.to_string().contains("local rank 4")));
+        assert!(own(1, Some("MIG-1a,MIG-1b")).is_err_and(|e| e.to_string().contains("MIG")));
         let of = |local: &str, visible: &str| {
             let set = [("RANK", local), ("WORLD_SIZE", "2"), ("CUDA_VISIBLE_DEVICES", visible)];
             own_mig(|name| set.iter().find(|(n, _)| *n == name).map(|(_, value)| value.to_string()))
         };
         assert_eq!(of("1", "MIG-1a,MIG-1b").as_deref(), Some("MIG-1b"));
         assert_eq!((of("1", "MIG-1a"), of("1", "0,1")), (None, None));
-        assert!(gpu_of(Some(&rank(1, 8)), None, Some(0)).is_err_and(|e| e.contains("--device cuda`")));
+        assert!(gpu_of(Some(&rank(1, 8)), None, Some(0)).is_err_and(|e| e.to_string().contains("--device cuda`")));
         assert_eq!(gpu_of(Some(&rank(0, 1)), None, Some(3)), Ok(3), "a single rank may use any GPU");
     }
 }

@@ -7,6 +7,14 @@ use distkv_fabric::tcp::{TcpConfig, TcpTransport};
 
 use super::start::NodeError;
 
+#[derive(Debug, thiserror::Error)]
+enum ListenError {
+    #[error("cannot bind the UDP socket: {0}")]
+    Udp(#[from] std::io::Error),
+    #[error(transparent)]
+    Tcp(#[from] distkv_fabric::Error),
+}
+
 /// Attempts to find an ephemeral port that is free for both TCP and UDP.
 const TRIES: u16 = 16;
 
@@ -23,17 +31,17 @@ pub(super) fn listen(
     for port in (0..tries).map_while(|n| first.checked_add(if first == 0 { 0 } else { n })) {
         match listen_at(SocketAddr::new(address.ip(), port), security) {
             Ok(sockets) => return Ok(sockets),
-            Err(error) if cause.is_empty() => cause = error,
+            Err(error) if cause.is_empty() => cause = error.to_string(),
             Err(_) => {}
         }
     }
     Err(NodeError::Listen { address, ports: tries, cause })
 }
 
-fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, UdpSocket), String> {
-    let gossip = UdpSocket::bind(address).map_err(|error| format!("cannot bind the UDP socket: {error}"))?;
-    let address = gossip.local_addr().map_err(|error| format!("cannot get the UDP address: {error}"))?;
-    let control = TcpTransport::bind(address, TcpConfig::new(security.clone())).map_err(|error| format!("{error}"))?;
+fn listen_at(address: SocketAddr, security: &Security) -> Result<(TcpTransport, UdpSocket), ListenError> {
+    let gossip = UdpSocket::bind(address)?;
+    let address = gossip.local_addr()?;
+    let control = TcpTransport::bind(address, TcpConfig::new(security.clone()))?;
     Ok((control, gossip))
 }
 

@@ -1,5 +1,14 @@
 //! Reads a process's rank from the environment variables of job launchers.
 
+/// What is wrong with a launcher's variables.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RankError {
+    #[error("{name}={text} is not a number")]
+    NotANumber { name: String, text: String },
+    #[error("{}={} is not below {}={}", rank.0, rank.1, size.0, size.1)]
+    OutOfRange { rank: (&'static str, u32), size: (&'static str, u32) },
+}
+
 /// A process's position in a launched job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rank {
@@ -97,10 +106,10 @@ const SLURM: LauncherVars = LauncherVars {
 const SLURM_OWN_STEPS: u32 = 0xffff_fff0;
 
 /// Returns the rank if a launcher started this process, or an error if its variables are invalid.
-pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, String> {
-    let number = |name: &str| -> Result<Option<u32>, String> {
+pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, RankError> {
+    let number = |name: &str| -> Result<Option<u32>, RankError> {
         let Some(text) = env(name) else { return Ok(None) };
-        text.trim().parse().map(Some).map_err(|_| format!("{name}={text} is not a number"))
+        text.trim().parse().map(Some).map_err(|_| RankError::NotANumber { name: name.into(), text })
     };
     // `srun --mpi=pmi2` sets both Slurm and PMI variables. If the sizes differ, srun only started Hydra's proxies.
     let step = number("SLURM_STEP_ID").ok().flatten().is_some_and(|step| step < SLURM_OWN_STEPS);
@@ -110,14 +119,14 @@ pub fn discover(env: impl Fn(&str) -> Option<String>) -> Result<Option<Rank>, St
     };
     let Some(vars) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };
 
-    let first = |names: &[&'static str]| -> Result<Option<(&'static str, u32)>, String> {
+    let first = |names: &[&'static str]| -> Result<Option<(&'static str, u32)>, RankError> {
         let Some(name) = names.iter().find(|name| env(name).is_some()) else { return Ok(None) };
         Ok(number(name)?.map(|number| (*name, number)))
     };
     let rank = number(vars.rank)?.unwrap_or(0);
     let (size_name, size) = first(vars.size)?.unwrap_or((vars.rank, 1));
     if rank >= size {
-        return Err(format!("{}={rank} is not below {size_name}={size}", vars.rank));
+        return Err(RankError::OutOfRange { rank: (vars.rank, rank), size: (size_name, size) });
     }
     let local_size = match vars.rank {
         "SLURM_PROCID" => {
@@ -182,7 +191,7 @@ fn first_host(list: &str) -> String {
 mod tests {
     use super::*;
 
-    fn from(pairs: &[(&str, &str)]) -> Result<Option<Rank>, String> {
+    fn from(pairs: &[(&str, &str)]) -> Result<Option<Rank>, RankError> {
         discover(|name| pairs.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_string()))
     }
 
@@ -289,7 +298,7 @@ mod tests {
 
     #[test]
     fn invalid_values_name_the_variable() {
-        assert!(from(&[("RANK", "x"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.contains("RANK=x")));
-        assert!(from(&[("RANK", "3"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.contains("WORLD_SIZE=3")));
+        assert!(from(&[("RANK", "x"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.to_string().contains("RANK=x")));
+        assert!(from(&[("RANK", "3"), ("WORLD_SIZE", "3")]).is_err_and(|e| e.to_string().contains("WORLD_SIZE=3")));
     }
 }

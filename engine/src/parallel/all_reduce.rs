@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use distkv_fabric::{Event, PeerId, Transport};
 
-use super::formation::{Greeting, Peer};
+use super::formation::{FormationError, Greeting, Peer};
 use super::links::{Ending, Watch};
 
 /// Values per message. A rank is at most one piece ahead of another, and two pieces fit in the transport's ring, so no
@@ -52,7 +52,8 @@ impl AllReduce {
                 pieces: VecDeque::new(),
             })
         };
-        let partners = peers.into_iter().map(partner).collect::<Result<_, String>>().map_err(|e| watch.fail(e))?;
+        let partners =
+            peers.into_iter().map(partner).collect::<Result<_, FormationError>>().map_err(|e| watch.fail(e))?;
         let mut this = Self { transport, greeting, partners, watch, spare: Vec::new() };
         this.wait_until(|partner| partner.id.is_some())?;
         this.sum(&mut [0.0])?;

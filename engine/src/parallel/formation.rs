@@ -9,6 +9,17 @@ use distkv_fabric::{Address, PeerId, Transport};
 use distkv_model::share::Layout;
 use serde::{Deserialize, Serialize};
 
+/// Why the ranks of a job cannot form their instances.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
+#[error("{0}")]
+pub struct FormationError(pub String);
+
+impl<S: Into<String>> From<S> for FormationError {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// Ranks must be of one release, whatever this is; it tells releases apart before they parse each other's messages.
 const PROTOCOL: &[u8] = concat!("distkv ranks 7 ", env!("CARGO_PKG_VERSION"), "\n").as_bytes();
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -95,10 +106,10 @@ impl Greeting {
         self,
         peer: &Peer,
         connect: impl FnOnce(&Address, &[u8]) -> distkv_fabric::Result<PeerId>,
-    ) -> Result<Option<PeerId>, String> {
+    ) -> Result<Option<PeerId>, FormationError> {
         let hello = [self.instance, self.index as u64].map(u64::to_le_bytes);
         let connecting = (peer.index < self.index).then(|| connect(&peer.address, hello.as_flattened()));
-        connecting.transpose().map_err(|error| format!("cannot connect to {}: {error}", peer.name))
+        connecting.transpose().map_err(|error| FormationError(format!("cannot connect to {}: {error}", peer.name)))
     }
 
     /// The index of the rank that sent `hello`.
@@ -124,7 +135,7 @@ impl Listeners {
     }
 
     /// Keeps the first of the leader's transports that connects all `members`.
-    pub(super) fn choose(self, members: &[Member]) -> Result<Chosen, String> {
+    pub(super) fn choose(self, members: &[Member]) -> Result<Chosen, FormationError> {
         let reaches = |name: &str, member: &Member| {
             member.link_address(name).is_some() && (name != "shm" || member.host_id == members[0].host_id)
         };
@@ -159,27 +170,29 @@ pub fn divisors(number: usize) -> String {
 
 /// Returns the members of each instance. Stages and instances take consecutive ranks, host by host, so that they span
 /// few hosts however the launcher has numbered the ranks.
-fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, String> {
+fn divide(mut members: Vec<Member>) -> Result<Vec<Vec<Member>>, FormationError> {
     members.sort_by_key(|member| member.rank);
     let layout = members[0].layout();
     if let Some(other) = members.iter().find(|member| member.layout() != layout) {
         let (name, theirs) = (other.name(), other.layout());
-        return Err(format!("{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}"));
+        return Err(FormationError(format!(
+            "{name} has the tensor and pipeline sizes {theirs}, but rank 0 has {layout}"
+        )));
     }
     let hosts: Vec<_> = members.iter().map(|member| member.host_id).collect();
     members.sort_by_key(|member| hosts.iter().position(|host| *host == member.host_id));
     Ok(members.chunks(layout.ranks()).map(<[_]>::to_vec).collect())
 }
 
-type Reply = Result<Assignment, String>;
+type Reply = Result<Assignment, FormationError>;
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
     [PROTOCOL, &serde_json::to_vec(value).expect("the value has only string keys")].concat()
 }
 
-fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, FormationError> {
     let json = bytes.strip_prefix(PROTOCOL).ok_or("the ranks of a job must run the same release")?;
-    serde_json::from_slice(json).map_err(|error| format!("a rank sent a malformed message: {error}"))
+    serde_json::from_slice(json).map_err(|error| FormationError(format!("a rank sent a malformed message: {error}")))
 }
 
 /// Rank 0's part.
@@ -188,7 +201,7 @@ pub struct Coordinator {
     size: usize,
     /// The ranks so far, with their connections.
     members: Vec<(Member, Option<PeerId>)>,
-    failure: Option<String>,
+    failure: Option<FormationError>,
 }
 
 impl Coordinator {
@@ -208,24 +221,28 @@ impl Coordinator {
     }
 
     /// Returns the first failure.
-    fn poll(&mut self, timeout: Duration) -> Result<(), String> {
+    fn poll(&mut self, timeout: Duration) -> Result<(), FormationError> {
         let (events, mut result) = (self.messenger.poll(timeout).map_err(|error| error.to_string())?, Ok(()));
         events.into_iter().for_each(|(peer, event)| result = result.clone().and(self.on_event(peer, event)));
         result
     }
 
-    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), String> {
+    fn on_event(&mut self, peer: PeerId, event: Incoming) -> Result<(), FormationError> {
         match (event, self.members.iter().position(|(_, id)| *id == Some(peer))) {
             (Incoming::Accepted(hello), _) => {
                 let new: Member = decode(&hello)?;
                 if new.rank as usize >= self.size || self.members.iter().any(|(known, _)| known.rank == new.rank) {
-                    return Err(format!("{} is not a new rank of this job of {}", new.name(), self.size));
+                    return Err(FormationError(format!(
+                        "{} is not a new rank of this job of {}",
+                        new.name(),
+                        self.size
+                    )));
                 }
                 self.members.push((new, Some(peer)));
             }
             (Incoming::Closed(reason), Some(index)) => {
                 self.members[index].1 = None;
-                return Err(format!("{} is lost: {reason}", self.members[index].0.name()));
+                return Err(FormationError(format!("{} is lost: {reason}", self.members[index].0.name())));
             }
             _ => {}
         }
@@ -238,7 +255,7 @@ impl Coordinator {
         let first_id: u64 = rand::random();
         let loaders = loaders(&self.members.iter().map(|(member, _)| member).collect::<Vec<_>>());
         let reply = |rank: u32| -> Reply {
-            let instances = instances.as_ref().map_err(String::clone)?;
+            let instances = instances.as_ref().map_err(FormationError::clone)?;
             let place = |(members, number): (&Vec<Member>, u64)| {
                 let (index, instance) = (members.iter().position(|m| m.rank == rank)?, first_id.wrapping_add(number));
                 let (instances, members, loaders) = (instances.len(), members.clone(), loaders.clone());
@@ -257,17 +274,17 @@ impl Coordinator {
         reply(0)
     }
 
-    fn instances(&mut self) -> Result<Vec<Vec<Member>>, String> {
+    fn instances(&mut self) -> Result<Vec<Vec<Member>>, FormationError> {
         self.failure.take().map_or(Ok(()), Err)?;
         let is_missing = |rank: &usize| self.members.iter().all(|(member, _)| member.rank as usize != *rank);
         // Instances of one rank do not need each other.
         if let Some(first) = (0..self.size).find(is_missing).filter(|_| self.members[0].0.layout() != Layout::SINGLE) {
-            return Err(format!(
+            return Err(FormationError(format!(
                 "only {} of {} ranks have joined, and rank {first} has not; all need the same --tensor-parallel-size, \
                  --pipeline-parallel-size and cluster key",
                 self.members.len(),
                 self.size
-            ));
+            )));
         }
         divide(self.members.iter().map(|(member, _)| member.clone()).collect())
     }
@@ -335,7 +352,12 @@ mod tests {
     fn ranks_with_other_sizes_or_releases_are_named() {
         let mut members = job(&[1, 1], 2, 1);
         members.iter_mut().filter(|member| member.rank == 1).for_each(|member| member.pipeline_size = 2);
-        assert!(divide(members).unwrap_err().starts_with("rank 1 on n1 has the tensor and pipeline sizes 2 × 2"));
-        assert!(decode::<Member>(b"distkv ranks 0\n{}").unwrap_err().contains("same release"));
+        assert!(
+            divide(members)
+                .unwrap_err()
+                .to_string()
+                .starts_with("rank 1 on n1 has the tensor and pipeline sizes 2 × 2")
+        );
+        assert!(decode::<Member>(b"distkv ranks 0\n{}").unwrap_err().to_string().contains("same release"));
     }
 }

@@ -37,7 +37,7 @@ impl Group {
     pub fn connect(listeners: Listeners, assignment: Assignment, silence: Duration) -> Result<Self, Ending> {
         let Assignment { instance, index, members, .. } = assignment;
         let (layout, greeting) = (members[index].layout(), Greeting { instance, index });
-        let (for_links, for_all_reduce) = listeners.choose(&members).map_err(Ending::Failed)?;
+        let (for_links, for_all_reduce) = listeners.choose(&members).map_err(|error| Ending::Failed(error.0))?;
         let transport = for_links.name();
         let others = || members.iter().enumerate().filter(|(other, _)| *other != index);
         let in_stage = |other: usize| layout.stage(other) == layout.stage(index);
@@ -45,8 +45,8 @@ impl Group {
         let is_neighbor = |other: usize| index.min(other) == LEADER || index.abs_diff(other) == layout.tensor;
         let linked = others().filter(|(other, _)| is_neighbor(*other) || spans_hosts && in_stage(*other));
         let peers = linked.map(|(other, member)| member.peer(other, member.link_address(transport))).collect();
-        let links =
-            Links::start(for_links, (&members[index].name(), greeting), peers, silence).map_err(Ending::Failed)?;
+        let links = Links::start(for_links, (&members[index].name(), greeting), peers, silence)
+            .map_err(|error| Ending::Failed(error.0))?;
         let stage = others().filter(|(other, _)| in_stage(*other));
         let peers = stage.map(|(other, member)| member.peer(other, member.all_reduce.as_deref())).collect();
         let shm = for_all_reduce.filter(|_| !spans_hosts);
@@ -75,7 +75,11 @@ impl Group {
     }
 
     /// Collects one value from every rank at the leader, and returns what it decides on all ranks.
-    pub fn agree<T, U>(&self, own: T, decide: impl FnOnce(Vec<T>) -> Result<U, String>) -> Result<U, Ending>
+    pub fn agree<T, U>(
+        &self,
+        own: T,
+        decide: impl FnOnce(Vec<T>) -> Result<U, Box<dyn std::error::Error>>,
+    ) -> Result<U, Ending>
     where
         T: Serialize + DeserializeOwned,
         U: Serialize + DeserializeOwned,
@@ -86,7 +90,7 @@ impl Group {
         }
         let others = self.followers().map(|from| self.receive_json(from));
         let all = std::iter::once(Ok(own)).chain(others).collect::<Result<_, _>>()?;
-        let decision = decide(all).map_err(|reason| self.watch().end(Ending::Failed(reason)))?;
+        let decision = decide(all).map_err(|reason| self.watch().end(Ending::Failed(reason.to_string())))?;
         self.followers().try_for_each(|to| self.send_json(to, &decision)).map(|()| decision)
     }
 

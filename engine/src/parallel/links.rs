@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Error, PeerId, Transport, Waker};
 
-use super::formation::{Greeting, Peer};
+use super::formation::{FormationError, Greeting, Peer};
 use super::group::LEADER;
 use crate::updates::lock;
 use crate::watchdog;
@@ -214,7 +214,7 @@ impl Links {
         (name, greeting): (&str, Greeting),
         peers: Vec<Peer>,
         silence: Duration,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FormationError> {
         let mut messenger = Messenger::new(transport, MAX_MESSAGE_BYTES).with_heartbeat(HEARTBEAT);
         let watch = Watch { state: Arc::default(), waker: messenger.waker(), name: name.into() };
         let (mut links, mut incoming, mut replies) =

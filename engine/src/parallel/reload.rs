@@ -125,9 +125,12 @@ fn load_into<D: Device>(
         model.reload(device, (source, stream)).map_err(|error| error.to_string())?;
         stream.finish()
     });
-    let hash =
-        |all| stream.and_then(|stream| stream.hash(model.share().model(), source, all)).map_err(UpdateError::Failed);
-    combine(group, checksums.map_err(UpdateError::Failed), hash)
+    let hash = |all| {
+        stream
+            .and_then(|stream| stream.hash(model.share().model(), source, all))
+            .map_err(|error| UpdateError::Failed(error.0))
+    };
+    combine(group, checksums.map_err(|error| UpdateError::Failed(error.0)), hash)
 }
 
 /// What `decide` makes of the results of all ranks, or the first error of any.

@@ -69,7 +69,7 @@ impl<'a> Checker<'a> {
         let mut process = Process::start().map_err(cannot_start)?;
         process.send(&Job { ordinal: self.ordinal, subject: self.subject.clone() });
         match process.receive(OPEN_TIMEOUT) {
-            Ok(Reply::Opened(opened)) => opened.map(|()| process).map_err(Error::Unusable),
+            Ok(Reply::Opened(opened)) => opened.map(|()| process).map_err(|error| Error::Unusable(error.0)),
             Ok(reply) => Err(Error::Unusable(format!("the check sent {reply:?}"))),
             Err(verdict) => Err(Error::Unusable(verdict.problem().unwrap_or_default().into())),
         }

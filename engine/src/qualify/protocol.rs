@@ -7,6 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Subject, Verdict};
 
+/// Why the process of the checks cannot use the GPU.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
+#[error("{0}")]
+pub struct OpenFailed(pub String);
+
 /// The hidden subcommand that runs the child.
 pub const SUBCOMMAND: &str = "check-gpu";
 /// Precedes each [`Reply`], because libraries write to the same output.
@@ -50,7 +55,7 @@ impl Task {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
     /// The GPU is open and the kernels are loaded, or why not.
-    Opened(Result<(), String>),
+    Opened(Result<(), OpenFailed>),
     /// During [`Task::Nccl`]: the id that the first rank has created, or no bytes. The node answers with that id.
     NcclId(Vec<u8>),
     Done(Verdict),

@@ -11,17 +11,18 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use super::aborts::Aborts;
 use super::library::{Communicator, Id, Lib};
 pub use super::library::{DataType, Elements, Operation, Version};
+use crate::GpuError;
 
 pub const ID_BYTES: usize = size_of::<Id>();
 
 /// Loads NCCL. Fails if it is missing or too old.
-pub fn version() -> Result<Version, String> {
+pub fn version() -> Result<Version, GpuError> {
     Ok(Lib::get()?.version)
 }
 
 /// Creates the unique id of a communicator. The process must live until all ranks have joined, but need not be one of
 /// them. A GPU's context must be current.
-pub fn unique_id() -> Result<[u8; ID_BYTES], String> {
+pub fn unique_id() -> Result<[u8; ID_BYTES], GpuError> {
     Ok(Lib::get()?.id()?.0)
 }
 
@@ -64,8 +65,8 @@ pub struct Communicators {
 
 impl Communicators {
     /// Joins a communicator of `size` ranks, and blocks until the others have. The GPU's context must be current.
-    pub fn open(&self, id: [u8; ID_BYTES], (rank, size): (usize, usize)) -> Result<Arc<Team>, String> {
-        let communicator = Communicator::join(Lib::get()?, Id(id), rank, size).map_err(|error| self.abort(&error))?;
+    pub fn open(&self, id: [u8; ID_BYTES], (rank, size): (usize, usize)) -> Result<Arc<Team>, GpuError> {
+        let communicator = Communicator::join(Lib::get()?, Id(id), rank, size).map_err(|error| self.abort(&error.0))?;
         let team = Arc::new(Team(Mutex::new(Some(communicator))));
         lock(&self.teams).open.push(team.clone());
         self.call(&team, |_| Ok(())).map(|()| team)
@@ -83,12 +84,12 @@ impl Communicators {
         team: &Team,
         (operation, elements): (Operation, Elements),
         stream: *mut c_void,
-    ) -> Result<(), String> {
+    ) -> Result<(), GpuError> {
         // SAFETY: guaranteed by the caller.
         self.call(team, |communicator| unsafe { communicator.enqueue(operation, elements, stream) })
     }
 
-    fn call(&self, team: &Team, call: impl FnOnce(&Communicator) -> Result<(), String>) -> Result<(), String> {
+    fn call(&self, team: &Team, call: impl FnOnce(&Communicator) -> Result<(), GpuError>) -> Result<(), GpuError> {
         let called = match (&*lock(&team.0), self.failure.get()) {
             (Some(communicator), None) => call(communicator).and_then(|()| {
                 // `NCCL_COMM_BLOCKING=0` overrides the configuration, and calls then return early.
@@ -99,7 +100,7 @@ impl Communicators {
             }),
             _ => Err("NCCL: the communicator was closed".into()),
         };
-        called.map_err(|error| self.abort(&error))
+        called.map_err(|error| GpuError(self.abort(&error.0)))
     }
 
     /// The first failure, including those that NCCL has detected in the background.
@@ -109,7 +110,7 @@ impl Communicators {
         }
         // A team that is in use is skipped, so that a watchdog cannot block behind the thread that it watches.
         let error = lock(&self.teams).open.iter().find_map(|team| team.0.try_lock().ok()?.as_ref()?.is_ready().err());
-        error.map(|error| self.abort(&error))
+        error.map(|error| self.abort(&error.0))
     }
 
     /// Ends all operations without blocking, and returns the first failure: `reason`, unless there was an earlier one.
@@ -122,7 +123,7 @@ impl Communicators {
 
     /// Closes the teams once the peers have what was sent to them. All ranks must call this, after destroying the CUDA
     /// graphs that use the teams.
-    pub fn close(&self) -> Result<(), String> {
+    pub fn close(&self) -> Result<(), GpuError> {
         let open = std::mem::take(&mut lock(&self.teams).open);
         open.iter().filter_map(|team| lock(&team.0).take()).try_for_each(Communicator::close)
     }

@@ -7,7 +7,7 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::OnceLock;
 
-use crate::GpuQueue;
+use crate::{GpuError, GpuQueue, Unusable};
 
 const LIBRARY: &str = "libnccl.so.2";
 
@@ -95,14 +95,14 @@ pub struct Lib {
 
 impl Lib {
     /// Loads the library on the first call. The result, or the error, is cached.
-    pub fn get() -> Result<&'static Self, &'static str> {
-        static LIB: OnceLock<Result<Lib, String>> = OnceLock::new();
-        LIB.get_or_init(|| Self::open(LIBRARY)).as_ref().map_err(String::as_str)
+    pub fn get() -> Result<&'static Self, Unusable> {
+        static LIB: OnceLock<Result<Lib, Unusable>> = OnceLock::new();
+        LIB.get_or_init(|| Self::open(LIBRARY)).as_ref().map_err(Unusable::clone)
     }
 
     /// Loads the library with this name or path.
     #[allow(clippy::missing_transmute_annotations, reason = "the types are those of the fields")]
-    pub fn open(name: &str) -> Result<Self, String> {
+    pub fn open(name: &str) -> Result<Self, Unusable> {
         // SAFETY: NCCL's initializers have no preconditions; a user who substitutes another library is responsible for
         // it.
         let library = unsafe { libloading::os::unix::Library::new(name) };
@@ -124,10 +124,10 @@ impl Lib {
         unsafe { get_version(&mut code) };
         let version = Version::decode(code);
         if version < OLDEST {
-            return Err(format!(
+            return Err(Unusable(format!(
                 "{name} is NCCL {version}, but {OLDEST} or later is required: install a newer one (nvidia-nccl-cu13 on \
                  PyPI) and put its directory first in LD_LIBRARY_PATH"
-            ));
+            )));
         }
         let lib = Self {
             version,
@@ -151,7 +151,7 @@ impl Lib {
     }
 
     /// Converts an `ncclResult_t` to a `Result`. `ncclInProgress` is not an error.
-    fn check(&self, what: &str, result: c_int) -> Result<(), String> {
+    fn check(&self, what: &str, result: c_int) -> Result<(), GpuError> {
         if result == SUCCESS || result == IN_PROGRESS {
             return Ok(());
         }
@@ -163,11 +163,11 @@ impl Lib {
             // SAFETY: the non-null result is a static C string.
             unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
         };
-        Err(format!("NCCL: {what} failed: {text}"))
+        Err(GpuError(format!("NCCL: {what} failed: {text}")))
     }
 
     /// Creates the unique id of a new communicator. The GPU's context must be current.
-    pub fn id(&self) -> Result<Id, String> {
+    pub fn id(&self) -> Result<Id, GpuError> {
         let mut id = Id([0; 128]);
         // SAFETY: `id` is valid for writing an `ncclUniqueId`.
         self.check("creating a unique id", unsafe { (self.get_unique_id)(&mut id) })?;
@@ -234,22 +234,27 @@ unsafe impl Send for Communicator {}
 impl Communicator {
     /// Starts opening a non-blocking communicator of two ranks as rank 0, or as rank 1 if `second`. The GPU's context must be
     /// current.
-    pub fn open(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
+    pub fn open(lib: &'static Lib, id: Id, second: bool) -> Result<Self, GpuError> {
         // Limit NCCL to one thread block, to leave the other SMs to the model.
         Self::configured(lib, id, (second.into(), 2), Config { blocking: 0, min_ctas: 1, max_ctas: 1, ..CONFIG })
     }
 
     /// Opens a communicator with NCCL's defaults, so that each call blocks until its operation is enqueued.
-    pub fn open_blocking(lib: &'static Lib, id: Id, second: bool) -> Result<Self, String> {
+    pub fn open_blocking(lib: &'static Lib, id: Id, second: bool) -> Result<Self, GpuError> {
         Self::configured(lib, id, (second.into(), 2), CONFIG)
     }
 
     /// Opens a blocking communicator, and returns when all `size` ranks have joined. The GPU's context must be current.
-    pub fn join(lib: &'static Lib, id: Id, rank: usize, size: usize) -> Result<Self, String> {
+    pub fn join(lib: &'static Lib, id: Id, rank: usize, size: usize) -> Result<Self, GpuError> {
         Self::configured(lib, id, (rank as c_int, size as c_int), CONFIG)
     }
 
-    fn configured(lib: &'static Lib, id: Id, (rank, size): (c_int, c_int), mut config: Config) -> Result<Self, String> {
+    fn configured(
+        lib: &'static Lib,
+        id: Id,
+        (rank, size): (c_int, c_int),
+        mut config: Config,
+    ) -> Result<Self, GpuError> {
         let mut comm = std::ptr::null_mut();
         // SAFETY: `config` is initialized and `comm` is valid for writing.
         lib.check("opening a communicator", unsafe { (lib.init)(&mut comm, size, id, rank, &mut config) })?;
@@ -260,7 +265,7 @@ impl Communicator {
     }
 
     /// Returns true if initialization has finished and all requested operations are enqueued on the GPU.
-    pub fn is_ready(&self) -> Result<bool, String> {
+    pub fn is_ready(&self) -> Result<bool, GpuError> {
         let mut state = SUCCESS;
         // SAFETY: the handle is live and `state` is valid for writing.
         self.lib.check("querying a communicator", unsafe { (self.lib.state)(self.comm, &mut state) })?;
@@ -274,7 +279,12 @@ impl Communicator {
     ///
     /// The elements must stay valid memory of the stream's GPU until the stream is done, and nothing else may access
     /// them meanwhile.
-    pub unsafe fn enqueue(&self, operation: Operation, elements: Elements, stream: *mut c_void) -> Result<(), String> {
+    pub unsafe fn enqueue(
+        &self,
+        operation: Operation,
+        elements: Elements,
+        stream: *mut c_void,
+    ) -> Result<(), GpuError> {
         let (Self { lib, comm, rank, size }, Elements { address, count, data_type }) = (self, elements);
         let (at, part) = (address as *mut c_void, count / *size as usize);
         let (own, data_type) = (at.wrapping_byte_add(*rank as usize * part * data_type.size()), data_type as c_int);
@@ -294,7 +304,7 @@ impl Communicator {
     }
 
     /// Frees the communicator once the peers have what was sent to them, which an abort might discard.
-    pub fn close(self) -> Result<(), String> {
+    pub fn close(self) -> Result<(), GpuError> {
         let this = std::mem::ManuallyDrop::new(self);
         // SAFETY: the handle is live, and is not used afterwards.
         this.lib.check("closing a communicator", unsafe { (this.lib.destroy)(this.comm) })
@@ -311,7 +321,7 @@ impl Communicator {
         queue: &dyn GpuQueue,
         parts: impl Iterator<Item = Part>,
         sends: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), GpuError> {
         let (lib, other) = (self.lib, 1 - self.rank);
         // SAFETY: `ncclGroupStart` has no preconditions.
         lib.check("starting a group of copies", unsafe { (lib.group_start)() })?;

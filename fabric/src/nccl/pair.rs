@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::library::{Communicator, Id, Lib};
-use crate::{GpuQueue, GpuRange};
+use crate::{GpuError, GpuQueue, GpuRange};
 
 /// One rank of a two-rank NCCL benchmark.
 pub struct Pair {
@@ -15,21 +15,21 @@ pub struct Pair {
 }
 
 /// Creates the unique id that both ranks pass to [`Pair::open`].
-pub fn unique_id(memory: &dyn GpuRange) -> Result<Id, String> {
+pub fn unique_id(memory: &dyn GpuRange) -> Result<Id, GpuError> {
     memory.queue()?.bind()?;
     Lib::get()?.id()
 }
 
 impl Pair {
     /// Opens rank 0, or rank 1 if `second`. Blocks until both ranks have joined.
-    pub fn open(memory: [Arc<dyn GpuRange>; 2], name: Id, second: bool) -> Result<Self, String> {
+    pub fn open(memory: [Arc<dyn GpuRange>; 2], name: Id, second: bool) -> Result<Self, GpuError> {
         let queue = memory[0].queue()?;
         queue.bind()?;
         Ok(Self { communicator: Communicator::open_blocking(Lib::get()?, name, second)?, queue, memory })
     }
 
     /// Enqueues a send or receive of `len` bytes at offset `at`.
-    pub fn copy(&self, at: usize, len: usize, sends: bool) -> Result<(), String> {
+    pub fn copy(&self, at: usize, len: usize, sends: bool) -> Result<(), GpuError> {
         let memory = &self.memory[usize::from(!sends)];
         assert!(at.checked_add(len).is_some_and(|end| end <= memory.bytes()), "copy range exceeds the buffer");
         let part = (memory.device_address() + at as u64, len as u64);
@@ -39,7 +39,7 @@ impl Pair {
     }
 
     /// Returns true if all enqueued copies have finished.
-    pub fn is_done(&self) -> Result<bool, String> {
+    pub fn is_done(&self) -> Result<bool, GpuError> {
         self.queue.is_done()
     }
 }

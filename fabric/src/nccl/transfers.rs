@@ -22,7 +22,8 @@ use crate::key::Token;
 use crate::regions::Regions;
 use crate::tcp::TcpTransport;
 use crate::{
-    Error, Event, GpuQueue, GpuRange, Notify, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result, Transport, Write,
+    Error, Event, GpuError, GpuQueue, GpuRange, Notify, PeerId, QUEUE_LIMIT, RegionId, RemoteKey, Result, Transport,
+    Violation, Write,
 };
 
 /// Maximum number of GPU copies, and of bytes, in one NCCL group (`ncclGroupStart` to `ncclGroupEnd`).
@@ -135,11 +136,11 @@ impl Flight {
                 Ok(enqueued) => in_flight.enqueued = enqueued,
                 Err(error) => {
                     in_flight.enqueued = true;
-                    failed.push((peer, Error::Lost(error)));
+                    failed.push((peer, Error::Lost(error.to_string())));
                 }
             }
         }
-        if !in_flight.enqueued || !queue.is_done().map_err(Error::Device)? {
+        if !in_flight.enqueued || !queue.is_done()? {
             return Ok(None);
         }
         *flight = None;
@@ -181,7 +182,7 @@ impl Transfers {
     /// Creates the streams on the GPU of `memory`, unless they already exist.
     pub fn use_gpu(&mut self, memory: &dyn GpuRange) -> Result<()> {
         if self.queues.is_none() {
-            let queue = || memory.queue().map_err(Error::Device);
+            let queue = || memory.queue();
             self.queues = Some([queue()?, queue()?]);
         }
         Ok(())
@@ -198,7 +199,7 @@ impl Transfers {
                 let ids = [self.lib.id()?, self.lib.id()?];
                 Ok((ids, self.open(ids, false)?))
             };
-            let (ids, communicators) = open().map_err(Error::Lost)?;
+            let (ids, communicators) = open().map_err(|GpuError(reason)| Error::Lost(reason))?;
             greeting.extend(ids.iter().flat_map(|id| id.0));
             (state.communicators, state.warmup) = (Some(communicators), Warmup::NotStarted);
         }
@@ -207,7 +208,7 @@ impl Transfers {
     }
 
     /// Opens the local ranks of a connection's two communicators.
-    fn open(&self, ids: [Id; 2], second: bool) -> std::result::Result<[Communicator; 2], String> {
+    fn open(&self, ids: [Id; 2], second: bool) -> std::result::Result<[Communicator; 2], GpuError> {
         let [send, recv] = ids.map(|id| Communicator::open(self.lib, id, second));
         Ok([send?, recv?])
     }
@@ -335,7 +336,7 @@ impl Transfers {
         for (peer, ids) in invited {
             match queue.bind().and_then(|()| self.open(ids, true)) {
                 Ok(opened) => self.peers.entry(peer).or_default().communicators = Some(opened),
-                Err(error) => self.failed.push((peer, Error::Lost(error))),
+                Err(error) => self.failed.push((peer, Error::Lost(error.to_string()))),
             }
         }
     }
@@ -357,7 +358,7 @@ impl Transfers {
                         .communicators
                         .as_ref()
                         .map_or(Ok(false), |directions| directions[SEND].is_ready())
-                        .map_err(Error::Lost)
+                        .map_err(|error| Error::Lost(error.0))
                 };
                 if self.sending.is_some() || !(copies || is_warmup) || !ready()? {
                     return Ok(None);
@@ -393,7 +394,7 @@ impl Transfers {
                 Ok(true) => {}
                 Ok(false) => continue,
                 Err(error) => {
-                    self.failed.push((peer, Error::Lost(error)));
+                    self.failed.push((peer, Error::Lost(error.to_string())));
                     continue;
                 }
             }
@@ -406,7 +407,7 @@ impl Transfers {
             // SAFETY: the `Flight` keeps the memory alive, and the memory is registered for remote writes.
             let begun = queue.bind().and_then(|()| unsafe { communicator.copy(&**queue, parts, false) });
             if let Err(error) = begun {
-                self.failed.push((peer, Error::Lost(error)));
+                self.failed.push((peer, Error::Lost(error.to_string())));
             }
             let (count, memory) = (copies.len(), copies.into_iter().map(|(memory, ..)| memory).collect());
             self.receiving = Some(Flight { peer, count, enqueued: false, memory });
@@ -488,14 +489,14 @@ impl Peer {
     /// Parses the first message of an incoming connection: the control message token and the communicator ids.
     fn handle_greeting(&mut self, greeting: &[u8]) -> Result<()> {
         let mut fields = Fields(greeting);
-        let mut take = || -> std::result::Result<_, &'static str> {
+        let mut take = || -> std::result::Result<_, Violation> {
             let token = Token(fields.take()?);
             // The first id is the peer's outgoing communicator, which is the local incoming one.
             let ids = if fields.0.is_empty() { None } else { Some([Id(fields.take()?), Id(fields.take()?)]) };
             let ids = ids.map(|[peer_send, peer_recv]| [peer_recv, peer_send]);
-            if fields.0.is_empty() { Ok((token, ids)) } else { Err("trailing bytes in the NCCL greeting") }
+            if fields.0.is_empty() { Ok((token, ids)) } else { Err(Violation("trailing bytes in the NCCL greeting")) }
         };
-        let (token, ids) = take().map_err(|what| Error::Protocol(what.into()))?;
+        let (token, ids) = take()?;
         (self.token, self.offered_ids) = (Some(token), ids);
         Ok(())
     }
@@ -520,11 +521,11 @@ impl Peer {
         let (mut copies, mut notified) = (Vec::new(), Vec::new());
         for announcement in bytes.chunks_exact(ANNOUNCEMENT_BYTES) {
             let mut fields = Fields(announcement);
-            let mut take = || -> std::result::Result<_, &'static str> {
+            let mut take = || -> std::result::Result<_, Violation> {
                 let (region, token) = (fields.u32()?, Token(fields.take()?));
                 Ok((region, token, fields.u64()?, fields.u64()?, fields.u8()? != 0, fields.u32()?))
             };
-            let (region, token, offset, len, notifies, notify) = take().map_err(protocol)?;
+            let (region, token, offset, len, notifies, notify) = take()?;
             if region == WARMUP_REGION {
                 let due = if self.outgoing { Warmup::Sent } else { Warmup::NotStarted };
                 let is_warmup = self.warmup == due && len == WARMUP_BYTES;
@@ -608,7 +609,7 @@ impl Peer {
         #[allow(unsafe_code)]
         // SAFETY: the `Flight` keeps the source memory alive, and callers do not modify it while a write is pending.
         let begun = queue.bind().and_then(|()| unsafe { communicator.copy(queue, parts.into_iter(), true) });
-        begun.map_err(Error::Lost)?;
+        begun.map_err(|error| Error::Lost(error.0))?;
         self.held[0] -= self.outbox.drain(..count).map(|post| post.bytes()).sum::<usize>();
         Ok(Some(Flight { peer, count, enqueued: false, memory }))
     }

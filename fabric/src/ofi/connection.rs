@@ -19,7 +19,7 @@ use crate::key::Token;
 use crate::link::Link;
 use crate::queue::{Queue, SendBuffer};
 use crate::regions::Regions;
-use crate::{Error, Event, PeerId, Result};
+use crate::{Error, Event, PeerId, Result, Unusable};
 
 /// Once this many flow-control credits are owed to the peer, a message is sent just to return them.
 const CREDIT_RETURN_THRESHOLD: u16 = WINDOW / 2;
@@ -244,16 +244,16 @@ impl Connection {
         match message {
             Control::Offer { end, hello } if in_handshake && !connecting && self.remote.is_none() => {
                 if let Err(reason) = self.add_remote(&end, slots) {
-                    self.link.send(&Control::Refuse(reason.clone()))?;
+                    self.link.send(&Control::Refuse(reason.to_string()))?;
                     self.link.flush()?;
-                    return Err(Error::Protocol(reason));
+                    return Err(Error::Protocol(reason.to_string()));
                 }
                 self.inbox.hello = hello;
                 let end = self.local_endpoint(peer, slots)?;
                 self.link.send(&Control::Reply(end))
             }
             Control::Reply(end) if in_handshake && connecting => {
-                self.add_remote(&end, slots).map_err(Error::Lost)?;
+                self.add_remote(&end, slots).map_err(|error| Error::Lost(error.0))?;
                 self.link.send(&Control::Ready)?;
                 self.start(peer, sink);
                 Ok(())
@@ -274,11 +274,11 @@ impl Connection {
     }
 
     /// Adds the peer's endpoint to the address vector and posts receive buffers. The error is shown on both sides.
-    fn add_remote(&mut self, end: &EndpointInfo, slots: &mut Slots) -> std::result::Result<(), String> {
+    fn add_remote(&mut self, end: &EndpointInfo, slots: &mut Slots) -> std::result::Result<(), Unusable> {
         let local = slots.endpoint.info();
         if local.protocol() != end.protocol {
             let (local, remote) = (local.provider(), &end.provider);
-            return Err(format!("libfabric provider mismatch: one side uses {local}, the other {remote}"));
+            return Err(Unusable(format!("libfabric provider mismatch: one side uses {local}, the other {remote}")));
         }
         let address = slots.endpoint.peer(&end.address).map_err(|e| e.to_string())?;
         slots.add_connection().map_err(|e| e.to_string())?;

@@ -146,7 +146,7 @@ impl std::fmt::Display for Interface {
 /// Lists the interfaces that match `config`, best first. Fails if there is none. `host` is the source address for
 /// IP-based providers.
 pub fn discover(lib: &'static Lib, config: &Config, host: IpAddr) -> Result<Vec<Interface>> {
-    let near = config.near.locate(Path::new(SYSFS)).map_err(unavailable)?;
+    let near = config.near.locate(Path::new(SYSFS)).map_err(|error| unavailable(error.0))?;
     let all = list(lib, config, host)?;
     let core = |info: &Info| info.provider().split(';').next().unwrap_or_default().to_string();
     let wanted = |info: &Info| match &config.selection.provider {

@@ -129,7 +129,7 @@ struct Slab {
 pub struct CqEntry {
     pub slot: u32,
     /// The length of a received message, or the error.
-    pub outcome: std::result::Result<usize, String>,
+    pub outcome: Result<usize>,
 }
 
 pub struct Endpoint {
@@ -359,7 +359,9 @@ impl Endpoint {
         if got < 0 && got != -FI_EAGAIN {
             return Err(Error::os("reading an error completion", self.lib.strerror(got as c_int)));
         }
-        Ok(self.slot(error.op_context).map(|slot| CqEntry { slot, outcome: Err(self.lib.strerror(error.err)) }))
+        Ok(self
+            .slot(error.op_context)
+            .map(|slot| CqEntry { slot, outcome: Err(Error::Lost(self.lib.strerror(error.err))) }))
     }
 
     /// The index of the message buffer that a completion's operation context belongs to.

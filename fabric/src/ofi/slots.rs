@@ -20,7 +20,7 @@ pub enum Completion {
     /// A message is in receive buffer `slot`, which the caller must [repost](Slots::repost).
     Received { slot: u32, len: usize },
     /// The outcome of a send to this peer.
-    Sent(PeerId, std::result::Result<(), String>),
+    Sent(PeerId, Result<()>),
 }
 
 pub struct Slots {
@@ -111,7 +111,7 @@ impl Slots {
                 (SlotState::Receiving, Ok(len)) => completions.push(Completion::Received { slot, len }),
                 (SlotState::Receiving, Err(error)) => {
                     // The message was oversized or aborted. Its sender is unknown, so no connection is closed.
-                    tracing::debug!(error, "a libfabric receive failed");
+                    tracing::debug!(%error, "a libfabric receive failed");
                     self.waiting.push(slot);
                 }
                 (SlotState::Sending(peer), outcome) => {

@@ -8,6 +8,8 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::OnceLock;
 
+use crate::Unusable;
+
 /// The default library name.
 pub const LIBRARY: &str = "libfabric.so.1";
 
@@ -172,19 +174,19 @@ pub struct Lib {
 
 impl Lib {
     /// Loads the library on the first call. The result, or the error, is cached.
-    pub fn get() -> Result<&'static Self, &'static str> {
-        static LIB: OnceLock<Result<Lib, String>> = OnceLock::new();
+    pub fn get() -> Result<&'static Self, Unusable> {
+        static LIB: OnceLock<Result<Lib, Unusable>> = OnceLock::new();
         LIB.get_or_init(|| {
             let named = std::env::var(LIBRARY_VARIABLE).ok().filter(|name| !name.is_empty());
             Self::open(named.as_deref().unwrap_or(LIBRARY))
         })
         .as_ref()
-        .map_err(String::as_str)
+        .map_err(Unusable::clone)
     }
 
     /// Loads the library with this name or path.
     #[allow(clippy::missing_transmute_annotations, reason = "the types are those of the fields")]
-    pub fn open(name: &str) -> Result<Self, String> {
+    pub fn open(name: &str) -> Result<Self, Unusable> {
         // SAFETY: libfabric's initializers have no preconditions; a user who substitutes another library is responsible
         // for it.
         let library = unsafe { libloading::os::unix::Library::new(name) };

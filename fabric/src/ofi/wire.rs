@@ -22,6 +22,7 @@
 //! | 34..80 | zero, so that a write's payload is cache-line aligned |
 //! | 80.. | frames, as on tcp; a frame header is never split |
 
+use crate::Violation;
 use crate::fields::Fields;
 use crate::frame::WRITE_HEADER;
 use crate::key::Token;
@@ -92,13 +93,14 @@ impl EndpointInfo {
         }
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
+    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
         if fields.u8()? != VERSION {
-            return Err("unsupported version of the ofi protocol");
+            return Err(Violation("unsupported version of the ofi protocol"));
         }
         let speaks = [fields.u32()?, fields.u32()?];
         let (name, token) = (fields.u64()?, Token(fields.take()?));
-        let provider = String::from_utf8(fields.text()?.to_vec()).map_err(|_| "provider name is not UTF-8")?;
+        let provider =
+            String::from_utf8(fields.text()?.to_vec()).map_err(|_| Violation("provider name is not UTF-8"))?;
         Ok(Self { protocol: speaks, provider, address: fields.text()?.to_vec(), name, token })
     }
 }
@@ -131,7 +133,7 @@ impl ControlMessage for Control {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         let mut fields = Fields(bytes);
         let word = match fields.u8()? {
             OFFER => Self::Offer { end: EndpointInfo::read(&mut fields)?, hello: fields.rest().to_vec() },
@@ -139,9 +141,9 @@ impl ControlMessage for Control {
             REFUSE => Self::Refuse(String::from_utf8_lossy(fields.rest()).into_owned()),
             READY => Self::Ready,
             BYE => Self::Bye { messages: fields.u64()? },
-            _ => return Err("unknown control message kind"),
+            _ => return Err(Violation("unknown control message kind")),
         };
-        if fields.rest().is_empty() { Ok(word) } else { Err("trailing bytes in a control message") }
+        if fields.rest().is_empty() { Ok(word) } else { Err(Violation("trailing bytes in a control message")) }
     }
 }
 
@@ -169,8 +171,9 @@ impl Header {
     }
 
     /// Splits a message into its header and its frames.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), &'static str> {
-        let (mut fields, rest) = (Fields(bytes.get(..HEADER).ok_or("truncated message header")?), &bytes[HEADER..]);
+    pub fn decode(bytes: &[u8]) -> Result<(Self, &[u8]), Violation> {
+        let (mut fields, rest) =
+            (Fields(bytes.get(..HEADER).ok_or(Violation("truncated message header"))?), &bytes[HEADER..]);
         let (name, token) = (fields.u64()?, Token(fields.take()?));
         let number = Some(fields.u64()?).filter(|number| *number != CREDITS_ONLY);
         Ok((Self { name, token, number, returned: fields.u16()? }, rest))

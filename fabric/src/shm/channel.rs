@@ -162,7 +162,7 @@ impl Receiver {
         for (i, chunk) in payload.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             *chunk = self.link.entry(self.channel, self.head, i + 1).load(Relaxed).to_le_bytes();
         }
-        let entry = entry::decode((word >> 32) as u32, &payload).map_err(|what| Error::Protocol(what.into()))?;
+        let entry = entry::decode((word >> 32) as u32, &payload)?;
         self.head = self.head.wrapping_add(1);
         Ok(Some((entry, payload)))
     }

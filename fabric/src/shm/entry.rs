@@ -11,8 +11,8 @@
 //! Words 1 to 7 hold an inline payload, the u32 offset and u32 length of a payload in the byte ring, a notification, a
 //! region id or a key.
 
-use crate::Notify;
 use crate::key;
+use crate::{Notify, Violation};
 
 /// Maximum payload stored inline in a ring entry, in bytes.
 pub const INLINE: usize = 56;
@@ -95,10 +95,10 @@ pub fn encode(entry: &Entry, inline: &[u8]) -> (u32, [u8; INLINE]) {
 
 /// Decodes a ring entry's control field (kind, flags, length) and payload bytes, which the caller has copied out of
 /// shared memory. The error describes how the entry is malformed.
-pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static str> {
+pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, Violation> {
     let [kind, flags, len, zero] = control.to_le_bytes();
     if zero != 0 {
-        return Err("reserved bits of a ring entry are set");
+        return Err(Violation("reserved bits of a ring entry are set"));
     }
     let word = |at: usize| u32::from_le_bytes([payload[at], payload[at + 1], payload[at + 2], payload[at + 3]]);
     if kind == HELLO || kind == MESSAGE {
@@ -106,7 +106,7 @@ pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static st
         return Ok(if kind == HELLO { Entry::Hello(part) } else { Entry::Message(part) });
     }
     if flags != 0 || len != 0 {
-        return Err("ring entry has flags that are invalid for its kind");
+        return Err(Violation("ring entry has flags that are invalid for its kind"));
     }
     match kind {
         WELCOME => Ok(Entry::Welcome),
@@ -117,24 +117,24 @@ pub fn decode(control: u32, payload: &[u8; INLINE]) -> Result<Entry, &'static st
             Ok(Entry::RequestRegion(key))
         }
         REVOKE => Ok(Entry::Revoke(word(0))),
-        _ => Err("unknown kind of ring entry"),
+        _ => Err(Violation("unknown kind of ring entry")),
     }
 }
 
-fn part(flags: u8, len: u8, at: u32, ring_len: u32) -> Result<Part, &'static str> {
+fn part(flags: u8, len: u8, at: u32, ring_len: u32) -> Result<Part, Violation> {
     let last = flags & LAST != 0;
     match flags & !LAST {
         0 if usize::from(len) <= INLINE => Ok(Part { last, len: len.into(), at: None }),
-        0 => Err("inline payload is longer than a ring entry"),
-        IN_RING if len != 0 => Err("ring entry has both an inline and a byte ring payload"),
+        0 => Err(Violation("inline payload is longer than a ring entry")),
+        IN_RING if len != 0 => Err(Violation("ring entry has both an inline and a byte ring payload")),
         IN_RING => {
             let (at, len) = (at as usize, ring_len as usize);
             if len > MAX_PART || at > super::ring::BYTES - len {
-                return Err("payload is outside the byte ring");
+                return Err(Violation("payload is outside the byte ring"));
             }
             Ok(Part { last, len, at: Some(at) })
         }
-        _ => Err("ring entry has unknown flags"),
+        _ => Err(Violation("ring entry has unknown flags")),
     }
 }
 
@@ -171,6 +171,6 @@ mod tests {
         let (control, payload) = place(100);
         assert!(decode(control, &payload).is_ok());
         let (control, payload) = place(101);
-        assert_eq!(decode(control, &payload), Err("payload is outside the byte ring"));
+        assert_eq!(decode(control, &payload), Err(Violation("payload is outside the byte ring")));
     }
 }

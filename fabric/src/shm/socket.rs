@@ -21,7 +21,7 @@ use rustix::net::{
     SendFlags, SocketAddrUnix, SocketFlags, SocketType, sockopt,
 };
 
-use crate::{Error, Result};
+use crate::{Error, Result, Violation};
 
 const MAGIC: [u8; 8] = [b'd', b'k', b'v', b's', b'h', b'm', 1, 0];
 const LEN: usize = 24;
@@ -53,10 +53,10 @@ pub fn encode(packet: &Packet) -> [u8; LEN] {
 }
 
 /// Parses a Unix socket packet. The error describes how the packet is malformed.
-pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
-    let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| "shm packet has the wrong length")?;
+pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, Violation> {
+    let bytes: &[u8; LEN] = bytes.try_into().map_err(|_| Violation("shm packet has the wrong length"))?;
     if bytes[..8] != MAGIC {
-        return Err("shm packet has the wrong magic number or protocol version");
+        return Err(Violation("shm packet has the wrong magic number or protocol version"));
     }
     let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let size = u64::from(word(16)) | u64::from(word(20)) << 32;
@@ -64,7 +64,7 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<Packet, &'static str> {
         (1, 0, size) => Ok(Packet::Link { size }),
         (2, region, size) => Ok(Packet::Region { region, size }),
         (3, 0, 0) => Ok(Packet::Doorbell),
-        _ => Err("unknown kind of shm packet"),
+        _ => Err(Violation("unknown kind of shm packet")),
     }
 }
 
@@ -142,7 +142,7 @@ pub(super) fn receive(socket: &OwnedFd) -> Result<Received> {
     if len == 0 {
         return Ok(Received::End);
     }
-    let packet = decode(&bytes[..len.min(bytes.len())]).map_err(|what| Error::Protocol(what.into()))?;
+    let packet = decode(&bytes[..len.min(bytes.len())])?;
     Ok(Received::Packet(packet, file))
 }
 

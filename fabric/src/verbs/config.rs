@@ -44,7 +44,7 @@ impl Config {
     pub(super) fn check_gpu_distance(&self, rails: &[Rail]) -> Result<()> {
         let Some(best) = rails.iter().find(|rail| rail.dead.is_none()) else { return Ok(()) };
         let distance = device::Location::of_nic(&self.sysfs, best.context.name()).distance(&self.ports.gpu);
-        self.ports.gpu_direct_level.check(&best.name, distance).map_err(unavailable)
+        self.ports.gpu_direct_level.check(&best.name, distance).map_err(|error| unavailable(error.0))
     }
 }
 
@@ -57,7 +57,7 @@ pub fn unavailable(reason: String) -> Error {
 pub fn open_rails(lib: &'static Lib, config: &Config, incarnation: u64) -> Result<(Vec<Rail>, Vec<StandbyPort>)> {
     config.ports.check()?;
     let sysfs = &config.sysfs;
-    let near = config.ports.near.locate(sysfs).map_err(unavailable)?;
+    let near = config.ports.near.locate(sysfs).map_err(|error| unavailable(error.0))?;
     let survey = device::discover(lib, sysfs)?;
     let selection = device::rails(&survey.devices, &near, &config.ports);
     let mut rails = Vec::new();

@@ -24,7 +24,7 @@ use crate::connections::{self, Phase, State};
 use crate::key::Token;
 use crate::link::Link;
 use crate::regions::Regions;
-use crate::{Error, Event, PeerId, RegionId, Result};
+use crate::{Error, Event, PeerId, RegionId, Result, Unusable};
 
 /// The error text for a peer's RDMA operation that moved the local queue pair to the error state.
 const DENIED: &str = "the local NIC rejected a malformed request or a write that its key does not allow";
@@ -182,7 +182,7 @@ impl Connection {
                 self.receiver.handle_write(peer, WriteImmediate::decode(immediate), sender, sink)
             }
             IBV_WC_RECV if completion.wc_flags & IBV_WC_WITH_IMM != 0 => {
-                let kind = SendImmediate::decode(immediate).map_err(|what| Error::Protocol(what.into()))?;
+                let kind = SendImmediate::decode(immediate)?;
                 let payload = rail.receives.read(completion.wr_id, completion.byte_len, buffer);
                 let absent = || Error::Lost("receive completion has an invalid buffer id or length".into());
                 let sender = self.sender.as_mut().ok_or_else(unexpected_message)?;
@@ -317,7 +317,7 @@ impl Connection {
             }
             Control::Opened { region, target } if !in_handshake => {
                 let Some(sender) = &mut self.sender else { return Err(unexpected_message()) };
-                sender.opened(region, target).map_err(|what| Error::Protocol(what.into()))?;
+                sender.opened(region, target)?;
             }
             Control::Bye { posts } if self.state.phase == Phase::Open => {
                 self.state.begin_draining(posts);
@@ -374,14 +374,14 @@ fn unexpected_message() -> Error {
 }
 
 /// Selects a usable RDMA port, round-robin by `attempt`. The error explains why no port is usable.
-pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, String> {
+pub fn select_rail(rails: &mut [Rail], attempt: u32) -> std::result::Result<usize, Unusable> {
     if rails.is_empty() {
         return Err("no RDMA port has come up yet".into());
     }
     let up: Vec<usize> = (0..rails.len()).filter(|i| rails[*i].is_usable()).collect();
     if up.is_empty() {
         let faults: Vec<String> = rails.iter().map(|rail| format!("{}: {}", rail.name, rail.fault())).collect();
-        return Err(format!("no RDMA port can be used ({})", faults.join("; ")));
+        return Err(Unusable(format!("no RDMA port can be used ({})", faults.join("; "))));
     }
     Ok(up[attempt as usize % up.len()])
 }

@@ -5,6 +5,7 @@
 
 use super::receives::{CREDITS, MAX_DEFERRED, SPARE};
 use super::staging::{SLOT_RETURN_THRESHOLD, SLOTS};
+use crate::Violation;
 
 /// A credit message is due once this many receive credits can be returned to the peer.
 const RECEIVE_RETURN_THRESHOLD: u16 = CREDITS / 2;
@@ -23,11 +24,11 @@ pub struct Owed {
 impl Owed {
     /// Records that the peer consumed a receive buffer, which costs it one credit.
     #[inline]
-    pub fn receive(&mut self) -> Result<(), &'static str> {
+    pub fn receive(&mut self) -> Result<(), Violation> {
         self.receives += 1;
         self.delivered = true;
         // Owed credits have not been returned yet, so the peer cannot have spent more than its grant.
-        if self.receives > CREDITS { Err("peer exceeded its receive credits") } else { Ok(()) }
+        if self.receives > CREDITS { Err(Violation("peer exceeded its receive credits")) } else { Ok(()) }
     }
 
     /// Records that a staging buffer slot has been copied to its destination and can be returned to the peer.

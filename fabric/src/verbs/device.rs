@@ -18,7 +18,7 @@ pub use pkey::Pkey;
 pub use topology::{Distance, Location, Near};
 
 use crate::verbs::sys::{self, Lib};
-use crate::{Error, Result};
+use crate::{Error, Result, Unusable};
 
 /// The sysfs mount point.
 pub const SYSFS: &str = "/sys";
@@ -299,9 +299,9 @@ impl Rail {
         port: &Port,
         distance: Distance,
         config: &VerbsConfig,
-    ) -> std::result::Result<Self, String> {
+    ) -> std::result::Result<Self, Unusable> {
         if port.state != PortState::Active {
-            return Err(format!("the port is {}", port.state));
+            return Err(Unusable(format!("the port is {}", port.state)));
         }
         let gid = gid::select(port.link, &port.gids, config.gid_index)?;
         if port.link == LinkLayer::InfiniBand && port.lid == 0 && !port.grh_required {
@@ -309,7 +309,7 @@ impl Rail {
         }
         let mtu = port.mtu.min(config.mtu_cap);
         if mtu_number(mtu).is_none() {
-            return Err(format!("unsupported MTU of {mtu} bytes"));
+            return Err(Unusable(format!("unsupported MTU of {mtu} bytes")));
         }
         Ok(Self {
             device: device.to_string(),
@@ -361,13 +361,13 @@ pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails
         for port in &device.ports {
             let name = format!("{}:{}", device.name, port.number);
             if let Err(reason) = check_eligible(device, port.number, config) {
-                rails.skipped.push((name, reason));
+                rails.skipped.push((name, reason.to_string()));
                 continue;
             }
             match Rail::from_port(&device.name, port, distance, config) {
                 Ok(rail) => rails.selected.push(rail),
                 Err(reason) => {
-                    rails.skipped.push((name, reason));
+                    rails.skipped.push((name, reason.to_string()));
                     rails.standby.push(StandbyPort { device: device.name.clone(), port: port.number, distance });
                 }
             }
@@ -393,19 +393,19 @@ pub fn rails(devices: &[Device], near: &Location, config: &VerbsConfig) -> Rails
 }
 
 /// Checks the conditions for using a port that cannot change at run time.
-fn check_eligible(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), String> {
+fn check_eligible(device: &Device, port: u8, config: &VerbsConfig) -> std::result::Result<(), Unusable> {
     if !config.allows(&device.name, port) {
         return Err("excluded by the device filter".into());
     }
     match device.transport {
         Transport::InfiniBand => {}
         Transport::Iwarp => return Err("iWARP is not supported, only InfiniBand and RoCE".into()),
-        Transport::Other(number) => return Err(format!("transport {number} has no InfiniBand queue pairs")),
+        Transport::Other(number) => return Err(Unusable(format!("transport {number} has no InfiniBand queue pairs"))),
     }
     if config.require_gpu_direct
         && let GpuDirect::Bounce { reason } = device.gpu_direct()
     {
-        return Err(format!("GPUDirect RDMA is not available ({reason})"));
+        return Err(Unusable(format!("GPUDirect RDMA is not available ({reason})")));
     }
     Ok(())
 }

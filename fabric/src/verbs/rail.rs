@@ -153,7 +153,8 @@ impl Rail {
     }
 
     fn refresh_port(&mut self) {
-        let port = self.context.port(self.port.port, std::path::Path::new(device::SYSFS)).map_err(|e| e.to_string());
+        let port = self.context.port(self.port.port, std::path::Path::new(device::SYSFS));
+        let port = port.map_err(|error| crate::Unusable(error.to_string()));
         let queried =
             port.and_then(|port| device::Rail::from_port(&self.port.device, &port, self.port.distance, &self.ports));
         match queried {
@@ -165,7 +166,7 @@ impl Rail {
                 self.path = path(&port, &self.ports);
                 (self.port, self.stale, self.fault) = (port, false, None);
             }
-            Err(fault) => {
+            Err(crate::Unusable(fault)) => {
                 if self.fault.as_ref() != Some(&fault) {
                     tracing::warn!(rail = self.name, "RDMA port cannot take new connections: {fault}");
                 }

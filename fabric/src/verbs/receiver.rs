@@ -100,7 +100,7 @@ impl Receiver {
                 if (receives, slots) == (0, 0) {
                     return Err(violation("credit message returns no credits"));
                 }
-                sender.add_credits(receives, slots).map_err(violation)
+                Ok(sender.add_credits(receives, slots)?)
             }
             SendImmediate::Fragment { rest, receives } => {
                 self.consumed(sender, receives)?;
@@ -108,7 +108,7 @@ impl Receiver {
             }
             SendImmediate::Landed { receives } => {
                 self.consumed(sender, receives)?;
-                let write = StagedWrite::decode(payload).map_err(violation)?;
+                let write = StagedWrite::decode(payload)?;
                 self.apply_staged_write(&write, regions, hello)?;
                 sender.owed.slot();
                 if let Some(notify) = write.notify {
@@ -128,9 +128,9 @@ impl Receiver {
     #[inline]
     fn consumed(&mut self, sender: &mut Sender, piggybacked: u16) -> Result<()> {
         self.posts += 1;
-        sender.owed.receive().map_err(violation)?;
+        sender.owed.receive()?;
         if piggybacked > 0 {
-            sender.add_credits(piggybacked, 0).map_err(violation)?;
+            sender.add_credits(piggybacked, 0)?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::request::{LocalData, Work};
 use super::staging::RemoteStaging;
 use super::wire::{MAX_IMMEDIATE_NOTIFY, SendImmediate, StagedWrite, Target, WriteImmediate};
 use crate::key::{self, Issuer, Key, Token};
-use crate::{Error, Memory, Notify, PeerId, QUEUE_LIMIT, Result, Write};
+use crate::{Error, Memory, Notify, PeerId, QUEUE_LIMIT, Result, Violation, Write};
 
 /// Slots of the send ring, the registered buffer that holds non-inline SEND payloads while they are in flight.
 const RING: usize = 32;
@@ -138,20 +138,20 @@ impl Sender {
 
     /// Adds receive credits and staging slots that the peer has returned.
     #[inline]
-    pub fn add_credits(&mut self, receives: u16, slots: u16) -> std::result::Result<(), &'static str> {
+    pub fn add_credits(&mut self, receives: u16, slots: u16) -> std::result::Result<(), Violation> {
         self.credits += u32::from(receives);
         if self.credits > self.max_credits {
-            return Err("more receive credits were returned than were spent");
+            return Err(Violation("more receive credits were returned than were spent"));
         }
         match &mut self.staging {
             Some(staging) => staging.release(slots),
             None if slots == 0 => Ok(()),
-            None => Err("staging slots were returned, but there is no staging buffer"),
+            None => Err(Violation("staging slots were returned, but there is no staging buffer")),
         }
     }
 
     /// Handles the peer's `Opened` reply, which grants write access to one of its regions.
-    pub fn opened(&mut self, region: u32, target: Target) -> std::result::Result<(), &'static str> {
+    pub fn opened(&mut self, region: u32, target: Target) -> std::result::Result<(), Violation> {
         let destination = match target {
             Target::Region { address, rkey, size } => Destination::Region { address, rkey, size },
             Target::Staging { address, rkey, slot, slots } => {
@@ -161,7 +161,7 @@ impl Sender {
         };
         // A reply belongs to the oldest outstanding request for its region.
         let requested = self.remote_regions.iter_mut().find(|o| o.region == region && o.target.is_none());
-        requested.ok_or("region access was granted without a request")?.target = Some(destination);
+        requested.ok_or(Violation("region access was granted without a request"))?.target = Some(destination);
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use super::device::{Mr, MrAccess, Pd};
 use super::objects::Window;
 use super::receiver::BindState;
 use super::wire::Target;
-use crate::{Memory, Result};
+use crate::{Memory, Result, Violation};
 
 /// Size of a staging buffer slot in bytes.
 pub const SLOT: u32 = 256 << 10;
@@ -85,12 +85,12 @@ impl RemoteStaging {
     }
 
     /// Frees staging buffer slots that the peer has copied out and returned.
-    pub fn release(&mut self, slots: u16) -> std::result::Result<(), &'static str> {
+    pub fn release(&mut self, slots: u16) -> std::result::Result<(), Violation> {
         self.free = self
             .free
             .checked_add(slots)
             .filter(|free| *free <= self.slots)
-            .ok_or("more staging slots were returned than were in use")?;
+            .ok_or(Violation("more staging slots were returned than were in use"))?;
         Ok(())
     }
 }

@@ -14,6 +14,8 @@ use std::sync::OnceLock;
 pub use types::*;
 pub use work::*;
 
+use crate::Unusable;
+
 /// The default library name.
 pub const LIBRARY: &str = "libibverbs.so.1";
 
@@ -36,7 +38,7 @@ macro_rules! library {
         }
 
         impl Lib {
-            fn bind(library: libloading::Library, name: &str) -> Result<Self, String> {
+            fn bind(library: libloading::Library, name: &str) -> Result<Self, Unusable> {
                 $(
                     // SAFETY: the ABI of libibverbs.so.1 guarantees that the symbol has this type.
                     let $name = *unsafe { library.get(stringify!($name)) }
@@ -104,18 +106,18 @@ fn missing_symbol(library: &str, symbol: &str) -> String {
 
 impl Lib {
     /// Loads the library on the first call. The result, including an error, is cached.
-    pub fn get() -> Result<&'static Self, &'static str> {
-        static LIB: OnceLock<Result<Lib, String>> = OnceLock::new();
+    pub fn get() -> Result<&'static Self, Unusable> {
+        static LIB: OnceLock<Result<Lib, Unusable>> = OnceLock::new();
         LIB.get_or_init(|| {
             let named = std::env::var(LIBRARY_VARIABLE).ok().filter(|name| !name.is_empty());
             Self::open(named.as_deref().unwrap_or(LIBRARY))
         })
         .as_ref()
-        .map_err(String::as_str)
+        .map_err(Unusable::clone)
     }
 
     /// Loads the library with this name or path. Public for tests; use [`get`](Self::get) otherwise.
-    pub fn open(name: &str) -> Result<Self, String> {
+    pub fn open(name: &str) -> Result<Self, Unusable> {
         // SAFETY: the initializers of libibverbs have no preconditions. A user who overrides the library is responsible
         // for the replacement.
         let library = unsafe { libloading::Library::new(name) }.map_err(|error| {
@@ -282,8 +284,11 @@ mod tests {
     #[test]
     fn missing_library_error_has_the_name_and_reason() {
         let error = Lib::open("/nonexistent/libibverbs.so.1").err().expect("loading a nonexistent library must fail");
-        assert!(error.starts_with("/nonexistent/libibverbs.so.1 cannot be opened: cannot open shared"), "{error}");
-        assert!(error.contains("No such file"), "{error}");
+        assert!(
+            error.to_string().starts_with("/nonexistent/libibverbs.so.1 cannot be opened: cannot open shared"),
+            "{error}"
+        );
+        assert!(error.to_string().contains("No such file"), "{error}");
     }
 
     #[test]
@@ -293,6 +298,7 @@ mod tests {
         assert_eq!(
             error,
             "libc.so.6 lacks ibv_get_device_list: it is older than rdma-core 28 or not libibverbs; install libibverbs1"
+                .into()
         );
     }
 }

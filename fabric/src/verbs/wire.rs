@@ -26,6 +26,7 @@
 //! | staged write | 2 | credits | credits | 0 | 0 |
 //! | notification | 3 | credits | credits | 0 | 0 |
 
+use crate::Violation;
 use crate::fields::Fields;
 use crate::link::ControlMessage;
 use crate::secure::Purpose;
@@ -130,13 +131,13 @@ impl Endpoint {
         out.extend(self.incarnation.to_le_bytes());
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
+    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
         let (version, ethernet) = (fields.u8()?, fields.u8()?);
         if version != VERSION {
-            return Err("verbs protocol versions do not match");
+            return Err(Violation("verbs protocol versions do not match"));
         }
         if ethernet > 1 {
-            return Err("the peer's queue pair description sets unknown flags");
+            return Err(Violation("the peer's queue pair description sets unknown flags"));
         }
         let endpoint = Self {
             ethernet: ethernet == 1,
@@ -150,13 +151,13 @@ impl Endpoint {
             incarnation: fields.u64()?,
         };
         if endpoint.queue_pair >= 1 << 24 || endpoint.first_psn >= 1 << 24 {
-            return Err("endpoint's queue pair number or PSN exceeds 24 bits");
+            return Err(Violation("endpoint's queue pair number or PSN exceeds 24 bits"));
         }
         if !endpoint.mtu.is_power_of_two() || !(256..=4096).contains(&endpoint.mtu) {
-            return Err("endpoint has an invalid MTU");
+            return Err(Violation("endpoint has an invalid MTU"));
         }
         if endpoint.credits == 0 || !(256..=1 << 20).contains(&endpoint.buffer) {
-            return Err("endpoint has no credits or an invalid receive buffer size");
+            return Err(Violation("endpoint has no credits or an invalid receive buffer size"));
         }
         Ok(endpoint)
     }
@@ -181,29 +182,31 @@ impl Target {
         }
     }
 
-    fn read(fields: &mut Fields<'_>) -> Result<Self, &'static str> {
+    fn read(fields: &mut Fields<'_>) -> Result<Self, Violation> {
         let kind = fields.u8()?;
         let (address, rkey) = (fields.u64()?, fields.u32()?);
         let target = match kind {
             0 => Self::Region { address, rkey, size: fields.u64()? },
             1 => {
                 let (slot, slots) = (fields.u32()?, fields.u32()?);
-                let slots = u16::try_from(slots).map_err(|_| "staging buffer has too many slots")?;
+                let slots = u16::try_from(slots).map_err(|_| Violation("staging buffer has too many slots"))?;
                 Self::Staging { address, rkey, slot, slots }
             }
-            _ => return Err("write target is of an unknown kind"),
+            _ => return Err(Violation("write target is of an unknown kind")),
         };
         match target {
             Self::Region { address, size, .. } if address.checked_add(size).is_none() => {
-                Err("region address overflows")
+                Err(Violation("region address overflows"))
             }
-            Self::Staging { slot: 0, .. } | Self::Staging { slots: 0, .. } => Err("staging buffer has no capacity"),
+            Self::Staging { slot: 0, .. } | Self::Staging { slots: 0, .. } => {
+                Err(Violation("staging buffer has no capacity"))
+            }
             // A fragment's length must fit in the `len` field of `StagedWrite`.
-            Self::Staging { slot, .. } if slot > 1 << 30 => Err("staging buffer slots are too large"),
+            Self::Staging { slot, .. } if slot > 1 << 30 => Err(Violation("staging buffer slots are too large")),
             Self::Staging { address, slot, slots, .. }
                 if address.checked_add(u64::from(slot) * u64::from(slots)).is_none() =>
             {
-                Err("staging buffer address overflows")
+                Err(Violation("staging buffer address overflows"))
             }
             target => Ok(target),
         }
@@ -217,7 +220,7 @@ impl ControlMessage for Control {
         Self::encode(self)
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         Self::decode(bytes)
     }
 }
@@ -257,14 +260,14 @@ impl Control {
     }
 
     /// The error describes how the message is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         let mut fields = Fields(bytes);
         let message = match fields.u8()? {
             OFFER => {
                 let endpoint = Endpoint::read(&mut fields)?;
                 let attempt = fields.u32()?;
                 if fields.0.len() > crate::MAX_SEND {
-                    return Err("handshake payload (hello) exceeds the size limit");
+                    return Err(Violation("handshake payload (hello) exceeds the size limit"));
                 }
                 Self::Offer { endpoint, attempt, hello: fields.rest().to_vec() }
             }
@@ -274,10 +277,10 @@ impl Control {
             OPEN => Self::Open { region: fields.u32()?, token: fields.take()? },
             OPENED => Self::Opened { region: fields.u32()?, target: Target::read(&mut fields)? },
             BYE => Self::Bye { posts: fields.u64()? },
-            _ => return Err("control message is of an unknown kind"),
+            _ => return Err(Violation("control message is of an unknown kind")),
         };
         if !fields.rest().is_empty() {
-            return Err("control message has trailing bytes");
+            return Err(Violation("control message has trailing bytes"));
         }
         Ok(message)
     }
@@ -355,7 +358,7 @@ impl SendImmediate {
         }
     }
 
-    pub fn decode(immediate: u32) -> Result<Self, &'static str> {
+    pub fn decode(immediate: u32) -> Result<Self, Violation> {
         let value = immediate & ((1 << VALUE_BITS) - 1);
         let receives = (immediate >> VALUE_BITS) as u16 & MAX_PIGGYBACK;
         match immediate >> KIND_SHIFT {
@@ -366,7 +369,7 @@ impl SendImmediate {
             }
             2 if value == 0 => Ok(Self::Landed { receives }),
             3 if value == 0 => Ok(Self::Notified { receives }),
-            _ => Err("SEND has invalid immediate data"),
+            _ => Err(Violation("SEND has invalid immediate data")),
         }
     }
 }
@@ -400,12 +403,12 @@ impl StagedWrite {
     }
 
     /// The decoded region, offset and length are untrusted; the caller must validate them.
-    pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, Violation> {
         let mut fields = Fields(bytes);
         let (region, len, offset) = (fields.u32()?, fields.u32()?, fields.u64()?);
         let (notifies, notify) = (fields.u32()?, fields.u32()?);
         if !fields.rest().is_empty() || notifies > 1 || (notifies == 0 && notify != 0) {
-            return Err("staged write descriptor is malformed");
+            return Err(Violation("staged write descriptor is malformed"));
         }
         Ok(Self { region, offset, len, notify: (notifies == 1).then_some(notify) })
     }

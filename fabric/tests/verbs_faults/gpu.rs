@@ -30,11 +30,11 @@ unsafe impl GpuRange for FakeGpuMemory {
         self.0.len()
     }
 
-    fn prepare(&self) -> Result<(), String> {
+    fn prepare(&self) -> Result<(), distkv_fabric::GpuError> {
         Ok(())
     }
 
-    fn export(&self) -> Result<Dmabuf, String> {
+    fn export(&self) -> Result<Dmabuf, distkv_fabric::GpuError> {
         let file = self.0.file().try_clone_to_owned().map_err(|e| e.to_string())?;
         Ok(Dmabuf { file, offset: 0, len: self.0.len() })
     }
@@ -129,10 +129,10 @@ fn device_without_dmabuf_support_falls_back() {
         fn bytes(&self) -> usize {
             LEN
         }
-        fn prepare(&self) -> Result<(), String> {
+        fn prepare(&self) -> Result<(), distkv_fabric::GpuError> {
             Ok(())
         }
-        fn export(&self) -> Result<Dmabuf, String> {
+        fn export(&self) -> Result<Dmabuf, distkv_fabric::GpuError> {
             Err("nothing is there".into())
         }
     }

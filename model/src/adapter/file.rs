@@ -130,7 +130,7 @@ impl AdapterReader {
         for (index, &target) in (0..).zip(&self.targets.all) {
             let Some(selection @ Selection { pair, .. }) = select(target)? else { continue };
             let invalid = |problem: String| ModelError::tensor(file, &pair.name, problem);
-            self.targets.check_rank(target, selection.ranks.len()).map_err(invalid)?;
+            self.targets.check_rank(target, selection.ranks.len()).map_err(|error| invalid(error.0))?;
             let factors = self.factors(target, &selection, is_gguf);
             if !is_finite(&factors) {
                 return Err(invalid("the update has values that are not finite".into()));

@@ -3,6 +3,17 @@
 //! An [`Adapter`] is independent of the file that it came from: it has the base model's order of rows and columns, and its
 //! scaling is applied. In this form it is hashed, sent to other nodes, and [cut](sites) for a device.
 
+/// What is wrong with one of an adapter's matrices or patterns, or with its encoding.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidAdapter(pub String);
+
+impl<S: Into<String>> From<S> for InvalidAdapter {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 mod file;
 mod gguf;
 mod peft;
@@ -118,10 +129,12 @@ impl Targets {
         }
     }
 
-    fn check_rank(&self, target: Target, rank: usize) -> Result<(), String> {
+    fn check_rank(&self, target: Target, rank: usize) -> Result<(), InvalidAdapter> {
         match self.limit(target) {
             _ if rank == 0 => Err("the rank is 0".into()),
-            (limit, option) if rank > limit => Err(format!("rank {rank} is greater than {option} {limit}")),
+            (limit, option) if rank > limit => {
+                Err(InvalidAdapter(format!("rank {rank} is greater than {option} {limit}")))
+            }
             _ => Ok(()),
         }
     }
@@ -132,8 +145,8 @@ impl Targets {
     }
 
     /// The inverse of [`Adapter::encode`], for untrusted bytes.
-    pub fn decode(&self, mut bytes: &[u8]) -> Result<Adapter, String> {
-        fn take<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Result<Vec<T>, String> {
+    pub fn decode(&self, mut bytes: &[u8]) -> Result<Adapter, InvalidAdapter> {
+        fn take<T: bytemuck::Pod>(bytes: &mut &[u8], count: usize) -> Result<Vec<T>, InvalidAdapter> {
             let taken = bytes.split_off(..count * size_of::<T>()).ok_or("the adapter is truncated")?;
             let mut values = vec![T::zeroed(); count];
             bytemuck::cast_slice_mut(&mut values).copy_from_slice(taken);

@@ -9,7 +9,7 @@ use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 
 use super::file::{AdapterReader, PEFT_FILES, Pair, Pairs, Selection, unsupported_tensor};
-use super::{Adapter, Target};
+use super::{Adapter, InvalidAdapter, Target};
 use crate::error::{ModelError, Result};
 use crate::fields::{Fields, show};
 use crate::safetensors::{ExpertTensors, language_model_name, locate};
@@ -65,7 +65,7 @@ impl ByModule {
     }
 
     /// Fails if a pattern backtracks too much.
-    fn get(&self, module: &str) -> std::result::Result<f64, String> {
+    fn get(&self, module: &str) -> std::result::Result<f64, InvalidAdapter> {
         for (regex, value) in &self.0 {
             if regex.is_match(module).map_err(|error| format!("cannot match the pattern `{regex}`: {error}"))? {
                 return Ok(*value);
@@ -141,7 +141,7 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
         let [a, b] = halves.map(|half| {
             let name = format!("{stem}{half}");
             let tensor = tensors.tensor(&name).map_err(|_| "the tensor is missing".into()).and_then(|it| matrix(&it));
-            tensor.map_err(|problem| ModelError::tensor(file, name, problem))
+            tensor.map_err(|problem| ModelError::tensor(file, name, problem.0))
         });
         let (a, b) = (a?, b?);
         if !name.ends_with(halves[0]) {
@@ -164,7 +164,7 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
             module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
             (tensor, count) = (fused_key(layer, is_down), mixture.experts);
         }
-        let value = |of: &ByModule| of.get(&module).map_err(|problem| ModelError::tensor(file, name, problem));
+        let value = |of: &ByModule| of.get(&module).map_err(|problem| ModelError::tensor(file, name, problem.0));
         let (rank, alpha) = (value(&config.rank)?, value(&config.alpha)?);
         if a.rows as f64 != rank * count as f64 {
             let rows = a.rows;
@@ -178,18 +178,18 @@ fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &Safe
     Ok(pairs)
 }
 
-fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, String> {
+fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, InvalidAdapter> {
     let dtype = match tensor.dtype() {
         Dtype::F32 => DType::F32,
         Dtype::F16 => DType::F16,
         Dtype::BF16 => DType::Bf16,
-        other => return Err(format!("unsupported: dtype {other:?}")),
+        other => return Err(InvalidAdapter(format!("unsupported: dtype {other:?}"))),
     };
     match *tensor.shape() {
         [rows, cols] if rows > 0 && cols > 0 => {
             Ok(RawTensor { dtype, rows, cols, bytes: tensor.data(), stored: None, scales: None })
         }
-        _ => Err(format!("the shape {:?} is not a matrix", tensor.shape())),
+        _ => Err(InvalidAdapter(format!("the shape {:?} is not a matrix", tensor.shape()))),
     }
 }
 

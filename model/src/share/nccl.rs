@@ -32,7 +32,7 @@ pub struct NcclHandle(Arc<Communicators>);
 impl NcclHandle {
     /// Loads NCCL and returns its version. Fails if it is missing or too old.
     pub fn version() -> Result<String> {
-        instance::version().map(|version| version.to_string()).map_err(DeviceError::System)
+        Ok(instance::version()?.to_string())
     }
 
     /// Ends the kernels that wait for other ranks, so that threads that wait for the GPU return. Steps and downloads

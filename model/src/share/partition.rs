@@ -37,12 +37,12 @@ impl Partition {
     ) -> Result<Self, LayoutError> {
         let split = TensorSplit::new(config, weights, layout.tensor).map_err(|reason| LayoutError::Tensor {
             size: layout.tensor,
-            reason,
+            reason: reason.0,
             sizes: tensor_sizes(config, weights),
         })?;
         stages::check(config, layout.pipeline).map_err(|reason| LayoutError::Pipeline {
             size: layout.pipeline,
-            reason,
+            reason: reason.0,
             max: max_stages(config),
         })?;
         assert_eq!(stage_memory.len(), layout.pipeline, "each stage has a memory size");

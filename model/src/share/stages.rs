@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use crate::config::{Mixer, ModelConfig};
+use crate::error::Indivisible;
 
 /// The largest pipeline-parallel size that the model allows.
 pub fn max_stages(config: &ModelConfig) -> usize {
@@ -11,13 +12,13 @@ pub fn max_stages(config: &ModelConfig) -> usize {
 }
 
 /// The error says why the model cannot have this many stages.
-pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), String> {
+pub(super) fn check(config: &ModelConfig, stages: usize) -> Result<(), Indivisible> {
     match (stages, why_indivisible(config), max_stages(config)) {
         (0, ..) => Err("an instance needs at least one stage".into()),
         (2.., Some(reason), _) => Err(reason.into()),
         (_, _, max) if stages > max => {
             let needed = if config.index_shape().is_some() { "an indexer" } else { "an attention layer" };
-            Err(format!("each stage needs {needed}, and the model has {max}"))
+            Err(Indivisible(format!("each stage needs {needed}, and the model has {max}")))
         }
         _ => Ok(()),
     }

@@ -6,6 +6,7 @@ use distkv_compute::device::{AttentionShape, UpdateRule};
 
 use super::cut::block_len;
 use crate::config::{Mixer, ModelConfig};
+use crate::error::Indivisible;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 /// Where possible, a matrix is divided at a multiple of this, which fills the GEMM kernels' tiles.
@@ -28,7 +29,7 @@ impl TensorSplit {
     pub const NONE: Self = Self { ranks: 1, dense_unit: 1, shared_unit: 1 };
 
     /// The error says why the model cannot be divided among this many ranks.
-    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, String> {
+    pub fn new(config: &ModelConfig, weights: &dyn WeightSource, ranks: usize) -> Result<Self, Indivisible> {
         match ranks {
             0 => return Err("a stage needs at least one rank".into()),
             1 => return Ok(Self::NONE),
@@ -40,7 +41,9 @@ impl TensorSplit {
         let widths = || config.attention_layers().map(|layer| narrow_heads(layer.heads, ranks).kv_width());
         let widest = widths().max().unwrap_or(0);
         if let Some(width) = widths().find(|width| !widest.is_multiple_of(*width)) {
-            return Err(format!("a rank's layers would have keys of {width} and {widest} elements in one KV pool"));
+            return Err(Indivisible(format!(
+                "a rank's layers would have keys of {width} and {widest} elements in one KV pool"
+            )));
         }
         let unit = |width: usize, is_moe: bool| {
             let layers = (0..config.layers).filter(|&layer| config.experts(layer).is_some() == is_moe);
@@ -114,7 +117,7 @@ fn narrow_heads(heads: AttentionShape, ranks: usize) -> AttentionShape {
     AttentionShape { heads: heads.heads / ranks, kv_heads: heads.kv_heads.div_ceil(ranks), ..heads }
 }
 
-fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), String> {
+fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), Indivisible> {
     let divides = |count: usize, what: &str| match count.is_multiple_of(ranks) {
         true => Ok(()),
         false => Err(format!("it does not divide the model's {count} {what}")),
@@ -128,7 +131,9 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), S
             // See `KvShape::joined`.
             latent.map_or(Ok(()), |_| divides(shape.stored_head_dim(), "pairs of elements per latent"))?;
             if !kv_heads.is_multiple_of(ranks) && !ranks.is_multiple_of(kv_heads) {
-                return Err(format!("it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"));
+                return Err(Indivisible(format!(
+                    "it is neither a divisor nor a multiple of the model's {kv_heads} KV heads"
+                )));
             }
         }
     }
@@ -141,6 +146,6 @@ fn check_layer(config: &ModelConfig, layer: usize, ranks: usize) -> Result<(), S
     }
 }
 
-fn at_least(count: usize, what: &str, ranks: usize) -> Result<(), String> {
-    if count >= ranks { Ok(()) } else { Err(format!("the model has only {count} {what}")) }
+fn at_least(count: usize, what: &str, ranks: usize) -> Result<(), Indivisible> {
+    if count >= ranks { Ok(()) } else { Err(Indivisible(format!("the model has only {count} {what}"))) }
 }

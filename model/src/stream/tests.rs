@@ -18,7 +18,7 @@ use crate::transformer::Transformer;
 struct Recorder(Mutex<Vec<Range<u64>>>);
 
 impl ChunkSource for Recorder {
-    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), String> {
+    fn read(&self, file: &Arc<StoredFile>, to: &mut [u8], offset: u64) -> Result<(), ReadError> {
         self.0.lock().unwrap().push(offset..offset + to.len() as u64);
         file.read(to, offset)
     }
@@ -126,10 +126,10 @@ fn ranks_read_only_the_chunks_of_their_rows_and_get_the_hash_of_one_device() {
     }
     let hash = |shares| last.as_ref().unwrap().hash(&files.config, weights, shares);
     assert_eq!(hash(shares.clone()), Ok(mapped_hash(&files)));
-    assert!(hash(shares[..3].to_vec()).unwrap_err().contains("different sizes"));
+    assert!(hash(shares[..3].to_vec()).unwrap_err().to_string().contains("different sizes"));
     // Both ranks of a stage read its last norm.
     shares[3].last_mut().unwrap().1[0] ^= 1;
-    assert!(hash(shares).unwrap_err().contains("different weights"));
+    assert!(hash(shares).unwrap_err().to_string().contains("different weights"));
 }
 
 #[test]
@@ -138,5 +138,5 @@ fn a_file_that_is_truncated_after_it_was_opened_is_an_error() {
     let files = open(dir.path(), &large_config());
     std::fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap().set_len(9 << 20).unwrap();
     let error = hash_weights(&files.config, &*files.weights).unwrap_err();
-    assert!(error.contains("model.safetensors: the file ends before byte"), "{error}");
+    assert!(error.to_string().contains("model.safetensors: the file ends before byte"), "{error}");
 }

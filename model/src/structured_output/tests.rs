@@ -153,7 +153,7 @@ fn compile_errors_give_a_one_line_reason() {
         (&"x".repeat(MAX_GRAMMAR + 1), "at most"),
     ] {
         let error = compiler.compile(grammar).err().unwrap();
-        assert!(error.contains(expected), "{error}");
-        assert!(!error.contains('\n'));
+        assert!(error.to_string().contains(expected), "{error}");
+        assert!(!error.to_string().contains('\n'));
     }
 }

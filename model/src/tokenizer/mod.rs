@@ -41,7 +41,7 @@ struct Shared {
     encoder: Encoder,
     specials: SpecialTokens,
     /// Built the first time that a message contains a special token string.
-    escaping: OnceLock<std::result::Result<EscapingTokenizer, String>>,
+    escaping: OnceLock<Result<EscapingTokenizer>>,
     mapping: ByteMapping,
     /// The tokens that `add_special` puts before and after a text.
     affixes: [Vec<u32>; 2],
@@ -117,8 +117,8 @@ impl Tokenizer {
         })?;
         let (specials, escaping) = (SpecialTokens::new(&inner)?, OnceLock::new());
         let (splitter, encoder) = (Splitter::new(&inner)?, Encoder::new());
-        let [mut before, mut after] =
-            post_processor_tokens(&inner).map_err(|problem| ModelError::field(file, "post_processor", problem))?;
+        let [mut before, mut after] = post_processor_tokens(&inner)
+            .map_err(|problem| ModelError::field(file, "post_processor", problem.to_string()))?;
         before.extend(prefix);
         after.extend(suffix);
         let shared =
@@ -141,8 +141,8 @@ impl Tokenizer {
     /// Like [`encode_for`](Self::encode_for), but special token strings preceded by [`MARK`] are encoded as plain text.
     pub fn encode_marked(&self, purpose: Purpose, text: &str, add_special: bool) -> Result<Vec<u32>> {
         let Shared { inner, specials, escaping, encoder, .. } = &*self.shared;
-        let escaping = escaping.get_or_init(|| EscapingTokenizer::new(inner).map_err(|error| error.to_string()));
-        let escaping = escaping.as_ref().map_err(|error| ModelError::Tokenizer(error.clone()))?;
+        let escaping = escaping.get_or_init(|| EscapingTokenizer::new(inner));
+        let escaping = escaping.as_ref().map_err(|error| ModelError::Tokenizer(error.to_string()))?;
         Ok(self.with_affixes(escaping.encode(specials, encoder, text, purpose)?, add_special))
     }
 
@@ -288,10 +288,10 @@ impl ByteMapping {
 }
 
 /// The tokens that the post-processor puts before and after a text, such as BOS.
-fn post_processor_tokens(inner: &Inner) -> std::result::Result<[Vec<u32>; 2], String> {
+fn post_processor_tokens(inner: &Inner) -> tokenizers::Result<[Vec<u32>; 2]> {
     const TEXT: u32 = u32::MAX;
     let text = Encoding::from_tokens(vec![Token::new(TEXT, "a".into(), (0, 1))], 0);
-    let processed = inner.post_process(text, None, true).map_err(|error| error.to_string())?;
+    let processed = inner.post_process(text, None, true)?;
     let parts: Vec<Vec<u32>> = processed.get_ids().split(|id| *id == TEXT).map(<[u32]>::to_vec).collect();
     parts.try_into().map_err(|_| "the template must contain the text exactly once".into())
 }

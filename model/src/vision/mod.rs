@@ -71,7 +71,7 @@ impl Vision {
     }
 
     pub fn geometry(&self, file: &ImageFile) -> Result<Geometry> {
-        self.processor.geometry(file.size()).map_err(ModelError::Image)
+        self.processor.geometry(file.size())
     }
 
     /// Decodes and resizes an image.

@@ -1,5 +1,6 @@
 //! The sizes to which images are scaled. They follow each family's image processor in transformers, with its rounding.
 
+use crate::error::ModelError;
 use crate::fingerprint::Feed;
 
 /// The longer side of an image may be this many times its shorter side, with [`Sizing::Area`].
@@ -116,7 +117,7 @@ impl Processor {
         }
     }
 
-    pub fn geometry(&self, image: Size) -> Result<Geometry, String> {
+    pub fn geometry(&self, image: Size) -> Result<Geometry, ModelError> {
         let (cell, mut tiles) = (self.cell as f64, Size::default());
         let sizes = match self.sizing {
             Sizing::Tiles { longest, tile, splits } => {
@@ -142,7 +143,8 @@ impl Processor {
         let grid = sizes[sizes.len() - 1].map(|side| side / cell);
         let is_too_narrow = image.longest() > MAX_ASPECT_RATIO * image.width.min(image.height);
         if grid.area() > self.max_frame_tokens() || is_too_narrow && matches!(self.sizing, Sizing::Area { .. }) {
-            return Err(format!("an image of {}x{} pixels is too narrow for this model", image.width, image.height));
+            let Size { width, height } = image;
+            return Err(ModelError::Image(format!("an image of {width}x{height} pixels is too narrow for this model")));
         }
         Ok(Geometry { sizes, tiles, grid })
     }

@@ -17,6 +17,11 @@ use crate::owned::{CowTensor, OwnedTensor};
 use crate::params::Extent;
 use crate::safetensors::weight_files;
 
+/// A tensor does not have the shape that it must have.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+struct ShapeMismatch(pub String);
+
 /// How a file stores a weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
@@ -83,7 +88,8 @@ impl Tensors {
             };
             let start = view.data().as_ptr() as usize - files[*file].bytes().as_ptr() as usize;
             let expected = layout.stored_shape(&shape, config.patch);
-            let extent = extent(dtype, view.shape(), &expected, (start, view.data().len())).map_err(error)?;
+            let extent = extent(dtype, view.shape(), &expected, (start, view.data().len()))
+                .map_err(|mismatch| error(mismatch.0))?;
             located.insert(name, (*file, extent, layout));
         }
         Ok(Self::new(files, located))
@@ -109,7 +115,14 @@ impl Tensors {
             let (dtype, len) = tensor.dtype().zip(tensor.len).ok_or_else(unsupported)?;
             let (found, expected) =
                 (tensor.dims.iter().rev().copied().collect::<Shape>(), layout.stored_shape(&shape, config.patch));
-            Ok((name, (0, extent(dtype, &found, &expected, (tensor.start, len)).map_err(error)?, layout)))
+            Ok((
+                name,
+                (
+                    0,
+                    extent(dtype, &found, &expected, (tensor.start, len)).map_err(|mismatch| error(mismatch.0))?,
+                    layout,
+                ),
+            ))
         };
         config.tensors().into_iter().map(locate).collect()
     }
@@ -171,13 +184,13 @@ fn extent(
     found: &[usize],
     expected: &[usize],
     (start, len): (usize, usize),
-) -> std::result::Result<Extent, String> {
+) -> std::result::Result<Extent, ShapeMismatch> {
     let (rows, elements) = (if expected.len() > 1 { expected[0] } else { 1 }, expected.iter().product::<usize>());
     if !found.iter().filter(|size| **size != 1).eq(expected.iter().filter(|size| **size != 1)) {
-        return Err(format!("found shape {found:?}, but the configuration requires {expected:?}"));
+        return Err(ShapeMismatch(format!("found shape {found:?}, but the configuration requires {expected:?}")));
     }
     if dtype.bytes(elements / rows).and_then(|row| row.checked_mul(rows)) != Some(len) {
-        return Err(format!("{len} bytes do not match its shape"));
+        return Err(ShapeMismatch(format!("{len} bytes do not match its shape")));
     }
     Ok(Extent { dtype, rows, cols: elements / rows, start, len })
 }

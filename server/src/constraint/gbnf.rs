@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
+use distkv_model::structured_output::GrammarError;
+
 use super::literal;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -14,7 +16,7 @@ enum Token {
 }
 
 /// Converts `grammar`, renaming its `root` rule to `form`.
-pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
+pub(super) fn to_lark(grammar: &str) -> Result<String, GrammarError> {
     let tokens = tokenize(grammar)?;
     let mut names = HashMap::from([("root", "form".to_owned())]);
     let defined = tokens.windows(2).filter_map(|pair| match pair {
@@ -49,7 +51,7 @@ pub(super) fn to_lark(grammar: &str) -> Result<String, String> {
     Ok(out)
 }
 
-fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
+fn tokenize(grammar: &str) -> Result<Vec<Token>, GrammarError> {
     let mut tokens = Vec::new();
     let mut rest = grammar;
     while let Some(c) = rest.chars().next() {
@@ -91,7 +93,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
                 tokens.push(Token::Name(name.to_owned()));
                 after
             }
-            c => return Err(format!("the grammar has an unexpected character {c:?}")),
+            c => return Err(GrammarError(format!("the grammar has an unexpected character {c:?}"))),
         };
     }
     Ok(tokens)
@@ -101,7 +103,7 @@ fn tokenize(grammar: &str) -> Result<Vec<Token>, String> {
 type Characters = Vec<(char, bool)>;
 
 /// Unescapes characters up to the delimiter `end`; also returns the remaining input.
-fn read_until(from: &str, end: char) -> Result<(Characters, &str), String> {
+fn read_until(from: &str, end: char) -> Result<(Characters, &str), GrammarError> {
     let mut out = Vec::new();
     let mut chars = from.char_indices();
     while let Some((at, c)) = chars.next() {
@@ -133,11 +135,11 @@ fn read_until(from: &str, end: char) -> Result<(Characters, &str), String> {
         };
         out.push((c, true));
     }
-    Err(format!("a literal or character class is missing its closing {end}"))
+    Err(GrammarError(format!("a literal or character class is missing its closing {end}")))
 }
 
 /// Converts a character class to a regular expression.
-fn class(from: &str) -> Result<(String, &str), String> {
+fn class(from: &str) -> Result<(String, &str), GrammarError> {
     let (mut chars, after) = read_until(from, ']')?;
     let mut out = String::from("/[");
     if chars.first() == Some(&('^', false)) {
@@ -183,7 +185,7 @@ mod tests {
             ("root := \"x\"", "expected ::="),
             ("root ::= \"x\" ;", "the grammar has an unexpected character ';'"),
         ] {
-            assert_eq!(to_lark(grammar).unwrap_err(), error, "{grammar}");
+            assert_eq!(to_lark(grammar).unwrap_err(), error.into(), "{grammar}");
         }
     }
 }

@@ -19,6 +19,17 @@ use crate::error::ApiError;
 use crate::ingress::{MAX_IMAGE_BYTES, MAX_IMAGES};
 use crate::job::blocking;
 
+/// Why an image could not be fetched from its URL.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct FetchError(pub String);
+
+impl<S: Into<String>> From<S> for FetchError {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
+
 /// The limit on a request body if the model takes images, which are a third larger in base64.
 pub const MAX_BODY_BYTES_WITH_IMAGES: usize = 2 * MAX_IMAGE_BYTES;
 /// For all URLs of a request.
@@ -35,7 +46,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Opens a URL that is not a `data:` URL, for reading before a deadline. Also returns the file's size, if that is known.
 /// The error is for the client.
-pub type FetchImage = Arc<dyn Fn(&str, Instant) -> Result<(Box<dyn Read + Send>, Option<u64>), String> + Send + Sync>;
+pub type FetchImage =
+    Arc<dyn Fn(&str, Instant) -> Result<(Box<dyn Read + Send>, Option<u64>), FetchError> + Send + Sync>;
 
 /// What a server needs to take images.
 #[derive(Clone)]
@@ -153,10 +165,11 @@ impl ImageSource {
             }
         };
         let (fetch, until, before) = (input.fetch.clone(), *deadline, reservation.bytes());
-        let (source, size) = match read_before(until, move || fetch(&url, until).map_err(ModelError::Image)).await? {
-            Ok(opened) => opened,
-            Err(error) => return Ok(Err(error)),
-        };
+        let (source, size) =
+            match read_before(until, move || fetch(&url, until).map_err(|error| ModelError::Image(error.0))).await? {
+                Ok(opened) => opened,
+                Err(error) => return Ok(Err(error)),
+            };
         // One more byte shows that a file is too large. For a moment, it is in memory twice.
         let (most, asked) = (size.unwrap_or(u64::MAX).min(MAX_FILE_BYTES as u64) as usize + 1, Instant::now());
         reservation.grow(before + 2 * most).await?;

@@ -129,7 +129,7 @@ impl Connection {
     /// Receives the next event. Cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Event, Loss> {
         loop {
-            if let Some(event) = self.codec.decode(&mut self.received).map_err(Loss::Garbage)? {
+            if let Some(event) = self.codec.decode(&mut self.received).map_err(|invalid| Loss::Garbage(invalid.0))? {
                 self.last_frame = Instant::now();
                 return Ok(event);
             }

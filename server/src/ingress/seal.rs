@@ -9,6 +9,11 @@ use distkv_codec::DecodeError;
 
 use super::wire::{Event, ForwardedRequest, Frame, MAX_FRAME};
 
+/// What is wrong with a frame of a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidReply(pub &'static str);
+
 const REQUEST_LABEL: [u8; 16] = *b"distkv/orders/v1";
 const REPLY_LABEL: [u8; 16] = *b"distkv/answer/v1";
 
@@ -67,17 +72,17 @@ impl ReplyCodec {
     }
 
     /// Removes and decodes the next frame from the front of `received`. Returns `None` if it is incomplete.
-    pub fn decode(&mut self, received: &mut Vec<u8>) -> Result<Option<Event>, &'static str> {
+    pub fn decode(&mut self, received: &mut Vec<u8>) -> Result<Option<Event>, InvalidReply> {
         let Some(&prefix) = received.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_le_bytes(prefix) as usize;
         if !(OVERHEAD..=MAX_FRAME).contains(&len) {
-            return Err("reply frame length is out of range");
+            return Err(InvalidReply("reply frame length is out of range"));
         }
         let Some(sealed) = received.get(4..4 + len) else { return Ok(None) };
-        let plain = self.seal.open(sealed).ok_or("reply frame failed authentication")?;
-        let frame = Frame::decode(&plain).map_err(|_| "reply frame is malformed")?;
+        let plain = self.seal.open(sealed).ok_or(InvalidReply("reply frame failed authentication"))?;
+        let frame = Frame::decode(&plain).map_err(|_| InvalidReply("reply frame is malformed"))?;
         if frame.number != self.number {
-            return Err("reply frame is out of order");
+            return Err(InvalidReply("reply frame is out of order"));
         }
         self.number = self.number.wrapping_add(1);
         received.drain(..4 + len);
@@ -89,7 +94,7 @@ impl ReplyCodec {
 mod tests {
     use super::*;
 
-    fn decoded(codec: &mut ReplyCodec, bytes: &[u8]) -> Result<Option<Event>, &'static str> {
+    fn decoded(codec: &mut ReplyCodec, bytes: &[u8]) -> Result<Option<Event>, InvalidReply> {
         codec.decode(&mut bytes.to_vec())
     }
 

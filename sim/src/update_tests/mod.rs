@@ -29,7 +29,9 @@ fn planted_faults_of_updates_are_found() {
     use distkv_schedule::planted::{Bug, with_bug};
     let bugs = [(Bug::NoComparison, "disagree"), (Bug::LateProposal, "returned to"), (Bug::NoPatience, "no reply")];
     for (bug, rule) in bugs {
-        let breaks = |seed: &u64| with_bug(bug, || World::new(*seed).run()).is_err_and(|broken| broken.contains(rule));
+        let breaks = |seed: &u64| {
+            with_bug(bug, || World::new(*seed).run()).is_err_and(|broken| broken.to_string().contains(rule))
+        };
         assert!((0..1000).any(|seed| breaks(&seed)), "{bug:?}");
     }
 }

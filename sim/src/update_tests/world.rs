@@ -8,6 +8,7 @@ use distkv_cluster::updates::state::{Hash, INITIAL_VERSION, Key, PauseMode, Valu
 use distkv_cluster::updates::{Change, Input, Replica, Serving, UpdateAction};
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
+use distkv_kv::table::BrokenInvariant;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -148,7 +149,7 @@ impl World {
     }
 
     /// Returns the numbers of calls that have succeeded and failed, or the rule that was broken.
-    pub fn run(mut self) -> Result<(usize, usize), String> {
+    pub fn run(mut self) -> Result<(usize, usize), BrokenInvariant> {
         self.advance(RECOVERY / 4)?;
         for _ in 0..self.rng.random_range(4..16) {
             if self.rng.random_bool(0.8) {
@@ -235,7 +236,7 @@ impl World {
         self.events.insert((self.now + delay, self.serial), (node, self.nodes[node].id, event));
     }
 
-    fn advance(&mut self, time: Duration) -> Result<(), String> {
+    fn advance(&mut self, time: Duration) -> Result<(), BrokenInvariant> {
         let end = self.now + time;
         while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= end) {
             let ((now, _), (index, id, event)) = entry.remove_entry();
@@ -372,7 +373,7 @@ impl World {
         if is_deleted { Err(UpdateError::NotFound(path.into())) } else { Ok([number; 32]) }
     }
 
-    fn execute(&mut self, index: usize) -> Result<(), String> {
+    fn execute(&mut self, index: usize) -> Result<(), BrokenInvariant> {
         while let Some(output) = self.nodes[index].replica.poll_action() {
             let (id, short, long) = (self.nodes[index].id, ms(&mut self.rng, 20.0), ms(&mut self.rng, 2000.0));
             match output {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use distkv_kv::table::BrokenInvariant;
+
 use super::{Event, Node, World};
 use crate::fault::{Fault, STAGE_TIMEOUT};
 use crate::instance::{Instance, Payload};
@@ -37,7 +39,7 @@ impl Impairment {
 }
 
 impl World {
-    pub(super) fn fault(&mut self, fault: Fault) -> Result<(), String> {
+    pub(super) fn fault(&mut self, fault: Fault) -> Result<(), BrokenInvariant> {
         let ms = Duration::from_millis;
         match fault {
             Fault::Crash { node, back_ms } => {

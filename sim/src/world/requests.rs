@@ -5,6 +5,7 @@ use std::time::Duration;
 use distkv_cluster::policy::resumption::{Rejection, Resumption};
 use distkv_cluster::policy::routing::Demand;
 use distkv_kv::rblock::InstanceId;
+use distkv_kv::table::BrokenInvariant;
 
 use super::{Event, World};
 use crate::clients::State;
@@ -16,7 +17,7 @@ use crate::network::Slot;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl World {
-    pub(super) fn route(&mut self, index: usize) -> Result<(), String> {
+    pub(super) fn route(&mut self, index: usize) -> Result<(), BrokenInvariant> {
         if self.clients.requests[index].resumed.is_some() {
             return self.resume(index);
         }
@@ -63,7 +64,7 @@ impl World {
         capacity.tokens()
     }
 
-    fn submit(&mut self, index: usize, slot: Slot, prompt: Vec<u32>, output: Vec<u32>) -> Result<(), String> {
+    fn submit(&mut self, index: usize, slot: Slot, prompt: Vec<u32>, output: Vec<u32>) -> Result<(), BrokenInvariant> {
         self.clients.requests[index].state = State::At(slot);
         self.nodes[slot].requests.insert(index);
         self.note(format_args!("request {index} to {slot}: {} + {} tokens", prompt.len(), output.len()));
@@ -79,13 +80,15 @@ impl World {
         runner: InstanceId,
         output: Vec<u32>,
         cached: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), BrokenInvariant> {
         let slot = slot_of_instance(runner);
         let tokens = self.config.jobs[index].prompt as usize + output.len();
         let (longest, request) = (self.longest(slot, index), &mut self.clients.requests[index]);
         if !self.config.truncates || tokens < longest {
             if self.config.truncates && self.liveness.is_calm(self.now) {
-                return Err(format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}"));
+                return Err(BrokenInvariant(format!(
+                    "request {index} ended after {tokens} tokens, but {slot} can hold {longest}"
+                )));
             }
             if self.config.give_up {
                 self.too_long(index)
@@ -105,7 +108,7 @@ impl World {
         Ok(())
     }
 
-    fn resume(&mut self, index: usize) -> Result<(), String> {
+    fn resume(&mut self, index: usize) -> Result<(), BrokenInvariant> {
         let Some((ingress, resumption, output)) = self.clients.requests[index].resumed.clone() else { return Ok(()) };
         let (job, slot) = (&self.config.jobs[index], slot_of_instance(ingress));
         if !self.reaches(slot, ingress) || self.nodes[slot].paused.is_some() {
@@ -188,14 +191,16 @@ impl World {
     }
 
     /// `cached` of the request's prompt tokens came from a cache.
-    pub(super) fn complete(&mut self, index: usize, output: &[u32], cached: usize) -> Result<(), String> {
+    pub(super) fn complete(&mut self, index: usize, output: &[u32], cached: usize) -> Result<(), BrokenInvariant> {
         self.detach(index);
         let (prompt, wanted) = (self.config.jobs[index].prompt as usize, self.config.jobs[index].output as usize);
         self.clients.complete(self.now, index, output)?;
         self.continue_session(index);
         self.report.truncated += usize::from(output.len() < wanted);
         if cached >= prompt {
-            return Err(format!("request {index}: {cached} of {prompt} prompt tokens count as cached"));
+            return Err(BrokenInvariant(format!(
+                "request {index}: {cached} of {prompt} prompt tokens count as cached"
+            )));
         }
         self.liveness.progressed();
         self.report.finished += 1;

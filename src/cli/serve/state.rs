@@ -89,7 +89,8 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let mut names = args.served_model_name.iter().cloned().chain([files.name]);
     let name = names.next().unwrap_or_default();
     let media = args.media.clone();
-    let fetch = Arc::new(move |url: &str, deadline| media.fetch(url, deadline).map_err(|error| format!("{error:#}")));
+    let fetch =
+        Arc::new(move |url: &str, deadline| media.fetch(url, deadline).map_err(|error| format!("{error:#}").into()));
     let decoding_bytes = host::allocatable_memory().map_or(usize::MAX, |bytes| bytes / DECODING_MEMORY_DIVISOR);
     let images = node.vision().cloned().map(|vision| ImageInput { vision, fetch, decoding_bytes });
     let text =

@@ -13,7 +13,7 @@ use distkv_engine::updates::{Checkpoint, InitialAdapter, UpdateConfig};
 use distkv_model::adapter::AdapterReader;
 use distkv_model::hub::{self, HubModel};
 use distkv_model::load::ModelFiles;
-use distkv_server::{LocateAdapter, UpdateApi};
+use distkv_server::{LocateAdapter, LocateError, UpdateApi};
 use serde::Deserialize;
 
 use super::Args;
@@ -130,7 +130,7 @@ pub fn api(args: &Args, updates: &Updates) -> UpdateApi {
     let is_off = |value: String| ["0", "false"].contains(&value.to_ascii_lowercase().as_str());
     let is_fixed = std::env::var("VLLM_ALLOW_RUNTIME_LORA_UPDATING").is_ok_and(is_off);
     let locate: LocateAdapter =
-        Arc::new(|given| locate(given).map_err(|error| format!("{}: {error:#}", given.display())));
+        Arc::new(|given| locate(given).map_err(|error| LocateError(format!("{}: {error:#}", given.display()))));
     UpdateApi {
         updates: updates.clone(),
         locate_adapter: (args.updates.enable_lora && !is_fixed).then_some(locate),

@@ -150,7 +150,7 @@ pub fn collectives(settings: &Settings) -> Result<String, String> {
         ranks.iter().try_for_each(Process::receive::<()>).map_err(|error| format!("as {layout:?}: {error}"))?;
         ranks.into_iter().try_for_each(Process::finish)?;
     }
-    Ok(format!("NCCL {} gives the host's results", Lib::get()?.version))
+    Ok(format!("NCCL {} gives the host's results", Lib::get().map_err(|error| error.0)?.version))
 }
 
 /// Instances give the logits of one device.

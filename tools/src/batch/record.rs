@@ -3,6 +3,11 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+/// Why a line of an output file is not a result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidRecord(pub String);
+
 const ID_PREFIX: &str = "batch_req_";
 
 /// Matches a line of the input with its record.
@@ -87,13 +92,13 @@ struct Status {
 }
 
 impl Stored {
-    pub fn parse(line: &[u8]) -> Result<Self, String> {
+    pub fn parse(line: &[u8]) -> Result<Self, InvalidRecord> {
         let Fields { id, custom_id, response, error } = match serde_json::from_slice(line) {
             Ok(fields) => fields,
-            Err(error) => return Err(error.to_string().replace("at line 1 column", "at column")),
+            Err(error) => return Err(InvalidRecord(error.to_string().replace("at line 1 column", "at column"))),
         };
         if response.is_none() && error.is_none() {
-            return Err("it has neither a `response` nor an `error`".into());
+            return Err(InvalidRecord("it has neither a `response` nor an `error`".into()));
         }
         let encoded = id.as_deref().and_then(|id| {
             let (key, digest) = id.strip_prefix(ID_PREFIX).filter(|hex| hex.len() == 48)?.split_at_checked(32)?;
@@ -103,7 +108,7 @@ impl Stored {
         let custom_id = match custom_id {
             _ if encoded.is_some_and(|(key, _)| Some(key) == line_key) => None,
             Some(Value::String(id)) => Some(id),
-            Some(_) => return Err("its `custom_id` is not a string".into()),
+            Some(_) => return Err(InvalidRecord("its `custom_id` is not a string".into())),
             None => None,
         };
         let key = custom_id.as_deref().map(key_of_custom_id).or(encoded.map(|(key, _)| key));

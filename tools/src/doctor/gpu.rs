@@ -108,23 +108,23 @@ fn probe_gpudirect(
         Err(error) => return (Export { bytes: None, because: Some(error.to_string()) }, Vec::new()),
     };
     let size = memory.export().and_then(|dmabuf| {
-        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("cannot get the dma-buf size: {e}"))
+        rustix::fs::seek(&dmabuf.file, SeekFrom::End(0)).map_err(|e| format!("cannot get the dma-buf size: {e}").into())
     });
     let export = match size {
         Ok(bytes) => Export { bytes: Some(bytes), because: None },
-        Err(because) => Export { bytes: None, because: Some(because) },
+        Err(because) => Export { bytes: None, because: Some(because.to_string()) },
     };
     let place = Location::of_pci(sysfs, &context.properties().pci);
     let probe = |nic: &Device| match level.check(&nic.name, nic.location.distance(&place)) {
         Ok(()) => Nic::probe(nic, &memory),
-        Err(because) => Nic { name: nic.name.clone(), way: "bounce", because: Some(because) },
+        Err(because) => Nic { name: nic.name.clone(), way: "bounce", because: Some(because.to_string()) },
     };
     (export, nics.iter().map(probe).collect())
 }
 
 impl Nic {
     fn probe(nic: &Device, memory: &Arc<dyn GpuRange>) -> Self {
-        let reached = Lib::get().map_err(str::to_string).and_then(|lib| {
+        let reached = Lib::get().map_err(|error| error.0).and_then(|lib| {
             let pd = Context::open(lib, &nic.name).and_then(|context| Pd::new(&context));
             let pd = pd.map_err(|e| e.to_string())?;
             let access = MrAccess::RemoteWrite;

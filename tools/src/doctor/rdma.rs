@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use distkv_engine::node::transports::PROBE_BYTES;
-use distkv_fabric::Memory;
 use distkv_fabric::verbs::device::{
     Context, Device, GpuDirect, Location, Mr, MrAccess, Pd, Port, Rails, Transport, VerbsConfig, discover, gid, pkey,
     rails,
 };
 use distkv_fabric::verbs::sys::Lib;
+use distkv_fabric::{Memory, Unusable};
 use serde::Serialize;
 
 #[derive(Default, Serialize)]
@@ -131,20 +131,20 @@ impl Verbs {
     }
 
     /// Lists the ports that a node would use, or explains why there are none.
-    pub fn ports(&self) -> Result<String, String> {
+    pub fn ports(&self) -> Result<String, Unusable> {
         if let Some(error) = &self.error {
-            return Err(error.clone());
+            return Err(Unusable(error.clone()));
         }
         if self.rails.is_empty() {
             let mut why: Vec<String> =
                 self.passed_over.iter().map(|port| format!("{}: {}", port.port, port.because)).collect();
             let failed = self.devices.iter().filter_map(|device| Some((&device.name, device.error.as_ref()?)));
             why.extend(failed.map(|(name, error)| format!("{name}: {error}")));
-            return Err(format!("no port can be used: {}", why.join("; ")));
+            return Err(Unusable(format!("no port can be used: {}", why.join("; "))));
         }
         let names: Vec<String> = self.rails.iter().map(|rail| format!("{}:{}", rail.device, rail.port)).collect();
         match &self.refused {
-            Some(refused) => Err(format!("{} would be used, but {refused}", names.join(", "))),
+            Some(refused) => Err(Unusable(format!("{} would be used, but {refused}", names.join(", ")))),
             None => Ok(names.join(", ")),
         }
     }
@@ -231,7 +231,9 @@ impl PortLine {
     fn of(device: &Device, port: &Port, config: &VerbsConfig) -> Self {
         let gid = match device.transport {
             Transport::InfiniBand => gid::select(port.link, &port.gids, config.gid_index),
-            Transport::Iwarp | Transport::Other(_) => Err("the port is neither InfiniBand nor RoCE".to_string()),
+            Transport::Iwarp | Transport::Other(_) => {
+                Err(Unusable("the port is neither InfiniBand nor RoCE".to_string()))
+            }
         };
         let (gid, gid_error) = match gid {
             Ok(gid) => (Some(GidLine { index: gid.index, address: gid.to_string(), kind: gid.describe() }), None),
@@ -247,7 +249,7 @@ impl PortLine {
             gids: port.gids.len(),
             pkeys: pkey::used(&port.pkeys).map(|pkey| pkey.to_string()).collect(),
             gid,
-            gid_error,
+            gid_error: gid_error.map(|error| error.0),
         }
     }
 }

@@ -34,7 +34,7 @@ impl RankDevice for CudaDevice {
         let (layout, handle) = (group.layout, NcclHandle::default());
         let watched = (group.watch().clone(), handle.clone());
         std::thread::Builder::new().name("nccl".into()).spawn(move || watchdog(&watched.0, &watched.1))?;
-        let id: Vec<u8> = group.agree((), |_| Nccl::unique_id(self, layout).map_err(|error| error.to_string()))?;
+        let id: Vec<u8> = group.agree((), |_| Ok(Nccl::unique_id(self, layout)?))?;
         let connect = || Nccl::connect(self, &id, layout, group.index, hidden, handle);
         Ok(Some(Box::new(group.watch().within(limit, "connecting NCCL", connect)?)))
     }

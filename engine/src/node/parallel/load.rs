@@ -98,7 +98,7 @@ pub(super) fn load<D: RankDevice>(
     let scale = model.weights.total_bytes() as f64 / weight_bytes as f64;
     let (mut transformer, mut stream) = model.load(&mut device, &share, Some(local_groups), scale)?;
     let checksums = stream.finish().map_err(LoadError::Stream)?;
-    let weights = group.agree(checksums, |all| stream.hash(&model.config, &*model.weights, all))?;
+    let weights = group.agree(checksums, |all| Ok(stream.hash(&model.config, &*model.weights, all)?))?;
     let fingerprint = fingerprint(model, weights);
     drop(stream);
     let drafter = if group.is_leader() { draft::load::<D>(config.pin, model)? } else { None };
@@ -170,7 +170,9 @@ fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize),
     group.agree(own, |all| {
         for (theirs, member) in all.iter().zip(&group.members) {
             if let Some(index) = (0..names.len()).find(|&index| theirs.get(index) != all[0].get(index)) {
-                return Err(format!("{} has another {} than {}", member.name(), names[index], group.members[0].name()));
+                return Err(
+                    format!("{} has another {} than {}", member.name(), names[index], group.members[0].name()).into()
+                );
             }
         }
         Ok((model.schedule.max_rows, model.schedule.max_logits))

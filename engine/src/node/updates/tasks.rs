@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, channel};
 
+use distkv_cluster::updates::CallFailed;
 use distkv_cluster::updates::state::Reader;
 use distkv_fabric::Error;
 use distkv_kv::name::AdapterId;
@@ -62,11 +63,13 @@ impl Tasks {
                 Err(Error::Oversized { .. }) => {
                     return Err(UpdateError::Invalid("the adapter exceeds --max-lora-rank".into()));
                 }
-                reply => reply.map_err(|error| error.to_string()).and_then(|sealed| self.codec.open_reply(id, &sealed)),
+                reply => reply
+                    .map_err(|error| CallFailed(error.to_string()))
+                    .and_then(|sealed| self.codec.open_reply(id, &sealed)),
             };
             match bytes {
                 Ok(bytes) if bytes.is_empty() => {}
-                Ok(bytes) => match targets.decode(&bytes).map_err(UpdateError::Invalid)? {
+                Ok(bytes) => match targets.decode(&bytes).map_err(|error| UpdateError::Invalid(error.0))? {
                     adapter if adapter.id() == wanted => return Ok(Arc::new(adapter)),
                     _ => cause = format!("instance {holder} has sent another adapter"),
                 },

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use distkv_cluster::control::row::{UpdateGroup, UpdateRow};
 use distkv_cluster::updates::state::{Hash, Key, Value, short_hash};
-use distkv_cluster::updates::{Change, Input, Replica, Serving, UpdateAction};
+use distkv_cluster::updates::{CallFailed, Change, Input, Replica, Serving, UpdateAction};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, Error, PeerId, Transport, Waker};
 use distkv_kv::name::AdapterId;
@@ -231,9 +231,11 @@ impl Worker {
         match caller {
             Caller::Thread(sender) => _ = sender.send(reply),
             Caller::Replica(from, id, serial) => {
-                let plain =
-                    reply.map_err(|error| error.to_string()).and_then(|it| self.tasks.codec.open_reply(id, &it));
-                let report = plain.and_then(|plain| distkv_codec::decode(&plain).map_err(|error| error.to_string()));
+                let plain = reply
+                    .map_err(|error| CallFailed(error.to_string()))
+                    .and_then(|it| self.tasks.codec.open_reply(id, &it));
+                let report =
+                    plain.and_then(|plain| distkv_codec::decode(&plain).map_err(|error| CallFailed(error.to_string())));
                 self.feed(Input::Reply(from, serial, report));
             }
         }
@@ -255,7 +257,7 @@ impl Worker {
 
     fn answer(&mut self, peer: PeerId, sealed: &[u8]) {
         let Tasks { codec, .. } = self.tasks;
-        let envelope = codec.open_call(sealed).inspect_err(|problem| tracing::warn!(problem, "refused an update"));
+        let envelope = codec.open_call(sealed).inspect_err(|problem| tracing::warn!(%problem, "refused an update"));
         match envelope.ok().filter(|envelope| envelope.to == self.own) {
             // It leaves with the next poll, after the outputs have been executed.
             Some(Envelope { id, from, request: Request::Report(call), .. }) => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
-use distkv_compute::device::disk::StoredFile;
+use distkv_compute::device::disk::{ReadError, StoredFile};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, PeerId};
 use distkv_model::stream::{CHUNK_BYTES, READ_THREADS};
@@ -45,7 +45,7 @@ impl Default for Timeouts {
 
 /// A [sealed](wire::seal) chunk.
 type Chunk = Arc<Vec<u8>>;
-type Outcome = Result<Chunk, String>;
+type Outcome = Result<Chunk, ReadError>;
 
 pub enum Command {
     Read(ChunkId, SyncSender<Outcome>),

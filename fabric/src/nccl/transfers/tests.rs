@@ -26,10 +26,10 @@ unsafe impl GpuQueue for Idle {
     fn handle(&self) -> *mut std::ffi::c_void {
         std::ptr::null_mut()
     }
-    fn bind(&self) -> std::result::Result<(), String> {
+    fn bind(&self) -> std::result::Result<(), crate::GpuError> {
         Ok(())
     }
-    fn is_done(&self) -> std::result::Result<bool, String> {
+    fn is_done(&self) -> std::result::Result<bool, crate::GpuError> {
         Ok(true)
     }
     fn spare(&self) -> Arc<dyn GpuRange> {

@@ -6,6 +6,7 @@ use std::net::Ipv6Addr;
 use crate::verbs::sys::{self, ibv_gid};
 
 use super::LinkLayer;
+use crate::Unusable;
 
 /// The GID type, which determines the packet format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,26 +95,33 @@ impl fmt::Display for Gid {
 
 /// Selects a port's GID: index `wanted` if given, otherwise index 0 on InfiniBand. On Ethernet it prefers RoCE v2 over
 /// v1, then IPv4 over global IPv6 over link-local, then the lowest index.
-pub fn select(link: LinkLayer, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, String> {
+pub fn select(link: LinkLayer, gids: &[Gid], wanted: Option<u8>) -> Result<Gid, Unusable> {
     if let Some(index) = wanted {
-        return gids.iter().find(|gid| gid.index == index).copied().ok_or_else(|| {
-            let used: Vec<String> = gids.iter().map(|gid| format!("{} ({gid}, {})", gid.index, gid.kind)).collect();
-            match used.is_empty() {
-                true => format!("GID index {index} is empty; the port has no GIDs"),
-                false => format!("GID index {index} is empty; in use: {}", used.join(", ")),
-            }
-        });
+        return gids
+            .iter()
+            .find(|gid| gid.index == index)
+            .copied()
+            .ok_or_else(|| {
+                let used: Vec<String> = gids.iter().map(|gid| format!("{} ({gid}, {})", gid.index, gid.kind)).collect();
+                match used.is_empty() {
+                    true => format!("GID index {index} is empty; the port has no GIDs"),
+                    false => format!("GID index {index} is empty; in use: {}", used.join(", ")),
+                }
+            })
+            .map_err(Unusable);
     }
     match link {
         LinkLayer::InfiniBand => {
             let first = gids.iter().find(|gid| gid.index == 0).copied();
-            first.ok_or_else(|| "GID 0 is empty: is a subnet manager running?".to_string())
+            first.ok_or_else(|| Unusable("GID 0 is empty: is a subnet manager running?".to_string()))
         }
         LinkLayer::Ethernet => {
             let best = gids.iter().min_by_key(|gid| (gid.kind != GidKind::RoceV2, gid.rank(), gid.index)).copied();
-            best.ok_or_else(|| "no GID: give the network interface an IP address and bring it up".to_string())
+            best.ok_or_else(|| Unusable("no GID: give the network interface an IP address and bring it up".to_string()))
         }
-        LinkLayer::Unknown(number) => Err(format!("unknown link layer {number}: set a GID index to use this port")),
+        LinkLayer::Unknown(number) => {
+            Err(Unusable(format!("unknown link layer {number}: set a GID index to use this port")))
+        }
     }
 }
 
@@ -160,7 +168,7 @@ mod tests {
             assert_eq!((chosen.index, chosen.describe().as_str()), (index, description));
             gids.retain(|gid| gid.index != index);
         }
-        assert!(select(LinkLayer::Ethernet, &gids, None).unwrap_err().starts_with("no GID"));
+        assert!(select(LinkLayer::Ethernet, &gids, None).unwrap_err().to_string().starts_with("no GID"));
     }
 
     #[test]
@@ -173,14 +181,14 @@ mod tests {
     fn infiniband_uses_gid_0() {
         let gids = [gid(0, "fe80::1", GidKind::InfiniBand), gid(1, "2001:db8::5", GidKind::InfiniBand)];
         assert_eq!(select(LinkLayer::InfiniBand, &gids, None).map(|gid| gid.index), Ok(0));
-        assert!(select(LinkLayer::InfiniBand, &gids[1..], None).unwrap_err().contains("subnet manager"));
+        assert!(select(LinkLayer::InfiniBand, &gids[1..], None).unwrap_err().to_string().contains("subnet manager"));
     }
 
     #[test]
     fn explicit_index_is_used_or_rejected_with_alternatives() {
         assert_eq!(select(LinkLayer::Ethernet, &table(), Some(2)).map(|gid| gid.index), Ok(2));
         let refused = select(LinkLayer::Ethernet, &table()[5..], Some(9)).unwrap_err();
-        assert_eq!(refused, "GID index 9 is empty; in use: 5 (10.1.2.3, RoCE v2), 6 (10.1.2.4, RoCE v2)");
+        assert_eq!(refused, "GID index 9 is empty; in use: 5 (10.1.2.3, RoCE v2), 6 (10.1.2.4, RoCE v2)".into());
         assert_eq!(select(LinkLayer::Unknown(7), &table(), Some(5)).map(|gid| gid.index), Ok(5));
         assert!(select(LinkLayer::Unknown(7), &table(), None).is_err());
     }

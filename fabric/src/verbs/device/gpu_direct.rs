@@ -5,6 +5,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use super::topology::Distance;
+use crate::Unusable;
 
 /// The method by which a NIC accesses GPU memory. This reflects only the NIC's support; whether the GPU driver can
 /// export its memory is known only after trying.
@@ -64,16 +65,16 @@ impl FromStr for GpuDirectLevel {
 
 impl GpuDirectLevel {
     /// Fails with the cause and the remedy if the NIC `name` is too far from the GPU. An unknown distance is accepted.
-    pub fn check(self, name: &str, distance: Distance) -> Result<(), String> {
+    pub fn check(self, name: &str, distance: Distance) -> Result<(), Unusable> {
         let needed = match (distance, self) {
             (Distance::HostBridge | Distance::Node, Self::Switch) => "numa",
             (Distance::System, Self::Switch | Self::Numa) => "any",
             _ => return Ok(()),
         };
-        Err(format!(
+        Err(Unusable(format!(
             "{name} shares no PCI switch with the GPU (it is {distance}), where GPUDirect RDMA is often slower than a \
              copy; choose a closer adapter, or pass --gpudirect-level {needed}"
-        ))
+        )))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::gpu_direct::{DmabufSupport, GpuDirect, peermem_loaded};
 use super::open::{Mr, MrAccess, Pd};
-use crate::{Dmabuf, Error, GpuRange, Memory, Result};
+use crate::{Dmabuf, Error, GpuRange, Memory, Result, Unusable};
 
 /// Registers memory with one NIC. A trait so that tests can substitute a mock.
 pub trait Registrar {
@@ -111,8 +111,8 @@ fn try_gpu_direct<R: Registrar>(
         match by_dmabuf(nic, gpu, access) {
             Ok(region) => return Attempt { method, region: Some(region), failed },
             Err(reason) => {
-                failed.push(("dmabuf", reason.clone()));
-                support = DmabufSupport::No { reason };
+                failed.push(("dmabuf", reason.to_string()));
+                support = DmabufSupport::No { reason: reason.0 };
                 method = GpuDirect::select(&support, peermem);
             }
         }
@@ -121,8 +121,8 @@ fn try_gpu_direct<R: Registrar>(
         match by_address(nic, gpu, access) {
             Ok(region) => return Attempt { method, region: Some(region), failed },
             Err(reason) => {
-                method = GpuDirect::select_with_reason(&support, Err(&reason));
-                failed.push(("nvidia-peermem", reason));
+                method = GpuDirect::select_with_reason(&support, Err(&reason.0));
+                failed.push(("nvidia-peermem", reason.to_string()));
             }
         }
     }
@@ -133,19 +133,19 @@ fn by_dmabuf<R: Registrar>(
     nic: &R,
     gpu: &Arc<dyn GpuRange>,
     access: MrAccess,
-) -> std::result::Result<R::Region, String> {
+) -> std::result::Result<R::Region, Unusable> {
     gpu.prepare().map_err(|e| format!("the GPU driver cannot prepare the memory for RDMA: {e}"))?;
     let dmabuf = gpu.export().map_err(|e| format!("cannot export the GPU memory as a dmabuf: {e}"))?;
-    nic.register_dmabuf(gpu, &dmabuf, access).map_err(|e| format!("the NIC rejected the dmabuf: {e}"))
+    nic.register_dmabuf(gpu, &dmabuf, access).map_err(|e| Unusable(format!("the NIC rejected the dmabuf: {e}")))
 }
 
 fn by_address<R: Registrar>(
     nic: &R,
     gpu: &Arc<dyn GpuRange>,
     access: MrAccess,
-) -> std::result::Result<R::Region, String> {
+) -> std::result::Result<R::Region, Unusable> {
     gpu.prepare().map_err(|e| format!("the GPU driver cannot prepare the memory for RDMA: {e}"))?;
-    nic.register_address(gpu, access).map_err(|e| format!("the NIC rejected the GPU address: {e}"))
+    nic.register_address(gpu, access).map_err(|e| Unusable(format!("the NIC rejected the GPU address: {e}")))
 }
 
 /// Logs how a NIC accesses GPU memory, once per NIC and reason.
@@ -183,11 +183,11 @@ mod tests {
             1 << 21
         }
 
-        fn prepare(&self) -> std::result::Result<(), String> {
+        fn prepare(&self) -> std::result::Result<(), crate::GpuError> {
             self.prepares.then_some(()).ok_or("not now".into())
         }
 
-        fn export(&self) -> std::result::Result<Dmabuf, String> {
+        fn export(&self) -> std::result::Result<Dmabuf, crate::GpuError> {
             let file = std::fs::File::open("/dev/null").map_err(|e| e.to_string())?;
             match self.exports {
                 true => Ok(Dmabuf { file: file.into(), offset: 4096, len: 1 << 21 }),

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::Unusable;
+
 /// A P_Key: a 15-bit partition number and a top bit for full membership.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Pkey(pub u16);
@@ -45,14 +47,16 @@ impl FromStr for Pkey {
 
 /// Returns the index in the port's P_Key table for `wanted`, or 0 (the default partition) for `None`. Prefers a
 /// full-member entry, because two limited members cannot communicate.
-pub fn select(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, String> {
+pub fn select(table: &[Pkey], wanted: Option<Pkey>) -> Result<u16, Unusable> {
     let Some(wanted) = wanted else { return Ok(0) };
     let entries = (0..=u16::MAX).zip(table).filter(|(_, pkey)| pkey.partition() == wanted.partition());
     let best = entries.min_by_key(|(index, pkey)| (!pkey.is_full(), *index));
-    best.map(|(index, _)| index).ok_or_else(|| {
-        let available: Vec<String> = used(table).map(|pkey| pkey.to_string()).collect();
-        format!("the port is not in partition {wanted}; its P_Keys: {}", available.join(", "))
-    })
+    best.map(|(index, _)| index)
+        .ok_or_else(|| {
+            let available: Vec<String> = used(table).map(|pkey| pkey.to_string()).collect();
+            format!("the port is not in partition {wanted}; its P_Keys: {}", available.join(", "))
+        })
+        .map_err(Unusable)
 }
 
 /// The non-empty entries of a P_Key table.
@@ -83,7 +87,7 @@ mod tests {
         assert_eq!(select(&table[..4], Some(Pkey(0x8001))), Ok(2), "a limited member");
         assert_eq!(select(&table, Some(Pkey(0x7fff))), Ok(0));
         let why = select(&table[..2], Some(Pkey(0x8003))).unwrap_err();
-        assert_eq!(why, "the port is not in partition 0x8003; its P_Keys: 0xffff");
+        assert_eq!(why, "the port is not in partition 0x8003; its P_Keys: 0xffff".into());
         assert_eq!(select(&[], None), Ok(0), "the default index needs no table");
     }
 }

@@ -4,6 +4,8 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
+use crate::Unusable;
+
 /// The PCI device or NUMA node that the selected RDMA ports should be close to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Near {
@@ -100,13 +102,13 @@ impl Location {
 
 impl Near {
     /// Resolves the target to a location. Fails if the PCI device does not exist.
-    pub fn locate(&self, sysfs: &Path) -> Result<Location, String> {
+    pub fn locate(&self, sysfs: &Path) -> Result<Location, Unusable> {
         match self {
             Self::Anywhere => Ok(Location::default()),
             Self::Node(node) => Ok(Location { pci: Vec::new(), node: Some(*node) }),
             Self::Pci(address) => match Location::of_pci(sysfs, address) {
                 location if location.pci.is_empty() => {
-                    Err(format!("there is no PCI device {address}; lspci -D lists them"))
+                    Err(Unusable(format!("there is no PCI device {address}; lspci -D lists them")))
                 }
                 location => Ok(location),
             },
@@ -209,7 +211,7 @@ pub(super) mod tests {
             assert_eq!(Location::of_pci(tree.root(), spelling).address(), Some("0000:a8:00.0"), "{spelling}");
         }
         let missing = Near::Pci("0000:ff:00.0".into()).locate(tree.root());
-        assert_eq!(missing, Err("there is no PCI device 0000:ff:00.0; lspci -D lists them".to_string()));
+        assert_eq!(missing, Err(Unusable("there is no PCI device 0000:ff:00.0; lspci -D lists them".to_string())));
         assert_eq!(Location::of_nic(tree.root(), "rxe0").address(), None);
     }
 }

@@ -43,7 +43,7 @@ pub fn check_nccl(
         }
         check.teams.send().map_or(Ok(()), |send| check.run(send, DataType::F32, count))?;
     }
-    check.teams.handle.0.close().map_err(DeviceError::System)?;
+    check.teams.handle.0.close()?;
     check.mismatch.map_or(Ok(()), |mismatch| Err(DeviceError::System(mismatch)))
 }
 

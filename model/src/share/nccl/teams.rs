@@ -29,7 +29,7 @@ fn counts(Layout { tensor, pipeline }: Layout) -> [usize; 2] {
 impl Teams {
     /// NCCL's unique id of each communicator, and its version. A GPU's context must be current.
     pub fn unique_id(layout: Layout) -> Result<Vec<u8>> {
-        let ids = (0..counts(layout).iter().sum()).map(|_| instance::unique_id().map_err(DeviceError::System));
+        let ids = (0..counts(layout).iter().sum()).map(|_| instance::unique_id().map_err(DeviceError::from));
         Ok([ids.collect::<Result<Vec<_>>>()?.as_flattened(), NcclHandle::version()?.as_bytes()].concat())
     }
 
@@ -46,7 +46,7 @@ impl Teams {
             return Err(DeviceError::Unsupported(problem));
         }
         let open = |id: Option<&[u8; ID_BYTES]>, place| {
-            id.map(|id| handle.0.open(*id, place)).transpose().map_err(DeviceError::System)
+            id.map(|id| handle.0.open(*id, place)).transpose().map_err(DeviceError::from)
         };
         let (stage, tensor_rank) = (layout.stage(index), layout.tensor_rank(index));
         Ok(Self {

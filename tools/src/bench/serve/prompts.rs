@@ -8,6 +8,15 @@ use distkv_workload::Job;
 use distkv_workload::mix;
 use serde_json::{Map, Value, json};
 
+/// Each message continues the words "a JSON object".
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InvalidLine {
+    #[error("without `prompt` (a string) or `messages` (an array)")]
+    NoPrompt,
+    #[error("whose `fields` is not an object")]
+    Fields,
+}
+
 /// Common four-letter words. Each is one token for most models and five for a byte-level one, so the token count is
 /// linear in the word count.
 const WORDS: &str = "able also area army away baby back ball band bank base beat been best bill bird blue boat body \
@@ -126,17 +135,17 @@ pub fn from_file(path: &Path) -> anyhow::Result<Vec<RequestInput>> {
     Ok(prompts)
 }
 
-fn parse_line(line: &str) -> Result<RequestInput, &'static str> {
+fn parse_line(line: &str) -> Result<RequestInput, InvalidLine> {
     let Ok(Value::Object(mut object)) = serde_json::from_str(line) else { return Ok(Prompt::Text(line.into()).into()) };
     let prompt = match (object.remove("prompt"), object.remove("messages")) {
         (Some(Value::String(text)), _) => Prompt::Text(text),
         (None, Some(messages @ Value::Array(_))) => Prompt::Messages(messages),
-        _ => return Err("without `prompt` (a string) or `messages` (an array)"),
+        _ => return Err(InvalidLine::NoPrompt),
     };
     match object.remove("fields") {
         None => Ok(prompt.into()),
         Some(Value::Object(fields)) => Ok(RequestInput { prompt, fields }),
-        Some(_) => Err("whose `fields` is not an object"),
+        Some(_) => Err(InvalidLine::Fields),
     }
 }
 

@@ -19,7 +19,7 @@ use distkv_support::error_line;
 
 use super::attention::TestModel;
 use super::protocol::{
-    MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
+    CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, Port, RELEASE, RankInfo, Reply, Role, Signal, Skipped, encode,
 };
 use super::transfer;
 
@@ -93,7 +93,7 @@ impl Agent {
                 Some(Order::Start { check, role, path }) => {
                     let mut partner = Partner { link: &mut link, check, deadline: Instant::now() + self.timeout };
                     let result = self.check(role, &path, &mut partner).map_err(|error| error_line(&error));
-                    link.send(&Reply::Done { check, result })?;
+                    link.send(&Reply::Done { check, result: result.map_err(CheckFailed) })?;
                 }
                 Some(Order::Exit { error }) => return error.map_or(Ok(()), |error| Err(anyhow!(error))),
                 Some(Order::Signal { .. }) | None => {}

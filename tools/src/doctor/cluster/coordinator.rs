@@ -11,7 +11,7 @@ use distkv_support::log::status_line;
 use hdrhistogram::Histogram;
 
 use super::protocol::{
-    Attention, MAX_MESSAGE_BYTES, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode,
+    Attention, CheckFailed, MAX_MESSAGE_BYTES, Order, Outcome, Path, RELEASE, RankInfo, Reply, Role, Signal, encode,
 };
 use super::{findings, plan};
 use crate::bench::report::histogram;
@@ -26,8 +26,8 @@ pub struct PathResult {
     pub ranks: [u32; 2],
     pub path: Path,
     /// Round trip times in nanoseconds, for each of [`SERIES`](super::transfer::SERIES).
-    pub transfer: Option<Result<[Histogram<u64>; 3], String>>,
-    pub attention: Option<Result<Attention, String>>,
+    pub transfer: Option<Result<[Histogram<u64>; 3], CheckFailed>>,
+    pub attention: Option<Result<Attention, CheckFailed>>,
 }
 
 #[derive(Default)]
@@ -55,7 +55,7 @@ struct Check {
     stage: Stage,
     deadline: Instant,
     /// In the order of [`PathResult::ranks`].
-    results: [Option<Result<Outcome, String>>; 2],
+    results: [Option<Result<Outcome, CheckFailed>>; 2],
 }
 
 pub struct Coordinator {
@@ -166,9 +166,9 @@ impl Coordinator {
         let [a, b] = result.ranks;
         let first = first.map_err(|error| match second {
             Ok(_) => error,
-            Err(other) => format!("rank {a}: {error}; rank {b}: {other}"),
+            Err(other) => CheckFailed(format!("rank {a}: {error}; rank {b}: {other}")),
         });
-        let invalid = || "the rank sent an invalid result".to_string();
+        let invalid = || CheckFailed("the rank sent an invalid result".into());
         let times = |times: Vec<u64>| {
             let mut histogram = histogram();
             times.into_iter().for_each(|time| histogram.saturating_record(time));
@@ -235,7 +235,7 @@ impl Coordinator {
     }
 
     /// Ends a rank's part in the check `id`, or in any check.
-    fn finish(&mut self, rank: u32, id: Option<u64>, result: Result<Outcome, String>) {
+    fn finish(&mut self, rank: u32, id: Option<u64>, result: Result<Outcome, CheckFailed>) {
         if let Some((check, side, other)) = self.part_of(rank).filter(|(check, ..)| id.is_none_or(|id| id == check.id))
         {
             check.results[side] = Some(result);
@@ -247,7 +247,7 @@ impl Coordinator {
     fn lose(&mut self, rank: u32, reason: String) {
         self.peers.remove(&rank);
         self.results.lost.entry(rank).or_insert(reason.clone());
-        self.finish(rank, None, Err(reason));
+        self.finish(rank, None, Err(CheckFailed(reason)));
     }
 
     fn expire(&mut self) {

@@ -102,7 +102,7 @@ fn of_pair([a, b]: [&RankInfo; 2], paths: &[&PathResult], found: &mut Findings) 
 impl PathResult {
     pub fn error(&self) -> Option<String> {
         match (&self.transfer, &self.attention) {
-            (Some(Err(error)), _) => Some(error.clone()),
+            (Some(Err(error)), _) => Some(error.to_string()),
             (_, Some(Err(error))) => Some(format!("remote attention: {error}")),
             _ => None,
         }

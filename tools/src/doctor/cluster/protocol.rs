@@ -5,6 +5,11 @@ use std::fmt;
 use distkv_fabric::select::Kind;
 use serde::{Deserialize, Serialize};
 
+/// Why a check between two ranks has no outcome.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
+#[error("{0}")]
+pub struct CheckFailed(pub String);
+
 /// Ranks of different releases refuse each other.
 pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (protocol 2)");
 pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -122,7 +127,7 @@ pub enum Order {
 pub enum Reply {
     Info(Box<RankInfo>),
     Signal { check: u64, signal: Signal },
-    Done { check: u64, result: Result<Outcome, String> },
+    Done { check: u64, result: Result<Outcome, CheckFailed> },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -8,10 +8,10 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 
 use cudarc::driver::{DriverError, result, sys};
-use distkv_fabric::Dmabuf;
 use distkv_fabric::GpuQueue;
 use distkv_fabric::GpuRange;
 use distkv_fabric::Memory;
+use distkv_fabric::{Dmabuf, GpuError};
 use distkv_kv::copy::BlockCopier;
 use distkv_kv::error::MemoryError;
 use distkv_kv::pool::DeviceMemory;
@@ -215,23 +215,23 @@ unsafe impl GpuRange for ExportableMemory {
         self.len
     }
 
-    fn prepare(&self) -> std::result::Result<(), String> {
-        self.memory.enable_sync_memops().map_err(|e| e.to_string())
+    fn prepare(&self) -> std::result::Result<(), GpuError> {
+        self.memory.enable_sync_memops().map_err(|e| GpuError(e.to_string()))
     }
 
-    fn export(&self) -> std::result::Result<Dmabuf, String> {
+    fn export(&self) -> std::result::Result<Dmabuf, GpuError> {
         let len = self.memory.len;
         let file = self.memory.export(0, len).map_err(|e| e.to_string())?;
         Ok(Dmabuf { file, offset: 0, len })
     }
 
-    fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, String> {
+    fn queue(&self) -> std::result::Result<Box<dyn GpuQueue>, GpuError> {
         let make = || {
             let (context, stream) = (&self.memory.context, Stream::new(&self.memory.context, true)?);
             context.deferred_free().expect_external_kernels();
             Ok::<_, DeviceError>(Queue { stream, spare: Arc::new(Self::new(context, 1, "a transport's stream")?) })
         };
-        make().map(|queue| Box::new(queue) as Box<dyn GpuQueue>).map_err(|e| e.to_string())
+        make().map(|queue| Box::new(queue) as Box<dyn GpuQueue>).map_err(|e| GpuError(e.to_string()))
     }
 }
 
@@ -247,12 +247,12 @@ unsafe impl GpuQueue for Queue {
         self.stream.raw().cast()
     }
 
-    fn bind(&self) -> std::result::Result<(), String> {
-        self.stream.context().bind().map_err(|e| e.to_string())
+    fn bind(&self) -> std::result::Result<(), GpuError> {
+        self.stream.context().bind().map_err(|e| GpuError(e.to_string()))
     }
 
-    fn is_done(&self) -> std::result::Result<bool, String> {
-        self.stream.is_done().map_err(|e| e.to_string())
+    fn is_done(&self) -> std::result::Result<bool, GpuError> {
+        self.stream.is_done().map_err(|e| GpuError(e.to_string()))
     }
 
     fn spare(&self) -> Arc<dyn GpuRange> {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use distkv_fabric::Memory;
+use distkv_fabric::{GpuError, Memory};
 use distkv_kv::exchange::{Joins, MANY_QUERIES};
 use distkv_kv::gathering::GatherChoice;
 use distkv_kv::pool::KvPool;
@@ -44,7 +44,7 @@ pub struct TierHolder {
     engine: InstanceId,
     element: Element,
     /// Created on first use. A failure is remembered and not retried.
-    gpu: Option<std::result::Result<Gpu, String>>,
+    gpu: Option<std::result::Result<Gpu, GpuError>>,
     /// Lane memory to register with the GPU when the GPU is first used.
     mailboxes: Vec<Arc<Memory>>,
     joined: BTreeMap<u64, JoinedInboxes>,
@@ -102,13 +102,15 @@ impl TierHolder {
     }
 
     /// Initializes the GPU state on first use.
-    fn gpu(&mut self) -> std::result::Result<&mut Gpu, String> {
+    fn gpu(&mut self) -> std::result::Result<&mut Gpu, GpuError> {
         let Self { context, element, mailboxes, .. } = self;
         let gpu = self.gpu.get_or_insert_with(|| {
             let created = Gpu::new(context.clone(), *element, mailboxes).map_err(|error| error.to_string());
-            created.inspect_err(|error| {
-                tracing::warn!(error, "prefill attention over the host tier falls back to the CPU")
-            })
+            created
+                .inspect_err(|error| {
+                    tracing::warn!(error, "prefill attention over the host tier falls back to the CPU")
+                })
+                .map_err(GpuError)
         });
         gpu.as_mut().map_err(|error| error.clone())
     }
@@ -170,7 +172,7 @@ impl HolderKernel for TierHolder {
                 ends.geometry.dtype
             )));
         }
-        self.gpu().map_err(DeviceError::System)?;
+        self.gpu()?;
         self.joined.insert(lane, JoinedInboxes::new(&self.context, ends)?);
         Ok(())
     }
@@ -183,7 +185,7 @@ impl HolderKernel for TierHolder {
         step: &HeldStep<'_>,
     ) -> Result<()> {
         let addresses = self.joined.get(&lane).ok_or_else(|| lane_not_joined(lane))?.addresses(slot);
-        self.gpu().map_err(DeviceError::System)?.attend(layer, pool, step, addresses)
+        self.gpu()?.attend(layer, pool, step, addresses)
     }
 
     fn leave(&mut self, lane: u64) {
