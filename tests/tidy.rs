@@ -265,6 +265,7 @@ const FABRIC_USERS: &[&str] =
 const MEMORY_ONLY: &[&str] = &[
     "distkv_fabric::Memory",
     "distkv_fabric::GpuRange",
+    "distkv_fabric::GpuError",
     "distkv_fabric::GpuQueue",
     "distkv_fabric::Dmabuf",
     "distkv_fabric::Waker",
