@@ -233,10 +233,12 @@ impl Replica {
 
     /// Starts fetching an adapter if that is due: from the `first` instances, then from any member that replies.
     fn fetch(&mut self, now: Duration, id: AdapterId, first: Vec<InstanceId>) {
+        // A member's call can bring the state to a new instance before that knows any member.
+        let can_ask = self.has_joined || !self.peers.is_empty();
         let fetches = &mut self.local.fetches;
         let is_due =
             fetches.get(&id).is_none_or(|it| it.as_ref().is_some_and(|(at, _)| now >= *at + RETRY_INTERVALS[0]));
-        if is_due && fetches.values().filter(|it| it.is_none()).count() < MAX_FETCHES {
+        if can_ask && is_due && fetches.values().filter(|it| it.is_none()).count() < MAX_FETCHES {
             let mut holders: Vec<_> = self.peers.keys().copied().collect();
             holders.sort_by_key(|it| {
                 (self.peers[it].failure.is_some(), first.iter().all(|first| first != it), first.first() != Some(it))
