@@ -455,9 +455,7 @@ fn modules_import_downwards_only() {
                 let mut rest = file.code.clone();
                 let known = if ["lane", "sim"].contains(&module) { NAMES_ONLY } else { MEMORY_ONLY };
                 // `use distkv_fabric::{A, B};` counts as `distkv_fabric::A` and `distkv_fabric::B`.
-                for line in
-                    file.code.lines().filter(|line| known == NAMES_ONLY && line.starts_with("use distkv_fabric::{"))
-                {
+                for line in file.code.lines().filter(|line| line.starts_with("use distkv_fabric::{")) {
                     let names = line.trim_end_matches("};").split(['{', ',']).skip(1);
                     rest = rest.replace(
                         line,

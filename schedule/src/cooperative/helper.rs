@@ -6,7 +6,8 @@ use distkv_kv::name::{BlockHash, Chain, Variant};
 use distkv_kv::rblock::InstanceId;
 
 use super::plan::RingPlan;
-use super::wire::{Body, Invitation, MAX_SCORES, MAX_TOKENS, Message, Score};
+use super::runner::DECLINE_PENALTY;
+use super::wire::{ALTERNATIVES_PER_MESSAGE, Body, Invitation, MAX_SCORES, MAX_TOKENS, Message, Score};
 use super::{RingAction, RingId, Turn};
 use crate::batch::Batch;
 use crate::images::Images;
@@ -47,12 +48,21 @@ pub(crate) struct Helper {
     membership: Option<Membership>,
     /// The blocks of the last prompt that was declined for lack of spare blocks, while the instance stays idle.
     declined_blocks: usize,
+    /// When its runner would have asked again.
+    declined_until: Duration,
 }
 
 impl Helper {
     pub fn new(fingerprint: &[u8]) -> Self {
         let fingerprint = fingerprint.to_vec();
-        Self { fingerprint, prompt: None, invitation: None, membership: None, declined_blocks: 0 }
+        Self {
+            fingerprint,
+            prompt: None,
+            invitation: None,
+            membership: None,
+            declined_blocks: 0,
+            declined_until: Duration::ZERO,
+        }
     }
 
     pub fn sequence(&self) -> Option<&Sequence> {
@@ -125,7 +135,8 @@ impl Helper {
             return None;
         }
         let is_available = is_idle && memory.hold() == 0;
-        if !is_available {
+        // These blocks cannot be lent.
+        if !is_available || now >= self.declined_until {
             self.declined_blocks = 0;
         }
         let must_leave = |membership: &mut Membership| !is_available || !membership.assign(now, memory);
@@ -136,7 +147,7 @@ impl Helper {
             let tokens = self.prompt.take().filter(|(of, _)| *of == ring).map(|(_, tokens)| tokens);
             let tokens = tokens.filter(|_| is_available && self.membership.is_none());
             let mut rows = 0;
-            if let Some(sequence) = tokens.and_then(|tokens| self.admit(&invitation, tokens, memory)) {
+            if let Some(sequence) = tokens.and_then(|tokens| self.admit(now, &invitation, tokens, memory)) {
                 rows = max_rows(&sequence, memory) as u32;
                 let deadline = Some(now + RUNNER_TIMEOUT);
                 self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
@@ -148,7 +159,7 @@ impl Helper {
     }
 
     /// Creates the sequence, with its leading cached blocks, if this instance can compute it.
-    fn admit(&mut self, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
+    fn admit(&mut self, now: Duration, invitation: &Invitation, prompt: Vec<u32>, memory: &Memory) -> Option<Sequence> {
         let (size, len) = (memory.pool.shape().block_tokens as usize, prompt.len());
         let is_valid = invitation.fingerprint == self.fingerprint && len == invitation.tokens as usize && len > 0;
         let (blocks, groups) = (len.div_ceil(size), memory.mode.local_groups);
@@ -180,7 +191,7 @@ impl Helper {
         let computed = || s.chain.names().iter().take(invitation.computed as usize / size);
         let missing = computed().skip_while(|name| cache.get(&name.hash).is_some()).count();
         if cache.writes_back() && missing > cache.spare() {
-            self.declined_blocks = blocks;
+            (self.declined_blocks, self.declined_until) = (blocks, now + DECLINE_PENALTY + RUNNER_TIMEOUT);
             return None;
         }
         self.declined_blocks = 0;
@@ -215,7 +226,9 @@ impl Helper {
     /// Sends the runner the logprobs of a turn that starts at position `first`.
     pub fn send_scores(&self, first: u32, scores: &[Score], memory: &mut Memory) {
         let Some(Membership { ring, .. }) = self.membership else { return };
-        for (first, part) in (first..).step_by(MAX_SCORES).zip(scores.chunks(MAX_SCORES)) {
+        let alternatives = scores.first().map_or(0, |score| score.alternatives.len());
+        let positions = MAX_SCORES.min(ALTERNATIVES_PER_MESSAGE / alternatives.max(1));
+        for (first, part) in (first..).step_by(positions).zip(scores.chunks(positions)) {
             memory.send(ring.runner, ring, Body::Scores { first, scores: part.to_vec() });
         }
     }
