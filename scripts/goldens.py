@@ -104,6 +104,7 @@ def model_configs():
             "qwen3": "Qwen3",
             "phi3": "Phi3",
             "granite": "Granite",
+            "granitemoe": "GraniteMoe",
             "granitemoehybrid": "GraniteMoeHybrid",
             "gemma3_text": "Gemma3",
             "gemma4_text": "Gemma4",
@@ -434,6 +435,17 @@ def model_configs():
             logits_scaling=8.0,
             rope_theta=10000.0,
         ),
+        "granite-moe": config(
+            "granitemoe",
+            intermediate_size=32,
+            num_local_experts=8,
+            num_experts_per_tok=3,
+            attention_multiplier=0.125,
+            embedding_multiplier=2.0,
+            residual_multiplier=0.7,
+            logits_scaling=4.0,
+            rope_theta=1500000.0,
+        ),
         "granite4": config(
             "granitemoehybrid",
             layer_types=["attention"] * 3,
@@ -569,7 +581,7 @@ def stored(kind, name, shape, seed):
     mixtral = kind in ("mixtral", "minimax_m2")
     if mixtral:
         name = name.replace(".mlp.", ".block_sparse_moe.")
-    if kind == "granitemoehybrid":
+    if kind in ("granitemoe", "granitemoehybrid"):
         name = name.replace("experts.gate_up_proj", "input_linear.weight").replace("router.", "router.layer.")
         name = name.replace("experts.down_proj", "output_linear.weight")
     stacked = (".experts.gate_up_proj", ".experts.up_proj", ".experts.down_proj")

@@ -43,12 +43,13 @@ class Targets(NamedTuple):
     # Of adapter c.
     few: list[str]
     experts: bool = False
+    head: bool = False
 
 
 MODELS: Final = {
-    "llama-head-dim": Targets([*ATTENTION, *MLP], ["q_proj", "v_proj"]),
+    "llama-head-dim": Targets([*ATTENTION, *MLP], ["q_proj", "v_proj"], head=True),
     "phi4": Targets(["qkv_proj", "o_proj", "gate_up_proj", "down_proj"], ["qkv_proj"]),
-    "gemma3": Targets([*ATTENTION, *MLP], ["q_proj", "v_proj"]),
+    "gemma3": Targets([*ATTENTION, *MLP], ["q_proj", "v_proj"], head=True),
     "qwen3-moe": Targets(ATTENTION, ["q_proj", "v_proj"], experts=True),
     "qwen3.5-moe": Targets(
         [*ATTENTION, *within("shared_expert"), "in_proj_a", "in_proj_b", "in_proj_z", "in_proj_qkv", "out_proj"],
@@ -83,6 +84,8 @@ def adapters(targets: Targets) -> dict[str, tuple[Any, dict[str, Any]]]:
         "b": (torch.float32, {"r": 2, "lora_alpha": 3, "target_modules": targets.every, "use_rslora": True} | patterns),
         "c": (torch.bfloat16, {"r": 8, "lora_alpha": 24, "target_modules": targets.few, "layers_to_transform": [1, 2]}),
     }
+    if targets.head:
+        options["head"] = torch.bfloat16, {"r": 4, "lora_alpha": 16, "target_modules": ["lm_head", "down_proj"]}
     if targets.experts:
         parameters = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj"]
         options["experts"] = torch.bfloat16, {"r": 2, "lora_alpha": 6, "target_modules": [], "target_parameters": parameters}

@@ -9,8 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
+use crate::adapters::assert_error;
 use crate::common::vision::{MODELS, VisionModel, path};
 use crate::ingress::cluster::{Node, name, until};
+use crate::parallel::assert_close;
 
 const CHAT: &str = "/v1/chat/completions";
 const PICTURES: [&str; 10] =
@@ -268,7 +270,9 @@ fn bad_images_are_refused_within_a_memory_cap() {
         (webp, "40001x40001 pixels"),
         (png_claiming(2, 1000), "too narrow"),
         (picture("terminal")[..5000].to_vec(), "damaged"),
-        (b"%PDF-1.7".to_vec(), "not a PNG, JPEG, WebP or GIF"),
+        (b"%PDF-1.7".to_vec(), "PDF files are not read"),
+        (b"text".to_vec(), "not a PNG, JPEG, WebP, GIF"),
+        (std::fs::read(path("files/gray.jpg")).unwrap()[..500].to_vec(), "truncated"),
     ] {
         let message = refusal(&node, at(&data_url(&file)));
         assert!(message.contains(expected) && message.contains("could not process image"), "{message}");
@@ -298,7 +302,74 @@ fn bad_images_are_refused_within_a_memory_cap() {
     assert_matches_transformers(&model, &node);
 }
 
-/// Serves `/flag.png` and `/endless`, and redirects `/to/URL`. Returns the port.
+#[test]
+fn an_unreadable_image_fails_only_the_turn_that_it_belongs_to() {
+    let model = VisionModel::write("qwen3-vl");
+    let (node, answer) = (serve(&model, &[]), json!({"role": "assistant", "content": "It is"}));
+    let prompt = |part: &Value| {
+        ok(&node, CHAT, &chat([user([part.clone()]), answer.clone(), user("Go on.")], 1))["prompt_token_ids"].take()
+    };
+    let (unread, cut) = (at("data:,"), at(&data_url(&picture("terminal")[..5000])));
+    assert_eq!([prompt(&cut), prompt(&cut)], [prompt(&unread), prompt(&unread)]);
+    for part in [unread, cut] {
+        let mut begun = chat([user([part.clone()]), answer.clone()], 1);
+        begun["continue_final_message"] = true.into();
+        for body in [chat([user([part]), user("What is it?")], 1), begun] {
+            assert_error(node.post_to(CHAT, &body), 400, "could not process image");
+        }
+    }
+}
+
+#[test]
+fn every_form_of_a_part_gives_the_same_prompt() {
+    let model = VisionModel::write("qwen3-vl");
+    let (node, url) = (serve(&model, &[]), data_url(&picture("flag")));
+    let reply = |parts: Value| {
+        let mut reply = ok(&node, CHAT, &chat([user(parts)], 4));
+        [reply["prompt_token_ids"].take(), reply["choices"][0]["token_ids"].take()]
+    };
+    let expected = reply(json!([at(&url), {"type": "text", "text": "What?"}]));
+    for parts in [
+        json!([{"image_url": url}, "What?"]),
+        json!([{"image_url": {"url": url}, "uuid": "a"}, {"type": "text", "text": null}, "What?"]),
+        json!([{"type": "image_url", "image_url": url}, {"type": "tool_reference", "name": "What?"}]),
+        json!([{"type": "image", "url": url}, {"type": "input_text", "text": "What?"}]),
+    ] {
+        assert_eq!(reply(parts), expected);
+    }
+}
+
+#[test]
+fn a_request_sets_the_size_and_background_of_its_images_also_if_it_is_forwarded() {
+    let (model, cluster) = (VisionModel::write("qwen3-vl"), name());
+    let (size, background) = (json!({"max_pixels": 2048}), json!({"image": {"rgba_background_color": [0, 0, 255]}}));
+    let reference =
+        serve(&model, &["--mm-processor-kwargs", &size.to_string(), "--media-io-kwargs", &background.to_string()]);
+    let runner = Node::start(model.dir.path(), &cluster, 2048, None, &["--lend", "0"]);
+    let ingress = Node::start(model.dir.path(), &cluster, 64, Some(&runner), &[]);
+    ingress.wait_for_peers(2);
+    let file = at(&data_url(&std::fs::read(path("files/transparent.png")).unwrap()));
+    let logprobs = |node: &Node, fields: Value| {
+        let mut body = chat([user([file.clone(), "Say what it is. ".repeat(9).into()])], 4);
+        body["logprobs"] = true.into();
+        body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        crate::training::logprobs(&ok(node, CHAT, &body)["choices"][0])
+    };
+    let expected = logprobs(&reference, json!({}));
+    // These leave KV and embeddings of the same file in the caches.
+    let others = [json!({}), json!({"mm_processor_kwargs": size})].map(|fields| logprobs(&ingress, fields));
+    assert!(others.iter().all(|other| (other[0] - expected[0]).abs() > 1e-3), "{others:?} {expected:?}");
+    assert_close(
+        &logprobs(&ingress, json!({"mm_processor_kwargs": size, "media_io_kwargs": background})),
+        &expected,
+        "both",
+    );
+    assert_eq!([&ingress, &runner].map(images_encoded), [0, 3]);
+    let log = serve(&model, &["--mm-processor-kwargs", r#"{"fps": 2}"#, "--media-io-kwargs", "?"]).log();
+    assert!(log.contains("`fps` has no effect") && log.contains("--media-io-kwargs has no effect"), "{log}");
+}
+
+/// Serves a few files, and redirects `/to/URL`. Returns the port.
 fn web_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -307,7 +378,13 @@ fn web_server() -> u16 {
             let head: Vec<_> =
                 BufReader::new(&socket).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
             let (status, body) = match head[0].split(' ').nth(1).unwrap() {
-                "/flag.png" => ("200 OK".into(), picture("flag")),
+                "/flag.png" | "/my%20caf%C3%A9.png" => ("200 OK".into(), picture("flag")),
+                "/moved" => ("302 Found\r\nLocation: /my caf\u{e9}.png".into(), Vec::new()),
+                "/packed" => {
+                    let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+                    packed.write_all(&picture("flag")).unwrap();
+                    ("200 OK\r\nContent-Encoding: gzip".into(), packed.finish().unwrap())
+                }
                 "/endless" => ("200 OK".into(), vec![0; 40 << 20]),
                 "/loop" => ("302 Found\r\nLocation: loop".into(), Vec::new()),
                 other => match other.strip_prefix("/to/") {
@@ -336,7 +413,9 @@ fn urls_are_read_only_from_the_allowed_domains_and_directory() {
     let node = serve(&model, &["--allowed-media-domains", "127.0.0.1", "--allowed-local-media-path", allowed]);
     let answer = |part| ok(&node, CHAT, &chat([user([part])], 8))["choices"][0]["token_ids"].take();
     let (base, expected) = (format!("http://127.0.0.1:{port}"), answer(image("flag")));
-    for url in [format!("{base}/flag.png"), format!("{base}/to//flag.png"), format!("file://{allowed}/a%20b.png")] {
+    let served =
+        ["flag.png", "to//flag.png", "my caf\u{e9}.png", "moved", "packed"].map(|path| format!("{base}/{path}"));
+    for url in served.into_iter().chain([format!("file://{allowed}/a%20b.png")]) {
         assert_eq!(answer(at(&url)), expected, "{url}");
     }
     for (url, expected) in [

@@ -1,6 +1,8 @@
 //! What trainers call, in clusters of real processes: pauses, new weights, and logprobs after temperature.
 
 mod faults;
+mod replies;
+pub mod routing;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -81,7 +83,7 @@ fn update(node: &Node, dir: &Path) -> (u16, Value) {
     node.post_to("/update_weights", &json!({"weight_dir": dir}))
 }
 
-fn logprobs(choice: &Value) -> Vec<f64> {
+pub fn logprobs(choice: &Value) -> Vec<f64> {
     choice["logprobs"]["content"].as_array().into_iter().flatten().map(|it| it["logprob"].as_f64().unwrap()).collect()
 }
 

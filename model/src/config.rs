@@ -60,6 +60,8 @@ pub enum Family {
     DeepseekV32,
     /// GLM-5.
     GlmMoeDsa,
+    /// Granite 3 (MoE).
+    GraniteMoe,
 }
 
 /// How a layer mixes tokens.

@@ -166,6 +166,7 @@ feed_numbers! {
         Family::NemotronH => 26,
         Family::DeepseekV32 => 27,
         Family::GlmMoeDsa => 28,
+        Family::GraniteMoe => 29,
     };
 }
 

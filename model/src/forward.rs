@@ -6,6 +6,7 @@ use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 
 use super::buffers::{BufferPlan, Buffers};
+use super::config::ModelConfig;
 use super::layer::{Input, Layer, Stream, all_reduce};
 use super::loader::{LoadError, Loader, NormWeights};
 use super::mixer::MixerPass;
@@ -33,6 +34,8 @@ pub(super) struct Weights<D: Device> {
     final_norm: Option<NormWeights<D>>,
     /// Only the last stage has it, and not if it is tied to `embedding` on this rank.
     lm_head: Option<D::Matrix>,
+    /// See [`adapters`](distkv_compute::device::adapters). Only the last stage has it.
+    head_site: Option<usize>,
     logit_cap: Option<f32>,
 }
 
@@ -58,16 +61,17 @@ impl<D: Device> Weights<D> {
             hidden: config.hidden,
             final_norm: is_last.then(|| loader.norm(Param::FinalNorm, config.extras.logit_scale)).transpose()?,
             inputs: PerLayerInputs::load(loader)?,
+            head_site: is_last.then(|| loader.head_site()),
             logit_cap: config.extras.logit_cap,
         })
     }
 
     /// After the last layer's mixer, only the rows that produce logits are needed (few, in a prefill), so they are
-    /// gathered before the MLP. Per-layer input embeddings and adapters prevent this: they are indexed by the original
-    /// row. A stage that is not the last passes on all rows.
+    /// gathered before the MLP. Per-layer input embeddings prevent this: they are indexed by the original row. A
+    /// stage that is not the last passes on all rows.
     pub fn gathers_early(&self, rows: usize, logits: usize, step: &StepInput<'_>) -> bool {
         let adds_images = self.image_level(self.layers.len() - 1, step.images).is_some();
-        logits < rows && self.inputs.is_none() && step.adapters.is_empty() && !adds_images && self.is_last_stage()
+        logits < rows && self.inputs.is_none() && !adds_images && self.is_last_stage()
     }
 
     /// Drops all matrices. No step may run on what remains.
@@ -116,11 +120,19 @@ pub(super) struct Scratch<D: Device> {
 pub(super) struct RowState<D: Device> {
     pub residual: D::Buffer,
     layers: Buffers<D>,
+    /// The selected experts, by layer. Empty unless they are [recorded](crate::transformer::Transformer::record_routing).
+    pub picks: Vec<Option<D::Buffer>>,
 }
 
 impl<D: Device> RowState<D> {
     pub fn new(device: &mut D, plan: &BufferPlan, hidden: usize, rows: usize) -> device::Result<Self> {
-        Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, hidden)? })
+        Ok(Self { layers: plan.allocate(device, rows)?, residual: device.buffer_f32(rows, hidden)?, picks: Vec::new() })
+    }
+
+    pub fn reserve_picks(&mut self, device: &mut D, config: &ModelConfig, rows: usize) -> device::Result<()> {
+        let buffer = |layer| config.experts(layer).map(|it| device.buffer_f32(rows, it.routing.chosen)).transpose();
+        self.picks = (0..config.layers).map(buffer).collect::<device::Result<_>>()?;
+        Ok(())
     }
 }
 
@@ -213,6 +225,9 @@ impl<D: Device> Forward<'_, D> {
         } else if next.is_some() || !self.gathers_early {
             feed_forward(*device, layer, stream, buffers, next);
         }
+        if let Some(Some(picks)) = state.picks.get_mut(index) {
+            device.copy_picks(rows, picks);
+        }
     }
 
     /// Everything after the last layer: the last stage computes the logits of `logit_rows`, whose number the device
@@ -230,6 +245,9 @@ impl<D: Device> Forward<'_, D> {
         device.rms_norm(stream.residual, count, final_norm.view(), stream.normed);
         let head = weights.lm_head.as_ref().or(weights.embedding.as_ref()).expect("the last stage has an LM head");
         device.linear(stream.normed, count, head, None, &mut scratch.logits);
+        if let Some(site) = weights.head_site.filter(|_| device.has_adapters()) {
+            device.add_low_rank(site, stream.normed, count, &mut scratch.logits);
+        }
         if let Some(limit) = weights.logit_cap {
             device.softcap(&mut scratch.logits, count, limit);
         }

@@ -25,6 +25,7 @@ mod owned;
 pub mod params;
 mod per_layer_inputs;
 pub mod rope;
+pub mod routing;
 pub mod safetensors;
 pub mod sampler;
 pub mod share;

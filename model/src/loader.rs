@@ -13,7 +13,7 @@ use super::config::ModelConfig;
 use super::kv_scales;
 use super::linear::Linear;
 use super::owned::{CowTensor, OwnedTensor};
-use super::share::{Input, Share};
+use super::share::{Cut, Input, Share};
 use super::stream::{TensorBytes, WeightStream};
 use super::weights::{Param, WeightSource};
 
@@ -146,6 +146,13 @@ impl<'a, D: Device> Loader<'a, D> {
         };
         let parts = params.iter().map(part).collect();
         self.sites.add(parts)
+    }
+
+    /// Registers the site of the LM head, whose matrix is the embedding if they are tied.
+    pub fn head_site(&mut self) -> usize {
+        let (model, vocab) = (self.share.model(), self.share.vocab.clone());
+        let (shape, cut) = ((model.vocab, model.hidden), Some(Cut::Rows(vec![vocab])));
+        self.sites.add(vec![Part { param: Param::LmHead, shape, cut, rows: None, factor: 1.0 }])
     }
 
     pub fn vector(&mut self, params: &[Param]) -> Result<D::Vector, LoadError> {

@@ -14,9 +14,10 @@ use super::buffers::BufferPlan;
 use super::config::ModelConfig;
 use super::forward::{Forward, RowState, Scratch, Weights, expect_collectives};
 use super::loader::Loader;
+use super::routing::RoutingShape;
 use super::share::{Alone, Collectives, GatheredLogits, Lockstep, Share};
 use super::stream::WeightStream;
-use super::weights::WeightSource;
+use super::weights::{LayerParam, WeightSource};
 use crate::hook::{LayerHook, SplitHook};
 
 pub use super::loader::LoadError;
@@ -127,9 +128,45 @@ impl<D: Device> Transformer<D> {
 
     /// Allocates the activations that [`forward_in_halves`](Self::forward_in_halves) needs.
     pub fn reserve_halves(&mut self, device: &mut D) -> Result<(), LoadError> {
-        self.second_half =
-            Some(RowState::new(device, &self.kept, self.share.config.hidden, self.max_rows.div_ceil(2))?);
+        let (config, rows) = (&self.share.config, self.max_rows.div_ceil(2));
+        let mut half = RowState::new(device, &self.kept, config.hidden, rows)?;
+        if self.records_routing() {
+            half.reserve_picks(device, config, rows)?;
+        }
+        self.second_half = Some(half);
         Ok(())
+    }
+
+    /// Makes steps keep what [`routing`](Self::routing) returns. All ranks of a stage must call it alike, before
+    /// [`reserve_halves`](Self::reserve_halves) and the first step.
+    pub fn record_routing(&mut self, device: &mut D) -> device::Result<()> {
+        device.keep_picks()?;
+        self.state.reserve_picks(device, &self.share.config, self.max_rows)
+    }
+
+    pub fn records_routing(&self) -> bool {
+        !self.state.picks.is_empty()
+    }
+
+    /// The experts that the last step has selected, as one [row](RoutingShape) for each of its rows. `halves` has the
+    /// number of rows of each half, or of the whole step.
+    pub fn routing(&mut self, device: &mut D, halves: impl Iterator<Item = usize>) -> device::Result<Vec<u16>> {
+        let (config, mut routing) = (&self.share.config, Vec::new());
+        let shape @ RoutingShape { chosen, .. } = RoutingShape::of(config).expect("the model has experts");
+        for (state, rows) in std::iter::once(&self.state).chain(&self.second_half).zip(halves) {
+            let (first, mut bits) = (routing.len(), vec![0.0; rows * chosen]);
+            routing.resize(first + rows * shape.width(), 0);
+            for (layer, picks) in state.picks.iter().enumerate().filter_map(|(layer, it)| Some((layer, it.as_ref()?))) {
+                device.download(picks, rows, &mut bits)?;
+                let column = config.stored_block_of(layer, LayerParam::Router) * chosen;
+                for (row, picks) in routing[first..].chunks_exact_mut(shape.width()).zip(bits.chunks_exact(chosen)) {
+                    let experts = &mut row[column..][..chosen];
+                    experts.iter_mut().zip(picks).for_each(|(expert, pick)| *expert = pick.to_bits() as u16);
+                    experts.sort_unstable();
+                }
+            }
+        }
+        Ok(routing)
     }
 
     /// Creates the slots for adapters. Call it before the KV pool takes the rest of the device's memory.
@@ -353,7 +390,7 @@ impl<D: Device> Transformer<D> {
             return Ok(());
         };
         let (images, collectives) = (step.images, collectives.map(|c| c as _));
-        let gathers_early = weights.gathers_early(rows, logits, step);
+        let gathers_early = state.picks.is_empty() && weights.gathers_early(rows, logits, step);
         let mut pass =
             Forward { weights, device, pool, local_groups, images, scratch, collectives, is_local, gathers_early };
         pass.embed(rows, state);
@@ -384,7 +421,8 @@ impl<D: Device> Transformer<D> {
         hook.select_half(0);
         let lanes = hook.begin(device)?;
         device.begin_step(&weights.positions, &halves[0], pool, &lanes)?;
-        let (images, gathers_early) = (step.images, weights.gathers_early(step.tokens.len(), logits, step));
+        let (images, gathers_early) =
+            (step.images, states[0].picks.is_empty() && weights.gathers_early(step.tokens.len(), logits, step));
         let mut pass = Forward {
             weights,
             device,

@@ -17,6 +17,8 @@ pub(super) const HELPERS_BATCH_INVARIANT: Exclusion =
     no_helpers("--batch-invariant is set, and another device may round differently");
 pub(super) const HELPERS_PROMPT_LOGITS: Exclusion =
     no_helpers("the request needs the logits of its prompt, and a step has too few rows of logits for one block");
+pub(super) const HELPERS_ROUTING: Exclusion =
+    no_helpers("the request needs the routed experts of its prompt, which helpers do not report");
 pub(super) const HELPERS_BORROWED: Exclusion =
     no_helpers("the prompt has borrowed or pinned KV, and each member needs the whole context in its own pool");
 pub(super) const CACHE_PROMPT_LOGITS: Exclusion =

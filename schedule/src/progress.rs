@@ -13,6 +13,9 @@ pub struct Progress {
     pub gaps: Gaps,
     /// The positions in the prompt whose logprobs the client wants, and has not been given. They outlast a preemption.
     pub(super) unscored: Gaps,
+    /// The first position that the driver has yet to [record](super::sequence::NewSequence::recorded_from). It outlasts a
+    /// preemption too.
+    pub(super) unrecorded: Option<usize>,
     /// Tokens of the step in progress; empty between steps, or if a loss has invalidated the step.
     step: Range<usize>,
     /// The device may still be writing the blocks of these steps, so they must not be released.
@@ -59,6 +62,19 @@ impl Progress {
     /// The leading tokens that need no logits.
     pub(super) fn scored(&self) -> usize {
         self.unscored.first().map_or(usize::MAX, |unscored| unscored.start)
+    }
+
+    /// The leading tokens of which the client needs only the KV.
+    pub(super) fn reusable(&self) -> usize {
+        self.scored().min(self.unrecorded.unwrap_or(usize::MAX))
+    }
+
+    /// A committed step has computed `tokens`.
+    pub(super) fn record(&mut self, tokens: Range<usize>) {
+        if let Some(next) = &mut self.unrecorded {
+            assert!(tokens.start <= *next, "token {next} must be computed before {tokens:?}");
+            *next = tokens.end.max(*next);
+        }
     }
 
     /// True if tokens have their KV from a ring's helper, whose logprobs have not arrived.
@@ -146,6 +162,7 @@ impl Progress {
     pub(super) fn reset(&mut self) {
         assert!(self.flight.is_empty(), "a step is in flight");
         let (flight, restarted_at) = (std::mem::take(&mut self.flight), self.restarted_at);
-        *self = Self { flight, restarted_at, unscored: std::mem::take(&mut self.unscored), ..Self::default() };
+        let (unscored, unrecorded) = (std::mem::take(&mut self.unscored), self.unrecorded);
+        *self = Self { flight, restarted_at, unscored, unrecorded, ..Self::default() };
     }
 }

@@ -303,6 +303,7 @@ impl Scheduler {
             }
             if let Some(s) = find(&mut self.admitted, item.seq) {
                 s.progress.unscored.remove(item.end() - item.logits.len()..item.end());
+                s.progress.record(item.position as usize..item.end());
                 let is_first = s.blocks.committed == 0;
                 self.memory.commit(s, item.position as usize..item.end(), item.ends);
                 if is_first {
@@ -319,6 +320,7 @@ impl Scheduler {
         let Some(s) = find(&mut self.admitted, item.seq) else { return };
         let start = item.position as usize;
         speculation::accept(s, start..start + item.rows.len(), sampled, is_over);
+        s.progress.record(start..start + sampled.len().max(1));
         self.memory.commit(s, start..s.progress.scheduled(), true);
     }
 

@@ -33,6 +33,8 @@ pub struct NewSequence {
     /// Set if the logprobs of the prompt's tokens are wanted, each with this many alternatives. Cached blocks are then
     /// of no use.
     pub prompt_logprobs: Option<u32>,
+    /// Set if the driver records something of each token from this position on, so that its own steps must compute them.
+    pub recorded_from: Option<usize>,
     pub salt: Salt,
     pub variant: Variant,
     pub flow: Flow,
@@ -145,14 +147,16 @@ pub struct Sequence {
 
 impl Sequence {
     pub(super) fn new(new: NewSequence, chain: Chain, block_tokens: usize, groups: LocalGroups) -> Self {
-        let NewSequence { id, prompt: mut tokens, images, generated, limit, prompt_logprobs, flow, salt, variant } =
-            new;
+        let NewSequence {
+            id, prompt: mut tokens, images, generated, limit, prompt_logprobs, flow, salt, variant, ..
+        } = new;
         let prompt_len = tokens.len();
         assert!(prompt_len > 0, "a prompt has at least one token");
         tokens.extend(generated);
         let mut chain = chain.with_images(images.spans().to_vec());
         chain.extend(&tokens);
         let mut progress = Progress::default();
+        progress.unrecorded = new.recorded_from;
         progress.unscored.add(0..prompt_logprobs.map_or(0, |_| prompt_len - 1));
         Self {
             id,
@@ -407,7 +411,7 @@ impl Sequence {
 
     /// Leading blocks that a cache may supply. The last token is always computed, for its logits.
     pub(super) fn reusable(&self) -> usize {
-        let length = (self.tokens.len() - 1).min(self.progress.scored()) / self.block_tokens();
+        let length = (self.tokens.len() - 1).min(self.progress.reusable()) / self.block_tokens();
         self.blocks.local.round_down(length.min(self.lookup.reuse_limit()))
     }
 

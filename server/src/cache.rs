@@ -54,6 +54,11 @@ pub(super) async fn reset(state: State<Arc<ServerState>>, caller: Extension<Call
     Ok(reply)
 }
 
+/// Trainers call this after new weights. There is nothing to do, because a vision tower is never updated.
+pub(super) async fn reset_encoder() -> Json<Value> {
+    Json(json!({"success": true}))
+}
+
 pub(super) async fn clear_all(state: &ServerState) -> Result<ClearReport, ApiError> {
     let clear = state.clear_cache.clone().ok_or_else(|| ApiError::not_found("this server has no cache to clear"))?;
     let report = blocking(move || Ok(clear(CLEAR_TIMEOUT))).await?;

@@ -17,7 +17,7 @@ use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
-use super::request::{Options, logprob_json, top_logprobs, validate_sampling};
+use super::request::{Options, logprob_json, top_logprobs};
 use super::state::{Model, ServerState, TextModel};
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
@@ -25,6 +25,19 @@ use super::tools::ToolExtensions;
 use super::upload::Upload;
 
 const CHUNK_OBJECT: &str = "chat.completion.chunk";
+/// The fields that vLLM's replies have even if they are null.
+const REPLY_FIELDS: [&str; 8] = [
+    "service_tier",
+    "system_fingerprint",
+    "prompt_logprobs",
+    "prompt_token_ids",
+    "prompt_text",
+    "kv_transfer_params",
+    "ec_transfer_params",
+    "metrics",
+];
+const CHOICE_FIELDS: [&str; 3] = ["token_ids", "routed_experts", "weight_versions"];
+const MESSAGE_FIELDS: [&str; 4] = ["annotations", "audio", "function_call", "reasoning"];
 
 /// Pairs of a chat field and its name in the client's API, for error messages.
 pub(super) type FieldNames = Vec<(String, String)>;
@@ -103,7 +116,7 @@ async fn generate(
     let fields = &request.fields;
     let model = &*state.model(fields.string("model")?).await?;
     let mut admitted = state.admit()?;
-    let mut options = Options::read(fields, caller, model)?;
+    let mut options = Options::read(fields, caller, model, state.policy)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
@@ -114,20 +127,24 @@ async fn generate(
     if fields.bool("echo")?.unwrap_or(false) {
         return Err(ApiError::unsupported("echo", "it is only implemented for /v1/completions"));
     }
-    options.sampling.logprobs = logprobs(fields)?;
-    validate_sampling(&options.sampling)?;
-    let mut conversation = Conversation::translated(fields, &request.tools, request.images)?;
+    options.set_logprobs(logprobs(fields)?)?;
+    options.details.routing.take_if(|_| options.stream);
+    let mut conversation =
+        Conversation::translated(fields, (&*model.text, state.policy), &request.tools, request.images)?;
     admitted.reservation = fields.reservation();
     drop(request.fields);
-    let image_bytes = conversation.load_images(&*model.text).await?;
+    let image_bytes = conversation.load_images(&*model.text, options.salt).await?;
     let text = model.text.clone();
-    let (options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
+    let (mut options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     admitted.reservation.iter().for_each(|reservation| reservation.shrink(image_bytes));
     let max_tokens = options.resolve_max_tokens(prompt.len(), "messages", None, model)?;
     let mut formatter = formatter(model, &options, &parser_config);
     match formatter.details() {
         Some(details) => details.add_prompt(&prompt),
-        None => options.details.reject()?,
+        None => {
+            options.details.reject()?;
+            options.details.routing = None;
+        }
     }
     let job = Job {
         specs: options.specs(&prompt, &images, max_tokens, false),
@@ -314,7 +331,9 @@ impl ResponseFormatter for ChatFormatter {
         let parts = self.choices[choice].parser.finish();
         let rest = self.parts_to_delta(choice, parts).map(|delta| self.delta(choice, delta, Value::Null, None));
         let reason = chat_finish_reason(end.reason, self.choices[choice].parser.has_called());
-        rest.into_iter().chain([self.delta(choice, json!({}), Value::Null, Some(reason))]).collect()
+        let mut last = self.chunk(choice, json!({}), Value::Null, Some(reason));
+        self.details.write_stop_reason(end, &mut last["choices"][0]);
+        rest.into_iter().chain([SseEvent::data(&last)]).collect()
     }
 
     fn on_done(&mut self, usage: &Usage) -> Vec<SseEvent> {
@@ -323,10 +342,16 @@ impl ResponseFormatter for ChatFormatter {
 
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value {
         let objects = choices.iter().enumerate().map(|(index, choice)| {
-            let (message, reason) = self.message(choice);
+            let (mut message, reason) = self.message(choice);
+            if let Some(reasoning) = message.get("reasoning_content").filter(|_| self.details.is_complete()).cloned() {
+                message["reasoning"] = reasoning;
+            }
+            self.details.complete(&mut message, &MESSAGE_FIELDS);
             let logprobs = self.logprobs(&choice.tokens);
             let mut object = json!({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason});
             self.details.write_generated(index, &mut object);
+            self.details.write_stop_reason(&choice.end, &mut object);
+            self.details.complete(&mut object, &CHOICE_FIELDS);
             object
         });
         let objects = objects.collect();
@@ -334,6 +359,7 @@ impl ResponseFormatter for ChatFormatter {
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());
         self.details.write_prompt(0, prompt_logprobs, &*self.text, &mut body);
         body["usage"] = usage.json();
+        self.details.complete(&mut body, &REPLY_FIELDS);
         body
     }
 }

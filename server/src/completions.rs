@@ -16,7 +16,7 @@ use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::ParserConfig;
-use super::request::{Options, check_choices, logprob_count, logprob_json, top_logprobs, validate_sampling};
+use super::request::{Options, logprob_count, logprob_json, top_logprobs};
 use super::state::{Model, ServerState, TextModel};
 use super::text::tokenize_error;
 use super::token_details::TokenDetails;
@@ -26,6 +26,11 @@ use super::upload::Upload;
 /// OpenAI's default.
 const DEFAULT_MAX_TOKENS: usize = 16;
 const OBJECT: &str = "text_completion";
+/// The fields that vLLM's replies have even if they are null.
+const REPLY_FIELDS: [&str; 5] =
+    ["service_tier", "system_fingerprint", "kv_transfer_params", "ec_transfer_params", "metrics"];
+const CHOICE_FIELDS: [&str; 5] =
+    ["token_ids", "prompt_logprobs", "prompt_token_ids", "routed_experts", "weight_versions"];
 
 /// A tokenized prompt, with its text for `echo`.
 struct Prompt {
@@ -68,7 +73,7 @@ pub(super) async fn completions(
     let fields = Fields::from_body(body).await?;
     let model = &*state.model(fields.string("model")?).await?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, caller, model)?;
+    let mut options = Options::read(&fields, caller, model, state.policy)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }
@@ -78,8 +83,8 @@ pub(super) async fn completions(
         return Err(ApiError::unsupported("best_of", "every choice is returned; omit it or set it to n"));
     }
     let echo = fields.bool("echo")?.unwrap_or(false);
-    options.sampling.logprobs = logprob_count(&fields)?;
-    validate_sampling(&options.sampling)?;
+    options.set_logprobs(logprob_count(&fields)?)?;
+    options.details.routing.take_if(|_| options.stream);
     if options.max_tokens == MaxTokens::Tokens(0) && !echo {
         return Err(ApiError::field(
             options.max_tokens_field,
@@ -88,7 +93,7 @@ pub(super) async fn completions(
     }
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let sources = read_inputs(&fields, "prompt", model)?;
-    check_choices(sources.len(), options.n)?;
+    options.check_choices(sources.len())?;
     let names = TokenNames::read(&fields)?;
     let (served, logprobs) = (model.clone(), options.sampling.logprobs.is_some());
     let (options, prompts, specs) = blocking(move || {
@@ -301,7 +306,8 @@ impl ResponseFormatter for CompletionFormatter {
     }
 
     fn on_finish(&mut self, index: usize, end: &Finish) -> Vec<SseEvent> {
-        let choice = self.choice(index, "", Value::Null, Some(end.reason));
+        let mut choice = self.choice(index, "", Value::Null, Some(end.reason));
+        self.details.write_stop_reason(end, &mut choice);
         vec![self.frame(choice)]
     }
 
@@ -316,11 +322,14 @@ impl ResponseFormatter for CompletionFormatter {
             let text = format!("{echo}{}", choice.text);
             let mut object = self.choice(index, &text, logprobs, Some(choice.end.reason));
             self.details.write_prompt(index, choice.prompt_logprobs.as_deref(), &*self.text, &mut object);
+            self.details.write_stop_reason(&choice.end, &mut object);
+            self.details.complete(&mut object, &CHOICE_FIELDS);
             object
         });
         let choices = choices.collect();
         let mut body = self.envelope.body(OBJECT, choices);
         body["usage"] = usage.json();
+        self.details.complete(&mut body, &REPLY_FIELDS);
         body
     }
 }

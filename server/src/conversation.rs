@@ -6,9 +6,11 @@ mod fit;
 pub(super) mod images;
 mod message;
 mod probe;
+pub(super) mod verified;
 
 use std::sync::Arc;
 
+use distkv_kv::name::Salt;
 use distkv_model::chat::{Chat, Ending, Prompt};
 use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::{ImageFile, PromptImage};
@@ -18,6 +20,7 @@ use super::budget::Reservation;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::parser::{ParserConfig, ToolCallFormat, control_token, has_channels};
+use super::policy::Policy;
 use super::request::Options;
 use super::state::TextModel;
 use super::text::prompt_error;
@@ -40,13 +43,14 @@ pub(super) struct Conversation {
 }
 
 impl Conversation {
-    pub(super) fn read(fields: &Fields, text: &dyn TextModel) -> Result<Self, ApiError> {
-        Self::translated(fields, &ToolExtensions::default(), Attachments::new(text.images().is_some()))
+    pub(super) fn read(fields: &Fields, text: &dyn TextModel, policy: Policy) -> Result<Self, ApiError> {
+        Self::translated(fields, (text, policy), &ToolExtensions::default(), Attachments::new(text.images().is_some()))
     }
 
     /// For a request that was translated from another API, and may already have marks for `images`.
     pub(super) fn translated(
         fields: &Fields,
+        (text, policy): (&dyn TextModel, Policy),
         extensions: &ToolExtensions,
         mut images: Attachments,
     ) -> Result<Self, ApiError> {
@@ -55,7 +59,8 @@ impl Conversation {
         if messages.is_empty() {
             return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
-        let tools = Tools::read(fields, extensions)?;
+        let tools = Tools::read(fields, extensions, policy.is_for_training)?;
+        images.options = text.images().map_or(Ok(images.options), |input| input.options(fields))?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
             (Some(true), Some(true)) => {
                 return Err(ApiError::field(
@@ -68,7 +73,7 @@ impl Conversation {
             _ => Ending::GenerationPrompt,
         };
         let chat = Chat {
-            messages: message::normalize(messages, &mut images)?,
+            messages: message::normalize(messages, ending == Ending::ContinueMessage, &mut images)?,
             tools: (!tools.definitions.is_empty()).then(|| tools.definitions.clone()),
             documents: fields.array("documents")?.filter(|documents| !documents.is_empty()).cloned(),
             variables: variables(fields)?,
@@ -87,9 +92,9 @@ impl Conversation {
     }
 
     /// Must precede the rendering. Returns the bytes of the files.
-    pub(super) async fn load_images(&mut self, text: &dyn TextModel) -> Result<usize, ApiError> {
+    pub(super) async fn load_images(&mut self, text: &dyn TextModel, salt: Salt) -> Result<usize, ApiError> {
         let Some((input, reservation)) = text.images().zip(self.reservation.as_ref()) else { return Ok(0) };
-        self.files = std::mem::take(&mut self.images).load(input, reservation).await?;
+        self.files = std::mem::take(&mut self.images).load(input, reservation, salt).await?;
         Ok(self.files.iter().flatten().map(|file| file.bytes().len()).sum())
     }
 

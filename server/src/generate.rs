@@ -15,15 +15,29 @@ use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage
 use super::keys::Caller;
 use super::length::MaxTokens;
 use super::parser::ParserConfig;
-use super::request::{Options, logprob_count, logprob_json, top_logprobs, validate_sampling};
+use super::request::{Options, logprob_count, logprob_json, top_logprobs};
 use super::state::{ServerState, TextModel};
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::upload::Upload;
 
 const OBJECT: &str = "generate";
-/// The fields that completions have too.
-const COMMON_FIELDS: [&str; 5] = ["model", "stream", "stream_options", "cache_salt", "priority"];
+/// The fields outside `sampling_params` that are read as those of a completion are.
+const COMMON_FIELDS: [&str; 7] =
+    ["model", "stream", "stream_options", "cache_salt", "priority", "content_parts", "return_prompt_features"];
+/// The fields that vLLM's replies have even if they are null.
+const REPLY_FIELDS: [&str; 9] = [
+    "prompt_logprobs",
+    "prompt_token_id_logprobs",
+    "mm_placeholders",
+    "mm_hashes",
+    "metrics",
+    "features",
+    "media_fragment",
+    "kv_transfer_params",
+    "ec_transfer_params",
+];
+const CHOICE_FIELDS: [&str; 4] = ["routed_experts", "sampling_mask", "weight_versions", "aux_objects"];
 
 pub(super) async fn generate(
     State(state): State<Arc<ServerState>>,
@@ -46,9 +60,9 @@ pub(super) async fn generate(
     flat.extend(COMMON_FIELDS.iter().filter_map(|field| Some((field.to_string(), fields.get(field)?.clone()))));
     flat.extend(["return_token_ids", "return_weight_versions"].map(|field| (field.into(), true.into())));
     let flat = fields.translated(flat);
-    let mut options = Options::read(&flat, caller, model)?;
-    (options.sampling.logprobs, options.sampling.keeps_stop_token) = (logprob_count(&flat)?, true);
-    validate_sampling(&options.sampling)?;
+    let mut options = Options::read(&flat, caller, model, state.policy)?;
+    options.set_logprobs(logprob_count(&flat)?)?;
+    (options.sampling.keeps_stop_token, options.details.is_complete) = (true, true);
     if options.max_tokens == MaxTokens::Tokens(0) {
         return Err(ApiError::field("max_tokens", "`max_tokens` must be at least 1"));
     }
@@ -90,10 +104,10 @@ struct Formatter {
 impl Formatter {
     /// vLLM's releases differ in whether a token has `token` or `token_id`, and clients require one or the other.
     fn token(&self, OutputToken { id, logprobs, .. }: &OutputToken, count: u32) -> Value {
-        let entry = |(id, logprob): (u32, f32)| {
-            let rank = logprobs.top.iter().position(|(other, _)| *other == id).map(|at| at + 1);
-            let name = TokenNames::Ids.name(&*self.text, id);
-            json!({"token": name, "token_id": id, "logprob": logprob_json(logprob), "rank": rank})
+        let entry = |(token, logprob): (u32, f32)| {
+            let rank = logprobs.top.iter().position(|(other, _)| *other == token).map(|at| at as u32 + 1);
+            let (name, rank) = (TokenNames::Ids.name(&*self.text, token), rank.or(logprobs.rank));
+            json!({"token": name, "token_id": token, "logprob": logprob_json(logprob), "rank": rank})
         };
         let mut token = entry((*id, logprobs.sampled));
         token["top_logprobs"] = top_logprobs(*id, logprobs, count, true).into_iter().map(entry).collect();
@@ -103,14 +117,16 @@ impl Formatter {
     fn choice(&mut self, index: usize, tokens: &[OutputToken], end: Option<&Finish>) -> Value {
         let content =
             |count| json!({"content": tokens.iter().map(|token| self.token(token, count)).collect::<Value>()});
-        let (logprobs, stop) = (self.logprobs.map(content), end.and_then(|end| end.stop.as_ref()));
+        let (logprobs, stop) = (self.logprobs.map(content), end.map(Finish::stop_reason));
         let mut choice = json!({"index": index, "logprobs": logprobs, "finish_reason": end.map(|end| end.reason), "stop_reason": stop});
         self.details.write_generated(index, &mut choice);
+        self.details.complete(&mut choice, &CHOICE_FIELDS);
         choice
     }
 
     fn with_request_id(&self, mut body: Value) -> Value {
         body["request_id"] = self.request_id.clone().map_or_else(|| body["id"].clone(), Value::from);
+        body["output_mode"] = "tokens".into();
         body
     }
 
@@ -148,6 +164,7 @@ impl ResponseFormatter for Formatter {
         let prompt_logprobs = choices.first().and_then(|choice| choice.prompt_logprobs.as_deref());
         self.details.write_prompt(0, prompt_logprobs, &*self.text, &mut body);
         body["usage"] = usage.json();
+        self.details.complete(&mut body, &REPLY_FIELDS);
         body
     }
 }

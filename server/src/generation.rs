@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use distkv_engine::engine::{self, FinishReason, Output, Request, RequestError};
 use distkv_model::sampler::TokenLogprobs;
+use serde_json::Value;
 
 use super::metrics::Metrics;
 use super::parser::{ParserConfig, ReasoningSplitter};
@@ -31,6 +32,8 @@ pub(super) struct StopOptions {
     pub keep_control_tokens: bool,
     /// Control tokens that are always included, because the output parser needs them.
     pub marker_tokens: Vec<u32>,
+    /// The stop tokens that are not the model's.
+    pub own_tokens: Vec<u32>,
     /// The output's syntax, if it may begin with reasoning.
     pub reasoning: Option<ParserConfig>,
 }
@@ -59,6 +62,15 @@ pub(super) struct Finish {
     pub reason: &'static str,
     /// The stop string that matched, if any.
     pub stop: Option<String>,
+    /// The request's own stop token that ended it, if stop tokens are kept.
+    pub stop_token: Option<u32>,
+}
+
+impl Finish {
+    /// vLLM's `stop_reason`, which is null for the model's EOS tokens.
+    pub fn stop_reason(&self) -> Value {
+        self.stop.clone().map_or_else(|| self.stop_token.into(), Value::from)
+    }
 }
 
 /// The events of a choice, in order: `Started`, any number of `Text`, then `Finished` or `Failed`.
@@ -89,6 +101,9 @@ pub(super) struct Generation<'a> {
     min_tokens: usize,
     keep_control_tokens: bool,
     marker_tokens: Vec<u32>,
+    own_stop_tokens: Vec<u32>,
+    /// The one of them that has been generated.
+    stop_token: Option<u32>,
     wants_prompt_logprobs: bool,
     prompt_only: bool,
     /// See [`OutputParams::kept_stop_tokens`].
@@ -101,7 +116,10 @@ pub(super) struct Generation<'a> {
     /// Events to return before polling the engine again.
     queued: VecDeque<Event>,
     timings: Timings,
-    prompt_tokens: usize,
+    /// The experts of the tokens so far, if they were requested.
+    pub routing: Vec<u16>,
+    routing_width: usize,
+    pub prompt_tokens: usize,
     /// Prompt tokens found in the prefix cache.
     pub cached_tokens: usize,
     /// Tokens generated.
@@ -135,6 +153,10 @@ impl<'a> Generation<'a> {
             min_tokens: params.min_tokens,
             keep_control_tokens: params.stop.keep_control_tokens,
             marker_tokens: params.stop.marker_tokens,
+            own_stop_tokens: params.stop.own_tokens,
+            stop_token: None,
+            routing: Vec::new(),
+            routing_width: params.routing_width,
             wants_prompt_logprobs: params.prompt_logprobs,
             prompt_only: params.prompt_only,
             kept_stop_tokens: params.kept_stop_tokens,
@@ -193,6 +215,14 @@ impl<'a> Generation<'a> {
                 }
             }
             Output::Version(version) => self.next_version = Some(version),
+            Output::Routing { offset, experts } => {
+                let most = (self.prompt_tokens + self.generated) * self.routing_width;
+                if offset > self.routing.len() || offset + experts.len() > most {
+                    return self.fail(RequestError::Internal("the routed experts do not match the tokens".into()));
+                }
+                self.routing.truncate(offset);
+                self.routing.extend(experts);
+            }
             // Only sent for embedding requests.
             Output::Embedding(_) => {}
             Output::Token { .. } if self.prompt_only => self.finish("length"),
@@ -225,6 +255,7 @@ impl<'a> Generation<'a> {
             self.pending.push_back(OutputToken { id, logprobs, offset: self.decoded });
         }
         if self.kept_stop_tokens.as_ref().is_some_and(|tokens| tokens.contains(&id)) {
+            self.stop_token = Some(id).filter(|id| self.own_stop_tokens.contains(id));
             return;
         }
         let text = match self.text.push(id) {
@@ -285,7 +316,11 @@ impl<'a> Generation<'a> {
 
     fn finish(&mut self, reason: &'static str) {
         self.timings.finished(reason, self.prompt_tokens, self.generated);
-        self.queued.push_back(Event::Finished(Finish { reason, stop: self.stop.found().map(str::to_owned) }));
+        self.queued.push_back(Event::Finished(Finish {
+            reason,
+            stop: self.stop.found().map(str::to_owned),
+            stop_token: self.stop_token,
+        }));
     }
 
     fn fail(&mut self, error: RequestError) {
@@ -304,6 +339,8 @@ pub(super) struct OutputParams {
     pub prompt_only: bool,
     /// The stop tokens, if the engine emits them. They have logprobs and count as output, but have no text.
     pub kept_stop_tokens: Option<Vec<u32>>,
+    /// The elements of a token's row of experts; 0 if there are none.
+    pub routing_width: usize,
 }
 
 /// Timestamps of a choice, for the latency metrics.

@@ -11,14 +11,17 @@ use distkv_engine::watchdog;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
+use super::cache;
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
 use super::job::blocking;
+use super::keys::Caller;
 use super::prometheus;
 use super::state::{ServerState, TextModel, no_model};
 use super::text::tokenize_error;
 use super::upload::Upload;
+use axum::Extension;
 
 type Shared = State<Arc<ServerState>>;
 
@@ -103,15 +106,20 @@ pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Resul
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
-pub(super) async fn tokenize(State(state): Shared, body: Upload) -> Result<Response, ApiError> {
+pub(super) async fn tokenize(
+    State(state): Shared,
+    Extension(caller): Extension<Caller>,
+    body: Upload,
+) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &*state.model(fields.string("model")?).await?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
-    let mut conversation = fields.get("messages").map(|_| Conversation::read(&fields, &*text)).transpose()?;
+    let mut conversation =
+        fields.get("messages").map(|_| Conversation::read(&fields, &*text, state.policy)).transpose()?;
     if let Some(conversation) = &mut conversation {
-        conversation.load_images(&*text).await?;
+        conversation.load_images(&*text, cache::salt(&fields, caller)?).await?;
     }
     blocking(move || {
         let tokens = match (conversation, fields.string("prompt")) {

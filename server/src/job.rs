@@ -154,14 +154,22 @@ impl Job {
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
         let mut streams = Vec::with_capacity(self.specs.len());
+        let routing_width = state.policy.routing.map_or(0, |shape| shape.width());
         for ChoiceSpec { mut request, stop, prompt_only } in self.specs {
             request.salt = state.salt(request.salt);
             request.sampling.seed = request.sampling.seed.or_else(|| state.next_seed());
             let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
             let (prompt_tokens, kept_stop_tokens) =
                 (request.prompt.len(), request.sampling.keeps_stop_token.then(|| request.stop_tokens.clone()));
-            let params =
-                OutputParams { stop, min_tokens, prompt_tokens, prompt_logprobs, prompt_only, kept_stop_tokens };
+            let params = OutputParams {
+                stop,
+                min_tokens,
+                prompt_tokens,
+                prompt_logprobs,
+                prompt_only,
+                kept_stop_tokens,
+                routing_width,
+            };
             // If the engine rejects this choice, the streams of the earlier choices are dropped, which cancels them.
             streams.push((model.engine.place(request).await?, params));
         }
@@ -320,6 +328,7 @@ impl<'a> Choices<'a> {
             details.add_generated(index, tokens);
             if matches!(event, Event::Finished(_)) {
                 details.add_versions(index, &generation.versions, generation.generated);
+                details.add_routing(index, &generation.routing, generation.prompt_tokens + generation.generated);
             }
         }
         if let Some((version, _)) = generation.versions.last() {

@@ -34,9 +34,11 @@ mod page;
 mod parsed;
 mod parser;
 mod peer;
+mod policy;
 mod prometheus;
 mod request;
 mod responses;
+mod routed_experts;
 mod state;
 mod stop;
 mod text;
@@ -67,6 +69,7 @@ pub use lifecycle::{Server, serve};
 pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
 pub use parser::{Parsers, ReasoningParser, ToolParser};
+pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
@@ -79,6 +82,8 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/cache/clear", post(cache::clear))
         // vLLM's name for it.
         .route("/reset_prefix_cache", post(cache::reset))
+        .route("/reset_encoder_cache", post(cache::reset_encoder))
+        .route("/reset_mm_cache", post(cache::reset_encoder))
         .route("/v1/models", get(health::models));
     if state.model.is_some() {
         guarded

@@ -48,13 +48,18 @@ pub(super) async fn messages(
 }
 
 /// `/v1/messages/count_tokens`: returns the prompt length in tokens.
-pub(super) async fn count_tokens(State(state): State<Arc<ServerState>>, body: Upload) -> Result<Response, ApiError> {
+pub(super) async fn count_tokens(
+    State(state): State<Arc<ServerState>>,
+    Extension(caller): Extension<Caller>,
+    body: Upload,
+) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
     let model = &*state.model(fields.string("model")?).await?;
     let request = request::translate(&fields, state.attachments())?;
-    let conversation = Conversation::translated(&request.fields, &request.tools, request.images);
+    let conversation =
+        Conversation::translated(&request.fields, (&*model.text, state.policy), &request.tools, request.images);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
-    conversation.load_images(&*model.text).await?;
+    conversation.load_images(&*model.text, super::cache::salt(&fields, caller)?).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())

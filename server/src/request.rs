@@ -5,7 +5,7 @@ use std::sync::Arc;
 use distkv_engine::engine::{Flow, Request};
 use distkv_kv::name::Salt;
 use distkv_model::adapter::Adapter;
-use distkv_model::sampler::{MAX_LOGPROBS, SamplingParams, TokenLogprobs};
+use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::tokenizer::Purpose;
 use distkv_model::vision::PromptImage;
 use serde_json::Value;
@@ -18,17 +18,16 @@ use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
 use super::parser::{self, ParserConfig};
+use super::policy::Policy;
 use super::state::{Model, TextModel};
 use super::token_details::DetailOptions;
 
-/// Maximum choices per request (prompts times `n`).
-const MAX_CHOICES: usize = 256;
 /// Maximum number of stop strings; each is searched for after every token.
 const MAX_STOPS: usize = 32;
 
 /// The common fields of a request.
 pub(super) struct Options {
-    /// `sampling.logprobs` is left to the caller, because chat and completions read it from different fields.
+    /// `sampling.logprobs` is [left](Self::set_logprobs) to the caller, because chat and completions read it from different fields.
     pub sampling: SamplingParams,
     pub max_tokens: MaxTokens,
     /// The request field that set `max_tokens`, for error messages.
@@ -43,17 +42,19 @@ pub(super) struct Options {
     pub details: DetailOptions,
     /// How the prompts are to be tokenized.
     pub purpose: Purpose,
-    salt: Salt,
+    pub salt: Salt,
+    policy: Policy,
     flow: Flow,
     adapter: Option<Arc<Adapter>>,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
 /// non-neutral values are rejected rather than ignored.
-const UNSUPPORTED_FIELDS: [(&str, f64, &str); 25] = [
+const UNSUPPORTED_FIELDS: [(&str, f64, &str); 35] = [
     ("allowed_token_ids", 0.0, "token allowlists are not implemented; use logit_bias"),
     ("audio", 0.0, "only text output is supported"),
     ("bad_words", 0.0, "word blocklists are not implemented; use logit_bias"),
+    ("content_parts", 0.0, "images are taken only in the messages of the chat routes"),
     ("dry_multiplier", 0.0, UNSUPPORTED_SAMPLER),
     ("dynatemp_range", 0.0, UNSUPPORTED_SAMPLER),
     ("function_call", 0.0, "it is deprecated; use tool_choice"),
@@ -61,22 +62,32 @@ const UNSUPPORTED_FIELDS: [(&str, f64, &str); 25] = [
     ("guided_whitespace_pattern", 0.0, "the JSON whitespace pattern is fixed"),
     ("length_penalty", 1.0, "beam search is not implemented"),
     ("logits_processors", 0.0, "this server does not run client-supplied code"),
+    ("logprob_token_ids", 0.0, ONLY_TOP_LOGPROBS),
     ("lora", 0.0, "an adapter is selected by its name in `model`"),
     ("mirostat", 0.0, UNSUPPORTED_SAMPLER),
-    ("mm_processor_kwargs", 0.0, "only the server's --mm-processor-kwargs applies"),
+    ("mm_payload", 0.0, "images must be content parts"),
     ("prompt_embeds", 0.0, "prompts must be text or token ids"),
+    ("prompt_logprob_start", 0.0, ONLY_TOP_LOGPROBS),
+    ("prompt_logprob_token_ids", 0.0, ONLY_TOP_LOGPROBS),
+    ("repetition_detection", 0.0, "it is not implemented; use a penalty or max_tokens"),
+    ("return_prompt_features", 0.0, "images are taken only in the messages of the chat routes"),
+    ("return_prompt_text", 0.0, "it is not implemented; use return_token_ids and /detokenize"),
+    ("return_token_offsets", 0.0, "it is not implemented"),
     ("structural_tag", 0.0, "it is not implemented; use tools or a grammar"),
     ("thinking_token_budget", -1.0, "reasoning length cannot be limited"),
     ("tfs_z", 1.0, UNSUPPORTED_SAMPLER),
     ("top_a", 0.0, UNSUPPORTED_SAMPLER),
     ("top_n_sigma", -1.0, UNSUPPORTED_SAMPLER),
+    ("trace_decode_token_ids", 0.0, "outputs cannot be forced; use prompt_logprobs"),
     ("truncate_prompt_tokens", 0.0, "prompts are never truncated"),
     ("truncation", 0.0, "prompts are never truncated"),
     ("typical_p", 1.0, UNSUPPORTED_SAMPLER),
     ("use_beam_search", 0.0, "beam search is not implemented"),
+    ("watermarking", 0.0, "it is not implemented"),
     ("web_search_options", 0.0, "web search is not implemented"),
     ("xtc_probability", 0.0, UNSUPPORTED_SAMPLER),
 ];
+const ONLY_TOP_LOGPROBS: &str = "logprobs of chosen tokens are not implemented; use logprobs or prompt_logprobs";
 const UNSUPPORTED_SAMPLER: &str = "the sampler implements only temperature, top_k, top_p, min_p and penalties";
 
 fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
@@ -101,7 +112,7 @@ fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
 }
 
 impl Options {
-    pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, caller: Caller, model: &Model, policy: Policy) -> Result<Self, ApiError> {
         reject_unsupported(fields)?;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
@@ -116,14 +127,15 @@ impl Options {
             },
         };
         let n = fields.count("n")?.unwrap_or(1);
-        if !(1..=MAX_CHOICES).contains(&n) {
-            return Err(ApiError::field("n", format!("`n` must be from 1 to {MAX_CHOICES}, not {n}")));
+        if !(1..=policy.max_choices).contains(&n) {
+            return Err(ApiError::field("n", format!("`n` must be from 1 to {}, not {n}", policy.max_choices)));
         }
         let (max_tokens_field, max_tokens) = MaxTokens::read(fields)?;
         let mut stop_tokens = match fields.array("stop_token_ids")? {
             Some(ids) => token_ids("stop_token_ids", ids, model.vocab)?,
             None => Vec::new(),
         };
+        let own_tokens = stop_tokens.iter().copied().filter(|token| !model.eos.contains(token)).collect();
         if !fields.bool("ignore_eos")?.unwrap_or(false) {
             stop_tokens.extend(&model.eos);
         }
@@ -137,18 +149,40 @@ impl Options {
                 strings: stop(fields)?,
                 include_in_output: fields.bool("include_stop_str_in_output")?.unwrap_or(false),
                 keep_control_tokens: !fields.bool("skip_special_tokens")?.unwrap_or(true),
+                own_tokens,
                 ..StopOptions::default()
             },
             stop_tokens,
             structured_output: constraint::read(fields)?,
             stream,
             include_usage,
-            details: DetailOptions::read(fields, stream)?,
+            details: DetailOptions::read(fields, stream, policy)?,
             purpose: Purpose::Prompt { context: model.max_len, salt },
             salt,
+            policy,
             flow: caller.flow(fields)?,
             adapter: model.adapter.clone(),
         })
+    }
+
+    pub(super) fn set_logprobs(&mut self, count: Option<u32>) -> Result<(), ApiError> {
+        let limit = self.policy.max_logprobs;
+        if let Some(count) = count.filter(|count| *count > limit) {
+            let message = format!("logprobs (top_logprobs) must be from 0 to {limit}, not {count}; see --max-logprobs");
+            return Err(ApiError::field("logprobs", message));
+        }
+        self.sampling.logprobs = count;
+        Ok(())
+    }
+
+    pub(super) fn check_choices(&self, prompts: usize) -> Result<(), ApiError> {
+        let (n, limit) = (self.n, self.policy.max_choices);
+        if prompts.saturating_mul(n) > limit {
+            let remedy = "send several requests, or raise --max-waiting";
+            let message = format!("{prompts} prompts times n = {n} is more than {limit} choices; {remedy}");
+            return Err(ApiError::field("prompt", message));
+        }
+        Ok(())
     }
 
     /// Returns the token budget for a prompt of `prompt` tokens taken from `field`: the requested limit, else
@@ -164,6 +198,7 @@ impl Options {
         if prompt == 0 {
             return Err(ApiError::field(field, format!("`{field}` is empty; it needs at least one token")));
         }
+        self.details.check_prompt(prompt)?;
         if prompt >= limit {
             return Err(prompt_too_long(field, prompt, limit));
         }
@@ -208,8 +243,7 @@ impl Options {
         max_tokens: usize,
         scores_echo: bool,
     ) -> Vec<ChoiceSpec> {
-        // The top logprobs also give the ranks of the prompt's tokens.
-        let ranks_prompt = self.details.prompt_logprobs.is_some();
+        let of_prompt = self.details.prompt_logprobs.map(|count| count as u32);
         (0..self.n)
             .map(|index| ChoiceSpec {
                 request: Request {
@@ -217,12 +251,13 @@ impl Options {
                     images: images.to_vec(),
                     sampling: SamplingParams {
                         seed: self.sampling.seed.map(|seed| derive_seed(seed, index as u64)),
-                        logprobs: if ranks_prompt { Some(MAX_LOGPROBS) } else { self.sampling.logprobs },
+                        logprobs: self.sampling.logprobs.max(of_prompt),
+                        routing_from: self.details.routing.map(|(from, _)| from as u32),
                         ..self.sampling.clone()
                     },
                     max_tokens: max_tokens.max(1),
                     stop_tokens: self.stop_tokens.clone(),
-                    prompt_logprobs: scores_echo || ranks_prompt,
+                    prompt_logprobs: scores_echo || of_prompt.is_some(),
                     resume: Vec::new(),
                     salt: self.salt,
                     flow: self.flow,
@@ -235,20 +270,9 @@ impl Options {
     }
 }
 
-/// Rejects requests with more than `MAX_CHOICES` choices.
-pub(super) fn check_choices(prompts: usize, n: usize) -> Result<(), ApiError> {
-    if prompts.saturating_mul(n) > MAX_CHOICES {
-        return Err(ApiError::field(
-            "prompt",
-            format!("{prompts} prompts times n = {n} is more than {MAX_CHOICES} choices; send several requests"),
-        ));
-    }
-    Ok(())
-}
-
 /// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random
 /// streams independent.
-fn derive_seed(seed: u64, index: u64) -> u64 {
+pub(super) fn derive_seed(seed: u64, index: u64) -> u64 {
     if index == 0 {
         return seed;
     }
@@ -323,7 +347,7 @@ pub(super) fn logprob_count(fields: &Fields) -> Result<Option<u32>, ApiError> {
 }
 
 /// Rejects out-of-range parameters.
-pub(super) fn validate_sampling(sampling: &SamplingParams) -> Result<(), ApiError> {
+fn validate_sampling(sampling: &SamplingParams) -> Result<(), ApiError> {
     sampling.validate().map_err(|error| ApiError::field(error.field(), error.to_string()))
 }
 

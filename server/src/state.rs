@@ -9,6 +9,7 @@ use std::time::Duration;
 use distkv_engine::engine::{EngineHandle, EngineStats};
 use distkv_engine::node::{ClearReport, Snapshot};
 use distkv_kv::name::Salt;
+use distkv_kv::rblock::InstanceId;
 use distkv_model::adapter::Adapter;
 use distkv_model::chat::{Chat, Prompt};
 use distkv_model::load::EmbeddingConfig;
@@ -28,6 +29,8 @@ use super::error::ApiError;
 use super::keys::ApiKeys;
 use super::metrics::Metrics;
 use super::parser::Parsers;
+use super::policy::Policy;
+use super::request::derive_seed;
 use super::responses::ResponseStore;
 use super::updates::UpdateApi;
 use crate::ingress::Runner;
@@ -139,6 +142,9 @@ pub type Stats = Arc<dyn Fn() -> EngineStats + Send + Sync>;
 /// Returns the JSON body of `/cluster`.
 pub type Cluster = Arc<dyn Fn() -> Value + Send + Sync>;
 
+/// Returns this instance if others in its cluster run a model too.
+type AmongEngines = Box<dyn Fn() -> Option<InstanceId> + Send + Sync>;
+
 /// Clears the cluster's cache, waiting for at most the given time.
 type ClearCache = Arc<dyn Fn(Duration) -> ClearReport + Send + Sync>;
 
@@ -163,7 +169,8 @@ pub struct ServerState {
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     /// The source of seeds for requests that have none.
-    seeds: Option<Mutex<ChaCha8Rng>>,
+    seeds: Option<(Mutex<ChaCha8Rng>, AmongEngines)>,
+    pub(super) policy: Policy,
     reuses_prefixes: bool,
     draining: AtomicBool,
     is_cut_off: watch::Sender<bool>,
@@ -195,6 +202,7 @@ impl ServerState {
             updates: None,
             started: unix_time(),
             seeds: None,
+            policy: Policy::default(),
             reuses_prefixes: true,
             draining: AtomicBool::new(false),
             is_cut_off: watch::Sender::new(false),
@@ -202,14 +210,26 @@ impl ServerState {
         }
     }
 
-    /// Makes requests without a seed repeatable, if they arrive in the same order.
-    pub fn with_seed(mut self, seed: Option<u64>) -> Self {
-        self.seeds = seed.map(|seed| Mutex::new(ChaCha8Rng::seed_from_u64(seed)));
+    /// Makes requests without a seed repeatable, if they arrive in the same order at a node that serves alone. `among_engines`
+    /// returns the instance while it is not alone; its seeds then differ from those of the others.
+    pub fn with_seed(
+        mut self,
+        seed: Option<u64>,
+        among_engines: impl Fn() -> Option<InstanceId> + Send + Sync + 'static,
+    ) -> Self {
+        self.seeds = seed.map(|seed| (Mutex::new(ChaCha8Rng::seed_from_u64(seed)), Box::new(among_engines) as _));
         self
     }
 
     pub(super) fn next_seed(&self) -> Option<u64> {
-        self.seeds.as_ref().map(|seeds| seeds.lock().unwrap_or_else(PoisonError::into_inner).random())
+        let (seeds, among_engines) = self.seeds.as_ref()?;
+        let seed: u64 = seeds.lock().unwrap_or_else(PoisonError::into_inner).random();
+        Some(among_engines().map_or(seed, |instance| derive_seed(seed, instance.0)))
+    }
+
+    pub fn with_policy(mut self, policy: Policy) -> Self {
+        self.policy = policy;
+        self
     }
 
     /// Sets whether a request may use the KV that others have cached.

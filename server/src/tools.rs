@@ -20,7 +20,7 @@ pub(super) struct ToolExtensions {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tools {
-    /// Tool definitions for the chat template; empty if `tool_choice` is `none`.
+    /// Tool definitions for the chat template.
     pub definitions: Vec<Value>,
     /// The tools that `tool_choice` allows.
     pub callable: Vec<Tool>,
@@ -31,8 +31,10 @@ pub(super) struct Tools {
 }
 
 impl Tools {
-    pub(super) fn read(fields: &Fields, extensions: &ToolExtensions) -> Result<Self, ApiError> {
-        if matches!(fields.get("tool_choice"), Some(Value::String(choice)) if choice == "none") {
+    /// With `tool_choice: "none"`, the model sees the tools only if `always_shows`; its calls are then plain text.
+    pub(super) fn read(fields: &Fields, extensions: &ToolExtensions, always_shows: bool) -> Result<Self, ApiError> {
+        let is_none = fields.get("tool_choice").is_some_and(|choice| choice == "none");
+        if is_none && !always_shows {
             return Ok(Self::default());
         }
         let given = fields.array("tools")?.map(Vec::as_slice).unwrap_or_default();
@@ -42,7 +44,7 @@ impl Tools {
         let required = match fields.get("tool_choice") {
             None => false,
             Some(Value::String(choice)) => match choice.as_str() {
-                "auto" => false,
+                "auto" | "none" => false,
                 "required" | "any" => true,
                 _ => {
                     return Err(type_error(
@@ -70,6 +72,7 @@ impl Tools {
         if required && callable.is_empty() {
             return Err(ApiError::field("tool_choice", "`tool_choice` requires a tool call, but `tools` is empty"));
         }
+        callable.retain(|_| !is_none);
         for tool in &mut callable {
             tool.input = extensions.grammars.get(&tool.name).cloned();
             tool.strict |= required || tool.input.is_some();

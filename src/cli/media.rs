@@ -7,10 +7,15 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use distkv_support::web::Trust;
-use percent_encoding::percent_decode_str;
-use ureq::http::Uri;
+use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use ureq::Body;
+use ureq::http::{Response, Uri};
 
 const MAX_REDIRECTS: usize = 5;
+/// What people write in a URL, and browsers escape for them.
+const ESCAPED: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct MediaOptions {
@@ -26,17 +31,16 @@ pub struct MediaOptions {
 impl MediaOptions {
     /// Opens an image, and returns its size too if that is known.
     pub fn fetch(&self, url: &str, deadline: Instant) -> Result<(Box<dyn Read + Send>, Option<u64>)> {
-        match url.split_once("://") {
-            Some(("file", path)) => {
-                let file = self.open(path)?;
+        let url = url.trim();
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        match scheme.to_ascii_lowercase().as_str() {
+            "file" => {
+                let file =
+                    self.open(rest.strip_prefix("localhost").filter(|it| it.starts_with('/')).unwrap_or(rest))?;
                 let size = file.metadata().ok().map(|metadata| metadata.len());
                 Ok((Box::new(file), size))
             }
-            Some(("http" | "https", _)) => {
-                let body = self.get(url, deadline)?;
-                let size = body.content_length();
-                Ok((Box::new(body.into_reader()), size))
-            }
+            "http" | "https" => decompressed(self.get(url, deadline)?),
             _ => bail!("the URL must begin with data:, http://, https:// or file://"),
         }
     }
@@ -53,8 +57,8 @@ impl MediaOptions {
         File::open(path).context("cannot open the file")
     }
 
-    fn get(&self, url: &str, deadline: Instant) -> Result<ureq::Body> {
-        let mut uri: Uri = url.parse().context("the URL is not valid")?;
+    fn get(&self, url: &str, deadline: Instant) -> Result<Response<Body>> {
+        let mut uri: Uri = escaped(url.as_bytes()).parse().context("the URL is not valid")?;
         for _ in 0..=MAX_REDIRECTS {
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
             let is_allowed = self.allowed_media_domains.iter().any(|allowed| allowed.eq_ignore_ascii_case(host));
@@ -63,9 +67,9 @@ impl MediaOptions {
             let config = Trust::default().config(&uri.to_string())?.max_redirects(0).timeout_global(Some(left));
             let agent = ureq::Agent::from(config.build());
             let response = agent.get(&uri).call().map_err(|error| anyhow!("cannot fetch it from {host}: {error}"))?;
-            match response.headers().get("location").and_then(|location| location.to_str().ok()) {
-                _ if response.status().is_success() => return Ok(response.into_body()),
-                Some(location) if response.status().is_redirection() => uri = resolve(&uri, location)?,
+            match response.headers().get("location").map(|location| escaped(location.as_bytes())) {
+                _ if response.status().is_success() => return Ok(response),
+                Some(location) if response.status().is_redirection() => uri = resolve(&uri, &location)?,
                 _ => bail!("{host} responded with {}", response.status()),
             }
         }
@@ -73,14 +77,68 @@ impl MediaOptions {
     }
 }
 
+fn escaped(url: &[u8]) -> String {
+    percent_encode(url, ESCAPED).to_string()
+}
+
+/// An object that is stored compressed is sent so, whatever the request accepts. The caller limits what it reads.
+fn decompressed(response: Response<Body>) -> Result<(Box<dyn Read + Send>, Option<u64>)> {
+    let encoding = response.headers().get("content-encoding").map(|value| value.as_bytes().to_ascii_lowercase());
+    let body = response.into_body();
+    let (size, reader) = (body.content_length(), body.into_reader());
+    Ok(match encoding.as_deref() {
+        Some(b"gzip" | b"x-gzip") => (Box::new(MultiGzDecoder::new(reader)), None),
+        Some(b"deflate") => (Box::new(ZlibDecoder::new(reader)), None),
+        Some(b"br" | b"zstd") => bail!("unsupported: its server compresses it with Brotli or Zstandard"),
+        // Object stores pass on any label, such as `UTF-8`.
+        _ => (Box::new(reader), size),
+    })
+}
+
 /// The target of a redirect from `base`.
 fn resolve(base: &Uri, location: &str) -> Result<Uri> {
     let (scheme, authority) = (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
-    let target = match location {
-        _ if location.starts_with("http://") || location.starts_with("https://") => location.to_owned(),
-        _ if location.starts_with("//") => format!("{scheme}:{location}"),
-        _ if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
-        _ => format!("{scheme}://{authority}{}/{location}", base.path().rsplit_once('/').unwrap_or_default().0),
+    let (path, query) = location.split_at(location.find(['?', '#']).unwrap_or(location.len()));
+    let within = |path: &str| format!("{scheme}://{authority}{}{query}", without_dots(path));
+    let target = match path {
+        _ if ["http://", "https://"].iter().any(|it| path.to_ascii_lowercase().starts_with(it)) => location.to_owned(),
+        _ if path.starts_with("//") => format!("{scheme}:{location}"),
+        _ if path.starts_with('/') => within(path),
+        "" => within(base.path()),
+        _ => within(&format!("{}/{path}", base.path().rsplit_once('/').unwrap_or_default().0)),
     };
     target.parse().context("a redirect has an invalid URL")
+}
+
+/// Resolves the `.` and `..` in an absolute path.
+fn without_dots(path: &str) -> String {
+    let mut segments = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    format!("/{}", segments.join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_are_resolved_as_in_a_browser() {
+        let base = "https://host:1/a/b/c.png?old".parse().unwrap();
+        for (location, expected) in [
+            ("d e.png", "https://host:1/a/b/d%20e.png"),
+            ("../caf\u{e9}.png?to=../x", "https://host:1/a/caf%C3%A9.png?to=../x"),
+            ("?new", "https://host:1/a/b/c.png?new"),
+            ("/../d%20e.png#part", "https://host:1/d%20e.png"),
+            ("//other/d", "https://other/d"),
+            ("HTTP://other/d", "http://other/d"),
+        ] {
+            assert_eq!(resolve(&base, &escaped(location.as_bytes())).unwrap().to_string(), expected);
+        }
+    }
 }

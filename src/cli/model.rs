@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::builder::PossibleValue;
 use clap::{Subcommand, ValueEnum};
-use distkv_command::args::model::{self as model_arg, Revision};
+use distkv_command::args::model::{self as model_arg, Edition};
 use distkv_compute::device::tensor::DType;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::hub;
@@ -35,7 +35,7 @@ enum Command {
         /// org/name, or org/name:Q4_K_M for GGUF.
         model: PathBuf,
         #[command(flatten)]
-        revision: Revision,
+        edition: Edition,
     },
     /// Show a model's family, shape, weights, tokenizer, chat template and KV cache size per token.
     #[command(
@@ -46,7 +46,7 @@ enum Command {
         /// Hub, shows whether the model is supported without downloading its weights.
         path: PathBuf,
         #[command(flatten)]
-        revision: Revision,
+        edition: Edition,
         /// Print one JSON object instead of text.
         #[arg(long, env = "DISTKV_JSON")]
         json: bool,
@@ -96,8 +96,8 @@ enum Dtype {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
-        Command::Download { model, revision } => {
-            let name = revision.hub_model(&model)?;
+        Command::Download { model, edition } => {
+            let name = edition.hub_model(&model)?;
             let name = name.with_context(|| format!("{} is a local path, not org/name", model.display()))?;
             let path = hub::download(&name).with_context(|| name.to_string())?;
             if !path.is_dir() {
@@ -106,8 +106,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             println!("{}", path.display());
             Ok(())
         }
-        Command::Inspect { path, revision, json, plan } => {
-            let model = model_arg::preview(&path, &revision)?;
+        Command::Inspect { path, edition, json, plan } => {
+            let model = model_arg::preview(&path, &edition)?;
             let (mut report, plan) = (inspect(&model), plan.plan(&model)?);
             plan.iter().for_each(|plan| report["memory_plan"] = json!(plan));
             if json {
@@ -364,14 +364,14 @@ mod tests {
         assert_eq!(report["family"], "mistral");
         // The config alone gives the same report.
         std::fs::copy(at("config.json"), at("tiny.json")).unwrap();
-        let renamed = load::open_config(Path::new(&at("tiny.json"))).unwrap().unwrap();
-        let config = load::open_config(Path::new(&at("config.json"))).unwrap().unwrap();
+        let renamed = load::open_config(Path::new(&at("tiny.json")), &Default::default()).unwrap().unwrap();
+        let config = load::open_config(Path::new(&at("config.json")), &Default::default()).unwrap().unwrap();
         assert_eq!((renamed.name.as_str(), &renamed.config), ("tiny", &config.config));
         for field in ["family", "parameters", "layers", "kv_bytes_per_token", "sliding_layers"] {
             assert_eq!(inspect(&config)[field], report[field], "{field}");
         }
         assert!(
-            load::open_config(Path::new(&at("a"))).unwrap().is_none(),
+            load::open_config(Path::new(&at("a")), &Default::default()).unwrap().is_none(),
             "a directory with weights is not a bare config"
         );
         assert_eq!(report["sliding_layers"], 2);

@@ -1,5 +1,6 @@
 """The load: branching conversations that are about as long as the memory allows."""
 
+import base64
 import collections
 import http.client
 import json
@@ -184,6 +185,11 @@ def scored(logprobs: Json) -> Scored:
     return [(int(token.removeprefix("token_id:")), logprob) for token, logprob in pairs]
 
 
+def routed_tokens(encoded: str) -> int:
+    """The first dimension of a NumPy file."""
+    return int(base64.b64decode(encoded).split(b"'shape': (")[1].split(b",")[0])
+
+
 def complete(
     node: Node, body: Json, cancel_at: int | None, versions: dict[int, list[Json]]
 ) -> tuple[list[Scored], str | None]:
@@ -203,8 +209,11 @@ def complete(
                 for choice in event["choices"]:
                     choices[choice["index"]] += scored(choice["logprobs"] or {"content": []})
                     finished += choice["finish_reason"] is not None
-                    if "weight_versions" in choice:
+                    if choice.get("weight_versions") is not None:
                         versions[choice["index"]] = choice["weight_versions"]
+                    computed = len(body["prompt"]) * (not body["echo"]) + len(choices[choice["index"]]) - 1
+                    if choice.get("routed_experts") and routed_tokens(choice["routed_experts"]) != computed:
+                        return choices, "the routed experts do not cover the tokens"
                 if cancel_at is not None and sum(map(len, choices)) >= cancel_at:
                     return choices, "canceled"
     except TimeoutError:

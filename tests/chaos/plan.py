@@ -134,10 +134,17 @@ class Plan:
         options += ["--always-speculate"] * self.always_speculate
         options += ["--draft-model", str(draft)] * self.draft_model
         options += ["--enable-training-api", *LORA_OPTIONS] * self.updates
+        options += ["--enable-return-routed-experts"] * self.returns_routing
         # Pipeline stages refuse the first, and all instances with several ranks the second.
         options += ["--share-prompts", str(96 // self.divisors.prompts)] * (self.share_prompts and "-pp" not in layout)
         options += ["--split-steps", "always"] * (self.split_steps and not layout)
         return options + self.block_options()
+
+    @property
+    def returns_routing(self) -> bool:
+        """Pipeline stages refuse it, and it would keep prompts from being shared."""
+        is_mixture = any("experts" in field for field in text_config(self.config()))
+        return is_mixture and self.updates and not self.share_prompts and not any("-pp" in it for it in self.layouts)
 
     @property
     def image_reserve(self) -> int:

@@ -308,7 +308,13 @@ pub fn outcome(mut stream: Stream) -> Result<Vec<u32>, String> {
                 return Ok(tokens);
             }
             Some(Output::Failed(error)) => return Err(error.to_string()),
-            Some(Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_)) => {}
+            Some(
+                Output::Started { .. }
+                | Output::PromptLogprobs(_)
+                | Output::Embedding(_)
+                | Output::Version(_)
+                | Output::Routing { .. },
+            ) => {}
             None => return Err("the stream closed without `Finished` or `Failed`".into()),
         }
     }

@@ -12,7 +12,7 @@ use crate::common::cluster::{Cluster, Setup, prompt, tokens, until};
 use crate::common::golden::GoldenModel;
 use crate::common::tiers::Tier;
 
-const MODELS: [&str; 19] = [
+const MODELS: [&str; 20] = [
     "apertus",
     "deepseek-v2",
     "deepseek-v2-lite",
@@ -20,6 +20,7 @@ const MODELS: [&str; 19] = [
     "deepseek-v3.2",
     "glm4-moe-lite",
     "glm5",
+    "granite-moe",
     "granite4",
     "granite4-h",
     "minimax-m2",

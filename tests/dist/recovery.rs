@@ -29,7 +29,11 @@ pub fn next(stream: &mut Stream) -> Option<u32> {
                 return None;
             }
             Output::Failed(error) => panic!("{error}"),
-            Output::Started { .. } | Output::PromptLogprobs(_) | Output::Embedding(_) | Output::Version(_) => {}
+            Output::Started { .. }
+            | Output::PromptLogprobs(_)
+            | Output::Embedding(_)
+            | Output::Version(_)
+            | Output::Routing { .. } => {}
         }
     }
 }

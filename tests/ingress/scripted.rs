@@ -34,7 +34,7 @@ pub fn token(prompt: &[u32], k: usize) -> u32 {
 
 /// The mock logprobs of the `k`-th token.
 pub fn logprobs(k: usize) -> TokenLogprobs {
-    TokenLogprobs { sampled: -(k as f32), top: vec![(k as u32, -0.5)] }
+    TokenLogprobs { sampled: -(k as f32), rank: Some(1), top: vec![(k as u32, -0.5)] }
 }
 
 pub fn request(prompt: &[u32]) -> Request {

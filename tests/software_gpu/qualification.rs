@@ -10,8 +10,10 @@ use tempfile::TempDir;
 use super::mixers::golden;
 use super::self_test::{CHECKING, succeeds, synth};
 use super::{AMPERE, HOPPER, complete, libraries, model, moe_model};
+use crate::common::golden::GoldenModel;
 use crate::common::server::Server;
 use crate::ingress::cluster::{name, until};
+use crate::training::routing;
 
 /// A model, a software GPU and a home without verdicts.
 struct Machine {
@@ -480,5 +482,30 @@ mod long {
     fn the_chunked_delta_rule_falls_back() {
         let machine = Machine::new(AMPERE, |folder| golden(folder, "qwen3.5", json!({})));
         assert_falls_back(&machine, &[Feature::ChunkedDelta], "delta_chunk_scan");
+    }
+}
+
+#[test]
+fn routed_experts_are_those_of_transformers_with_and_without_graphs() {
+    let model = GoldenModel::all().into_iter().find(|model| model.name == "granite-moe").unwrap();
+    let machine = Machine::new(AMPERE, |folder| {
+        let path = folder.join("model");
+        distkv_model::synth::synth_to(&path, &model.config, model.seed, distkv_compute::device::tensor::DType::F32)
+            .unwrap();
+        distkv_model::synth::write_tokenizer(&path, 320).unwrap();
+        path
+    });
+    for features in [&[][..], &[Feature::Graphs]] {
+        let mut command = machine.serve_with(features);
+        command.args(routing::OPTIONS).args(["--kv-dtype", "f16"]);
+        let body = json!({"prompt": model.prompt[..12], "max_tokens": 1});
+        let server = Server::start(command);
+        let rows = |body: &Value| {
+            routing::rows(&serde_json::from_reader::<_, Value>(complete(&server, body)).unwrap()["choices"][0])
+        };
+        assert_eq!(rows(&body), routing::expected_rows(&model.name)[..12]);
+        // The rows of decode steps equal those of the same tokens in a prompt.
+        let decoded = rows(&json!({"prompt": model.prompt[..4], "max_tokens": 4, "logit_bias": {"25": 100}}));
+        assert_eq!(decoded, rows(&json!({"prompt": ([&model.prompt[..4], &[25; 3]].concat()), "max_tokens": 1})));
     }
 }

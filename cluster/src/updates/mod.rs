@@ -5,17 +5,6 @@
 //! state, and replicas whose digests differ [call](message) each other and merge. The replica that receives a request
 //! [proposes](proposal) the change, but any other can complete or undo it.
 
-/// Why a call to another node has no usable reply.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct CallFailed(pub String);
-
-impl<S: Into<String>> From<S> for CallFailed {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
-
 mod local;
 pub mod message;
 mod proposal;
@@ -37,6 +26,17 @@ use distkv_schedule::planted::{Bug, planted};
 
 pub use self::local::{Load, Serving};
 pub use self::proposal::Change;
+
+/// Why a call to another node has no usable reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CallFailed(pub String);
+
+impl<S: Into<String>> From<S> for CallFailed {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
 
 /// For how long calls to a member may fail until changes go on without it. The ledger drops a dead one well before that.
 pub const PATIENCE: Duration = Duration::from_secs(20);

@@ -6,16 +6,17 @@ use anyhow::{Context, anyhow};
 use clap::error::{Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use distkv_model::hf::{GenerationDefaults, Overrides};
 use distkv_model::hub::{self, HubModel};
 use distkv_model::load::{self, ModelFiles};
-use distkv_model::{hf::GenerationDefaults, sampler::SamplingParams};
+use distkv_model::sampler::SamplingParams;
 
 /// The model from `MODEL`, `--model` or `DISTKV_MODEL`. The command line overrides the environment.
 #[derive(Clone, Debug, Default)]
 pub struct ModelArg {
     given: Option<PathBuf>,
     explicit: bool,
-    revision: Revision,
+    edition: Edition,
 }
 
 #[derive(clap::Args)]
@@ -28,7 +29,7 @@ struct ModelFlags {
     #[arg(short, long, env = "DISTKV_MODEL", display_order = 1)]
     model: Option<PathBuf>,
     #[command(flatten)]
-    revision: Revision,
+    edition: Edition,
 }
 
 impl ModelArg {
@@ -43,11 +44,11 @@ impl ModelArg {
 
     /// `None` for a local path.
     pub fn hub_model(&self) -> anyhow::Result<Option<HubModel>> {
-        self.path().map_or(Ok(None), |given| self.revision.hub_model(given))
+        self.path().map_or(Ok(None), |given| self.edition.hub_model(given))
     }
 
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
-        open(self.path().ok_or_else(|| anyhow!("no model was given"))?, &self.revision)
+        open(self.path().ok_or_else(|| anyhow!("no model was given"))?, &self.edition)
     }
 }
 
@@ -64,13 +65,13 @@ impl Args for ModelArg {
 impl FromArgMatches for ModelArg {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
         let option = matches.value_source("model") == Some(ValueSource::CommandLine);
-        let ModelFlags { typed, model, revision } = ModelFlags::from_arg_matches(matches)?;
+        let ModelFlags { typed, model, edition } = ModelFlags::from_arg_matches(matches)?;
         if let (Some(typed), Some(model), true) = (&typed, &model, option) {
             let (typed, model) = (typed.display(), model.display());
             let problem = format!("two models were given, {typed} and --model {model}; leave one out");
             return Err(Error::raw(ErrorKind::ArgumentConflict, problem));
         }
-        Ok(Self { explicit: option || typed.is_some(), given: typed.or(model), revision })
+        Ok(Self { explicit: option || typed.is_some(), given: typed.or(model), edition })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
@@ -79,36 +80,47 @@ impl FromArgMatches for ModelArg {
     }
 }
 
-/// The version of a model on the Hub.
+/// Which version of a model is opened, and with what changes.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct Revision {
+pub struct Edition {
     /// Branch, tag or commit hash of a model given as org/name [default: main].
     #[arg(long, env = "DISTKV_REVISION", display_order = 4)]
     revision: Option<String>,
+    /// Fields that replace those in the model's config.json, as a JSON object; null removes a field.
+    #[arg(long, env = "DISTKV_HF_OVERRIDES", value_name = "JSON", display_order = 4, hide_short_help = true)]
+    hf_overrides: Option<Overrides>,
 }
 
-impl Revision {
+impl Edition {
     /// Returns `None` if `given` is a local path.
     pub fn hub_model(&self, given: &Path) -> anyhow::Result<Option<HubModel>> {
-        HubModel::parse(given, self.revision.as_deref())
+        let mut model = HubModel::parse(given, self.revision.as_deref())?;
+        model.iter_mut().for_each(|model| model.overrides = self.overrides());
+        Ok(model)
+    }
+
+    fn overrides(&self) -> Overrides {
+        self.hf_overrides.clone().unwrap_or_default()
     }
 }
 
 /// Opens a model by path, or by `org/name`, which is downloaded unless it is cached. Errors include the argument.
-pub fn open(given: &Path, revision: &Revision) -> anyhow::Result<ModelFiles> {
-    let opened = match revision.hub_model(given)? {
-        None => load::open(given).map_err(Into::into),
-        Some(model) => {
-            hub::locate(&model).and_then(|path| Ok(ModelFiles { name: model.to_string(), ..load::open(&path)? }))
-        }
+pub fn open(given: &Path, edition: &Edition) -> anyhow::Result<ModelFiles> {
+    let overrides = &edition.overrides();
+    let open = |path: &Path| load::open_with(path, overrides);
+    let opened = match edition.hub_model(given)? {
+        None => open(given).map_err(Into::into),
+        Some(model) => hub::locate(&model).and_then(|path| Ok(ModelFiles { name: model.to_string(), ..open(&path)? })),
     };
     opened.with_context(|| format!("--model {}", given.display()))
 }
 
 /// Like [`ModelArg::open`], but downloads no weights, and also accepts a configuration without weights.
-pub fn preview(given: &Path, revision: &Revision) -> anyhow::Result<ModelFiles> {
-    let opened = match revision.hub_model(given)? {
-        None => load::open_config(given).transpose().unwrap_or_else(|| load::open(given)).map_err(Into::into),
+pub fn preview(given: &Path, edition: &Edition) -> anyhow::Result<ModelFiles> {
+    let overrides = &edition.overrides();
+    let open = |path: &Path| load::open_with(path, overrides);
+    let opened = match edition.hub_model(given)? {
+        None => load::open_config(given, overrides).transpose().unwrap_or_else(|| open(given)).map_err(Into::into),
         Some(model) => hub::preview(&model).map(|files| ModelFiles { name: model.to_string(), ..files }),
     };
     opened.with_context(|| format!("--model {}", given.display()))

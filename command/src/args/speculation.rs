@@ -46,7 +46,7 @@ impl SpeculationOptions {
     pub fn open_draft(&self, target: &ModelFiles) -> anyhow::Result<Option<ModelFiles>> {
         let Some(path) = &self.draft_model else { return Ok(None) };
         ensure!(self.speculative_tokens != Some(0), "--draft-model has no use with --speculative-tokens 0");
-        let draft = model::open(path, &model::Revision::default()).context("--draft-model")?;
+        let draft = model::open(path, &model::Edition::default()).context("--draft-model")?;
         if let Some((ours, theirs)) = target.tokenizer.as_ref().zip(draft.tokenizer.as_ref()) {
             // Relatives often differ in a few special tokens.
             let shared = ours.vocab_size().min(theirs.vocab_size());

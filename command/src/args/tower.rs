@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use distkv_model::hub;
 use distkv_model::load::ModelFiles;
-use distkv_model::vision::{self, Vision};
+use distkv_model::vision::{self, ImageOptions, Vision};
 
 use super::json_object;
 use super::model::ModelArg;
@@ -22,6 +22,9 @@ pub struct TowerOptions {
     /// Overrides fields of the model's preprocessor_config.json, e.g. '{"max_pixels": 1048576}'.
     #[arg(long, env = "DISTKV_MM_PROCESSOR_KWARGS", value_name = "JSON", help_heading = "Images")]
     mm_processor_kwargs: Option<String>,
+    /// Sets the color behind transparent pixels, e.g. '{"image": {"rgba_background_color": [0, 0, 0]}}' [default: white].
+    #[arg(long, env = "DISTKV_MEDIA_IO_KWARGS", value_name = "JSON", help_heading = "Images", hide_short_help = true)]
+    media_io_kwargs: Option<String>,
 }
 
 impl TowerOptions {
@@ -32,7 +35,10 @@ impl TowerOptions {
             return Ok(files);
         }
         match self.open_tower(model, &files) {
-            Ok(tower) => files.vision = tower.map(Arc::new),
+            Ok(None) if self.mm_processor_kwargs.is_some() || self.media_io_kwargs.is_some() => {
+                tracing::warn!("--mm-processor-kwargs and --media-io-kwargs have no effect: the model takes no images");
+            }
+            Ok(tower) => files.vision = tower.map(|tower| Arc::new(tower.with_background(self.media_options()))),
             Err(error) if self.mmproj.is_some() => return Err(error.context("--mmproj")),
             Err(error) => {
                 tracing::warn!("the model takes no images: {error:#}; --language-model-only silences this warning")
@@ -52,6 +58,23 @@ impl TowerOptions {
             }
             (given, _) => given.clone(),
         };
-        Ok(vision::open(files, mmproj.as_deref(), overrides)?)
+        let tower = vision::open(files, mmproj.as_deref(), overrides.clone())?;
+        for name in tower.iter().flat_map(|tower| tower.without_effect(&overrides)) {
+            tracing::warn!("--mm-processor-kwargs: `{name}` has no effect with this model");
+        }
+        Ok(tower)
+    }
+
+    /// An invalid value is only a warning, because command lines that have one must keep starting.
+    fn media_options(&self) -> ImageOptions {
+        let Some(text) = &self.media_io_kwargs else { return ImageOptions::default() };
+        let read =
+            || anyhow::Ok(ImageOptions::default().with_media_kwargs(&json_object(text).map_err(anyhow::Error::msg)?)?);
+        match read() {
+            Ok(options) if options != ImageOptions::default() => return options,
+            Ok(_) => tracing::warn!("--media-io-kwargs has no effect: only `image.rgba_background_color` is read"),
+            Err(error) => tracing::warn!("--media-io-kwargs has no effect: {error}"),
+        }
+        ImageOptions::default()
     }
 }

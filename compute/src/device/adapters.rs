@@ -126,8 +126,8 @@ pub trait AdapterKernels: Storage {
     fn has_adapters(&self) -> bool;
 
     /// `out[r] += x[r] · ΔWᵀ`, where ΔW is the update of `site` by the adapter of row `r`. The result of a row does not
-    /// depend on the other rows. Call it only if the step [has adapters](Self::has_adapters), and before
-    /// [`gather`](super::LayerKernels::gather).
+    /// depend on the other rows. Call it only if the step [has adapters](Self::has_adapters). After
+    /// [`gather`](super::LayerKernels::gather), the rows are the gathered ones.
     fn add_low_rank(&mut self, site: usize, x: &Self::Buffer, rows: usize, out: &mut Self::Buffer);
 }
 

@@ -1,7 +1,7 @@
 //! The kernels that treat each row by itself.
 
-use super::Storage;
 use super::experts::{Experts, Gating};
+use super::{DeviceError, Result, Storage};
 
 /// The parameters of an RMSNorm.
 #[derive(Debug)]
@@ -136,4 +136,16 @@ pub trait LayerKernels: Storage {
         layer: &Experts<Self::Matrix, Self::Vector>,
         out: &mut Self::Buffer,
     );
+
+    /// Prepares the device for [`copy_picks`](Self::copy_picks). Call it before the first step.
+    fn keep_picks(&mut self) -> Result<()> {
+        Err(DeviceError::Unsupported("this device does not report the selected experts".into()))
+    }
+
+    /// Writes the experts that the last [`experts`](Self::experts) call has selected for each row into an f32 buffer,
+    /// whose elements then hold the bits of integers.
+    fn copy_picks(&mut self, rows: usize, out: &mut Self::Buffer) {
+        let _ = (rows, out);
+        unreachable!("this device does not keep the selected experts");
+    }
 }

@@ -138,6 +138,14 @@ impl<D: Device> Backend<D> {
         leader.finish(debtor).and_then(|()| leader.read_tokens(device, count, model.config().vocab)).map_err(of_ranks)
     }
 
+    /// The experts of the step that has finished, whose `halves` have these numbers of rows. Empty if `halves` is.
+    pub fn read_routing(&mut self, halves: &[usize]) -> Result<Vec<u16>, StepError> {
+        if halves.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.model.routing(&mut self.device, halves.iter().copied()).map_err(of_device)
+    }
+
     /// Waits for the `rows` rows of logits of the oldest step in flight, and for their hidden states if they were requested.
     pub fn read_logits(
         &mut self,

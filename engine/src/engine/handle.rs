@@ -74,6 +74,9 @@ pub enum Output {
     Version(Arc<str>),
     /// Logprobs of the prompt tokens after the first, if requested.
     PromptLogprobs(Vec<TokenLogprobs>),
+    /// The next part of the [rows of experts](distkv_model::routing) that the request asks for, from the element `offset`
+    /// on. A token's row precedes the token after it. A resumed request may repeat elements.
+    Routing { offset: usize, experts: Vec<u16> },
     /// The prompt's embedding: the last token's normalized hidden state. `Finished` follows.
     Embedding(Vec<f32>),
     /// One token.

@@ -42,7 +42,7 @@ struct Prompt {
 
 impl Prompt {
     fn key(&self, index: usize) -> Key {
-        (self.salt, *self.images[index].file.digest())
+        (self.salt, self.images[index].span.content)
     }
 }
 

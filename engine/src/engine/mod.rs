@@ -10,6 +10,7 @@ mod lost;
 mod masks;
 mod queue_limit;
 mod requests;
+mod routing;
 mod scores;
 mod shared;
 mod slots;

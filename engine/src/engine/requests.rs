@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{FinishReason, Output, Request};
 use super::masks::{GrammarState, Masks, Pending};
+use super::routing::{Recording, RoutingCache};
 use super::scores::{self, Collected};
 
 /// Observes every row of logits as `(sequence, position, logits)`, to compare runs.
@@ -39,6 +40,7 @@ pub(super) struct Client {
     /// The prompt's logprobs, until they are reported.
     prompt_logprobs: Option<Collected>,
     keeps_stop_token: bool,
+    routing: Option<Recording>,
     /// If the engine may suspend the request: what resumes it after the tokens that have been sent.
     request: Option<Box<Request>>,
 }
@@ -78,9 +80,48 @@ pub(super) enum Computed<'a> {
 pub(super) struct Clients {
     by_seq: BTreeMap<SeqId, Client>,
     masks: Masks,
+    /// Set if the model records its routing.
+    routing: Option<RoutingCache>,
 }
 
 impl Clients {
+    pub(super) fn new(routing: Option<RoutingCache>) -> Self {
+        Self { routing, ..Self::default() }
+    }
+
+    /// Prepares for a request that is about to be scheduled. If it wants its routing, returns the first position that must
+    /// be computed for that.
+    pub(super) fn begin_routing(
+        &mut self,
+        seq: SeqId,
+        request: &Request,
+        weights: Option<[u8; 32]>,
+    ) -> Result<Option<usize>, RequestError> {
+        let Some((from, client)) = request.sampling.routing_from.zip(self.by_seq.get_mut(&seq)) else {
+            return Ok(None);
+        };
+        let invalid = |problem: &str| Err(RequestError::Internal(problem.into()));
+        match &self.routing {
+            None => invalid("this instance was started without --enable-return-routed-experts"),
+            Some(_) if from as usize >= request.prompt.len() => invalid("the routed experts begin after the prompt"),
+            Some(cache) => Ok(Some(client.routing.insert(cache.begin(request, from as usize, weights)).end(cache))),
+        }
+    }
+
+    pub(super) fn wants_routing(&self, item: &BatchItem) -> bool {
+        self.by_seq.get(&item.seq).is_some_and(|client| client.routing.is_some())
+    }
+
+    /// Takes the experts of the first `count` rows of `item`, from the `rows` of all. `tokens` are given if a token follows.
+    fn add_routing(&mut self, item: &BatchItem, (rows, count): (&[u16], usize), tokens: Option<&[u32]>) {
+        let Some((client, cache)) = self.by_seq.get_mut(&item.seq).zip(self.routing.as_mut()) else { return };
+        let Some(recording) = &mut client.routing else { return };
+        recording.add(item.position as usize, &rows[..rows.len() / item.rows.len() * count], cache);
+        if let Some(output) = tokens.map(|tokens| recording.report(tokens, cache)) {
+            client.send(output);
+        }
+    }
+
     pub(super) fn add(
         &mut self,
         seq: SeqId,
@@ -103,6 +144,7 @@ impl Clients {
             has_borrowed: false,
             prompt_logprobs: request.prompt_logprobs.then(Collected::default),
             keeps_stop_token: sampling.keeps_stop_token,
+            routing: None,
             request: None,
         };
         self.by_seq.insert(seq, client);
@@ -241,14 +283,17 @@ impl Clients {
 
     /// Processes a step's result for a sequence: reports prompt logprobs, samples if the rows reach the sequence's end and
     /// for as long as that confirms the proposal, and notifies the client. Appends to `tokens` those that the sequence
-    /// continues with.
+    /// continues with. `routing` has the experts of its rows, if it wants them.
     pub(super) fn advance(
         &mut self,
         item: &BatchItem,
         sequence: &Sequence,
         (mut computed, vocab): (Computed<'_>, usize),
+        routing: &[u16],
         tokens: &mut Vec<u32>,
     ) -> Verdict {
+        let certain = item.rows.len() - item.proposal.len();
+        self.add_routing(item, (routing, certain), None);
         let Some(client) = self.by_seq.get_mut(&item.seq) else { return Verdict::Over };
         if !client.started {
             client.started = true;
@@ -274,6 +319,7 @@ impl Clients {
         }
         for row in (0..=item.proposal.len()).filter(|_| item.ends) {
             let first = item.logits.len() - 1 - item.proposal.len();
+            self.add_routing(item, (routing, certain + row), Some(&sequence.tokens));
             let is_last = end + row + 1 >= sequence.params.limit;
             match self.emit(item.seq, (&mut computed, (first + row) * vocab..(first + row + 1) * vocab), is_last) {
                 ControlFlow::Break(verdict) => return verdict,

@@ -19,19 +19,22 @@ pub(super) fn of_step(
     Ok((first, rows.map(|(row, &next)| sampler::prompt_logprobs(row, next, alternatives)).collect::<Result<_, _>>()?))
 }
 
-pub(super) fn encode(TokenLogprobs { sampled, top }: TokenLogprobs) -> Score {
-    Score { logprob: sampled.to_bits(), alternatives: top.iter().map(|(token, it)| (*token, it.to_bits())).collect() }
+pub(super) fn encode(TokenLogprobs { sampled, rank, top }: TokenLogprobs) -> Score {
+    let alternatives = top.iter().map(|(token, it)| (*token, it.to_bits())).collect();
+    Score { logprob: sampled.to_bits(), rank: rank.expect("the host knows every rank"), alternatives }
 }
 
-pub(super) fn decode(Score { logprob, alternatives }: Score) -> TokenLogprobs {
+pub(super) fn decode(Score { logprob, rank, alternatives }: Score) -> TokenLogprobs {
     let top = alternatives.iter().map(|&(token, bits)| (token, f32::from_bits(bits))).collect();
-    TokenLogprobs { sampled: f32::from_bits(logprob), top }
+    TokenLogprobs { sampled: f32::from_bits(logprob), rank: Some(rank), top }
 }
 
 /// True if a helper's score could have come from a model with this vocabulary.
-pub(super) fn is_valid(Score { logprob, alternatives }: &Score, vocab: usize) -> bool {
+pub(super) fn is_valid(Score { logprob, rank, alternatives }: &Score, vocab: usize) -> bool {
     let is_logprob = |bits: u32| f32::from_bits(bits) < f32::INFINITY;
-    is_logprob(*logprob) && alternatives.iter().all(|&(token, bits)| (token as usize) < vocab && is_logprob(bits))
+    is_logprob(*logprob)
+        && (1..=vocab).contains(&(*rank as usize))
+        && alternatives.iter().all(|&(token, bits)| (token as usize) < vocab && is_logprob(bits))
 }
 
 /// What a client has collected so far. Positions arrive in any order, and again after a preemption.

@@ -15,6 +15,7 @@ use distkv_cluster::step_loop::{Ended, Executor, StepLoop};
 use distkv_compute::device::{Device, DeviceError, LayerAttention};
 use distkv_kv::pool::KvPool;
 use distkv_kv::tiers::Tiers;
+use distkv_model::routing::RoutingShape;
 use distkv_model::transformer::Transformer;
 use distkv_schedule::cooperative::RingAction;
 use distkv_schedule::failure::RequestError;
@@ -32,6 +33,7 @@ use super::images::{ImageParts, Images};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
 use super::requests::{Clients, LogitTap};
+use super::routing::RoutingCache;
 use super::shared::Shared;
 use super::slots::AdapterSlots;
 use super::speculation::{Drafter, Speculation, SpeculationConfig};
@@ -148,6 +150,8 @@ where
         let speculation = SpeculationConfig { tokens: most.min(config.speculation.tokens), ..config.speculation };
         let no_thread = |error| DeviceError::System(format!("cannot start a thread of the engine: {error}"));
         let (vocab, batch_invariant) = (parts.model.config().vocab, config.batch_invariant);
+        let routing = RoutingShape::of(parts.model.config()).filter(|_| parts.model.records_routing());
+        let routing = routing.map(|shape| RoutingCache::new(shape.width(), pool.shape().block_tokens as usize));
         let worker = Worker {
             images: parts.images.map(|parts| Images::start(parts, commands.clone())).transpose().map_err(no_thread)?,
             speculation: Speculation::new(speculation, parts.drafter, vocab, config.schedule.max_logits),
@@ -163,7 +167,7 @@ where
             transfers: parts.transfers,
             host_loads: host_loads.transpose()?,
             shared: shared.clone(),
-            clients: Clients::default(),
+            clients: Clients::new(routing),
             timing: Timing::default(),
             slots: AdapterSlots::new(parts.intake.as_ref().map_or(0, |intake| intake.slots)),
             logits: vec![0.0; config.schedule.max_logits * vocab],

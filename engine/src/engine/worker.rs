@@ -61,6 +61,9 @@ pub(super) struct Ticket {
     generated_tokens: usize,
     /// As a helper: the position of the turn, and its logprobs.
     scores: Option<(u32, Vec<Score>)>,
+    /// If a request wants its experts: the number of rows in each half of the step, and the experts of all of them.
+    routed_rows: Vec<usize>,
+    routing: Vec<u16>,
 }
 
 enum Results {
@@ -91,6 +94,10 @@ impl<D: Device> Executor for Worker<D> {
     }
 
     fn may_run_ahead(&self, scheduler: &Scheduler, batch: Option<&Batch>) -> bool {
+        // The next step would overwrite the selected experts.
+        if self.backend.model.records_routing() {
+            return false;
+        }
         let Some(batch) = batch else {
             return !self.backend.device.needs_drain() && !self.speculation.needs_tokens(scheduler);
         };
@@ -170,7 +177,10 @@ impl<D: Device> Executor for Worker<D> {
         let results = sampled.map_or(Results::Logits { rows: logit_rows.len(), with_hidden }, Results::Sampling);
         // The steps of several ranks overlap, so the cost of a migration cannot be told from their times.
         let work = self.timing.work(&iteration.batch, iteration.has_migrated() && self.backend.leader.is_none());
-        let ticket = Ticket { results, work, prompt_tokens: 0, generated_tokens: 0, scores: None };
+        let wants_routing = items.iter().any(|item| self.clients.wants_routing(item));
+        let routed_rows = iteration.batch.half_rows().map(|rows| rows.len()).filter(|_| wants_routing).collect();
+        let (scores, routing) = (None, Vec::new());
+        let ticket = Ticket { results, work, prompt_tokens: 0, generated_tokens: 0, scores, routed_rows, routing };
         Ok(Launched { ticket, is_sampling })
     }
 
@@ -179,7 +189,7 @@ impl<D: Device> Executor for Worker<D> {
     }
 
     fn poll_results(&mut self, ticket: &mut Ticket) -> Option<Result<(), StepError>> {
-        Some(match ticket.results {
+        let read = match ticket.results {
             Results::Logits { rows, with_hidden } => {
                 self.backend.read_logits(rows, &mut self.logits, with_hidden.then_some(&mut self.hidden))
             }
@@ -188,7 +198,8 @@ impl<D: Device> Executor for Worker<D> {
                 read.map(|sampled| ticket.results = Results::Sampled(sampled))
             }
             Results::Sampled(_) => Ok(()),
-        })
+        };
+        Some(read.and_then(|()| self.backend.read_routing(&ticket.routed_rows)).map(|routing| ticket.routing = routing))
     }
 
     fn deliver(
@@ -222,7 +233,9 @@ impl<D: Device> Executor for Worker<D> {
         let verdict = if item.ends && self.clients.embeds(item.seq) {
             self.clients.embedded(item.seq, &self.hidden[(item.logits.end as usize - 1) * width..][..width])
         } else {
-            self.clients.advance(item, sequence, (computed, vocab), tokens)
+            let width = ticket.routing.len() / ticket.routed_rows.iter().sum::<usize>().max(1);
+            let routing = &ticket.routing[item.rows.start as usize * width..item.rows.end as usize * width];
+            self.clients.advance(item, sequence, (computed, vocab), routing, tokens)
         };
         if !item.proposal.is_empty() {
             let accepted = item.proposal.iter().zip(&*tokens).take_while(|(a, b)| a == b).count();

@@ -160,6 +160,9 @@ impl ModelParts {
             Transformer::load_from(device, share, (&**weights, &mut stream), local_groups, rows, logits, progress);
         let mut transformer = loaded.map_err(|error| super::parallel::with_advice(error, self))?;
         self.adapter_limits().map_or(Ok(()), |limits| transformer.reserve_adapters(device, limits))?;
+        if self.records_routing() {
+            transformer.record_routing(device)?;
+        }
         Ok((transformer, stream))
     }
 
@@ -220,6 +223,10 @@ impl ModelParts {
     /// Set if the node takes adapters.
     pub(super) fn adapter_targets(&self) -> Option<&Arc<Targets>> {
         Some(self.updates.as_ref()?.adapters.as_ref()?.targets())
+    }
+
+    pub(super) fn records_routing(&self) -> bool {
+        self.updates.as_ref().is_some_and(|updates| updates.records_routing)
     }
 
     pub(super) fn adapter_limits(&self) -> Option<AdapterLimits> {

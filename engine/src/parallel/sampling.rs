@@ -2,7 +2,7 @@
 
 use distkv_codec::{Result, ensure};
 use distkv_compute::device::{Logprobs, SampleRequest, SampledToken};
-use distkv_model::sampler::MAX_LOGPROBS;
+use distkv_model::sampler::MAX_DEVICE_LOGPROBS;
 use serde::{Deserialize, Serialize};
 
 /// An owned [`SampleRequest`].
@@ -77,7 +77,7 @@ pub(super) fn decode_tokens(bytes: &[u8], count: usize, vocab: usize) -> Result<
     let tokens: Vec<Sampled> = distkv_codec::decode(bytes)?;
     let is_valid = |(token, logprobs): &Sampled| {
         token.is_none_or(|token| (token as usize) < vocab)
-            && logprobs.as_ref().is_none_or(|(_, top)| top.len() <= MAX_LOGPROBS as usize)
+            && logprobs.as_ref().is_none_or(|(_, top)| top.len() <= MAX_DEVICE_LOGPROBS as usize)
     };
     ensure(tokens.len() == count && tokens.iter().all(is_valid), "sampled tokens are missing or invalid")?;
     let logprobs = |(sampled, top)| Logprobs { sampled, top };

@@ -10,7 +10,7 @@ use distkv_model::load::{self, ModelFiles};
 use distkv_model::params::possible_params;
 use distkv_model::weights::WeightSource;
 
-use super::{Result, UpdateConfig, UpdateError};
+use super::{Checkpoint, Result, UpdateConfig, UpdateError};
 use crate::watchdog::read_files;
 
 /// What a checkpoint must be like to replace the running weights.
@@ -18,6 +18,7 @@ pub struct Fit {
     /// Equal for the instances of one model, whichever of its checkpoints they have started with.
     pub identity: [u8; 32],
     config: ModelConfig,
+    first: Checkpoint,
     /// Describes each possible parameter.
     params: Vec<String>,
     has_tower: bool,
@@ -34,6 +35,7 @@ impl Fit {
         Some(Self {
             identity: blake3::derive_key("distkv model identity v1", text.as_bytes()),
             config,
+            first: checkpoint.clone(),
             params,
             has_tower,
             root,
@@ -51,7 +53,13 @@ impl Fit {
         if self.has_tower {
             return invalid("unsupported: a vision tower cannot be updated; start with --language-model-only");
         }
-        let files = load::open(path).map_err(|error| UpdateError::Invalid(error.to_string()))?;
+        let has = |name: &str| path.join(name).exists();
+        let has_only_weights = !has("config.json") && (has("model.safetensors") || has("model.safetensors.index.json"));
+        let files = match self.first.params.filter(|_| has_only_weights) {
+            Some(params) => load::open_weights(path, &self.first.config, params),
+            None => load::open_with(path, &self.first.overrides),
+        };
+        let files = files.map_err(|error| UpdateError::Invalid(error.to_string()))?;
         if hash_config(&comparable(&files.config)) != hash_config(&self.config) {
             return invalid("the checkpoint's configuration differs from the running model's");
         }

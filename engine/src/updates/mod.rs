@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use distkv_model::adapter::{Adapter, AdapterReader};
 use distkv_model::config::ModelConfig;
+use distkv_model::hf::Overrides;
+use distkv_model::params::OptionalParams;
 
 pub use distkv_cluster::updates::message::{Result, UpdateError};
 pub use distkv_cluster::updates::state::PauseMode;
@@ -24,6 +26,8 @@ pub struct UpdateConfig {
     pub initial_adapters: Vec<InitialAdapter>,
     /// Set if the node can be paused and takes new weights.
     pub checkpoint: Option<Checkpoint>,
+    /// The model records the experts that it selects.
+    pub records_routing: bool,
     /// If set, the files of updates must be below this directory. It is canonical.
     pub root: Option<PathBuf>,
     /// Only nodes that know it can update this one. The cluster key is not secret by default.
@@ -38,6 +42,10 @@ pub struct Checkpoint {
     pub config: ModelConfig,
     /// The name that the operator has given the model, if any. It tells apart models of one architecture.
     pub name: Option<String>,
+    /// They apply to later checkpoints too.
+    pub overrides: Overrides,
+    /// What a later checkpoint without `config.json` must contain; `None` for a GGUF model.
+    pub params: Option<OptionalParams>,
 }
 
 /// An adapter of `--lora-modules`.

@@ -11,7 +11,9 @@ use distkv_compute::device::adapters::{AdapterLimits, LowRank};
 use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::RawTensor;
 
-use super::{Adapter, Target, Targets, gguf, is_finite, peft};
+use super::base_copies::BaseCopies;
+use super::peft_config::Config;
+use super::{Adapter, Target, Targets, gguf, is_finite, near_miss, peft};
 use crate::config::{Mixer, ModelConfig};
 use crate::error::{ModelError, Result};
 use crate::families;
@@ -33,6 +35,8 @@ pub(super) struct Pair<'a> {
     /// `[outputs, rank]`.
     pub b: RawTensor<'a>,
     pub scale: f32,
+    /// One half is zero, so the pair changes nothing, and may be left out.
+    pub is_untrained: bool,
 }
 
 /// The part of a [`Pair`] that updates one parameter.
@@ -77,6 +81,8 @@ pub(super) type Pairs<'a> = BTreeMap<String, Pair<'a>>;
 pub struct AdapterReader {
     pub(super) config: ModelConfig,
     pub(super) params: OptionalParams,
+    pub(super) base_copies: BaseCopies,
+    pub(super) has_tower: bool,
     is_gguf: bool,
     targets: Arc<Targets>,
 }
@@ -86,15 +92,20 @@ impl AdapterReader {
         let (config, is_gguf) = (base.config.clone(), base.path.is_file());
         let naming = if is_gguf { families::of(config.family).naming } else { base.params.naming };
         let targets = Arc::new(Targets::new(&config, &*base.weights, limits));
-        Self { config, params: OptionalParams { naming, ..base.params }, is_gguf, targets }
+        let (base_copies, has_tower) = (BaseCopies::new(base), base.vision.is_some());
+        Self { config, params: OptionalParams { naming, ..base.params }, base_copies, has_tower, is_gguf, targets }
     }
 
     pub fn targets(&self) -> &Arc<Targets> {
         &self.targets
     }
 
-    /// `path` is a PEFT directory or a GGUF file. Every tensor of it is applied, or else named in the error.
+    /// `path` is a PEFT directory or a GGUF file. Every tensor that changes the model's output is applied, or else named
+    /// in the error.
     pub fn read(&self, path: &Path) -> Result<Adapter> {
+        if let Some(problem) = near_miss::explain(path) {
+            return Err(ModelError::path(path, problem));
+        }
         if std::fs::metadata(path).map_err(|error| ModelError::io(path, error))?.is_dir() {
             peft::read(self, path)
         } else {
@@ -102,9 +113,18 @@ impl AdapterReader {
         }
     }
 
+    /// Like [`read`](Self::read), for the contents of the files. Without a `config`, the weights are a GGUF file.
+    pub fn parse(&self, config: Option<&[u8]>, weights: &[u8]) -> Result<Adapter> {
+        match config {
+            Some(config) => peft::parse(self, &Config::read(PEFT_FILES[0], config)?, PEFT_FILES[1], weights),
+            None => gguf::parse(self, "adapter.gguf", weights),
+        }
+    }
+
     /// The file is not mapped, because a trainer may overwrite it at any time.
     pub(super) fn read_bytes(&self, path: &Path) -> Result<Vec<u8>> {
-        let (failed, limit) = (|error| ModelError::io(path, error), 2 * self.targets.max_bytes() + EXCESS_BYTES);
+        let failed = |error| ModelError::io(path, error);
+        let limit = 2 * self.targets.max_bytes() + self.base_copies.max_bytes() + EXCESS_BYTES;
         let metadata = std::fs::metadata(path).map_err(failed)?;
         if !metadata.is_file() {
             return Err(ModelError::path(path, "the path is not a regular file"));
@@ -130,7 +150,10 @@ impl AdapterReader {
         for (index, &target) in (0..).zip(&self.targets.all) {
             let Some(selection @ Selection { pair, .. }) = select(target)? else { continue };
             let invalid = |problem: String| ModelError::tensor(file, &pair.name, problem);
-            self.targets.check_rank(target, selection.ranks.len()).map_err(|error| invalid(error.0))?;
+            match self.targets.check_rank(target, selection.ranks.len()) {
+                Err(_) if pair.is_untrained => continue,
+                checked => checked.map_err(|error| invalid(error.0))?,
+            }
             let factors = self.factors(target, &selection, is_gguf);
             if !is_finite(&factors) {
                 return Err(invalid("the update has values that are not finite".into()));
@@ -138,11 +161,11 @@ impl AdapterReader {
             updates.push((index, factors));
             used.insert(&pair.name);
         }
-        if let Some(pair) = pairs.values().find(|pair| !used.contains(&pair.name)) {
+        if let Some(pair) = pairs.values().find(|pair| !pair.is_untrained && !used.contains(&pair.name)) {
             return Err(unsupported_tensor(file, &pair.name));
         }
         if updates.is_empty() {
-            return Err(ModelError::file(file, "the file has no LoRA tensors"));
+            return Err(ModelError::file(file, "the file has no LoRA tensors for the language model"));
         }
         Ok(self.targets.adapter(updates))
     }
@@ -172,8 +195,9 @@ fn columns_of(tensor: &RawTensor<'_>, (first, step): (usize, usize)) -> Vec<f32>
 }
 
 pub(super) fn unsupported_tensor(file: &str, tensor: &str) -> ModelError {
-    let problem = "unsupported: adapters apply only to this model's attention and feed-forward projections, which \
-                   exclude embeddings, lm_head, routers, kv_b_proj, indexers and vision towers";
+    let problem = "unsupported: adapters apply only to this model's lm_head and its attention and feed-forward projections, \
+                   which exclude embeddings, biases, routers, kv_b_proj, indexers and vision towers; if the adapter was \
+                   made for this model, merge it with PEFT's merge_and_unload(), and serve the result";
     ModelError::tensor(file, tensor, problem)
 }
 

@@ -9,15 +9,18 @@ use super::{Adapter, Target};
 use crate::error::{ModelError, Result};
 use crate::families;
 use crate::gguf::names::Locator;
-use crate::gguf::{Gguf, Tensor, parse};
+use crate::gguf::{self, Gguf, Tensor};
 use crate::weights::Param;
 
 /// The keys below `adapter.` that are read, or do not affect inference.
 const KNOWN_KEYS: [&str; 4] = ["type", "lora.alpha", "lora.task_name", "lora.prompt_prefix"];
 
 pub(super) fn read(reader: &AdapterReader, path: &Path) -> Result<Adapter> {
-    let (file, bytes) = (&path.display().to_string(), reader.read_bytes(path)?);
-    let (gguf, family) = (parse(file, &bytes)?, families::of(reader.config.family));
+    parse(reader, &path.display().to_string(), &reader.read_bytes(path)?)
+}
+
+pub(super) fn parse(reader: &AdapterReader, file: &str, bytes: &[u8]) -> Result<Adapter> {
+    let (gguf, family) = (gguf::parse(file, bytes)?, families::of(reader.config.family));
     let text = |key: &str| gguf.get(key).and_then(|value| value.as_str()).unwrap_or_default();
     if text("adapter.type") != "lora" {
         return Err(ModelError::field(file, "adapter.type", "the file is not a LoRA adapter"));
@@ -69,7 +72,7 @@ fn pairs<'a>(gguf: &Gguf<'a>) -> Result<Pairs<'a>> {
         if half == "lora_a" {
             let (a, b) = (matrix(tensor)?, matrix(other)?);
             let scale = alpha.map_or(1.0, |alpha| alpha as f32 / b.cols as f32);
-            pairs.insert(base.into(), Pair { name: tensor.name.into(), a, b, scale });
+            pairs.insert(base.into(), Pair { name: tensor.name.into(), a, b, scale, is_untrained: false });
         }
     }
     Ok(pairs)

@@ -3,20 +3,12 @@
 //! An [`Adapter`] is independent of the file that it came from: it has the base model's order of rows and columns, and its
 //! scaling is applied. In this form it is hashed, sent to other nodes, and [cut](sites) for a device.
 
-/// What is wrong with one of an adapter's matrices or patterns, or with its encoding.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidAdapter(pub String);
-
-impl<S: Into<String>> From<S> for InvalidAdapter {
-    fn from(message: S) -> Self {
-        Self(message.into())
-    }
-}
-
+mod base_copies;
 mod file;
 mod gguf;
+mod near_miss;
 mod peft;
+mod peft_config;
 pub(crate) mod sites;
 #[cfg(test)]
 mod tests;
@@ -34,6 +26,17 @@ use crate::params::possible_params;
 use crate::weights::{LayerParam as P, Param, WeightSource};
 
 pub use self::file::{AdapterReader, PEFT_FILES};
+
+/// What is wrong with one of an adapter's matrices or patterns, or with its encoding.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidAdapter(pub String);
+
+impl<S: Into<String>> From<S> for InvalidAdapter {
+    fn from(message: S) -> Self {
+        Self(message.into())
+    }
+}
 
 pub struct Adapter {
     id: AdapterId,
@@ -114,7 +117,9 @@ impl Targets {
     pub fn new(config: &ModelConfig, weights: &dyn WeightSource, limits: AdapterLimits) -> Self {
         let params = possible_params(config).filter(|param| matches!(param, Param::Layer(_, it) if is_adaptable(*it)));
         let target = |param| weights.get(param).map(|it| Target { param, outputs: it.rows, inputs: it.cols });
-        Self { all: params.filter_map(target).collect(), limits }
+        // The head comes last, because the indices are part of an adapter's id. It is a target even if it is tied.
+        let head = Target { param: Param::LmHead, outputs: config.vocab, inputs: config.hidden };
+        Self { all: params.filter_map(target).chain([head]).collect(), limits }
     }
 
     pub fn limits(&self) -> AdapterLimits {

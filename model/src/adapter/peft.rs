@@ -3,124 +3,39 @@
 use std::path::Path;
 
 use distkv_compute::device::tensor::{DType, RawTensor};
-use fancy_regex::Regex;
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
-use serde_json::Value;
 
 use super::file::{AdapterReader, PEFT_FILES, Pair, Pairs, Selection, unsupported_tensor};
+use super::peft_config::Config;
 use super::{Adapter, InvalidAdapter, Target};
 use crate::error::{ModelError, Result};
-use crate::fields::{Fields, show};
-use crate::safetensors::{ExpertTensors, language_model_name, locate};
+use crate::safetensors::{ExpertTensors, language_model_name, locate, tensor_name};
 use crate::weights::{LayerParam as P, Param};
 
-/// Fields that are read, that show in the tensors' names, or that only training uses. Any other field that is set is
-/// refused, because PEFT adds a field for each new variant of LoRA.
-const KNOWN: &[&str] = &[
-    "peft_type",
-    "peft_version",
-    "r",
-    "lora_alpha",
-    "use_rslora",
-    "rank_pattern",
-    "alpha_pattern",
-    "init_lora_weights",
-    "target_modules",
-    "target_parameters",
-    "exclude_modules",
-    "layers_to_transform",
-    "layers_pattern",
-    "ensure_weight_tying",
-    "fan_in_fan_out",
-    "auto_mapping",
-    "base_model_name_or_path",
-    "revision",
-    "task_type",
-    "inference_mode",
-    "runtime_config",
-    "lora_dropout",
-    "qalora_group_size",
-    "megatron_config",
-    "megatron_core",
-    "eva_config",
+/// How the names of the two halves of an update end. A state dict that PEFT has not saved itself has the adapter's name.
+const HALVES: [[&str; 2]; 3] = [
+    [".lora_A.weight", ".lora_B.weight"],
+    [".lora_A.default.weight", ".lora_B.default.weight"],
+    [".lora_embedding_A", ".lora_embedding_B"],
 ];
-/// The other methods of initialization change the base weights.
-const PLAIN_INITIALIZATIONS: [&str; 3] = ["gaussian", "eva", "orthogonal"];
-/// Before this release, PEFT swapped the inputs and outputs of fused experts.
-const FUSED_EXPERTS_SINCE: (u32, u32) = (0, 19);
-
-/// Patterns for module names with their values, and the default. The first pattern that matches applies.
-struct ByModule(Vec<(Regex, f64)>, f64);
-
-impl ByModule {
-    fn read(fields: &Fields<'_>, name: &str, patterns: &str) -> Result<Self> {
-        let mut all = Vec::new();
-        for (key, value) in fields.object(patterns)?.iter().flat_map(Fields::iter) {
-            let invalid = |problem| fields.error(patterns, format!("`{key}`: {problem}"));
-            let regex = Regex::new(&format!(r"^(.*\.)?({key})$")).map_err(|error| invalid(error.to_string()))?;
-            all.push((regex, value.as_f64().ok_or_else(|| invalid("the value is not a number".into()))?));
-        }
-        Ok(Self(all, fields.required(name, fields.number(name)?)?))
-    }
-
-    /// Fails if a pattern backtracks too much.
-    fn get(&self, module: &str) -> std::result::Result<f64, InvalidAdapter> {
-        for (regex, value) in &self.0 {
-            if regex.is_match(module).map_err(|error| format!("cannot match the pattern `{regex}`: {error}"))? {
-                return Ok(*value);
-            }
-        }
-        Ok(self.1)
-    }
-}
-
-struct Config {
-    rank: ByModule,
-    alpha: ByModule,
-    is_rank_stabilized: bool,
-    has_fused_experts: bool,
-}
-
-impl Config {
-    fn read(file: &str, bytes: &[u8]) -> Result<Self> {
-        let invalid = |error| ModelError::file(file, format!("the file is not valid JSON: {error}"));
-        let json: Value = serde_json::from_slice(bytes).map_err(invalid)?;
-        let fields = Fields::new(file, &json)?;
-        for (name, value) in fields.iter() {
-            let is_plain = match (name, value) {
-                ("peft_type", kind) => kind == "LORA",
-                ("init_lora_weights", Value::String(method)) => PLAIN_INITIALIZATIONS.contains(&method.as_str()),
-                (_, Value::Null | Value::Bool(false)) => true,
-                ("bias", mode) => mode == "none",
-                _ if KNOWN.contains(&name) => true,
-                (_, Value::Array(list)) => list.is_empty(),
-                (_, Value::Object(map)) => map.is_empty(),
-                _ => false,
-            };
-            if !is_plain {
-                let problem = format!("unsupported: {}, because only plain LoRA is applied", show(value));
-                return Err(fields.error(name, problem));
-            }
-        }
-        let mut version = fields.string("peft_version")?.unwrap_or_default().split('.').map(str::parse);
-        let mut number = || version.next().and_then(std::result::Result::ok).unwrap_or(0);
-        Ok(Self {
-            rank: ByModule::read(&fields, "r", "rank_pattern")?,
-            alpha: ByModule::read(&fields, "lora_alpha", "alpha_pattern")?,
-            is_rank_stabilized: fields.bool("use_rslora")?.unwrap_or(false),
-            has_fused_experts: (number(), number()) >= FUSED_EXPERTS_SINCE,
-        })
-    }
-}
+/// The modules that turn images into embeddings.
+const VISION_MODULES: [&str; 6] =
+    ["visual", "vision_tower", "vision_model", "multi_modal_projector", "embed_vision", "connector"];
+const AUDIO_MODULES: [&str; 2] = ["audio_tower", "embed_audio"];
+/// The state of methods that change only how an adapter is trained.
+const TRAINING_STATE: [&str; 2] = ["lora_velora_embed", "lora_monteclora_sampler"];
 
 pub(super) fn read(reader: &AdapterReader, dir: &Path) -> Result<Adapter> {
     let [config, weights] = PEFT_FILES.map(|name| dir.join(name));
     let config = Config::read(&config.display().to_string(), &reader.read_bytes(&config)?)?;
-    let (file, bytes) = (&weights.display().to_string(), reader.read_bytes(&weights)?);
-    let tensors = SafeTensors::deserialize(&bytes)
+    parse(reader, &config, &weights.display().to_string(), &reader.read_bytes(&weights)?)
+}
+
+pub(super) fn parse(reader: &AdapterReader, config: &Config, file: &str, bytes: &[u8]) -> Result<Adapter> {
+    let tensors = SafeTensors::deserialize(bytes)
         .map_err(|error| ModelError::file(file, format!("this is truncated or not a safetensors file: {error}")))?;
-    let pairs = pairs(reader, &config, file, &tensors)?;
+    let pairs = pairs(reader, config, file, &tensors)?;
     reader.assemble((file, false), &pairs, |target: Target| {
         if let Some(selected) = select_fused_expert(reader, &pairs, target) {
             return selected.map(Some).map_err(|(pair, outputs)| pair.mismatch(file, target.inputs, outputs));
@@ -134,48 +49,89 @@ pub(super) fn read(reader: &AdapterReader, dir: &Path) -> Result<Adapter> {
 fn pairs<'a>(reader: &AdapterReader, config: &Config, file: &str, tensors: &SafeTensors<'a>) -> Result<Pairs<'a>> {
     let (mut pairs, mut names) = (Pairs::new(), tensors.names());
     names.sort_unstable();
+    let get = |name: &str| tensors.tensor(name).map_err(|_| ModelError::tensor(file, name, "the tensor is missing"));
+    let mut skipped = 0;
     for name in names {
-        let halves = [".lora_A.weight", ".lora_B.weight"];
-        let stem = halves.iter().find_map(|half| name.strip_suffix(half));
-        let stem = stem.ok_or_else(|| unsupported_tensor(file, name))?;
-        let [a, b] = halves.map(|half| {
-            let name = format!("{stem}{half}");
-            let tensor = tensors.tensor(&name).map_err(|_| "the tensor is missing".into()).and_then(|it| matrix(&it));
-            tensor.map_err(|problem| ModelError::tensor(file, name, problem.0))
-        });
+        let invalid = |problem: InvalidAdapter| ModelError::tensor(file, name, problem.0);
+        let is_in = |modules: &[&str]| name.split('.').any(|module| modules.contains(&module));
+        if is_in(&TRAINING_STATE) {
+            continue;
+        }
+        if is_in(&AUDIO_MODULES) || is_in(&VISION_MODULES) && !reader.has_tower {
+            skipped += 1;
+            continue;
+        }
+        let split = |halves: &[&'static str; 2]| Some((halves.iter().find_map(|it| name.strip_suffix(it))?, *halves));
+        let Some((stem, halves)) = HALVES.iter().find_map(split) else {
+            let original = copied_param(reader, name).ok_or_else(|| unsupported_tensor(file, name))?;
+            matrix(&get(name)?).and_then(|copy| reader.base_copies.compare(original, &copy)).map_err(invalid)?;
+            continue;
+        };
+        let [a, b] = halves.map(|half| get(&format!("{stem}{half}")));
         let (a, b) = (a?, b?);
         if !name.ends_with(halves[0]) {
             continue;
         }
-        let invalid = |problem: String| Err(ModelError::tensor(file, name, problem));
-        let mut module = stem.strip_prefix("base_model.model.").unwrap_or(stem).to_owned();
-        let (mut tensor, mut count) = (usual_name(reader, &module) + ".weight", 1);
-        if let Some((experts, layer)) = fused_experts(reader, &module) {
-            let is_stacked =
-                !matches!(reader.params.naming.experts, ExpertTensors::Transposed | ExpertTensors::Interleaved);
-            if !is_stacked || !config.has_fused_experts {
-                return invalid(
-                    "unsupported: fused experts that are transposed, or were saved before PEFT 0.19".into(),
-                );
-            }
-            // The name does not say which parameter is meant.
-            let mixture = reader.config.experts(layer).expect("the layer has experts");
-            let is_down = (a.cols, b.rows) == (mixture.ffn, mixture.latent.unwrap_or(reader.config.hidden));
-            module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
-            (tensor, count) = (fused_key(layer, is_down), mixture.experts);
-        }
-        let value = |of: &ByModule| of.get(&module).map_err(|problem| ModelError::tensor(file, name, problem.0));
-        let (rank, alpha) = (value(&config.rank)?, value(&config.alpha)?);
-        if a.rows as f64 != rank * count as f64 {
-            let rows = a.rows;
-            return invalid(format!("it has {rows} rows, which contradicts the rank {rank} in {}", PEFT_FILES[0]));
-        }
-        let scale = (alpha / if config.is_rank_stabilized { rank.sqrt() } else { rank }) as f32;
-        if pairs.insert(tensor, Pair { name: name.into(), a, b, scale }).is_some() {
-            return invalid("another tensor updates the same matrix".into());
+        let is_untrained = [&a, &b].into_iter().any(is_zero);
+        let (tensor, pair) = match pair(reader, config, (name, without_wrapper(stem)), [&a, &b]) {
+            Ok((tensor, pair)) => (tensor, Pair { is_untrained, ..pair }),
+            Err(_) if is_untrained => continue,
+            Err(_) if is_in(&VISION_MODULES) || halves == HALVES[2] => return Err(unsupported_tensor(file, name)),
+            Err(problem) => return Err(invalid(problem)),
+        };
+        if pairs.insert(tensor, pair).is_some() {
+            return Err(invalid("another tensor updates the same matrix".into()));
         }
     }
+    if skipped > 0 {
+        tracing::warn!("{file}: ignoring {skipped} tensors for a vision or audio encoder that this node does not run");
+    }
     Ok(pairs)
+}
+
+/// The update of `module` that begins with the tensor `name`, and its key in [`Pairs`].
+fn pair<'a>(
+    reader: &AdapterReader,
+    config: &Config,
+    (name, module): (&str, &str),
+    [a, b]: [&TensorView<'a>; 2],
+) -> std::result::Result<(String, Pair<'a>), InvalidAdapter> {
+    let (a, b, mut module) = (matrix(a)?, matrix(b)?, module.to_owned());
+    let (mut tensor, mut count) = (usual_name(reader, &module) + ".weight", 1);
+    if let Some((experts, layer)) = fused_experts(reader, &module) {
+        let is_stacked =
+            !matches!(reader.params.naming.experts, ExpertTensors::Transposed | ExpertTensors::Interleaved);
+        if !is_stacked || !config.has_fused_experts {
+            return Err("unsupported: fused experts that are transposed, or were saved before PEFT 0.19".into());
+        }
+        // The name does not say which parameter is meant.
+        let mixture = reader.config.experts(layer).expect("the layer has experts");
+        let is_down = (a.cols, b.rows) == (mixture.ffn, mixture.latent.unwrap_or(reader.config.hidden));
+        module = format!("{experts}.{}", if is_down { "down_proj" } else { "gate_up_proj" });
+        (tensor, count) = (fused_key(layer, is_down), mixture.experts);
+    }
+    let (rank, alpha) = (config.rank.get(&module)?, config.alpha.get(&module)?);
+    if a.rows as f64 != rank * count as f64 {
+        return Err(format!("it has {} rows, which contradicts the rank {rank} in {}", a.rows, PEFT_FILES[0]).into());
+    }
+    let scale = (alpha / if config.is_rank_stabilized { rank.sqrt() } else { rank }) as f32;
+    Ok((tensor, Pair { name: name.into(), a, b, scale, is_untrained: false }))
+}
+
+/// Training starts with one half of each update at zero, where it stays if no gradient reaches it.
+fn is_zero(tensor: &TensorView<'_>) -> bool {
+    tensor.data().iter().all(|byte| *byte == 0)
+}
+
+fn without_wrapper(name: &str) -> &str {
+    name.strip_prefix("base_model.model.").unwrap_or(name)
+}
+
+/// The parameter that a tensor is a copy of. PEFT saves the embedding or the head along with an update of it.
+fn copied_param(reader: &AdapterReader, name: &str) -> Option<Param> {
+    let module = without_wrapper(name).strip_suffix(".weight")?.trim_end_matches(".base_layer");
+    let tensor = usual_name(reader, module) + ".weight";
+    [Param::Embedding, Param::LmHead].into_iter().find(|param| tensor_name(reader.params.naming, *param) == tensor)
 }
 
 fn matrix<'a>(tensor: &TensorView<'a>) -> std::result::Result<RawTensor<'a>, InvalidAdapter> {

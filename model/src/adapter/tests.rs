@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use ::safetensors::tensor::TensorView;
+use ::safetensors::{Dtype, SafeTensors};
+use distkv_compute::device::cpu::reference::dequantize;
 use distkv_compute::device::tensor::DType;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -72,20 +75,111 @@ fn the_id_depends_only_on_the_updates() {
 fn variants_of_lora_are_refused_by_name() {
     let reader = reader(LLAMA, LIMITS);
     let fields = json!({
-        "use_dora": true, "bias": "all", "lora_bias": true, "modules_to_save": ["lm_head"], "peft_type": "IA3",
-        "init_lora_weights": "pissa", "alora_invocation_tokens": [1], "trainable_token_indices": [2], "a_later_option": 1
+        "use_dora": true, "lora_bias": true, "modules_to_save": ["lm_head"], "peft_type": "IA3",
+        "init_lora_weights": "pissa", "alora_invocation_tokens": [1], "trainable_token_indices": [2]
     });
     for (name, value) in fields.as_object().unwrap() {
         let message = reader.read(edited(&json!({name: value}), |file| file).path()).unwrap_err().to_string();
-        assert!(message.contains(name) && message.contains("unsupported"), "{message}");
+        assert!(message.contains(name) && message.contains("unsupported") && message.contains("merge"), "{message}");
     }
+    let newer = json!({"peft_version": "0.99.0", "use_a_later_variant": true});
+    assert_refused(&reader, edited(&newer, |file| file).path(), "use_a_later_variant");
+}
+
+#[test]
+fn notes_on_training_change_nothing() {
+    let reader = reader(LLAMA, LIMITS);
+    let read = |fields| reader.read(edited(&fields, |file| file).path()).unwrap();
+    for fields in [
+        json!({"unsloth_training_method": "qlora", "use_gradient_checkpointing": "unsloth"}),
+        json!({"init_lora_weights": true, "corda_config": {"corda_method": "ipm"}}),
+        json!({"init_lora_weights": "mica"}),
+        json!({"bias": "lora_only"}),
+        json!({"peft_version": "0.99.0", "velora_config": {"num_groups": 2}, "a_note": 1}),
+    ] {
+        assert_eq!(read(fields), read(json!({})));
+    }
+}
+
+/// Adds f32 tensors to a safetensors file.
+fn with_tensors(file: &[u8], more: &[(&str, &[usize], &[f32])]) -> Vec<u8> {
+    let view =
+        |shape: &[usize], values| TensorView::new(Dtype::F32, shape.into(), bytemuck::cast_slice(values)).unwrap();
+    let more = more.iter().map(|(name, shape, values)| (format!("base_model.model.{name}"), view(shape, *values)));
+    let all: Vec<_> = SafeTensors::deserialize(file).unwrap().tensors().into_iter().chain(more).collect();
+    ::safetensors::serialize(all, None).unwrap()
+}
+
+#[test]
+fn tensors_that_change_nothing_are_left_out() {
+    let mut reader = reader(LLAMA, LIMITS);
+    let with = |more: &[(&str, &[usize], &[f32])]| edited(&json!({}), |file| with_tensors(&file, more));
+    let original = reader.read(with(&[]).path()).unwrap();
+    let tower = |b: &[f32]| {
+        let [first, second] = ["A", "B"].map(|half| format!("model.visual.patch_embed.proj.lora_{half}.weight"));
+        with(&[(&first, &[4, 1, 1, 2], &[1.0; 8]), (&second, &[2, 4, 1, 1], b)])
+    };
+    assert_eq!(reader.read(tower(&[1.0; 8]).path()).unwrap(), original);
+    reader.has_tower = true;
+    assert_eq!(reader.read(tower(&[0.0; 8]).path()).unwrap(), original);
+    assert_refused(&reader, tower(&[1.0; 8]).path(), "vision towers");
+    let embedding = |a: &[f32]| {
+        with(&[
+            ("model.embed_tokens.lora_embedding_A", &[4, 2], a),
+            ("model.embed_tokens.lora_embedding_B", &[2, 4], &[1.0; 8]),
+        ])
+    };
+    assert_eq!(reader.read(embedding(&[0.0; 8]).path()).unwrap(), original);
+    assert_refused(&reader, embedding(&[1.0; 8]).path(), "exclude embeddings");
+}
+
+#[test]
+fn a_copy_of_the_head_must_be_the_models() {
+    let dir = tempfile::tempdir().unwrap();
+    synth_to(dir.path(), &json_in(&golden(&format!("models/{LLAMA}.json")))["config"], 1, DType::F32).unwrap();
+    let files = load::open(dir.path()).unwrap();
+    let (reader, head) = (AdapterReader::new(&files, LIMITS), files.weights.get(Param::LmHead).unwrap());
+    let with = |values: &[f32]| {
+        let shape = [values.len() / head.cols, head.cols];
+        edited(&json!({}), |file| with_tensors(&file, &[("lm_head.base_layer.weight", &shape, values)]))
+    };
+    let mut values: Vec<_> = dequantize(&head).into_iter().map(|it| half::bf16::from_f32(it).to_f32()).collect();
+    assert_eq!(
+        reader.read(with(&values).path()).unwrap(),
+        reader.read(edited(&json!({}), |file| file).path()).unwrap()
+    );
+    assert_refused(&reader, with(&values[head.cols..]).path(), "instead of");
+    values[7 * head.cols] += 0.1;
+    assert_refused(&reader, with(&values).path(), "in the row of token 7");
+}
+
+#[test]
+fn near_misses_say_what_to_give() {
+    let reader = reader(LLAMA, LIMITS);
+    for (files, given, expected) in [
+        (&["adapter_config.json", "adapter_model.bin"][..], "", "safe_serialization=True"),
+        (&["adapter_model.safetensors"], "adapter_model.safetensors", "give the directory"),
+        (&["checkpoint-5/adapter_config.json", "README.md"], "", "such as checkpoint-5"),
+        (&["a.gguf"], "", "such as a.gguf"),
+        (&["config.json", "model.safetensors"], "", "a whole model"),
+        (&["adapter_config.json", "adapters.safetensors"], "", "MLX"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        for file in files.iter().map(|name| dir.path().join(name)) {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "{}").unwrap();
+        }
+        assert_refused(&reader, &dir.path().join(given).components().collect::<PathBuf>(), expected);
+    }
+    let pointer = edited(&json!({}), |_| b"version https://git-lfs.github.com/spec/v1\n".to_vec());
+    assert_refused(&reader, pointer.path(), "git lfs pull");
 }
 
 #[test]
 fn tensors_that_are_not_applied_are_refused_by_name() {
     let reader = reader(LLAMA, LIMITS);
     for (from, to, expected) in [
-        ("model.layers.0.mlp.up_proj", "lm_head", "lm_head.lora_A.weight"),
+        ("model.layers.0.mlp.up_proj", "model.embed_tokens", "embed_tokens.lora_A.weight"),
         ("layers.2.", "layers.3.", "layers.3."),
         ("0.mlp.up_proj.lora_B.weight", "0.mlp.up_proj.lora_magnitude_vector", "missing"),
     ] {

@@ -1,4 +1,4 @@
-//! Granite 3 and 4: Llama with multipliers. Granite 4 H has Mamba-2 layers, no RoPE, and may have experts.
+//! Granite 3 and 4: Llama with multipliers. Granite 4 H has Mamba-2 layers and no RoPE. Both may have experts.
 
 use distkv_compute::device::DeltaShape;
 
@@ -35,6 +35,25 @@ pub(super) const GRANITE: Description = Description {
     ..BASE
 };
 
+const ROUTER: (P, &str) = (P::Router, "block_sparse_moe.router.layer.weight");
+const EXPERTS: ExpertTensors =
+    ExpertTensors::Stacked("block_sparse_moe", ["input_linear.weight", "output_linear.weight"]);
+
+pub(super) const GRANITE_MOE: Description = Description {
+    family: Family::GraniteMoe,
+    names: &[("granitemoe", "GraniteMoeForCausalLM")],
+    fields: &[MULTIPLIERS, &["num_local_experts", "num_experts_per_tok"]],
+    defaults: &[("num_local_experts", 8.0), ("num_experts_per_tok", 2.0)],
+    naming: Naming { renamed: &[ROUTER], experts: EXPERTS, ..Naming::LLAMA },
+    gguf_names: &["granitemoe"],
+    describe: |reader| {
+        let mut config = (GRANITE.describe)(reader)?;
+        config.model.mixture = Some(reader.experts("num_local_experts", "num_experts_per_tok", "intermediate_size")?);
+        Ok(config)
+    },
+    ..GRANITE
+};
+
 pub(super) const GRANITE4: Description = Description {
     family: Family::Granite4,
     names: &[("granitemoehybrid", "GraniteMoeHybridForCausalLM")],
@@ -51,14 +70,14 @@ pub(super) const GRANITE4: Description = Description {
         ("mamba_conv_bias", 1.0),
     ],
     naming: Naming {
-        renamed: &[(P::Down, "shared_mlp.output_linear.weight"), (P::Router, "block_sparse_moe.router.layer.weight")],
+        renamed: &[(P::Down, "shared_mlp.output_linear.weight"), ROUTER],
         fused: &[("shared_mlp.input_linear.weight", &[P::Gate, P::Up]), FUSED_INPUTS],
         shared_expert: "mlp",
-        experts: ExpertTensors::Stacked("block_sparse_moe", ["input_linear.weight", "output_linear.weight"]),
+        experts: EXPERTS,
         modules: &[("linear_attn", "mamba")],
         ..Naming::LLAMA
     },
-    gguf_names: &["granite", "granitehybrid"],
+    gguf_names: &["granite", "granitemoe", "granitehybrid"],
     gguf_matches: |reader| reader.is_set("shared_intermediate_size"),
     gguf_fields,
     describe: granite4,
@@ -106,7 +125,7 @@ const MAMBA: MambaFields = MambaFields {
 const RECURRENT: &str = "recurrent_layers";
 
 fn gguf_fields(reader: &Reader<'_>) -> Result<Value> {
-    if reader.fields.string("model_type")? == Some("granite") {
+    if reader.fields.string("model_type")? != Some("granitehybrid") {
         return Ok(json!({RECURRENT: vec![false; reader.layers()?], "position_embedding_type": "rope"}));
     }
     let (kv_heads, attends) = reader.gguf_by_block("attention.head_count_kv")?;

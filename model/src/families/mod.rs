@@ -132,6 +132,7 @@ pub(crate) static ALL: &[Description] = &[
     sparse::GLM_MOE_DSA,
     phi3::PHI3,
     granite::GRANITE,
+    granite::GRANITE_MOE,
     granite::GRANITE4,
     gemma3::GEMMA3,
     gemma4::GEMMA4,

@@ -9,7 +9,7 @@ pub(super) const DEEPSEEK_V32: Description = Description {
     family: Family::DeepseekV32,
     names: &[("deepseek_v32", "DeepseekV32ForCausalLM")],
     fields: &[moe::DEEPSEEK_FIELDS, FIELDS],
-    full_attention: &["deepseek_sparse_attention"],
+    full_attention: &["deepseek_sparse_attention", "indexed_attention"],
     defaults: &[
         ("q_lora_rank", 1536.0),
         ("n_shared_experts", 1.0),

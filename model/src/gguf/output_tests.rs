@@ -99,6 +99,7 @@ impl Conversion {
             Family::Olmo2 | Family::Olmo3 => "olmo2",
             Family::SmolLm3 => "smollm3",
             Family::Granite4 if files.config.delta_shape().is_some() => "granitehybrid",
+            Family::Granite4 | Family::GraniteMoe if files.config.mixture.is_some() => "granitemoe",
             Family::Granite4 => "granite",
             Family::Apertus => "apertus",
             Family::NemotronH if files.config.mixture.is_some() => "nemotron_h_moe",
@@ -186,7 +187,7 @@ impl Conversion {
         } else if self.arch == "nemotron_h_moe" {
             self.add_counts([("expert_shared_count", 1)]);
             self.keys.insert("expert_weights_norm", Field::Bool(true));
-        } else if !self.arch.starts_with("qwen") && self.arch != "granitehybrid" {
+        } else if !self.arch.starts_with("qwen") && !self.arch.starts_with("granite") {
             self.add_counts([("expert_shared_count", mixture.shared / mixture.ffn)]);
             self.keys.insert("expert_weights_norm", Field::Bool(mixture.routing.normalised));
             if self.layout != Layout::Legacy {
@@ -294,7 +295,7 @@ impl Conversion {
             }
             (P::MambaSkip | P::DeltaLogRate, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => cols = 1,
             (P::DeltaNorm, Mixer::Recurrent(shape)) if shape.rule == UpdateRule::Mamba2 => cols /= shape.key_heads,
-            (P::Q | P::K, _) if matches!(self.arch, "smollm3" | "granite" | "granitehybrid") => {
+            (P::Q | P::K, _) if self.arch == "smollm3" || self.arch.starts_with("granite") => {
                 values = interleave_rows(&values, cols, config.attention.head_dim);
             }
             (P::KvUp, Mixer::Latent { shape, .. }) if !is_legacy => {
@@ -470,6 +471,13 @@ fn latent_attention_models_match_their_checkpoints() {
 #[test]
 fn glm_with_expert_groups_matches_its_checkpoint() {
     assert_same_logits("glm4-moe", &json!({"n_group": 3, "topk_group": 2}), &[Layout::Usual]);
+}
+
+#[test]
+fn granite_mixtures_match_their_checkpoints() {
+    assert_same_logits("granite-moe", &json!({}), &[Layout::Usual]);
+    let experts = json!({"num_local_experts": 4, "num_experts_per_tok": 2});
+    assert_same_logits("granite4", &experts, &[Layout::Usual]);
 }
 
 #[test]

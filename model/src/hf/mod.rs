@@ -1,6 +1,7 @@
 //! Parses `config.json` and `generation_config.json` as written by Hugging Face transformers v4 and v5.
 
 mod family;
+mod overrides;
 mod quantization;
 pub(crate) mod rope;
 
@@ -12,6 +13,8 @@ use crate::families::{Description, ParsedConfig, Reader};
 use crate::fields::{Fields, show};
 use crate::safetensors::Packing;
 
+pub use overrides::Overrides;
+pub(crate) use overrides::suggest_overrides;
 pub use quantization::check_modelopt;
 
 /// Sampling defaults recommended by the model's author.

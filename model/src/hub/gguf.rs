@@ -91,7 +91,7 @@ pub(super) fn preview(client: &Client, parts: &[&RemoteFile]) -> Result<ModelFil
     for part in parts {
         copy_header(client, part, &folder.path().join(&part.path))?;
     }
-    Ok(load::open_without_weights(&folder.path().join(&parts[0].path))?)
+    Ok(load::open_without_weights(&folder.path().join(&parts[0].path), &Default::default())?)
 }
 
 fn copy_header(client: &Client, part: &RemoteFile, path: &Path) -> Result<()> {

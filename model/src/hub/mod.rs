@@ -104,9 +104,9 @@ pub fn preview(model: &HubModel) -> Result<ModelFiles> {
     let settings = Settings::read(|name| std::env::var_os(name))?;
     let repository = Repository::new(&settings.cache, &model.repository);
     match Cached::find(&repository, model, Check::Size).filter(|cached| cached.damaged.is_empty()) {
-        Some(cached) if cached.has_weights => Ok(load::open(&cached.path)?),
+        Some(cached) if cached.has_weights => Ok(load::open_with(&cached.path, &model.overrides)?),
         Some(cached) if cached.missing.is_empty() && cached.path.is_dir() => {
-            Ok(load::open_without_weights(&cached.path)?)
+            Ok(load::open_without_weights(&cached.path, &model.overrides)?)
         }
         _ => Remote::connect(&settings, &repository, model, &model.revision)?.configuration(),
     }
@@ -286,7 +286,7 @@ impl<'a> Remote<'a> {
             bail!("{} has {} bytes; the limit is {MAX_METADATA_BYTES}", file.path, file.size);
         }
         download::fetch(client, repository, &metadata, Check::Hash)?;
-        let files = load::open_without_weights(&snapshot)?;
+        let files = load::open_without_weights(&snapshot, &self.model.overrides)?;
         repository.set_revision(&self.model.revision, listing)?;
         Ok(files)
     }

@@ -5,6 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
+use crate::hf::Overrides;
+
 const DEFAULT_REVISION: &str = "main";
 
 /// A model on the Hub.
@@ -16,6 +18,8 @@ pub struct HubModel {
     pub(super) tag: Option<String>,
     /// A branch, tag or commit hash.
     pub(super) revision: String,
+    /// They apply before the download checks that the model is supported.
+    pub overrides: Overrides,
 }
 
 impl HubModel {
@@ -27,7 +31,8 @@ impl HubModel {
         };
         let revision = revision.unwrap_or(DEFAULT_REVISION);
         ensure!(is_safe_path(revision), "--revision {revision:?} is not a branch, tag or commit hash");
-        Ok(Some(Self { repository: repository.into(), tag: tag.map(Into::into), revision: revision.into() }))
+        let (tag, overrides) = (tag.map(Into::into), Overrides::default());
+        Ok(Some(Self { repository: repository.into(), tag, revision: revision.into(), overrides }))
     }
 
     pub(super) fn download_command(&self) -> String {

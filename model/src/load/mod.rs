@@ -14,7 +14,7 @@ use crate::config::ModelConfig;
 use crate::error::{ModelError, Result};
 use crate::families::ParsedConfig;
 use crate::gguf::{self, GgufWeights};
-use crate::hf::{self, GenerationDefaults};
+use crate::hf::{self, GenerationDefaults, Overrides};
 use crate::mapping::Mapping;
 use crate::params::OptionalParams;
 use crate::rope::RopeScaling;
@@ -56,6 +56,8 @@ pub struct ModelFiles {
     pub chat: Option<ChatTemplate>,
     /// The directory or the GGUF file; empty for a model that has no files.
     pub path: PathBuf,
+    /// What was changed in `config.json`.
+    pub overrides: Overrides,
     /// The file or directory name without extension; `org/name` for a snapshot in the Hugging Face cache.
     pub name: String,
     /// Sampling defaults recommended by the model's author.
@@ -86,6 +88,7 @@ impl ModelFiles {
             multimodal_config: None,
             vision: None,
             path: PathBuf::new(),
+            overrides: Overrides::default(),
         }
     }
 
@@ -100,9 +103,14 @@ impl ModelFiles {
 
 /// Opens the model at `path`. Reads the configuration, tensor headers and tokenizer; weights are read on demand.
 pub fn open(path: &Path) -> Result<ModelFiles> {
+    open_with(path, &Overrides::default())
+}
+
+/// Like [`open`], with changes to `config.json`.
+pub fn open_with(path: &Path, overrides: &Overrides) -> Result<ModelFiles> {
     let meta = std::fs::metadata(path).map_err(|e| ModelError::io(path, e))?;
     if !meta.is_dir() {
-        return open_gguf(path, true);
+        return open_gguf(path, overrides, true);
     }
     let (mut files, mut safetensors) = (Vec::new(), false);
     for entry in std::fs::read_dir(path).map_err(|e| ModelError::io(path, e))? {
@@ -116,10 +124,10 @@ pub fn open(path: &Path) -> Result<ModelFiles> {
     }
     // Some repositories ship a GGUF together with the original model's config.json.
     if path.join("config.json").exists() && (safetensors || files.is_empty()) {
-        return open_hf(path, true);
+        return open_hf(path, overrides, true);
     }
     match files.as_slice() {
-        [file] => open_gguf(file, true),
+        [file] => open_gguf(file, overrides, true),
         [] => Err(ModelError::path(path, "the directory has neither a config.json nor a .gguf file")),
         _ => {
             let problem = format!("the directory has {} .gguf files; give the path of one of them", files.len());
@@ -143,12 +151,13 @@ impl WeightSource for NoWeights {
 
 /// Opens only a model's configuration, for inspection. `path` is a `config.json` under any name, or a directory that
 /// has one and no weights. Returns `None` for any other path.
-pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
+pub fn open_config(path: &Path, overrides: &Overrides) -> Result<Option<ModelFiles>> {
     let is_config = path.is_file() && path.extension().is_some_and(|extension| extension == "json");
     if is_config && path.file_name().is_some_and(|name| name != "config.json") {
         // Ignore the other files in the directory: they may belong to another model.
-        let config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
-        let parsed = hf::parse(&config, None)?;
+        let mut config = read_json(path)?.ok_or_else(|| ModelError::path(path, "the file was not found"))?;
+        overrides.apply(&mut config);
+        let parsed = hf::parse(&config, None).map_err(hf::suggest_overrides)?;
         return Ok(Some(ModelFiles::new(name(path), parsed, Arc::new(NoWeights))));
     }
     let dir = if is_config { path.parent().unwrap_or(path) } else { path };
@@ -158,19 +167,27 @@ pub fn open_config(path: &Path) -> Result<Option<ModelFiles>> {
     if !is_config && (names.any(|name| is_weights(&name)) || !dir.join("config.json").exists()) {
         return Ok(None);
     }
-    open_hf(dir, false).map(Some)
+    open_hf(dir, overrides, false).map(Some)
 }
 
 /// Opens a Hugging Face directory or a GGUF file whose weights have not been downloaded.
-pub fn open_without_weights(path: &Path) -> Result<ModelFiles> {
-    if path.is_dir() { open_hf(path, false) } else { open_gguf(path, false) }
+pub fn open_without_weights(path: &Path, overrides: &Overrides) -> Result<ModelFiles> {
+    if path.is_dir() { open_hf(path, overrides, false) } else { open_gguf(path, overrides, false) }
 }
 
-fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
-    let config = read_json(&dir.join("config.json"))?
+/// Opens a directory that has only safetensors files, as the weights of a model that is already known.
+pub fn open_weights(dir: &Path, model: &ModelConfig, params: OptionalParams) -> Result<ModelFiles> {
+    let weights = Arc::new(SafetensorsWeights::open(dir, model, params)?);
+    let parsed = ParsedConfig { model: model.clone(), params, scaling: RopeScaling::Default };
+    Ok(ModelFiles { path: dir.into(), ..ModelFiles::new(name(dir), parsed, weights) })
+}
+
+fn open_hf(dir: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFiles> {
+    let mut config = read_json(&dir.join("config.json"))?
         .ok_or_else(|| ModelError::path(dir, "the directory has no config.json"))?;
+    overrides.apply(&mut config);
     let generation = read_json(&dir.join("generation_config.json"))?;
-    let mut parsed = hf::parse(&config, generation.as_ref())?;
+    let mut parsed = hf::parse(&config, generation.as_ref()).map_err(hf::suggest_overrides)?;
     if let Some(file) = read_json(&dir.join("hf_quant_config.json"))? {
         hf::check_modelopt(&file)?;
     }
@@ -200,6 +217,7 @@ fn open_hf(dir: &Path, weights: bool) -> Result<ModelFiles> {
         generation,
         embedding,
         path: dir.into(),
+        overrides: overrides.clone(),
         multimodal_config: Some(config).filter(|config| !config["vision_config"].is_null()),
         ..ModelFiles::new(name(dir), parsed, weights)
     })
@@ -211,7 +229,10 @@ pub fn gguf_parts(path: &Path) -> Vec<PathBuf> {
     (1..=count).map(|i| path.with_file_name(format!("{name}-{i:05}-of-{count:05}.gguf"))).collect()
 }
 
-fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
+fn open_gguf(path: &Path, overrides: &Overrides, weights: bool) -> Result<ModelFiles> {
+    if !overrides.is_empty() {
+        return Err(ModelError::path(path, "--hf-overrides changes config.json, which a GGUF model does not have"));
+    }
     let paths = gguf_parts(path);
     let files = paths.iter().map(|path| Mapping::open(path).map(Arc::new)).collect::<Result<Vec<_>>>()?;
     let mapping = &files[0];
@@ -249,6 +270,7 @@ fn open_gguf(path: &Path, weights: bool) -> Result<ModelFiles> {
         tokenizer,
         chat,
         path: path.into(),
+        overrides: Overrides::default(),
         name: name(path),
         generation: gguf::read_sampling(&parsed)?,
         embedding: config.is_embedding.then(EmbeddingConfig::default),

@@ -7,7 +7,7 @@ mod penalties;
 
 use std::cell::RefCell;
 
-use distkv_compute::device::{SampleRequest, SampledToken};
+use distkv_compute::device::{Logprobs, SampleRequest, SampledToken};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,9 @@ use crate::structured_output::Constraint;
 use penalties::Penalties;
 
 /// Maximum number of top logprobs that a request may ask for.
-pub const MAX_LOGPROBS: u32 = 20;
+pub const MAX_LOGPROBS: u32 = 1024;
+/// The host computes more top logprobs than this.
+pub const MAX_DEVICE_LOGPROBS: u32 = 20;
 
 /// Temperatures below this are treated as greedy, because dividing by them could overflow.
 const GREEDY_BELOW: f32 = 1e-5;
@@ -52,6 +54,8 @@ pub struct SamplingParams {
     pub processed_logprobs: bool,
     /// A stop token is part of the output, as trainers need it.
     pub keeps_stop_token: bool,
+    /// Report the experts that compute the tokens from this position of the prompt on.
+    pub routing_from: Option<u32>,
     /// EOS is suppressed until this many tokens have been generated.
     pub min_tokens: usize,
     /// Grammar for structured output.
@@ -73,6 +77,7 @@ impl Default for SamplingParams {
             logprobs: None,
             processed_logprobs: false,
             keeps_stop_token: false,
+            routing_from: None,
             min_tokens: 0,
             constraint: None,
         }
@@ -84,6 +89,8 @@ impl Default for SamplingParams {
 pub struct TokenLogprobs {
     /// Logprob of the sampled token.
     pub sampled: f32,
+    /// Its place among all tokens, from 1 on. A device that samples knows it only for a token in `top`.
+    pub rank: Option<u32>,
     /// The most likely tokens, in descending order.
     pub top: Vec<(u32, f32)>,
 }
@@ -249,14 +256,14 @@ impl Sampler {
         }
     }
 
-    /// True if the next token's logprobs depend on more than the temperature, which is all that a device applies to them.
+    /// True if the next token's logprobs are too many for a device, or depend on more than the temperature, which is all
+    /// that a device applies to them.
     pub fn needs_host(&self) -> bool {
         let Self { params, penalties, eos_suppression, .. } = self;
         let is_truncated = !params.is_greedy() && (params.truncates() || params.min_p > 0.0);
         let is_biased = !params.logit_bias.is_empty() || eos_suppression.is_some() || penalties.is_some();
-        params.processed_logprobs
-            && params.logprobs.is_some()
-            && (is_truncated || is_biased || params.constraint.is_some())
+        let is_processed = params.processed_logprobs && (is_truncated || is_biased || params.constraint.is_some());
+        params.logprobs.is_some_and(|count| is_processed || count > MAX_DEVICE_LOGPROBS)
     }
 
     /// Returns the parameters for sampling the next token on a device, from row `row` of the logits. The sampler does
@@ -291,7 +298,10 @@ impl Sampler {
             uniform(&mut self.rng);
         }
         self.record(token);
-        Ok((token, sampled.logprobs.map(|l| TokenLogprobs { sampled: l.sampled, top: l.top })))
+        Ok((
+            token,
+            sampled.logprobs.map(|Logprobs { sampled, top }| TokenLogprobs { sampled, rank: place(&top, token), top }),
+        ))
     }
 
     /// Records a sampled token for the penalties and for `min_tokens`.
@@ -361,7 +371,7 @@ impl Sampler {
         let logprob = |weight: f32| (f64::from(weight).ln() - normalizer) as f32;
         ops::top(row, self.params.logprobs.unwrap_or(0) as usize, &mut top);
         let top = top.into_iter().filter(|(_, weight)| *weight > 0.0).map(|(token, weight)| (token, logprob(weight)));
-        TokenLogprobs { sampled: logprob(row[token as usize]), top: top.collect() }
+        TokenLogprobs { sampled: logprob(row[token as usize]), rank: Some(rank(row, token)), top: top.collect() }
     }
 
     /// `token` must be a valid index into `logits`.
@@ -385,7 +395,19 @@ fn logprobs(logits: &[f32], max: f32, token: u32, alternatives: u32) -> TokenLog
     let mut top = Vec::with_capacity(alternatives as usize);
     ops::top(logits, alternatives as usize, &mut top);
     top.iter_mut().for_each(|(_, value)| *value = logprob(*value));
-    TokenLogprobs { sampled: logprob(logits[token as usize]), top }
+    let rank = place(&top, token).unwrap_or_else(|| rank(logits, token));
+    TokenLogprobs { sampled: logprob(logits[token as usize]), rank: Some(rank), top }
+}
+
+/// The rank of a token that is in `top`.
+fn place(top: &[(u32, f32)], token: u32) -> Option<u32> {
+    top.iter().position(|(other, _)| *other == token).map(|index| index as u32 + 1)
+}
+
+/// As among the top logprobs, ties go to the lower id.
+fn rank(scores: &[f32], token: u32) -> u32 {
+    let ((before, after), own) = (scores.split_at(token as usize), scores[token as usize]);
+    1 + (before.iter().filter(|it| **it >= own).count() + after.iter().filter(|it| **it > own).count()) as u32
 }
 
 /// Draws a uniform number in [0, 1), once per token. It has 53 bits, so every value is exact in f64.

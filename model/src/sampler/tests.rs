@@ -140,7 +140,7 @@ fn validation_names_the_field_and_its_range() {
         (SamplingParams { presence_penalty: 3.0, ..base.clone() }, "presence_penalty must be from -2 to 2"),
         (SamplingParams { frequency_penalty: -3.0, ..base.clone() }, "frequency_penalty must be from -2 to 2"),
         (SamplingParams { logit_bias: vec![(5, 101.0)], ..base.clone() }, "logit_bias of token 5 must be from -100"),
-        (SamplingParams { logprobs: Some(21), ..base.clone() }, "must be from 0 to 20"),
+        (SamplingParams { logprobs: Some(1025), ..base.clone() }, "must be from 0 to 1024"),
     ];
     for (params, message) in bad {
         let error = params.validate().unwrap_err();

@@ -7,7 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::config::{PositionTable, Shape, Stage, TowerConfig};
 use super::families::{ALL, Description};
-use super::processor::{Filter, Processor, Sizing};
+use super::options::{FIXED, override_settings};
+use super::processor::{Filter, Processor, Sizing, WHITE};
 use super::tensors::{Tensors, stored_tensors};
 use super::{MAX_PIXELS, Vision, mmproj};
 use crate::config::{Bidirectional, ModelConfig};
@@ -73,7 +74,7 @@ fn read_directory(model: &ModelFiles, overrides: Map<String, Value>) -> Result<O
     let [separate, combined] = PROCESSOR_FILES.map(|name| read_json(&model.path.join(name)));
     let settings = combined?.and_then(|mut all| all.get_mut("image_processor").map(Value::take)).or(separate?);
     let mut settings = settings.and_then(|settings| settings.as_object().cloned()).unwrap_or_default();
-    settings.extend(overrides);
+    override_settings(&mut settings, overrides);
     read_hf(config, &settings.into(), &model.config)
 }
 
@@ -238,7 +239,7 @@ impl Reader<'_> {
     /// Adds the tower's processor, which has this `filter` by default.
     pub fn finish(&self, tower: TowerConfig, sizing: Sizing, filter: Filter) -> Result<(TowerConfig, Processor)> {
         let fields = &self.processor;
-        for (name, only) in [("do_resize", true), ("do_rescale", true), ("do_pan_and_scan", false)] {
+        for (name, only) in FIXED {
             if fields.bool(name)? == Some(!only) {
                 return Err(fields.error(name, format!("only {only} is supported")));
             }
@@ -258,7 +259,8 @@ impl Reader<'_> {
             }
         };
         let (mean, deviation) = (channels("image_mean", 0.0)?, channels("image_std", 1.0)?);
-        let processor = Processor { sizing, filter, mean, deviation, cell: tower.patch * tower.merge };
+        let processor =
+            Processor { sizing, filter, mean, deviation, cell: tower.patch * tower.merge, background: WHITE };
         if tower.table == PositionTable::Square(0) || processor.max_frame_tokens() == 0 {
             return Err(self.vision.error("patch_size", "a token is larger than the largest image"));
         }

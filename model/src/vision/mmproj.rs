@@ -42,8 +42,8 @@ pub(super) fn open(path: &Path, text: &ModelConfig, overrides: Map<String, Value
         return Err(ModelError::field(gguf.file, "clip.projector_type", problem));
     };
     let keys = gguf.fields.iter().filter(|(name, _)| name.starts_with(PREFIX));
-    let values: Map<_, _> =
-        keys.map(|(name, value)| (name.to_string(), to_json(*value))).chain(derived(&gguf)).chain(overrides).collect();
+    let mut values = keys.map(|(name, value)| (name.to_string(), to_json(*value))).chain(derived(&gguf)).collect();
+    super::options::override_settings(&mut values, overrides);
     let fields = Fields::gguf(gguf.file, PREFIX, &values, KEYS);
     if let Some(size) = fields.raw("projection_dim").filter(|size| **size != text.hidden) {
         let problem = format!("the tower is for a model of hidden size {size}, and this one has {}", text.hidden);

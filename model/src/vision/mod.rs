@@ -7,8 +7,10 @@ mod config;
 mod families;
 mod file;
 mod load;
+mod metadata;
 mod miniature;
 mod mmproj;
+mod options;
 mod pixels;
 mod processor;
 mod prompt;
@@ -22,6 +24,7 @@ use std::ops::Range;
 
 use distkv_kv::name::ImageSpan;
 use distkv_kv::step::StepImages;
+use serde_json::{Map, Value};
 
 use crate::error::{ModelError, Result};
 use crate::fingerprint::Feed;
@@ -30,6 +33,7 @@ pub use config::TowerConfig;
 pub use file::{ImageFile, MAX_FILE_BYTES, MAX_PIXELS};
 pub(crate) use load::describe;
 pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config};
+pub use options::ImageOptions;
 pub use pixels::Pixels;
 pub use processor::Geometry;
 pub use prompt::image_mark;
@@ -71,12 +75,37 @@ impl Vision {
     }
 
     pub fn geometry(&self, file: &ImageFile) -> Result<Geometry> {
-        self.processor.geometry(file.size())
+        let geometry = file.options.apply(&self.processor)?.geometry(file.size())?;
+        let (tokens, limit) = (geometry.grid.area(), self.max_frame_tokens());
+        if tokens > limit {
+            let remedy = "raise the size with --mm-processor-kwargs";
+            return Err(ModelError::Image(format!(
+                "it would have {tokens} tokens, and the server takes {limit}; {remedy}"
+            )));
+        }
+        Ok(geometry)
+    }
+
+    /// The options of a request with these `mm_processor_kwargs`.
+    pub fn options(&self, kwargs: &Map<String, Value>) -> Result<ImageOptions> {
+        ImageOptions::default().with_processor_kwargs(kwargs, &self.processor)
+    }
+
+    /// Makes the background of `options` that of requests which set none.
+    pub fn with_background(mut self, options: ImageOptions) -> Self {
+        self.processor.background = options.background.unwrap_or(self.processor.background);
+        self
+    }
+
+    /// The names among the overrides of [`open`] that change nothing.
+    pub fn without_effect(&self, overrides: &Map<String, Value>) -> Vec<String> {
+        options::without_effect(overrides, &self.processor)
     }
 
     /// Decodes and resizes an image.
     pub fn pixels(&self, file: &ImageFile) -> Result<Pixels> {
-        Pixels::new(file.decode()?, self.geometry(file)?, self.processor.filter)
+        let processor::Processor { background, filter, .. } = file.options.apply(&self.processor)?;
+        Pixels::new(file.decode(background)?, self.geometry(file)?, filter)
     }
 
     /// Assigns the placeholders in `prompt` to `files`, in order.
@@ -95,6 +124,7 @@ impl Vision {
             }
             let mut hasher = blake3::Hasher::new_derive_key("distkv image v1");
             geometry.feed(hasher.update(&self.fingerprint).update(file.digest()));
+            file.options.apply(&self.processor)?.feed_changes(&self.processor, &mut hasher);
             shift += if self.has_rope_axes { (geometry.tokens() - geometry.grid.longest()) as u32 } else { 0 };
             let span = ImageSpan { tokens, content: *hasher.finalize().as_bytes(), shift };
             images.push(PromptImage { file: file.clone(), span, geometry, placeholders });

@@ -7,6 +7,7 @@ use crate::fingerprint::Feed;
 const MAX_ASPECT_RATIO: usize = 200;
 /// The longest side before an image is cut into [tiles](Sizing::Tiles).
 const MAX_TILED_SIDE: usize = 4096;
+pub(super) const WHITE: [u8; 3] = [255; 3];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
@@ -86,6 +87,8 @@ pub(super) struct Processor {
     pub deviation: [f32; 3],
     /// The side of the square that one token covers.
     pub cell: usize,
+    /// The color behind transparent pixels.
+    pub background: [u8; 3],
 }
 
 /// How an image becomes frames, which are the inputs of the tower: its tiles, if it has any, and then the whole.
@@ -111,9 +114,22 @@ impl Processor {
     pub fn max_frame_tokens(&self) -> usize {
         match self.sizing {
             Sizing::Tiles { tile: side, .. } | Sizing::Square(side) => (side / self.cell).pow(2),
-            Sizing::Area { max, .. } => max / self.cell.pow(2),
+            Sizing::Area { min, max } => {
+                // Enlarging rounds both sides up, and shrinking leaves the shorter side at least one token.
+                let ([min, max], ratio) =
+                    ([min, max].map(|it| it as f64 / self.cell.pow(2) as f64), MAX_ASPECT_RATIO as f64);
+                let enlarged = ((min * ratio).sqrt() + 1.0) * ((min / ratio).sqrt() + 1.0);
+                max.max((max * ratio).sqrt()).max(enlarged) as usize
+            }
             Sizing::Tokens(tokens) => tokens,
             Sizing::Within(side) => side.div_ceil(self.cell).pow(2),
+        }
+    }
+
+    /// Hashes what a tower's fingerprint, which has the `usual` processor, and an image's geometry do not cover.
+    pub fn feed_changes(&self, usual: &Self, hasher: &mut blake3::Hasher) {
+        if (self.filter, self.background) != (usual.filter, WHITE) {
+            hasher.update(&[self.filter as u8]).update(&self.background);
         }
     }
 

@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use distkv_compute::device::cpu::{CpuDevice, CpuOptions, Math};
 use distkv_compute::device::tensor::DType;
 use proptest::prelude::*;
@@ -96,11 +98,11 @@ fn the_content_hash_of_an_image_is_stable() {
 
 #[test]
 fn files_as_pillow_writes_them_show_the_same_picture() {
-    let expected = file("flag.png").decode().unwrap();
+    let expected = file("flag.png").decode(processor::WHITE).unwrap();
     for entry in std::fs::read_dir(path("files")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let image = file(&format!("files/{name}"));
-        let found = image.decode().unwrap();
+        let found = image.decode(processor::WHITE).unwrap();
         assert!(
             found.dimensions() == expected.dimensions() && image.size() == Size { width: 60, height: 90 },
             "{name}"
@@ -118,6 +120,75 @@ fn files_as_pillow_writes_them_show_the_same_picture() {
     }
 }
 
+/// `scripts/goldens_images.py` writes the files, and what Pillow makes of them.
+#[test]
+fn files_of_many_encoders_show_what_pillow_shows() {
+    let files: BTreeMap<String, (String, Option<String>)> =
+        serde_json::from_slice(&std::fs::read(path("pillow.json")).unwrap()).unwrap();
+    let decode = |text: &str| ImageFile::new(&STANDARD.decode(text).unwrap())?.decode(processor::WHITE);
+    let problem = |name: &str, file: &str, expected: Option<&str>| match (decode(file), expected.map(decode)) {
+        (Err(error), _) if name.starts_with("unsupported") && error.to_string().contains("unsupported") => None,
+        (Err(_), None) => None,
+        (Ok(_), None) => Some("Pillow refuses it".into()),
+        (Err(error), Some(_)) => Some(error.to_string()),
+        (Ok(found), Some(expected)) => {
+            let expected = expected.unwrap();
+            let pairs = found.pixels().zip(expected.pixels()).flat_map(|(a, b)| (0..3).map(|at| a[at].abs_diff(b[at])));
+            let error = pairs.map(f64::from).sum::<f64>() / f64::from(3 * found.width() * found.height());
+            // Decoders differ in how they interpolate subsampled colors.
+            let limit = if name.contains("jpg") || name.contains("lossy") { 3.0 } else { 0.6 };
+            let is_same = found.dimensions() == expected.dimensions() && error < limit;
+            (!is_same).then(|| format!("{:?} pixels with a mean error of {error:.1}", found.dimensions()))
+        }
+    };
+    let problems =
+        files.iter().filter_map(|(name, (file, it))| Some(format!("{name}: {}", problem(name, file, it.as_deref())?)));
+    assert_eq!(problems.collect::<Vec<_>>().join("\n"), "");
+}
+
+/// A Qwen3-VL tower, whose tokens cover 8x8 pixels, with these overrides.
+fn qwen(overrides: Value) -> Vision {
+    let (golden, files, _, dir) = write("qwen3-vl");
+    let mut settings = golden["processor"].clone();
+    (settings["min_pixels"], settings["max_pixels"]) = (1024.into(), 4096.into());
+    std::fs::write(dir.path().join(PROCESSOR_FILES[0]), settings.to_string()).unwrap();
+    open(&files, None, overrides.as_object().unwrap().clone()).unwrap().unwrap()
+}
+
+#[test]
+fn an_enlarged_image_may_exceed_max_pixels() {
+    let processor = qwen(json!({"min_pixels": 16384, "max_pixels": 16384})).processor;
+    assert_eq!(processor.geometry(Size { width: 100, height: 75 }).unwrap().grid, Size { width: 19, height: 14 });
+    proptest!(|(short in 1..400usize, ratio in 1.0..200.0, min in 64..20_000usize, more in 0..20_000usize)| {
+        let processor = processor::Processor { sizing: processor::Sizing::Area { min, max: min + more }, ..processor };
+        let size = Size { width: short, height: (short as f64 * ratio) as usize };
+        prop_assert!(processor.geometry(size).is_ok());
+    });
+}
+
+#[test]
+fn every_form_of_a_size_applies_to_a_node_and_to_a_request() {
+    let (usual, mut image) = (qwen(json!({})), file("flag.png"));
+    let before = usual.geometry(&image).unwrap();
+    let expected = qwen(json!({"max_pixels": 2048})).geometry(&image).unwrap();
+    assert!(expected.tokens() < before.tokens());
+    for kwargs in [
+        json!({"max_pixels": 2048, "fps": 2}),
+        json!({"size": {"longest_edge": 2048}}),
+        json!({"max_pixels": 4096, "images_kwargs": {"max_pixels": 2048}}),
+        json!({"images_kwargs": {"size": {"shortest_edge": 1024, "longest_edge": 2048}}}),
+    ] {
+        assert_eq!(qwen(kwargs.clone()).geometry(&file("flag.png")).unwrap(), expected, "{kwargs}");
+        image.options = usual.options(kwargs.as_object().unwrap()).unwrap();
+        assert_eq!(usual.geometry(&image).unwrap(), expected, "{kwargs}");
+    }
+    let kwargs = json!({"max_soft_tokens": 70, "max_pixels": 2048, "images_kwargs": {"do_pan_and_scan": true}});
+    assert_eq!(usual.without_effect(kwargs.as_object().unwrap()), ["max_soft_tokens", "do_pan_and_scan"]);
+    assert!(usual.options(kwargs.as_object().unwrap()).unwrap_err().to_string().contains("do_pan_and_scan"));
+    image.options = usual.options(json!({"min_pixels": 1 << 20, "max_pixels": 1 << 21}).as_object().unwrap()).unwrap();
+    assert!(usual.geometry(&image).unwrap_err().to_string().contains("--mm-processor-kwargs"));
+}
+
 proptest! {
     #[test]
     fn a_damaged_file_is_refused_or_has_the_size_of_its_header(
@@ -129,7 +200,7 @@ proptest! {
         let len = bytes.len();
         changes.into_iter().for_each(|(at, byte)| bytes[at % len] = byte);
         if let Some(image) = ImageFile::new(&bytes).ok().filter(|image| image.size().area() < 1 << 18)
-            && let Ok(decoded) = image.decode()
+            && let Ok(decoded) = image.decode(processor::WHITE)
         {
             prop_assert_eq!(Size { width: decoded.width() as usize, height: decoded.height() as usize }, image.size());
         }

@@ -22,7 +22,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The wait for replies to an invitation, and for a round's logprobs. Only a dead helper or a lost message uses it up.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// An instance that has declined, or not replied, is not invited for this long.
-const DECLINE_PENALTY: Duration = Duration::from_secs(10);
+pub(super) const DECLINE_PENALTY: Duration = Duration::from_secs(10);
 /// The wait before the next attempt doubles up to this often while rings fail in their first round.
 const MAX_DOUBLINGS: u32 = 9;
 /// The cost model is not asked about fewer chunks than this.
@@ -81,8 +81,9 @@ fn scorable_rows(s: &Sequence, admitted: usize, memory: &Memory) -> usize {
 /// The reason why `s` cannot have helpers, if there is one.
 fn exclusion(s: &Sequence, memory: &Memory) -> Option<Exclusion> {
     let borrows = (!s.blocks.full.loans().is_empty()).then_some(exclusions::HELPERS_BORROWED);
+    let records = s.progress.unrecorded.map(|_| exclusions::HELPERS_ROUTING);
     let has_few_logits = scorable_rows(s, 1, memory) < s.block_tokens();
-    excluded_by(memory.mode).or(has_few_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(borrows)
+    excluded_by(memory.mode).or(has_few_logits.then_some(exclusions::HELPERS_PROMPT_LOGITS)).or(records).or(borrows)
 }
 
 /// True if `s` has the KV before its next token, and local memory for the rest.

@@ -93,7 +93,7 @@ fn messages_round_trip_and_invalid_plans_do_not_decode() {
         let span = |&(start, end, shift)| ImageSpan { tokens: start..end, content: [1; 32], shift };
         round_trip(Body::Invite(Invitation { computed: 40, images: spans.iter().map(span).collect(), ..invitation() }))
     };
-    let scores = |alternatives| Body::Scores { first: 4, scores: vec![Score { logprob: 1, alternatives }] };
+    let scores = |alternatives| Body::Scores { first: 4, scores: vec![Score { logprob: 1, rank: 1, alternatives }] };
     assert_eq!([20, 21].map(|count| round_trip(scores(vec![(1, 2); count]))), [true, false]);
     let asks_for = |count| round_trip(Body::Invite(Invitation { prompt_logprobs: Some(count), ..invitation() }));
     assert_eq!([20, 21].map(asks_for), [true, false]);
@@ -167,6 +167,8 @@ fn a_helper_declines_until_write_back_has_saved_what_it_would_evict() {
     pool.cache().set_writes_back(true);
     let late = || Invitation { computed: 96, ..invitation() };
     assert_eq!((rig.invite(late(), true), rig.helper.demand()), (false, 10));
+    assert_eq!((rig.chunk_at(19, true), rig.helper.demand()), (None, 10));
+    assert_eq!((rig.chunk_at(20, true), rig.helper.demand()), (None, 0));
 
     let saved: Vec<_> = pool.cache().dirty().take(6).collect();
     saved.into_iter().for_each(|(_, block)| pool.cache().mark_clean(block));
@@ -229,8 +231,10 @@ fn a_runner_waits_for_each_rounds_logprobs_and_computes_those_that_do_not_arrive
         scheduler.commit(&batch.items);
         batch.items.first().map(|item| item.end() - item.logits.len()..item.end())
     };
-    let scores =
-        |first, rows| Body::Scores { first, scores: vec![Score { logprob: 0, alternatives: Vec::new() }; rows] };
+    let scores = |first, rows| Body::Scores {
+        first,
+        scores: vec![Score { logprob: 0, rank: 1, alternatives: Vec::new() }; rows],
+    };
     assert_eq!(step(0, None), None);
     assert_eq!(step(0, Some(Body::Reply { candidate: 0, max_rows: 64 })), Some(0..16));
     assert_eq!([step(0, None), step(0, None)], [Some(48..80), None]);

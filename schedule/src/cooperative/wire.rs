@@ -17,7 +17,9 @@ pub const MAX_TOKENS: usize = 3 << 19;
 pub const MAX_IMAGES: usize = 4096;
 /// Most positions in a [`Body::Scores`], and most alternatives at each.
 pub const MAX_SCORES: usize = 2048;
-pub const MAX_ALTERNATIVES: usize = 20;
+pub const MAX_ALTERNATIVES: usize = 1024;
+/// Most alternatives of all positions in one message.
+pub const ALTERNATIVES_PER_MESSAGE: usize = 20 * MAX_SCORES;
 const MAX_FINGERPRINT: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -77,6 +79,7 @@ pub struct Invitation {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Score {
     pub logprob: u32,
+    pub rank: u32,
     #[serde(deserialize_with = "at_most::<MAX_ALTERNATIVES, _, _>")]
     pub alternatives: Vec<(u32, u32)>,
 }

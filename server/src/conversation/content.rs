@@ -1,11 +1,13 @@
 //! Reads the content parts of all three APIs as text, in which a mark stands for each image.
 //!
 //! Agents resend their history unchanged, so a part that was refused once would be refused in every later turn. Only
-//! the newest user message can therefore fail for what it contains.
+//! the user messages that have no answer yet can therefore fail for what they contain.
+
+use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::images::Attachments;
 use crate::error::ApiError;
@@ -36,7 +38,8 @@ pub(crate) fn with_images(
         Value::String(text) => Ok(text.clone()),
         Value::Array(parts) => {
             let (mut text, mut follows_text) = (String::new(), false);
-            for one in parts {
+            for one in parts.iter().filter_map(in_usual_form) {
+                let one = &*one;
                 let is_image = images.takes_images && one["type"].as_str().and_then(medium) == Some("image");
                 text.extend((std::mem::replace(&mut follows_text, !is_image) && !is_image).then_some('\n'));
                 text += &if is_image { images.add(field, one, media) } else { part(field, one, media, images)? };
@@ -44,6 +47,25 @@ pub(crate) fn with_images(
             Ok(text)
         }
         other => Err(type_error(field, "a string or an array of parts", other)),
+    }
+}
+
+/// vLLM also takes a string, and a part whose field implies its type. It skips a text part without text.
+fn in_usual_form(part: &Value) -> Option<Cow<'_, Value>> {
+    const IMPLIED: [&str; 7] =
+        ["image_url", "image_embeds", "audio_url", "input_audio", "audio_embeds", "video_url", "tool_reference"];
+    let as_text = |text: &Value| Some(Cow::Owned(json!({"type": "text", "text": text})));
+    let implied = || IMPLIED.into_iter().find(|name| part.get(name).is_some());
+    match part["type"].as_str().or_else(implied) {
+        _ if part.is_string() => as_text(part),
+        Some(kind @ ("text" | "refusal")) if part.get(kind) == Some(&Value::Null) => None,
+        Some("tool_reference") if part["name"].is_string() => as_text(&part["name"]),
+        Some(kind) if part["type"].is_null() => {
+            let mut typed = part.clone();
+            typed["type"] = kind.into();
+            Some(Cow::Owned(typed))
+        }
+        _ => Some(Cow::Borrowed(part)),
     }
 }
 

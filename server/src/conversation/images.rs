@@ -9,13 +9,16 @@ use base64::alphabet::STANDARD;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use distkv_engine::watchdog::watching;
+use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::{ImageFile, MAX_FILE_BYTES, Vision, image_mark};
+use distkv_model::vision::{ImageFile, ImageOptions, MAX_FILE_BYTES, Vision, image_mark};
 use serde_json::Value;
 
 use super::content::Media;
+use super::verified::VerifiedImages;
 use crate::budget::Reservation;
 use crate::error::ApiError;
+use crate::fields::Fields;
 use crate::ingress::{MAX_IMAGE_BYTES, MAX_IMAGES};
 use crate::job::blocking;
 
@@ -36,8 +39,6 @@ pub const MAX_BODY_BYTES_WITH_IMAGES: usize = 2 * MAX_IMAGE_BYTES;
 const FETCH_TIME: Duration = Duration::from_secs(30);
 /// The tokens of all images, which bounds the size of the rendered prompt.
 const MAX_IMAGE_TOKENS: usize = 2 << 20;
-/// The most that decoding and resizing take.
-const DECODING_BYTES_PER_PIXEL: usize = 12;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -56,12 +57,22 @@ pub struct ImageInput {
     pub fetch: FetchImage,
     /// The bytes that decoding may take. The engine decodes one image at a time.
     pub decoding_bytes: usize,
+    pub verified: Arc<VerifiedImages>,
 }
 
 impl ImageInput {
+    /// Reads the fields of a request that change its images.
+    pub(super) fn options(&self, fields: &Fields) -> Result<ImageOptions, ApiError> {
+        let object = |field| Ok::<_, ApiError>(fields.object(field)?.cloned().unwrap_or_default());
+        let invalid = |field| move |error: ModelError| ApiError::field(field, error.to_string());
+        let [processor, media] = ["mm_processor_kwargs", "media_io_kwargs"];
+        let options = self.vision.options(&object(processor)?).map_err(invalid(processor))?;
+        options.with_media_kwargs(&object(media)?).map_err(invalid(media))
+    }
+
     /// Returns the image's tokens.
     fn check(&self, file: &ImageFile) -> ModelResult<usize> {
-        let (pixels, most) = (file.size().area(), self.decoding_bytes / DECODING_BYTES_PER_PIXEL);
+        let (pixels, most) = (file.size().area(), self.decoding_bytes / file.decoding_bytes_per_pixel());
         if pixels > most {
             return Err(ModelError::Image(format!(
                 "it has {pixels} pixels, and this node has memory to decode {most}"
@@ -76,6 +87,7 @@ impl ImageInput {
 pub(crate) struct Attachments {
     /// False if the model reads only text.
     pub takes_images: bool,
+    pub options: ImageOptions,
     images: Vec<Attachment>,
 }
 
@@ -94,13 +106,15 @@ enum ImageSource {
 
 impl Attachments {
     pub fn new(takes_images: bool) -> Self {
-        Self { takes_images, images: Vec::new() }
+        Self { takes_images, ..Self::default() }
     }
 
     /// Adds the image of a content part of any API, and returns its mark.
     pub fn add(&mut self, field: &str, part: &Value, media: Media) -> String {
-        let urls = [&part["image_url"]["url"], &part["image_url"], &part["source"]["url"]];
-        let source = match (urls.into_iter().find_map(Value::as_str), part["source"]["data"].as_str()) {
+        let urls =
+            [&part["image_url"]["url"], &part["image_url"], &part["source"]["url"], &part["url"], &part["image"]];
+        let data = part["source"]["data"].as_str().or(part["base64"].as_str());
+        let source = match (urls.into_iter().find_map(Value::as_str), data) {
             (Some(url), _) if !url.starts_with("data:") => ImageSource::Url(url.into()),
             (Some(data), _) | (None, Some(data)) => {
                 ImageSource::Base64(data.split_once(',').map_or(data, |(_media_type, data)| data).into())
@@ -111,11 +125,13 @@ impl Attachments {
         image_mark(self.images.len() - 1)
     }
 
-    /// Reads the files and their headers. An image that may be [replaced](Media::Replace) is `None` if that fails.
+    /// Reads the files and their headers. An image that may be [replaced](Media::Replace) is `None` if that fails, or if
+    /// it cannot be decoded.
     pub async fn load(
         self,
         input: &ImageInput,
         reservation: &Arc<Reservation>,
+        salt: Salt,
     ) -> Result<Vec<Option<ImageFile>>, ApiError> {
         // Agents shorten their history after this wording.
         let too_many = |limit: String| ApiError::too_long(format!("prompt is too long: {limit}"), "messages");
@@ -124,8 +140,16 @@ impl Attachments {
         }
         let (mut deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
         for Attachment { field, media, source } in self.images {
-            let file = source.read(input, reservation, &mut deadline).await?;
-            match file.and_then(|file| Ok((input.check(&file)?, file))) {
+            let mut checked = source.read(input, reservation, &mut deadline).await?.and_then(|mut file| {
+                file.options = self.options;
+                Ok((input.check(&file)?, file))
+            });
+            if let (Ok((_, file)), Media::Replace) = (&checked, media) {
+                let started = Instant::now();
+                checked = input.verified.verify(file, salt).await?.and(checked);
+                deadline += started.elapsed();
+            }
+            match checked {
                 Ok((own_tokens, file)) => {
                     (bytes, tokens) = (bytes + file.bytes().len(), tokens + own_tokens);
                     files.push(Some(file));
@@ -160,7 +184,7 @@ impl ImageSource {
             Self::Base64(text) => return blocking(move || Ok(decode(&text))).await,
             Self::Missing => {
                 return Ok(Err(ModelError::Image(
-                    "the part has neither data nor a URL; this server stores no files".into(),
+                    "the part has neither data nor a URL; this server stores no files, and takes no embeddings".into(),
                 )));
             }
         };

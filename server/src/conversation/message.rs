@@ -13,11 +13,19 @@ pub(super) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 /// Claude Code starts its system prompt with this line. It changes between requests and means nothing to the model.
 const BILLING_LINE: &str = "x-anthropic-billing-header:";
 
-pub(super) fn normalize(messages: &[Value], images: &mut Attachments) -> Result<Vec<Value>, ApiError> {
-    let last_turn = messages.iter().rposition(|message| message["role"] == "user" || message["role"] == "assistant");
+/// With `is_continued`, the last message is the beginning of the answer.
+pub(super) fn normalize(
+    messages: &[Value],
+    is_continued: bool,
+    images: &mut Attachments,
+) -> Result<Vec<Value>, ApiError> {
+    let finished = &messages[..messages.len() - usize::from(is_continued)];
+    let last_of = |role: &str| finished.iter().rposition(|message| message["role"] == role);
+    // No image would do for a model that reads only text, so its user gets past one by sending another message.
+    let (answered, newest, takes_images) = (last_of("assistant"), last_of("user"), images.takes_images);
     let one = |(index, message): (usize, &Value)| {
-        let is_newest = last_turn == Some(index) && message["role"] == "user";
-        self::message(index, message, if is_newest { Media::Refuse } else { Media::Replace }, images)
+        let is_current = Some(index) > answered && message["role"] == "user" && (takes_images || Some(index) == newest);
+        self::message(index, message, if is_current { Media::Refuse } else { Media::Replace }, images)
     };
     messages.iter().enumerate().map(one).collect()
 }

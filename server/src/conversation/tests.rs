@@ -47,7 +47,7 @@ fn render(template: &str, request: Value) -> Result<String, ApiError> {
 }
 
 fn render_with(text: &ModelText, request: &Value) -> Result<String, ApiError> {
-    let conversation = Conversation::read(&request.as_object().unwrap().clone().into(), text)?;
+    let conversation = Conversation::read(&request.as_object().unwrap().clone().into(), text, Policy::default())?;
     Ok(conversation.prompt(text, Purpose::Count { context: 4096 })?.text)
 }
 

@@ -102,6 +102,7 @@ impl Failover {
         match event {
             Event::Heartbeat => {}
             Event::Version(version) => self.send(Output::Version(version.into())),
+            Event::Routing { offset, experts } => self.send(Output::Routing { offset, experts }),
             Event::Started { cached_tokens } => {
                 // The client sees only the first `Started` event, not the repeats after a failover.
                 if !std::mem::replace(&mut self.started, true) {

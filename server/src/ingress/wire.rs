@@ -20,13 +20,17 @@ use serde::{Deserialize, Serialize};
 
 use super::MAX_IMAGES;
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 9 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between ingress and runner", version: 10 };
 /// Maximum size of an encrypted request in bytes, without its images.
 pub const MAX_REQUEST: usize = 24 << 20;
 /// Maximum size of an encrypted reply frame in bytes.
 pub const MAX_FRAME: usize = 512 << 10;
 /// Maximum prompt logprob positions per frame; longer prompts take several frames.
 pub const MAX_POSITIONS: usize = 2048;
+/// Maximum top logprobs of all positions in a frame.
+const MAX_ALTERNATIVES: usize = 20 * MAX_POSITIONS;
+/// Maximum routed experts per frame.
+const MAX_EXPERTS: usize = 128 << 10;
 
 /// Maximum tokens in a prompt or a completion.
 const MAX_TOKENS: usize = 2 << 20;
@@ -96,6 +100,12 @@ pub enum Event {
     Exhausted,
     /// See [`Output::Version`].
     Version(String),
+    /// See [`Output::Routing`].
+    Routing {
+        offset: usize,
+        #[serde(deserialize_with = "at_most::<MAX_EXPERTS, _, _>")]
+        experts: Vec<u16>,
+    },
 }
 
 /// One frame of a reply.
@@ -204,9 +214,14 @@ impl Event {
             // Embedding requests are never forwarded.
             Output::Embedding(_) => Vec::new(),
             Output::PromptLogprobs(all) => {
-                let parts = all.len().div_ceil(MAX_POSITIONS).max(1);
-                let part = |i: usize| all.chunks(MAX_POSITIONS).nth(i).unwrap_or_default().to_vec();
+                let positions = MAX_POSITIONS.min(MAX_ALTERNATIVES / all.first().map_or(0, |it| it.top.len()).max(1));
+                let parts = all.len().div_ceil(positions).max(1);
+                let part = |i: usize| all.chunks(positions).nth(i).unwrap_or_default().to_vec();
                 (0..parts).map(|i| Self::PromptLogprobs { last: i + 1 == parts, logprobs: part(i) }).collect()
+            }
+            Output::Routing { offset, experts } => {
+                let parts = (offset..).step_by(MAX_EXPERTS).zip(experts.chunks(MAX_EXPERTS));
+                parts.map(|(offset, part)| Self::Routing { offset, experts: part.to_vec() }).collect()
             }
             Output::Token { id, logprobs } => vec![Self::Token { index, id, logprobs }],
             Output::Finished { reason } => vec![Self::Finished(reason)],

@@ -27,6 +27,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
                     logprobs,
                     min_tokens: min as usize,
                     constraint: grammar.as_deref().map(Constraint::from_text),
+                    routing_from: logprobs,
                     keeps_stop_token: seed % 2 == 0,
                     processed_logprobs: seed % 3 == 0,
                 }
@@ -67,7 +68,7 @@ fn forwarded_request() -> impl Strategy<Value = ForwardedRequest> {
 fn frame() -> impl Strategy<Value = Frame> {
     let logprobs = || {
         (-99f32..0.0, vec((any::<u32>(), -99f32..0.0), 0..=MAX_LOGPROBS as usize))
-            .prop_map(|(chosen, top)| TokenLogprobs { sampled: chosen, top })
+            .prop_map(|(chosen, top)| TokenLogprobs { sampled: chosen, rank: Some(7), top })
     };
     let event = prop_oneof![
         Just(Event::Heartbeat),
@@ -169,20 +170,22 @@ fn a_request_of_the_previous_release_is_refused_by_its_version() {
 
 #[test]
 fn the_largest_frames_fit_the_size_limit() {
-    let position = TokenLogprobs { sampled: 0.0, top: vec![(u32::MAX, 0.0); MAX_LOGPROBS as usize] };
-    let all = vec![position; 2 * MAX_POSITIONS + 1];
-    let events = Event::from_output(Output::PromptLogprobs(all.clone()), 0);
-    assert_eq!(events.len(), 3);
-    let mut back = Vec::new();
-    for (i, event) in events.into_iter().enumerate() {
-        let mut bytes = Vec::new();
-        Frame { number: 0, event: event.clone() }.encode(&mut bytes);
-        assert!(bytes.len() + 64 < MAX_FRAME);
-        let Event::PromptLogprobs { last, logprobs } = event else { panic!("{event:?}") };
-        assert_eq!(last, i == 2);
-        back.extend(logprobs);
+    for (alternatives, frames) in [(20, 3), (MAX_LOGPROBS as usize, 103)] {
+        let position = TokenLogprobs { sampled: 0.0, rank: Some(u32::MAX), top: vec![(u32::MAX, 0.0); alternatives] };
+        let all = vec![position; 2 * MAX_POSITIONS + 1];
+        let events = Event::from_output(Output::PromptLogprobs(all.clone()), 0);
+        assert_eq!(events.len(), frames);
+        let mut back = Vec::new();
+        for (i, event) in events.into_iter().enumerate() {
+            let mut bytes = Vec::new();
+            Frame { number: 0, event: event.clone() }.encode(&mut bytes);
+            assert!(bytes.len() + 64 < MAX_FRAME);
+            let Event::PromptLogprobs { last, logprobs } = event else { panic!("{event:?}") };
+            assert_eq!(last, i + 1 == frames);
+            back.extend(logprobs);
+        }
+        assert_eq!(back, all);
     }
-    assert_eq!(back, all);
     assert_eq!(
         Event::from_output(Output::PromptLogprobs(Vec::new()), 0),
         [Event::PromptLogprobs { last: true, logprobs: Vec::new() }]

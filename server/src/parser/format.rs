@@ -173,6 +173,8 @@ impl ToolCallFormat {
             Self::Llama => "{",
             Self::Python => "[",
             Self::Tagged => "<function=",
+            // Granite 3.1 spells its marker out, without the bars.
+            Self::GraniteList => "<tool_call>[",
             _ => "",
         }
     }

@@ -83,6 +83,7 @@ fn tool_calls_are_parsed_in_every_format() {
         (ToolCallFormat::KeyedList, format!("<|tools_prefix|>[{{\"f\": {arguments}}}, {{ \"g\" : {{}}}}]<|tools_suffix|>")),
         (ToolCallFormat::NameLine, format!("f\n{arguments}<|assistant|>g\n{{}}")),
         (ToolCallFormat::GraniteList, format!("<|tool_call|>{list}")),
+        (ToolCallFormat::GraniteList, format!("<tool_call>{list}")),
         (ToolCallFormat::PhiList, format!("<|tool_call|>{list}<|/tool_call|>")),
         (ToolCallFormat::Gemma, "<|tool_call>call:f{x:<|\"|>}\"<|\"|>,y:[1,{z:null}]}<tool_call|><|tool_call>call:g{}<tool_call|>".into()),
         (ToolCallFormat::PythonLines, "<function_calls>f(x=\"}\\\"\", y=[1, {\"z\": null}])\ng()</function_calls>".into()),

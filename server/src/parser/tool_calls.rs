@@ -127,7 +127,7 @@ impl ToolCallParser {
         if first && !bare.is_empty() {
             let text = self.held.trim_start();
             if text.starts_with(bare) && !text.starts_with(opening) {
-                self.held = text.to_owned();
+                self.held = text.strip_prefix("<tool_call>").unwrap_or(text).to_owned();
                 self.state = State::Head;
                 return true;
             }

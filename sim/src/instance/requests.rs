@@ -72,6 +72,7 @@ impl Instance {
         let limit = prompt.len() + want + usize::from(features.runs_ahead && request % 2 == 1);
         let is_scored = features.scores_prompts && request.is_multiple_of(2) && output.is_empty();
         let unscored = prompt[1..].iter().copied().enumerate().take_while(|_| is_scored).collect();
+        let recorded_from = (features.scores_prompts && request % 4 == 1).then_some(prompt.len() / 2);
         self.steps.iteration.scheduler.add(NewSequence {
             images: features.images(&prompt),
             variant,
@@ -80,6 +81,7 @@ impl Instance {
             limit,
             generated: output.clone(),
             prompt_logprobs: is_scored.then_some(0),
+            recorded_from,
             salt,
             flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
         });
@@ -96,7 +98,7 @@ impl Instance {
 pub(super) fn scores(item: &BatchItem, sequence: &Sequence) -> (u32, Vec<Score>) {
     let first = item.position as usize + item.rows.len() - item.logits.len();
     let next = sequence.tokens[..sequence.params.prompt_len].iter().skip(first + 1).take(item.logits.len());
-    (first as u32, next.map(|&logprob| Score { logprob, alternatives: Vec::new() }).collect())
+    (first as u32, next.map(|&logprob| Score { logprob, rank: 1, alternatives: Vec::new() }).collect())
 }
 
 /// The requests that run on this instance.

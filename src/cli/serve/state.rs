@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use distkv_cluster::control::cost::Sizes;
+use distkv_cluster::control::message::Role;
 use distkv_cluster::policy::routing::Router;
 use distkv_engine::engine::EngineHandle;
 use distkv_engine::node::{ControlMetrics, Node, RankMetrics, host};
@@ -23,6 +24,7 @@ const DECODING_MEMORY_DIVISOR: usize = 4;
 
 pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
     let ingress = IngressStats::default();
+    let policy = files.as_ref().map(|files| updates::policy(args, &files.config)).unwrap_or_default();
     let (model, runner) = files.map(|files| model(args, files, node, &ingress)).transpose()?.unzip();
     let (snapshot, requests) =
         (distkv_engine::node::cluster_json(node, model.as_ref().map(|m| m.name.clone())), ingress.clone());
@@ -37,7 +39,16 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
     let state = ServerState::new(model, node.stats_source(), cluster, ready).with_api_key(args.api_key.as_deref());
     let state = args.clients.apply_access_control(state)?.with_response_store(args.clients.response_store.0);
     let state = state.with_request_memory(host::allocatable_memory().unwrap_or(0) / REQUEST_MEMORY_DIVISOR);
-    let state = state.with_seed(args.vllm.seed).with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
+    let view = node.view().clone();
+    let among_engines = move || {
+        view.read(|own, ledger| {
+            ledger.rows().any(|it| it.instance != own && it.profile.role == Role::Engine).then_some(own)
+        })
+    };
+    let state = state
+        .with_seed(args.vllm.seed, among_engines)
+        .with_policy(policy)
+        .with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
     let state = state.with_updates(node.updates().map(|updates| updates::api(args, updates)));
@@ -92,7 +103,8 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
     let fetch =
         Arc::new(move |url: &str, deadline| media.fetch(url, deadline).map_err(|error| format!("{error:#}").into()));
     let decoding_bytes = host::allocatable_memory().map_or(usize::MAX, |bytes| bytes / DECODING_MEMORY_DIVISOR);
-    let images = node.vision().cloned().map(|vision| ImageInput { vision, fetch, decoding_bytes });
+    let images =
+        node.vision().cloned().map(|vision| ImageInput { vision, fetch, decoding_bytes, verified: Arc::default() });
     let text =
         ModelText::new(tokenizer, chat, guides).with_variables(variables).with_parsers(parsers).with_images(images);
     let model = Model {

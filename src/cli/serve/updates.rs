@@ -11,9 +11,12 @@ use distkv_engine::node::Updates;
 use distkv_engine::node::device::DeviceName;
 use distkv_engine::updates::{Checkpoint, InitialAdapter, UpdateConfig};
 use distkv_model::adapter::AdapterReader;
+use distkv_model::config::ModelConfig;
 use distkv_model::hub::{self, HubModel};
 use distkv_model::load::ModelFiles;
-use distkv_server::{LocateAdapter, LocateError, UpdateApi};
+use distkv_model::routing::RoutingShape;
+use distkv_model::sampler::MAX_LOGPROBS;
+use distkv_server::{DEFAULT_MAX_LOGPROBS, LocateAdapter, LocateError, MIN_CHOICES, Policy, UpdateApi};
 use serde::Deserialize;
 
 use super::Args;
@@ -47,6 +50,13 @@ pub struct UpdateOptions {
     #[arg(long, env = "DISTKV_LOGPROBS_MODE", value_parser = ["raw_logprobs", "processed_logprobs"])]
     #[arg(default_value = "raw_logprobs", value_name = "MODE")]
     logprobs_mode: String,
+    /// Most alternatives that a request may ask for at a position; -1 is the highest limit, 1024.
+    #[arg(long, env = "DISTKV_MAX_LOGPROBS", default_value_t = DEFAULT_MAX_LOGPROBS.into(), value_name = "N")]
+    #[arg(allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..=MAX_LOGPROBS.into()))]
+    max_logprobs: i64,
+    /// Add to replies the experts that a mixture has selected for each token, as `routed_experts`.
+    #[arg(long, env = "DISTKV_ENABLE_RETURN_ROUTED_EXPERTS", conflicts_with = "no_model")]
+    enable_return_routed_experts: bool,
 }
 
 fn within(least: usize, most: usize) -> RangedU64ValueParser<usize> {
@@ -79,9 +89,27 @@ impl UpdateOptions {
     }
 }
 
+/// What requests may ask of a model with this `config`.
+pub fn policy(args: &Args, config: &ModelConfig) -> Policy {
+    let options = &args.updates;
+    Policy {
+        max_logprobs: options.max_logprobs.try_into().unwrap_or(MAX_LOGPROBS),
+        max_choices: args.engine.max_waiting.max(MIN_CHOICES),
+        is_for_training: options.enable_training_api,
+        routing: RoutingShape::of(config).filter(|_| options.enable_return_routed_experts),
+    }
+}
+
 /// What every rank needs. `None` if the node takes no updates.
 pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let options @ UpdateOptions { enable_lora, enable_training_api, max_lora_rank: rank, .. } = &args.updates;
+    let records_routing = options.enable_return_routed_experts;
+    if records_routing {
+        let option = "--enable-return-routed-experts";
+        ensure!(files.config.mixture.is_some(), "{option}: the model is not a mixture of experts");
+        ensure!(*enable_lora || *enable_training_api, "{option} needs --enable-training-api or --enable-lora");
+        ensure!(args.parallel.layout().pipeline == 1, "{option}: pipeline stages do not report their experts");
+    }
     if !enable_lora && !enable_training_api {
         return Ok(None);
     }
@@ -92,12 +120,14 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let canonical =
         |dir: &PathBuf| dir.canonicalize().with_context(|| format!("--allowed-update-path {}", dir.display()));
     let name = args.served_model_name.first().cloned();
-    let checkpoint =
-        || Ok::<_, std::io::Error>(Checkpoint { path: files.path.canonicalize()?, config: files.config.clone(), name });
+    let (config, overrides, params) =
+        (files.config.clone(), files.overrides.clone(), files.path.is_dir().then_some(files.params));
+    let checkpoint = || files.path.canonicalize().map(|path| Checkpoint { path, config, name, overrides, params });
     Ok(Some(UpdateConfig {
         adapters: enable_lora.then(|| Arc::new(AdapterReader::new(files, limits))),
         initial_adapters: Vec::new(),
         checkpoint: enable_training_api.then(checkpoint).transpose()?,
+        records_routing,
         root: options.allowed_update_path.as_ref().map(canonical).transpose()?,
         secret: args.api_key.clone().unwrap_or_default(),
     }))

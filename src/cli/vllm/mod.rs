@@ -4,6 +4,7 @@
 //! of vLLM's. Those that need the model, or have no equivalent among ours, are parsed as `options`.
 
 mod config;
+mod llama_cpp;
 mod options;
 mod table;
 mod values;
@@ -50,6 +51,7 @@ impl CommandLine {
     pub fn translate(mut given: Vec<OsString>, env: Env<'_>) -> Result<Self, String> {
         let is_link = given.first().is_some_and(|name| Path::new(name).file_name() == Some("vllm".as_ref()));
         let at = subcommand_position(&given);
+        llama_cpp::translate(given.get_mut(at..).unwrap_or_default())?;
         let subcommand = match given.get(at).and_then(|word| word.to_str()) {
             Some("serve") => "serve",
             Some("batch" | "run-batch") => "batch",

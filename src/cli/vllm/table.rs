@@ -33,7 +33,6 @@ const HF_FILES_ONLY: &str = "only Hugging Face safetensors and GGUF files are re
 const USE_A_LAUNCHER: &str = "start the instances of several hosts with srun, mpirun or `distkv launch`, or use --join";
 const NO_PLUGINS: &str = "Python plugins cannot be loaded";
 const NO_CLIENT_CERTIFICATES: &str = "client certificates are not checked; use --api-key or a reverse proxy";
-const EDIT_CONFIG: &str = "the model's configuration is not overridden; edit a copy of its config.json";
 
 pub(super) const RULES: &[(&str, Rule)] = &[
     ("--max-model-len", Rule::Mapped(values::max_model_len)),
@@ -84,7 +83,6 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--uvicorn-log-level", Rule::Tuning),
     // Images, audio and video.
     ("--limit-mm-per-prompt", Rule::Tuning),
-    ("--media-io-kwargs", Rule::Tuning),
     ("--mm-encoder-attn-backend", Rule::Tuning),
     ("--mm-encoder-tp-mode", Rule::Tuning),
     ("--mm-processor-cache-gb", Rule::Tuning),
@@ -103,8 +101,7 @@ pub(super) const RULES: &[(&str, Rule)] = &[
     ("--data-parallel-rpc-port", Rule::Refused(USE_A_LAUNCHER)),
     ("--data-parallel-size-local", Rule::Refused(USE_A_LAUNCHER)),
     ("--headless", Rule::Refused(USE_A_LAUNCHER)),
-    ("--hf-overrides", Rule::Refused(EDIT_CONFIG)),
-    ("--rope-scaling", Rule::Refused(EDIT_CONFIG)),
+    ("--rope-scaling", Rule::Refused("set `rope_scaling` with --hf-overrides")),
     ("--tokenizer", Rule::Refused("the model's own tokenizer is used; put tokenizer.json in its directory")),
     ("--weight-transfer-config", Rule::Refused("weights are not received over NCCL; use checkpoints or adapters")),
     ("--kv-transfer-config", Rule::Refused("KV connectors are not implemented; nodes share KV with --join")),

@@ -76,7 +76,7 @@ fn options_are_mapped_in_every_spelling() {
 #[test]
 fn refusals_give_their_reason() {
     for (given, reason) in [
-        ("--hf-overrides.a 1", "--hf-overrides: the model's configuration is not overridden"),
+        ("--rope-scaling.factor 4", "--rope-scaling: set `rope_scaling` with --hf-overrides"),
         ("--tokenizer_mode mistral", "--tokenizer-mode mistral: only the model's tokenizer.json"),
         ("--kv-cache-dtype fp8_e5m2", "--kv-cache-dtype: `fp8_e5m2` is not implemented"),
         ("--tool-call-parser hunyuan_a13b", "this parser is not implemented"),

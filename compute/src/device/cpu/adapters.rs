@@ -74,6 +74,15 @@ impl Adapters {
         Ok(())
     }
 
+    /// Keeps only these `rows` of the step.
+    pub fn gather(&mut self, rows: &[u32]) {
+        let all = self.of_rows.len();
+        if all > 0 {
+            rows.iter().for_each(|&row| self.of_rows.push(self.of_rows[row as usize]));
+            self.of_rows.drain(..all);
+        }
+    }
+
     pub fn is_in_step(&self) -> bool {
         !self.of_rows.is_empty()
     }

@@ -157,6 +157,7 @@ impl LayerKernels for CpuDevice {
         let (cols, stride) = (x.cols(), out.cols());
         // Later matmuls run on the gathered rows, so count the decode rows among them.
         self.matmul.decoding = rows.partition_point(|&row| (row as usize) < self.step.decoding);
+        self.adapters.gather(rows);
         for (&row, out) in rows.iter().zip(out.as_mut_slice().chunks_exact_mut(stride)) {
             out[..cols].copy_from_slice(x.row(row as usize));
         }
@@ -231,6 +232,14 @@ impl LayerKernels for CpuDevice {
             layer,
             out,
         );
+    }
+
+    fn keep_picks(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    fn copy_picks(&mut self, _: usize, out: &mut Buffer) {
+        out.as_mut_slice().iter_mut().zip(self.mixture.picks()).for_each(|(to, expert)| *to = f32::from_bits(expert));
     }
 }
 

@@ -151,6 +151,11 @@ impl Mixture {
         self.combine(threads, rows, top_k, out);
     }
 
+    /// The selected experts of the last [`run`](Self::run), `[rows, top_k]`.
+    pub fn picks(&self) -> impl Iterator<Item = u32> {
+        self.picks.iter().map(|pick| pick.expert)
+    }
+
     fn route(&mut self, threads: &mut ThreadPool, rows: usize, layer: &Experts<Matrix, Vector>) {
         let (top_k, experts) = (layer.routing.chosen, layer.total);
         self.picks.resize(rows * top_k, Pick::default());

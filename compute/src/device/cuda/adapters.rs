@@ -219,8 +219,8 @@ impl Adapters {
 
 impl CudaDevice {
     pub(super) fn step_rows(&self, rows: usize) -> StepRows {
-        assert!(!self.gathered || !self.has_adapters(), "adapters are indexed by the rows before the gather");
-        StepRows { rows, counts: self.counts(), slots: self.metadata.adapters }
+        let slots = if self.gathered { self.metadata.logit_adapters } else { self.metadata.adapters };
+        StepRows { rows, counts: self.counts(), slots }
     }
 }
 

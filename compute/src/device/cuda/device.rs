@@ -314,6 +314,15 @@ impl LayerKernels for CudaDevice {
             d.moe.run(&d.stream, (&mut d.linears, adapters), step, (x, routed), layer, out)
         });
     }
+
+    fn keep_picks(&mut self) -> Result<()> {
+        self.moe.keeps_picks = true;
+        Ok(())
+    }
+
+    fn copy_picks(&mut self, rows: usize, out: &mut Buffer) {
+        self.try_launch(|d| d.moe.copy_picks(&d.stream, rows, out));
+    }
 }
 
 impl MixerKernels for CudaDevice {

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use distkv_kv::rblock::KvRun;
-use distkv_kv::step::CHOSEN;
-use distkv_kv::step::NOT_STORED;
+use distkv_kv::step::{CHOSEN, NO_ADAPTER, NOT_STORED};
 
 use super::api;
 use super::driver::memory::{GpuMemory, Pinned};
@@ -39,6 +38,7 @@ struct Layout {
     slots: usize,
     seqs: usize,
     logit_rows: usize,
+    logit_adapters: usize,
     pages: usize,
     end: usize,
 }
@@ -52,9 +52,10 @@ impl Layout {
         let slots = align(positions + size_of::<[u32; 3]>() * capacity.rows);
         let seqs = align(slots + size_of::<api::Slot>() * capacity.rows * capacity.groups);
         let logit_rows = align(seqs + size_of::<api::Seq>() * capacity.seqs * capacity.groups);
-        let pages = align(logit_rows + 4 * capacity.logits);
+        let logit_adapters = align(logit_rows + 4 * capacity.logits);
+        let pages = align(logit_adapters + 4 * capacity.logits);
         let end = align(pages + size_of::<api::Page>() * capacity.pages);
-        Self { capacity, tokens, adapters, positions, slots, seqs, logit_rows, pages, end }
+        Self { capacity, tokens, adapters, positions, slots, seqs, logit_rows, logit_adapters, pages, end }
     }
 
     fn slots_of(&self, group: usize) -> usize {
@@ -84,6 +85,8 @@ pub struct Addresses {
     pub seqs: u64,
     /// u32 `[logits]`.
     pub logit_rows: u64,
+    /// u32 `[logits]`: the adapter slots of those rows.
+    pub logit_adapters: u64,
     /// [`api::Page`], of all sequences.
     pub pages: u64,
 }
@@ -208,6 +211,8 @@ impl StepMemory {
         let position = |(row, slot): (usize, &RowSlot)| *step.images.positions.get(row).unwrap_or(&[slot.position; 3]);
         put(bytes, layout.positions, step.slots.iter().enumerate().map(position));
         put(bytes, layout.logit_rows, step.logit_rows.iter().copied());
+        let adapter = |row: &u32| step.adapters.get(*row as usize).copied().unwrap_or(NO_ADAPTER);
+        put(bytes, layout.logit_adapters, step.logit_rows.iter().map(adapter));
         let page_at = |page: u32| layout.pages + size_of::<api::Page>() * page as usize;
         let mut first = 0;
         for (index, group) in step.groups().enumerate() {
@@ -308,6 +313,7 @@ impl StepMemory {
             slots: at(layout.slots_of(group)),
             seqs: at(layout.seqs_of(group)),
             logit_rows: at(layout.logit_rows),
+            logit_adapters: at(layout.logit_adapters),
             pages: at(layout.pages),
         }
     }

@@ -109,6 +109,7 @@ impl<D: Device + 'static> Engine<D> {
     /// Validates a request.
     fn sequence(&mut self, id: SeqId, variant: Variant, request: Request) -> Result<NewSequence, RequestError> {
         let prompt_logprobs = request.prompt_logprobs.then(|| request.sampling.logprobs.unwrap_or(0));
+        let recorded_from = self.worker.clients.begin_routing(id, &request, variant.weights)?;
         let Request { prompt, resume: generated, max_tokens, salt, flow, .. } = request;
         let vocab = self.worker.backend.model.config().vocab;
         if let Some(bad) = prompt.iter().chain(&generated).find(|&&token| token as usize >= vocab) {
@@ -134,7 +135,7 @@ impl<D: Device + 'static> Engine<D> {
                 distkv_schedule::images::Images::new(spans, images.vision.is_bidirectional())
             }
         };
-        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logprobs, salt, variant, flow })
+        Ok(NewSequence { id, prompt, images, generated, limit, prompt_logprobs, recorded_from, salt, variant, flow })
     }
 
     /// Gives the scheduler the held requests that can run now.

@@ -164,6 +164,7 @@ fn compare_settings(model: &ModelParts, group: &Group) -> Result<(usize, usize),
         ("--batch-invariant", model.batch_invariant.to_string()),
         ("--enable-lora or limit on adapters", format!("{:?}", model.adapter_limits())),
         ("--enable-training-api", model.updates.as_ref().is_some_and(|it| it.checkpoint.is_some()).to_string()),
+        ("--enable-return-routed-experts", model.records_routing().to_string()),
         ("model", format!("{:?} {}", hash_config(&model.config), model.weights.total_bytes())),
     ];
     let (names, own): (Vec<_>, Vec<_>) = settings.into_iter().unzip();

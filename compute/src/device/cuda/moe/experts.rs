@@ -17,7 +17,7 @@ use crate::device::cuda::adapters::{Adapters, Picks, StepRows};
 use crate::device::cuda::api;
 use crate::device::cuda::buffer::{Buffer, ExpertFormat, Fp8Scaling, Matrix, Vector};
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels, TensorMap};
-use crate::device::cuda::driver::memory::{GpuMemory, Pinned};
+use crate::device::cuda::driver::memory::{GpuMemory, Pinned, copy_within};
 use crate::device::cuda::driver::{Context, Stream};
 use crate::device::cuda::element::Element;
 use crate::device::cuda::gemm::job::{Epilogue, LinearOp};
@@ -160,6 +160,8 @@ pub struct Moe {
     tiled: Option<TiledGemv>,
     /// Every batch size uses the grouped GEMM.
     batch_invariant: bool,
+    /// Rules out the kernel that routes without storing the selected experts.
+    pub keeps_picks: bool,
     linear: KernelPair,
     /// Replaces `linear` on Hopper.
     sm90: Option<Sm90GroupedGemm>,
@@ -186,6 +188,7 @@ impl Moe {
             gemv: MoeGemv::new(context, kernels, stream)?,
             tiled: TiledGemv::new(kernels, options)?,
             batch_invariant,
+            keeps_picks: false,
             linear: KernelPair::new(kernels, "experts_linear", 64 << 10)?,
             sm90: Sm90GroupedGemm::new(context, kernels, stream, element)?,
             fp8: Fp8Experts::new(kernels, options)?,
@@ -398,7 +401,7 @@ impl Moe {
         let work = MoeOp { x, activated, out, route: &route, held: &assignments, gating, gate_up, down };
         // The GEMV kernels apply a gated activation themselves.
         let may_use_gemv = !self.batch_invariant && gating.has_gate() && adapters.is_none();
-        if may_use_gemv && self.gemv.route_and_run(stream, &work)? {
+        if may_use_gemv && !self.keeps_picks && self.gemv.route_and_run(stream, &work)? {
             return Ok(());
         }
         self.route_and_sort(stream, &route, rows)?;
@@ -438,6 +441,14 @@ impl Moe {
         let grid = Grid::new((rows * out.cols()).div_ceil(2048), 256);
         // SAFETY: the scratch holds `rows` rows, as checked; `out` holds `rows` rows as wide as `expert_out`.
         unsafe { kernel.launch_pdl(stream, grid, &combine) }
+    }
+
+    /// See [`LayerKernels::copy_picks`](crate::device::LayerKernels::copy_picks).
+    pub fn copy_picks(&self, stream: &Stream, rows: usize, out: &Buffer) -> Result<()> {
+        let scratch = self.scratch.as_ref().filter(|_| self.keeps_picks).expect("a layer has kept its picks");
+        let fits = rows <= scratch.rows.min(out.rows()) && out.cols() == scratch.top_k && out.is_f32();
+        assert!(fits, "copy_picks: shape mismatch");
+        copy_within(stream, out.address(), scratch.assignments.address(), rows * scratch.top_k * size_of::<u32>())
     }
 
     /// Writes the output of each (row, expert) assignment to the scratch, with the grouped GEMMs.

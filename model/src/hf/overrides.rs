@@ -1,0 +1,67 @@
+//! The user's changes to `config.json`.
+
+use std::str::FromStr;
+
+use serde_json::{Map, Value};
+
+use crate::error::ModelError;
+
+/// The fields that `--hf-overrides` sets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overrides(Map<String, Value>);
+
+impl FromStr for Overrides {
+    type Err = serde_json::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde_json::from_str(text).map(Self)
+    }
+}
+
+impl Overrides {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// As in vLLM, a value replaces the field, except in the configuration of a part of the model, such as `text_config`.
+    pub fn apply(&self, config: &mut Value) {
+        merge(&self.0, config);
+    }
+}
+
+fn merge(overrides: &Map<String, Value>, config: &mut Value) {
+    let Some(config) = config.as_object_mut() else { return };
+    for (name, value) in overrides {
+        let is_part = name.ends_with("_config") && name != "quantization_config";
+        match (value, config.get_mut(name)) {
+            (Value::Object(fields), Some(part @ Value::Object(_))) if is_part => merge(fields, part),
+            _ => _ = config.insert(name.clone(), value.clone()),
+        }
+    }
+}
+
+/// Adds the remedy to the refusal of a field of `config.json`.
+pub(crate) fn suggest_overrides(mut error: ModelError) -> ModelError {
+    if let ModelError::Field { file, problem, .. } = &mut error
+        && file == "config.json"
+    {
+        problem.push_str("; if you know the right value, set it with --hf-overrides (null removes a field)");
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn parts_are_merged_and_other_fields_replaced() {
+        let mut config = json!({"a": 1, "rope_parameters": {"b": 2}, "text_config": {"c": 3, "d": 4}});
+        let overrides = r#"{"a": null, "rope_parameters": {"e": 5}, "text_config": {"c": 6}}"#;
+        overrides.parse::<Overrides>().unwrap().apply(&mut config);
+        assert_eq!(config, json!({"a": null, "rope_parameters": {"e": 5}, "text_config": {"c": 6, "d": 4}}));
+        assert!("[1]".parse::<Overrides>().is_err());
+    }
+}

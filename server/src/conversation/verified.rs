@@ -1,0 +1,62 @@
+//! Finds out whether the images of earlier turns can be decoded, before they are put into a prompt.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use distkv_kv::name::Salt;
+use distkv_model::error::{ModelError, Result as ModelResult};
+use distkv_model::vision::ImageFile;
+
+use crate::error::ApiError;
+use crate::job::blocking;
+
+/// The number of files whose result is kept.
+const REMEMBERED: usize = 1 << 16;
+
+/// With the salt, the time of a reply does not show which images other clients have sent.
+type Key = (Salt, [u8; 32]);
+
+/// Agents resend their images in every request, so each is decoded only once.
+#[derive(Default)]
+pub struct VerifiedImages {
+    results: Mutex<Results>,
+    /// Held while a file is decoded, which bounds the memory.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
+struct Results {
+    is_whole: HashMap<Key, bool>,
+    /// The oldest first.
+    order: VecDeque<Key>,
+}
+
+impl VerifiedImages {
+    /// The outer error is the server's, and the inner one the image's.
+    pub(super) async fn verify(&self, file: &ImageFile, salt: Salt) -> Result<ModelResult<()>, ApiError> {
+        let key = (salt, *file.digest());
+        let known = || {
+            let damaged = || ModelError::Image("the file is damaged".into());
+            self.results().is_whole.get(&key).map(|is_whole| is_whole.then_some(()).ok_or_else(damaged))
+        };
+        if let Some(result) = known() {
+            return Ok(result);
+        }
+        let (turn, file) = (self.turn.clone().lock_owned().await, file.clone());
+        if let Some(result) = known() {
+            return Ok(result);
+        }
+        let (result, _turn) = blocking(move || Ok((file.verify(), turn))).await?;
+        let Results { is_whole, order } = &mut *self.results();
+        is_whole.insert(key, result.is_ok());
+        order.push_back(key);
+        if order.len() > REMEMBERED {
+            order.pop_front().map(|oldest| is_whole.remove(&oldest));
+        }
+        Ok(result)
+    }
+
+    fn results(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
