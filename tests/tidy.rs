@@ -219,6 +219,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     (
         "server",
         &[
+            "codec",
             "kv",
             "watchdog",
             "control",

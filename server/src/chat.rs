@@ -1,13 +1,13 @@
 //! `/v1/chat/completions`.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::{Map, Value, json};
 
+use super::arrival::{Arrival, Relayed};
 use super::conversation::Conversation;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
@@ -55,9 +55,11 @@ pub(super) struct ChatRequest {
 pub(super) async fn chat_completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
+    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrived = Instant::now();
+    let arrival = Arrival::now(relayed);
+    let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
@@ -68,9 +70,9 @@ pub(super) async fn chat_completions(
         images: state.attachments(),
         clamps_max_tokens: false,
     };
-    run(state, caller, request, arrived, |model, options, parser_config| {
+    run(state, caller, request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter {
-            envelope: Envelope::new("chatcmpl", model, options.include_usage),
+            envelope: Envelope::new("chatcmpl", origin, model, options.include_usage),
             text: model.text.clone(),
             logprobs: options.sampling.logprobs,
             details: TokenDetails::new(options.details, options.n),
@@ -98,11 +100,11 @@ pub(super) async fn run(
     state: Arc<ServerState>,
     caller: Caller,
     mut request: ChatRequest,
-    arrived: Instant,
+    arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let names = std::mem::take(&mut request.names);
-    generate(&state, caller, request, arrived, formatter).await.map_err(|error| error.rename_fields(&names))
+    generate(&state, caller, request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
 }
 
 /// Its errors name chat fields.
@@ -110,7 +112,7 @@ async fn generate(
     state: &Arc<ServerState>,
     caller: Caller,
     request: ChatRequest,
-    arrived: Instant,
+    arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let fields = &request.fields;
@@ -151,7 +153,7 @@ async fn generate(
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,
-        arrived,
+        arrival,
         formatter,
     };
     job.run(state, model, admitted).await
@@ -236,7 +238,7 @@ impl ChatFormatter {
     }
 
     fn call_id(&self) -> String {
-        call_id(self.parser_config.call_format)
+        call_id(self.parser_config.call_format, rand::random())
     }
 
     fn logprobs(&self, tokens: &[OutputToken]) -> Value {
@@ -288,12 +290,12 @@ impl ChatFormatter {
 
 /// Generates a tool call ID. Mistral's chat templates require nine alphanumeric characters in the IDs that clients send
 /// back.
-pub(super) fn call_id(format: Option<ToolCallFormat>) -> String {
+pub(super) fn call_id(format: Option<ToolCallFormat>, random: u128) -> String {
     match format {
         Some(ToolCallFormat::MistralList | ToolCallFormat::MistralNamed) => {
-            format!("{:09x}", rand::random::<u64>() & 0xf_ffff_ffff)
+            format!("{:09x}", random & 0xf_ffff_ffff)
         }
-        _ => format!("call_{:024x}", rand::random::<u128>() >> 32),
+        _ => format!("call_{:024x}", random >> 32),
     }
 }
 

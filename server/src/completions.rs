@@ -1,7 +1,6 @@
 //! `/v1/completions`.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
@@ -9,6 +8,7 @@ use distkv_model::sampler::TokenLogprobs;
 use distkv_model::tokenizer::Purpose;
 use serde_json::{Map, Value, json};
 
+use super::arrival::{Arrival, Relayed};
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
@@ -67,9 +67,11 @@ impl Prompt {
 pub(super) async fn completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
+    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrived = Instant::now();
+    let arrival = Arrival::now(relayed);
+    let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
     let model = &*state.model(fields.string("model")?).await?;
     let admitted = state.admit()?;
@@ -119,9 +121,9 @@ pub(super) async fn completions(
         prompt_tokens: prompts.iter().map(|prompt| prompt.tokens.len()).sum(),
         n: options.n,
         stream: options.stream,
-        arrived,
+        arrival,
         formatter: Box::new(CompletionFormatter {
-            envelope: Envelope::new("cmpl", model, options.include_usage),
+            envelope: Envelope::new("cmpl", origin, model, options.include_usage),
             text: model.text.clone(),
             prompts: if echo { prompts } else { Vec::new() },
             n: options.n,

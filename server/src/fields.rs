@@ -10,11 +10,16 @@ use super::job::blocking;
 use super::upload::Upload;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
-const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
+pub(super) const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
 /// Parsing, translating and rendering take this many times the size of a body.
 const COPIES: usize = 8;
 /// The most that is reserved for that. A larger body is mostly images, which take less.
 const MAX_RESERVED_BYTES: usize = 256 << 20;
+
+/// Some Windows programs prepend a UTF-8 byte order mark.
+pub(super) fn without_mark(body: &[u8]) -> &[u8] {
+    body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
+}
 
 /// A request's JSON object. As in OpenAI's API, an explicit null counts as absent.
 ///
@@ -54,8 +59,7 @@ impl Fields {
     }
 
     fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
-        // Some Windows programs prepend a UTF-8 byte order mark.
-        match serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)) {
+        match serde_json::from_slice(without_mark(body)) {
             Ok(Value::Object(map)) => Ok(map),
             Ok(other) => Err(ApiError::invalid(format!("the body must be a JSON object, not {}", describe(&other)))),
             // serde_json's message ends with the line and the column.

@@ -1,13 +1,13 @@
 //! `/inference/v1/generate`: vLLM's route for clients that tokenize themselves, such as trainers.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::{Value, json};
 
+use super::arrival::{Arrival, Relayed};
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
 use super::generation::{Finish, OutputToken};
@@ -42,9 +42,11 @@ const CHOICE_FIELDS: [&str; 4] = ["routed_experts", "sampling_mask", "weight_ver
 pub(super) async fn generate(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
+    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrived = Instant::now();
+    let arrival = Arrival::now(relayed);
+    let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
     let model = &*state.model(fields.string("model")?).await?;
     let admitted = state.admit()?;
@@ -71,8 +73,10 @@ pub(super) async fn generate(
         let text = model.text.clone();
         options = blocking(move || options.compile(&ParserConfig::default(), false, &*text).map(|()| options)).await?;
     }
-    let (mut details, envelope) =
-        (TokenDetails::new(options.details, options.n), Envelope::new("generate", model, options.include_usage));
+    let (mut details, envelope) = (
+        TokenDetails::new(options.details, options.n),
+        Envelope::new("generate", origin, model, options.include_usage),
+    );
     details.add_prompt(&prompt);
     let request_id = fields.string("request_id")?.map(String::from);
     let job = Job {
@@ -80,7 +84,7 @@ pub(super) async fn generate(
         prompt_tokens: prompt.len(),
         n: options.n,
         stream: options.stream,
-        arrived,
+        arrival,
         formatter: Box::new(Formatter {
             envelope,
             request_id,

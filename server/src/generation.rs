@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use distkv_engine::engine::{self, FinishReason, Output, Request, RequestError};
+use distkv_engine::engine::{FinishReason, Output, Request, RequestError};
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::Value;
 
 use super::metrics::Metrics;
 use super::parser::{ParserConfig, ReasoningSplitter};
+use super::relay::transcript::Source;
 use super::state::{TextModel, TextStream};
 use super::stop::{StopMatcher, StopResult};
 
@@ -91,7 +92,7 @@ pub(super) enum Event {
 
 /// A running choice. Dropping it cancels the engine request.
 pub(super) struct Generation<'a> {
-    stream: engine::Stream,
+    pub source: Source,
     model: &'a dyn TextModel,
     text: Box<dyn TextStream + 'a>,
     stop: StopMatcher,
@@ -137,14 +138,14 @@ pub(super) struct Generation<'a> {
 impl<'a> Generation<'a> {
     /// Wraps the stream of a submitted request. `arrived` is the arrival time of the HTTP request.
     pub(super) fn new(
-        stream: engine::Stream,
+        source: Source,
         text: &'a dyn TextModel,
         params: OutputParams,
         arrived: Instant,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
-            stream,
+            source,
             model: text,
             text: text.stream(!params.stop.keep_control_tokens),
             splitter: ReasoningSplitter::new(params.stop.reasoning.as_ref()),
@@ -172,6 +173,7 @@ impl<'a> Generation<'a> {
                 first: None,
                 last: None,
                 ended: false,
+                is_replaying: false,
             },
             prompt_tokens: params.prompt_tokens,
             cached_tokens: 0,
@@ -189,7 +191,8 @@ impl<'a> Generation<'a> {
             if let Some(event) = self.queued.pop_front() {
                 return event;
             }
-            match self.stream.next().await {
+            self.timings.is_replaying = self.source.is_replaying();
+            match self.source.next().await {
                 Some(output) => self.handle_output(output),
                 None => self.fail(RequestError::Internal(
                     "the engine dropped the request before it finished; try again".into(),
@@ -352,17 +355,22 @@ struct Timings {
     first: Option<Instant>,
     last: Option<Instant>,
     ended: bool,
+    /// The latest output has been timed by the node that generated it.
+    is_replaying: bool,
 }
 
 impl Timings {
     fn started(&mut self) {
         self.started = Some(Instant::now());
-        self.metrics.queue.observe(self.submitted.elapsed());
+        if !self.is_replaying {
+            self.metrics.queue.observe(self.submitted.elapsed());
+        }
     }
 
     fn token(&mut self) {
         let now = Instant::now();
         match self.last {
+            _ if self.is_replaying => {}
             None => self.metrics.time_to_first_token.observe(now - self.arrived),
             Some(last) => self.metrics.inter_token.observe(now - last),
         }

@@ -65,6 +65,9 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
 pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
     let mut cluster = (state.cluster)();
     if let Value::Object(map) = &mut cluster {
+        if let (Some(relay), Some(Value::Array(instances))) = (&state.relay, map.get_mut("instances")) {
+            relay.name_models(instances).await;
+        }
         map.insert("latency".into(), state.metrics.latencies());
         map.extend(state.updates.as_ref().map(|api| ("updates".into(), api.status())));
     }
@@ -72,7 +75,7 @@ pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
 }
 
 /// One entry for the model's name, and one for each alias and each adapter.
-fn model_entries(state: &ServerState) -> Vec<Value> {
+pub(super) fn own_entries(state: &ServerState) -> Vec<Value> {
     let Some(model) = &state.model else { return Vec::new() };
     let entry = |name: &str, created: u64, root: &str| {
         json!({
@@ -95,14 +98,24 @@ fn model_entries(state: &ServerState) -> Vec<Value> {
     names.chain(adapters).collect()
 }
 
+/// This node's own entries come first.
+async fn model_entries(state: &ServerState) -> Vec<Value> {
+    let mut entries = own_entries(state);
+    if let Some(relay) = &state.relay {
+        relay.add_entries(&mut entries).await;
+    }
+    entries
+}
+
 pub(super) async fn models(State(state): Shared) -> Json<Value> {
-    Json(json!({"object": "list", "data": model_entries(&state)}))
+    Json(json!({"object": "list", "data": model_entries(&state).await}))
 }
 
 pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
-    let served = state.model.as_ref().ok_or_else(no_model)?;
-    let found = model_entries(&state).into_iter().find(|entry| entry["id"] == id.as_str());
-    found.map(Json).ok_or_else(|| ApiError::unknown_model(&id, &served.name))
+    let entries = model_entries(&state).await;
+    let first = entries.first().and_then(|entry| entry["id"].as_str()).ok_or_else(no_model)?;
+    let found = entries.iter().find(|entry| entry["id"] == id.as_str());
+    found.cloned().map(Json).ok_or_else(|| ApiError::unknown_model(&id, first))
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.

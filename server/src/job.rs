@@ -4,10 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use distkv_engine::engine;
 use distkv_model::sampler::TokenLogprobs;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -16,14 +15,17 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::arrival::{Arrival, Origin};
 use super::error::ApiError;
 use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
 use super::metrics::Metrics;
-use super::state::{InflightGuard, Model, ServerState, TextModel, unix_time};
+use super::relay::transcript::{End, Journal, Past, Piece, Source, Turn, invalid_journal};
+use super::state::{InflightGuard, Model, ServerState, TextModel};
 use super::token_details::TokenDetails;
 
 /// Events buffered for a slow client before the server stops reading from the engine streams.
-const BACKLOG: usize = 64;
+pub(super) const BACKLOG: usize = 64;
+pub(super) const EVENT_STREAM: &str = "text/event-stream";
 
 /// Formats the response of one endpoint. The `on_*` methods return SSE events.
 pub(super) trait ResponseFormatter: Send + Sync {
@@ -66,6 +68,10 @@ impl SseEvent {
         Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
     }
 
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        self.0.into_bytes()
+    }
+
     /// Like [`add_version`], for an event whose data is an object.
     fn with_version(self, version: Option<&str>) -> Self {
         match version.zip(self.0.strip_suffix("}\n\n")) {
@@ -92,10 +98,9 @@ pub(super) struct Envelope {
 }
 
 impl Envelope {
-    /// The response gets a random ID with `prefix`, e.g. `chatcmpl-…`.
-    pub(super) fn new(prefix: &str, model: &Model, include_usage: bool) -> Self {
-        let id = format!("{prefix}-{:032x}", rand::random::<u128>());
-        Self { id, created: unix_time(), model: model.name.clone(), include_usage }
+    /// The response's ID has `prefix`, e.g. `chatcmpl-…`.
+    pub(super) fn new(prefix: &str, Origin { id, created }: Origin, model: &Model, include_usage: bool) -> Self {
+        Self { id: format!("{prefix}-{id:032x}"), created, model: model.name.clone(), include_usage }
     }
 
     pub(super) fn body(&self, object: &str, choices: Vec<Value>) -> Value {
@@ -141,24 +146,30 @@ pub(super) struct Job {
     /// Choices per prompt.
     pub n: usize,
     pub stream: bool,
-    pub arrived: Instant,
+    pub arrival: Arrival,
     pub formatter: Box<dyn ResponseFormatter>,
 }
 
 impl Job {
     /// Submits the choices and returns the response. Nothing is sent until the engine has accepted all of them.
     pub(super) async fn run(
-        self,
+        mut self,
         state: &Arc<ServerState>,
         model: &Model,
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
         let mut streams = Vec::with_capacity(self.specs.len());
         let routing_width = state.policy.routing.map_or(0, |shape| shape.width());
-        for ChoiceSpec { mut request, stop, prompt_only } in self.specs {
+        let transcript = self.arrival.transcript.filter(|_| self.stream);
+        // A journal that has the prompt's logprobs takes that wish out of the request.
+        let wishes: Vec<_> = self.specs.iter().map(|spec| spec.request.prompt_logprobs).collect();
+        let mut requests: Vec<_> = self.specs.iter_mut().map(|spec| &mut spec.request).collect();
+        let (past, sources) = Past::read(transcript.as_ref().map(|it| &*it.journal), &mut requests, model.vocab)?;
+        for ((spec, source), prompt_logprobs) in self.specs.into_iter().zip(sources).zip(wishes) {
+            let ChoiceSpec { mut request, stop, prompt_only } = spec;
             request.salt = state.salt(request.salt);
             request.sampling.seed = request.sampling.seed.or_else(|| state.next_seed());
-            let (min_tokens, prompt_logprobs) = (request.sampling.min_tokens, request.prompt_logprobs);
+            let min_tokens = request.sampling.min_tokens;
             let (prompt_tokens, kept_stop_tokens) =
                 (request.prompt.len(), request.sampling.keeps_stop_token.then(|| request.stop_tokens.clone()));
             let params = OutputParams {
@@ -171,18 +182,20 @@ impl Job {
                 routing_width,
             };
             // If the engine rejects this choice, the streams of the earlier choices are dropped, which cancels them.
-            streams.push((model.engine.place(request).await?, params));
+            streams.push((source.start(&model.engine, request).await?, params));
         }
         let running = Running {
             text: model.text.clone(),
             metrics: state.metrics.clone(),
-            arrived: self.arrived,
+            arrived: self.arrival.at,
             keep_alive: state.keep_alive,
             streams,
             usage: Usage { prompt_tokens: self.prompt_tokens, n: self.n, ..Usage::default() },
         };
         if self.stream {
-            Ok(running.into_sse(self.formatter, state.clone(), admitted))
+            let (pieces, body) = transcript.map_or_else(client_channel, |it| (it.pieces, Body::empty()));
+            tokio::spawn(running.stream(self.formatter, (past, pieces), state.clone(), admitted));
+            Ok(event_stream(body))
         } else {
             running.collect(self.formatter).await.map(|body| axum::Json(body).into_response())
         }
@@ -195,7 +208,7 @@ struct Running {
     metrics: Arc<Metrics>,
     arrived: Instant,
     keep_alive: Duration,
-    streams: Vec<(engine::Stream, OutputParams)>,
+    streams: Vec<(Source, OutputParams)>,
     usage: Usage,
 }
 
@@ -222,75 +235,102 @@ impl Running {
         Ok(body)
     }
 
-    /// Returns an SSE response fed by a spawned task. A client disconnect ends the task and cancels the choices.
-    fn into_sse(
+    /// Sends server-sent events. A client that disconnects ends this, which cancels the choices.
+    async fn stream(
         self,
         mut formatter: Box<dyn ResponseFormatter>,
+        (past, pieces): (Past, mpsc::Sender<Piece>),
         state: Arc<ServerState>,
-        admitted: InflightGuard,
-    ) -> Response {
-        let (frames, body) = mpsc::channel::<Result<Bytes, Infallible>>(BACKLOG);
-        tokio::spawn(async move {
-            let _admitted = admitted;
-            tokio::select! {
-                () = frames.closed() => {}
-                // A send fails only if the client has disconnected.
-                sent = state.unless_cut_off(self.send(&mut *formatter, &frames)) => {
-                    if let Err(error) = sent {
-                        send(&frames, formatter.on_error(&error)).await;
-                    }
-                }
-            }
-        });
-        let headers = [
-            (header::CONTENT_TYPE, "text/event-stream"),
-            (header::CACHE_CONTROL, "no-cache"),
-            // Stops nginx from buffering the events.
-            (header::HeaderName::from_static("x-accel-buffering"), "no"),
-        ];
-        (headers, Body::from_stream(ReceiverStream::new(body))).into_response()
+        _admitted: InflightGuard,
+    ) {
+        let last = tokio::select! {
+            () = pieces.closed() => return,
+            last = state.unless_cut_off(self.send(&mut *formatter, past, &pieces)) => last.flatten(),
+        };
+        // The error event ends the stream, without `on_done`.
+        let failed = |error: ApiError| {
+            let end = if error.status.is_server_error() { End::Failure } else { End::Last };
+            piece(Vec::new(), formatter.on_error(&error), None, end)
+        };
+        _ = pieces.send(last.unwrap_or_else(failed)).await;
     }
 
-    async fn send(self, formatter: &mut dyn ResponseFormatter, frames: &SseSender) -> Option<()> {
+    /// Returns the last piece.
+    async fn send(
+        self,
+        formatter: &mut dyn ResponseFormatter,
+        Past { turns, journal }: Past,
+        pieces: &mpsc::Sender<Piece>,
+    ) -> Result<Piece, ApiError> {
         let Self { text, metrics, arrived, keep_alive, streams, mut usage } = self;
-        let mut choices = Choices::new(streams, &*text, arrived, &metrics);
+        let mut choices = Choices { journal, ..Choices::new(streams, &*text, arrived, &metrics) };
+        for turn in turns {
+            let event = match turn {
+                Turn::Choice(index) => Some((index, choices.replay(index, &mut usage, formatter.details()).await?)),
+                Turn::KeepAlive => None,
+            };
+            format(formatter, event, &usage)?;
+        }
         let mut last_sent = tokio::time::Instant::now();
         loop {
             let next = choices.next(&mut usage, formatter.details());
-            let Ok(next) = tokio::time::timeout_at(last_sent + keep_alive, next).await else {
-                send(frames, formatter.on_idle()).await?;
-                last_sent = tokio::time::Instant::now();
-                continue;
-            };
-            let Some((index, event)) = next else { break };
-            let events = match event {
-                Event::Started { prompt_logprobs } => {
-                    formatter.on_prompt_usage(&usage);
-                    formatter.on_start(index, prompt_logprobs.as_deref())
+            let (event, version) = match tokio::time::timeout_at(last_sent + keep_alive, next).await {
+                Ok(Some(event)) => (Some(event), choices.version.as_deref()),
+                Ok(None) => {
+                    return Ok(piece(Vec::new(), formatter.on_done(&usage), choices.version.as_deref(), End::Last));
                 }
-                Event::Text { text, tokens } => formatter.on_text(index, &text, &tokens),
-                Event::Finished(end) => formatter.on_finish(index, &end),
-                // The error event ends the stream; `on_done` is skipped.
-                Event::Failed(error) => return send(frames, formatter.on_error(&error.into())).await,
+                Err(_) => {
+                    choices.journal.add_keep_alive();
+                    (None, None)
+                }
             };
+            let events = format(formatter, event, &usage)?;
             if !events.is_empty() {
-                send(frames, events.into_iter().map(|event| event.with_version(choices.version.as_deref()))).await?;
+                // This fails only if the client has disconnected, which the caller notices.
+                _ = pieces.send(piece(choices.journal.take(), events, version, End::More)).await;
                 last_sent = tokio::time::Instant::now();
             }
         }
-        let events = formatter.on_done(&usage).into_iter();
-        send(frames, events.map(|event| event.with_version(choices.version.as_deref()))).await
     }
 }
 
-type SseSender = mpsc::Sender<Result<Bytes, Infallible>>;
+/// The events for a choice's event, or for an idle stream.
+fn format(
+    formatter: &mut dyn ResponseFormatter,
+    event: Option<(usize, Event)>,
+    usage: &Usage,
+) -> Result<Vec<SseEvent>, ApiError> {
+    Ok(match event {
+        None => formatter.on_idle(),
+        Some((index, Event::Started { prompt_logprobs })) => {
+            formatter.on_prompt_usage(usage);
+            formatter.on_start(index, prompt_logprobs.as_deref())
+        }
+        Some((index, Event::Text { text, tokens })) => formatter.on_text(index, &text, &tokens),
+        Some((index, Event::Finished(end))) => formatter.on_finish(index, &end),
+        Some((_, Event::Failed(error))) => return Err(error.into()),
+    })
+}
 
-/// Sends events; returns `None` if the client has disconnected.
-async fn send(frames: &SseSender, events: impl IntoIterator<Item = SseEvent>) -> Option<()> {
-    for frame in events {
-        frames.send(Ok(Bytes::from(frame.0))).await.ok()?;
-    }
-    Some(())
+fn piece(journal: Vec<u8>, events: Vec<SseEvent>, version: Option<&str>, end: End) -> Piece {
+    let body: String = events.into_iter().map(|event| event.with_version(version).0).collect();
+    Piece { journal, body: body.into_bytes(), end }
+}
+
+/// For a stream that goes straight to its client.
+fn client_channel() -> (mpsc::Sender<Piece>, Body) {
+    let (pieces, body) = mpsc::channel(BACKLOG);
+    (pieces, Body::from_stream(ReceiverStream::new(body).map(|piece: Piece| Ok::<_, Infallible>(piece.body))))
+}
+
+pub(super) fn event_stream(body: Body) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, EVENT_STREAM),
+        (header::CACHE_CONTROL, "no-cache"),
+        // Stops nginx from buffering the events.
+        (header::HeaderName::from_static("x-accel-buffering"), "no"),
+    ];
+    (headers, body).into_response()
 }
 
 /// Resolves to a choice's index, its state and its next event.
@@ -298,31 +338,58 @@ type NextEvent<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
 
 /// Merges the event streams of a request's choices.
 struct Choices<'a> {
+    /// The choices that have not ended, until the first live event is asked for.
+    parked: Vec<Option<Generation<'a>>>,
     pending: FuturesUnordered<NextEvent<'a>>,
     /// The version of the weights behind the latest event.
     version: Option<Arc<str>>,
+    journal: Journal,
 }
 
 impl<'a> Choices<'a> {
     fn new(
-        streams: Vec<(engine::Stream, OutputParams)>,
+        streams: Vec<(Source, OutputParams)>,
         text: &'a dyn TextModel,
         arrived: Instant,
         metrics: &Arc<Metrics>,
     ) -> Self {
-        let pending = streams
-            .into_iter()
-            .enumerate()
-            .map(|(index, (stream, params))| {
-                next_event(index, Generation::new(stream, text, params, arrived, metrics.clone()))
-            })
-            .collect();
-        Self { pending, version: None }
+        let generation = |(source, params)| Some(Generation::new(source, text, params, arrived, metrics.clone()));
+        let parked = streams.into_iter().map(generation).collect();
+        Self { parked, pending: FuturesUnordered::new(), version: None, journal: Journal::default() }
+    }
+
+    /// The next event of one choice, which its client has got from another node.
+    async fn replay(
+        &mut self,
+        index: usize,
+        usage: &mut Usage,
+        details: Option<&mut TokenDetails>,
+    ) -> Result<Event, ApiError> {
+        let mut generation = self.parked.get_mut(index).and_then(Option::take).ok_or_else(invalid_journal)?;
+        let event = generation.next().await;
+        self.parked[index] = self.account(index, generation, &event, usage, details);
+        Ok(event)
     }
 
     /// The next event of any choice; `None` once all have ended.
     async fn next(&mut self, usage: &mut Usage, details: Option<&mut TokenDetails>) -> Option<(usize, Event)> {
+        self.pending.extend(self.parked.drain(..).enumerate().filter_map(|(index, it)| Some(next_event(index, it?))));
         let (index, mut generation, event) = self.pending.next().await?;
+        self.journal.add_event(index, &mut generation.source);
+        let running = self.account(index, generation, &event, usage, details);
+        self.pending.extend(running.map(|generation| next_event(index, generation)));
+        Some((index, event))
+    }
+
+    /// Returns the choice unless the event has ended it.
+    fn account(
+        &mut self,
+        index: usize,
+        mut generation: Generation<'a>,
+        event: &Event,
+        usage: &mut Usage,
+        details: Option<&mut TokenDetails>,
+    ) -> Option<Generation<'a>> {
         let tokens = std::mem::take(&mut generation.new_tokens);
         if let Some(details) = details {
             details.add_generated(index, tokens);
@@ -338,13 +405,12 @@ impl<'a> Choices<'a> {
         if matches!(event, Event::Started { .. }) && index.is_multiple_of(usage.n.max(1)) {
             usage.cached_tokens += generation.cached_tokens;
         }
-        if matches!(event, Event::Finished(_) | Event::Failed(_)) {
-            usage.completion_tokens += generation.generated;
-            usage.reasoning_tokens += generation.reasoning_tokens;
-        } else {
-            self.pending.push(next_event(index, generation));
+        if !matches!(event, Event::Finished(_) | Event::Failed(_)) {
+            return Some(generation);
         }
-        Some((index, event))
+        usage.completion_tokens += generation.generated;
+        usage.reasoning_tokens += generation.reasoning_tokens;
+        None
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use axum::http::{HeaderMap, header};
 use distkv_engine::engine::Flow;
 use distkv_kv::name::Salt;
+use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
 use super::fields::Fields;
@@ -79,18 +80,12 @@ impl ApiKeys {
         self.key_hash.is_some() || self.has_file()
     }
 
-    /// `None` if a request with these headers is not authorized.
-    pub(super) fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
+    /// `None` if a request with this key is not authorized.
+    pub(super) fn caller(&self, Presented(given): Presented) -> Option<Caller> {
         if !self.are_required() {
             return Some(Caller { salt: Salt::NONE, tenant: 0, is_operator: true });
         }
-        let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
-            let (scheme, key) = value.split_once(' ')?;
-            scheme.eq_ignore_ascii_case("bearer").then_some(key)
-        });
-        // Anthropic clients use `x-api-key` instead.
-        let x_api_key = || headers.get("x-api-key").and_then(|value| value.to_str().ok());
-        let given = blake3::hash(bearer.or_else(x_api_key)?.trim().as_bytes());
+        let given = blake3::Hash::from(given?);
         let is_operator = self.key_hash == Some(given);
         // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
         let salt = if self.separate_caches { Salt::NONE.with(b"API key").with(given.as_bytes()) } else { Salt::NONE };
@@ -100,6 +95,22 @@ impl ApiKeys {
             tenant: u64::from_le_bytes(tenant),
             is_operator,
         })
+    }
+}
+
+/// The hash of a request's key, if it has one. The key itself never leaves the node that has received it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Presented(pub Option<[u8; 32]>);
+
+impl Presented {
+    pub fn of(headers: &HeaderMap) -> Self {
+        let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
+            let (scheme, key) = value.split_once(' ')?;
+            scheme.eq_ignore_ascii_case("bearer").then_some(key)
+        });
+        // Anthropic clients use `x-api-key` instead.
+        let key = bearer.or_else(|| headers.get("x-api-key")?.to_str().ok());
+        Self(key.map(|key| blake3::hash(key.trim().as_bytes()).into()))
     }
 }
 
@@ -141,7 +152,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut keys = ApiKeys::default();
-        assert!(keys.caller(&HeaderMap::new()).is_some());
+        assert!(keys.caller(Presented(None)).is_some());
         assert!(keys.set_file(path.clone()).is_err());
         std::fs::write(&path, "# nobody\n\n").unwrap();
         assert!(keys.set_file(path.clone()).is_err());
@@ -150,13 +161,13 @@ mod tests {
         keys.set(Some("first"));
         let accepts = |name: &'static str, value: &str| {
             let headers = HeaderMap::from_iter([(name.parse().unwrap(), HeaderValue::from_str(value).unwrap())]);
-            keys.caller(&headers).is_some()
+            keys.caller(Presented::of(&headers)).is_some()
         };
         assert!(
             accepts("authorization", "Bearer alpha") && accepts("x-api-key", "beta") && accepts("x-api-key", "first")
         );
         assert!(!accepts("authorization", "Bearer gamma") && !accepts("authorization", "alpha"));
-        assert!(keys.caller(&HeaderMap::new()).is_none());
+        assert!(keys.caller(Presented(None)).is_none());
         std::fs::write(&path, "gamma delta\n").unwrap();
         assert!(accepts("x-api-key", "gamma delta") && !accepts("x-api-key", "alpha"));
         std::fs::remove_file(&path).unwrap();

@@ -8,6 +8,7 @@
 
 mod accept;
 mod access_log;
+mod arrival;
 mod blocks;
 mod budget;
 mod cache;
@@ -36,6 +37,7 @@ mod parser;
 mod peer;
 mod policy;
 mod prometheus;
+mod relay;
 mod request;
 mod responses;
 mod routed_experts;
@@ -54,13 +56,13 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::Response;
-use axum::routing::{get, post};
+use axum::routing::{any, get, post};
 use tower_http::decompression::RequestDecompressionLayer;
 
-use keys::ApiKeys;
+use keys::{ApiKeys, Presented};
 
 pub use accept::Listener;
 pub use conversation::images::{FetchError, FetchImage, ImageInput};
@@ -70,6 +72,7 @@ pub use loading::LoadProgress;
 pub use metrics::{Latency, Metrics};
 pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
+pub use relay::Relay;
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
@@ -84,10 +87,10 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/reset_prefix_cache", post(cache::reset))
         .route("/reset_encoder_cache", post(cache::reset_encoder))
         .route("/reset_mm_cache", post(cache::reset_encoder))
-        .route("/v1/models", get(health::models));
+        .route("/v1/models", get(health::models))
+        .route("/v1/models/{*id}", get(health::model));
     if state.model.is_some() {
         guarded
-            .route("/v1/models/{*id}", get(health::model))
             .route("/v1/completions", post(completions::completions))
             .route("/v1/chat/completions", post(chat::chat_completions))
             .route("/v1/responses", post(responses::responses))
@@ -101,12 +104,15 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
             .route("/tokenize", post(health::tokenize))
             .route("/detokenize", post(health::detokenize))
     } else {
-        guarded
+        relay::MODEL_ROUTES
+            .into_iter()
+            .fold(guarded, |routes, path| routes.route(path, any(async || state::no_model())))
     }
 }
 
 fn router(state: Arc<ServerState>) -> Router {
     guarded_routes(&state)
+        .layer(middleware::from_fn_with_state(state.clone(), relay::dispatch))
         .layer(middleware::from_fn_with_state(state.clone(), unless_cut_off))
         .layer(middleware::from_fn_with_state(state.clone(), authorize))
         // No API key: probes and scrapers send none, and these routes expose nothing private.
@@ -128,7 +134,7 @@ fn router(state: Arc<ServerState>) -> Router {
 /// The API for callers inside this process, which need no API key.
 pub fn local_router(state: Arc<ServerState>) -> Router {
     let as_operator = async |mut request: Request| {
-        if let Some(caller) = ApiKeys::default().caller(&HeaderMap::new()) {
+        if let Some(caller) = ApiKeys::default().caller(Presented(None)) {
             request.extensions_mut().insert(caller);
         }
         request
@@ -141,8 +147,18 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
 }
 
 /// Node-to-node routes.
-fn peer_routes(state: &ServerState) -> Router<Arc<ServerState>> {
-    state.runner.as_ref().map(|_| Router::new().route(ingress::PATH, post(peer::run))).unwrap_or_default()
+fn peer_routes(state: &Arc<ServerState>) -> Router<Arc<ServerState>> {
+    if state.runner.is_none() {
+        return Router::new();
+    }
+    // A relayed request is authorized like a client's, and is never relayed again.
+    let api: Router = guarded_routes(state)
+        .layer(middleware::from_fn_with_state(state.clone(), unless_cut_off))
+        .layer(middleware::from_fn_with_state(state.clone(), authorize))
+        .layer(middleware::from_fn(messages::envelope))
+        .with_state(state.clone());
+    let relayed = move |State(state), request| relay::answer(state, api.clone(), request);
+    Router::new().route(ingress::PATH, post(peer::run)).route(relay::PATH, post(relayed))
 }
 
 /// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
@@ -156,13 +172,12 @@ fn peer_router(state: Arc<ServerState>, refusal: &'static str) -> Router {
 type HandlerResult = Result<Response, ApiError>;
 
 async fn authorize(State(state): State<Arc<ServerState>>, mut request: Request, next: Next) -> HandlerResult {
+    // A relayed request has its key in an extension.
+    let key = request.extensions().get().copied().unwrap_or_else(|| Presented::of(request.headers()));
     let caller = match state.api_keys.has_file() {
         // A file system that hangs must not take the threads that serve `/health` and signals.
-        true => {
-            let headers = request.headers().clone();
-            job::blocking(move || Ok(state.api_keys.caller(&headers))).await?
-        }
-        false => state.api_keys.caller(request.headers()),
+        true => job::blocking(move || Ok(state.api_keys.caller(key))).await?,
+        false => state.api_keys.caller(key),
     };
     request.extensions_mut().insert(caller.ok_or_else(ApiError::unauthorized)?);
     Ok(next.run(request).await)

@@ -5,7 +5,6 @@ mod request;
 mod response;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderName, header};
@@ -14,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
+use super::arrival::{Arrival, Relayed};
 use super::chat::{self, require_single_choice};
 use super::conversation::Conversation;
 use super::error::ApiError;
@@ -30,9 +30,10 @@ pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("req
 pub(super) async fn messages(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
+    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrived = Instant::now();
+    let arrival = Arrival::now(relayed);
     let fields = Fields::from_body(body).await?;
     if fields.get("max_tokens").is_none() {
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
@@ -41,7 +42,7 @@ pub(super) async fn messages(
     let max_tokens = fields.count("max_tokens").ok().flatten();
     let request = request::translate(&fields, state.attachments())?;
     drop(fields);
-    chat::run(state, caller, request, arrived, |model, _, parser_config| {
+    chat::run(state, caller, request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
     })
     .await
@@ -80,7 +81,7 @@ pub(super) async fn envelope(request: Request, next: Next) -> Response {
     response
 }
 
-fn error_body(error: &ApiError) -> Value {
+pub(super) fn error_body(error: &ApiError) -> Value {
     let kind = match error.status.as_u16() {
         401 => "authentication_error",
         404 => "not_found_error",

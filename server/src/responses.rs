@@ -8,7 +8,6 @@ mod tools;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::Json;
 use axum::extract::{Extension, Path, State};
@@ -16,6 +15,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
+use super::arrival::{Arrival, Relayed};
 use super::chat::{self, require_single_choice};
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
@@ -25,7 +25,7 @@ use super::state::ServerState;
 use super::upload::Upload;
 use response::ResponsesFormatter;
 use store::PendingEntry;
-pub(super) use store::ResponseStore;
+pub(super) use store::{ResponseStore, is_not_stored};
 
 /// Fields that need stored objects or background execution, with the reason for rejecting each.
 const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
@@ -37,9 +37,11 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
+    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrived = Instant::now();
+    let arrival = Arrival::now(relayed);
+    let origin = arrival.origin;
     let mut fields = Fields::from_body(body).await?;
     require_single_choice(&fields)?;
     for (field, reason) in UNSUPPORTED_FIELDS {
@@ -67,8 +69,8 @@ pub(super) async fn responses(
         Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))
     })
     .await?;
-    chat::run(state, caller, request, arrived, |model, _, parser_config| {
-        Box::new(ResponsesFormatter::new(model, parser_config, toolbox, echoed, entry))
+    chat::run(state, caller, request, arrival, |model, _, parser_config| {
+        Box::new(ResponsesFormatter::new(origin, model, parser_config, toolbox, echoed, entry))
     })
     .await
 }

@@ -30,6 +30,7 @@ use super::keys::ApiKeys;
 use super::metrics::Metrics;
 use super::parser::Parsers;
 use super::policy::Policy;
+use super::relay::Relay;
 use super::request::derive_seed;
 use super::responses::ResponseStore;
 use super::updates::UpdateApi;
@@ -164,6 +165,7 @@ pub struct ServerState {
     pub(super) metrics: Arc<Metrics>,
     pub(super) responses: Arc<ResponseStore>,
     pub(super) runner: Option<Arc<Runner>>,
+    pub(super) relay: Option<Arc<Relay>>,
     pub(super) clear_cache: Option<ClearCache>,
     pub(super) updates: Option<UpdateApi>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
@@ -198,6 +200,7 @@ impl ServerState {
             metrics,
             responses: Arc::new(ResponseStore::new(256 << 20)),
             runner: None,
+            relay: None,
             clear_cache: None,
             updates: None,
             started: unix_time(),
@@ -272,6 +275,12 @@ impl ServerState {
         self
     }
 
+    /// Answers for the models of other nodes. With a [runner](Self::with_runner), they answer for this node's too.
+    pub fn with_relay(mut self, relay: Option<Arc<Relay>>) -> Self {
+        self.relay = relay;
+        self
+    }
+
     /// Enables `/cache/clear`. `clear` may block for the time that it is given.
     pub fn with_cache_clearer(mut self, clear: impl Fn(Duration) -> ClearReport + Send + Sync + 'static) -> Self {
         self.clear_cache = Some(Arc::new(clear));
@@ -326,6 +335,12 @@ impl ServerState {
         let Some(model) = &self.model else { return Vec::new() };
         let adapters = self.updates.iter().flat_map(UpdateApi::adapter_names);
         std::iter::once(&model.name).chain(&model.aliases).chain([&model.root]).cloned().chain(adapters).collect()
+    }
+
+    /// Whether `name` is one of the [names](Self::model_names).
+    pub(super) fn serves(&self, name: &str) -> bool {
+        let is_adapter = |snapshot: &Snapshot| snapshot.state.adapters().any(|(it, _)| it == name).then_some(());
+        self.model.as_ref().is_some_and(|model| model.is_named(name)) || self.read_updates(is_adapter).is_some()
     }
 
     pub fn stats(&self) -> EngineStats {
@@ -441,7 +456,9 @@ impl Drop for InflightGuard {
 }
 
 pub(super) fn no_model() -> ApiError {
-    ApiError::not_found("this node lends memory and serves no model; use a node started with --model")
+    ApiError::not_found(
+        "this node lends memory and serves no model, and it reaches no node that does; start one with --model",
+    )
 }
 
 pub(super) fn unix_time() -> u64 {

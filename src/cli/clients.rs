@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 pub struct ClientOptions {
     /// File of additional API keys, one per line; reloaded when it changes.
     #[arg(long, env = "DISTKV_API_KEY_FILE", value_name = "FILE", help_heading = "Requests")]
-    api_key_file: Option<PathBuf>,
+    pub(super) api_key_file: Option<PathBuf>,
     /// Keep a separate prefix cache for each API key, so that response times reveal nothing about others' prompts.
     #[arg(long, env = "DISTKV_CACHE_PER_API_KEY", help_heading = "Requests")]
     cache_per_api_key: bool,

@@ -65,6 +65,8 @@ class Load:
         self.openings = [self.text(rng, length) for length in divided([40, 150, 290], divisors.prompts)]
         self.histories = collections.deque(self.openings, maxlen=12)
         self.completions: list[Completion] = []
+        # The nodes without a model that relay requests.
+        self.fronts: list[Node] = []
         # For each client with an open request, when it was sent.
         self.open: dict[int, float] = {}
 
@@ -115,6 +117,9 @@ class Load:
             cancel_at = rng.randint(1, body["max_tokens"]) if body["stream"] and rng.random() < 0.2 else None
             sent = time.monotonic()
             node = rng.choice([it for it in self.engines if it.hurt_until < sent or rng.random() < 0.1] or self.engines)
+            if self.fronts and rng.random() < 0.3:
+                node = rng.choice(self.fronts)
+                self.journal.count("relayed")
             self.open[number] = sent
             versions: dict[int, list[Json]] = {}
             choices, error = complete(node, body, cancel_at, versions)
@@ -135,7 +140,10 @@ class Load:
         error: str | None,
     ) -> None:
         prompt, model = body["prompt"], body.get("model")
-        adapters, is_loaded = self.updater.candidates(model, node, sent) if self.updater and model else ([None], True)
+        # Any engine may have been the host of a relayed request.
+        is_relayed = node in self.fronts
+        worst = max([node, *self.engines * is_relayed], key=lambda it: it.hurt_until)
+        adapters, is_loaded = self.updater.candidates(model, worst, sent) if self.updater and model else ([None], True)
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
         options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
         lengths = [len(choice) for choice in choices]
@@ -170,7 +178,12 @@ class Load:
             was_hurt = any(other.hurt_until > sent - LONGEST_AVOIDANCE_S for other in self.nodes)
             must_borrow = len(prompt) + body["max_tokens"] > self.pool - (self.chats.reserve if self.chats else 0)
             is_unavailable = was_hurt and must_borrow and "memory_unavailable" in error
-            if is_too_long or lost_ingress or is_unavailable or (not is_loaded and "model_not_found" in error):
+            # A stream is not continued with another adapter than it has begun with.
+            hurt = [it.hurt_until > sent - RECOVERY_S for it in self.engines]
+            has_no_host = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
+            lost_hosts = is_relayed and has_no_host and re.search("^404|^503|model_unavailable|node_ends|draining", error)
+            is_lost = lost_ingress or lost_hosts
+            if is_too_long or is_lost or is_unavailable or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:
                 self.journal.fail(f"{error}: {about}")

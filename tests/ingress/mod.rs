@@ -6,4 +6,5 @@ mod crashes;
 mod failover;
 mod peers;
 mod placement;
+mod relay;
 mod scripted;

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::seal::{Keys, ReplyCodec};
+use super::seal::{Keys, Payload, ReplyCodec};
 use super::wire::{Event, ForwardedRequest, MAX_FRAME};
 
 /// HTTP route on which a node accepts forwarded requests.
@@ -28,7 +28,7 @@ const MIN_BANDWIDTH: f64 = 4e6;
 
 /// Why the instance that a request was forwarded to (its runner) did not accept it, or stopped running it.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Loss {
+pub(crate) enum Loss {
     /// The runner's engine rejected the request.
     Rejected(Rejected),
     /// The connection failed, or the runner returned an HTTP error.
@@ -51,7 +51,7 @@ pub(super) enum Loss {
 
 impl Loss {
     /// The `reason` label in metrics.
-    pub(super) fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Rejected(_) => "rejected",
             Self::Unreachable(_) => "unreachable",
@@ -66,9 +66,9 @@ impl Loss {
     }
 }
 
-pub(super) struct Connection {
+pub(crate) struct Connection<P = Event> {
     socket: TcpStream,
-    codec: ReplyCodec,
+    codec: ReplyCodec<P>,
     /// Received bytes not yet decoded into a frame.
     received: Vec<u8>,
     last_frame: Instant,
@@ -77,7 +77,23 @@ pub(super) struct Connection {
 impl Connection {
     /// Sends a request, and returns once it is queued in the runner's engine.
     pub(super) async fn open(address: &str, forwarded: &ForwardedRequest, keys: &Keys) -> Result<Self, Loss> {
-        let sealed = keys.seal_request(forwarded);
+        let mut connection = Self::post((address, PATH), &keys.seal_request(forwarded), &forwarded.id, keys).await?;
+        match timeout(HEARTBEAT_TIMEOUT, connection.next()).await.unwrap_or(Err(Loss::Silent))? {
+            Event::Accepted => Ok(connection),
+            Event::Refused(rejected) => Err(Loss::Rejected(rejected)),
+            _ => Err(Loss::Garbage("first frame neither accepts nor refuses the request")),
+        }
+    }
+}
+
+impl<P: Payload> Connection<P> {
+    /// Sends the request `id`, and returns once its reply has begun.
+    pub(crate) async fn post(
+        (address, path): (&str, &str),
+        sealed: &[u8],
+        id: &[u8; 16],
+        keys: &Keys,
+    ) -> Result<Self, Loss> {
         let limit = HEARTBEAT_TIMEOUT + Duration::from_secs_f64(sealed.len() as f64 / MIN_BANDWIDTH);
         let exchange = async {
             let unreachable = |error: std::io::Error| Loss::Unreachable(error.to_string());
@@ -85,21 +101,15 @@ impl Connection {
             socket.set_nodelay(true).map_err(unreachable)?;
             // HTTP/1.0 avoids chunked encoding. Reply frames carry their own lengths, so truncation is still detected.
             let head = format!(
-                "POST {PATH} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/octet-stream\r\n\
+                "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/octet-stream\r\n\
                  {PROOF_HEADER}: {}\r\nContent-Length: {}\r\n\r\n",
                 keys.proof(sealed.len() as u64),
                 sealed.len()
             );
             socket.write_all(head.as_bytes()).await.map_err(unreachable)?;
-            socket.write_all(&sealed).await.map_err(unreachable)?;
+            socket.write_all(sealed).await.map_err(unreachable)?;
             let received = Self::read_head(&mut socket).await?;
-            let mut connection =
-                Self { socket, codec: keys.reply_codec(&forwarded.id), received, last_frame: Instant::now() };
-            match connection.next().await? {
-                Event::Accepted => Ok(connection),
-                Event::Refused(rejected) => Err(Loss::Rejected(rejected)),
-                _ => Err(Loss::Garbage("first frame neither accepts nor refuses the request")),
-            }
+            Ok(Self { socket, codec: keys.codec(id), received, last_frame: Instant::now() })
         };
         timeout(limit, exchange).await.unwrap_or(Err(Loss::Silent))
     }
@@ -127,7 +137,7 @@ impl Connection {
     }
 
     /// Receives the next event. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Event, Loss> {
+    pub(crate) async fn next(&mut self) -> Result<P, Loss> {
         loop {
             if let Some(event) = self.codec.decode(&mut self.received).map_err(|invalid| Loss::Garbage(invalid.0))? {
                 self.last_frame = Instant::now();
@@ -148,7 +158,7 @@ async fn read(socket: &mut TcpStream, into: &mut Vec<u8>) -> Result<(), Loss> {
     // Frame lengths are validated as soon as they arrive, which bounds how much a peer can make this node buffer.
     into.reserve((16 << 10).min(MAX_FRAME));
     match socket.read_buf(into).await {
-        Ok(0) => Err(Loss::Closed("connection closed by the runner".into())),
+        Ok(0) => Err(Loss::Closed("connection closed by the peer".into())),
         Ok(_) => Ok(()),
         Err(error) => Err(Loss::Closed(error.to_string())),
     }

@@ -27,13 +27,14 @@ use distkv_kv::rblock::InstanceId;
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
-use connection::{Connection, Loss};
 use failover::Failover;
 use wire::ForwardedRequest;
 
+pub(crate) use connection::{Connection, Loss};
 pub use connection::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, PATH, PROOF_HEADER};
+pub(crate) use runner::{MAX_MISSED, Seen};
 pub use runner::{OpenError, Runner};
-pub use seal::{Keys, ReplyCodec};
+pub use seal::{Keys, Payload, ReplyCodec};
 pub use stats::IngressStats;
 
 /// The most images that a request may have, whether it comes from a client or from a peer.

@@ -26,7 +26,7 @@ const BACKLOG: usize = 64;
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Heartbeat intervals for which the forwarding node may be reported down before its request is canceled; a partitioned
 /// node cannot close the connection. Longer than it takes a node to be wrongly declared dead and rejoin.
-const MAX_MISSED: u32 = 20;
+pub(crate) const MAX_MISSED: u32 = 20;
 
 /// Why a forwarded request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,14 +50,14 @@ pub struct Runner {
 }
 
 #[derive(Default)]
-struct Seen {
+pub(crate) struct Seen {
     ids: BTreeSet<[u8; 16]>,
     order: VecDeque<[u8; 16]>,
 }
 
 impl Seen {
     /// Returns false if `id` was already seen.
-    fn add(&mut self, id: [u8; 16]) -> bool {
+    pub fn add(&mut self, id: [u8; 16]) -> bool {
         if !self.ids.insert(id) {
             return false;
         }
@@ -137,7 +137,7 @@ impl Runner {
 
     /// Checks a request's header, before its body of this many `bytes` is read.
     pub fn authenticate(&self, proof: &[u8], bytes: Option<u64>) -> Result<(), OpenError> {
-        if blake3::Hash::from_hex(proof).is_ok_and(|proof| bytes.is_some_and(|bytes| proof == self.keys.proof(bytes))) {
+        if self.keys.is_proof(proof, bytes) {
             return Ok(());
         }
         self.stats.refused.inc();

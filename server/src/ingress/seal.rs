@@ -4,6 +4,8 @@
 //! Each reply has its own key, derived from the request id, and its frames are numbered. A dropped, duplicated or
 //! reordered frame, or one from another reply, is detected.
 
+use std::marker::PhantomData;
+
 use distkv_cluster::control::seal::{KEY_BYTES, OVERHEAD, Seal};
 use distkv_codec::DecodeError;
 
@@ -33,7 +35,21 @@ impl Keys {
     pub fn seal_request(&self, forwarded: &ForwardedRequest) -> Vec<u8> {
         let mut plain = Vec::with_capacity(4 * forwarded.request.prompt.len() + 256);
         forwarded.encode(&mut plain);
-        self.requests.seal(rand::random(), &plain)
+        self.seal(&plain)
+    }
+
+    pub(crate) fn seal(&self, plain: &[u8]) -> Vec<u8> {
+        self.requests.seal(rand::random(), plain)
+    }
+
+    /// `None` if `sealed` was not encrypted with these keys.
+    pub(crate) fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+        self.requests.open(sealed)
+    }
+
+    /// Whether `header` is the [proof](Self::proof) for a body of this many `bytes`.
+    pub(crate) fn is_proof(&self, header: &[u8], bytes: Option<u64>) -> bool {
+        blake3::Hash::from_hex(header).is_ok_and(|proof| bytes.is_some_and(|bytes| proof == self.proof(bytes)))
     }
 
     /// Shows that the sender of a body of this many `bytes` has the key, before the body is read.
@@ -43,36 +59,57 @@ impl Keys {
 
     /// Decrypts and decodes a request. Returns `None` if it was not encrypted with this cluster's key.
     pub fn open_request(&self, sealed: &[u8]) -> Option<Result<ForwardedRequest, DecodeError>> {
-        self.requests.open(sealed).map(|plain| ForwardedRequest::decode(&plain))
+        self.open(sealed).map(|plain| ForwardedRequest::decode(&plain))
     }
 
     /// Creates the codec that encrypts or decrypts the reply frames of request `id`.
     pub fn reply_codec(&self, id: &[u8; 16]) -> ReplyCodec {
+        self.codec(id)
+    }
+
+    pub(crate) fn codec<P>(&self, id: &[u8; 16]) -> ReplyCodec<P> {
         let mut hasher = blake3::Hasher::new_derive_key("distkv answer v1");
         hasher.update(&self.key).update(id);
-        ReplyCodec { seal: Seal::new(hasher.finalize().as_bytes(), REPLY_LABEL), number: 0 }
+        ReplyCodec { seal: Seal::new(hasher.finalize().as_bytes(), REPLY_LABEL), number: 0, payload: PhantomData }
+    }
+}
+
+/// What a numbered frame of a reply holds.
+pub trait Payload: Sized {
+    fn encode(self, number: u32, out: &mut Vec<u8>);
+    fn decode(bytes: &[u8]) -> Result<(u32, Self), DecodeError>;
+}
+
+impl Payload for Event {
+    fn encode(self, number: u32, out: &mut Vec<u8>) {
+        Frame { number, event: self }.encode(out);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<(u32, Self), DecodeError> {
+        Frame::decode(bytes).map(|frame| (frame.number, frame.event))
     }
 }
 
 /// Encodes (on the runner) or decodes (on the ingress) the frames of one reply.
-pub struct ReplyCodec {
+pub struct ReplyCodec<P = Event> {
     seal: Seal,
     /// Sequence number of the next frame.
     number: u32,
+    payload: PhantomData<P>,
 }
 
-impl ReplyCodec {
+impl<P: Payload> ReplyCodec<P> {
     /// Encodes `event` as the next reply frame, encrypted and length-prefixed.
-    pub fn encode(&mut self, event: Event) -> Vec<u8> {
+    pub fn encode(&mut self, event: P) -> Vec<u8> {
         let mut plain = Vec::with_capacity(64);
-        Frame { number: self.number, event }.encode(&mut plain);
+        event.encode(self.number, &mut plain);
         self.number = self.number.wrapping_add(1);
         let sealed = self.seal.seal(rand::random(), &plain);
         [&(sealed.len() as u32).to_le_bytes()[..], &sealed].concat()
     }
 
     /// Removes and decodes the next frame from the front of `received`. Returns `None` if it is incomplete.
-    pub fn decode(&mut self, received: &mut Vec<u8>) -> Result<Option<Event>, InvalidReply> {
+    pub fn decode(&mut self, received: &mut Vec<u8>) -> Result<Option<P>, InvalidReply> {
         let Some(&prefix) = received.first_chunk::<4>() else { return Ok(None) };
         let len = u32::from_le_bytes(prefix) as usize;
         if !(OVERHEAD..=MAX_FRAME).contains(&len) {
@@ -80,13 +117,13 @@ impl ReplyCodec {
         }
         let Some(sealed) = received.get(4..4 + len) else { return Ok(None) };
         let plain = self.seal.open(sealed).ok_or(InvalidReply("reply frame failed authentication"))?;
-        let frame = Frame::decode(&plain).map_err(|_| InvalidReply("reply frame is malformed"))?;
-        if frame.number != self.number {
+        let (number, event) = P::decode(&plain).map_err(|_| InvalidReply("reply frame is malformed"))?;
+        if number != self.number {
             return Err(InvalidReply("reply frame is out of order"));
         }
         self.number = self.number.wrapping_add(1);
         received.drain(..4 + len);
-        Ok(Some(frame.event))
+        Ok(Some(event))
     }
 }
 

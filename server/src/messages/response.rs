@@ -61,7 +61,11 @@ impl MessagesFormatter {
         let mut on_change = |change: Change, index: usize, block: &Block| {
             let event = match change {
                 Change::Start => {
-                    ids.push(if matches!(block.kind, Kind::ToolCall(_)) { call_id(format) } else { String::new() });
+                    ids.push(if matches!(block.kind, Kind::ToolCall(_)) {
+                        call_id(format, rand::random())
+                    } else {
+                        String::new()
+                    });
                     json!({"type": "content_block_start", "index": index, "content_block": content(block, &ids[index], true)})
                 }
                 Change::Delta(more) => {

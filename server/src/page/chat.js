@@ -26,19 +26,20 @@ function enable() {
   $("fresh").hidden = messages.length === 0;
 }
 
-/** Fetches the served model's name, and updates the panel if there is none. */
+/** Fetches the names of the cluster's models, and updates the panel if there is none. */
 async function findModel() {
-  const answer = await ask("v1/models");
-  const first = list(answer?.data)[0];
-  model = first ? text(first.id) : null;
-  say($("model"), model ?? "");
+  const names = list((await ask("v1/models"))?.data).map((entry) => text(entry.id));
+  model = [model, store("distkv.model"), names[0]].find((name) => names.includes(name)) ?? null;
+  follow($("model"), names, (name) => name, (name) => h("option", { value: name, textContent: name }), () => {});
+  $("model").value = model ?? "";
+  $("model").hidden = model === null;
   $("say").placeholder = model === null ? "This node has no model" : "Ask the model";
   $("elsewhere").hidden = model !== null;
   $("talk").hidden = model === null;
   enable();
 }
 
-/** On a node without a model, links to nodes that have one. */
+/** On a node that can answer for no model, links to nodes that have one. */
 function showOtherModels() {
   const others = cluster.instances.filter((i) => i.role === "engine" && pageOf(text(i.http))).slice(0, 8);
   say($("no-model"), `This node has no model. ${others.length ? "These have:" : "Start one with distkv serve --model."}`);
@@ -194,6 +195,10 @@ $("say").addEventListener("paste", (event) => {
     };
     reader.readAsDataURL(file);
   }
+});
+$("model").addEventListener("change", () => {
+  model = $("model").value;
+  store("distkv.model", model);
 });
 $("stop").addEventListener("click", () => {
   ending?.abort();

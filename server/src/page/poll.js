@@ -47,18 +47,20 @@ function tellLive(error) {
   say(live, `${why} Trying again.${heard ? " What you see is from then." : ""}`);
 }
 
+/** Changes when a node restarts, or a model comes or goes. */
+const modelsKey = () => JSON.stringify([cluster.self, [...new Set(cluster.instances.map((i) => text(i.model)))].sort()]);
+
 async function poll() {
   try {
     const [json, metrics] = await Promise.all([
       ask("cluster"),
       request("metrics", { signal: AbortSignal.timeout(PATIENCE) }).then((r) => r.text()).catch(() => null),
     ]);
-    const before = cluster.self;
+    const before = modelsKey();
     cluster = read(json);
     draw();
     drawLatency(metrics);
-    // The node may have restarted with a different model.
-    if (heard === null || before !== cluster.self || document.body.classList.contains("stale")) await findModel();
+    if (heard === null || before !== modelsKey() || document.body.classList.contains("stale")) await findModel();
     if (model === null) showOtherModels();
     heard = Date.now();
     tellLive(null);

@@ -5,14 +5,15 @@ use serde_json::{Map, Value, json};
 
 use super::store::PendingEntry;
 use super::tools::{Declared, ToolKind, Toolbox, custom_input};
+use crate::arrival::Origin;
 use crate::blocks::{Block, Blocks, Change, Kind};
 use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::{Finish, OutputToken};
-use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage};
 use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
-use crate::state::{Model, unix_time};
+use crate::state::Model;
 
 /// The request fields that the response echoes, with their defaults.
 pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Map<String, Value> {
@@ -49,6 +50,7 @@ pub(super) struct ResponsesFormatter {
 
 /// Turns the changes of output blocks into events.
 struct Events {
+    origin: Origin,
     toolbox: Toolbox,
     call_format: Option<ToolCallFormat>,
     /// One for each block.
@@ -121,8 +123,9 @@ impl Events {
             None if block.kind == Kind::Reasoning => "rs",
             None => "msg",
         };
-        let call = tool.map(|tool| (call_id(self.call_format), tool));
-        self.items.push(Item { id: item_id(prefix), call, status: "in_progress" });
+        let [item, call] = self.origin.part_ids(self.items.len());
+        let call = tool.map(|tool| (call_id(self.call_format, call), tool));
+        self.items.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
     }
 
     fn change(&mut self, change: &Change, index: usize, block: &Block) -> Vec<SseEvent> {
@@ -176,6 +179,7 @@ fn content_events(change: &Change, item: &Item, block: &Block) -> Vec<(&'static 
 
 impl ResponsesFormatter {
     pub(super) fn new(
+        origin: Origin,
         model: &Model,
         parser_config: &ParserConfig,
         toolbox: Toolbox,
@@ -184,13 +188,13 @@ impl ResponsesFormatter {
     ) -> Self {
         let call_format = parser_config.call_format;
         Self {
-            id: item_id("resp"),
-            created: unix_time(),
+            id: format!("resp_{:032x}", origin.id),
+            created: origin.created,
             model: model.name.clone(),
             echoed_fields,
             parser: OutputParser::new(parser_config),
             blocks: Blocks::default(),
-            events: Events { toolbox, call_format, items: Vec::new(), sent: 0, truncated: false },
+            events: Events { origin, toolbox, call_format, items: Vec::new(), sent: 0, truncated: false },
             entry,
         }
     }

@@ -13,6 +13,8 @@ use crate::keys::Caller;
 
 /// What an entry and each of its items take in the maps, roughly.
 const OVERHEAD_BYTES: usize = 256;
+const NOT_STORED: &str = "Responses are kept in the memory of the node that served them, until it restarts or needs the \
+                          room (--response-store); send the whole conversation as `input`";
 
 /// Evicts the least recently used responses to stay within its capacity. A caller finds only its own API key's responses.
 pub(crate) struct ResponseStore {
@@ -90,6 +92,10 @@ impl ResponseStore {
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn has(&self, id: &str, caller: Caller) -> bool {
+        self.lock().get(id, caller).is_some()
     }
 
     /// The input and output items of a response and of all before it, oldest first.
@@ -187,10 +193,11 @@ impl PendingEntry {
     }
 }
 
+/// Whether a request has failed for a response or an item that this node has not stored.
+pub(crate) fn is_not_stored(error: &ApiError) -> bool {
+    error.message.ends_with(NOT_STORED)
+}
+
 fn not_found(what: &str, id: &str, field: &str) -> ApiError {
-    let message = format!(
-        "{what} with id '{id}' not found. Responses are kept in the memory of the node that served them, until it \
-         restarts or needs the room (--response-store); send the whole conversation as `input`"
-    );
-    ApiError::field(field, message)
+    ApiError::field(field, format!("{what} with id '{id}' not found. {NOT_STORED}"))
 }

@@ -11,7 +11,7 @@ use distkv_engine::engine::EngineHandle;
 use distkv_engine::node::{ControlMetrics, Node, RankMetrics, host};
 use distkv_model::{load::ModelFiles, structured_output::GrammarCompiler};
 use distkv_server::ingress::{Identity, Ingress, IngressStats, Keys, NodeDirectory, Runner};
-use distkv_server::{ImageInput, Model, ModelText, ServerState};
+use distkv_server::{ImageInput, Model, ModelText, Relay, ServerState};
 
 use super::{Args, Placement, updates};
 
@@ -51,6 +51,8 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
         .with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
+    let relay = Relay::new(node.view().clone(), Keys::new(relay_key(node, args)), ingress.clone());
+    let state = state.with_relay(Some(relay));
     let state = state.with_updates(node.updates().map(|updates| updates::api(args, updates)));
     state.metrics().register(|registry| {
         ingress.register(registry);
@@ -129,4 +131,11 @@ fn peer_key(node: &Node, api_key: Option<&str>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("distkv key between nodes of one api key v1");
     hasher.update(&node.peer_key()).update(api_key.unwrap_or_default().as_bytes());
     *hasher.finalize().as_bytes()
+}
+
+/// Key for relaying requests for other models. A node that needs no API key must not list the models of one that does.
+fn relay_key(node: &Node, args: &Args) -> [u8; 32] {
+    let has_only_file = args.api_key.is_none() && args.clients.api_key_file.is_some();
+    let material = [&peer_key(node, args.api_key.as_deref())[..], &[has_only_file.into()]].concat();
+    blake3::derive_key("distkv key for relayed requests v1", &material)
 }

@@ -1,0 +1,283 @@
+//! Relays one request to a host, and to further hosts if that one is lost.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use distkv_engine::engine::RequestError;
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::catalog::{Lease, Wanted};
+use super::wire::{Call, End, MAX_JOURNAL_BYTES, PATH, Piece, Reply, RequestHead, ResponseHead};
+use super::{Host, Relay};
+use crate::access_log::REQUEST_ID;
+use crate::arrival::Origin;
+use crate::error::ApiError;
+use crate::ingress::{Connection, HEARTBEAT_TIMEOUT, Loss};
+use crate::job::{BACKLOG, SseEvent, event_stream};
+use crate::keys::Presented;
+use crate::messages;
+use crate::state::ServerState;
+use crate::upload::Upload;
+
+/// The most hosts that may fail a request in a row.
+const MAX_FAILURES: usize = 4;
+/// The most bytes of a response that is not a stream, and of one step of a stream.
+const MAX_PIECE_BYTES: usize = 256 << 20;
+/// A body is in memory as received, encoded and sealed.
+const COPIES: usize = 3;
+/// How long a stream waits for a place in the full queue of its next host, and how often it asks.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
+const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The reply of a host.
+struct Reader(Connection<Reply>);
+
+impl Reader {
+    async fn open(
+        relay: &Relay,
+        host: &Host,
+        request: Option<RequestHead>,
+        (journal, body): (&[u8], &[u8]),
+    ) -> Result<Self, Loss> {
+        let (id, journal_bytes) = (rand::random(), journal.len());
+        let call = Call { id, from: relay.instance(), to: host.instance, request, journal_bytes };
+        let sealed = relay.keys.seal(&call.encode(journal, body));
+        Connection::post((&host.address, PATH), &sealed, &id, &relay.keys).await.map(Self)
+    }
+
+    async fn next(&mut self) -> Result<Reply, Loss> {
+        loop {
+            match timeout(HEARTBEAT_TIMEOUT, self.0.next()).await.unwrap_or(Err(Loss::Silent))? {
+                Reply::Heartbeat => {}
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    async fn head(&mut self) -> Result<ResponseHead, Loss> {
+        match self.next().await? {
+            Reply::Head(head) if (200..600).contains(&head.status) => Ok(head),
+            _ => Err(Loss::Garbage("the reply does not begin with a valid head")),
+        }
+    }
+
+    async fn piece(&mut self) -> Result<Piece, Loss> {
+        let mut piece = Piece::default();
+        while piece.journal.len() + piece.body.len() <= MAX_PIECE_BYTES {
+            let Reply::Part { journal, body, end } = self.next().await? else {
+                return Err(Loss::Garbage("the reply has two heads"));
+            };
+            piece.journal.extend(journal);
+            piece.body.extend(body);
+            if let Some(end) = end {
+                return Ok(Piece { end, ..piece });
+            }
+        }
+        Err(Loss::Garbage("the response is larger than a relayed one may be"))
+    }
+}
+
+/// A host's own entries of `/v1/models`, of which there is at least one.
+pub(super) async fn entries(relay: &Relay, host: &Host) -> Result<Vec<Value>, Loss> {
+    let list = async {
+        let mut reader = Reader::open(relay, host, None, (&[], &[])).await?;
+        reader.head().await?;
+        let entries = serde_json::from_slice::<Vec<Value>>(&reader.piece().await?.body).ok();
+        let is_valid = |entries: &Vec<Value>| !entries.is_empty() && entries.iter().all(|it| it["id"].is_string());
+        entries.filter(is_valid).ok_or(Loss::Garbage("the list of models is not valid"))
+    };
+    timeout(2 * HEARTBEAT_TIMEOUT, list).await.unwrap_or(Err(Loss::Silent))
+}
+
+enum Answer {
+    Whole(ResponseHead, Vec<u8>),
+    Stream(Box<(Reader, Lease)>),
+    /// No host has the name.
+    Unknown,
+    /// All hosts that were tried have been lost.
+    Lost(Loss),
+}
+
+pub(super) struct Exchange {
+    state: Arc<ServerState>,
+    relay: Arc<Relay>,
+    wanted: Wanted,
+    head: RequestHead,
+    upload: Upload,
+    /// The steps behind the events that the client has got; `None` once they have become too many.
+    journal: Option<Vec<u8>>,
+}
+
+impl Exchange {
+    pub fn new(state: &Arc<ServerState>, relay: &Arc<Relay>, wanted: Wanted, request: &Parts, upload: Upload) -> Self {
+        let head = RequestHead {
+            method: request.method.to_string(),
+            path: request.uri.path().into(),
+            key: Presented::of(&request.headers),
+            request_id: request.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
+            origin: Origin::new(),
+        };
+        Self { state: state.clone(), relay: relay.clone(), wanted, head, upload, journal: Some(Vec::new()) }
+    }
+
+    /// Returns the body if no host has the name.
+    pub async fn run(self) -> Result<Result<Response, Upload>, ApiError> {
+        let admitted = self.state.admit()?;
+        let (reader, lease) = match self.ask_hosts().await? {
+            Answer::Whole(head, body) => return Ok(Ok(response(head, body))),
+            Answer::Stream(stream) => *stream,
+            Answer::Unknown => return Ok(Err(self.upload)),
+            Answer::Lost(loss) => return Err(self.unavailable(loss)),
+        };
+        let (events, body) = mpsc::channel(BACKLOG);
+        tokio::spawn(async move {
+            let (_admitted, state, path) = (admitted, self.state.clone(), self.head.path.clone());
+            tokio::select! {
+                () = events.closed() => {}
+                ended = state.unless_cut_off(self.stream(reader, lease, &events)) => {
+                    if let Err(error) = ended.flatten() {
+                        _ = events.send(error_event(&path, &error)).await;
+                    }
+                }
+            }
+        });
+        Ok(Ok(event_stream(Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>)))))
+    }
+
+    /// Tries one host after another, until one gives an answer that another would not improve on.
+    async fn ask_hosts(&self) -> Result<Answer, ApiError> {
+        let (mut tried, mut failures, mut best) = (BTreeSet::new(), 0, Answer::Unknown);
+        let (bytes, reservation) = (self.upload.bytes.len(), &self.upload.reservation);
+        while failures < MAX_FAILURES
+            && let Some(lease) = self.relay.lease(&self.wanted, &tried).await
+        {
+            let host = lease.1.instance;
+            tried.insert(host);
+            reservation.grow(COPIES * bytes).await?;
+            let contents = (self.journal.as_deref().unwrap_or_default(), &self.upload.bytes[..]);
+            let reader = Reader::open(&self.relay, &lease.1, Some(self.head.clone()), contents).await;
+            reservation.shrink(bytes);
+            match answer(reader, lease).await.unwrap_or_else(Answer::Lost) {
+                answer @ Answer::Whole(ResponseHead { is_missing: true, .. }, _) if failures == 0 => best = answer,
+                Answer::Whole(ResponseHead { is_missing: true, .. }, _) => {}
+                answer @ Answer::Whole(ResponseHead { status: 500.., .. }, _) => {
+                    (best, failures) = (answer, failures + 1)
+                }
+                Answer::Lost(loss) => {
+                    tracing::info!(%host, ?loss, "instance did not answer a relayed request");
+                    self.relay.stats.declined.inc();
+                    self.relay.back_off(host);
+                    (best, failures) = (Answer::Lost(loss), failures + 1);
+                }
+                answer => {
+                    self.relay.stats.placed.inc();
+                    return Ok(answer);
+                }
+            }
+        }
+        Ok(best)
+    }
+
+    /// Passes the events on until the stream has ended, or its client has disconnected.
+    async fn stream(
+        mut self,
+        mut reader: Reader,
+        mut lease: Lease,
+        events: &mpsc::Sender<Vec<u8>>,
+    ) -> Result<(), ApiError> {
+        let mut failures = 0;
+        loop {
+            let (loss, report) = match reader.piece().await {
+                Ok(Piece { body, end: End::Failure, .. }) => {
+                    (Loss::Failed(RequestError::Internal(String::from_utf8_lossy(&body).into())), Some(body))
+                }
+                Ok(Piece { journal, body, end }) => {
+                    self.journal.take_if(|kept| kept.len() + journal.len() > MAX_JOURNAL_BYTES);
+                    self.journal.iter_mut().for_each(|kept| kept.extend_from_slice(&journal));
+                    failures = 0;
+                    if events.send(body).await.is_err() || end == End::Last {
+                        return Ok(());
+                    }
+                    continue;
+                }
+                Err(loss) => (loss, None),
+            };
+            let host = lease.1.instance;
+            tracing::warn!(%host, ?loss, "lost the host of a relayed stream; resuming from the events already sent");
+            drop((reader, lease));
+            self.relay.back_off(host);
+            self.relay.stats.continued(loss.name());
+            failures += 1;
+            let next = if failures <= MAX_FAILURES && self.journal.is_some() { self.resume().await? } else { None };
+            let Some(next) = next else {
+                self.relay.stats.failed.inc();
+                let Some(report) = report else { return Err(self.unavailable(loss)) };
+                _ = events.send(report).await;
+                return Ok(());
+            };
+            (reader, lease) = next;
+        }
+    }
+
+    async fn resume(&self) -> Result<Option<(Reader, Lease)>, ApiError> {
+        let started = Instant::now();
+        loop {
+            match self.ask_hosts().await? {
+                Answer::Stream(stream) => return Ok(Some(*stream)),
+                Answer::Whole(ResponseHead { status: 429, .. }, _) if started.elapsed() < QUEUE_PATIENCE => {}
+                _ => return Ok(None),
+            }
+            sleep(QUEUE_INTERVAL).await;
+        }
+    }
+
+    fn unavailable(&self, loss: Loss) -> ApiError {
+        let model = self.wanted.name.as_ref().map_or("the model".into(), |name| format!("`{name}`"));
+        let cause = match &loss {
+            Loss::Unreachable(cause) | Loss::Closed(cause) => cause,
+            Loss::Garbage(cause) => *cause,
+            _ => "it has stopped replying",
+        };
+        let message = format!("an instance that serves {model} was lost, and no other could take the request: {cause}");
+        ApiError { code: "model_unavailable", ..ApiError::not_ready(&message) }
+    }
+}
+
+async fn answer(reader: Result<Reader, Loss>, lease: Lease) -> Result<Answer, Loss> {
+    let mut reader = reader?;
+    let head = reader.head().await?;
+    Ok(if head.is_stream {
+        Answer::Stream(Box::new((reader, lease)))
+    } else {
+        Answer::Whole(head, reader.piece().await?.body)
+    })
+}
+
+fn response(head: ResponseHead, body: Vec<u8>) -> Response {
+    let status = StatusCode::from_u16(head.status).unwrap_or(StatusCode::BAD_GATEWAY);
+    let mut response = (status, [(header::CONTENT_TYPE, "application/json")], body).into_response();
+    response.headers_mut().extend(head.retry_after.map(|seconds| (header::RETRY_AFTER, seconds.into())));
+    response
+}
+
+/// Ends a stream of the API at `path` that no host has ended.
+fn error_event(path: &str, error: &ApiError) -> Vec<u8> {
+    let event = match path {
+        "/v1/messages" => SseEvent::named(&messages::error_body(error)),
+        "/v1/responses" => {
+            SseEvent::named(&json!({"type": "error", "code": error.code, "message": error.message, "param": null}))
+        }
+        _ => SseEvent::data(&error.body()),
+    };
+    event.into_bytes()
+}
