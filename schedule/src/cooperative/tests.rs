@@ -94,9 +94,9 @@ fn messages_round_trip_and_invalid_plans_do_not_decode() {
         round_trip(Body::Invite(Invitation { computed: 40, images: spans.iter().map(span).collect(), ..invitation() }))
     };
     let scores = |alternatives| Body::Scores { first: 4, scores: vec![Score { logprob: 1, rank: 1, alternatives }] };
-    assert_eq!([20, 21].map(|count| round_trip(scores(vec![(1, 2); count]))), [true, false]);
+    assert_eq!([1024, 1025].map(|count| round_trip(scores(vec![(1, 2); count]))), [true, false]);
     let asks_for = |count| round_trip(Body::Invite(Invitation { prompt_logprobs: Some(count), ..invitation() }));
-    assert_eq!([20, 21].map(asks_for), [true, false]);
+    assert_eq!([1024, 1025].map(asks_for), [true, false]);
     assert!(invite(&[(2, 9, 3), (9, 40, 20)]));
     assert!(
         !invite(&[(9, 41, 0)]) && !invite(&[(2, 9, 9)]) && !invite(&[(2, 9, 0), (8, 12, 0)]) && !invite(&[(5, 5, 0)])
