@@ -140,7 +140,7 @@ class Load:
         error: str | None,
     ) -> None:
         prompt, model = body["prompt"], body.get("model")
-        # Any engine may have been the host of a relayed request.
+        # Any engine may have been the upstream of a relayed request.
         is_relayed = node in self.fronts
         worst = max([node, *self.engines * is_relayed], key=lambda it: it.hurt_until)
         adapters, is_loaded = self.updater.candidates(model, worst, sent) if self.updater and model else ([None], True)
@@ -180,9 +180,9 @@ class Load:
             is_unavailable = was_hurt and must_borrow and "memory_unavailable" in error
             # A stream is not continued with another adapter than it has begun with.
             hurt = [it.hurt_until > sent - RECOVERY_S for it in self.engines]
-            has_no_host = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
-            lost_hosts = is_relayed and has_no_host and re.search("^404|^503|model_unavailable|node_ends|draining", error)
-            is_lost = lost_ingress or lost_hosts
+            has_no_upstream = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
+            lost_upstreams = is_relayed and has_no_upstream and re.search("^404|^503|model_unavailable|node_ends|draining", error)
+            is_lost = lost_ingress or lost_upstreams
             if is_too_long or is_lost or is_unavailable or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:

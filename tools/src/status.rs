@@ -125,7 +125,7 @@ fn render(cluster: &Value) -> String {
             "INSTANCE", "RANK", "MODEL", "HTTP", "STATE", "BLOCKS", "FREE", "CACHED", "LENT", "BORROWED", "TOKENS",
             "RUNNING", "WAITING", "TOK/S", "ROW AGE",
         ],
-        instances.iter().map(|instance| instance_row(cluster, instance)),
+        by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
     out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
@@ -324,6 +324,13 @@ fn summary(cluster: &Value, instances: &[Value]) -> String {
     )
 }
 
+/// The instances without a model come last.
+fn by_model(instances: &[Value]) -> impl Iterator<Item = &Value> {
+    let mut instances: Vec<_> = instances.iter().collect();
+    instances.sort_by_key(|instance| (instance["model"].is_null(), instance["model"].as_str()));
+    instances.into_iter()
+}
+
 fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
     let cell = |name: &str| text(&instance[name]);
     let own = !instance["id"].is_null() && instance["id"] == cluster["self"];
@@ -431,6 +438,12 @@ fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn instances_are_grouped_by_model() {
+        let instances = [Value::Null, json!("b"), json!("a"), json!("b")].map(|model| json!({"model": model}));
+        assert_eq!(Value::from_iter(by_model(&instances).map(|it| it["model"].clone())), json!(["a", "b", "b", null]));
+    }
 
     #[test]
     fn the_cluster_renders_as_tables() {

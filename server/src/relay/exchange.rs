@@ -1,4 +1,4 @@
-//! Relays one request to a host, and to further hosts if that one is lost.
+//! Relays one request to an upstream, and to further upstreams if that one is lost.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::catalog::{Lease, Wanted};
 use super::wire::{Call, End, MAX_JOURNAL_BYTES, PATH, Piece, Reply, RequestHead, ResponseHead};
-use super::{Host, Relay};
+use super::{Relay, Upstream};
 use crate::access_log::REQUEST_ID;
 use crate::arrival::Origin;
 use crate::error::ApiError;
@@ -29,30 +29,30 @@ use crate::messages;
 use crate::state::ServerState;
 use crate::upload::Upload;
 
-/// The most hosts that may fail a request in a row.
+/// The most upstreams that may fail a request in a row.
 const MAX_FAILURES: usize = 4;
 /// The most bytes of a response that is not a stream, and of one step of a stream.
 const MAX_PIECE_BYTES: usize = 256 << 20;
 /// A body is in memory as received, encoded and sealed.
 const COPIES: usize = 3;
-/// How long a stream waits for a place in the full queue of its next host, and how often it asks.
+/// How long a stream waits for a place in the full queue of its next upstream, and how often it asks.
 const QUEUE_PATIENCE: Duration = Duration::from_secs(10);
 const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The reply of a host.
+/// The reply of an upstream.
 struct Reader(Connection<Reply>);
 
 impl Reader {
     async fn open(
         relay: &Relay,
-        host: &Host,
+        upstream: &Upstream,
         request: Option<RequestHead>,
         (journal, body): (&[u8], &[u8]),
     ) -> Result<Self, Loss> {
         let (id, journal_bytes) = (rand::random(), journal.len());
-        let call = Call { id, from: relay.instance(), to: host.instance, request, journal_bytes };
+        let call = Call { id, from: relay.instance(), to: upstream.instance, request, journal_bytes };
         let sealed = relay.keys.seal(&call.encode(journal, body));
-        Connection::post((&host.address, PATH), &sealed, &id, &relay.keys).await.map(Self)
+        Connection::post((&upstream.address, PATH), &sealed, &id, &relay.keys).await.map(Self)
     }
 
     async fn next(&mut self) -> Result<Reply, Loss> {
@@ -87,10 +87,10 @@ impl Reader {
     }
 }
 
-/// A host's own entries of `/v1/models`, of which there is at least one.
-pub(super) async fn entries(relay: &Relay, host: &Host) -> Result<Vec<Value>, Loss> {
+/// An upstream's own entries of `/v1/models`, of which there is at least one.
+pub(super) async fn entries(relay: &Relay, upstream: &Upstream) -> Result<Vec<Value>, Loss> {
     let list = async {
-        let mut reader = Reader::open(relay, host, None, (&[], &[])).await?;
+        let mut reader = Reader::open(relay, upstream, None, (&[], &[])).await?;
         reader.head().await?;
         let entries = serde_json::from_slice::<Vec<Value>>(&reader.piece().await?.body).ok();
         let is_valid = |entries: &Vec<Value>| !entries.is_empty() && entries.iter().all(|it| it["id"].is_string());
@@ -102,9 +102,9 @@ pub(super) async fn entries(relay: &Relay, host: &Host) -> Result<Vec<Value>, Lo
 enum Answer {
     Whole(ResponseHead, Vec<u8>),
     Stream(Box<(Reader, Lease)>),
-    /// No host has the name.
+    /// No upstream has the name.
     Unknown,
-    /// All hosts that were tried have been lost.
+    /// All upstreams that were tried have been lost.
     Lost(Loss),
 }
 
@@ -130,10 +130,10 @@ impl Exchange {
         Self { state: state.clone(), relay: relay.clone(), wanted, head, upload, journal: Some(Vec::new()) }
     }
 
-    /// Returns the body if no host has the name.
+    /// Returns the body if no upstream has the name.
     pub async fn run(self) -> Result<Result<Response, Upload>, ApiError> {
         let admitted = self.state.admit()?;
-        let (reader, lease) = match self.ask_hosts().await? {
+        let (reader, lease) = match self.ask_upstreams().await? {
             Answer::Whole(head, body) => return Ok(Ok(response(head, body))),
             Answer::Stream(stream) => *stream,
             Answer::Unknown => return Ok(Err(self.upload)),
@@ -154,15 +154,15 @@ impl Exchange {
         Ok(Ok(event_stream(Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>)))))
     }
 
-    /// Tries one host after another, until one gives an answer that another would not improve on.
-    async fn ask_hosts(&self) -> Result<Answer, ApiError> {
+    /// Tries one upstream after another, until one gives an answer that another would not improve on.
+    async fn ask_upstreams(&self) -> Result<Answer, ApiError> {
         let (mut tried, mut failures, mut best) = (BTreeSet::new(), 0, Answer::Unknown);
         let (bytes, reservation) = (self.upload.bytes.len(), &self.upload.reservation);
         while failures < MAX_FAILURES
             && let Some(lease) = self.relay.lease(&self.wanted, &tried).await
         {
-            let host = lease.1.instance;
-            tried.insert(host);
+            let upstream = lease.1.instance;
+            tried.insert(upstream);
             reservation.grow(COPIES * bytes).await?;
             let contents = (self.journal.as_deref().unwrap_or_default(), &self.upload.bytes[..]);
             let reader = Reader::open(&self.relay, &lease.1, Some(self.head.clone()), contents).await;
@@ -174,9 +174,9 @@ impl Exchange {
                     (best, failures) = (answer, failures + 1)
                 }
                 Answer::Lost(loss) => {
-                    tracing::info!(%host, ?loss, "instance did not answer a relayed request");
+                    tracing::info!(%upstream, ?loss, "instance did not answer a relayed request");
                     self.relay.stats.declined.inc();
-                    self.relay.back_off(host);
+                    self.relay.back_off(upstream);
                     (best, failures) = (Answer::Lost(loss), failures + 1);
                 }
                 answer => {
@@ -212,10 +212,10 @@ impl Exchange {
                 }
                 Err(loss) => (loss, None),
             };
-            let host = lease.1.instance;
-            tracing::warn!(%host, ?loss, "lost the host of a relayed stream; resuming from the events already sent");
+            let upstream = lease.1.instance;
+            tracing::warn!(%upstream, ?loss, "lost a stream's upstream; resuming from the events already sent");
             drop((reader, lease));
-            self.relay.back_off(host);
+            self.relay.back_off(upstream);
             self.relay.stats.continued(loss.name());
             failures += 1;
             let next = if failures <= MAX_FAILURES && self.journal.is_some() { self.resume().await? } else { None };
@@ -232,7 +232,7 @@ impl Exchange {
     async fn resume(&self) -> Result<Option<(Reader, Lease)>, ApiError> {
         let started = Instant::now();
         loop {
-            match self.ask_hosts().await? {
+            match self.ask_upstreams().await? {
                 Answer::Stream(stream) => return Ok(Some(*stream)),
                 Answer::Whole(ResponseHead { status: 429, .. }, _) if started.elapsed() < QUEUE_PATIENCE => {}
                 _ => return Ok(None),
@@ -270,7 +270,7 @@ fn response(head: ResponseHead, body: Vec<u8>) -> Response {
     response
 }
 
-/// Ends a stream of the API at `path` that no host has ended.
+/// Ends a stream of the API at `path` that no upstream has ended.
 fn error_event(path: &str, error: &ApiError) -> Vec<u8> {
     let event = match path {
         "/v1/messages" => SseEvent::named(&messages::error_body(error)),

@@ -65,11 +65,13 @@ pub(crate) async fn dispatch(
     next: Next,
 ) -> Result<Response, ApiError> {
     let relay = state.relay.as_ref().filter(|_| target(request.method(), request.uri().path()).is_some());
-    let Some((relay, hosts)) = relay.map(|relay| (relay, relay.hosts())).filter(|(_, hosts)| !hosts.is_empty()) else {
+    let Some((relay, upstreams)) =
+        relay.map(|relay| (relay, relay.upstreams())).filter(|(_, upstreams)| !upstreams.is_empty())
+    else {
         return Ok(next.run(request).await);
     };
     // Another model may take images.
-    let others = if hosts.iter().all(|host| host.is_replica) { 0 } else { MAX_BODY_BYTES_WITH_IMAGES };
+    let others = if upstreams.iter().all(|upstream| upstream.is_replica) { 0 } else { MAX_BODY_BYTES_WITH_IMAGES };
     let (head, body) = request.into_parts();
     let mut upload = Upload::read(body, state.max_body_bytes.max(others), &state).await?;
     let wanted = match target(&head.method, head.uri.path()) {

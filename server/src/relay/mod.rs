@@ -1,17 +1,17 @@
 //! Lets any node answer for every model of its cluster.
 //!
-//! The node that receives a request, its *front*, has no tokenizer for another node's model. It therefore passes the HTTP
-//! request on to a *host* of that model, which treats it like a request of its own clients: it checks the API key,
-//! tokenizes, and [routes](super::ingress) the tokens among the model's instances.
+//! The node that receives a request, its *front*, has no tokenizer for another node's model. It therefore passes the
+//! HTTP request on to an *upstream* of that model, which treats it like a request of its own clients: it checks the API
+//! key, tokenizes, and [routes](super::ingress) the tokens among the model's instances.
 //!
-//! `catalog` knows the hosts of each name, `front` decides whether to relay a request, `exchange` relays it, and `host` is
-//! the other end. If a host is lost during a stream, another continues it from the `transcript`.
+//! `catalog` knows the upstreams of each name, `front` decides whether to relay a request, `exchange` relays it, and
+//! `upstream` is the other end. If an upstream is lost during a stream, another continues it from the `transcript`.
 
 mod catalog;
 mod exchange;
 mod front;
-mod host;
 pub(crate) mod transcript;
+mod upstream;
 mod wire;
 
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,7 @@ use super::ingress::{IngressStats, Keys, Seen};
 use catalog::Catalog;
 
 pub(super) use front::{MODEL_ROUTES, dispatch};
-pub(super) use host::answer;
+pub(super) use upstream::answer;
 pub(super) use wire::PATH;
 
 pub struct Relay {
@@ -38,7 +38,7 @@ pub struct Relay {
 
 /// Another instance that has a model and takes requests from other nodes.
 #[derive(Clone, Debug)]
-struct Host {
+struct Upstream {
     instance: InstanceId,
     address: String,
     /// It has this node's model, and the same adapters.
@@ -61,12 +61,12 @@ impl Relay {
         self.view.read(|_, ledger| ledger.get(instance).is_some())
     }
 
-    fn hosts(&self) -> Vec<Host> {
+    fn upstreams(&self) -> Vec<Upstream> {
         self.view.read(|own, ledger| {
             let group = |row: &Row| row.profile.updates.as_ref().map(|group| group.id);
-            let host = |row: &Row| {
+            let upstream = |row: &Row| {
                 let own = ledger.get(own)?;
-                Some(Host {
+                Some(Upstream {
                     instance: row.instance,
                     address: row.profile.peers.clone()?,
                     is_replica: row.computes_like(own),
@@ -75,7 +75,7 @@ impl Relay {
             };
             let serves =
                 |row: &&Row| row.instance != own && row.profile.role == Role::Engine && row.service == Service::Serving;
-            ledger.rows().filter(serves).filter_map(host).collect()
+            ledger.rows().filter(serves).filter_map(upstream).collect()
         })
     }
 }

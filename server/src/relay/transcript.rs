@@ -1,8 +1,9 @@
-//! Lets another host continue a stream exactly where a lost one has stopped.
+//! Lets another upstream continue a stream exactly where a lost one has stopped.
 //!
-//! The events of a stream follow from its request, its [origin](crate::arrival::Origin), the engine's outputs, and the order
-//! in which the choices took turns. A host sends the last two along with the events, as a *journal* that the front only
-//! stores. The next host replays the journal without sending anything, and its engines resume after the recorded tokens.
+//! The events of a stream follow from its request, its [origin](crate::arrival::Origin), the engine's outputs, and the
+//! order in which the choices took turns. An upstream sends the last two along with the events, as a *journal* that the
+//! front only stores. The next upstream replays the journal without sending anything, and its engines resume after the
+//! recorded tokens.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -172,7 +173,7 @@ impl Source {
     }
 }
 
-/// What a stream has done on earlier hosts.
+/// What a stream has done on earlier upstreams.
 #[derive(Default)]
 pub(crate) struct Past {
     pub turns: VecDeque<Turn>,
@@ -180,8 +181,8 @@ pub(crate) struct Past {
 }
 
 impl Past {
-    /// Moves the `requests` of a response's choices past the `journal`, which is `None` unless the response is a relayed
-    /// stream. Also returns a source for each choice.
+    /// Moves the `requests` of a response's choices past the `journal`, which is `None` unless the response is a
+    /// relayed stream. Also returns a source for each choice.
     pub fn read(
         journal: Option<&[u8]>,
         requests: &mut [&mut Request],

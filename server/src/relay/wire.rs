@@ -1,4 +1,4 @@
-//! What a front and a host send each other: one [`Call`], and then [`Reply`] frames. Both are sealed like
+//! What a front and an upstream send each other: one [`Call`], and then [`Reply`] frames. Both are sealed like
 //! [forwarded requests](crate::ingress::wire), but with keys of their own.
 //!
 //! Any change to these types, or to the steps of a [transcript](super::transcript), needs a new protocol version.
@@ -11,7 +11,7 @@ use crate::arrival::Origin;
 use crate::ingress::Payload;
 use crate::keys::Presented;
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between front and host", version: 1 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between front and upstream", version: 1 };
 pub(crate) const PATH: &str = "/peer/relay";
 /// The most bytes of a journal, and of a body, in one frame.
 pub(super) const PART_BYTES: usize = 128 << 10;
@@ -27,7 +27,7 @@ pub(super) struct Call {
     pub id: [u8; 16],
     pub from: InstanceId,
     pub to: InstanceId,
-    /// `None` asks for the host's own entries of `/v1/models`.
+    /// `None` asks for the upstream's own entries of `/v1/models`.
     pub request: Option<RequestHead>,
     pub journal_bytes: usize,
 }
@@ -36,7 +36,7 @@ pub(super) struct Call {
 pub(super) struct RequestHead {
     pub method: String,
     pub path: String,
-    /// The client's API key, which the host checks too.
+    /// The client's API key, which the upstream checks too.
     pub key: Presented,
     pub request_id: Option<String>,
     pub origin: Origin,
@@ -78,7 +78,7 @@ pub(super) struct ResponseHead {
     pub status: u16,
     /// The body is server-sent events; otherwise it is one piece of JSON.
     pub is_stream: bool,
-    /// The host lacks an adapter or a stored response, which another may have.
+    /// The upstream lacks an adapter or a stored response, which another may have.
     pub is_missing: bool,
     pub retry_after: Option<u32>,
 }
@@ -90,7 +90,7 @@ pub(crate) enum End {
     More,
     /// The response is complete, or has failed for good.
     Last,
-    /// The piece reports a failure that another host may not have.
+    /// The piece reports a failure that another upstream may not have.
     Failure,
 }
 
