@@ -9,6 +9,7 @@ use std::ptr::{NonNull, null, null_mut};
 use std::sync::Arc;
 
 use super::sys::*;
+use super::wire::MAX_MESSAGE;
 use super::{Config, unavailable};
 use crate::Result;
 use crate::adapters::Adapter;
@@ -21,6 +22,10 @@ const REDUNDANT_PROVIDERS: [&str; 12] =
 const IP_PROVIDERS: [&str; 5] = ["tcp", "udp", "sockets", "net", "verbs"];
 /// The supported memory registration modes. They affect only message buffers; regions are never registered.
 const MODES: c_int = FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PROV_KEY | FI_MR_ENDPOINT;
+/// The version that the providers of libfabric 1.18 report.
+const VERSION_1_18: u32 = 118 << 16;
+/// The longest message that the tcp provider sends in one piece by default.
+const TCP_EAGER_LIMIT: usize = 16 << 10;
 
 /// An `fi_info` list, freed on drop.
 struct List {
@@ -82,6 +87,16 @@ impl Info {
     /// The length of an endpoint address in bytes, or 0 if unknown.
     pub fn address_len(&self) -> usize {
         self.get().src_addrlen
+    }
+
+    /// The longest message that may be sent.
+    ///
+    /// The tcp provider fetches a message above its eager limit with a read. Before libfabric 1.18, it frees that read
+    /// twice if the connection ends during it, which crashes the process.
+    pub fn max_message(&self) -> usize {
+        // SAFETY: `fi_getinfo` filled in the fabric attributes, which live as long as the list.
+        let version = unsafe { (*self.get().fabric_attr).prov_version };
+        if self.provider() == "tcp;ofi_rxm" && version < VERSION_1_18 { TCP_EAGER_LIMIT } else { MAX_MESSAGE }
     }
 
     fn modes(&self) -> c_int {

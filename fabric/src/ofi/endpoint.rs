@@ -146,6 +146,8 @@ pub struct Endpoint {
     peers: HashMap<Vec<u8>, u64>,
     /// The completion queue's wait descriptor, if the provider has one.
     wait_fd: Option<RawFd>,
+    /// See [`Info::max_message`].
+    max_message: usize,
 }
 
 // SAFETY: only the owning thread uses the handles, and `FI_THREAD_DOMAIN` allows any one thread at a time.
@@ -185,7 +187,7 @@ impl Endpoint {
         let has_fd = waitable && unsafe { (cq.ops().control)(cq.fid(), FI_GETWAIT, (&raw mut wait_fd).cast()) } == 0;
         let wait_fd = (has_fd && wait_fd >= 0).then_some(wait_fd);
         let (slabs, peers) = Default::default();
-        Ok(Self { ep, cq, av, slabs, domain, fabric, lib, info, peers, wait_fd })
+        Ok(Self { ep, cq, av, slabs, domain, fabric, lib, max_message: info.max_message(), info, peers, wait_fd })
     }
 
     /// The endpoint's address, for peers to send to.
@@ -325,7 +327,7 @@ impl Endpoint {
     /// Returns a writer that appends after the first `filled` bytes of message buffer `slot`, which must not be posted.
     pub fn fill(&self, slot: u32, filled: usize) -> SlotWriter<'_> {
         let (memory, at, _) = self.locate(slot);
-        SlotWriter { memory, at, filled }
+        SlotWriter { memory, at, capacity: self.max_message, filled }
     }
 
     /// Reads completions, which also drives the provider's progress.
@@ -384,13 +386,14 @@ impl Drop for Endpoint {
 pub struct SlotWriter<'a> {
     memory: &'a Memory,
     at: usize,
+    capacity: usize,
     /// Bytes written so far.
     pub filled: usize,
 }
 
 impl SendBuffer for SlotWriter<'_> {
     fn remaining(&self) -> usize {
-        MAX_MESSAGE - self.filled
+        self.capacity - self.filled
     }
 
     fn append(&mut self, bytes: &[u8]) -> usize {

@@ -75,3 +75,28 @@ fn slingshot_and_efa_are_recognized_next_to_verbs_adapters() {
         assert_eq!(with(&[mlx5, other]), Adapters::OnlyLibfabric);
     }
 }
+
+/// The tcp provider of libfabric 1.17 crashes if a connection ends while it fetches a long message.
+#[test]
+fn an_endpoint_closes_while_a_long_message_arrives() {
+    for polls in 0..24 {
+        let (mut a, mut b, to_b) = pair();
+        a.send(to_b, b"connects the endpoints").unwrap();
+        receive_one(&mut a, &mut b).unwrap();
+        a.send(to_b, &vec![7; MAX_SEND]).unwrap();
+        let mut arrived = 0;
+        for _ in 0..polls {
+            a.poll(&mut |_| {}).unwrap();
+            b.poll(&mut |event| arrived += usize::from(matches!(event, Event::Message { .. }))).unwrap();
+        }
+        assert!(polls > 1 || arrived == 0, "the message must exceed the flow-control window");
+        drop(b);
+        assert!(std::iter::repeat_with(|| is_closed(&mut a)).any(|closed| closed));
+    }
+}
+
+fn is_closed(transport: &mut OfiTransport) -> bool {
+    let mut closed = false;
+    transport.poll(&mut |event| closed |= matches!(event, Event::Closed { .. })).unwrap();
+    closed
+}
