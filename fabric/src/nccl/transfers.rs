@@ -352,7 +352,8 @@ impl Transfers {
             peer = next;
             let Some(state) = self.peers.get_mut(&peer) else { return };
             let left = state.flush_until_copy(peer, tcp).and_then(|copies| {
-                let is_warmup = state.warmup == if state.outgoing { Warmup::NotStarted } else { Warmup::ReplyDue };
+                let is_warmup = state.is_warmup_due();
+                let copies = copies && state.has_sent_warmup();
                 let ready = || {
                     state
                         .communicators
@@ -477,6 +478,15 @@ impl Peer {
     /// Returns true while an outgoing connection's events are held back until the NCCL warm-up copies finish.
     fn is_held(&self) -> bool {
         self.outgoing && self.warmup != Warmup::Done
+    }
+
+    fn is_warmup_due(&self) -> bool {
+        self.warmup == if self.outgoing { Warmup::NotStarted } else { Warmup::ReplyDue }
+    }
+
+    /// No other copy may be sent before, because the peer takes the first copy that arrives for the warm-up copy.
+    fn has_sent_warmup(&self) -> bool {
+        self.warmup == Warmup::Done || (self.outgoing && self.warmup != Warmup::NotStarted)
     }
 
     /// The [`NO_GPU`] notice, if it is owed. The application may reply before the greeting with the token has arrived.

@@ -57,6 +57,23 @@ fn warmup_advances_on_receive_completion_not_on_send_completion() {
 }
 
 #[test]
+fn the_warmup_copy_is_the_first_copy_of_either_side() {
+    use Warmup::*;
+    for (outgoing, before, due, after) in [
+        (true, &[][..], NotStarted, &[Sent, Receiving, Done][..]),
+        (false, &[NotStarted, Receiving], ReplyDue, &[Done]),
+    ] {
+        let may_send = |&warmup: &Warmup| {
+            let state = Peer { outgoing, warmup, ..Peer::default() };
+            (state.is_warmup_due(), state.has_sent_warmup())
+        };
+        assert!(before.iter().all(|warmup| may_send(warmup) == (false, false)));
+        assert_eq!(may_send(&due), (true, false));
+        assert!(after.iter().all(|warmup| may_send(warmup) == (false, true)));
+    }
+}
+
+#[test]
 fn second_warmup_copy_is_rejected() {
     let announcement = [&WARMUP_REGION.to_le_bytes()[..], &[0; 16 + 8], &WARMUP_BYTES.to_le_bytes(), &[0; 5]].concat();
     let mut state = Peer { offered_ids: Some([Id([0; 128]); 2]), ..Peer::default() };
