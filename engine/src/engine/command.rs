@@ -11,10 +11,11 @@ use distkv_kv::rblock::{InstanceId, LoanId};
 use distkv_kv::tiers::Loaded;
 use distkv_schedule::block_table::HeldLoan;
 use distkv_schedule::cooperative;
+use distkv_schedule::failure::RequestError;
 use distkv_schedule::interface::{Action, Event, Lendable};
 use distkv_schedule::sequence::SeqId;
 
-use super::handle::Submission;
+use super::handle::{Output, Submission};
 use crate::parallel::reload::{Outcome, Task};
 use crate::updates::{self, PauseMode};
 
@@ -106,13 +107,22 @@ pub enum Update {
     Serve(Serving),
 }
 
-/// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. Loans that it requested may still be
-/// granted, and nothing else would repay them.
-pub(super) fn repay_late_grants((inbox, mut control): (Receiver<Command>, Box<dyn ControlPlane>)) {
-    for command in inbox.iter().take_while(|command| !matches!(command, Command::Stop)) {
-        let Command::Granted { loans, .. } = command else { continue };
-        for GrantedLoan { loan, .. } in loans {
-            control.execute(Action::Repay { creditor: loan.creditor, loan: loan.loan });
+/// Serves the inbox of an engine that has lost its device, until [`Command::Stop`]. It may hold requests that were
+/// accepted just before, and loans that the engine requested may still be granted, which nothing else would repay.
+pub(super) fn serve_lost_inbox(inbox: Receiver<Command>, mut control: Box<dyn ControlPlane>, reason: &str) {
+    for command in inbox {
+        match command {
+            Command::Stop => return,
+            Command::Submit(submission) => {
+                // The client may have gone.
+                let _ = submission.outputs.send(Output::Failed(RequestError::node_ends(reason)));
+            }
+            Command::Granted { loans, .. } => {
+                for GrantedLoan { loan, .. } in loans {
+                    control.execute(Action::Repay { creditor: loan.creditor, loan: loan.loan });
+                }
+            }
+            _ => {}
         }
     }
 }
@@ -122,6 +132,7 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
 
     use super::*;
+    use crate::engine::handle::Request;
 
     impl ControlPlane for Sender<Action> {
         fn execute(&mut self, action: Action) {
@@ -151,8 +162,30 @@ mod tests {
         commands.send(Command::Wake).unwrap();
         commands.send(Command::Granted { seq: 1, loans: vec![grant(2, 7), grant(3, 8)] }).unwrap();
         commands.send(Command::Stop).unwrap();
-        repay_late_grants((inbox, Box::new(control)));
+        serve_lost_inbox(inbox, Box::new(control), "the device is lost");
         let repay = |creditor, loan| Action::Repay { creditor: InstanceId(creditor), loan: LoanId(loan) };
         assert_eq!(actions.iter().collect::<Vec<_>>(), [repay(2, 7), repay(3, 8)]);
+    }
+
+    #[test]
+    fn a_request_that_was_accepted_as_the_device_was_lost_gets_the_cause() {
+        let request = Request {
+            prompt: vec![1],
+            images: Vec::new(),
+            sampling: Default::default(),
+            max_tokens: 1,
+            stop_tokens: Vec::new(),
+            prompt_logprobs: false,
+            resume: Vec::new(),
+            salt: Default::default(),
+            flow: Default::default(),
+            adapter: None,
+        };
+        let ((commands, inbox), (control, _actions)) = (channel(), channel());
+        let (submission, mut stream) = Submission::new(request);
+        commands.send(Command::Submit(submission)).unwrap();
+        commands.send(Command::Stop).unwrap();
+        serve_lost_inbox(inbox, Box::new(control), "rank 1 is lost");
+        assert_eq!(stream.blocking_next(), Some(Output::Failed(RequestError::node_ends("rank 1 is lost"))));
     }
 }

@@ -26,7 +26,7 @@ use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Watchdog;
 
 use super::backend::Backend;
-use super::command::{Command, ControlPlane, repay_late_grants};
+use super::command::{Command, ControlPlane, serve_lost_inbox};
 use super::handle::EngineHandle;
 use super::host_loads::HostLoads;
 use super::images::{ImageParts, Images};
@@ -187,13 +187,19 @@ where
             stopped: false,
             was_told_to_stop: false,
         };
-        let thread =
-            std::thread::Builder::new().name("engine".into()).spawn(move || engine.run().map_or((), repay_late_grants));
+        let thread = std::thread::Builder::new().name("engine".into()).spawn(move || engine.run());
         Ok(Running { handle: EngineHandle::new(shared), commands, draining, lost, thread: thread.map_err(no_thread)? })
     }
 
-    /// Returns the inbox and the control plane if [`Command::Stop`] is still to come.
-    fn run(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
+    fn run(self) {
+        let lost = self.worker.shared.lost.clone();
+        if let Some((inbox, control)) = self.step_until_stopped() {
+            serve_lost_inbox(inbox, control, lost.reason().as_deref().unwrap_or("the node was stopped"));
+        }
+    }
+
+    /// Frees the device. Returns the inbox and the control plane if [`Command::Stop`] is still to come.
+    fn step_until_stopped(mut self) -> Option<(Receiver<Command>, Box<dyn ControlPlane>)> {
         let _guard = self.worker.shared.lost.on_panic();
         let _watched = crate::watchdog::watching("a step");
         while !self.stopped {
