@@ -44,8 +44,10 @@ fn main() {
             http: String::new(),
             peers: None,
             updates: None,
+            parent: None,
         };
         ledger.merge(Row {
+            residency: None,
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,

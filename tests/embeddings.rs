@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use crate::common::server::Server;
 
-fn golden() -> Value {
+pub fn golden() -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/embeddings.json");
     serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
 }
 
-fn write_model(folder: &Path, case: &Value) {
+pub fn write_model(folder: &Path, case: &Value) {
     let config = &case["files"]["config.json"];
     synth::synth_to(folder, config, case["seed"].as_u64().unwrap(), DType::F32).unwrap();
     synth::write_tokenizer(folder, config["vocab_size"].as_u64().unwrap() as usize).unwrap();

@@ -129,6 +129,10 @@ fn subcommand<'a>(program: &'a Command, words: &[&str]) -> Option<&'a Command> {
 }
 
 fn accepts_option(command: &Command, program: &Command, option: &str) -> bool {
+    // It is read before clap parses the line.
+    if option.trim_start_matches('-') == "config" && ["serve", "batch"].contains(&command.get_name()) {
+        return true;
+    }
     let known = |argument: &Arg| {
         let others = argument.get_all_aliases().unwrap_or_default();
         argument.get_long() == Some(option) || others.contains(&option)
@@ -294,8 +298,8 @@ fn exported_metrics(text: &str) -> BTreeSet<String> {
 fn reference_has_the_metrics() {
     let dir = tempfile::tempdir().unwrap();
     cluster::model(dir.path());
-    // Some metrics appear only with several ranks, or after a request.
-    let node = Node::start(dir.path(), &cluster::name(), 256, None, &["-tp", "2"]);
+    // Some metrics appear only with several ranks, on a node that can sleep, or after a request.
+    let node = Node::start(dir.path(), &cluster::name(), 256, None, &["-tp", "2", "--enable-sleep-mode"]);
     assert_eq!(node.post(&json!({"prompt": [1, 2, 3], "max_tokens": 2})).0, 200);
     cluster::until("the request to be counted", || node.get("/metrics").contains("request_success_total{"));
     let mut existing = exported_metrics(&node.get("/metrics"));

@@ -261,3 +261,24 @@ fn a_trainer_gets_the_stop_token() {
     );
     assert_eq!(choice["logprobs"]["token_logprobs"].as_array().unwrap().len(), 1);
 }
+
+#[test]
+fn a_node_wakes_with_the_weights_and_adapters_that_it_had() {
+    let case = Case::new();
+    let node = case.node(None, &["--enable-sleep-mode"]);
+    assert_eq!(update(&node, &case.checkpoint(1)).0, 200);
+    load(&node, "tuned", &path(LLAMA, "a"));
+    let tuned = || call(&node, "/v1/completions", json!({"model": "tuned", "prompt": prompt(), "temperature": 0}));
+    let (before, version) = (tuned(), call(&node, GENERATE, request(1))["weight_version"].take());
+    let mut held = stream(&node, None);
+    held.next().unwrap();
+    call(&node, "/pause?mode=keep", json!({}));
+    call(&node, "/sleep", json!({}));
+    assert_eq!(held.last().unwrap()["error"]["code"], "sleeping");
+    assert_error(update(&node, &case.checkpoint(2)), 503, "the node is asleep");
+    call(&node, "/wake_up", json!({}));
+    assert_eq!(get(&node, "/is_paused")["is_paused"], true);
+    call(&node, "/resume", json!({}));
+    assert_same(&node, &case.reference(1), version.as_str().unwrap());
+    assert_eq!(tuned()["choices"], before["choices"]);
+}

@@ -23,6 +23,11 @@ pub fn report(feature: &'static str, reason: &'static str) {
     }
 }
 
+/// They have been about a model that is unloaded now.
+pub fn clear() {
+    REPORTED.lock().unwrap_or_else(PoisonError::into_inner).clear();
+}
+
 /// In the order in which they were reported.
 pub fn all() -> Vec<Unused> {
     REPORTED.lock().unwrap_or_else(PoisonError::into_inner).clone()

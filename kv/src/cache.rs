@@ -311,6 +311,11 @@ impl PrefixCache {
         self.segments.take_changed()
     }
 
+    /// Makes a new observer learn of all segments.
+    pub fn mark_segments_changed(&mut self) {
+        self.segments.mark_all_changed();
+    }
+
     /// Starts recording names for [`take_inserted`](Self::take_inserted).
     pub fn track_inserted(&mut self) {
         self.inserted.get_or_insert_default();

@@ -222,6 +222,10 @@ impl SegmentCounts {
         self.changed.insert(segment);
     }
 
+    pub fn mark_all_changed(&mut self) {
+        self.changed.extend(self.counts.keys());
+    }
+
     /// The current count of every segment that has changed since the last call; 0 if the segment is gone.
     pub fn take_changed(&mut self) -> Vec<(Segment, u32)> {
         let count = |segment| (segment, self.counts.get(&segment).copied().unwrap_or(0));

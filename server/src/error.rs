@@ -79,6 +79,11 @@ impl ApiError {
         }
     }
 
+    /// 409.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self { status: StatusCode::CONFLICT, code: "conflict", ..Self::invalid(message) }
+    }
+
     /// 413: the body exceeds `limit` bytes.
     pub fn too_large(limit: usize) -> Self {
         let message = format!("the request body is larger than the limit of {limit} bytes");

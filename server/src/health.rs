@@ -18,6 +18,7 @@ use super::fields::{Fields, token_ids};
 use super::job::blocking;
 use super::keys::Caller;
 use super::prometheus;
+use super::relay::Listing;
 use super::state::{ServerState, TextModel, no_model};
 use super::text::tokenize_error;
 use super::upload::Upload;
@@ -41,6 +42,10 @@ pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError>
         return Err(ApiError::device_lost(&reason));
     }
     state.check_ready()?;
+    if let Some(residence) = &state.residence {
+        residence.check_awake()?;
+        state.check_started()?;
+    }
     Ok(Json(json!({"status": "ready"})))
 }
 
@@ -50,7 +55,7 @@ pub(super) async fn version() -> Json<Value> {
 
 /// Serves OpenMetrics if the `Accept` header names it, else the Prometheus text format.
 pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    let text = state.metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
+    let text = state.current().metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     if headers.get_all(header::ACCEPT).iter().any(accepts) {
@@ -63,48 +68,70 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
 
 /// This node's view of the cluster, plus its own latency percentiles.
 pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
-    let mut cluster = (state.cluster)();
+    let current = state.current();
+    let mut cluster = (current.cluster)();
     if let Value::Object(map) = &mut cluster {
-        if let (Some(relay), Some(Value::Array(instances))) = (&state.relay, map.get_mut("instances")) {
-            relay.name_models(instances).await;
+        map.insert("latency".into(), current.metrics.latencies());
+        map.extend(current.updates.as_ref().map(|api| ("updates".into(), api.status())));
+        drop(current);
+        if let (Some(residence), Some(Value::Array(waits))) = (&state.residence, map.get_mut("waits")) {
+            waits.extend(residence.waits());
         }
-        map.insert("latency".into(), state.metrics.latencies());
-        map.extend(state.updates.as_ref().map(|api| ("updates".into(), api.status())));
+        if let Some(relay) = &state.relay {
+            relay.describe(own_listing(&state), &mut cluster).await;
+        }
     }
     Json(cluster)
+}
+
+pub(super) fn model_entry(name: &str, created: u64, root: &str, max_len: usize) -> Value {
+    json!({
+        "id": name,
+        "object": "model",
+        "created": created,
+        "owned_by": "distkv",
+        "root": root,
+        "max_model_len": max_len,
+        "loaded": true,
+    })
+}
+
+pub(super) fn adapter_entry(mut entry: Value, model: &str) -> Value {
+    entry["parent"] = model.into();
+    entry
+}
+
+/// A model can also be named by its path.
+pub(super) fn is_named(entry: &Value, name: &str) -> bool {
+    entry["id"] == name || entry["root"] == name && entry["parent"].is_null()
 }
 
 /// One entry for the model's name, and one for each alias and each adapter.
 pub(super) fn own_entries(state: &ServerState) -> Vec<Value> {
     let Some(model) = &state.model else { return Vec::new() };
-    let entry = |name: &str, created: u64, root: &str| {
-        json!({
-            "id": name,
-            "object": "model",
-            "created": created,
-            "owned_by": "distkv",
-            "root": root,
-            "max_model_len": model.max_len,
-        })
-    };
-    let names = std::iter::once(&model.name).chain(&model.aliases).map(|name| entry(name, state.started, &model.root));
+    let names = std::iter::once(&model.name).chain(&model.aliases);
+    let names = names.map(|name| model_entry(name, state.started, &model.root, model.max_len));
     let desired = state.updates.as_ref().map(|api| api.updates.snapshot().state.clone()).unwrap_or_default();
     let adapters = desired.adapters().filter_map(|(name, adapter)| {
         let Entry::Adapter { path, loaded_at, .. } = &adapter.value else { return None };
-        let mut entry = entry(name, *loaded_at, path);
-        entry["parent"] = model.name.as_str().into();
-        Some(entry)
+        Some(adapter_entry(model_entry(name, *loaded_at, path, model.max_len), &model.name))
     });
     names.chain(adapters).collect()
 }
 
+pub(super) fn own_listing(state: &ServerState) -> Listing {
+    match &state.residence {
+        Some(residence) => residence.listing(),
+        None => state.model.iter().map(|_| own_entries(state)).collect(),
+    }
+}
+
 /// This node's own entries come first.
 async fn model_entries(state: &ServerState) -> Vec<Value> {
-    let mut entries = own_entries(state);
-    if let Some(relay) = &state.relay {
-        relay.add_entries(&mut entries).await;
+    match &state.relay {
+        Some(relay) => relay.entries(own_listing(state)).await,
+        None => own_entries(state),
     }
-    entries
 }
 
 pub(super) async fn models(State(state): Shared) -> Json<Value> {

@@ -245,14 +245,14 @@ impl Running {
     ) {
         let last = tokio::select! {
             () = pieces.closed() => return,
-            last = state.unless_cut_off(self.send(&mut *formatter, past, &pieces)) => last.flatten(),
+            last = state.unless_cut_off(self.send(&mut *formatter, past, &pieces, &state)) => last.flatten(),
         };
         // The error event ends the stream, without `on_done`.
         let failed = |error: ApiError| {
             let end = if error.status.is_server_error() { End::Failure } else { End::Last };
             piece(Vec::new(), formatter.on_error(&error), None, end)
         };
-        _ = pieces.send(last.unwrap_or_else(failed)).await;
+        state.unless_stalled(pieces.send(last.unwrap_or_else(failed))).await;
     }
 
     /// Returns the last piece.
@@ -261,6 +261,7 @@ impl Running {
         formatter: &mut dyn ResponseFormatter,
         Past { turns, journal }: Past,
         pieces: &mpsc::Sender<Piece>,
+        state: &ServerState,
     ) -> Result<Piece, ApiError> {
         let Self { text, metrics, arrived, keep_alive, streams, mut usage } = self;
         let mut choices = Choices { journal, ..Choices::new(streams, &*text, arrived, &metrics) };
@@ -286,8 +287,9 @@ impl Running {
             };
             let events = format(formatter, event, &usage)?;
             if !events.is_empty() {
-                // This fails only if the client has disconnected, which the caller notices.
-                _ = pieces.send(piece(choices.journal.take(), events, version, End::More)).await;
+                let sent = state.unless_stalled(pieces.send(piece(choices.journal.take(), events, version, End::More)));
+                // Sending fails only if the client has disconnected, which the caller notices.
+                _ = sent.await.ok_or_else(ApiError::cut_off)?;
                 last_sent = tokio::time::Instant::now();
             }
         }

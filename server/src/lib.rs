@@ -39,6 +39,7 @@ mod policy;
 mod prometheus;
 mod relay;
 mod request;
+mod residence;
 mod responses;
 mod routed_experts;
 mod state;
@@ -73,6 +74,7 @@ pub use metrics::{Latency, Metrics};
 pub use parser::{Parsers, ReasoningParser, ToolParser};
 pub use policy::{DEFAULT_MAX_LOGPROBS, MIN_CHOICES, Policy};
 pub use relay::Relay;
+pub use residence::{KnownModel, Order, Residence, ResidenceConfig};
 pub use state::{Cluster, Model, ServerState, Stats, TextModel, TextStream};
 pub use text::ModelText;
 pub use tls::acceptor as tls_acceptor;
@@ -89,7 +91,9 @@ fn guarded_routes(state: &ServerState) -> Router<Arc<ServerState>> {
         .route("/reset_mm_cache", post(cache::reset_encoder))
         .route("/v1/models", get(health::models))
         .route("/v1/models/{*id}", get(health::model));
-    if state.model.is_some() {
+    if let Some(residence) = &state.residence {
+        guarded.merge(residence::routes(residence))
+    } else if state.model.is_some() {
         guarded
             .route("/v1/completions", post(completions::completions))
             .route("/v1/chat/completions", post(chat::chat_completions))
@@ -148,7 +152,7 @@ pub fn local_router(state: Arc<ServerState>) -> Router {
 
 /// Node-to-node routes.
 fn peer_routes(state: &Arc<ServerState>) -> Router<Arc<ServerState>> {
-    if state.runner.is_none() {
+    if state.runner.is_none() && !state.relay.as_ref().is_some_and(|relay| relay.is_swapping_upstream()) {
         return Router::new();
     }
     // A relayed request is authorized like a client's, and is never relayed again.
@@ -158,7 +162,8 @@ fn peer_routes(state: &Arc<ServerState>) -> Router<Arc<ServerState>> {
         .layer(middleware::from_fn(messages::envelope))
         .with_state(state.clone());
     let relayed = move |State(state), request| relay::answer(state, api.clone(), request);
-    Router::new().route(ingress::PATH, post(peer::run)).route(relay::PATH, post(relayed))
+    let forwarded = if state.residence.is_some() { post(residence::forwarded) } else { post(peer::run) };
+    Router::new().route(ingress::PATH, forwarded).route(relay::PATH, post(relayed))
 }
 
 /// Only the peer routes, which encrypt their own payloads. Other requests get a 400 with the message `refusal`.
@@ -189,10 +194,14 @@ async fn unless_cut_off(State(state): State<Arc<ServerState>>, request: Request,
 }
 
 async fn unknown_path(State(state): State<Arc<ServerState>>, uri: Uri) -> ApiError {
-    if state.model.is_none() && (uri.path().starts_with("/v1/") || uri.path().ends_with("tokenize")) {
+    if state.model.is_none()
+        && state.residence.is_none()
+        && (uri.path().starts_with("/v1/") || uri.path().ends_with("tokenize"))
+    {
         return state::no_model();
     }
-    let hint = updates::requirement(uri.path()).map(|option| format!("; it exists with {option}"));
+    let for_sleep = residence::SLEEP_PATHS.contains(&uri.path()).then_some("--enable-sleep-mode");
+    let hint = updates::requirement(uri.path()).or(for_sleep).map(|option| format!("; it exists with {option}"));
     ApiError::not_found(format!("unknown path {}{}", uri.path(), hint.unwrap_or_default()))
 }
 

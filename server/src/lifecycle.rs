@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::accept::{Listener, Routes};
+use super::error::ApiError;
 use super::loading::{self, LoadProgress};
 use super::state::ServerState;
 use super::{peer_router, router};
@@ -65,7 +66,7 @@ impl Server {
             return result;
         }
         tracing::warn!(running = state.running(), "drain timed out; cutting off the running requests");
-        state.cut_off();
+        state.cut_off(ApiError::cut_off());
         timeout(CUT_OFF_GRACE, closed).await.unwrap_or_else(|_| {
             listener.abort();
             Ok(())

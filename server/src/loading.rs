@@ -33,6 +33,18 @@ impl LoadProgress {
     pub fn set_loaded(&self, bytes: u64) {
         self.loaded.store(bytes, Ordering::Relaxed);
     }
+
+    /// The loaded and the total bytes.
+    fn bytes(&self) -> (u64, u64) {
+        let total = self.total.load(Ordering::Relaxed);
+        // Tied weights may be loaded twice.
+        (self.loaded.load(Ordering::Relaxed).min(total), total)
+    }
+
+    pub(super) fn percent(&self) -> Option<u8> {
+        let (loaded, total) = self.bytes();
+        (loaded * 100).checked_div(total).map(|percent| percent as u8)
+    }
 }
 
 pub(super) fn router(progress: Arc<LoadProgress>, origins: Vec<String>) -> Router {
@@ -52,10 +64,8 @@ async fn unavailable(State(progress): State<Arc<LoadProgress>>, body: Body) -> R
     {
         discarded += part.len();
     }
-    let total = progress.total.load(Ordering::Relaxed);
-    // Tied weights may be loaded twice.
-    let loaded = progress.loaded.load(Ordering::Relaxed).min(total);
-    let mut message = match (loaded * 100).checked_div(total) {
+    let (loaded, total) = progress.bytes();
+    let mut message = match progress.percent() {
         Some(percent) => format!("the model is loading: {percent}% of its weights have been read"),
         None => "the model is loading".into(),
     };

@@ -30,7 +30,7 @@ pub(super) async fn run(State(state): State<Arc<ServerState>>, request: Request)
     let mut admitted = state.admit()?;
     admitted.reservation = Some(reservation);
     let draining = state.clone();
-    let frames = runner.run(forwarded, move || draining.is_draining(), admitted);
+    let frames = runner.run(forwarded, move || draining.is_leaving(), admitted);
     let frames = ReceiverStream::new(frames).map(Ok::<_, Infallible>);
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(frames)).into_response())
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use distkv_engine::engine::{EngineHandle, EngineStats};
-use distkv_engine::node::{ClearReport, Snapshot};
+use distkv_engine::node::{ClearReport, Snapshot, Updates};
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::adapter::Adapter;
@@ -32,6 +32,7 @@ use super::parser::Parsers;
 use super::policy::Policy;
 use super::relay::Relay;
 use super::request::derive_seed;
+use super::residence::Residence;
 use super::responses::ResponseStore;
 use super::updates::UpdateApi;
 use crate::ingress::Runner;
@@ -138,6 +139,9 @@ impl Model {
     }
 }
 
+/// A client that reads nothing for less time never counts as stalled.
+const MIN_STALL: Duration = Duration::from_secs(5);
+
 /// Returns the current engine statistics.
 pub type Stats = Arc<dyn Fn() -> EngineStats + Send + Sync>;
 /// Returns the JSON body of `/cluster`.
@@ -166,16 +170,22 @@ pub struct ServerState {
     pub(super) responses: Arc<ResponseStore>,
     pub(super) runner: Option<Arc<Runner>>,
     pub(super) relay: Option<Arc<Relay>>,
+    pub(super) residence: Option<Arc<Residence>>,
+    /// With a residence: whether its first load has ended.
+    has_started: AtomicBool,
     pub(super) clear_cache: Option<ClearCache>,
     pub(super) updates: Option<UpdateApi>,
     /// Unix time at startup, reported as `created` by `/v1/models`.
     pub(super) started: u64,
     /// The source of seeds for requests that have none.
-    seeds: Option<(Mutex<ChaCha8Rng>, AmongEngines)>,
+    seeds: Option<(Arc<Mutex<ChaCha8Rng>>, AmongEngines)>,
     pub(super) policy: Policy,
     reuses_prefixes: bool,
     draining: AtomicBool,
-    is_cut_off: watch::Sender<bool>,
+    /// The node itself ends, so it hands back the requests of other nodes.
+    is_leaving: AtomicBool,
+    /// The error of the requests that have been cut off.
+    cut_off: watch::Sender<Option<ApiError>>,
     inflight: watch::Sender<usize>,
 }
 
@@ -201,6 +211,8 @@ impl ServerState {
             responses: Arc::new(ResponseStore::new(256 << 20)),
             runner: None,
             relay: None,
+            residence: None,
+            has_started: AtomicBool::new(false),
             clear_cache: None,
             updates: None,
             started: unix_time(),
@@ -208,7 +220,8 @@ impl ServerState {
             policy: Policy::default(),
             reuses_prefixes: true,
             draining: AtomicBool::new(false),
-            is_cut_off: watch::Sender::new(false),
+            is_leaving: AtomicBool::new(false),
+            cut_off: watch::Sender::new(None),
             inflight: watch::Sender::new(0),
         }
     }
@@ -220,7 +233,8 @@ impl ServerState {
         seed: Option<u64>,
         among_engines: impl Fn() -> Option<InstanceId> + Send + Sync + 'static,
     ) -> Self {
-        self.seeds = seed.map(|seed| (Mutex::new(ChaCha8Rng::seed_from_u64(seed)), Box::new(among_engines) as _));
+        self.seeds =
+            seed.map(|seed| (Arc::new(Mutex::new(ChaCha8Rng::seed_from_u64(seed))), Box::new(among_engines) as _));
         self
     }
 
@@ -279,6 +293,46 @@ impl ServerState {
     pub fn with_relay(mut self, relay: Option<Arc<Relay>>) -> Self {
         self.relay = relay;
         self
+    }
+
+    /// Makes this state, which has no model, receive the requests for the models of `residence`.
+    pub fn with_residence(mut self, residence: Arc<Residence>) -> Self {
+        (self.residence, self.max_body_bytes) = (Some(residence), MAX_BODY_BYTES_WITH_IMAGES);
+        self
+    }
+
+    /// For a resident model: shares the memory for requests, the stored responses and the seeds with its `front`.
+    pub fn behind(mut self, front: &Self) -> Self {
+        (self.budget, self.responses) = (front.budget.clone(), front.responses.clone());
+        self.seeds.iter_mut().zip(&front.seeds).for_each(|((own, _), (shared, _))| *own = shared.clone());
+        self
+    }
+
+    /// Resolves once a new instance of the residence's `model` has applied all that the cluster knows of its `updates`.
+    pub async fn catch_up(&self, model: usize, updates: &Updates) {
+        updates.catch_up().await;
+        if let Some((relay, residence)) = self.relay.as_ref().zip(self.residence.as_ref()) {
+            relay.inherit(residence.id(model), updates).await;
+        }
+    }
+
+    /// Makes a node with a residence pass its readiness probe.
+    pub fn set_started(&self) {
+        self.has_started.store(true, Ordering::Release);
+    }
+
+    pub(super) fn check_started(&self) -> Result<(), ApiError> {
+        let loading = || ApiError { code: "loading", ..ApiError::not_ready("the first model is loading") };
+        self.has_started.load(Ordering::Acquire).then_some(()).ok_or_else(loading)
+    }
+
+    fn resident(&self) -> Option<Arc<Self>> {
+        self.residence.as_ref()?.resident()
+    }
+
+    /// The state of the resident model, or else this one.
+    pub(super) fn current(self: &Arc<Self>) -> Arc<Self> {
+        self.resident().unwrap_or_else(|| self.clone())
     }
 
     /// Enables `/cache/clear`. `clear` may block for the time that it is given.
@@ -340,16 +394,34 @@ impl ServerState {
     /// Whether `name` is one of the [names](Self::model_names).
     pub(super) fn serves(&self, name: &str) -> bool {
         let is_adapter = |snapshot: &Snapshot| snapshot.state.adapters().any(|(it, _)| it == name).then_some(());
-        self.model.as_ref().is_some_and(|model| model.is_named(name)) || self.read_updates(is_adapter).is_some()
+        let is_listed = self.residence.as_ref().is_some_and(|residence| residence.find(name).is_some());
+        is_listed
+            || self.model.as_ref().is_some_and(|model| model.is_named(name))
+            || self.read_updates(is_adapter).is_some()
     }
 
     pub fn stats(&self) -> EngineStats {
-        (self.stats)()
+        self.resident().map_or_else(|| (self.stats)(), |resident| resident.stats())
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.read_updates(|snapshot| snapshot.state.pause()).is_some()
     }
 
     /// Starts draining: new requests get 503, running ones finish.
     pub fn drain(&self) {
+        self.close();
+        self.is_leaving.store(true, Ordering::SeqCst);
+        self.residence.iter().for_each(|residence| residence.drain());
+    }
+
+    /// Like [`drain`](Self::drain), before a model is unloaded: the requests of other nodes finish here too.
+    pub fn close(&self) {
         self.draining.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::SeqCst)
     }
 
     /// Whether [`drain`](Self::drain) was called.
@@ -358,24 +430,44 @@ impl ServerState {
     }
 
     /// Fails the requests that are still running.
-    pub(super) fn cut_off(&self) {
-        self.is_cut_off.send_replace(true);
+    pub(super) fn cut_off(&self, error: ApiError) {
+        self.resident().into_iter().for_each(|resident| resident.cut_off(error.clone()));
+        self.cut_off.send_replace(Some(error));
     }
 
     /// Runs a part of a request, or cancels it when requests are [cut off](Self::cut_off).
     pub(super) async fn unless_cut_off<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
-        let mut is_cut_off = self.is_cut_off.subscribe();
+        let mut cut_off = self.cut_off.subscribe();
+        let error = async { cut_off.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()) };
         tokio::select! {
             biased;
             done = work => Ok(done),
-            _ = is_cut_off.wait_for(|is_cut_off| *is_cut_off) => Err(ApiError::cut_off()),
+            Some(error) = error => Err(error),
+        }
+    }
+
+    /// Runs `send`, which waits for a client to read. Gives up if that takes longer than the drain limit during a
+    /// drain, because a swap waits for its requests without a limit of its own.
+    pub(super) async fn unless_stalled<T>(&self, send: impl Future<Output = T>) -> Option<T> {
+        let mut send = std::pin::pin!(send);
+        loop {
+            match tokio::time::timeout(self.drain_limit.max(MIN_STALL), &mut send).await {
+                Err(_) if !self.is_draining() => {}
+                sent => return sent.ok(),
+            }
         }
     }
 
     /// Waits until no request is in flight.
     pub async fn idle(&self) {
-        // The sender lives as long as `self`, so this cannot fail.
-        let _ = self.inflight.subscribe().wait_for(|count| *count == 0).await;
+        let idle = async |state: &Self| {
+            // The sender lives as long as `state`, so this cannot fail.
+            let _ = state.inflight.subscribe().wait_for(|count| *count == 0).await;
+        };
+        idle(self).await;
+        if let Some(resident) = self.resident() {
+            idle(&resident).await;
+        }
     }
 
     /// Number of requests in flight.

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::extract::{Extension, Query, Request, State};
-use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -112,6 +111,10 @@ pub(super) fn routes(api: &UpdateApi) -> Router<Arc<ServerState>> {
     routes.into_iter().fold(Router::new(), guarded)
 }
 
+pub(super) fn paths() -> impl Iterator<Item = &'static str> {
+    ADAPTER_PATHS.into_iter().chain(TRAINING_PATHS)
+}
+
 /// What a node needs to have the route `path`, if it is one of these.
 pub(super) fn requirement(path: &str) -> Option<&'static str> {
     let for_adapters = "--enable-lora, unless VLLM_ALLOW_RUNTIME_LORA_UPDATING is 0";
@@ -119,7 +122,7 @@ pub(super) fn requirement(path: &str) -> Option<&'static str> {
     ADAPTER_PATHS.contains(&path).then_some(for_adapters).or_else(for_training)
 }
 
-async fn require_operator(
+pub(super) async fn require_operator(
     Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
@@ -136,9 +139,7 @@ impl From<UpdateError> for ApiError {
             UpdateError::Invalid(message) => Self::invalid(message),
             UpdateError::NotFound(message) => Self::not_found(message),
             UpdateError::Forbidden(message) => Self::forbidden(&message),
-            UpdateError::Conflict(message) => {
-                Self { status: StatusCode::CONFLICT, code: "conflict", ..Self::invalid(message) }
-            }
+            UpdateError::Conflict(message) => Self::conflict(message),
             UpdateError::Failed(message) => Self::internal(message),
             UpdateError::Unavailable(message) => Self::not_ready(&message),
         }

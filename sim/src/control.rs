@@ -94,6 +94,7 @@ impl Control {
             http: String::new(),
             peers: Some(address(identity.slot)),
             updates: None,
+            parent: None,
         };
         // Use up to three seed addresses, as an operator would.
         let others = (0..identity.instances).filter(|slot| *slot != identity.slot).take(3);

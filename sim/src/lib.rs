@@ -14,6 +14,7 @@
 //! - [`drawn`]: random clusters, none of which may be slower with lending than without
 //! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
+//! - [`swaps`]: a separate simulation of more models than nodes
 
 pub mod baseline;
 pub mod capacity;
@@ -39,6 +40,7 @@ pub mod oracle;
 pub mod packet;
 pub mod report;
 pub mod router;
+pub mod swaps;
 pub mod toy;
 pub mod transfers;
 pub mod workload;

@@ -83,6 +83,7 @@ impl Args {
 
 pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     host::raise_file_limit();
+    ensure!(!args.node.can_unload(), "--enable-sleep-mode and --always-resident are only for `distkv serve`");
     if let Some(url) = &args.url {
         let has_sizes = args.node.parallel.has_several_ranks();
         ensure!(!has_sizes, "--url takes no tensor- or pipeline-parallel size; give them to the server");
@@ -94,7 +95,7 @@ pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     }
     let mut role = serve::Role::form(&args.node)?;
     if role.is_follower() {
-        return role.follow(args.node);
+        return role.follow([args.node].into());
     }
     let Some(rank) = role.rank.as_ref().filter(|_| role.nodes > 1).map(|rank| rank.rank) else {
         return with_plan(&args, |plan| local::run_alone(&args, &mut role, plan));

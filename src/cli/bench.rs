@@ -1,6 +1,7 @@
 //! `distkv bench`: the choice of a benchmark.
 
 mod gossip;
+mod swaps;
 
 use clap::Subcommand;
 use distkv_tools::bench::{attention, cache, fabric, model, serve};
@@ -26,6 +27,8 @@ enum Benchmark {
     Model(Box<model::Args>),
     /// Load-test any OpenAI-compatible server: latency, throughput and goodput.
     Serve(Box<serve::Args>),
+    /// Simulate more models than GPUs: the capacity of the cluster, of a gateway and of a fixed assignment.
+    Swaps(swaps::Args),
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
@@ -36,5 +39,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Benchmark::Gossip(args) => gossip::run(args),
         Benchmark::Model(args) => model::run(*args),
         Benchmark::Serve(args) => serve::run(*args),
+        Benchmark::Swaps(args) => swaps::run(args),
     }
 }

@@ -88,7 +88,7 @@ pub fn read() -> Result<CommandLine, ExitCode> {
 
 /// Parses the arguments and runs the subcommand. An error prints one line on stderr and exits with a nonzero code.
 pub fn main(line: CommandLine) -> ExitCode {
-    let (words, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
+    let (words, further, notes) = line.finish(|| distkv_engine::node::device::check_gpu().map_err(|error| error.0));
     let cli = Cli::parse_from(words);
     distkv_engine::qualify::set_build(VERSION);
     // The cluster check stops nodes on purpose, and reports what their warnings would say.
@@ -110,7 +110,14 @@ pub fn main(line: CommandLine) -> ExitCode {
     let result = match cli.command {
         Command::Launch(args) => return launch::run(&args).unwrap_or_else(|error| fail(&error)),
         Command::LaunchHost(args) => return launch::run_host(&args).unwrap_or_else(|error| fail(&error)),
-        Command::Serve(args) => return serve::run(*args).unwrap_or_else(|error| fail(&error)),
+        Command::Serve(args) => {
+            let of_model = |words| match Cli::parse_from(words).command {
+                Command::Serve(args) => *args,
+                _ => unreachable!("all models have the same subcommand"),
+            };
+            let models = [*args].into_iter().chain(further.into_iter().map(of_model)).collect();
+            return serve::run(models).unwrap_or_else(|error| fail(&error));
+        }
         Command::Batch(args) => return batch::run(*args).unwrap_or_else(|error| fail(&error)),
         Command::Doctor(args) => return doctor::run(*args, VERSION).unwrap_or_else(|error| fail(&error)),
         Command::CheckGpu => distkv_engine::self_test::child::run(),

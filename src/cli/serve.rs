@@ -1,17 +1,21 @@
 //! `distkv serve`: runs one node of a cluster.
 
 mod assemble;
+mod catalog;
 mod follower;
 mod instance;
 mod lifecycle;
 mod loaders;
+mod regroup;
 mod role;
 mod state;
+mod swapping;
 mod updates;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::ArgGroup;
@@ -24,6 +28,7 @@ use distkv_engine::node::rank::Rank;
 use distkv_support::Bytes;
 use distkv_support::log::status_line;
 
+use self::catalog::ResidencyOptions;
 use self::instance::ParallelOptions;
 use self::updates::UpdateOptions;
 use super::clients::ClientOptions;
@@ -45,6 +50,8 @@ const BLOCKING_THREADS: usize = 128;
   distkv serve smollm2.gguf --port 8000 --fabric-listen 127.0.0.1:7946
   distkv serve --no-model --kv-memory 64GiB --port 8001 --join 127.0.0.1:7946
   mpirun -np 3 distkv serve DIR      # rank 0 on the fabric port, the others join it
+  distkv serve DIR_A DIR_B           # loads each model when it is asked for
+  distkv serve --config models.yaml  # the same, with options for each in the list `models`
   distkv serve DIR -tp 2 -pp 2       # one instance of four ranks on this host
 
 Traffic between nodes is encrypted with the cluster key. Without --cluster-key-file, anyone who
@@ -115,6 +122,28 @@ pub struct Args {
     fabric: FabricOptions,
     #[command(flatten)]
     vllm: VllmOptions,
+    #[command(flatten)]
+    pub(super) residency: ResidencyOptions,
+    /// The node knows further models.
+    #[arg(skip)]
+    is_one_of_several: bool,
+}
+
+impl Args {
+    /// True if the node's model may be unloaded before the node ends.
+    pub(super) fn can_unload(&self) -> bool {
+        self.is_one_of_several || self.residency.enable_sleep_mode || !self.residency.always_resident.is_empty()
+    }
+
+    /// The names by which requests select a model whose files have the name `default`. Several models' files may have
+    /// the same, so it gives way to their served names.
+    fn model_names(&self, default: &str) -> Vec<String> {
+        let mut names = self.served_model_name.clone();
+        if names.is_empty() || !self.is_one_of_several && !names.iter().any(|name| name == default) {
+            names.push(default.into());
+        }
+        names
+    }
 }
 
 /// Request routing policy.
@@ -148,15 +177,24 @@ pub fn launch_instances(args: &Args) -> anyhow::Result<Option<ExitCode>> {
     launch::run(&launch::Args::local(ranks, command)).map(Some)
 }
 
-/// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost.
-pub fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut role = Role::form(&args)?;
+/// Serves until SIGTERM or SIGINT. Fails if the device or a rank of the instance is lost. `models` has the arguments
+/// for each model, or one entry for a node without any.
+pub fn run(mut models: Vec<Args>) -> anyhow::Result<ExitCode> {
+    let are_several = models.len() > 1;
+    models.iter_mut().for_each(|args| args.is_one_of_several = are_several);
+    let models = Arc::<[Args]>::from(models);
+    let (args, mut role) = (&models[0], Role::form(&models[0])?);
     if role.is_follower() {
-        return role.follow(args);
+        return role.follow(models);
     }
     let runtime =
         runtime(2).max_blocking_threads(BLOCKING_THREADS).build().context("cannot start the server's threads")?;
-    let mut serving = Serving::start(&args, &runtime, &mut role, Purpose::Server)?;
+    if args.can_unload() {
+        let served = swapping::run(models, &runtime, &mut role);
+        runtime.shutdown_background();
+        return served;
+    }
+    let mut serving = Serving::start(args, &runtime, &mut role, Purpose::Server)?;
     let Err(_) = runtime.block_on(serving.run(std::future::pending::<Infallible>()))?;
     status_line(format_args!("draining"));
     let stopped = serving.stop(&runtime, async {});

@@ -50,7 +50,7 @@ def unsettled(nodes: list[Node]) -> str | None:
         if node.exit_code() is not None:
             raise Broken(f"{node.name} exited by itself with code {node.exit_code()}")
         view = node.view()
-        rows = [row for row in view.get("instances", []) if row["state"] == "serving"]
+        rows = [row for row in view.get("instances", []) if row["state"] in ("serving", "empty")]
         if len(rows) != len(nodes):
             return f"{node.name} sees {len(rows)} of {len(nodes)} instances"
         for row in rows:

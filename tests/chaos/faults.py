@@ -35,21 +35,25 @@ def inject(
     """Hurts one of `victims` at a time until `end`. Callers with different victims make faults overlap."""
     while kinds and time.monotonic() + 3 < end:
         time.sleep(rng.uniform(1, 3))
-        kind, node = rng.choice(kinds), rng.choice(victims)
-        journal.log(f"fault: {kind} {node.name}")
-        journal.count("faults")
-        if kind == "clear":
-            status, text = node.fetch("/cache/clear", {"all": True})
-            if status != 200 and not any(other.hurt_until > time.monotonic() - LONG_PAUSE_S for other in nodes):
-                journal.fail(f"{node.name} did not clear the cache: {status} {text}")
-            continue
-        node.hurt_until = float("inf")
-        if hurt(rng, kind, node):
-            await_exit(node, kind == "drain", journal)
-            time.sleep(rng.choice([0, 0, 1, 5]))
-            node.start([other for other in nodes if other is not node])
-        node.hurt_until = time.monotonic()
-        journal.log(f"healed {node.name}")
+        strike(rng, rng.choice(kinds), rng.choice(victims), nodes, journal)
+
+
+def strike(rng: random.Random, kind: str, node: Node, nodes: list[Node], journal: Journal) -> None:
+    """Returns when the node has been healed."""
+    journal.log(f"fault: {kind} {node.name}")
+    journal.count("faults")
+    if kind == "clear":
+        status, text = node.fetch("/cache/clear", {"all": True})
+        if status != 200 and not any(other.hurt_until > time.monotonic() - LONG_PAUSE_S for other in nodes):
+            journal.fail(f"{node.name} did not clear the cache: {status} {text}")
+        return
+    node.hurt_until = float("inf")
+    if hurt(rng, kind, node):
+        await_exit(node, kind == "drain", journal)
+        time.sleep(rng.choice([0, 0, 1, 5]))
+        node.start([other for other in nodes if other is not node])
+    node.hurt_until = time.monotonic()
+    journal.log(f"healed {node.name}")
 
 
 def hurt(rng: random.Random, kind: str, node: Node) -> bool:

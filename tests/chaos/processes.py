@@ -96,7 +96,8 @@ class Node:
         found = self.await_line(r"^distkv: instance .*http://[^ ]*:(\d+) .*fabric \S*:(\d+)$")
         self.port, self.fabric_port = int(found[1]), int(found[2])
         self.await_line("^distkv: ready")
-        self.ranks = [rank["pid"] for rank in self.view().get("ranks", []) if rank["pid"] != self.process.pid]
+        pid = self.process.pid
+        self.ranks = sorted(map(int, read_proc(pid, f"task/{pid}/children").split()))
 
     def await_line(self, pattern: str) -> re.Match[str]:
         def search() -> re.Match[str] | None:
@@ -176,3 +177,17 @@ def find_binary(needs_cuda: bool = False) -> str:
     """`DISTKV_BIN`, or a build of this tree."""
     script = f'source "{ROOT}/scripts/lib.sh"; distkv_bin {"" if needs_cuda else "demo"}'
     return os.path.abspath(subprocess.check_output(["bash", "-c", script], text=True).strip())
+
+
+def seed_list(text: str) -> list[int]:
+    ranges = [[int(end) for end in part.split("-")] for part in text.split(",")]
+    return [seed for ends in ranges for seed in range(ends[0], ends[-1] + 1)]
+
+
+def summarize(journals: list[Journal]) -> int:
+    """Prints the totals of the runs, and returns the exit code."""
+    total = sum((journal.counts for journal in journals), collections.Counter[str]())
+    print(", ".join(f"{count} {name}" for name, count in total.items()))
+    failed = sum(bool(journal.failures) for journal in journals)
+    print(f"{len(journals) - failed} passed, {failed} failed, 0 skipped")
+    return int(failed > 0)

@@ -231,6 +231,8 @@ impl Setup {
         NodeConfig {
             shares_cache: true,
             is_transient: false,
+            parent: None,
+            retained: None,
             disk: None,
             trust: Trust { cluster: format!("test-{}", unique_name()), key: None, insecure_fabric: false },
             rdma: Default::default(),

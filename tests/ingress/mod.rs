@@ -8,3 +8,4 @@ mod peers;
 mod placement;
 mod relay;
 mod scripted;
+mod swaps;

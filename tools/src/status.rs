@@ -127,6 +127,7 @@ fn render(cluster: &Value) -> String {
         ],
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
+    out += &models(list("models"));
     out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
     out += &creditors(list("creditors"));
@@ -193,6 +194,19 @@ fn render(cluster: &Value) -> String {
         out += "\n";
     }
     out
+}
+
+/// Table of the cluster's models; empty if it has only one, which all its nodes have loaded.
+fn models(models: &[Value]) -> String {
+    let row = |model: &Value| {
+        let loads = model["loading"].as_array().into_iter().flatten().map(|percent| format!("{}%", text(percent)));
+        let cells = |names: &[&str]| Vec::from_iter(names.iter().map(|name| text(&model[name])));
+        let loading = vec![clean(&Vec::from_iter(loads).join(" "))];
+        [cells(&["name", "nodes", "instances"]), loading, cells(&["queued", "running", "waiting", "tokens_s"])].concat()
+    };
+    let is_plain = matches!(models, [model] if model["nodes"] == model["instances"]);
+    let heads = ["MODEL", "NODES", "LOADED AT", "LOADING", "WAITING FOR A LOAD", "RUNNING", "WAITING", "TOK/S"];
+    section(&heads, models.iter().filter(|_| !is_plain).map(row))
 }
 
 /// Table of the queried instance's waiting requests; empty if there are none. A long queue is summarized.
@@ -349,8 +363,8 @@ fn instance_row(cluster: &Value, instance: &Value) -> Vec<String> {
         (Some(0), Some(bytes @ 1..)) => Bytes(bytes as usize).to_string(),
         _ => cell("blocks_total"),
     };
-    // A pure lender has no model.
-    let model = if instance["model"].is_null() { "(lender)".into() } else { cell("model") };
+    let is_lender = instance["model"].is_null() && instance["state"] != "asleep" && instance["state"] != "empty";
+    let model = if is_lender { "(lender)".into() } else { cell("model") };
     vec![
         format!("{}{}", cell("id"), if own { "*" } else { "" }),
         cell("rank"),

@@ -29,6 +29,7 @@ use super::own_row::{OwnRow, spread_claim};
 use super::peers::Peers;
 use super::pinning::Pinning;
 use super::planning::Planning;
+use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
 use super::row::{Row, Stamp};
 use super::seal::Seal;
@@ -153,6 +154,13 @@ impl Controller {
                 }
             }
             Input::LocalRow(stats) => self.own_row.local = stats,
+            Input::Residency(row) => {
+                let key = |row: &ResidencyRow| (row.stage, row.last(), row.is_pinned);
+                if self.own_row.residency.as_deref().map(key) != Some(key(&row)) {
+                    self.publish_soon();
+                }
+                self.own_row.residency = Some(row);
+            }
             Input::Advertise => self.caching.advertise_early(now, &self.lending, &mut self.peers),
             Input::ClearCache { at_ms } => self.caching.request_clear(at_ms, &mut self.peers),
             Input::CacheCleared { at_ms } => {

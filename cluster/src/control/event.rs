@@ -12,6 +12,7 @@ use super::message::Refusal;
 use super::offers::Exchanges;
 use super::perf::PerfModel;
 use super::plan::Move;
+use super::residency_row::ResidencyRow;
 use super::row::{Backlog, LinkRow, UpdateRow};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::market::Demand;
@@ -104,6 +105,8 @@ pub enum Input<'a> {
     Join(SocketAddr),
     /// Updates the engine's statistics in this instance's ledger row.
     LocalRow(LocalStats),
+    /// Replaces what the row says about the models that this node can load.
+    Residency(Box<ResidencyRow>),
     /// Measured latency and bandwidth of the fastest transport to a creditor.
     LaneMeasured(LinkRow),
     /// Sends new prefix hints before the next gossip round, if the traffic budget is mostly unused.

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::control::perf::PerfModel;
+use crate::control::residency_row::{ModelId, ResidencyRow};
 use crate::control::row::*;
 use distkv_schedule::lendable::{Claim, Seniority};
 
@@ -55,7 +56,20 @@ fn profile() -> BoxedStrategy<Profile> {
     (identity, layout, addresses(), addresses(), addresses(), address(), prop::option::of(address()))
         .prop_map(|((engine, model, host, rank), layout, control, creditor, cache, http, peers)| {
             let role = if engine { Role::Engine } else { Role::Lender };
-            Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates: None }
+            Profile {
+                role,
+                model,
+                host,
+                rank,
+                layout,
+                control,
+                creditor,
+                cache,
+                http,
+                peers,
+                updates: None,
+                parent: None,
+            }
         })
         .boxed()
 }
@@ -106,6 +120,7 @@ fn row() -> BoxedStrategy<Row> {
                 is_applied: n[0] % 2 == 0,
                 weights: Some(wide[2]),
             }),
+            residency: (n[1] % 2 == 0).then(|| ResidencyRow::fixed(ModelId([n[1] as u8; 6])).into()),
         })
         .boxed()
 }

@@ -36,6 +36,7 @@ pub mod perf;
 mod pinning;
 pub mod plan;
 mod planning;
+pub mod residency_row;
 pub mod rmanager;
 pub mod row;
 pub mod seal;

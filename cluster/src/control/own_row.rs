@@ -10,6 +10,7 @@ use super::event::LocalStats;
 use super::lending::Lending;
 use super::message::{Role, Service};
 use super::peers::Peers;
+use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
 use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, Row, Stamp, Tier};
 
@@ -27,6 +28,7 @@ pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy 
 pub(super) struct OwnRow {
     pub local: LocalStats,
     pub claim: Option<Claim>,
+    pub residency: Option<Box<ResidencyRow>>,
     pub draining: bool,
     pub stamp: Stamp,
     /// When the row is published next.
@@ -99,6 +101,7 @@ impl OwnRow {
             backlog: self.local.backlog,
             cleared_at,
             updates: self.local.updates,
+            residency: self.residency.clone(),
         }
     }
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{Role, Service};
 use super::perf::PerfModel;
+use super::residency_row::ResidencyRow;
 use distkv_codec::{at_most, ensure};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::planted::{Bug, planted};
@@ -121,6 +122,8 @@ pub struct Profile {
     pub peers: Option<String>,
     /// Set if the instance takes adapters or new weights.
     pub updates: Option<UpdateGroup>,
+    /// Set if the instance's process can swap or sleep: the member that stands for the process between its instances.
+    pub parent: Option<InstanceId>,
 }
 
 impl Profile {
@@ -227,6 +230,8 @@ pub struct Row {
     pub cleared_at: u64,
     /// Set if the instance takes updates.
     pub updates: Option<UpdateRow>,
+    /// Set in the row of a [parent](Profile::parent).
+    pub residency: Option<Box<ResidencyRow>>,
 }
 
 /// A pool as a creditor: the main pool or the host tier of a ledger row.
@@ -334,6 +339,7 @@ impl Row {
     /// Checks the values of a received row.
     pub(super) fn check(&self) -> distkv_codec::Result<()> {
         self.shape.iter().try_for_each(distkv_codec::check_shape)?;
+        self.residency.iter().try_for_each(|residency| residency.check())?;
         let Profile { control, creditor, cache, http, peers, updates, .. } = &self.profile;
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
         let mut addresses = lists.flatten().chain([http]).chain(peers).chain(updates.iter().map(|it| &it.address));
@@ -410,6 +416,7 @@ impl Row {
             backlog: Backlog::default(),
             cleared_at: 0,
             updates: None,
+            residency: None,
         }
     }
 }

@@ -62,6 +62,8 @@ pub struct Failure {
     pub reason: LaneError,
     /// No lane to it can be opened, so its memory is of no use to this instance.
     pub out_of_reach: bool,
+    /// Requests had borrowed from it. An idle lane also fails when its creditor leaves in good order.
+    pub was_in_use: bool,
 }
 
 impl Failure {
@@ -283,9 +285,10 @@ impl Iteration {
     pub fn apply_losses(&mut self, lanes: &mut impl Lanes) {
         for (creditor, reason) in lanes.debtor().take_lost() {
             let out_of_reach = lanes.debtor().is_out_of_reach(creditor);
+            let was_in_use = self.borrows_from(creditor);
             self.exchanges.remove(&creditor);
             self.scheduler.handle(Event::Lost(creditor, None));
-            self.failed.push(Failure { creditor, reason, out_of_reach });
+            self.failed.push(Failure { creditor, reason, out_of_reach, was_in_use });
         }
     }
 

@@ -37,6 +37,7 @@ fn prompt(blocks: usize, common: usize, variant: u32) -> Vec<BlockName> {
 fn row(instance: u64) -> Row {
     let address = || vec![format!("10.0.0.{instance}:1")];
     Row {
+        residency: None,
         instance: InstanceId(instance),
         stamp: Stamp::default(),
         profile: Profile {
@@ -51,6 +52,7 @@ fn row(instance: u64) -> Row {
             http: String::new(),
             peers: address().pop(),
             updates: None,
+            parent: None,
         },
         service: Service::Serving,
         shape: Some(SHAPE),

@@ -217,6 +217,17 @@ impl<T> Transfers<T> {
         self.advance(now);
     }
 
+    /// Starts copying all cached blocks of the main pool to the host tier.
+    pub fn flush(&mut self, now: Duration) {
+        self.offers.flush();
+        self.tick(now);
+    }
+
+    /// True after [`flush`](Self::flush) while there is nothing more that the host tier would take.
+    pub fn is_flushed(&self) -> bool {
+        self.offers.is_flushed()
+    }
+
     /// Starts handing all cached blocks on to peers that have capacity, most recently used first.
     pub fn drain(&mut self, now: Duration) {
         self.offers.drain();

@@ -47,6 +47,7 @@ pub(super) struct Offers<T> {
     is_due: bool,
     /// The number of its jobs in progress.
     jobs: usize,
+    is_flushing: bool,
     is_draining: bool,
     is_stopped: bool,
     sent: BTreeMap<u64, Sent<T>>,
@@ -63,6 +64,7 @@ impl<T> Offers<T> {
             write_back: None,
             is_due: false,
             jobs: 0,
+            is_flushing: false,
             is_draining: false,
             is_stopped: false,
             sent: BTreeMap::new(),
@@ -126,6 +128,14 @@ impl<T> Offers<T> {
         self.write_back.as_ref().and_then(|(policy, _)| policy.retry_at())
     }
 
+    pub fn flush(&mut self) {
+        self.is_flushing = true;
+    }
+
+    pub fn is_flushed(&self) -> bool {
+        self.is_stopped || self.write_back.as_ref().is_none_or(|(policy, _)| policy.is_flushed())
+    }
+
     pub fn drain(&mut self) {
         self.is_draining = true;
     }
@@ -158,6 +168,9 @@ impl<T> Offers<T> {
                 pools.first().map(|main| (WriteBack::new(main.clone(), pools.get(1).cloned()), pools.clone()));
         }
         let (policy, _) = self.write_back.as_mut()?;
+        if self.is_flushing {
+            policy.flush();
+        }
         if self.is_draining {
             policy.drain();
         }

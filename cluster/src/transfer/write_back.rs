@@ -90,6 +90,8 @@ pub struct WriteBack {
     host: Option<Arc<KvPool>>,
     max_blocks: usize,
     demoting: bool,
+    /// Set if all blocks are to be demoted, and true once that has been done as far as possible.
+    is_flushed: Option<bool>,
     demote_backoff: Backoff,
     offering: bool,
     peers: Peers,
@@ -106,6 +108,7 @@ impl WriteBack {
             main,
             host,
             demoting: false,
+            is_flushed: None,
             demote_backoff: Backoff::default(),
             offering: false,
             peers: Peers::default(),
@@ -120,7 +123,9 @@ impl WriteBack {
         if self.drain.is_some() {
             return self.next_drain_offer(now, directory).map(Job::Offer);
         }
-        self.next_demotion(now).map(Job::Demote).or_else(|| self.next_offer(now, directory).map(Job::Offer))
+        let demotion = self.next_demotion(now).map(Job::Demote);
+        self.is_flushed.iter_mut().for_each(|is_flushed| *is_flushed = !self.demoting);
+        demotion.or_else(|| self.next_offer(now, directory).map(Job::Offer))
     }
 
     /// When to call [`next`](Self::next) again even if no pool changes. Valid after `next` has returned `None`.
@@ -137,6 +142,16 @@ impl WriteBack {
                 _ => self.finish_offer(now, &offer, &[]),
             },
         }
+    }
+
+    /// From now on, demotes all blocks of the main pool, because the host tier will outlive it.
+    pub fn flush(&mut self) {
+        self.is_flushed.get_or_insert(false);
+    }
+
+    /// True after [`flush`](Self::flush) while there is nothing more that the host tier would take.
+    pub fn is_flushed(&self) -> bool {
+        self.is_flushed == Some(true)
     }
 
     /// From now on, offers all blocks of both pools to any peer with capacity, most recently used first.
@@ -188,7 +203,11 @@ impl WriteBack {
             let capacity = host.obtainable();
             // Destination blocks are unavailable to requests during the copy, so a job takes only a small part.
             let limit = self.max_blocks.min(capacity.div_ceil(8));
-            let coldest = select(&self.main, NextTier { capacity, evicts: true }, limit);
+            let coldest = match self.is_flushed {
+                // The newest blocks come last, so a small host tier keeps those.
+                Some(_) => self.main.cache().dirty().take(limit).collect(),
+                None => select(&self.main, NextTier { capacity, evicts: true }, limit),
+            };
             let mut cache = host.cache();
             // All touches come first, so that no allocation evicts a block of this batch.
             let (present, missing): (Vec<_>, Vec<_>) =

@@ -151,6 +151,13 @@ impl Replica {
         }
     }
 
+    /// Takes over the `state` that earlier instances have left, with these of their `adapters`.
+    pub fn restore(&mut self, now: Duration, state: State, adapters: impl IntoIterator<Item = AdapterId>) {
+        self.local.adapters.extend(adapters);
+        self.merge(now, state);
+        self.advance(now);
+    }
+
     pub fn state(&self) -> &State {
         &self.state
     }

@@ -50,6 +50,11 @@ impl ModelArg {
     pub fn open(&self) -> anyhow::Result<ModelFiles> {
         open(self.path().ok_or_else(|| anyhow!("no model was given"))?, &self.edition)
     }
+
+    /// See [`preview`].
+    pub fn preview(&self) -> anyhow::Result<ModelFiles> {
+        preview(self.path().ok_or_else(|| anyhow!("no model was given"))?, &self.edition)
+    }
 }
 
 impl Args for ModelArg {

@@ -123,7 +123,10 @@ impl<D: Device> Executor for Worker<D> {
     fn execute(&mut self, iteration: &mut Iteration, actions: Vec<Action>) -> Result<bool, Ended> {
         for failure in iteration.take_failed() {
             let Failure { creditor, reason, .. } = &failure;
-            tracing::warn!(%creditor, %reason, "lost a creditor");
+            match failure.was_in_use || failure.out_of_reach {
+                true => tracing::warn!(%creditor, %reason, "lost a creditor"),
+                false => tracing::info!(%creditor, %reason, "an idle lane has closed"),
+            }
             self.control.creditor_failed(failure);
         }
         let mut has_loaded = Ok(false);

@@ -132,6 +132,7 @@ impl Assembly {
             http: config.http.clone(),
             peers: config.peers.map(|address| address.to_string()),
             updates: None,
+            parent: config.parent,
         };
         let join = config.join.iter().map(|address| parse(address)).collect::<Result<_, _>>()?;
         let control_config = Config {
@@ -208,7 +209,8 @@ impl Assembly {
             )),
             host,
             view: view.clone(),
-            is_transient: config.is_transient,
+            // A parent logs the same, and better knows which members have left.
+            is_transient: config.is_transient || config.parent.is_some(),
         };
         threads.handles.push(control.start()?);
         if engine.is_some() {

@@ -50,6 +50,9 @@ impl Cache {
             (assembly.config.disk, assembly.config.cleared_at) = (Some(disk.clone() as _), disk.cleared_at());
             assembly.clear_disk = Some(Arc::new(move |at_ms| disk.clear(at_ms)));
         }
+        if let Some(retained) = config.retained.as_ref().filter(|_| disk.is_none()) {
+            assembly.config.cleared_at = retained.cleared_at;
+        }
         Ok(Self { service, disk })
     }
 

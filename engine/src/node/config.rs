@@ -8,8 +8,10 @@ use distkv_fabric::ofi;
 use distkv_fabric::secure::Security;
 use distkv_fabric::select::Options;
 use distkv_fabric::verbs::device::VerbsConfig;
+use distkv_kv::rblock::InstanceId;
 
 use super::identity::derive;
+use super::parent::Retained;
 use super::transports::{FabricChoice, Ports, Transports, security};
 use crate::transfer::disk::DiskConfig;
 
@@ -119,6 +121,9 @@ pub struct NodeConfig {
     /// Pin threads to cores.
     pub pin: bool,
     pub tuning: Tuning,
+    /// Set for an instance of a [parent](super::parent).
+    pub parent: Option<InstanceId>,
+    pub retained: Option<Retained>,
 }
 
 impl NodeConfig {
@@ -145,6 +150,8 @@ impl NodeConfig {
             disk: None,
             pin: false,
             tuning: Tuning::default(),
+            parent: None,
+            retained: None,
         }
     }
 

@@ -111,9 +111,9 @@ impl ClusterView {
         self.snapshot().view.control
     }
 
-    /// Number of other live nodes that have published their status.
+    /// Number of other live nodes that have published their status. A parent and its instance count as one.
     pub fn members(&self) -> usize {
-        self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own).count())
+        self.read(|own, ledger| ledger.rows().filter(|row| row.instance != own && row.profile.parent.is_none()).count())
     }
 
     /// Whether `blocks`, the memory that the engine counts on, already includes all that the ledger shows as lendable.
@@ -177,6 +177,7 @@ impl ControlLoop {
     fn run(mut self, mut state: State) {
         let start = state.start;
         let (mut published, mut advertise_at) = (Duration::ZERO, Duration::ZERO);
+        let mut reached = (0, false);
         while !state.left {
             self.take_commands(&mut state);
             self.take_events(&mut state);
@@ -194,7 +195,9 @@ impl ControlLoop {
                 advertise_at = now + ADVERTISE_INTERVAL;
             }
             self.report_memory(now, &mut state);
-            if now >= published {
+            // A start and an unload wait for these changes.
+            let milestones = (self.controller.ledger().len(), state.drained);
+            if std::mem::replace(&mut reached, milestones) != milestones || now >= published {
                 self.view.publish(now, &self.controller, state.drained);
                 published = now + Duration::from_millis(50);
             }

@@ -26,7 +26,13 @@ pub(super) fn create<D: EngineDevice>(
     if model.memory.host_kv_bytes == 0 {
         return Ok(None);
     }
-    let allocate = |bytes| Ok::<_, NodeError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?));
+    let allocate = |bytes| match config.retained.as_ref().map(|it| &it.pool).filter(|pool| *pool.shape() == shape) {
+        Some(pool) => {
+            pool.cache().mark_segments_changed();
+            Ok(pool.clone())
+        }
+        None => Ok::<_, NodeError>(Arc::new(KvPool::new(shape, blocks(&shape, bytes)?)?)),
+    };
     // An unpinned tier still works, with slower copies.
     let pin =
         |host: &KvPool| main.on_accelerator().map_or(Ok(()), |gpu| gpu.pin(host.memory())).map_err(DeviceError::from);

@@ -267,6 +267,6 @@ fn wait_until_drained(view: &ClusterView, deadline: Instant) {
             tracing::warn!(blocks = left, "drain timed out; leaving with rBlocks still lent or borrowed");
             return;
         }
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -24,7 +24,8 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
+    /// Only those of the control plane.
+    pub fn for_control(config: &NodeConfig) -> Result<Self, NodeError> {
         let security = config.security();
         let (control, gossip) = match config.ports {
             Some(Ports(first, last)) if config.fabric_listen.port() == 0 => {
@@ -32,7 +33,12 @@ impl Sockets {
             }
             _ => listen(config.fabric_listen, config.job.map_or(1, |job| job.ports), &security)?,
         };
-        let options = config.fabric_options(security);
+        Ok(Self { control, gossip, creditors: Vec::new(), host_creditors: None, cache: Vec::new() })
+    }
+
+    pub fn open(config: &NodeConfig, host_tier: bool) -> Result<Self, NodeError> {
+        let Self { control, gossip, .. } = Self::for_control(config)?;
+        let options = config.fabric_options(config.security());
         let (creditors, skipped) =
             config.fabric.open_at(config.fabric_listen.ip(), config.ports, &options, config.require_rdma)?;
         let host_creditors = host_tier.then(|| config.open_transports(config.fabric, config.ports)).transpose()?;

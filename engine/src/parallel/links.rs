@@ -113,6 +113,11 @@ impl Watch {
         self.end(Ending::Failed(format!("{} failed: {reason}", self.name)))
     }
 
+    /// Ends the instance without an error.
+    pub fn stop(&self) {
+        self.end(Ending::Stopped);
+    }
+
     pub(super) fn end(&self, ending: Ending) -> Ending {
         let first = self.state.ending.get_or_init(|| ending).clone();
         self.waker.wake();

@@ -220,6 +220,14 @@ impl TransferService {
         self.0.shared.apply(|transfers, now| transfers.migrate(now, migration, done));
     }
 
+    /// Copies the cached blocks of the main pool to the host tier, as far as that is possible by `deadline`.
+    pub fn flush(&self, deadline: Instant) {
+        self.0.shared.apply(Transfers::flush);
+        while !lock(&self.0.shared.state).transfers.is_flushed() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
     /// Starts handing all cached blocks on to peers that have capacity, most recently used first.
     pub fn drain(&self) {
         self.0.shared.apply(Transfers::drain);

@@ -7,7 +7,7 @@ const LISTED = 8;
 let chosen = null;
 let pointed = null;
 let sorted = { by: null, down: false };
-let cluster = { instances: [], ranks: [], debts: [], creditors: [], borrowing: "", links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
+let cluster = { instances: [], models: [], ranks: [], debts: [], creditors: [], borrowing: "", links: [], latency: {}, cache: { prompts: 0, tiers: [] } };
 
 /** Normalizes the `/cluster` JSON, tolerating missing or malformed fields. */
 function read(json) {
@@ -47,6 +47,7 @@ function read(json) {
     creditors: list(json?.creditors),
     borrowing: unborrowed ? `Request ${count(unborrowed.request)} waits and has not borrowed: ${text(unborrowed.borrowing)}.` : "",
     instances,
+    models: list(json?.models),
     ranks: list(json?.ranks),
     latency,
     cache: { prompts: num(json?.cache?.prompt_tokens) ?? 0, tiers: list(json?.cache?.tiers) },
@@ -142,14 +143,18 @@ function drawHeads() {
 
 function inOrder(instances) {
   const column = COLUMNS.find(([name]) => name === sorted.by);
-  if (!column) return instances;
+  // Those without a model come last.
+  const byModel = (a, b) => !a.model - !b.model || text(a.model).localeCompare(text(b.model));
+  if (!column) return cluster.models.length > 1 ? [...instances].sort(byModel) : instances;
   const value = (i) => column[1](i) ?? -1;
   const order = (a, b) => (value(a) < value(b) ? -1 : value(a) > value(b) ? 1 : 0);
   return [...instances].sort((a, b) => (sorted.down ? order(b, a) : order(a, b)));
 }
 
 const leavingText = (i) => (i.state && i.state !== "serving" ? text(i.state) : "");
-const whatText = (i) => (i.own ? "this node" : i.role === "lender" ? "lends only" : "");
+const lendsOnly = (i) => i.role === "lender" && ["", "draining"].includes(leavingText(i));
+const modelText = (i) => (cluster.models.length > 1 ? text(i.model) : "");
+const whatText = (i) => [modelText(i), i.own ? "this node" : lendsOnly(i) ? "lends only" : ""].filter(Boolean).join(", ");
 
 function drawInstances({ instances }) {
   drawHeads();
@@ -218,6 +223,21 @@ function drawPrices({ self, creditors, borrowing }) {
   };
   drawPairs($("creditors"), $("creditors-note"), pairs, "→", cells, "");
   say($("borrowing"), borrowing);
+}
+
+/** One model that all its nodes have loaded needs no table. */
+function drawModels({ models }) {
+  $("models").hidden = models.length <= 1 && models.every((model) => model.nodes === model.instances);
+  const loading = (model) => (Array.isArray(model.loading) ? model.loading : []).map((percent) => `${count(percent)}%`);
+  const cells = (model) => [
+    text(model.name),
+    `${count(model.instances)} of ${count(model.nodes)}`,
+    loading(model).join(", "),
+    ...[model.queued, model.running, model.waiting, model.tokens_s].map((value) => count(value)),
+  ];
+  follow($("model-rows"), models, (model) => text(model.name), (model) => {
+    return h("tr", {}, ...cells(model).map(() => h("td")));
+  }, (row, model) => cells(model).forEach((value, i) => say(row.cells[i], value)));
 }
 
 function drawCache({ cache }) {
@@ -311,6 +331,7 @@ function draw() {
   drawChosen(cluster);
   drawLoansAndLinks(cluster);
   drawPrices(cluster);
+  drawModels(cluster);
   drawCache(cluster);
   near(pointed);
 }

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::Method;
+use axum::http::request::Parts;
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
-use super::Relay;
 use super::catalog::Wanted;
 use super::exchange::Exchange;
+use super::{Relay, keep_alive};
 use crate::conversation::images::MAX_BODY_BYTES_WITH_IMAGES;
 use crate::error::ApiError;
 use crate::fields::{MAX_INLINE_PARSE_BYTES, without_mark};
-use crate::health::own_entries;
+use crate::health::own_listing;
 use crate::job::blocking;
 use crate::keys::Caller;
 use crate::state::ServerState;
@@ -58,73 +59,94 @@ pub(super) fn target<'a>(method: &Method, path: &'a str) -> Option<Target<'a>> {
     }
 }
 
+/// The fields of a body that decide where its request goes.
+#[derive(Clone, Default, Deserialize)]
+pub(crate) struct Named {
+    pub model: Option<String>,
+    pub previous_response_id: Option<String>,
+    stream: Option<bool>,
+}
+
+impl Named {
+    /// A body that is not valid names no model, and the handler says what is wrong with it. `head` keeps the result.
+    pub async fn read(head: &mut Parts, upload: Upload) -> Result<(Self, Upload), ApiError> {
+        if let Some(named) = head.extensions.get::<Self>() {
+            return Ok((named.clone(), upload));
+        }
+        let is_small = upload.bytes.len() <= MAX_INLINE_PARSE_BYTES;
+        let read =
+            move || Ok((serde_json::from_slice::<Self>(without_mark(&upload.bytes)).unwrap_or_default(), upload));
+        let (mut named, upload) = if is_small { read() } else { blocking(read).await }?;
+        named.previous_response_id.take_if(|_| head.uri.path() != RESPONSES);
+        head.extensions.insert(named.clone());
+        Ok((named, upload))
+    }
+}
+
 /// Middleware for authorized requests.
 pub(crate) async fn dispatch(
     State(state): State<Arc<ServerState>>,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let relay = state.relay.as_ref().filter(|_| target(request.method(), request.uri().path()).is_some());
-    let Some((relay, upstreams)) =
-        relay.map(|relay| (relay, relay.upstreams())).filter(|(_, upstreams)| !upstreams.is_empty())
+    let relay = state.relay.clone().filter(|_| target(request.method(), request.uri().path()).is_some());
+    let Some((upstreams, relay)) = relay
+        .map(|relay| (relay.upstreams(), relay))
+        .filter(|(upstreams, _)| !upstreams.is_empty() || state.residence.is_some())
     else {
         return Ok(next.run(request).await);
     };
     // Another model may take images.
     let others = if upstreams.iter().all(|upstream| upstream.is_replica) { 0 } else { MAX_BODY_BYTES_WITH_IMAGES };
-    let (head, body) = request.into_parts();
-    let mut upload = Upload::read(body, state.max_body_bytes.max(others), &state).await?;
+    let (mut head, body) = request.into_parts();
+    let upload = Upload::read(body, state.max_body_bytes.max(others), &state).await?;
+    let (named, upload) = Named::read(&mut head, upload).await?;
+    let is_here = |id: &str| head.extensions.get().is_some_and(|caller: &Caller| state.responses.has(id, *caller));
+    let continues_here = named.previous_response_id.as_deref().map(is_here);
     let wanted = match target(&head.method, head.uri.path()) {
-        Some(Target::Stored(id)) => {
-            let is_here = |caller: &Caller| state.responses.has(id, *caller);
-            (!head.extensions.get().is_some_and(is_here)).then_some(None)
-        }
-        _ => {
-            let name;
-            (name, upload) = requested_name(upload).await?;
-            foreign_name(&state, relay, name).await.map(Some)
-        }
+        Some(Target::Stored(id)) => (!is_here(id)).then_some(None),
+        _ if continues_here == Some(true) && named.model.as_ref().is_none_or(|name| state.serves(name)) => None,
+        _ => routed_name(&state, &relay, named.model).await.map(Some),
     };
-    if let Some(name) = wanted {
-        let wanted = Wanted { name: name.clone(), is_sticky: head.uri.path().starts_with(RESPONSES) };
-        upload = match Exchange::new(&state, relay, wanted, &head, upload).run().await? {
-            Ok(response) => return Ok(response),
-            Err(upload) => upload,
-        };
-        if let Some(name) = name {
-            refuse_unknown(&state, relay, &name).await?;
+    let (path, interval) = (head.uri.path().to_owned(), state.keep_alive);
+    let (is_sticky, is_stored_elsewhere) = (path.starts_with(RESPONSES), continues_here == Some(false));
+    let may_wait = named.stream == Some(true) && (wanted.is_some() || state.residence.is_some());
+    let respond = async move {
+        let mut upload = upload;
+        if let Some(name) = wanted {
+            let wanted = Wanted { name: name.clone(), is_sticky, is_stored_elsewhere };
+            let admission;
+            (upload, admission) = match Exchange::new(&state, &relay, wanted, &head, upload).run().await? {
+                Ok(response) => return Ok(response),
+                Err(here) => here,
+            };
+            admission.into_iter().for_each(|admission| drop(head.extensions.insert(admission)));
+            if let Some(name) = name.filter(|name| !state.serves(name)) {
+                refuse_unknown(&state, &relay, &name).await?;
+            }
         }
+        Ok::<_, ApiError>(next.run(upload.into_request(head)).await)
+    };
+    match may_wait {
+        true => Ok(keep_alive::until(async { respond.await.into_response() }, path, interval).await),
+        false => respond.await,
     }
-    Ok(next.run(upload.into_request(head)).await)
 }
 
-/// A body that is not valid names no model, and the handler says what is wrong with it.
-async fn requested_name(upload: Upload) -> Result<(Option<String>, Upload), ApiError> {
-    #[derive(Deserialize)]
-    struct Named {
-        model: Option<String>,
+/// The name for which a node has to be chosen; `None` if this node's only model has it. A request without a name is for
+/// the first model that this node lists.
+async fn routed_name(state: &ServerState, relay: &Arc<Relay>, requested: Option<String>) -> Option<String> {
+    match &state.residence {
+        Some(residence) => requested.or_else(|| Some(residence.first_name().into())),
+        None if requested.is_some() || state.model.is_some() => requested.filter(|name| !state.serves(name)),
+        None => relay.entries(Vec::new()).await.first()?["id"].as_str().map(str::to_owned),
     }
-    let is_small = upload.bytes.len() <= MAX_INLINE_PARSE_BYTES;
-    let read =
-        move || Ok((serde_json::from_slice(without_mark(&upload.bytes)).ok().and_then(|it: Named| it.model), upload));
-    if is_small { read() } else { blocking(read).await }
-}
-
-/// The name to look for at other nodes. Without one, a request is for the first model that this node lists.
-async fn foreign_name(state: &ServerState, relay: &Arc<Relay>, requested: Option<String>) -> Option<String> {
-    if requested.is_some() || state.model.is_some() {
-        return requested.filter(|name| !state.serves(name));
-    }
-    let mut entries = Vec::new();
-    relay.add_entries(&mut entries).await;
-    entries.first()?["id"].as_str().map(str::to_owned)
 }
 
 /// Lists the cluster's models in an error, unless this node's own error would say as much.
 async fn refuse_unknown(state: &ServerState, relay: &Arc<Relay>, name: &str) -> Result<(), ApiError> {
-    let mut entries = own_entries(state);
-    let own = entries.len();
-    relay.add_entries(&mut entries).await;
+    let listing = own_listing(state);
+    let (own, entries) = (listing.iter().flatten().count(), relay.entries(listing).await);
     if entries.len() == own || state.serves(name) {
         return Ok(());
     }

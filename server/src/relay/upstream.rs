@@ -19,14 +19,17 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::transcript::Transcript;
-use super::wire::{Call, End, MAX_CALL_BYTES, MAX_JOURNAL_BYTES, Piece, Reply, RequestHead, ResponseHead};
+use super::wire::{
+    Ask, Call, End, MAX_CALL_BYTES, MAX_JOURNAL_BYTES, Outcome, Piece, Reply, RequestHead, ResponseHead,
+};
 use super::{Relay, front};
 use crate::access_log::REQUEST_ID;
 use crate::conversation::images::MAX_BODY_BYTES_WITH_IMAGES;
 use crate::error::ApiError;
-use crate::health::own_entries;
+use crate::health::own_listing;
 use crate::ingress::{HEARTBEAT_INTERVAL, MAX_MISSED, OpenError, PROOF_HEADER};
 use crate::job::{BACKLOG, EVENT_STREAM, blocking};
+use crate::residence::Verdict;
 use crate::responses;
 use crate::state::ServerState;
 use crate::upload::Upload;
@@ -47,15 +50,21 @@ pub(crate) async fn answer(state: Arc<ServerState>, api: Router, request: Reques
     let opener = relay.clone();
     let (call, journal, upload) = blocking(move || opener.open(upload)).await?;
     let (pieces, stream) = mpsc::channel(BACKLOG);
-    let request = call.request.map(|head| head_of(head, Transcript { journal, pieces })).transpose()?;
+    let request = if let Ask::Request(head) = &call.ask { Some(head.clone()) } else { None };
+    let request = request.map(|head| head_of(head, Transcript { journal, pieces })).transpose()?;
     relay.stats.taken_in.inc_by(request.is_some().into());
     let (replies, receiver) = mpsc::channel(BACKLOG);
     let mut codec = relay.keys.codec(&call.id);
     tokio::spawn(async move {
         let respond = async {
-            let response = match request {
-                Some(head) => TowerToHyperService::new(api).call(upload.into_request(head)).await.into_response(),
-                None => axum::Json(own_entries(&state)).into_response(),
+            let saved = relay.clone();
+            let response = match (request, call.ask) {
+                (Some(head), _) => TowerToHyperService::new(api).call(upload.into_request(head)).await.into_response(),
+                (_, Ask::State(model, group)) => relay.saved_state(model, group).into_response(),
+                (_, Ask::Adapter(model, group, id)) => {
+                    blocking(move || Ok(saved.saved_adapter(model, group, id))).await.into_response()
+                }
+                _ => axum::Json(own_listing(&state)).into_response(),
             };
             send(response, stream, &replies).await
         };
@@ -105,6 +114,7 @@ impl Relay {
 /// Refuses the routes that a front does not relay, such as those for operators.
 fn head_of(head: RequestHead, transcript: Transcript) -> Result<Parts, ApiError> {
     let request = Request::builder().method(&*head.method).uri(head.path).extension((head.origin, transcript));
+    let request = head.quote.into_iter().fold(request, |request, quote| request.extension(quote));
     let request = head.request_id.into_iter().fold(request.extension(head.key), |it, id| it.header(REQUEST_ID, id));
     let head = request.body(()).ok().map(|request| request.into_parts().0);
     let is_relayed = |head: &Parts| front::target(&head.method, head.uri.path()).is_some();
@@ -120,8 +130,14 @@ async fn send(response: Response, mut stream: mpsc::Receiver<Piece>, replies: &m
     let retry_after = text(header::RETRY_AFTER).and_then(|seconds| seconds.parse().ok());
     let is_missing =
         head.status == StatusCode::NOT_FOUND || head.extensions.get().is_some_and(responses::is_not_stored);
+    let outcome = match head.extensions.get() {
+        Some(Verdict::Declined) => Outcome::Declined,
+        None if is_missing => Outcome::Missing,
+        None if head.status.is_server_error() => Outcome::Failed,
+        Some(Verdict::Final) | None => Outcome::Final,
+    };
     let status = head.status.as_u16();
-    replies.send(Reply::Head(ResponseHead { status, is_stream, is_missing, retry_after })).await.ok()?;
+    replies.send(Reply::Head(ResponseHead { status, is_stream, outcome, retry_after })).await.ok()?;
     if !is_stream {
         let body = axum::body::to_bytes(body, usize::MAX).await.ok()?.into();
         return send_piece(Piece { journal: Vec::new(), body, end: End::Last }, replies).await;

@@ -3,7 +3,9 @@
 //!
 //! Any change to these types, or to the steps of a [transcript](super::transcript), needs a new protocol version.
 
+use distkv_cluster::control::residency_row::ModelId;
 use distkv_codec::{Protocol, Result, decode_header, ensure};
+use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +13,7 @@ use crate::arrival::Origin;
 use crate::ingress::Payload;
 use crate::keys::Presented;
 
-const PROTOCOL: Protocol = Protocol { name: "protocol between front and upstream", version: 1 };
+const PROTOCOL: Protocol = Protocol { name: "protocol between front and upstream", version: 2 };
 pub(crate) const PATH: &str = "/peer/relay";
 /// The most bytes of a journal, and of a body, in one frame.
 pub(super) const PART_BYTES: usize = 128 << 10;
@@ -27,9 +29,18 @@ pub(super) struct Call {
     pub id: [u8; 16],
     pub from: InstanceId,
     pub to: InstanceId,
-    /// `None` asks for the upstream's own entries of `/v1/models`.
-    pub request: Option<RequestHead>,
+    pub ask: Ask,
     pub journal_bytes: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Ask {
+    /// For the upstream's own [listing](super::Listing).
+    Listing,
+    Request(RequestHead),
+    /// For what the upstream has [saved](super::inherit) of a model, if that was in this update group.
+    State(ModelId, u64),
+    Adapter(ModelId, u64, AdapterId),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,7 +51,13 @@ pub(super) struct RequestHead {
     pub key: Presented,
     pub request_id: Option<String>,
     pub origin: Origin,
+    pub quote: Option<Quote>,
 }
+
+/// The seconds for which the front expects the request to wait for its model. An upstream at which it would wait much
+/// longer declines it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Quote(pub f64);
 
 impl Call {
     pub fn encode(&self, journal: &[u8], body: &[u8]) -> Vec<u8> {
@@ -78,9 +95,19 @@ pub(super) struct ResponseHead {
     pub status: u16,
     /// The body is server-sent events; otherwise it is one piece of JSON.
     pub is_stream: bool,
-    /// The upstream lacks an adapter or a stored response, which another may have.
-    pub is_missing: bool,
+    pub outcome: Outcome,
     pub retry_after: Option<u32>,
+}
+
+/// Whether another upstream could do better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    Final,
+    /// The upstream lacks an adapter or a stored response, which another may have.
+    Missing,
+    Failed,
+    /// See [`Quote`].
+    Declined,
 }
 
 /// What follows a [`Piece`].
@@ -149,8 +176,9 @@ mod tests {
         #[test]
         fn a_damaged_call_is_an_error_or_encodes_to_the_same_bytes(damage in vec(any::<(u8, u8)>(), 0..4)) {
             let (method, path, origin) = ("POST".into(), "/tokenize".into(), Origin { id: 5, created: 6 });
-            let request = Some(RequestHead { method, path, key: Presented(Some([7; 32])), request_id: None, origin });
-            let call = Call { id: [1; 16], from: InstanceId(2), to: InstanceId(3), request, journal_bytes: 2 };
+            let key = Presented(Some([7; 32]));
+            let ask = Ask::Request(RequestHead { method, path, key, request_id: None, origin, quote: None });
+            let call = Call { id: [1; 16], from: InstanceId(2), to: InstanceId(3), ask, journal_bytes: 2 };
             let mut bytes = call.encode(b"ab", b"{}");
             prop_assert_eq!(Call::decode(&bytes).unwrap(), (call, &b"ab"[..], &b"{}"[..]));
             let length = bytes.len();

@@ -99,7 +99,7 @@ impl ResponseStore {
     }
 
     /// The input and output items of a response and of all before it, oldest first.
-    pub(super) fn history(&self, id: &str, caller: Caller) -> Result<Vec<Arc<str>>, ApiError> {
+    pub(crate) fn history(&self, id: &str, caller: Caller) -> Result<Vec<Arc<str>>, ApiError> {
         let mut contents = self.lock();
         let (mut items, mut next) = (Vec::new(), Some(id));
         while let Some(current) = next {

@@ -21,52 +21,39 @@ use distkv_support::log::status_line;
 use super::instance::rank_parts;
 use super::{Args, Placement, updates};
 
-pub struct Assembled {
-    pub node: Node,
-    pub files: Option<ModelFiles>,
-    pub launcher: Option<Launcher>,
-}
-
-/// Loads the model and starts the node's threads, without joining the cluster. `http` is the server's bound address and
-/// `url` its printed form.
-pub fn start(
+/// Loads the model and starts the node's threads, without waiting for the cluster. The node's host memory is divided
+/// among `host_tiers` models.
+pub fn engine(
     args: &Args,
     (rank, group, loaders): (Option<&Rank>, Option<Group>, Option<Loaders>),
-    bootstrap: &Bootstrap,
-    (http, url): (Option<SocketAddr>, &str),
+    mut config: NodeConfig,
+    (files, host_tiers): (&ModelFiles, usize),
     loading: Arc<LoadProgress>,
-) -> Result<Assembled> {
-    let mut config = node_config(args, rank, bootstrap, http)?;
-    config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
-    let launcher = rank.and_then(|_| Launcher::find());
+) -> Result<Node> {
+    let mut parts = model_parts(args, rank, (files, host_tiers), loaders)?;
+    parts.updates.as_mut().map_or(Ok(()), |config| updates::read_modules(args, files, config))?;
+    loading.set_total(files.weights.total_bytes());
+    let mut show = parts.progress;
+    let progress = Box::new(move |bytes| {
+        loading.set_loaded(bytes);
+        show(bytes);
+    });
+    config.host_tier = host_tier_config(args, parts.threads);
+    let parts = ModelParts { progress, ..parts };
+    Ok(match group {
+        Some(group) => Node::leader(&config, parts, rank_parts(args, group))?,
+        None => Node::engine(&config, parts)?,
+    })
+}
 
-    let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
-    let node = match &files {
-        Some(files) => {
-            let mut parts = model_parts(args, rank, files, loaders)?;
-            parts.updates.as_mut().map_or(Ok(()), |config| updates::read_modules(args, files, config))?;
-            loading.set_total(files.weights.total_bytes());
-            let mut show = parts.progress;
-            let progress = Box::new(move |bytes| {
-                loading.set_loaded(bytes);
-                show(bytes);
-            });
-            config.host_tier = host_tier_config(args, parts.threads);
-            let parts = ModelParts { progress, ..parts };
-            match group {
-                Some(group) => Node::leader(&config, parts, rank_parts(args, group))?,
-                None => Node::engine(&config, parts)?,
-            }
-        }
-        None => Node::lender(&config, kv_bytes(args, None, rank)?.unwrap_or(0))?,
-    };
-    Ok(Assembled { node, files, launcher })
+pub fn lender(args: &Args, rank: Option<&Rank>, config: &NodeConfig) -> Result<Node> {
+    Ok(Node::lender(config, kv_bytes(args, None, rank)?.unwrap_or(0))?)
 }
 
 pub fn model_parts(
     args: &Args,
     rank: Option<&Rank>,
-    files: &ModelFiles,
+    (files, host_tiers): (&ModelFiles, usize),
     loaders: Option<Loaders>,
 ) -> Result<ModelParts> {
     let (kv_bytes, local) = (kv_bytes(args, Some(files), rank)?, rank.map_or(1, |rank| rank.local_size as usize));
@@ -75,7 +62,7 @@ pub fn model_parts(
     args.vllm.check(files, &args.engine)?;
     let gpus = if args.engine.device == DeviceName::Cpu { 0 } else { host::gpus() };
     let default_tier = || HostMemory::now().filter(|_| gpus > 0).map_or(0, |host| host.default_tier(local, gpus));
-    let host_kv_bytes = args.host_kv_memory.map_or_else(default_tier, |bytes| bytes.0);
+    let host_kv_bytes = args.host_kv_memory.map_or_else(default_tier, |bytes| bytes.0) / host_tiers.max(1);
     let spare_bytes = args.vllm.spare(args.engine.device)?;
     if let Some(rank) = rank.filter(|_| args.engine.device == DeviceName::Cpu && !args.engine.no_pin) {
         numa::bind(rank, threads);
@@ -98,11 +85,12 @@ pub fn host_tier_config(args: &Args, cores: usize) -> HostTierConfig {
     HostTierConfig { lend: 1.0, threads, is_optional: false }
 }
 
+/// `http` is the server's bound address, and `url` its printed form.
 pub fn node_config(
     args: &Args,
     rank: Option<&Rank>,
     bootstrap: &Bootstrap,
-    http: Option<SocketAddr>,
+    (http, url): (Option<SocketAddr>, &str),
 ) -> Result<NodeConfig> {
     let lend = args.lend.unwrap_or(if args.no_model { 1.0 } else { DEFAULT_LEND });
     let pin = !args.engine.no_pin && rank.is_none();
@@ -112,6 +100,7 @@ pub fn node_config(
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
     config.job = bootstrap.job;
+    config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     Ok(config)
 }
 

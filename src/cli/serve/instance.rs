@@ -69,6 +69,8 @@ pub struct Instance {
     pub rank: Rank,
     pub group: Group,
     pub loaders: Option<Loaders>,
+    /// For the transports between the ranks.
+    pub config: NodeConfig,
     /// How the leader joins the cluster.
     pub bootstrap: Bootstrap,
     /// The number of instances in the job.
@@ -100,7 +102,8 @@ impl Instance {
         let config = meeting_config(args, &rank, listen)?;
         let own_ports = NodeConfig { ports: rendezvous::other_ports(&config), ..config.clone() };
         let (listeners, mut member) = parallel::listen(&own_ports, &rank, layout, args.engine.device)?;
-        let for_weights = if rank.is_single_host() { Vec::new() } else { weights::listen(&config)? };
+        let for_weights =
+            if rank.is_single_host() || args.is_one_of_several { Vec::new() } else { weights::listen(&config)? };
         member.loader = for_weights.iter().map(|transport| transport.address().0).collect();
         let (job, mut children) = (meeting.as_ref().and_then(|meeting| meeting.job), Children::default());
         let mut assignment = meet(&config, member, rank.size, (meeting, inherited), &mut children)?;
@@ -111,7 +114,7 @@ impl Instance {
         let (count, silence) = (assignment.instances, config.tuning.lost_after + config.tuning.suspicion);
         let loaders = Loaders::new(for_weights, std::mem::take(&mut assignment.loaders), rank.rank);
         let group = Group::connect(listeners, assignment, silence)?;
-        Ok((Self { rank, group, loaders, bootstrap, count, is_self_launched }, children))
+        Ok((Self { rank, group, loaders, config: own_ports, bootstrap, count, is_self_launched }, children))
     }
 }
 

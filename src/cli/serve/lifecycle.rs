@@ -1,5 +1,6 @@
 //! Runs a node with its HTTP server: startup, readiness and graceful shutdown.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,9 +9,11 @@ use anyhow::{Context, bail};
 use distkv_command::join::{Bootstrap, Endpoint};
 use distkv_command::signals::Signals;
 use distkv_compute::device::cuda::Features;
+use distkv_engine::node::host::Launcher;
 use distkv_engine::node::parallel::RankInfo;
+use distkv_engine::node::weights::Loaders;
 use distkv_engine::node::{Node, device::DeviceName, host};
-use distkv_engine::parallel::{Ending, Watch};
+use distkv_engine::parallel::{Ending, Group, Watch};
 use distkv_engine::watchdog;
 use distkv_server::{LoadProgress, Server, ServerState};
 use distkv_support::Bytes;
@@ -19,16 +22,15 @@ use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;
 
-use super::assemble::{self, Assembled};
 use super::instance::Instance;
 use super::state::state;
-use super::{Args, Role, loaders};
+use super::{Args, Role, assemble, loaders};
 use crate::cli::http::{self, HttpAddress};
 
 /// How long a leader that is loading has to notice by itself that its instance has ended.
 const LOAD_ABORT_DELAY: Duration = Duration::from_secs(1);
 /// How long a leader has to exit after its instance has failed. Its engine never ends if its own device hangs.
-const EXIT_DELAY: Duration = Duration::from_secs(5);
+pub(super) const EXIT_DELAY: Duration = Duration::from_secs(5);
 /// How long after the drain limit a node that was told to stop may still take. It then exits, whatever it is stuck in.
 const STOP_DELAY: Duration = Duration::from_secs(5);
 /// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
@@ -50,6 +52,51 @@ pub enum Interrupt {
     DeviceLost,
 }
 
+/// What a node opens before it loads a model.
+pub(super) struct Entrance {
+    pub bootstrap: Bootstrap,
+    pub group: Option<Group>,
+    pub loaders: Option<Loaders>,
+    /// It answers with `progress` until it is opened.
+    pub server: Server,
+    pub address: Option<SocketAddr>,
+    pub url: String,
+    progress: Arc<LoadProgress>,
+    is_for_peers: bool,
+}
+
+impl Entrance {
+    pub fn open(args: &Args, runtime: &Runtime, role: &mut Role, purpose: Purpose) -> anyhow::Result<Self> {
+        let on_host = args.no_model || args.engine.device == DeviceName::Cpu;
+        if on_host && args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) {
+            bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
+        }
+        // Fails before a model is downloaded.
+        args.vllm.spare(args.engine.device)?;
+        host::raise_file_limit();
+        let rank = role.rank.as_ref();
+        let (mut bootstrap, group, mut loaders) = match role.instance.take() {
+            Some(Instance { bootstrap, group, loaders, .. }) => (bootstrap, Some(group), loaders),
+            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None, None),
+        };
+        let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
+            .then(|| HttpAddress::Tcp(Endpoint { host: Some(bootstrap.listen.ip().to_string()), port: 0 }));
+        // Bind before loading the model: a port in use fails at once, and probes see the progress.
+        let (listener, url) =
+            runtime.block_on(http::listen(peers_only.as_ref().or(args.http.address.as_ref()), rank))?;
+        let (listener, url) = args.clients.apply_tls(listener, url)?;
+        let (address, progress) = (listener.address(), Arc::new(LoadProgress::default()));
+        let server =
+            runtime.block_on(async { Server::loading(listener, progress.clone(), args.clients.allow_origin.clone()) });
+        tracing::info!(address = address.map(tracing::field::display), "accepting connections");
+
+        if let (Some(rank), None) = (rank, &group) {
+            loaders = loaders::meet(args, rank, &mut bootstrap);
+        }
+        Ok(Self { bootstrap, group, loaders, server, address, url, progress, is_for_peers: peers_only.is_some() })
+    }
+}
+
 /// A node whose model is loaded and whose HTTP server is open. Call [`run`](Self::run), then [`stop`](Self::stop).
 pub struct Serving {
     pub node: Node,
@@ -68,51 +115,32 @@ pub struct Serving {
 impl Serving {
     /// `role` must not be a follower's.
     pub fn start(args: &Args, runtime: &Runtime, role: &mut Role, purpose: Purpose) -> anyhow::Result<Self> {
-        let on_host = args.no_model || args.engine.device == DeviceName::Cpu;
-        if on_host && args.host_kv_memory.is_some_and(|bytes| bytes.0 > 0) {
-            bail!("--host-kv-memory requires a model on a GPU (--device cuda:0); otherwise use --kv-memory");
-        }
-        // Fails before a model is downloaded.
-        args.vllm.spare(args.engine.device)?;
-        host::raise_file_limit();
-        let (rank, nodes) = (role.rank.as_ref(), role.nodes);
-        let (mut bootstrap, group, mut loaders) = match role.instance.take() {
-            Some(Instance { bootstrap, group, loaders, .. }) => (bootstrap, Some(group), loaders),
-            None => (args.join.bootstrap(rank, &args.fabric.cluster)?, None, None),
-        };
-        let ranks = group.as_ref().map(|group| group.watch().clone());
-        let peers_only = (purpose == Purpose::Batch && args.http.address.is_none())
-            .then(|| HttpAddress::Tcp(Endpoint { host: Some(bootstrap.listen.ip().to_string()), port: 0 }));
-        // Bind before loading the model: a port in use fails at once, and probes see the progress.
-        let (listener, url) =
-            runtime.block_on(http::listen(peers_only.as_ref().or(args.http.address.as_ref()), rank))?;
-        let (listener, url) = args.clients.apply_tls(listener, url)?;
-        let (address, progress) = (listener.address(), Arc::new(LoadProgress::default()));
-        let server =
-            runtime.block_on(async { Server::loading(listener, progress.clone(), args.clients.allow_origin.clone()) });
-        tracing::info!(address = address.map(tracing::field::display), "accepting connections");
-
-        if let (Some(rank), None) = (rank, &group) {
-            loaders = loaders::meet(args, rank, &mut bootstrap);
-        }
+        let Entrance { bootstrap, group, loaders, server, address, url, progress, is_for_peers } =
+            Entrance::open(args, runtime, role, purpose)?;
+        let (rank, ranks) = (role.rank.as_ref(), group.as_ref().map(|group| group.watch().clone()));
         let guard = ranks.clone().map(|ranks| runtime.spawn(exit_if_failed(ranks, LOAD_ABORT_DELAY)));
-        let assembled = assemble::start(args, (rank, group, loaders), &bootstrap, (address, &url), progress);
+        let (config, launcher) =
+            (assemble::node_config(args, rank, &bootstrap, (address, &url))?, rank.and_then(|_| Launcher::find()));
+        let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
+        let node = match &files {
+            Some(files) => assemble::engine(args, (rank, group, loaders), config, (files, 1), progress),
+            None => assemble::lender(args, rank, &config),
+        };
         guard.inspect(|guard| guard.abort());
-        let Assembled { node, files, launcher } = assembled?;
+        let node = node?;
         if let Some(ranks) = &ranks {
             runtime.spawn(exit_if_failed(ranks.clone(), EXIT_DELAY));
         }
-        let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
-        let min_members = args.min_members.unwrap_or(joins.into()).max(nodes - 1);
+        let min_members = min_members(args, &bootstrap, &node, role.nodes);
         // Scripts may send a signal or a request as soon as they have read the node's description.
         let signals = runtime.block_on(async { Signals::watch(launcher) })?;
         let ready = Arc::new(AtomicBool::new(false));
-        let state = state(args, files, &node, ready.clone())?;
-        match peers_only {
-            Some(_) => server.open_to_peers(&state),
-            None => server.open(&state),
+        let state = state(args, files, &node, ready.clone(), None)?;
+        match is_for_peers {
+            true => server.open_to_peers(&state),
+            false => server.open(&state),
         }
-        describe(&node, &url);
+        describe(&node, &url, node.control_address());
         let drain_limit = Duration::from_secs(args.drain_seconds.into());
         Ok(Self { node, state, ready, server, signals, ranks, bootstrap: Some(bootstrap), min_members, drain_limit })
     }
@@ -122,13 +150,7 @@ impl Serving {
         let Self { node, ready, signals, ranks, bootstrap, min_members, drain_limit, .. } = self;
         let announce = async {
             if let Some(mut bootstrap) = bootstrap.take() {
-                // Nobody knows a port that the system has just chosen.
-                let (may_be_known, started) =
-                    (node.updates().is_some() && bootstrap.listen.port() != 0, Instant::now());
-                bootstrap.wait_for_members(node.view(), node.control_address(), *min_members, node.joiner()).await?;
-                while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
+                join(&mut bootstrap, node, *min_members, node.updates().is_some()).await?;
             }
             node.wait_for_lendable_memory().await;
             if let Some(updates) = node.updates() {
@@ -155,7 +177,7 @@ impl Serving {
             done = work => Ok(Ok(done)),
         };
         if let Ok(Err(_)) = outcome {
-            exit_after(*drain_limit + STOP_DELAY);
+            limit_shutdown(*drain_limit);
         }
         outcome
     }
@@ -173,8 +195,29 @@ impl Serving {
     }
 }
 
+/// The number of other nodes to wait for, in a job of this many `nodes`.
+pub(super) fn min_members(args: &Args, bootstrap: &Bootstrap, node: &Node, nodes: usize) -> usize {
+    let joins = bootstrap.join.iter().any(|address| node.control_address() != format!("tcp://{address}"));
+    args.min_members.unwrap_or(joins.into()).max(nodes - 1)
+}
+
+pub(super) async fn join(
+    bootstrap: &mut Bootstrap,
+    node: &Node,
+    min_members: usize,
+    takes_updates: bool,
+) -> anyhow::Result<()> {
+    // Nobody knows a port that the system has just chosen.
+    let (may_be_known, started) = (takes_updates && bootstrap.listen.port() != 0, Instant::now());
+    bootstrap.wait_for_members(node.view(), node.control_address(), min_members, node.joiner()).await?;
+    while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
 /// Ends the process if it outlives a failure of its instance by `delay`. Neither loading nor a step can be interrupted.
-async fn exit_if_failed(ranks: Watch, delay: Duration) {
+pub(super) async fn exit_if_failed(ranks: Watch, delay: Duration) {
     if let Ending::Failed(reason) = ranks.ended().await {
         tokio::time::sleep(delay).await;
         status_line(format_args!("exiting because {reason}"));
@@ -182,8 +225,9 @@ async fn exit_if_failed(ranks: Watch, delay: Duration) {
     }
 }
 
-/// Ends the process with an error after `delay`, from a thread that waits for nothing else.
-fn exit_after(delay: Duration) {
+/// Ends the process with an error if it outlives the drain, from a thread that waits for nothing else.
+pub(super) fn limit_shutdown(drain_limit: Duration) {
+    let delay = drain_limit + STOP_DELAY;
     let start = |name: &str, delay, end: fn()| {
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || (std::thread::sleep(delay), end()));
         thread.err().into_iter().for_each(|error| tracing::warn!(%error, "cannot limit the time of the shutdown"));
@@ -197,8 +241,9 @@ fn exit_after(delay: Duration) {
     start("kill", delay + Duration::from_secs(2), || _ = kill_process(getpid(), Signal::KILL));
 }
 
-fn describe(node: &Node, url: &str) {
-    let (id, fabric) = (node.instance(), node.control_address());
+/// `fabric` is the address that other nodes can join.
+pub(super) fn describe(node: &Node, url: &str, fabric: &str) {
+    let id = node.instance();
     status_line(format_args!("instance {id} on {}; {url} fabric {fabric}", node.describe()));
     for RankInfo { rank, host, stage, first_layer: first, last_layer: last, weight_bytes, .. } in node.ranks() {
         let weights = Bytes(*weight_bytes as usize);

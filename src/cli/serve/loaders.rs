@@ -33,7 +33,7 @@ pub fn meet(args: &Args, rank: &Rank, bootstrap: &mut Bootstrap) -> Option<Loade
 
 fn try_to_meet(args: &Args, rank: &Rank, bootstrap: &mut Bootstrap) -> Result<Option<Loaders>> {
     let config = meeting_config(args, rank, bootstrap.listen)?;
-    let listeners = if args.no_model { Vec::new() } else { weights::listen(&config)? };
+    let listeners = if args.no_model || args.is_one_of_several { Vec::new() } else { weights::listen(&config)? };
     let loader = listeners.iter().map(|transport| transport.address().0).collect();
     let member = Member { loader, ..parallel::member(rank, Layout::SINGLE) };
     let transport = rendezvous::bind(&config)?;

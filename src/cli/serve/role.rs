@@ -1,6 +1,7 @@
 //! What a process is in its job: a node of the cluster, or a follower in a node's instance.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use distkv_engine::node::rank::Rank;
 use distkv_engine::parallel::Ending;
@@ -44,7 +45,7 @@ impl Role {
     }
 
     /// Runs a follower until its instance has ended.
-    pub fn follow(self, args: Args) -> anyhow::Result<ExitCode> {
-        self.instance.map_or(Ok(ExitCode::FAILURE), |instance| follower::run(args, instance))
+    pub fn follow(self, models: Arc<[Args]>) -> anyhow::Result<ExitCode> {
+        self.instance.map_or(Ok(ExitCode::FAILURE), |instance| follower::run(models, instance))
     }
 }

@@ -11,7 +11,7 @@ use distkv_engine::engine::EngineHandle;
 use distkv_engine::node::{ControlMetrics, Node, RankMetrics, host};
 use distkv_model::{load::ModelFiles, structured_output::GrammarCompiler};
 use distkv_server::ingress::{Identity, Ingress, IngressStats, Keys, NodeDirectory, Runner};
-use distkv_server::{ImageInput, Model, ModelText, Relay, ServerState};
+use distkv_server::{ImageInput, Model, ModelText, Relay, Residence, ServerState};
 
 use super::{Args, Placement, updates};
 
@@ -22,10 +22,50 @@ const REQUEST_MEMORY_DIVISOR: usize = 16;
 /// The same for the one image that is being decoded.
 const DECODING_MEMORY_DIVISOR: usize = 4;
 
-pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<AtomicBool>) -> Result<Arc<ServerState>> {
+/// The part of a server that outlives its models.
+#[derive(Clone)]
+pub struct Front {
+    pub state: Arc<ServerState>,
+    pub residence: Arc<Residence>,
+    ingress: IngressStats,
+}
+
+/// For a node that can swap or sleep.
+pub fn front(args: &Args, parent: &Node, residence: Arc<Residence>, ready: Arc<AtomicBool>) -> Result<Front> {
     let ingress = IngressStats::default();
+    let relay = Relay::new(parent.view().clone(), relay_key(parent, args), ingress.clone(), Some(residence.clone()));
+    let state = build(args, None, parent, ready, &ingress)?.with_relay(Some(relay)).with_residence(residence.clone());
+    state.metrics().register(|registry| residence.register(registry));
+    Ok(Front { state: Arc::new(state), residence, ingress })
+}
+
+/// With a `front`, for one of its models.
+pub fn state(
+    args: &Args,
+    files: Option<ModelFiles>,
+    node: &Node,
+    ready: Arc<AtomicBool>,
+    front: Option<&Front>,
+) -> Result<Arc<ServerState>> {
+    let ingress = front.map(|front| front.ingress.clone()).unwrap_or_default();
+    let state = build(args, files, node, ready, &ingress)?;
+    let Some(front) = front else {
+        let relay = Relay::new(node.view().clone(), relay_key(node, args), ingress, None);
+        return Ok(Arc::new(state.with_relay(Some(relay))));
+    };
+    state.metrics().register(|registry| front.residence.register(registry));
+    Ok(Arc::new(state.behind(&front.state)))
+}
+
+fn build(
+    args: &Args,
+    files: Option<ModelFiles>,
+    node: &Node,
+    ready: Arc<AtomicBool>,
+    ingress: &IngressStats,
+) -> Result<ServerState> {
     let policy = files.as_ref().map(|files| updates::policy(args, &files.config)).unwrap_or_default();
-    let (model, runner) = files.map(|files| model(args, files, node, &ingress)).transpose()?.unzip();
+    let (model, runner) = files.map(|files| model(args, files, node, ingress)).transpose()?.unzip();
     let (snapshot, requests) =
         (distkv_engine::node::cluster_json(node, model.as_ref().map(|m| m.name.clone())), ingress.clone());
     let cache = distkv_engine::node::CacheMetrics::of(node);
@@ -51,8 +91,6 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
         .with_prefix_reuse(!args.vllm.no_enable_prefix_caching);
     let limit = Duration::from_secs(args.drain_seconds.into()).mul_f64(REQUEST_DRAIN_FRACTION);
     let state = state.with_runner(runner.flatten()).with_drain_limit(limit).with_cache_clearer(node.cache_clearer());
-    let relay = Relay::new(node.view().clone(), Keys::new(relay_key(node, args)), ingress.clone());
-    let state = state.with_relay(Some(relay));
     let state = state.with_updates(node.updates().map(|updates| updates::api(args, updates)));
     state.metrics().register(|registry| {
         ingress.register(registry);
@@ -62,7 +100,7 @@ pub fn state(args: &Args, files: Option<ModelFiles>, node: &Node, ready: Arc<Ato
             registry.register_collector(Box::new(RankMetrics(node.ranks().to_vec())));
         }
     });
-    Ok(Arc::new(state))
+    Ok(state)
 }
 
 /// Builds the served model and, unless `--place local` is set, the `Runner` that executes forwarded requests.
@@ -99,7 +137,7 @@ fn model(args: &Args, files: ModelFiles, node: &Node, stats: &IngressStats) -> R
         let ingress = Ingress::new(identity, Arc::new(engine), keys(), directory, router, stats.clone());
         engine = EngineHandle::new(Arc::new(ingress));
     }
-    let mut names = args.served_model_name.iter().cloned().chain([files.name]);
+    let mut names = args.model_names(&files.name).into_iter();
     let name = names.next().unwrap_or_default();
     let media = args.media.clone();
     let fetch =
@@ -134,7 +172,7 @@ fn peer_key(node: &Node, api_key: Option<&str>) -> [u8; 32] {
 }
 
 /// Key for relaying requests for other models. A node that needs no API key must not list the models of one that does.
-fn relay_key(node: &Node, args: &Args) -> [u8; 32] {
+pub fn relay_key(node: &Node, args: &Args) -> [u8; 32] {
     let has_only_file = args.api_key.is_none() && args.clients.api_key_file.is_some();
     let material = [&peer_key(node, args.api_key.as_deref())[..], &[has_only_file.into()]].concat();
     blake3::derive_key("distkv key for relayed requests v1", &material)

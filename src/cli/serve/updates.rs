@@ -87,6 +87,15 @@ impl UpdateOptions {
     pub fn is_for_training(&self) -> bool {
         self.enable_training_api
     }
+
+    pub fn are_taken(&self) -> bool {
+        self.enable_lora || self.enable_training_api
+    }
+
+    /// The names and paths of `--lora-modules`.
+    pub fn modules(&self) -> impl Iterator<Item = (String, String)> {
+        self.lora_modules.iter().map(|module| (module.name.clone(), module.path.display().to_string()))
+    }
 }
 
 /// What requests may ask of a model with this `config`.

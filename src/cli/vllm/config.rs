@@ -4,18 +4,33 @@ use clap::{ArgAction, Command};
 use distkv_support::text_file;
 use serde_json::{Map, Value};
 
+use super::models::{self, Entry};
 use super::table;
 use super::words::{self, Given};
 
-pub(super) fn read(path: &str, own: &Command) -> Result<Vec<Given>, String> {
+pub(super) struct File {
+    pub options: Vec<Given>,
+    pub models: Vec<Entry>,
+}
+
+pub(super) fn read(path: &str, own: &Command) -> Result<File, String> {
     let text = text_file::read(path.as_ref()).map_err(|error| format!("{error:#}"));
     text.and_then(|text| parse(&text, own)).map_err(|error| format!("--config {path}: {error}"))
 }
 
-fn parse(text: &str, own: &Command) -> Result<Vec<Given>, String> {
+fn parse(text: &str, own: &Command) -> Result<File, String> {
     let entries: Option<Map<String, Value>> = serde_norway::from_str(text).map_err(|error| error.to_string())?;
+    let mut entries = entries.unwrap_or_default();
+    let models = entries.shift_remove("models").map(|list| models::entries(list, own)).transpose()?.unwrap_or_default();
+    if !models.is_empty() && entries.contains_key("model") {
+        return Err("give either `model` or `models`".into());
+    }
+    Ok(File { options: options(entries, own)?, models })
+}
+
+pub(super) fn options(entries: Map<String, Value>, own: &Command) -> Result<Vec<Given>, String> {
     let mut options = Vec::new();
-    for (key, value) in entries.unwrap_or_default() {
+    for (key, value) in entries {
         let spelled = format!("--{key}");
         let (name, keys) = words::canonical(&spelled, own);
         let arg = words::find(own, &name);

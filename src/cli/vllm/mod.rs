@@ -5,6 +5,7 @@
 
 mod config;
 mod llama_cpp;
+mod models;
 mod options;
 mod table;
 mod values;
@@ -15,6 +16,7 @@ use std::path::Path;
 
 use clap::{ArgAction, Command};
 
+use models::Entry;
 pub use options::VllmOptions;
 use table::Rule;
 use words::{Given, Words};
@@ -25,7 +27,7 @@ const DEFAULTS_VARIABLE: &str = "DISTKV_VLLM_DEFAULTS";
 type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// A translated command line.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct CommandLine {
     /// The program and its subcommand; the whole line if that is neither `serve` nor `batch`.
     head: Vec<OsString>,
@@ -35,6 +37,8 @@ pub struct CommandLine {
     /// vLLM's options that have no effect.
     accepted: Vec<String>,
     device: DeviceChoice,
+    /// The lines for the node's other models, if it has several.
+    further: Vec<Self>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,8 +68,10 @@ impl CommandLine {
         let Words { models, options, verbatim } = Words::split(given.split_off(at + 1), own)?;
         let mut line = Self { head: given, words: Words { models, verbatim, ..Words::default() }, ..Self::default() };
         let (files, options): (Vec<_>, Vec<_>) = options.into_iter().partition(|option| option.name == "--config");
+        let mut listed = Vec::new();
         for file in files {
-            let from_file = config::read(file.text()?, own)?;
+            let config::File { options: from_file, models } = config::read(file.text()?, own)?;
+            listed.extend(models);
             // The command line overrides the file, also where it has a list or a positional model.
             let has_model = !line.words.models.is_empty();
             let is_overridden =
@@ -79,7 +85,34 @@ impl CommandLine {
         if is_link {
             line.environment.push((DEFAULTS_VARIABLE, "1".into()));
         }
-        line.add_defaults(own, env, is_link || env(DEFAULTS_VARIABLE).is_some());
+        if !line.words.models.is_empty() || line.words.options.iter().any(|option| option.name == "--model") {
+            let models = line.words.models.iter();
+            listed = models.map(|model| Entry { model: model.clone(), options: Vec::new() }).collect();
+        }
+        if subcommand == "batch" && listed.len() > 1 {
+            return Err("a batch job runs one model; for several, start them with `serve` and use --url".into());
+        }
+        let mut lines = listed.into_iter().map(|entry| line.with_model(entry, own)).collect::<Result<Vec<_>, _>>()?;
+        lines.extend(lines.is_empty().then_some(line));
+        let is_vllm = is_link || env(DEFAULTS_VARIABLE).is_some();
+        lines.iter_mut().for_each(|line| line.add_defaults(own, env, is_vllm));
+        let first = lines.remove(0);
+        Ok(Self { further: lines, ..first })
+    }
+
+    /// The line for one of the node's models, whose own options replace the node's.
+    fn with_model(&self, Entry { model, options }: Entry, own: &Command) -> Result<Self, String> {
+        let (mut line, mut specific) = (self.clone(), Self::default());
+        options.into_iter().try_for_each(|option| specific.add(option, own))?;
+        let names = specific.words.options.iter().map(|option| option.name.as_str());
+        let mut names = names.chain(specific.environment.iter().map(|(name, _)| *name));
+        if let Some(name) = names.find(|name| !models::PER_MODEL.contains(name)) {
+            return Err(format!("{}: {name} applies to the whole node; give it outside `models`", model.display()));
+        }
+        line.words.options.retain(|option| specific.words.options.iter().all(|other| other.name != option.name));
+        line.words.options.extend(specific.words.options);
+        line.words.models = vec![model];
+        line.accepted.extend(specific.accepted);
         Ok(line)
     }
 
@@ -170,8 +203,12 @@ impl CommandLine {
         self.words.options.extend(defaults);
     }
 
-    /// Returns the arguments for clap, and the lines to log. `check_gpu` says why no GPU is usable.
-    pub(super) fn finish(mut self, check_gpu: impl Fn() -> Result<(), String>) -> (Vec<OsString>, Vec<String>) {
+    /// Returns the arguments for clap, those for each further model, and the lines to log. `check_gpu` says why no GPU
+    /// is usable.
+    pub(super) fn finish(
+        mut self,
+        check_gpu: impl Fn() -> Result<(), String>,
+    ) -> (Vec<OsString>, Vec<Vec<OsString>>, Vec<String>) {
         let mut notes = Vec::new();
         match self.device {
             DeviceChoice::Default if check_gpu().is_ok() => {
@@ -182,14 +219,25 @@ impl CommandLine {
                     notes.push(format!("the model runs on the CPU, because no GPU is usable: {reason}"));
                     let for_gpus = self.words.options.extract_if(.., |it| it.name == "--gpu-memory-utilization");
                     self.accepted.extend(for_gpus.map(|option| option.name));
+                    for line in &mut self.further {
+                        line.words.options.retain(|option| option.name != "--gpu-memory-utilization");
+                    }
                 }
             }
             _ => {}
         }
+        for name in self.further.iter().flat_map(|line| &line.accepted) {
+            self.accepted.extend((!self.accepted.contains(name)).then(|| name.clone()));
+        }
         if !self.accepted.is_empty() {
             notes.push(format!("these vLLM options have no effect here: {}", self.accepted.join(", ")));
         }
-        (self.head.into_iter().chain(self.words.join()).collect(), notes)
+        let further = std::mem::take(&mut self.further).into_iter().map(Self::join).collect();
+        (self.join(), further, notes)
+    }
+
+    fn join(self) -> Vec<OsString> {
+        self.head.into_iter().chain(self.words.join()).collect()
     }
 }
 

@@ -29,9 +29,13 @@ fn run(line: &str, has_gpu: bool) -> Result<(String, String), String> {
     let variables: Vec<_> = words.iter().map_while(|word| word.split_once('=')).collect();
     let env = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
     let line = CommandLine::translate(words[variables.len()..].iter().map(Into::into).collect(), &env)?;
-    let (words, notes) = line.finish(|| if has_gpu { Ok(()) } else { Err("none".into()) });
-    Cli::try_parse_from(&words).map_err(|error| error.to_string())?;
-    Ok((words[2..].join(" ".as_ref()).into_string().unwrap(), notes.join("\n")))
+    let (words, further, notes) = line.finish(|| if has_gpu { Ok(()) } else { Err("none".into()) });
+    let join = |words: &Vec<OsString>| match Cli::try_parse_from(words) {
+        Ok(_) => Ok(words[2..].join(" ".as_ref()).into_string().unwrap()),
+        Err(error) => Err(error.to_string()),
+    };
+    let lines = [&words].into_iter().chain(&further).map(join).collect::<Result<Vec<_>, _>>()?;
+    Ok((lines.join(" | "), notes.join("\n")))
 }
 
 fn serve(options: &str) -> Result<String, String> {
@@ -202,4 +206,34 @@ fn the_docs_list_what_becomes_of_each_option() {
         let names = row.trim_end_matches(" |").replace('`', "");
         assert!(serve(&format!("{option} other")).unwrap_err().contains(&format!("use {names}\n")), "{option}");
     }
+}
+
+#[test]
+fn each_model_gets_the_options_of_the_node_and_its_own() {
+    let folder = tempfile::tempdir().unwrap();
+    let with = |config: &str, more: &str| {
+        let path = folder.path().join("models.yaml");
+        std::fs::write(&path, config).unwrap();
+        run(&format!("distkv serve --config {}{more}", path.display()), false).map(|(words, _)| words)
+    };
+    let config = "max-model-len: 64\nmodels:\n- a\n- {model: b, max_model_len: 2k, kv-cache-dtype: fp8}";
+    let expected = "a --max-model-len=32 | b --kv-dtype=fp8 --max-model-len=2000";
+    let sorted =
+        |lines: &str| Vec::from_iter(lines.split(" | ").map(|it| BTreeSet::from_iter(it.split(' ').map(String::from))));
+    assert_eq!(sorted(&with(config, " -c 32").unwrap()), sorted(expected));
+    assert_eq!(with(config, " c d").unwrap(), "c --max-model-len=64 | d --max-model-len=64");
+    assert_eq!(with(config, " --model c").unwrap(), "--max-model-len=64 --model=c");
+    for (config, error) in [
+        ("models: [{model: a, port: 1}]", "a: --port applies to the whole node"),
+        ("models: [{served-model-name: a}]", "needs a `model`"),
+        ("models: []", "at least one model"),
+        ("model: a\nmodels: [b]", "either `model` or `models`"),
+    ] {
+        assert!(with(config, "").unwrap_err().contains(error), "{config}");
+    }
+    assert!(run("distkv batch a b -i x -o y", false).unwrap_err().contains("a batch job runs one model"));
+    let mut program = crate::cli::command();
+    program.build();
+    let own = program.find_subcommand("serve").unwrap();
+    models::PER_MODEL.iter().for_each(|name| assert!(words::find(own, name).is_some(), "{name}"));
 }

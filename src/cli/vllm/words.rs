@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::table::{self, Rule};
 
 /// An option and its values.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Given {
     /// The long form with its dashes, if the option is known.
     pub name: String,
@@ -35,7 +35,7 @@ impl Given {
 }
 
 /// The arguments of a subcommand.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Words {
     /// The positional arguments.
     pub models: Vec<OsString>,

@@ -46,6 +46,7 @@ fn profile(address: &str) -> Profile {
         http: String::new(),
         peers: None,
         updates: None,
+        parent: None,
     }
 }
 
@@ -428,6 +429,7 @@ impl MockPeer {
 
     fn row(&mut self, version: u32, change: impl FnOnce(&mut Row)) {
         let mut row = Row {
+            residency: None,
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,

@@ -194,6 +194,7 @@ impl World {
             http: String::new(),
             peers: None,
             updates: None,
+            parent: None,
         };
         let config = Config {
             shape: (!plan.lender).then_some(shape),

@@ -49,6 +49,16 @@ fn demote_all(policy: &mut WriteBack, now: Duration) -> usize {
 }
 
 #[test]
+fn a_flush_leaves_the_most_recently_used_blocks_in_the_host_tier() {
+    let (main, host) = (pool(40), pool(8));
+    let (names, mut policy) = (fill(&main, 1, 12), WriteBack::new(main, Some(host.clone())));
+    assert_eq!((demote_all(&mut policy, START), policy.is_flushed()), (0, false));
+    policy.flush();
+    assert_eq!((demote_all(&mut policy, START), policy.is_flushed()), (12, true));
+    assert_eq!(held(&host, &names), range(4..12));
+}
+
+#[test]
 fn blocks_that_a_peer_has_fetched_are_evicted_first() {
     let pool = pool(6);
     let (older, fetched) = (fill(&pool, 1, 3), fill(&pool, 2, 3));
@@ -102,6 +112,7 @@ impl Cluster {
                 http,
                 peers,
                 updates: None,
+                parent: None,
             };
             let tiers = vec![TierRow { tier: Tier::Host, total, free: total, cached: 0, lent: 0, lend_cap }];
             let row = Row { shape: Some(SHAPE), tiers, ..Row::new(InstanceId(id), profile) };

@@ -221,7 +221,10 @@ impl Drop for ThreadPool {
             // Workers catch their own panics, so the join result carries no information.
             let _ = worker.join();
         }
-        POOL_THREADS.fetch_sub(self.threads(), Ordering::Relaxed);
+        // The pools of the next model get the same cores.
+        if POOL_THREADS.fetch_sub(self.threads(), Ordering::Relaxed) == self.threads() {
+            NEXT_CORE.store(0, Ordering::Relaxed);
+        }
     }
 }
 

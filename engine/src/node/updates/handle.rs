@@ -12,7 +12,7 @@ use distkv_cluster::updates::state::{Key, Register, State, Value};
 use distkv_cluster::updates::{Change, Serving};
 use distkv_kv::name::AdapterId;
 use distkv_model::adapter::Adapter;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::worker::{Command, Inbox};
 use crate::node::ClusterView;
@@ -54,6 +54,14 @@ impl Snapshot {
         };
         self.refusal().map(String::from).or_else(|| self.pending.iter().find_map(of_adapter))
     }
+}
+
+/// The desired state that an instance leaves behind when its model is unloaded.
+#[derive(Clone)]
+pub struct Saved {
+    pub group: u64,
+    pub state: Arc<State>,
+    pub adapters: BTreeMap<AdapterId, Arc<Adapter>>,
 }
 
 /// A handle to the node's part in its group. Cheap to clone.
@@ -98,6 +106,38 @@ impl Updates {
     /// Resolves once the instance has got the group's state and applied it. It must not take requests before.
     pub async fn catch_up(&self) {
         self.inbox.send(Command::Join);
+        self.applied().await;
+    }
+
+    /// The id of the instance's group.
+    pub fn group(&self) -> u64 {
+        self.members.1
+    }
+
+    pub fn save(&self) -> Saved {
+        let snapshot = self.snapshot();
+        Saved { group: self.group(), state: snapshot.state.clone(), adapters: snapshot.adapters.clone() }
+    }
+
+    /// Merges a [saved](Self::save) state, and resolves once the instance has applied the result.
+    pub async fn restore(&self, state: State, adapters: BTreeMap<AdapterId, Arc<Adapter>>) {
+        let (done, is_merged) = oneshot::channel();
+        self.inbox.send(Command::Restore(state, adapters.into_values().collect(), done));
+        drop(is_merged.await);
+        self.applied().await;
+    }
+
+    /// The most bytes of an encoded adapter.
+    pub fn max_adapter_bytes(&self) -> usize {
+        self.config.adapters.as_ref().map_or(0, |reader| reader.targets().max_bytes())
+    }
+
+    /// `None` unless `bytes` are the adapter `id`, and that suits this instance.
+    pub fn decode_adapter(&self, bytes: &[u8], id: AdapterId) -> Option<Arc<Adapter>> {
+        self.config.adapters.as_ref()?.targets().decode(bytes).ok().filter(|it| it.id() == id).map(Arc::new)
+    }
+
+    async fn applied(&self) {
         let (mut snapshots, mut logged) = (self.snapshots.clone(), None);
         let is_done = |snapshot: &Snapshot| {
             if let Some(cause) =

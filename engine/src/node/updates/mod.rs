@@ -21,7 +21,7 @@ use crate::parallel::formation::{self, Member};
 use crate::parallel::reload::{Reloader, ShareReads};
 use crate::updates::{AdapterStore, Fit, UpdateError};
 
-pub use self::handle::{Snapshot, Updates};
+pub use self::handle::{Saved, Snapshot, Updates};
 pub(super) use self::worker::Start;
 
 /// `hash` is the hash of the weights that have been loaded.

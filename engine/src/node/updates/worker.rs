@@ -8,14 +8,14 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::row::{UpdateGroup, UpdateRow};
-use distkv_cluster::updates::state::{Hash, Key, Value, short_hash};
+use distkv_cluster::updates::state::{Hash, Key, State, Value, short_hash};
 use distkv_cluster::updates::{CallFailed, Change, Input, Replica, Serving, UpdateAction};
 use distkv_fabric::call::{Incoming, Messenger};
 use distkv_fabric::{Address, Error, PeerId, Transport, Waker};
 use distkv_kv::name::AdapterId;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::adapter::Adapter;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::handle::{Snapshot, Updates};
 use super::tasks::Tasks;
@@ -39,6 +39,8 @@ pub(super) enum Command {
     Join,
     /// The adapter is the one that the change names.
     Propose(Box<Change>, Option<Arc<Adapter>>, Sender<Result<String>>),
+    /// The sender is dropped when the snapshot has the state.
+    Restore(State, Vec<Arc<Adapter>>, oneshot::Sender<()>),
     /// Asks one member for an adapter.
     Ask(InstanceId, CallId, AdapterId, Sender<Reply>),
     Fetched(AdapterId, Result<Arc<Adapter>>),
@@ -203,6 +205,11 @@ impl Worker {
                 self.proposals.insert(id, result);
                 adapter.into_iter().for_each(|adapter| self.hold(adapter));
                 self.feed(Input::Propose(id, change));
+            }
+            Command::Restore(state, adapters, _done) => {
+                self.replica.restore(self.start.elapsed(), state, adapters.iter().map(|adapter| adapter.id()));
+                adapters.into_iter().for_each(|adapter| self.hold(adapter));
+                self.execute();
             }
             Command::Ask(to, id, adapter, reply) => self.call(to, id, Request::Adapter(adapter), Caller::Thread(reply)),
             Command::Fetched(id, result) => {

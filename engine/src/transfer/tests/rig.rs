@@ -303,6 +303,7 @@ impl Cluster {
             http: String::new(),
             peers: None,
             updates: None,
+            parent: None,
         };
         self.ledger.merge(Row::new(instance, profile));
         self.directories.iter().for_each(|directory| directory.set_ledger(self.ledger.clone()));

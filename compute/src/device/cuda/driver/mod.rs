@@ -127,6 +127,13 @@ unsafe impl Send for Context {}
 // SAFETY: as above; the driver API is thread-safe.
 unsafe impl Sync for Context {}
 
+static CONTEXTS: AtomicUsize = AtomicUsize::new(0);
+
+/// True while this process has a [`Context`]. Without one, the driver has freed all of its GPU memory.
+pub fn is_in_use() -> bool {
+    CONTEXTS.load(Ordering::Acquire) > 0
+}
+
 impl Context {
     /// Opens GPU `ordinal`.
     pub fn open(ordinal: usize) -> Result<Arc<Self>> {
@@ -135,6 +142,7 @@ impl Context {
         // SAFETY: the driver just returned `device`.
         let context =
             unsafe { result::primary_ctx::retain(device) }.map_err(|e| failed("creating the CUDA context", e))?;
+        CONTEXTS.fetch_add(1, Ordering::Relaxed);
         let context = Arc::new(Self { device, context, properties, deferred_free: DeferredFree::for_device(device) });
         context.bind()?;
         Ok(context)
@@ -191,6 +199,7 @@ impl Drop for Context {
     fn drop(&mut self) {
         // SAFETY: retained once, in `open`. An error cannot be handled here.
         let _ = unsafe { result::primary_ctx::release(self.device) };
+        CONTEXTS.fetch_sub(1, Ordering::Release);
     }
 }
 

@@ -1,0 +1,220 @@
+use distkv_kv::rblock::InstanceId;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::ResidencyAction::*;
+use super::price::{Market, Pressure, Site, outlook};
+use super::*;
+use crate::control::residency_row::MAX_MODELS;
+
+const LOAD: Duration = Duration::from_secs(10);
+
+fn id(model: usize) -> ModelId {
+    ModelId([model as u8; 6])
+}
+
+fn listed(model: usize) -> Listed {
+    Listed { id: id(model), load: LOAD, is_always_resident: model == 3 }
+}
+
+/// A node with four models, of which the last is always resident.
+struct Node {
+    residency: Residency,
+    now: Duration,
+}
+
+impl Node {
+    fn serving(model: usize) -> Self {
+        let mut node = Self { residency: Residency::new((0..4).map(listed), 3), now: Duration::ZERO };
+        assert_eq!(node.feed(Input::Preload(model)), [Open(model)]);
+        assert_eq!(node.feed(Input::Opened(Ok(()))), [Load(model)]);
+        assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), []);
+        node
+    }
+
+    fn after(&mut self, time: Duration, input: Input) -> Vec<ResidencyAction> {
+        self.now += time;
+        self.residency.handle(self.now, input);
+        std::iter::from_fn(|| self.residency.poll_action()).collect()
+    }
+
+    fn feed(&mut self, input: Input) -> Vec<ResidencyAction> {
+        self.after(Duration::ZERO, input)
+    }
+
+    fn site(&self, id: u64) -> Site {
+        Site { id: InstanceId(id), row: self.residency.row(self.now), pressure: Pressure::default() }
+    }
+}
+
+fn tick() -> Input {
+    Input::Tick(Outlook::default())
+}
+
+#[test]
+fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
+    let mut node = Node::serving(0);
+    assert_eq!(node.feed(Input::Request(1, 0)), [Admit(1)]);
+    assert_eq!(node.feed(Input::Request(2, 1)), [Open(1)]);
+    assert_eq!(node.feed(Input::Opened(Ok(()))), [Close]);
+    assert_eq!(node.feed(Input::Request(3, 0)), []);
+    assert_eq!(node.feed(Input::Release(1)), [Unload]);
+    assert_eq!(node.after(LOAD, Input::Unloaded(LOAD / 10)), [Load(1)]);
+    assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), [Admit(2), Open(0)]);
+    assert_eq!([Input::Release(2), Input::Opened(Ok(()))].map(|input| node.feed(input)), [[], []]);
+    assert_eq!(node.site(1).row.wait(id(0), Pressure::default()), Some(54.0));
+    assert_eq!(node.after(Duration::from_millis(43_999), tick()), []);
+    assert_eq!(node.after(Duration::from_millis(1), tick()), [Close, Unload]);
+}
+
+#[test]
+fn a_model_that_cannot_be_opened_displaces_none_and_is_not_tried_again_at_once() {
+    let (mut node, cause) = (Node::serving(0), LoadFailed("no such file".into()));
+    node.feed(Input::Request(1, 1));
+    assert_eq!(node.feed(Input::Opened(Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
+    assert_eq!(node.feed(Input::Request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
+    assert_eq!(node.feed(Input::Request(3, 0)), [Admit(3)]);
+    assert_eq!(node.after(FAILURE_BACKOFF, Input::Request(4, 1)), [Open(1)]);
+}
+
+#[test]
+fn a_canceled_request_starts_no_swap_and_the_queue_is_bounded() {
+    let mut node = Node::serving(0);
+    let actions = (1..=4).flat_map(|ticket| node.feed(Input::Request(ticket, 1)));
+    assert_eq!(Vec::from_iter(actions), [Open(1), Refuse(4, Refusal::Full)]);
+    (1..=3).for_each(|ticket| drop(node.feed(Input::Release(ticket))));
+    assert_eq!(node.feed(Input::Opened(Ok(()))), []);
+}
+
+#[test]
+fn a_swap_waits_for_loans_that_fit_nowhere_else_and_is_then_declined() {
+    let (mut node, needed) = (Node::serving(0), Input::Tick(Outlook { is_needed: true, ..Outlook::default() }));
+    node.feed(needed.clone());
+    node.feed(Input::Request(1, 1));
+    assert_eq!(node.feed(Input::Opened(Ok(()))), []);
+    assert_eq!(node.after(LOAN_PATIENCE, needed), [Refuse(1, Refusal::Needed)]);
+}
+
+#[test]
+fn one_node_keeps_an_always_resident_model_and_another_replaces_it() {
+    let (mut keeper, second, other, spare) = (Node::serving(3), Node::serving(3), Node::serving(0), Node::serving(0));
+    let of = |own: Site, others: &[Site]| outlook(&own, (0..4).map(listed), others);
+    assert!(!of(second.site(2), &[keeper.site(1)]).is_pinned);
+    keeper.feed(Input::Tick(of(keeper.site(1), &[second.site(2)])));
+    assert_eq!(keeper.feed(Input::Request(1, 0)), [Refuse(1, Refusal::Pinned(3))]);
+    assert!(!of(second.site(0), &[keeper.site(1)]).is_pinned);
+    assert_eq!(of(spare.site(4), &[keeper.site(1), other.site(3)]).missing, None);
+    assert_eq!(of(other.site(3), &[spare.site(4)]).missing, None);
+    assert_eq!(of(spare.site(4), &[other.site(3)]).missing, Some(3));
+}
+
+#[test]
+fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
+    let with = |model, number, hourly_requests, occupancy| {
+        let site = Node::serving(model).site(number);
+        Site { row: ResidencyRow { hourly_requests, occupancy, ..site.row }, ..site }
+    };
+    let cheapest = |sites: &[Site]| {
+        let price = |site: &&Site| Market::new(sites).price(site, id(0)).unwrap() as i64;
+        sites.iter().min_by_key(price).unwrap().id.0
+    };
+    assert_eq!(cheapest(&[with(0, 1, 20_000, 90), with(1, 2, 20_000, 90), with(2, 3, 10, 0)]), 3);
+    assert_eq!(cheapest(&[with(0, 1, 20_000, 90), with(1, 2, 20_000, 90)]), 1);
+    assert_eq!(cheapest(&[with(0, 1, 2_000, 10), with(2, 3, 10, 0)]), 1);
+    // A model without a replica takes the place of a spare one.
+    assert_ne!(cheapest(&[with(1, 1, 500, 5), with(2, 2, 1_000, 10), with(2, 3, 1_000, 10)]), 1);
+}
+
+#[test]
+fn the_largest_row_fits_in_a_datagram_and_a_wrong_index_is_rejected() {
+    let slow = |model| Listed { load: Duration::from_secs(2000), ..listed(model) };
+    let mut residency = Residency::new((0..MAX_MODELS).map(slow), usize::MAX);
+    (0..MAX_MODELS * 200).for_each(|ticket| residency.handle(LOAD, Input::Request(ticket as u64, ticket % MAX_MODELS)));
+    let row = residency.row(LOAD);
+    assert!(distkv_codec::encoded_len(&row) + 256 <= crate::control::gossip::MAX_ROW_BYTES);
+    assert!(row.check().is_ok() && ResidencyRow { current: Some(MAX_MODELS as u8), ..row }.check().is_err());
+}
+
+/// Carries out a node's actions in any order that a driver may, and checks them.
+#[derive(Default)]
+struct Driver {
+    device: Option<usize>,
+    opened: Option<usize>,
+    opening: Option<usize>,
+    /// A load or an unload, and when it began.
+    task: Option<(ResidencyAction, Duration)>,
+    waiting: BTreeMap<Ticket, usize>,
+    admitted: BTreeSet<Ticket>,
+}
+
+impl Driver {
+    fn feed(&mut self, node: &mut Node, input: Input) {
+        for action in node.feed(input) {
+            match action {
+                Admit(ticket) => {
+                    assert!(self.task.is_none() && self.waiting.remove(&ticket) == self.device);
+                    self.admitted.insert(ticket);
+                }
+                Refuse(ticket, _) => assert!(self.waiting.remove(&ticket).is_some()),
+                Open(model) => assert_eq!(self.opening.replace(model), None),
+                Close => assert!(self.device.is_some()),
+                Unload => assert!(self.admitted.is_empty() && self.task.replace((Unload, node.now)).is_none()),
+                Load(model) => {
+                    assert!(!node.residency.is_asleep() && self.device.is_none() && self.opened.take() == Some(model));
+                    assert!(self.task.replace((Load(model), node.now)).is_none());
+                }
+            }
+        }
+    }
+
+    fn step(&mut self, node: &mut Node, kind: u8, value: usize) {
+        let result = if value == 0 { Err(LoadFailed("broken".into())) } else { Ok(()) };
+        let input = match kind {
+            0 | 1 => {
+                let ticket = node.now.as_millis() as u64;
+                self.waiting.insert(ticket, value % 3);
+                Input::Request(ticket, value % 3)
+            }
+            2 => match self.admitted.pop_first().or_else(|| self.waiting.pop_first().map(|it| it.0)) {
+                Some(ticket) => Input::Release(ticket),
+                None => tick(),
+            },
+            3 | 4 if self.opening.is_some() => {
+                self.opened = self.opening.take().filter(|_| result.is_ok());
+                Input::Opened(result)
+            }
+            5 | 6 => match self.task.take() {
+                Some((Load(model), _)) => {
+                    self.device = result.is_ok().then_some(model);
+                    Input::Loaded(result)
+                }
+                Some((_, since)) => {
+                    self.device = None;
+                    Input::Unloaded(node.now - since)
+                }
+                None => tick(),
+            },
+            7 if value == 0 => Input::Sleep,
+            7 => Input::Wake,
+            _ => tick(),
+        };
+        self.feed(node, input);
+        node.now += Duration::from_secs(1);
+    }
+}
+
+proptest! {
+    #[test]
+    fn every_request_is_answered_and_only_with_its_own_model(steps in vec((0..9u8, 0..6usize), 0..300)) {
+        let (mut node, mut driver) = (Node::serving(0), Driver { device: Some(0), ..Driver::default() });
+        steps.into_iter().for_each(|(kind, value)| driver.step(&mut node, kind, value));
+        for _ in 0..2000 {
+            while let Some(ticket) = driver.admitted.pop_first() {
+                driver.feed(&mut node, Input::Release(ticket));
+            }
+            [3, 5].into_iter().for_each(|kind| driver.step(&mut node, kind, 1));
+        }
+        prop_assert!(driver.waiting.is_empty());
+        prop_assert!(!node.residency.is_asleep() || driver.device.is_none());
+    }
+}

@@ -1,0 +1,154 @@
+//! What a node that can swap models or sleep tells in `/v1/models`, `/cluster` and `/metrics`.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use distkv_cluster::control::residency_row::Stage;
+use distkv_cluster::residency::LoadFailed;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Registry, Unit};
+use serde_json::{Value, json};
+
+use super::{KnownModel, Residence};
+use crate::health::{adapter_entry, model_entry, own_entries};
+use crate::state::unix_time;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ModelLabel {
+    model_name: String,
+}
+
+fn label(name: &str) -> ModelLabel {
+    ModelLabel { model_name: name.into() }
+}
+
+pub(super) struct Counters {
+    loads: Family<ModelLabel, Counter>,
+    failures: Family<ModelLabel, Counter>,
+    swapping: Counter<f64, std::sync::atomic::AtomicU64>,
+    waits: Histogram,
+}
+
+impl Default for Counters {
+    fn default() -> Self {
+        let (loads, failures, swapping) = Default::default();
+        Self { loads, failures, swapping, waits: Histogram::new(exponential_buckets(0.125, 2.0, 15)) }
+    }
+}
+
+impl Counters {
+    pub fn count_failure(&self, model: &str, result: &Result<(), LoadFailed>) {
+        self.failures.get_or_create(&label(model)).inc_by(result.is_err().into());
+    }
+
+    pub fn count_load(&self, model: &str, took: Duration, result: &Result<(), LoadFailed>) {
+        self.loads.get_or_create(&label(model)).inc_by(result.is_ok().into());
+        self.count_failure(model, result);
+        self.swapping.inc_by(took.as_secs_f64());
+    }
+
+    pub fn count_unload(&self, took: Duration) {
+        self.swapping.inc_by(took.as_secs_f64());
+    }
+
+    pub fn count_wait(&self, wait: Duration) {
+        self.waits.observe(wait.as_secs_f64());
+    }
+}
+
+/// The entries of `/v1/models` for a model that has not been loaded yet.
+pub(super) fn entries(model: &KnownModel) -> Vec<Value> {
+    let KnownModel { names, root, adapters, max_len, .. } = model;
+    let adapter =
+        |(name, path): &(String, String)| adapter_entry(model_entry(name, unix_time(), path, *max_len), &names[0]);
+    names
+        .iter()
+        .map(|name| model_entry(name, unix_time(), root, *max_len))
+        .chain(adapters.iter().map(adapter))
+        .collect()
+}
+
+/// The entries of a resident model, which keeps its time of creation from load to load.
+pub(super) fn current_entries(earlier: &[Value], mut entries: Vec<Value>) -> Vec<Value> {
+    for entry in entries.iter_mut().filter(|entry| entry["parent"].is_null()) {
+        entry["created"] = earlier[0]["created"].clone();
+    }
+    entries
+}
+
+impl Residence {
+    /// Each model's entries of `/v1/models`.
+    pub(crate) fn listing(&self) -> Vec<Vec<Value>> {
+        let inner = self.lock();
+        let mut listing = inner.entries.clone();
+        if let Some(resident) = &inner.resident {
+            listing[resident.model] = current_entries(&listing[resident.model], own_entries(&resident.state));
+        }
+        listing
+    }
+
+    /// The requests that wait for their models, as entries of `waits` in `/cluster`.
+    pub(crate) fn waits(&self) -> Vec<Value> {
+        let (inner, now) = (self.lock(), self.start.elapsed());
+        let row = self.row_of(&inner);
+        let current = row.current.map(|model| &self.names[usize::from(model)]);
+        let wait = |(ticket, model, since): (_, usize, Duration)| {
+            let name = &self.names[model];
+            let description = match (row.stage, current) {
+                (Stage::Loading, Some(current)) if current == name => {
+                    format!("the load of `{name}`, which has read {}% of its weights", row.progress)
+                }
+                (Stage::Unloading, Some(current)) => format!("the load of `{name}`, once `{current}` has finished"),
+                (_, Some(current)) => format!("the load of `{name}`, once `{current}` has had its turn"),
+                (_, None) => format!("the files of `{name}`"),
+            };
+            json!({
+                "request": ticket, "tokens": null, "waited_ms": now.saturating_sub(since).as_millis() as u64,
+                "for": "model", "description": description, "borrowing": null, "stuck": false,
+            })
+        };
+        inner.residency.waiting().map(wait).collect()
+    }
+
+    /// Registers the metrics that outlive the resident model.
+    pub fn register(self: &Arc<Self>, registry: &mut Registry) {
+        let Counters { loads, failures, swapping, waits } = &self.counters;
+        registry.register("model_loads", "Loads that have succeeded", loads.clone());
+        registry.register("model_load_failures", "Loads that have failed", failures.clone());
+        registry.register_with_unit("model_swap", "Time spent loading and unloading", Unit::Seconds, swapping.clone());
+        let help = "Time that a request has waited for its model, if that was not resident";
+        registry.register_with_unit("model_wait", help, Unit::Seconds, waits.clone());
+        registry.register_collector(Box::new(Gauges(Arc::downgrade(self))));
+    }
+}
+
+#[derive(Debug)]
+struct Gauges(Weak<Residence>);
+
+impl Collector for Gauges {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let Some(residence) = self.0.upgrade() else { return Ok(()) };
+        let row = residence.row();
+        let is_loaded = |model: u8| i64::from(row.stage == Stage::Serving && row.current == Some(model));
+        let waiting = |model: u8| row.turns.iter().find(|it| it.model == model).map_or(0, |it| it.waiting.into());
+        let gauges: [(_, _, &dyn Fn(u8) -> i64); 2] = [
+            ("model_loaded", "1 if the model is resident and takes requests", &is_loaded),
+            ("model_requests_waiting", "Requests that wait for the model to be loaded", &waiting),
+        ];
+        for (name, help, value) in gauges {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (name, model) in residence.names.iter().zip(0..) {
+                ConstGauge::new(value(model)).encode(family.encode_family(&label(name))?)?;
+            }
+        }
+        let sleeping = encoder.encode_descriptor("sleeping", "1 if the node is asleep", None, MetricType::Gauge)?;
+        ConstGauge::new(i64::from(row.stage == Stage::Asleep)).encode(sleeping)
+    }
+}

@@ -1,0 +1,314 @@
+//! Runs a node that can swap models or sleep: carries out the [orders](Order) of its [`Residence`].
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use distkv_cluster::residency::LoadFailed;
+use distkv_command::signals::Signals;
+use distkv_engine::node::host::Launcher;
+use distkv_engine::node::parent::Retained;
+use distkv_engine::node::rank::Rank;
+use distkv_engine::node::weights::Loaders;
+use distkv_engine::node::{ClusterView, Node, NodeConfig};
+use distkv_model::load::ModelFiles;
+use distkv_server::{LoadProgress, Order, Residence, ResidenceConfig, ServerState};
+use distkv_support::error_line;
+use distkv_support::log::status_line;
+use futures_util::future::OptionFuture;
+use tokio::runtime::Runtime;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::lifecycle::{self, Entrance, Purpose};
+use super::regroup::{self, Ranks};
+use super::state::{self, Front};
+use super::{Args, Role, assemble, catalog};
+
+/// The host tier is divided among this many models at most, which are those that were resident last.
+const MAX_HOST_TIERS: usize = 4;
+/// How long a new instance waits for the rows of the cluster. Only a member that is being lost takes that long.
+const JOIN_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The model on the device.
+struct Resident {
+    model: usize,
+    node: Node,
+    state: Arc<ServerState>,
+}
+
+struct Swapper {
+    /// The arguments for each model of the command line.
+    arguments: Arc<[Args]>,
+    /// For each model of the residence: its index in `arguments`, and its name.
+    models: Vec<(usize, String)>,
+    rank: Option<Rank>,
+    ranks: Option<Arc<Ranks>>,
+    /// For the first load, which the ranks of a job may share.
+    loaders: Option<Loaders>,
+    parent: Arc<Node>,
+    config: NodeConfig,
+    url: String,
+    front: Front,
+    /// True once the parent has found its cluster.
+    has_joined: watch::Receiver<bool>,
+    /// True once the first load has ended.
+    has_started: watch::Sender<bool>,
+    opened: Arc<Mutex<Option<ModelFiles>>>,
+    resident: Option<Resident>,
+    /// The result of an unload in progress.
+    unloading: Option<oneshot::Receiver<Result<Option<Retained>>>>,
+    /// The host tiers of models that are not resident; the latest is last.
+    retained: VecDeque<(usize, Retained)>,
+}
+
+/// Serves until SIGTERM or SIGINT. `arguments` has an entry for each model, all with the node's options.
+pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result<ExitCode> {
+    let args = &arguments[0];
+    let (indices, known): (Vec<_>, Vec<_>) = catalog::check(&arguments)?.into_iter().unzip();
+    let ranks = role.instance.as_ref().map(|instance| Ranks::config(args, instance));
+    let Entrance { mut bootstrap, group, loaders, server, address, url, .. } =
+        Entrance::open(args, runtime, role, Purpose::Server)?;
+    let ranks = group.zip(ranks).map(|(group, config)| Arc::new(Ranks::new(group, config)));
+    let watch = ranks.as_ref().map(|ranks| ranks.watch().clone());
+    watch.iter().for_each(|watch| drop(runtime.spawn(lifecycle::exit_if_failed(watch.clone(), lifecycle::EXIT_DELAY))));
+    let config = assemble::node_config(args, role.rank.as_ref(), &bootstrap, (address, &url))?;
+    let parent = Arc::new(Node::parent(&config)?);
+    let min_members = lifecycle::min_members(args, &bootstrap, &parent, role.nodes);
+    let models = indices.into_iter().zip(known.iter().map(|model| model.names[0].clone())).collect();
+    let first = catalog::first(&known, config.rank as usize / args.parallel.layout().ranks());
+    let _entered = runtime.enter();
+    let mut signals = Signals::watch(role.rank.as_ref().and_then(|_| Launcher::find()))?;
+    let settings = ResidenceConfig {
+        models: known,
+        key: state::relay_key(&parent, args),
+        max_waiting: args.engine.max_waiting,
+        can_sleep: args.residency.enable_sleep_mode,
+        view: parent.view().clone(),
+        publish: Box::new(parent.residency_publisher()),
+    };
+    let ((residence, mut orders), ready) = (Residence::start(settings, first), Arc::new(AtomicBool::new(false)));
+    let front = state::front(args, &parent, residence, ready.clone())?;
+    server.open(&front.state);
+    let ((joined, has_joined), (has_started, mut started)) = (watch::channel(false), watch::channel(false));
+    let mut swapper = Swapper {
+        arguments: arguments.clone(),
+        models,
+        rank: role.rank.clone(),
+        ranks,
+        loaders,
+        parent: parent.clone(),
+        config,
+        url,
+        front: front.clone(),
+        has_joined,
+        has_started,
+        opened: Arc::default(),
+        resident: None,
+        unloading: None,
+        retained: VecDeque::new(),
+    };
+    let announce = async {
+        lifecycle::join(&mut bootstrap, &parent, min_members, arguments.iter().any(|it| it.updates.are_taken()))
+            .await?;
+        ready.store(true, Ordering::Release);
+        joined.send_replace(true);
+        drop(started.wait_for(|has_started| *has_started).await);
+        front.state.set_started();
+        status_line(format_args!("ready"));
+        std::future::pending().await
+    };
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            failed = announce => failed,
+            _ = signals.first() => Ok(()),
+            Some(()) = OptionFuture::from(watch.as_ref().map(|watch| watch.drain_requested())) => Ok(()),
+            Err(error) = swapper.obey(&mut orders) => Err(error),
+        }
+    });
+    let drain_limit = Duration::from_secs(args.drain_seconds.into());
+    lifecycle::limit_shutdown(drain_limit);
+    status_line(format_args!("draining"));
+    let deadline = Instant::now() + drain_limit;
+    [&*parent].into_iter().chain(swapper.resident.iter().map(|resident| &resident.node)).for_each(Node::drain);
+    let drained = runtime.block_on(server.drain(&front.state)).context("the HTTP server failed");
+    swapper.stop(deadline);
+    // A load that is still running has no handle to the parent.
+    Arc::into_inner(parent).into_iter().for_each(Node::stop);
+    outcome.and(drained).map(|()| ExitCode::SUCCESS)
+}
+
+impl Swapper {
+    /// Returns only if the node has to exit.
+    async fn obey(&mut self, orders: &mut mpsc::UnboundedReceiver<Order>) -> Result<Infallible> {
+        loop {
+            let lost = self.resident.as_ref().map(|resident| resident.node.lost()).unwrap_or_default();
+            let order = tokio::select! {
+                reason = lost.wait() => bail!("exiting because {reason}"),
+                order = orders.recv() => order.context("the server has ended")?,
+            };
+            match order {
+                Order::Open(model) => self.open(model),
+                Order::Close => self.resident.iter().for_each(|resident| resident.node.withdraw()),
+                Order::Unload => self.unload().await?,
+                Order::Load(model, progress) => self.load(model, progress).await?,
+            }
+        }
+    }
+
+    /// The resident model goes on serving meanwhile, because this may download the next.
+    fn open(&self, model: usize) {
+        let (arguments, (index, name)) = (self.arguments.clone(), self.models[model].clone());
+        let files = on_thread("open", move || arguments[index].tower.open(&arguments[index].model));
+        let (opened, residence, has_started) =
+            (self.opened.clone(), self.front.residence.clone(), self.has_started.clone());
+        tokio::spawn(async move {
+            let store = |files| *opened.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
+            let result = outcome(files).await.map(store).map_err(|error| failure(&name, &error));
+            has_started.send_if_modified(|has_started| result.is_err() && !std::mem::replace(has_started, true));
+            residence.opened(model, result);
+        });
+    }
+
+    async fn load(&mut self, model: usize, progress: Arc<LoadProgress>) -> Result<()> {
+        let (started, is_first) = (Instant::now(), !*self.has_started.borrow());
+        let loaded = match self.start_instance(model, progress).await {
+            Ok(instance) => Ok(instance),
+            Err(error) if is_first && self.arguments.len() == 1 => return Err(error),
+            Err(error) => {
+                self.release().await?;
+                Err(failure(&self.models[model].1, &error))
+            }
+        };
+        match (&self.resident, is_first) {
+            (Some(resident), true) => lifecycle::describe(&resident.node, &self.url, self.parent.control_address()),
+            (None, true) => lifecycle::describe(&self.parent, &self.url, self.parent.control_address()),
+            (_, false) => {}
+        }
+        if loaded.is_ok() {
+            status_line(format_args!("loaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
+        }
+        self.front.residence.loaded(started.elapsed(), loaded);
+        self.has_started.send_replace(true);
+        Ok(())
+    }
+
+    /// Returns when the instance can take requests, or has failed to catch up with its model's updates.
+    async fn start_instance(
+        &mut self,
+        model: usize,
+        progress: Arc<LoadProgress>,
+    ) -> Result<(Arc<ServerState>, ClusterView)> {
+        let files = self.opened.lock().unwrap_or_else(PoisonError::into_inner).take().context("no files are open")?;
+        let retained = self.retained.iter().find(|(of, _)| *of == model).map(|(_, it)| it.clone());
+        let (config, tiers) = (self.parent.child_config(&self.config, retained), self.host_tiers());
+        let (arguments, index, rank) = (self.arguments.clone(), self.models[model].0, self.rank.clone());
+        let (ranks, loaders, front) = (self.ranks.clone(), self.loaders.take(), self.front.clone());
+        let ready = Arc::new(AtomicBool::new(false));
+        let is_ready = ready.clone();
+        let load = on_thread("load", move || {
+            let (args, group) = (&arguments[index], ranks.map(|ranks| ranks.lead(index, tiers)).transpose()?);
+            let node = assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, tiers), progress)?;
+            match state::state(args, Some(files), &node, is_ready, Some(&front)) {
+                Ok(state) => Ok((node, state)),
+                Err(error) => {
+                    node.stop();
+                    Err(error)
+                }
+            }
+        });
+        let (node, state) = outcome(load).await?;
+        let Resident { node, .. } = self.resident.insert(Resident { model, node, state: state.clone() });
+        self.retained.retain(|(of, _)| *of != model);
+        self.has_joined.wait_for(|has_joined| *has_joined).await?;
+        let deadline = Instant::now() + JOIN_PATIENCE;
+        while !node.has_joined(&self.parent) && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        node.wait_for_lendable_memory().await;
+        let (updates, front) = (node.updates().cloned(), self.front.state.clone());
+        let catch_up = tokio::spawn(async move {
+            OptionFuture::from(updates.as_ref().map(|updates| front.catch_up(model, updates))).await;
+            ready.store(true, Ordering::Release);
+        });
+        let has_failed = async {
+            while node.updates().is_none_or(|updates| updates.snapshot().failure().is_none()) {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let lost = node.lost();
+        tokio::select! {
+            _ = catch_up => {}
+            () = has_failed => {}
+            _ = lost.wait() => {}
+        }
+        Ok((state, node.view().clone()))
+    }
+
+    fn host_tiers(&self) -> usize {
+        self.models.len().min(MAX_HOST_TIERS)
+    }
+
+    async fn unload(&mut self) -> Result<()> {
+        let resident = self.resident.as_ref().context("no model is resident")?;
+        resident.state.close();
+        resident.node.drain();
+        let lost = resident.node.lost();
+        tokio::select! {
+            reason = lost.wait() => bail!("exiting because {reason}"),
+            () = resident.state.idle() => self.front.residence.vacate(),
+        }
+        let (started, limit) = (Instant::now(), Duration::from_secs(self.arguments[0].drain_seconds.into()));
+        let Resident { model, node, state } = self.resident.take().context("no model is resident")?;
+        drop(state);
+        let unloading = self.unloading.insert(on_thread("unload", move || Ok(node.unload(started + limit))));
+        let retained = unloading.await;
+        self.unloading = None;
+        let retained = retained.context("exiting because an unload has failed")??;
+        self.release().await?;
+        self.retained.extend(retained.map(|retained| (model, retained)));
+        self.retained.drain(..self.retained.len().saturating_sub(self.host_tiers()));
+        status_line(format_args!("unloaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
+        self.front.residence.unloaded(started.elapsed());
+        Ok(())
+    }
+
+    /// Waits until all ranks have freed their devices.
+    async fn release(&self) -> Result<()> {
+        let ranks = self.ranks.clone();
+        outcome(on_thread("release", move || regroup::release(ranks.as_deref()))).await.context("exiting")
+    }
+
+    fn stop(self, deadline: Instant) {
+        self.resident.into_iter().for_each(|resident| resident.node.shut_down(deadline));
+        self.unloading.into_iter().for_each(|unloading| drop(unloading.blocking_recv()));
+        self.ranks.into_iter().for_each(|ranks| ranks.stop());
+    }
+}
+
+fn failure(model: &str, error: &anyhow::Error) -> LoadFailed {
+    let cause = format!("cannot load `{model}`: {}", error_line(error));
+    tracing::error!("{cause}");
+    LoadFailed(cause)
+}
+
+/// A thread of its own keeps the core affinity and the buffers of one load from the next.
+fn on_thread<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> oneshot::Receiver<Result<T>> {
+    let (sender, receiver) = oneshot::channel();
+    let thread = std::thread::Builder::new().name(name.into()).stack_size(regroup::STACK_BYTES);
+    if let Err(error) = thread.spawn(move || drop(sender.send(work()))) {
+        tracing::error!(%error, "cannot start a thread");
+    }
+    receiver
+}
+
+async fn outcome<T>(result: oneshot::Receiver<Result<T>>) -> Result<T> {
+    result.await.map_err(|_| anyhow!("a thread has panicked or could not start"))?
+}
