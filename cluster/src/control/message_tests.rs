@@ -68,7 +68,7 @@ fn profile() -> BoxedStrategy<Profile> {
                 http,
                 peers,
                 updates: None,
-                parent: None,
+                parent: (rank % 2 == 0).then_some(InstanceId(host)),
             }
         })
         .boxed()

@@ -39,6 +39,7 @@ mod planning;
 pub mod residency_row;
 pub mod rmanager;
 pub mod row;
+mod row_wire;
 pub mod seal;
 mod slack;
 mod standing;

@@ -123,6 +123,7 @@ pub struct Profile {
     /// Set if the instance takes adapters or new weights.
     pub updates: Option<UpdateGroup>,
     /// Set if the instance's process can swap or sleep: the member that stands for the process between its instances.
+    #[serde(skip)]
     pub parent: Option<InstanceId>,
 }
 
@@ -194,7 +195,9 @@ pub struct Stamp {
     pub version: u32,
 }
 
+/// The module `row_wire` encodes the fields that serde skips here and in the profile.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Row {
     pub instance: InstanceId,
     pub stamp: Stamp,
@@ -229,8 +232,10 @@ pub struct Row {
     /// The latest request to clear the cache that this instance has carried out, in ms since the Unix epoch; 0 if none.
     pub cleared_at: u64,
     /// Set if the instance takes updates.
+    #[serde(skip)]
     pub updates: Option<UpdateRow>,
     /// Set in the row of a [parent](Profile::parent).
+    #[serde(skip)]
     pub residency: Option<Box<ResidencyRow>>,
 }
 
