@@ -204,7 +204,8 @@ fn survives(layout: &[&str], disturb: impl Fn(&Node)) {
     let debtor = engine(dir.path(), &cluster, OWN_TOKENS, Some(&first), &[layout, &["--min-members", "2"]].concat());
     let stream = debtor.stream(request);
     stream.wait_for_events(1);
-    until("a loan to show", || lent(&first) + lent(&second) > 0);
+    // Up to 8 blocks of a creditor may be an empty reservation, whose loss needs no recovery.
+    until("a creditor to hold KV", || lent(&first).max(lent(&second)) > 8);
     disturb([&first, &second].into_iter().max_by_key(|creditor| lent(creditor)).unwrap());
     assert_eq!(stream.finish().text, expected, "{layout:?}");
     until("the recovery to be counted", || recoveries(&debtor) > 0);
