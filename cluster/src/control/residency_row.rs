@@ -54,7 +54,7 @@ pub struct ResidencyRow {
     pub current: Option<u8>,
     /// The expected rest of its load, or the rest of its stay.
     pub left_ms: u32,
-    /// In their order. The first is that of a model that is loading.
+    /// In queue order. While a model is loading, its entry is first.
     #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
     pub turns: Vec<TurnRow>,
     /// See [`Outlook`](crate::residency::Outlook).

@@ -24,7 +24,7 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    /// Only those of the control plane.
+    /// Binds only the sockets of the control plane.
     pub fn for_control(config: &NodeConfig) -> Result<Self, NodeError> {
         let security = config.security();
         let (control, gossip) = match config.ports {

@@ -57,7 +57,7 @@ pub(super) fn error_event(path: &str, error: &ApiError) -> Vec<u8> {
     event_of(path, &if path == "/v1/messages" { messages::error_body(error) } else { error.body() })
 }
 
-/// `body` is that of an error response.
+/// Turns the `body` of an error response into a stream event of the API at `path`.
 fn event_of(path: &str, body: &Value) -> Vec<u8> {
     let error = &body["error"];
     let event = match path {

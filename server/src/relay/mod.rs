@@ -63,7 +63,7 @@ struct Upstream {
 }
 
 impl Relay {
-    /// Only nodes with the same `key` see each other's models. With a `residence`, `view` is that of the parent.
+    /// Only nodes with the same `key` see each other's models. With a `residence`, `view` is the parent's view.
     pub fn new(view: ClusterView, key: [u8; 32], stats: IngressStats, residence: Option<Arc<Residence>>) -> Arc<Self> {
         let (catalog, seen) = Default::default();
         Arc::new(Self { view, key, keys: Keys::new(key), stats, residence, catalog, seen })

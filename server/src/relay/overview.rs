@@ -22,7 +22,7 @@ struct Summary {
     name: String,
     /// The nodes that have it or can load it.
     nodes: usize,
-    /// Those of them at which it takes requests.
+    /// The nodes at which it is loaded and takes requests.
     instances: usize,
     /// For each node that is loading it, the percentage of its weights that have been read.
     loading: Vec<u8>,
