@@ -79,6 +79,8 @@ fn speculation_matches_peft() {
     let case = Case::new(LLAMA);
     let node = case.node(None, &["--always-speculate", "--draft-model", case.1.path().to_str().unwrap()]);
     case.check_all(&node);
+    // Together, these requests may be too many for the draft model. It always drafts for one that runs alone.
+    expected(LLAMA).into_keys().for_each(|name| _ = case.check(&node, &name, &name));
     let (proposed, accepted) = counts(&node.get("/metrics"));
     assert!(accepted > 0 && proposed > accepted, "{accepted} of {proposed}");
 }
