@@ -57,7 +57,7 @@ fn main() {
             profile,
             service: Service::Serving,
             shape: Some(shape),
-            shapeable_bytes: 0,
+            others: Default::default(),
             tiers: vec![TierRow { cached: 0, tier: Tier::Device, total: BLOCKS, free, lent: 1000, lend_cap: BLOCKS }],
             debts,
             borrowed: if rng.random_bool(0.3) { 100 } else { 0 },

@@ -2,6 +2,7 @@
 //! `tests/scenarios/parallel` runs them under mpirun.
 
 pub mod cache;
+mod other_models;
 mod pool;
 
 use std::path::Path;

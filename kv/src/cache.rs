@@ -58,7 +58,6 @@ pub struct PrefixCache {
     writes_back: bool,
     listener: Option<Waker>,
     signaled: bool,
-    retired: bool,
     evicted: u64,
 }
 
@@ -76,7 +75,6 @@ impl PrefixCache {
             writes_back: false,
             listener: None,
             signaled: false,
-            retired: false,
             evicted: 0,
             table,
         }
@@ -127,9 +125,6 @@ impl PrefixCache {
 
     /// Allocates a block with one reference, evicting if none is free.
     pub fn allocate(&mut self) -> Option<BlockRef> {
-        if self.retired {
-            return None;
-        }
         self.signal();
         self.table.alloc().or_else(|| self.evict_one().then(|| self.table.alloc()).flatten())
     }
@@ -137,7 +132,7 @@ impl PrefixCache {
     /// Reserves `n` blocks for a loan, evicting as necessary. If there are too few, nothing is evicted.
     pub fn reserve(&mut self, n: u32, loan: LoanId) -> Option<Vec<BlockRef>> {
         let counts = self.table.counts();
-        if self.retired || n > counts.free + counts.cached {
+        if n > counts.free + counts.cached {
             return None;
         }
         for _ in counts.free..n {
@@ -145,6 +140,28 @@ impl PrefixCache {
         }
         self.signal();
         self.table.reserve(n, loan)
+    }
+
+    /// True if the block is free, or can be evicted.
+    pub fn is_obtainable(&self, block: BlockIndex) -> bool {
+        self.table.entry(block).is_some_and(|entry| matches!(entry.state, State::Free | State::Cached))
+    }
+
+    /// Reserves these blocks for a loan, and evicts those of them that are cached.
+    ///
+    /// # Panics
+    ///
+    /// If one is not [obtainable](Self::is_obtainable).
+    pub fn reserve_exactly(&mut self, blocks: impl Iterator<Item = BlockIndex>, loan: LoanId) {
+        let mut blocks: Vec<_> = blocks.collect();
+        blocks.sort_unstable();
+        for &block in &blocks {
+            assert!(self.is_obtainable(block), "block {block} is in use");
+            self.evicted += u64::from(self.slots[block as usize].name.is_some());
+            self.forget(block);
+        }
+        let found = self.table.reserve_where(blocks.len() as u32, |block| blocks.binary_search(&block).is_ok(), loan);
+        assert_eq!(found as usize, blocks.len(), "blocks are allocated only under the cache's lock");
     }
 
     /// Takes another reference. Returns false if the block has been freed.
@@ -232,16 +249,6 @@ impl PrefixCache {
             self.forget(index);
         }
         self.inserted.iter_mut().for_each(VecDeque::clear);
-    }
-
-    /// Clears the cache and refuses all further allocations, so that the memory can be reused for another pool. Returns
-    /// false, and changes nothing, while any block is referenced.
-    pub fn retire(&mut self) -> bool {
-        if self.table.counts().used == 0 {
-            self.clear();
-            self.retired = true;
-        }
-        self.retired
     }
 
     // ---- write-back -------------------------------------------------------------

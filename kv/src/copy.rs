@@ -22,6 +22,7 @@ pub struct HostBlocks {
 impl HostBlocks {
     /// The blocks of a pool in host memory.
     pub fn of_pool(pool: &KvPool) -> Self {
+        assert!(!pool.is_guest(), "the layers of a guest pool are not equally far apart");
         Self {
             memory: pool.memory().clone(),
             layer_stride: pool.layer_stride(),
@@ -86,18 +87,13 @@ pub trait BlockCopier: Send {
 
 /// The copier of a pool in host memory. Each copy has finished when `start` returns.
 pub(super) struct MemoryCopier {
-    pool: HostBlocks,
-    shape: KvShape,
-    blocks: u32,
+    pool: KvPool,
     started: u64,
 }
 
 impl MemoryCopier {
-    pub(super) fn new(memory: Arc<Memory>, shape: KvShape, blocks: u32) -> Self {
-        let block_stride = shape.layer_bytes();
-        let (layer_stride, layers) = (block_stride * blocks as usize, 0..shape.layers as usize);
-        let pool = HostBlocks { memory, layer_stride, block_stride, layers };
-        Self { pool, shape, blocks, started: 0 }
+    pub(super) fn new(pool: KvPool) -> Self {
+        Self { pool, started: 0 }
     }
 }
 
@@ -108,14 +104,14 @@ impl BlockCopier for MemoryCopier {
         host: &HostBlocks,
         pairs: &[(BlockIndex, BlockIndex)],
     ) -> Result<u64, MemoryError> {
-        let (pool, len) = (&self.pool, self.shape.layer_bytes());
+        let (pool, len) = (&self.pool, self.pool.shape().layer_bytes());
         for &(block, other) in pairs {
-            assert!(block < self.blocks, "block {block} is outside the pool");
+            assert!(block < pool.blocks(), "block {block} is outside the pool");
             for layer in host.layers.clone() {
                 let (in_pool, in_host) = (pool.offset(layer, block), host.offset(layer, other));
                 let copied = match direction {
-                    Direction::IntoPool => host.memory.copy_to(in_host, &pool.memory, in_pool, len),
-                    Direction::OutOfPool => pool.memory.copy_to(in_pool, &host.memory, in_host, len),
+                    Direction::IntoPool => host.memory.copy_to(in_host, pool.memory(), in_pool, len),
+                    Direction::OutOfPool => pool.memory().copy_to(in_pool, &host.memory, in_host, len),
                 };
                 copied?;
             }

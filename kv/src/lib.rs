@@ -16,6 +16,7 @@ pub mod name;
 pub mod pool;
 pub mod rblock;
 pub mod shared_prefixes;
+pub mod slabs;
 pub mod step;
 pub mod sync;
 pub mod table;

@@ -51,9 +51,9 @@ pub trait DeviceMemory: Send + Sync {
         let _ = memory;
         Ok(())
     }
-    /// See [`KvPool::copier`]. The memory holds `blocks` rBlocks of `shape`.
-    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
-        let _ = (shape, blocks);
+    /// See [`KvPool::copier`]. `pool` is in this memory.
+    fn copier(self: Arc<Self>, pool: &KvPool) -> Result<Box<dyn BlockCopier>, MemoryError> {
+        let _ = pool;
         Err(MemoryError::Unsupported("this device cannot copy rBlocks in the background"))
     }
     /// Copies to `offset` from the host.
@@ -71,6 +71,8 @@ pub struct KvPool {
     shape: KvShape,
     blocks: u32,
     store: Store,
+    /// The byte offset of each layer of a [guest pool](super::slabs). The layers of any other pool follow each other.
+    starts: Option<Arc<[usize]>>,
     table: Arc<RBlockTable>,
     cache: Arc<Mutex<PrefixCache>>,
     lent: Arc<AtomicU32>,
@@ -101,7 +103,17 @@ impl KvPool {
     fn with_store(shape: KvShape, blocks: u32, store: Store) -> Self {
         let table = Arc::new(RBlockTable::new(blocks));
         let cache = Arc::new(Mutex::new(PrefixCache::new(table.clone())));
-        Self { shape, blocks, store, table, cache, lent: Arc::default() }
+        Self { shape, blocks, store, starts: None, table, cache, lent: Arc::default() }
+    }
+
+    /// Another pool in the same memory, whose layers begin at the byte offsets `starts`.
+    pub(super) fn guest(&self, shape: KvShape, blocks: u32, starts: Arc<[usize]>) -> Self {
+        Self { starts: Some(starts), ..Self::with_store(shape, blocks, self.store.clone()) }
+    }
+
+    /// True for a [guest pool](super::slabs), whose memory also holds the KV of other shapes.
+    pub fn is_guest(&self) -> bool {
+        self.starts.is_some()
     }
 
     /// A view of the same blocks, with the same table and prefix cache, whose contents have `shape` and are in `memory`.
@@ -149,7 +161,7 @@ impl KvPool {
 
     fn view(&self, shape: KvShape, store: Store) -> Self {
         let (table, cache, lent) = (self.table.clone(), self.cache.clone(), self.lent.clone());
-        Self { shape, blocks: self.blocks, store, table, cache, lent }
+        Self { shape, blocks: self.blocks, store, starts: self.starts.clone(), table, cache, lent }
     }
 
     /// Locks the pool's prefix cache, through which blocks are allocated and released. Never hold the locks of two
@@ -176,8 +188,8 @@ impl KvPool {
     /// Creates a copier between this pool and host memory, for use by one thread.
     pub fn copier(&self) -> Result<Box<dyn BlockCopier>, MemoryError> {
         match &self.store {
-            Store::Host(memory) => Ok(Box::new(MemoryCopier::new(memory.clone(), self.shape, self.blocks))),
-            Store::Device(memory) => memory.clone().copier(self.shape, self.blocks),
+            Store::Host(_) => Ok(Box::new(MemoryCopier::new(self.view(self.shape, self.store.clone())))),
+            Store::Device(memory) => memory.clone().copier(self),
         }
     }
 
@@ -300,7 +312,26 @@ impl KvPool {
         }
     }
 
-    /// Bytes from one layer's pool to the next.
+    /// Overwrites blocks of a pool in host memory with zeros.
+    pub fn erase(&self, blocks: std::ops::Range<BlockIndex>) {
+        let zeros = vec![0; self.shape.layer_bytes()];
+        for (layer, block) in
+            (0..self.shape.layers as usize).flat_map(|layer| blocks.clone().map(move |it| (layer, it)))
+        {
+            self.memory().write(self.offset(layer, block), &zeros).expect("the block is in the pool");
+        }
+    }
+
+    /// The byte offset of each layer's first block.
+    pub fn layer_starts(&self) -> Vec<usize> {
+        (0..self.shape.layers as usize).map(|layer| self.layer_start(layer)).collect()
+    }
+
+    pub fn layer_start(&self, layer: usize) -> usize {
+        self.starts.as_ref().map_or_else(|| layer * self.layer_stride(), |starts| starts[layer])
+    }
+
+    /// Bytes of one layer of all blocks. Except in a guest pool, that is the distance between layers.
     pub fn layer_stride(&self) -> usize {
         self.shape.layer_bytes() * self.blocks as usize
     }
@@ -309,6 +340,6 @@ impl KvPool {
     /// heads.
     pub fn offset(&self, layer: usize, block: BlockIndex) -> usize {
         debug_assert!(block < self.blocks && layer < self.shape.layers as usize);
-        layer * self.layer_stride() + block as usize * self.shape.layer_bytes()
+        self.layer_start(layer) + block as usize * self.shape.layer_bytes()
     }
 }

@@ -72,6 +72,8 @@ pub struct RBlockTable {
     /// Per stack: a tag that counts changes (high half) and the top block.
     heads: Box<[Line<AtomicU64>]>,
     cached: Line<AtomicU32>,
+    /// While [`reserve_where`](Self::reserve_where) has blocks off the stacks: the number that were free. Otherwise `NIL`.
+    searched: AtomicU32,
 }
 
 /// Linked free blocks that have been taken off their stacks.
@@ -98,6 +100,7 @@ impl RBlockTable {
             links: (0..blocks).map(|block| AtomicU64::new(link(block))).collect(),
             heads: (0..SHARDS as u32).map(|shard| Line(AtomicU64::new(pair(0, top(shard))))).collect(),
             cached: Line(AtomicU32::new(0)),
+            searched: AtomicU32::new(NIL),
         }
     }
 
@@ -111,7 +114,9 @@ impl RBlockTable {
 
     pub fn counts(&self) -> Counts {
         let total = self.len();
-        let free = self.free().min(total);
+        let (before, free, after) =
+            (self.searched.load(Ordering::Acquire), self.free(), self.searched.load(Ordering::Acquire));
+        let free = [before, after].into_iter().find(|count| *count != NIL).unwrap_or(free).min(total);
         // The counter can be briefly negative, because it is updated after the entry.
         let cached = (self.cached.0.load(Ordering::Relaxed).cast_signed().max(0) as u32).min(total - free);
         Counts { total, free, cached, used: total - free - cached }
@@ -141,6 +146,29 @@ impl RBlockTable {
         }
         blocks.sort_unstable();
         Some(blocks)
+    }
+
+    /// Reserves the first `n` free blocks that are wanted, and returns how many it has found. It searches the stacks, so
+    /// allocations may fail meanwhile. [`counts`](Self::counts) does not show that. One thread at a time may call it.
+    pub fn reserve_where(&self, n: u32, is_wanted: impl Fn(BlockIndex) -> bool, loan: LoanId) -> u32 {
+        self.searched.store(self.free(), Ordering::Release);
+        let (mut found, mut others) = (0, None::<Chain>);
+        for stack in stacks() {
+            while found < n
+                && let Some(Chain { first: block, .. }) = self.pop(stack, 1)
+            {
+                let single = Chain { first: block, last: block, len: 1 };
+                if is_wanted(block) {
+                    self.give(single, State::Reserved(loan), drop);
+                    found += 1;
+                } else {
+                    others = Some(others.map_or(single, |chain| self.join(chain, single)));
+                }
+            }
+        }
+        others.into_iter().for_each(|chain| self.push(chain));
+        self.searched.store(NIL, Ordering::Release);
+        found
     }
 
     /// The loan whose debtor may write the block.
@@ -285,10 +313,7 @@ impl RBlockTable {
             for stack in stacks() {
                 while let Some(missing) = n.checked_sub(taken.map_or(0, |c| c.len)).filter(|missing| *missing > 0) {
                     let Some(next) = self.pop(stack, missing.min(POP_AT_ONCE)) else { break };
-                    taken = Some(taken.map_or(next, |chain| {
-                        self.links[chain.last as usize].store(pair(0, next.first), Ordering::Relaxed);
-                        Chain { first: chain.first, last: next.last, len: chain.len + next.len }
-                    }));
+                    taken = Some(taken.map_or(next, |chain| self.join(chain, next)));
                 }
             }
             let chain = taken?;
@@ -303,6 +328,11 @@ impl RBlockTable {
             spin_loop();
         }
         None
+    }
+
+    fn join(&self, chain: Chain, next: Chain) -> Chain {
+        self.links[chain.last as usize].store(pair(0, next.first), Ordering::Relaxed);
+        Chain { first: chain.first, last: next.last, len: chain.len + next.len }
     }
 
     /// Puts the blocks of a chain in `state`, in order.

@@ -167,6 +167,30 @@ pub(super) fn leave_slow_creditors(queue: &Queue, admitted: &mut [Sequence], mem
     leaving.map(preempt).count()
 }
 
+/// Preempts the latest sequence that has blocks at an owner which has recalled them, if that owner still lacks memory and
+/// the blocks have nowhere to go. One leaves per review, because that may be enough.
+pub(super) fn yield_to_owner(admitted: &mut [Sequence], memory: &Memory) -> bool {
+    let offers = &memory.cluster.market.offers;
+    let waiting = Vec::from_iter(offers.iter().filter(|it| it.is_recalled && it.is_short).map(|it| it.pool));
+    if waiting.is_empty() || admitted.len() == 1 || admitted.iter().any(|s| s.must_requeue()) {
+        return false;
+    }
+    let recalled = |s: &Sequence| -> usize {
+        held(s).remote.iter().filter(|(pool, _)| waiting.contains(pool)).map(|(_, blocks)| *blocks as usize).sum()
+    };
+    let elsewhere: usize = offers.iter().filter(|offer| !offer.is_leaving).map(|offer| offer.blocks).sum();
+    let room = if memory.config.move_blocks > 0 { memory.available(admitted) + elsewhere } else { 0 };
+    if admitted.iter().map(recalled).sum::<usize>() <= room {
+        return false;
+    }
+    let pool = memory.blocks().saturating_sub(memory.pool.lent() as usize);
+    let may_leave = |s: &&mut Sequence| s.is_steady() && s.footprint() < pool && recalled(s) > 0;
+    let Some(s) = admitted.iter_mut().filter(may_leave).max_by_key(|s| s.params.flow.seniority()) else { return false };
+    tracing::info!(seq = s.id, tokens = s.progress.scheduled(), "preempted, because its creditor needs the memory");
+    s.preempt();
+    true
+}
+
 /// Why the head of the queue, which waits for local memory, has not borrowed.
 pub(super) fn explain(s: &Sequence, queue: &Queue, admitted: &[Sequence], memory: &Memory) -> Option<Borrowing> {
     let demand = demand(None, queue, admitted, memory);

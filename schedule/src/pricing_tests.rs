@@ -9,6 +9,7 @@ use super::pricing::Borrowing;
 use super::tests::{LENDER, World};
 use super::waits::Watchdog;
 use crate::lendable::Avoided;
+use crate::market::Offer;
 use crate::market::fixtures::{late, market, offer};
 
 const FAST_MS: f64 = 0.1;
@@ -91,6 +92,21 @@ fn a_sequence_starts_over_if_its_creditor_turns_slow_and_there_is_no_room_at_hom
         steps(&mut world, 1);
         let stats = world.scheduler.stats();
         assert_eq!((stats.borrowed == 0, stats.counters.preemptions > 0), (reply_ms == SLOW_MS, reply_ms == SLOW_MS));
+    }
+    world.finish(2);
+}
+
+#[test]
+fn a_sequence_starts_over_if_an_owner_waits_for_blocks_that_have_nowhere_to_go() {
+    let mut world = with_queue(FAST_MS);
+    offload(&mut world);
+    for is_short in [false, true] {
+        let recalled =
+            Offer { is_recalled: true, is_leaving: true, is_short, ..late(offer(LENDER, 200, 1.0), FAST_MS) };
+        world.report(|report| report.market = market([recalled]));
+        steps(&mut world, 1);
+        let stats = world.scheduler.stats();
+        assert_eq!((stats.borrowed == 0, stats.counters.preemptions > 0), (is_short, is_short));
     }
     world.finish(2);
 }

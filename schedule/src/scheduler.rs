@@ -489,7 +489,7 @@ impl Scheduler {
         if std::mem::take(&mut self.needs_review) {
             pricing::return_unfilled(|creditor| self.migrations.is_destination(creditor), queue, admitted, memory);
             let preempted = pricing::leave_slow_creditors(queue, admitted, memory);
-            self.counters.preemptions += preempted as u64;
+            self.counters.preemptions += preempted as u64 + u64::from(pricing::yield_to_owner(admitted, memory));
         }
         memory.returning = self.migrations.returning(admitted);
     }

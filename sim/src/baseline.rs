@@ -48,6 +48,7 @@ impl Config {
         if baseline != Baseline::NoHelpers {
             // A host tier is then only a cache: a request running from it would block its instance for many minutes.
             setup.lend = 0.0;
+            config.neighbors.iter_mut().for_each(|neighbor| neighbor.setup.lend = 0.0);
         }
         match baseline {
             Baseline::Router(_) => (setup.host_blocks, setup.disk_blocks) = (0, 0),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::config::Config;
-use super::report::Report;
+use super::report::{Latencies, Report};
 
 /// The search ends once a passing and a failing speed are within this ratio.
 const PRECISION: f64 = 1.02;
@@ -23,10 +23,14 @@ pub struct Objectives {
 impl Objectives {
     pub const INTERACTIVE: Self = Self { ttft: Duration::from_secs(10), inter_token: Duration::from_millis(100) };
 
-    fn are_met(&self, report: &Report) -> bool {
+    /// True if every model meets them.
+    pub fn are_met(&self, report: &Report) -> bool {
         let within = |ms: f64, limit: Duration| ms <= limit.as_secs_f64() * 1e3;
         let complete = report.finished > 0 && report.unfinished == 0;
-        complete && within(report.first_token_ms.p90, self.ttft) && within(report.between_ms.p90, self.inter_token)
+        let first = Latencies { first_token_ms: report.first_token_ms, between_ms: report.between_ms };
+        let meets =
+            |it: &Latencies| within(it.first_token_ms.p90, self.ttft) && within(it.between_ms.p90, self.inter_token);
+        complete && meets(&first) && report.other_models.iter().all(meets)
     }
 }
 

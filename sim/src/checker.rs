@@ -1,9 +1,11 @@
 //! Invariants of a simulation: per instance after every event, and cluster-wide once it is quiescent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use distkv_cluster::control::rmanager::RManager;
 use distkv_cluster::control::row::Stamp;
+use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, LoanId};
 use distkv_kv::table::{BlockRef, BrokenInvariant, State};
 
@@ -16,30 +18,36 @@ pub fn instance(it: &Instance) -> Result<(), BrokenInvariant> {
     let mut own = it.steps.iteration.scheduler.audit()?;
     own.extend(it.steps.detached().flat_map(|sequence| sequence.references()));
     for (number, (_, manager)) in it.worker.control.controller().rmanagers().enumerate() {
-        let transfers = manager.pool().map_or_else(Vec::new, |pool| it.worker.driver.transfers.references(&pool));
-        let references = [std::mem::take(&mut own), transfers].concat();
-        pool(manager, references).map_err(|broken| format!("{}: {broken}", ["main pool", "host tier"][number]))?;
+        let (main, name) = (manager.pool().ok_or("there is no pool")?, ["main pool", "host tier"][number]);
+        let (transfers, guests) = (&it.worker.driver.transfers, manager.guests());
+        let references = [std::mem::take(&mut own), transfers.references(&main), guests.audit(&main)?].concat();
+        let lent = manager.withheld() - guests.taken();
+        pool(manager, (&main, lent), references).map_err(|broken| format!("{name}: {broken}"))?;
+        for guest in guests.iter() {
+            let references = [transfers.references(&guest.pool), guest.withheld()].concat();
+            pool(manager, (&guest.pool, guest.lent()), references).map_err(|broken| format!("guest pool: {broken}"))?;
+        }
+        if manager.withheld() > manager.lend_cap() {
+            return Err(format!("{name}: {} blocks are lent, above the cap", manager.withheld()).into());
+        }
     }
     Ok(())
 }
 
-/// `references` are those to the manager's pool other than its loans'.
-fn pool(manager: &RManager, mut references: Vec<BlockRef>) -> Result<(), BrokenInvariant> {
-    let pool = manager.pool().ok_or("there is no pool")?;
-    let table = pool.table();
+/// The manager counts `counted` blocks of `pool` as lent. `references` are those to it other than its loans'.
+fn pool(
+    manager: &RManager,
+    (pool, counted): (&KvPool, u32),
+    mut references: Vec<BlockRef>,
+) -> Result<(), BrokenInvariant> {
+    let (table, loans) = (pool.table(), || manager.loans().filter(|record| record.pool.shape() == pool.shape()));
     table.check_invariants()?;
     pool.cache().check_invariants()?;
-    let lent = manager.loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
-    if lent != manager.lent() {
-        return Err(BrokenInvariant(format!(
-            "loans reference {lent} blocks, but the rManager counts {}",
-            manager.lent()
-        )));
+    let lent = loans().flat_map(|record| &record.blocks).collect::<BTreeSet<_>>().len() as u32;
+    if lent != counted {
+        return Err(BrokenInvariant(format!("loans reference {lent} blocks, but the rManager counts {counted}")));
     }
-    if lent > manager.lend_cap() {
-        return Err(BrokenInvariant(format!("{lent} blocks are lent, above the cap of {}", manager.lend_cap())));
-    }
-    for record in manager.loans() {
+    for record in loans() {
         let is_foreign = |block: &&BlockRef| table.writer(block.index).is_some_and(|loan| loan != record.loan);
         if let Some(block) = record.blocks.iter().find(is_foreign) {
             return Err(BrokenInvariant(format!(
@@ -163,7 +171,13 @@ pub fn no_leaks(it: &Instance) -> Result<(), BrokenInvariant> {
     for pool in controller.pools() {
         pool.cache().clear();
         let counts = pool.table().check_invariants()?;
-        if counts.free != counts.total || debts > 0 {
+        let guests = controller.rmanager().guests();
+        let expected = match guests.get(pool.shape()) {
+            Some(guest) => guest.blocks(),
+            None if Arc::ptr_eq(&pool, &it.worker.tiers.main) => counts.total - (guests.taken() - guests.committed()),
+            None => counts.total,
+        };
+        if counts.free != expected || debts > 0 {
             return Err(BrokenInvariant(format!(
                 "blocks leaked: the table has {counts:?}, and {debts} blocks are still borrowed"
             )));

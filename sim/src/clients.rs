@@ -15,7 +15,7 @@ use super::capacity::Objectives;
 use super::ceiling::Ceiling;
 use super::config::Config;
 use super::network::Slot;
-use super::report::{Report, SteadyState, Times};
+use super::report::{Latencies, Report, SteadyState, Times};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -27,6 +27,7 @@ pub enum State {
 
 pub struct Request {
     pub state: State,
+    model: usize,
     /// `Duration::MAX` until the turn that it follows has ended.
     pub arrived: Duration,
     pub next_turn: Option<usize>,
@@ -58,6 +59,8 @@ pub struct Clients {
     per_token: Histogram<u64>,
     latency: Histogram<u64>,
     inter_token: Histogram<u64>,
+    /// The histograms above are of the first model. These are the TTFT and the inter-token latency of each other one.
+    other_models: BTreeMap<usize, [Histogram<u64>; 2]>,
     generated: u64,
     last_completion: Duration,
 }
@@ -72,6 +75,7 @@ impl Clients {
     pub fn new(jobs: &[Job], warm_up: usize, start: Duration) -> Self {
         let request = |job: &Job| Request {
             state: State::Unassigned,
+            model: job.model,
             arrived: if job.pause.is_some() { Duration::MAX } else { start + job.at },
             next_turn: None,
             unshared: 0,
@@ -100,6 +104,7 @@ impl Clients {
             per_token: histogram(),
             latency: histogram(),
             inter_token: histogram(),
+            other_models: BTreeMap::new(),
             generated: 0,
             last_completion: Duration::ZERO,
         }
@@ -134,7 +139,12 @@ impl Clients {
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
         let (first, count) = (request.first_token.unwrap_or(now), output.len() as u64);
-        if index >= self.warm_up {
+        if index >= self.warm_up && request.model > 0 {
+            let [ttft, inter_token] =
+                self.other_models.entry(request.model).or_insert_with(|| [histogram(), histogram()]);
+            ttft.saturating_record(us(request.arrived, first).max(1));
+            (count > 1).then(|| inter_token.saturating_record((us(first, now) / (count - 1)).max(1)));
+        } else if index >= self.warm_up {
             self.ttft.saturating_record(us(request.arrived, first).max(1));
             self.latency.saturating_record(us(request.arrived, now).max(1));
             self.per_token.saturating_record((us(request.arrived, now) / count).max(1));
@@ -153,14 +163,15 @@ impl Clients {
         self.open <= self.upcoming
     }
 
-    /// True once more than a tenth of the requests are certain to miss one of the objectives.
+    /// True once more than a tenth of the first model's requests are certain to miss one of the objectives.
     pub fn have_missed(&self, now: Duration, objectives: Objectives) -> bool {
         let is_late = |request: &&Request| request.first_token.unwrap_or(now) - request.arrived > objectives.ttft;
-        let arrived = self.requests.iter().skip(self.warm_up).filter(|request| request.arrived <= now);
+        let is_first = |request: &&Request| request.model == 0;
+        let arrived = self.requests.iter().skip(self.warm_up).filter(is_first).filter(|request| request.arrived <= now);
         let late = arrived.filter(|request| request.state != State::TooLong).filter(is_late).count();
         let limit = u64::try_from(objectives.inter_token.as_micros()).unwrap_or(u64::MAX);
         let slow = self.inter_token.len() - self.inter_token.count_between(0, limit);
-        late.max(slow as usize) > self.requests.len() / 10
+        late.max(slow as usize) > self.requests.iter().filter(is_first).count() / 10
     }
 
     /// Fills in the throughput and latencies; `report.prompt_tokens` must be final.
@@ -176,6 +187,11 @@ impl Clients {
         report.whole_ms = Times::of(&self.latency);
         report.per_token_ms = Times::of(&self.per_token);
         report.between_ms = Times::of(&self.inter_token);
+        let latencies = |[ttft, inter_token]: &[_; 2]| Latencies {
+            first_token_ms: Times::of(ttft),
+            between_ms: Times::of(inter_token),
+        };
+        report.other_models = self.other_models.values().map(latencies).collect();
     }
 
     pub fn steady_state(&self, config: &Config) -> SteadyState {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use distkv_cluster::control::row::Tier;
 use distkv_kv::groups::{LocalGroups, Windows};
+use distkv_kv::slabs::Slabs;
 use distkv_schedule::capacity::Capacity;
 use distkv_schedule::interface::{SchedulerConfig, SharePrompts, SplitSteps};
 use distkv_workload::{Job, Synthetic};
@@ -15,7 +16,7 @@ use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::features::Features;
 use super::router::Policy;
-use super::workload;
+use super::{toy, workload};
 
 /// Number of requests of [`Config::small`].
 const SMALL_REQUESTS: usize = 24;
@@ -60,6 +61,14 @@ pub struct MemoryNode {
     pub tier: Tier,
 }
 
+/// An instance of another model than the first.
+#[derive(Clone, Debug)]
+pub struct Neighbor {
+    /// See [`Job::model`]. The instances of one model have the same setup.
+    pub model: usize,
+    pub setup: Setup,
+}
+
 /// How requests reach instances. Only with `Pooled` do the instances form a cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Routing {
@@ -79,10 +88,14 @@ pub struct Config {
     pub instances: usize,
     /// The last of the `instances`.
     pub memory_nodes: Vec<MemoryNode>,
-    /// Configuration shared by all instances.
+    /// The `instances` before the memory-only nodes.
+    pub neighbors: Vec<Neighbor>,
+    /// Configuration shared by all instances of the first model.
     pub setup: Setup,
     /// For a tensor-parallel instance, the cost model of one of its devices and their number.
     pub devices: Option<(CostModel, usize)>,
+    /// The tensor size that the instances of the first model publish.
+    pub tensor: u32,
     /// The number of stages of the first nodes, where it differs from the cost model's.
     pub stages: Vec<u32>,
     pub routing: Routing,
@@ -122,7 +135,9 @@ impl Config {
             memory_nodes: Vec::new(),
             every_event: setup.cost.blocks <= 512 && setup.cost.block_tokens <= 16,
             setup,
+            neighbors: Vec::new(),
             devices: None,
+            tensor: 1,
             stages: Vec::new(),
             routing: Routing::Pooled,
             forwards: true,
@@ -142,7 +157,7 @@ impl Config {
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
     /// replicas, sliding windows, recurrent state, split steps, pipeline stages, clearing and [`Features`].
-    /// Some are [crowded](Self::crowd).
+    /// Some are [crowded](Self::crowd), and some have [other models](Self::with_small_neighbors).
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -204,7 +219,8 @@ impl Config {
             faults.sort_by_key(|timed| timed.at_ms);
         }
         let config = Self { faults, ..Self::new(seed, instances, setup, jobs) };
-        if seed % 11 >= 6 { config.crowd(&mut rng) } else { config }
+        let config = if seed % 11 >= 6 { config.crowd(&mut rng) } else { config };
+        if seed % 13 >= 9 { config.with_small_neighbors() } else { config }
     }
 
     /// Makes requests compete for memory, mostly without faults. They come in bursts, their outputs fill the pool or
@@ -230,30 +246,60 @@ impl Config {
     }
 
     pub fn stages_of(&self, slot: usize) -> u32 {
-        self.stages.get(slot).copied().unwrap_or(self.setup.cost.stages)
+        self.stages.get(slot).copied().unwrap_or(self.setup_for(self.model_of(slot)).cost.stages)
     }
 
-    /// The number of instances that run the model.
+    /// The number of instances that run the first model.
     pub fn engines(&self) -> usize {
-        self.instances - self.memory_nodes.len()
+        self.instances - self.neighbors.len() - self.memory_nodes.len()
+    }
+
+    /// The model of a node. A memory-only node has the KV shape of the first.
+    pub fn model_of(&self, slot: usize) -> usize {
+        slot.checked_sub(self.engines()).and_then(|index| self.neighbors.get(index)).map_or(0, |it| it.model)
+    }
+
+    pub fn memory_node(&self, slot: usize) -> Option<MemoryNode> {
+        self.memory_nodes.get(slot.checked_sub(self.instances - self.memory_nodes.len())?).copied()
+    }
+
+    /// The nodes that run `model`.
+    pub fn slots_of(&self, model: usize) -> impl Iterator<Item = usize> {
+        (0..self.instances - self.memory_nodes.len()).filter(move |slot| self.model_of(*slot) == model)
+    }
+
+    pub fn setup_for(&self, model: usize) -> &Setup {
+        self.neighbors.iter().find(|neighbor| neighbor.model == model).map_or(&self.setup, |neighbor| &neighbor.setup)
     }
 
     pub fn setup_of(&self, slot: usize) -> Setup {
-        let Some(index) = slot.checked_sub(self.engines()) else { return self.setup.clone() };
-        let MemoryNode { blocks, tier } = self.memory_nodes[index];
+        let Some(MemoryNode { blocks, tier }) = self.memory_node(slot) else {
+            return self.setup_for(self.model_of(slot)).clone();
+        };
         let cost = CostModel { tier, blocks, ..self.setup.cost.clone() };
         Setup { cost, lend: self.setup.host_lend(), host_blocks: 0, ..self.setup.clone() }
     }
 
     /// The memory available to a request on the node `slot` while all nodes are up.
     pub fn capacity(&self, slot: usize) -> Capacity {
-        let setup = &self.setup;
-        let main = (f64::from(setup.cost.blocks) * setup.lend) as usize;
-        let host = (f64::from(setup.host_blocks) * setup.host_lend()) as usize;
-        let peers = (0..self.engines()).filter(|peer| *peer != slot && self.routing == Routing::Pooled);
-        let lends = |peer| host + if self.stages_of(slot).is_multiple_of(self.stages_of(peer)) { main } else { 0 };
-        let memory_nodes = self.memory_nodes.iter().map(|node| (f64::from(node.blocks) * setup.host_lend()) as usize);
-        setup.capacity(host + peers.map(lends).chain(memory_nodes).sum::<usize>())
+        let setup = self.setup_for(self.model_of(slot));
+        let shape = setup.cost.of_stage().shape();
+        let lends = |peer: usize| {
+            let other = self.setup_of(peer);
+            let (own_shape, limit) =
+                (other.cost.of_stage().shape(), (f64::from(other.cost.blocks) * other.lend) as u32);
+            let suits = self.memory_node(peer).is_some() || self.stages_of(slot).is_multiple_of(self.stages_of(peer));
+            let host = (f64::from(other.host_blocks) * other.host_lend()) as u32;
+            if own_shape == shape {
+                return host + if peer != slot && suits { limit } else { 0 };
+            }
+            let is_whole = self.stages_of(peer) == 1 && (self.model_of(peer) > 0 || self.tensor == 1);
+            let slabs = Slabs::plan(&toy::pool(own_shape, other.cost.blocks), shape, limit).filter(|_| is_whole);
+            slabs.map_or(0, |slabs| slabs.blocks_within(limit))
+        };
+        let is_reached =
+            |peer: &usize| *peer == slot || self.routing == Routing::Pooled || self.memory_node(*peer).is_some();
+        setup.capacity((0..self.instances).filter(is_reached).map(|peer| lends(peer) as usize).sum())
     }
 
     /// The baseline's router, if it has one.

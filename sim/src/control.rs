@@ -33,6 +33,7 @@ pub enum EngineEvent {
 pub struct Identity {
     pub instance: InstanceId,
     pub role: Role,
+    pub model: usize,
     pub top_k: Option<usize>,
     pub query_bytes: u64,
     pub slot: Slot,
@@ -85,7 +86,7 @@ impl Control {
         let profile = Profile {
             cache: Vec::from_iter(identity.shares_cache.then_some(cache)),
             role: identity.role,
-            model: (identity.role == Role::Engine).then_some([7; 32]),
+            model: (identity.role == Role::Engine).then_some([7 + identity.model as u8; 32]),
             host: identity.host,
             rank: 0,
             layout: identity.layout.clone(),
@@ -171,7 +172,7 @@ impl Control {
                 self.feed(now, Input::Datagram { from: gossip(from), bytes: &bytes });
             }
         }
-        let lent = self.controller.rmanager().lent();
+        let lent = self.controller.rmanager().withheld();
         if lent < self.lent {
             self.events.push(EngineEvent::MemoryReturned);
         }

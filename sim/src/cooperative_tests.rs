@@ -142,8 +142,8 @@ fn rings_compute_the_right_tokens_under_faults() {
         config.setup.cost.row_ns = 2e7;
         config.jobs = config.jobs.into_iter().step_by(3).collect();
         config.jobs.iter_mut().for_each(|job| job.at = job.at.mul_f64(1.5));
-        let report = World::new(config).run().report;
-        assert_eq!((report.violation, report.finished + report.too_long), (None, 8), "seed {seed}");
+        let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+        assert_eq!((report.violation, report.finished + report.too_long), (None, requests), "seed {seed}");
         // The seed also chooses among index keys, a recurrent state and windows.
         helped[seed as usize % 5] += report.helped;
     }

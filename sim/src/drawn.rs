@@ -23,6 +23,9 @@ const MAX_POOL_TOKENS: u32 = 220_000;
 /// Each instance gets this many times the requests that its pool holds at once.
 const BATCHES: u32 = 10;
 
+/// The seeds up to this one have one model.
+const SINGLE_MODEL_SEEDS: u64 = 200;
+
 fn pick<T: Copy>(rng: &mut ChaCha8Rng, options: &[T]) -> T {
     *options.choose(rng).expect("there is an option")
 }
@@ -66,6 +69,7 @@ fn requests(rng: &mut ChaCha8Rng, cost: &CostModel, batch: u32, count: u32) -> (
 impl Config {
     /// One to four instances with up to two memory-only nodes, on CPUs or GPUs, one of which may reply late. The seed also
     /// draws the device, the links, the cache tiers, the routing and the load, from nearly idle to a single burst.
+    /// Half of the later seeds have [other models](Self::with_drawn_neighbors) too.
     pub fn drawn(seed: u64) -> Self {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xd7a3);
         let (cost, engines, batch) = (cost(rng), rng.random_range(1..=4), length(rng, (5, 32)));
@@ -100,6 +104,7 @@ impl Config {
             cost,
         };
         let config = Self::new(seed, engines as usize + memory_nodes.len(), setup, jobs);
-        Self { memory_nodes, faults, forwards: rng.random_bool(0.8), ..config }
+        let config = Self { memory_nodes, faults, forwards: rng.random_bool(0.8), ..config };
+        if seed > SINGLE_MODEL_SEEDS && seed % 2 == 1 { config.with_drawn_neighbors() } else { config }
     }
 }

@@ -32,7 +32,7 @@ use distkv_schedule::sequence::SeqId;
 
 use self::stages::InFlight;
 use self::worker::{MIN_REPLY_TIMEOUT, POLL_INTERVAL, Worker};
-use super::config::Setup;
+use super::config::{Config, Routing, Setup};
 use super::control::{Control, EngineEvent, Identity};
 use super::cost::CostModel;
 use super::debtor::{Debtor, LANE_ASK};
@@ -60,20 +60,14 @@ pub struct Start {
     pub slot: Slot,
     /// Number of times that the node has started, including this one.
     pub life: u64,
-    /// The size of the cluster to join; 0 for an isolated instance.
-    pub peers: usize,
-    pub shares_cache: bool,
     pub seed: u64,
     pub disk: Option<Arc<Disk>>,
-    /// The number of stages of each node.
-    pub stages: Vec<u32>,
-    pub role: Role,
 }
 
 /// The toy model divides evenly into any number of stages, up to 16.
-fn layout(stages: u32) -> RankLayout {
+fn layout(tensor: u32, stages: u32) -> RankLayout {
     const LAYERS: u32 = 720_720;
-    RankLayout { tensor: 1, pipeline: stages, cuts: (1..stages).map(|stage| stage * (LAYERS / stages)).collect() }
+    RankLayout { tensor, pipeline: stages, cuts: (1..stages).map(|stage| stage * (LAYERS / stages)).collect() }
 }
 
 /// One simulated process; a restart creates a new one.
@@ -100,10 +94,14 @@ pub struct Instance {
 
 impl Instance {
     /// Creates an instance; the first [`tick`](Self::tick) starts it.
-    pub fn new(setup: Setup, Start { slot, life, peers, shares_cache, seed, disk, stages, role }: Start) -> Self {
+    pub fn new(cluster: &Config, Start { slot, life, seed, disk }: Start) -> Self {
+        let (setup, model) = (cluster.setup_of(slot), cluster.model_of(slot));
+        let role = if cluster.memory_node(slot).is_some() { Role::Lender } else { Role::Engine };
+        let stages: Vec<_> = (0..cluster.instances).map(|slot| cluster.stages_of(slot)).collect();
         // As on real nodes, the shape is the same with any number of stages.
         let shape = setup.cost.of_stage().shape();
-        let chunk_bytes = transfers::chunk_bytes(&shape, setup.cost.blocks);
+        let first = if cluster.neighbors.is_empty() { &setup.cost } else { &cluster.setup.cost };
+        let chunk_bytes = transfers::chunk_bytes(&first.of_stage().shape(), first.blocks);
         let setup = Setup { cost: CostModel { stages: stages[slot], ..setup.cost }.of_stage(), ..setup };
         let cost = &setup.cost;
         let main = toy::pool(shape, cost.blocks);
@@ -114,6 +112,10 @@ impl Instance {
         let mut lender = Lender::new(slot, rmanager.lent_pool().clone(), cost);
         lender.is_on_cpus = role == Role::Lender && cost.tier == Tier::Host;
         lender.mismatched = (0..stages.len()).filter(|&other| !stages[other].is_multiple_of(cost.stages)).collect();
+        // The simulated devices are all alike, so another model's attention takes as long here as on one of its own.
+        let device = |model| if model == 0 { cluster.hardware().0 } else { &cluster.setup_for(model).cost };
+        let others = (0..cluster.instances).filter(|other| cluster.model_of(*other) != model);
+        lender.other_models = others.map(|other| (other, device(cluster.model_of(other)).of_stage())).collect();
         let host_lender = host_rmanager.as_ref().map(|host| Lender::of_host_tier(slot, host.lent_pool().clone(), cost));
         // The id's low bits hold the node's index, which keeps logs readable.
         let id =
@@ -126,11 +128,12 @@ impl Instance {
             query_bytes: cost.query_bytes,
             slot,
             host: cost.host(slot) as u64,
-            instances: peers,
-            shares_cache,
+            model,
+            instances: if cluster.routing == Routing::Pooled { cluster.instances } else { 0 },
+            shares_cache: cluster.shares_cache,
             tier: cost.tier,
             shape,
-            layout: layout(cost.stages),
+            layout: layout(if model == 0 { cluster.tensor } else { 1 }, cost.stages),
             disk: disk.clone(),
         };
         let loans = std::iter::once(&rmanager).chain(&host_rmanager).map(|it| it.lent_pool().clone()).collect();
@@ -310,7 +313,8 @@ impl Instance {
             // A debtor needs the partials of all stages.
             Wake::Answer(_) if self.worker.stages.has_stopped() => {}
             Wake::Answer(conn) => {
-                self.lender.finish_query(&self.worker.debtor.memory, conn);
+                let guest = self.lender.guest_pool(conn).map(|pool| &*self.worker.driver.guest_memory(&pool));
+                self.lender.finish_query(guest.unwrap_or(&self.worker.debtor.memory), conn);
                 self.host_lender.iter_mut().for_each(|it| it.finish_query(&self.worker.driver.host_memory, conn));
                 while let Some(packet) =
                     std::iter::once(&mut self.lender).chain(&mut self.host_lender).find_map(|it| it.next_deferred(conn))
@@ -332,7 +336,10 @@ impl Instance {
     fn lane(&mut self, now: Duration, conn: u64, packet: Packet) {
         let (lender, memory, serving) = match self.host_lender.as_mut().filter(|lender| lender.has(conn)) {
             Some(lender) => (lender, &mut self.worker.driver.host_memory, &mut self.host_serving),
-            None if self.lender.has(conn) => (&mut self.lender, &mut self.worker.debtor.memory, &mut self.serving),
+            None if self.lender.has(conn) => {
+                let guest = self.lender.guest_pool(conn).map(|pool| self.worker.driver.guest_memory(&pool));
+                (&mut self.lender, guest.unwrap_or(&mut self.worker.debtor.memory), &mut self.serving)
+            }
             None => return self.worker.debtor.arrived(conn, packet),
         };
         let Some(Work { query, cpu, streamed }) = lender.arrived(memory, conn, packet) else { return };
@@ -448,6 +455,7 @@ impl Instance {
         match output {
             ControlAction::Granted { request, loans } => {
                 for loan in &loans {
+                    self.worker.debtor.lanes.set_epoch(loan.creditor, loan.epoch);
                     self.worker.debtor.open(loan.creditor, self.worker.control.creditor(loan.creditor));
                 }
                 let held = |l: Loan| HeldLoan::new(l.creditor, l.loan, l.epoch, l.blocks, l.pinned_at);

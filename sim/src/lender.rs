@@ -1,7 +1,7 @@
 //! Drives the creditor's end of the lanes ([`lane::creditor`](distkv_cluster::lane::creditor)) over the simulated
 //! network with toy attention. A real node does this in `attention/creditor.rs`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use distkv_cluster::lane::error::Refusal;
 use distkv_cluster::lane::wire::{Accept, LaneMessage, SlotHeader, SlotNotify};
 use distkv_kv::exchange::MANY_QUERIES;
 use distkv_kv::gathering::MAX_GATHERED_ROWS;
+use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::KvRun;
 
 use super::cost::CostModel;
@@ -53,6 +54,8 @@ pub struct Lender {
     /// Debtors whose pipeline stages span several of this node's. The lane protocol cannot detect this mismatch here,
     /// because only one stage is simulated.
     pub mismatched: Vec<Slot>,
+    /// The cost models of the debtors that run other models.
+    pub other_models: BTreeMap<Slot, CostModel>,
     lanes: Creditor<u64, CreditorEnd>,
     /// Debtors' connections, including those with a pending handshake.
     conns: BTreeSet<u64>,
@@ -72,6 +75,7 @@ impl Lender {
             is_host_tier: false,
             is_on_cpus: false,
             mismatched: Vec::new(),
+            other_models: BTreeMap::new(),
             lanes,
             conns,
             actions: Vec::new(),
@@ -91,6 +95,11 @@ impl Lender {
     /// Returns true if `conn` is a debtor's connection.
     pub fn has(&self, conn: u64) -> bool {
         self.conns.contains(&conn)
+    }
+
+    /// The pool of a debtor that has another KV shape.
+    pub fn guest_pool(&mut self, conn: u64) -> Option<Arc<KvPool>> {
+        Some(self.lanes.lane(conn)?.pool_view()).filter(|pool| pool.is_guest()).cloned()
     }
 
     pub fn closed(&mut self, conn: u64) {
@@ -169,17 +178,17 @@ impl Lender {
         };
         match lane.admit(&header) {
             Ok(query) => {
+                let cost = self.other_models.get(&query.link.debtor).unwrap_or(&self.cost);
                 query.link.query = Some((header, slot));
                 let (mut attention_ns, mut keys, mut pairs, mut blocks) = (0.0, 0, 0, 0);
                 for (position, rows, runs) in entries(query.plan) {
-                    let tokens =
-                        self.cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
-                    attention_ns += self.cost.attention_ns(rows as usize, tokens);
+                    let tokens = cost.selected(runs.iter().map(|run| u64::from(run.tokens)).sum(), position + rows);
+                    attention_ns += cost.attention_ns(rows as usize, tokens);
                     (keys, pairs, blocks) = (keys + tokens, pairs + tokens * u64::from(rows), blocks + runs.len());
                 }
                 let same_host = self.cost.host(self.slot) == self.cost.host(query.link.debtor);
                 let ns = |ns: f64| Duration::from_nanos(ns as u64);
-                let exchanges = ns(self.cost.exchanges_ns(same_host));
+                let exchanges = ns(cost.exchanges_ns(same_host));
                 let (rows, attention) = (header.rows as usize, ns(attention_ns));
                 let query = Query { rows, is_decode: pairs == keys, attention, exchanges };
                 let on_gpu = Work { query, cpu: Duration::ZERO, streamed: 0 };
@@ -187,7 +196,7 @@ impl Lender {
                     |time| Work { query: Query { attention: Duration::ZERO, ..query }, cpu: ns(time), streamed: 0 };
                 let cpu_ns = attention_ns * self.cost.cpu_slowdown;
                 // The rules of the CUDA backend's `TierHolder`, and of a debtor that gathers.
-                Some(match self.cost.sparse {
+                Some(match cost.sparse {
                     _ if !self.is_host_tier && !self.is_on_cpus => on_gpu,
                     Some(_) if self.is_host_tier || rows <= MAX_GATHERED_ROWS => {
                         let bytes_s = self.cost.bus_bytes_s.min(if self.is_host_tier {
@@ -195,7 +204,7 @@ impl Lender {
                         } else {
                             self.cost.link_bytes_s
                         });
-                        on_host(cpu_ns.min((pairs * self.cost.token_bytes) as f64 / bytes_s * 1e9 + attention_ns))
+                        on_host(cpu_ns.min((pairs * cost.token_bytes) as f64 / bytes_s * 1e9 + attention_ns))
                     }
                     None if self.is_host_tier && pairs >= MANY_QUERIES * keys => Work { streamed: blocks, ..on_gpu },
                     _ => on_host(cpu_ns),
@@ -225,7 +234,8 @@ impl Lender {
         });
         match attended.and_then(|partials| lane.confirm(&header).map(|()| partials)) {
             Ok(partials) => {
-                let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * self.cost.query_bytes;
+                let cost = self.other_models.get(&lane.link.debtor).unwrap_or(&self.cost);
+                let bytes = SlotHeader::BYTES as u64 + u64::from(header.rows) * cost.query_bytes;
                 let (notify, header) = (SlotNotify::Partial(slot).encode(), header.encode());
                 self.send(conn, bytes, Packet::Slot { notify, header, partials });
                 self.served += 1;

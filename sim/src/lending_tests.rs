@@ -6,7 +6,8 @@ use distkv_cluster::control::row::Tier;
 use distkv_workload::{Job, Synthetic};
 
 use super::baseline::Baseline;
-use super::config::MemoryNode;
+use super::config::{MemoryNode, Setup};
+use super::cost::CostModel;
 use super::drawn::NEVER_WORSE;
 use super::fault::{Fault, Timed};
 use super::report::Report;
@@ -53,6 +54,52 @@ fn from_the_start(fault: Fault) -> Vec<Timed> {
 fn lending_never_makes_a_drawn_cluster_slower() {
     let gains: Vec<_> = (1..=12).map(|seed| gain(Config::drawn(seed))).collect();
     assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE) && gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
+}
+
+#[test]
+fn lending_between_models_never_makes_a_drawn_cluster_slower() {
+    let gains: Vec<_> = (201..=215).step_by(2).map(Config::drawn).map(gain).collect();
+    assert!(gains.iter().all(|gain| *gain >= NEVER_WORSE) && gains.iter().any(|gain| *gain > 1.02), "{gains:?}");
+}
+
+/// Adds a GPU with an 8B model and its `jobs`.
+fn beside_another_model(mut config: Config, jobs: Vec<Job>) -> Config {
+    let cost = CostModel::preset("h100-8b").unwrap().with_block_tokens(128);
+    config.add_neighbor(1, Setup { cost, ..config.setup.clone() });
+    config.add_jobs(1, jobs);
+    config
+}
+
+#[test]
+fn the_gpu_of_an_idle_model_multiplies_the_throughput_of_a_busy_one() {
+    let gain = gain(beside_another_model(burst(400, &[]), Vec::new()));
+    assert!(gain >= 2.0, "{gain}");
+}
+
+#[test]
+fn an_owner_whose_load_rises_gets_its_memory_back_and_the_debtors_streams_go_on() {
+    // After a minute, the owner's requests need more than half of its pool for several minutes.
+    let job = |number: u64| Job {
+        at: Duration::from_millis(60_000 + 900 * number),
+        prompt: 16_000,
+        output: 800,
+        ..Job::default()
+    };
+    let config = beside_another_model(burst(400, &[]), (0..200).map(job).collect());
+    let (with, without) = (run(config.clone()), run(config.baseline(Baseline::NoLending)));
+    let [owner, alone] = [&with, &without].map(|report| report.other_models[0]);
+    assert!(with.loans > 0 && with.retries == 0 && with.tokens_s > without.tokens_s, "{with:?}");
+    assert!(owner.first_token_ms.p50 <= 1.25 * alone.first_token_ms.p50, "{owner:?} {alone:?}");
+    assert!(owner.between_ms.p50 <= 1.25 * alone.between_ms.p50, "{owner:?} {alone:?}");
+}
+
+#[test]
+fn a_context_that_exceeds_its_model_starts_at_an_owner_that_is_never_idle() {
+    let job =
+        |number: u64| Job { at: Duration::from_millis(250 * number), prompt: 3000, output: 600, ..Job::default() };
+    let long = Job { at: Duration::from_secs(100), prompt: 130_000, output: 20, ..Job::default() };
+    let report = run(beside_another_model(gpus(1, "h100-32b", 128, vec![long]), (0..1200).map(job).collect()));
+    assert!(report.first_token_ms.max < 150e3 && report.other_models[0].first_token_ms.p90 < 10e3, "{report:?}");
 }
 
 #[test]

@@ -12,6 +12,7 @@
 //! - `liveness`: the checks that requests do not hang
 //! - [`baseline`], [`router`], [`ceiling`]: what the cluster is compared with
 //! - [`drawn`]: random clusters, none of which may be slower with lending than without
+//! - `mixed`, [`quiet_models`]: clusters with several models, and what a busy model gains from quiet ones
 //! - [`report`], [`capacity`]: the results, and the search for the highest sustainable load
 //! - [`gossip`]: a separate simulation of only membership and the ledger, for large clusters
 //! - [`swaps`]: a separate simulation of more models than nodes
@@ -35,9 +36,11 @@ pub mod launches;
 pub mod lender;
 mod liveness;
 mod local_groups;
+mod mixed;
 pub mod network;
 pub mod oracle;
 pub mod packet;
+pub mod quiet_models;
 pub mod report;
 pub mod router;
 pub mod swaps;

@@ -82,6 +82,9 @@ pub struct Report {
     pub per_token_ms: Times,
     /// Mean inter-token latency per request.
     pub between_ms: Times,
+    /// The latencies above are those of the first model alone.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_models: Vec<Latencies>,
     /// Engine steps over all instances.
     pub steps: u64,
     pub largest_batch: LargestBatch,
@@ -170,4 +173,11 @@ impl LargestBatch {
             *self = other;
         }
     }
+}
+
+/// The latencies of one model's requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Latencies {
+    pub first_token_ms: Times,
+    pub between_ms: Times,
 }

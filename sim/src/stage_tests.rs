@@ -66,8 +66,8 @@ fn a_stage_that_dies_or_hangs_ends_its_instance_and_the_requests_continue_elsewh
 fn staged_instances_give_the_correct_tokens_under_faults() {
     let configs = (0..).map(Config::small).filter(|config| config.setup.cost.stages > 1).take(24);
     let mut seen = [0; 4];
-    for report in configs.map(|config| World::new(config).run().report) {
-        assert_eq!((report.finished + report.too_long, &report.violation), (24, &None), "seed {}", report.seed);
+    for (requests, report) in configs.map(|config| (config.jobs.len(), World::new(config).run().report)) {
+        assert_eq!((report.finished + report.too_long, &report.violation), (requests, &None), "seed {}", report.seed);
         let counts = [report.stage_faults, report.discarded, report.exchanges, report.cached_tokens];
         seen.iter_mut().zip(counts).for_each(|(seen, count)| *seen += count);
     }

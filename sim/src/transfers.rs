@@ -3,10 +3,11 @@
 //!
 //! A copy reads its source at the end of its time, which is when a block that is evicted meanwhile does the most harm.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use distkv_cluster::control::rmanager::LentPool;
 use distkv_cluster::transfer::wire::Message;
 use distkv_cluster::transfer::{
     Adapter, BlockCopy, Config, LinkError, LinkId, Place, Slot, TransferAction, Transfers, Write,
@@ -88,6 +89,9 @@ pub struct Driver {
     pub actions: Vec<SimAction>,
     /// The main pool, then the host tier if there is one.
     pools: Vec<Arc<KvPool>>,
+    /// The loans of the main pool, and the KV of its guest pools.
+    loans: Arc<LentPool>,
+    guests: HashMap<KvShape, Memory>,
     disk: Option<Arc<Disk>>,
     block_bytes: u64,
     to_gpu: Channel,
@@ -110,6 +114,8 @@ impl Driver {
             pools[0].cache().track_inserted();
         }
         Self {
+            loans: config.loans[0].clone(),
+            guests: HashMap::new(),
             transfers: Transfers::new(config),
             host_memory: Memory::new(pools.get(1).map_or(0, |pool| pool.blocks()), cost.block_tokens),
             delivered: Vec::new(),
@@ -129,6 +135,16 @@ impl Driver {
         }
     }
 
+    pub fn guest_memory(&mut self, pool: &KvPool) -> &mut Memory {
+        self.guests.entry(*pool.shape()).or_insert_with(|| Memory::new(pool.blocks(), pool.shape().block_tokens))
+    }
+
+    /// The size of `blocks` blocks of `shape`, or of one `layer` of each, in whole blocks of the main pool.
+    fn whole_blocks(&self, blocks: usize, shape: &KvShape, layer: Option<u32>) -> f64 {
+        let ratio = shape.block_bytes() as f64 / self.pools[0].shape().block_bytes() as f64;
+        ratio * blocks as f64 / layer.map_or(1.0, |_| f64::from(shape.layers))
+    }
+
     /// The number of leading `names` that this node has in some tier.
     pub fn cached_prefix(&self, names: &[BlockName]) -> usize {
         let in_pools = |name: &BlockName| self.pools.iter().any(|pool| pool.cache().get(&name.hash).is_some());
@@ -141,7 +157,7 @@ impl Driver {
     }
 
     pub fn clear(&mut self, at_ms: u64) {
-        self.pools.iter().for_each(|pool| pool.cache().clear());
+        self.pools.iter().chain(&self.loans.guests()).for_each(|pool| pool.cache().clear());
         self.disk.iter().for_each(|disk| disk.clear(at_ms));
     }
 
@@ -252,7 +268,7 @@ impl Driver {
                     let read = |(place, at): &(Place, Vec<u32>)| at.clone().into_iter().zip(self.read(place, main));
                     let blocks = sources.iter().flat_map(read).filter_map(|(at, block)| Some((at, block?)));
                     let blocks: Vec<_> = blocks.collect();
-                    let bytes = (whole_blocks(blocks.len(), &shape, layer) * self.block_bytes as f64) as u64;
+                    let bytes = (self.whole_blocks(blocks.len(), &shape, layer) * self.block_bytes as f64) as u64;
                     let payload = Payload::Transfer(Packet::Write(key.0[0].into(), blocks));
                     let then = Wake::Transfer(Timer::Written(id));
                     self.actions.extend(self.conn(link).map(|conn| SimAction::Write { conn, bytes, payload, then }));
@@ -264,8 +280,9 @@ impl Driver {
     }
 
     fn start_copy(&mut self, now: Duration, copy: BlockCopy) {
-        let blocks = |is_used: bool| if is_used { whole_blocks(copy.blocks, &copy.shape, copy.layer) } else { 0.0 };
-        let is_gpu = |place: &Place| matches!(place, Place::Pool(pool, _) if Arc::ptr_eq(pool, &self.pools[0]));
+        let size = self.whole_blocks(copy.blocks, &copy.shape, copy.layer);
+        let blocks = |is_used: bool| if is_used { size } else { 0.0 };
+        let is_gpu = |place: &Place| matches!(place, Place::Pool(pool, _) if pool.is_guest() || Arc::ptr_eq(pool, &self.pools[0]));
         let read = self.drive.pass(now, blocks(matches!(copy.from, Place::Disk(_))));
         let at = read.max(self.from_gpu.pass(now, blocks(is_gpu(&copy.from))));
         let at = at.max(self.to_gpu.pass(now, blocks(is_gpu(&copy.to))));
@@ -281,6 +298,7 @@ impl Driver {
                 for (at, block) in blocks.iter().enumerate().filter_map(|(at, block)| Some((at, block.as_ref()?))) {
                     match &to {
                         Place::Pool(pool, to) if Arc::ptr_eq(pool, &self.pools[0]) => main.fill(to[at].index, block),
+                        Place::Pool(pool, to) if pool.is_guest() => self.guest_memory(pool).fill(to[at].index, block),
                         Place::Pool(_, to) => self.host_memory.fill(to[at].index, block),
                         Place::Slot(slot, to) => drop(self.slots.insert((*slot, to[at]), block.clone())),
                         Place::Disk(_) => unreachable!("the disk is written through"),
@@ -302,8 +320,9 @@ impl Driver {
     fn read(&self, place: &Place, main: &Memory) -> Vec<Option<Block>> {
         match place {
             Place::Pool(pool, blocks) => {
-                let memory = if Arc::ptr_eq(pool, &self.pools[0]) { main } else { &self.host_memory };
-                blocks.iter().map(|block| Some(memory.block(block.index))).collect()
+                let own = if Arc::ptr_eq(pool, &self.pools[0]) { main } else { &self.host_memory };
+                let memory = if pool.is_guest() { self.guests.get(pool.shape()) } else { Some(own) };
+                blocks.iter().map(|block| Some(memory?.block(block.index))).collect()
             }
             Place::Slot(slot, positions) => {
                 positions.iter().map(|&at| Some(self.slots.get(&(*slot, at)).cloned().unwrap_or_default())).collect()
@@ -311,9 +330,4 @@ impl Driver {
             Place::Disk(names) => names.iter().map(|name| self.disk.as_ref()?.read(name)).collect(),
         }
     }
-}
-
-/// The size of `blocks` blocks, or of one `layer` of each, in whole blocks.
-fn whole_blocks(blocks: usize, shape: &KvShape, layer: Option<u32>) -> f64 {
-    blocks as f64 / layer.map_or(1.0, |_| f64::from(shape.layers))
 }

@@ -5,16 +5,17 @@ mod dispatch;
 mod faults;
 mod requests;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_cluster::control::message::Role;
 use distkv_cluster::control::row::Stamp;
 use distkv_cluster::transfer::wire::Message;
 use distkv_kv::rblock::InstanceId;
+use distkv_schedule::capacity::Capacity;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -89,6 +90,8 @@ struct Node {
     /// The requests that run on this node.
     requests: BTreeSet<usize>,
     disk: Option<Arc<Disk>>,
+    /// See [`Config::capacity`].
+    capacity: OnceCell<Capacity>,
     /// The version stamps of this node's ledger rows at the last invariant check.
     seen: BTreeMap<InstanceId, Stamp>,
 }
@@ -106,7 +109,8 @@ pub struct World {
     audit_interval: u64,
     clients: Clients,
     oracle: Oracle,
-    next_ingress: Slot,
+    /// For each model.
+    next_ingress: BTreeMap<usize, Slot>,
     faults_end: Duration,
     liveness: Liveness,
     digest: Digest,
@@ -128,9 +132,9 @@ impl World {
             loss: 0.01,
             duplicated: 0.01,
         };
-        let Setup { host_blocks, disk_blocks, .. } = config.setup;
+        let Setup { host_blocks, .. } = config.setup;
         let store = (config.store_blocks > 0).then(|| Arc::new(Disk::store(config.store_blocks, cost.disk_bytes_s)));
-        let node = |_| Node {
+        let node = |slot| Node {
             life: 0,
             instance: None,
             paused: None,
@@ -138,7 +142,11 @@ impl World {
             tick: None,
             is_working: false,
             requests: BTreeSet::new(),
-            disk: (disk_blocks > 0).then(|| Arc::new(Disk::new(disk_blocks, cost.disk_bytes_s))).or(store.clone()),
+            disk: Some(config.setup_of(slot).disk_blocks)
+                .filter(|blocks| *blocks > 0)
+                .map(|blocks| Arc::new(Disk::new(blocks, cost.disk_bytes_s)))
+                .or(store.clone()),
+            capacity: OnceCell::new(),
             seen: BTreeMap::new(),
         };
         let start = Duration::from_millis(10) * config.instances as u32 + Duration::from_secs(1);
@@ -154,7 +162,7 @@ impl World {
                 .max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
             clients: Clients::new(&config.jobs, config.warm_up, start),
             oracle: Oracle::default(),
-            next_ingress: 0,
+            next_ingress: BTreeMap::new(),
             faults_end: start + config.faults.iter().map(Timed::end).max().unwrap_or_default(),
             liveness: Liveness::new(config.setup.lease),
             digest: Digest::default(),
@@ -509,16 +517,12 @@ impl World {
             return Ok(());
         }
         let seed = self.rng.random();
-        let stages = (0..self.nodes.len()).map(|slot| self.config.stages_of(slot)).collect();
         let node = &mut self.nodes[slot];
         node.life += 1;
         node.tick = None;
         node.seen.clear();
-        let peers = if self.config.routing == Routing::Pooled { self.config.instances } else { 0 };
-        let shares_cache = self.config.shares_cache;
-        let role = if slot < self.config.engines() { Role::Engine } else { Role::Lender };
-        let start = Start { slot, life: node.life, peers, shares_cache, seed, disk: node.disk.clone(), stages, role };
-        node.instance = Some(Instance::new(self.config.setup_of(slot), start));
+        let start = Start { slot, life: node.life, seed, disk: node.disk.clone() };
+        node.instance = Some(Instance::new(&self.config, start));
         self.drive(slot, |it, now| it.tick(now))
     }
 

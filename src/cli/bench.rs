@@ -1,6 +1,7 @@
 //! `distkv bench`: the choice of a benchmark.
 
 mod gossip;
+mod quiet_models;
 mod swaps;
 
 use clap::Subcommand;
@@ -25,6 +26,8 @@ enum Benchmark {
     Gossip(gossip::Args),
     /// Benchmark a model's prefill and decode by batch size and context length.
     Model(Box<model::Args>),
+    /// Simulate a busy model beside quiet ones: lending between them, fixed assignments, swapping and packing.
+    QuietModels(quiet_models::Args),
     /// Load-test any OpenAI-compatible server: latency, throughput and goodput.
     Serve(Box<serve::Args>),
     /// Simulate more models than GPUs: the capacity of the cluster, of a gateway and of a fixed assignment.
@@ -38,6 +41,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Benchmark::Fabric(args) => fabric::run(args),
         Benchmark::Gossip(args) => gossip::run(args),
         Benchmark::Model(args) => model::run(*args),
+        Benchmark::QuietModels(args) => quiet_models::run(args),
         Benchmark::Serve(args) => serve::run(*args),
         Benchmark::Swaps(args) => swaps::run(args),
     }

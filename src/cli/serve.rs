@@ -90,6 +90,9 @@ pub struct Args {
     /// Fraction of the KV cache that other nodes may borrow [default: 0.5; 1 with --no-model].
     #[arg(long, env = "DISTKV_LEND", value_parser = fraction, help_heading = "Memory")]
     lend: Option<f64>,
+    /// Neither lend to instances of other models nor borrow from them.
+    #[arg(long, env = "DISTKV_ISOLATE_MODEL", conflicts_with = "no_model", help_heading = "Memory")]
+    isolate_model: bool,
     /// CPU threads that compute attention over lent KV cache [default: 1; for --host-kv-memory, half of --threads].
     #[arg(long, env = "DISTKV_CREDITOR_THREADS", value_parser = clap::value_parser!(u16).range(1..=1024))]
     #[arg(help_heading = "Computing")]

@@ -110,6 +110,9 @@ class GpuPlan(Plan):
             reserved_sms=rng.choice([0, 0, 2]),
         )
 
+    def of_neighbor(self) -> Plan:
+        return dataclasses.replace(self, **dataclasses.asdict(super().of_neighbor()) | {"cpu_instances": 0})
+
     def environment(self) -> dict[str, str]:
         return {
             "LD_LIBRARY_PATH": software_gpu(self.hopper),

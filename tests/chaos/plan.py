@@ -1,5 +1,6 @@
 """Everything that a seed decides about the cluster. A new feature joins the test with a field and its options here."""
 
+import dataclasses
 import json
 import random
 import subprocess
@@ -74,6 +75,8 @@ class Plan:
     images: bool
     # Adapters are loaded and replaced, and so are the weights of a model without a vision tower.
     updates: bool
+    # The family of one further instance, which has requests of its own; empty if there is none.
+    neighbor: str
 
     @staticmethod
     def of(seed: int) -> "Plan":
@@ -104,6 +107,24 @@ class Plan:
             # Nemotron's tensor names have no place for a tower.
             images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
             updates=rng.random() < 0.6,
+            neighbor=rng.choice([it for names in FAMILIES.values() for it in names if it != family]) * (rng.random() < 0.4),
+        )
+
+    def of_neighbor(self) -> "Plan":
+        """The plan of the other model's instance. With `--place local`, it gets no requests that name no model."""
+        return dataclasses.replace(
+            self,
+            family=self.neighbor,
+            layouts=[""],
+            lenders=[],
+            pool_tokens=2 * self.pool_tokens,
+            block_tokens=16,
+            place="local",
+            draft_model=False,
+            clients=1,
+            images=False,
+            updates=False,
+            neighbor="",
         )
 
     def environment(self) -> dict[str, str]:

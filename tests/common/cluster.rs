@@ -248,6 +248,7 @@ impl Setup {
             peers: None,
             fabric: self.fabric,
             lend: 1.0,
+            is_isolated: false,
             creditor_threads: 1,
             host_tier: Default::default(),
             pin: false,

@@ -1,6 +1,6 @@
 //! `distkv status`: prints one node's view of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -128,6 +128,7 @@ fn render(cluster: &Value) -> String {
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
     out += &models(list("models"));
+    out += &memory_by_model(instances);
     out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
     out += &creditors(list("creditors"));
@@ -324,18 +325,45 @@ fn summary(cluster: &Value, instances: &[Value]) -> String {
         instances.iter().filter_map(of).sum::<u64>()
     };
     let plural = if instances.len() == 1 { "" } else { "s" };
-    format!(
-        "{} instance{plural} as seen by {}: {} rBlocks ({} tokens), {} free ({} tokens), {} lent; {} running, {} waiting\n\n",
-        instances.len(),
-        text(&cluster["self"]),
+    let memory = format!(
+        "{} rBlocks ({} tokens), {} free ({} tokens), {} lent; ",
         sum("blocks_total"),
         tokens("blocks_total"),
         sum("blocks_free"),
         tokens("blocks_free"),
         sum("blocks_lent"),
+    );
+    format!(
+        "{} instance{plural} as seen by {}: {}{} running, {} waiting\n\n",
+        instances.len(),
+        text(&cluster["self"]),
+        if is_mixed(instances) { "" } else { &memory },
         sum("running"),
         sum("waiting"),
     )
+}
+
+/// True if the rBlocks of the instances are not all alike, so that their sum would mean nothing.
+fn is_mixed(instances: &[Value]) -> bool {
+    let models: BTreeSet<_> = instances.iter().filter_map(|instance| instance["model"].as_str()).collect();
+    models.len() > 1
+        || instances.iter().any(|it| it["other_shapes"].as_array().is_some_and(|shapes| !shapes.is_empty()))
+}
+
+/// Table of the memory that each model can use, in its own tokens; empty unless the cluster [is mixed](is_mixed).
+fn memory_by_model(instances: &[Value]) -> String {
+    let mut models: BTreeMap<_, [u64; 4]> = BTreeMap::new();
+    for instance in instances.iter().filter(|it| it["borrowable_tokens"].is_object() && is_mixed(instances)) {
+        let count = |value: &Value| value.as_u64().unwrap_or(0);
+        let tokens = |name: &str| count(&instance[name]).saturating_mul(count(&instance["block_tokens"]));
+        let [own, free, others, lendable] = models.entry(text(&instance["model"])).or_default();
+        (*own, *free) = (own.saturating_add(tokens("blocks_total")), free.saturating_add(tokens("blocks_free")));
+        *others = count(&instance["borrowable_tokens"]["total"]).max(*others);
+        *lendable = count(&instance["borrowable_tokens"]["free"]).max(*lendable);
+    }
+    let row =
+        |(model, counts): (String, [u64; 4])| std::iter::once(model).chain(counts.map(|it| it.to_string())).collect();
+    section(&["TOKENS OF", "IN ITS INSTANCES", "FREE", "AT OTHER NODES", "FREE"], models.into_iter().map(row))
 }
 
 /// The instances without a model come last.
@@ -449,139 +477,4 @@ fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn instances_are_grouped_by_model() {
-        let instances = [Value::Null, json!("b"), json!("a"), json!("b")].map(|model| json!({"model": model}));
-        assert_eq!(Value::from_iter(by_model(&instances).map(|it| it["model"].clone())), json!(["a", "b", "b", null]));
-    }
-
-    #[test]
-    fn the_cluster_renders_as_tables() {
-        let cluster = json!({
-            "self": "a",
-            "instances": [
-                {"id": "a", "rank": 0, "model": "toy", "http": "127.0.0.1:8000", "state": "ready", "blocks_total": 128,
-                 "blocks_free": 4, "blocks_cached": 9, "blocks_lent": 0, "blocks_borrowed": 70, "block_tokens": 16,
-                 "running": 1, "waiting": 0, "row_age_ms": 0},
-                {"id": "b", "rank": 1, "model": null, "http": "127.0.0.1:8001", "state": "ready", "blocks_total": 1000,
-                 "blocks_free": 930, "blocks_lent": 70, "blocks_borrowed": 0, "block_tokens": 16, "running": 0,
-                 "waiting": 0, "row_age_ms": 12},
-            ],
-            "loans": [{"id": 7, "debtor": "a", "creditor": "b", "request": 3, "blocks": 70, "epoch": 1}],
-            "debts": [{"debtor": "a", "creditor": "b", "blocks": 70}],
-            "links": [{"from": "a", "to": "b", "transport": "shm", "rtt_us": 8.25}],
-            "paths": [
-                {"from": "a", "to": "b", "transport": "shm", "exchange_us": 7.21, "mb_s": 9000.0, "error": null,
-                 "lane": true, "direct": false},
-                {"from": "a", "to": "b", "transport": "tcp", "exchange_us": null, "mb_s": null, "error": "refused",
-                 "lane": false, "direct": false},
-            ],
-            "decisions": [{"age_ms": 2100, "request": 3, "blocks": 70, "from": "b", "to": "home",
-                           "why": "creditor_leaves", "because": "it is draining"}],
-            "moves": {"sent_blocks": 0, "fetched_blocks": 12},
-            "recovery": {"recoveries": 1, "recomputed_tokens": 48},
-            "requests": {"placed_elsewhere": 3, "continued": 1},
-        });
-        let expected = "\
-2 instances as seen by a: 1128 rBlocks (18048 tokens), 934 free (14944 tokens), 70 lent; 1 running, 0 waiting
-
-INSTANCE  RANK  MODEL     HTTP            STATE  BLOCKS  FREE  CACHED  LENT  BORROWED  TOKENS  RUNNING  WAITING  TOK/S  ROW AGE
-a*           0  toy       127.0.0.1:8000  ready     128     4       9     0        70    2048        1        0      -     self
-b            1  (lender)  127.0.0.1:8001  ready    1000   930       -    70         0   16000        0        0      -    12 ms
-
-LOAN  DEBTOR      CREDITOR  REQUEST  BLOCKS  EPOCH
-   7  a       ->  b               3      70      1
-
-DEBTOR        CREDITOR  BLOCKS
-a       owes  b             70
-
-FROM      TO  TRANSPORT     RTT
-a     ->  b   shm        8.2 us
-
-PATH      TO  TRANSPORT  EXCHANGE    BANDWIDTH  USED
-a     ->  b   shm          7.2 us  9000.0 MB/s  lane
-a     ->  b   tcp               -            -  refused
-
-PLANNED  REQUEST  BLOCKS  FROM      TO    WHY              BECAUSE
-    2 s        3      70  b     ->  home  creditor_leaves  it is draining
-
-moves: sent_blocks 0 fetched_blocks 12
-
-recovery: recoveries 1 recomputed_tokens 48
-
-requests: placed_elsewhere 3 continued 1
-";
-        let shown = render(&cluster);
-        assert_eq!(shown, expected, "\n{shown}");
-    }
-
-    #[test]
-    fn a_long_queue_does_not_hide_other_waits() {
-        let wait = |request: usize, description, stuck| json!({"request": request, "tokens": 40, "waited_ms": 61_300, "description": description, "stuck": stuck});
-        let queued = (0..WAITERS + 3).map(|request| wait(request, "the queue", false));
-        let shown = waits(&Vec::from_iter(queued.chain([wait(99, "creditors to reply", true)])));
-        let lines: Vec<_> = shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(lines[1..3], ["WAITING HERE TOKENS WAITED FOR", "0 40 61.3 s the queue"]);
-        assert_eq!(lines[2 + WAITERS..], ["99 40 61.3 s creditors to reply (stuck)", "3 more - - the queue"]);
-    }
-
-    #[test]
-    fn cache_tiers_render_as_tables() {
-        let shown = render(&json!({
-            "instances": [{"id": "a", "host_tier": {"total": 90, "free": 80, "cached": 70, "lent": 10}}, {"id": "b"}],
-            "cache": {"prompt_tokens": 1000, "tiers": [
-                {"tier": "host", "hit_tokens": 640, "hit_bytes": 3 << 20, "mean_latency_ms": 2.5,
-                 "used_bytes": 5 << 20, "capacity_bytes": 1 << 30},
-                {"tier": "peer", "hit_tokens": 0, "hit_bytes": 0},
-            ]},
-        }));
-        let lines: Vec<String> =
-            shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        for line in ["a 90 80 70 10", "host 5.0 MiB 1.0 GiB 640 64% 3.0 MiB 2.5 ms", "peer - - 0 0% 0 B -"] {
-            assert!(lines.iter().any(|shown| shown == line), "{line} is not in\n{shown}");
-        }
-    }
-
-    #[test]
-    fn missing_and_malformed_fields_are_tolerated() {
-        for cluster in [json!({}), json!([]), json!({"instances": [{}], "loans": [{}, 3], "links": [{"rtt_us": "x"}]})]
-        {
-            assert!(render(&cluster).contains("INSTANCE"));
-        }
-        assert!(render(&json!({"instances": [{"id": "a\u{1b}[2J"}]})).contains("a[2J"));
-    }
-
-    #[test]
-    fn an_unreachable_node_gives_a_one_line_error() {
-        // Bind and drop to get a port with no listener.
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let args = Args { url: address.to_string(), json: false, watch: false, api_key: None, trust: Trust::default() };
-        let error = format!("{:#}", run(args).unwrap_err());
-        assert!(error.contains(&format!("cannot reach http://{address}/cluster")), "{error}");
-        assert!(error.contains("--url") && !error.contains('\n'), "{error}");
-    }
-
-    #[test]
-    fn the_price_of_each_creditor_and_the_reason_not_to_borrow_are_shown() {
-        let text = render(&json!({
-            "waits": [{"request": 4, "tokens": 9, "waited_ms": 10, "description": "memory", "borrowing": "too slow"}],
-            "creditors": [
-                {"id": "b", "blocks": 70, "reply_ms": 9.5, "surcharge_ms": 2.0, "adds_ms": 4.3, "failures": 0},
-                {"id": "c", "blocks": 0, "reply_ms": 41.0, "surcharge_ms": 39.0, "adds_ms": 0.0, "failures": 3,
-                 "last_failure": "no reply", "avoided_ms": 8200},
-            ],
-        }));
-        let expected = "\
-request 4 has not borrowed: too slow
-
-CREDITOR OF THIS NODE  BORROWED  REPLIES IN  OF THAT, SURCHARGE  ADDS TO A STEP  TROUBLE
-b                            70      9.5 ms              2.0 ms          4.3 ms
-c                             0     41.0 ms             39.0 ms          0.0 ms  avoided for 9 s: no reply
-";
-        assert!(text.contains(expected), "{text}");
-    }
-}
+mod tests;

@@ -39,6 +39,8 @@ pub struct Job {
     pub text: Vec<u32>,
     /// Requests of different tenants have different cache salts; 0 has none.
     pub tenant: u64,
+    /// The simulator's number of the request's model.
+    pub model: usize,
     pub session: Option<u64>,
     /// If set, the job arrives this long after the previous job of its session has ended, and `at` is that job's.
     pub pause: Option<Duration>,

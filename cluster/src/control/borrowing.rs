@@ -169,7 +169,10 @@ impl Borrower<'_> {
         let Some(row) = self.peers.gossip.ledger_mut().correct(owner, until) else { return };
         let pool = match creditor.is_host_tier() {
             true => row.host_tier.as_mut().map(|host| (&mut host.usage, &mut host.debts)),
-            false => row.tiers.first_mut().map(|usage| (usage, &mut row.debts)),
+            false => {
+                let guest = row.others.guests.iter_mut().find(|guest| Some(guest.shape) == self.peers.config.shape);
+                guest.map(|guest| &mut guest.usage).or(row.tiers.first_mut()).map(|usage| (usage, &mut row.debts))
+            }
         };
         if let Some((usage, debts)) = pool {
             let debt = debts.iter_mut().find(|debt| debt.debtor == self.peers.config.instance);

@@ -16,8 +16,6 @@ use super::rmanager::RManager;
 
 pub(super) struct Caching {
     pub advertiser: Advertiser,
-    /// The [version](super::rmanager::LentPool::version) of the main pool that the hints describe.
-    advertised_pool: u64,
     /// The prefills in progress that the hints describe.
     advertised_prefills: Prefills,
     /// The latest known request to clear the cache, and the latest that has been carried out.
@@ -26,11 +24,9 @@ pub(super) struct Caching {
 }
 
 impl Caching {
-    pub fn new(main: &RManager, cleared_at: u64) -> Self {
-        let (advertiser, advertised_pool) = (Advertiser::default(), main.lent_pool().version());
+    pub fn new(cleared_at: u64) -> Self {
         Self {
-            advertiser,
-            advertised_pool,
+            advertiser: Advertiser::default(),
             advertised_prefills: Prefills::new(),
             clear_requested: cleared_at,
             cleared_at,
@@ -62,11 +58,10 @@ impl Caching {
 
     /// Returns true if a hint has changed.
     fn collect_hints(&mut self, lending: &Lending, peers: &Peers) -> bool {
-        // A memory-only lender's cache is lost when its memory is divided for another KV shape.
-        let version = lending.main.lent_pool().version();
-        let replaced = std::mem::replace(&mut self.advertised_pool, version) != version;
-        let mut slots = if replaced { self.advertiser.withdraw(CacheTier::Main) } else { Vec::new() };
-        let changed = |rmanager: &RManager| rmanager.pool().map(|pool| pool.cache().take_changed_segments());
+        let mut slots = Vec::new();
+        let changed = |rmanager: &RManager| {
+            Some(Vec::from_iter(rmanager.pools().flat_map(|pool| pool.cache().take_changed_segments())))
+        };
         let tiers = [
             (CacheTier::Main, changed(&lending.main)),
             (CacheTier::Host, lending.host_rmanager().and_then(changed)),

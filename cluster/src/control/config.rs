@@ -36,6 +36,8 @@ pub struct Config {
     pub job: Option<u64>,
     /// Location of this instance's KV pool: GPU or host memory.
     pub tier: Tier,
+    /// See [`OtherModels::is_isolated`](super::row::OtherModels::is_isolated).
+    pub is_isolated: bool,
     /// Interval between heartbeats to creditors.
     pub heartbeat: Duration,
     /// A connection that carries heartbeats is closed if nothing is received on it for this long.
@@ -73,6 +75,7 @@ impl Config {
             join: Vec::new(),
             job: None,
             tier: Tier::Host,
+            is_isolated: false,
             heartbeat: ms(200),
             lost_after: ms(2000),
             suspicion: ms(1000),

@@ -22,6 +22,7 @@ use super::config::check_addresses;
 use super::creditors::{Creditors, CreditorsView};
 use super::debts::Debts;
 use super::directory::Directory;
+use super::hosting::{Hosting, Needs, may_be_hosted};
 use super::ledger::Ledger;
 use super::lending::{HostPool, Lending};
 use super::message::{Message, Packet, Role, Service};
@@ -64,9 +65,9 @@ impl Controller {
     pub fn new(config: Config, rmanager: RManager, seed: u64) -> Result<Self, ConfigError> {
         config.check()?;
         Ok(Self {
-            caching: Caching::new(&rmanager, config.cleared_at),
+            caching: Caching::new(config.cleared_at),
             peers: Peers::new(config, seed),
-            lending: Lending { main: rmanager, host: None },
+            lending: Lending { main: rmanager, host: None, hosting: Hosting::default() },
             creditors: Creditors::default(),
             loans: Loans::default(),
             planning: Planning::default(),
@@ -243,9 +244,9 @@ impl Controller {
         self.peers.gossip.ledger()
     }
 
-    /// The main pool and the host tier, where they exist.
+    /// The main pool, its guest pools and the host tier, where they exist.
     pub fn pools(&self) -> impl Iterator<Item = Arc<KvPool>> {
-        self.lending.main.pool().into_iter().chain(self.host_rmanager().and_then(RManager::pool))
+        self.lending.main.pools().chain(self.host_rmanager().and_then(RManager::pool))
     }
 
     /// Time of the latest known request to clear the cache, whether or not this instance has carried it out.
@@ -450,7 +451,9 @@ impl Controller {
         let (instance, cleared_at) = (row.instance, row.cleared_at);
         let engine_shape = row.shape.filter(|_| row.profile.role == Role::Engine);
         let is_same_model = row.profile.model.is_some() && row.profile.model == self.peers.config.profile.model;
+        let may_be_hosted = may_be_hosted(&row, &self.peers);
         let mismatch = match engine_shape == self.peers.config.shape {
+            false if !row.profile.layout.has_ranks() && !self.peers.config.profile.layout.has_ranks() => None,
             false => Some(Note::OtherShape(instance)),
             true => (row.profile.layout.cuts != self.peers.config.profile.layout.cuts)
                 .then_some(Note::OtherStages(instance)),
@@ -467,9 +470,10 @@ impl Controller {
         self.creditors.announce(instance, incarnation, &mut self.peers);
         self.creditors.announce(instance.host_tier(), incarnation, &mut self.peers);
         self.caching.request_clear(cleared_at, &mut self.peers);
-        // A node without a model needs a pool before peers can offer it cached blocks.
-        if let Some(shape) = engine_shape.filter(|_| self.peers.config.shape.is_none()) {
-            self.lending.main.adopt_shape(&shape);
+        // The engine cannot borrow here before it has a row that lists its shape.
+        if engine_shape.is_some_and(|shape| may_be_hosted && self.lending.main.host(&shape, self.peers.config.tier)) {
+            self.publish();
+            self.peers.send_own_row(vec![instance]);
         }
     }
 
@@ -485,6 +489,18 @@ impl Controller {
             self.peers.swim.prolong(gap);
         }
         self.last = now;
+    }
+
+    fn maintain_hosting(&mut self, now: Duration) {
+        let Self { lending: Lending { main, hosting, .. }, own_row, .. } = self;
+        let (demand, borrowed) = (&self.planning.demand, self.loans.debts.borrowed());
+        let needs =
+            Needs { local: &own_row.local, demand, claim: own_row.claim, borrowed, is_draining: own_row.draining };
+        let before = (main.lent(), hosting.is_recalling());
+        hosting.maintain(now, main, &needs, &self.peers);
+        if (main.lent(), hosting.is_recalling()) != before {
+            self.publish_soon();
+        }
     }
 
     fn maintain(&mut self, now: Duration) {
@@ -512,6 +528,7 @@ impl Controller {
         }
         self.peers.flush_swim();
         if self.peers.gossip.deadline() <= now {
+            self.maintain_hosting(now);
             self.caching.advertise(now, &self.lending, &mut self.peers);
             let row = self.row();
             self.peers.config.directory.write().ledger.replace(row);

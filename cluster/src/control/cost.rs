@@ -20,6 +20,7 @@ use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::CacheTier;
 
 use super::ledger::Ledger;
+use super::message::Role;
 use super::perf::PerfModel;
 use super::row::{Backlog, LinkRow, PoolRow, Row, Tier};
 use distkv_schedule::market::{POLICY, Rates};
@@ -227,6 +228,9 @@ impl<'a> Prices<'a> {
     pub fn speed(&self, pool: InstanceId) -> Speed {
         let own = self.own_speed;
         let mut speed = self.ledger.pool(pool).map_or(own.scaled_to(Tier::Host), |row| own.of_pool(&row));
+        if let Some(row) = self.ledger.pool(pool).filter(|row| self.kv_ratio(row.owner) != 1.0) {
+            speed = self.speed_as_guest(&row, speed);
+        }
         if pool.is_host_tier() {
             speed.prefill = self.speed(pool.owner()).prefill;
             speed.prefill.key_ns += (self.sizes.token_bytes as f64 / BUS_BYTES_S * 1e9 / NOMINAL_CHUNK_ROWS) as f32;
@@ -236,6 +240,33 @@ impl<'a> Prices<'a> {
             speed = speed.or_gathered(self.sizes.token_bytes as usize, mb_s);
         }
         speed
+    }
+
+    /// The KV bytes of a token of `own`, as a multiple of those of `other`.
+    pub fn kv_ratio(&self, other: &Row) -> f64 {
+        let shapes = self.ledger.get(self.own).and_then(|row| row.shape).zip(other.shape);
+        shapes.map_or(1.0, |(own, other)| own.token_bytes() as f64 / other.token_bytes().max(1) as f64)
+    }
+
+    /// The speed at which `pool` attends to the keys of `own`, given the `measured` one for its own shape.
+    fn speed_as_guest(&self, pool: &PoolRow<'_>, measured: Speed) -> Speed {
+        // The ranks of `own` divide the heads, but one device attends to them all.
+        let ranks = self.ledger.get(self.own).map_or(1, |row| row.profile.layout.tensor) as f32;
+        let Speed { decode, prefill, .. } = self.own_speed.scaled_to(pool.usage.tier);
+        let scaled = pool.owner.perf.map(|perf| perf.key_ns * self.kv_ratio(pool.owner) as f32);
+        let key_ns = match scaled {
+            Some(key_ns) if pool.owner.profile.role == Role::Lender => key_ns,
+            // An engine's steps may say little about long contexts, or may measure an indexer.
+            _ => (decode.key_ns * ranks).max(scaled.unwrap_or(0.0)),
+        };
+        let (decode, prefill) =
+            (PerfModel { key_ns, ..measured.decode }, PerfModel { key_ns: prefill.key_ns * ranks, ..measured.prefill });
+        Speed { decode, prefill, ..measured }
+    }
+
+    /// The speed of the steps that the owner of `pool` runs itself.
+    pub fn owner_speed(&self, pool: &PoolRow<'_>) -> Speed {
+        if self.kv_ratio(pool.owner) == 1.0 { self.speed(pool.id) } else { self.own_speed.of_pool(pool) }
     }
 
     /// True if `own` may gather the keys that it selects in host memory.
@@ -300,7 +331,8 @@ impl<'a> Prices<'a> {
     /// What a step of `own` spends on the creditor `pool`, from query to partial.
     pub fn rates(&self, pool: InstanceId) -> Rates {
         let (speed, (rtt_us, bytes_s)) = (self.speed(pool), self.lane(pool));
-        let latency_ns = self.ledger.pool(pool).map_or(0.0, |row| speed.latency_ns(&row, self.sizes.layers, rtt_us));
+        let latency_ns = |row: PoolRow<'_>| self.owner_speed(&row).latency_ns(&row, self.sizes.layers, rtt_us);
+        let latency_ns = self.ledger.pool(pool).map_or(0.0, latency_ns);
         Rates {
             step_ns: latency_ns + self.ledger.surcharge_ns(pool),
             row_ns: 2.0 * self.sizes.query_bytes as f64 / bytes_s * 1e9,

@@ -28,8 +28,10 @@ impl Creditors {
 
     /// Reports a creditor with compatible memory to the engine, once for each incarnation of its instance.
     pub fn announce(&mut self, instance: InstanceId, incarnation: u32, peers: &mut Peers) {
-        let is_compatible =
-            |pool: &PoolRow<'_>| peers.config.shape.is_some_and(|own| pool.can_lend_to(&peers.config.profile, &own));
+        let is_compatible = |pool: &PoolRow<'_>| {
+            let can_lend = peers.config.shape.is_some_and(|own| pool.can_lend_to(&peers.config.profile, &own));
+            can_lend && peers.shares_memory_with(pool.owner)
+        };
         if self.announced.get(&instance) != Some(&incarnation)
             && let Some(pool) = peers.gossip.ledger().pool(instance).filter(is_compatible)
         {

@@ -201,7 +201,7 @@ pub enum Note {
     Up(InstanceId),
     /// A member went down unannounced.
     Down(InstanceId),
-    /// A member runs the same model with rBlocks of another shape.
+    /// A member runs the same model with rBlocks of another shape, and it or this instance has several ranks.
     OtherShape(InstanceId),
     /// A member runs the same model, but its stages end at other layers, so at least one cannot lend to the other.
     OtherStages(InstanceId),

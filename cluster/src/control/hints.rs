@@ -165,12 +165,6 @@ impl Advertiser {
         self.change(at, if blocks == 0 { Entry::EMPTY } else { Entry::new(segment, tier, blocks) }, blocks)
     }
 
-    /// Withdraws all hints of `tier`. Returns the changed slots.
-    pub(super) fn withdraw(&mut self, tier: CacheTier) -> Vec<(u16, u32)> {
-        let slots: Vec<_> = (0..self.slots.len()).filter(|at| self.slots[*at].entry.tier() == Some(tier)).collect();
-        slots.into_iter().filter_map(|at| self.change(at, Entry::EMPTY, 0)).collect()
-    }
-
     fn change(&mut self, at: usize, entry: Entry, blocks: u32) -> Option<(u16, u32)> {
         let slot = &mut self.slots[at];
         slot.blocks = blocks;

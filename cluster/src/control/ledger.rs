@@ -57,15 +57,18 @@ impl Ledger {
         if creditor.is_host_tier() { row.host_pool() } else { Some(row.main_pool()) }
     }
 
-    /// All pools that `debtor` could borrow from if they have its shape: every host tier, and the main pools of the
-    /// other instances whose ranks suit it.
+    /// All pools that `debtor` could borrow from if they hold its shape: every host tier, and the main pools of the
+    /// other instances whose ranks suit it. Models that are kept apart are left out.
     pub fn pools_for(&self, debtor: InstanceId) -> impl Iterator<Item = PoolRow<'_>> {
         let pools = self.rows().flat_map(Row::pools);
         // An instance's own host tier serves it until its last request has ended.
         let own = move |pool: PoolRow<'_>| pool.id.owner() == debtor;
-        let profile = self.get(debtor).map(|row| &row.profile);
+        let row = self.get(debtor);
+        let suits = move |pool: &PoolRow<'_>, row: &Row| {
+            pool.suits_ranks_of(&row.profile) && pool.owner.shares_memory_with(row)
+        };
         pools
-            .filter(move |pool| pool.id != debtor && profile.is_none_or(|profile| pool.suits_ranks_of(profile)))
+            .filter(move |pool| pool.id != debtor && row.is_none_or(|row| suits(pool, row)))
             .map(move |pool| PoolRow { draining: pool.draining && !own(pool), ..pool })
     }
 

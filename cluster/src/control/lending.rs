@@ -6,6 +6,7 @@ use std::time::Duration;
 use distkv_kv::rblock::InstanceId;
 
 use super::event::{ControlAction, Note};
+use super::hosting::Hosting;
 use super::message::{Message, Refusal};
 use super::peers::Peers;
 use super::rmanager::{LoanRecord, RManager};
@@ -20,6 +21,7 @@ pub(super) struct HostPool {
 pub(super) struct Lending {
     pub main: RManager,
     pub host: Option<HostPool>,
+    pub hosting: Hosting,
 }
 
 impl Lending {
@@ -47,6 +49,9 @@ impl Lending {
     ) -> Vec<Message> {
         // While draining, this instance's remaining requests may still grow into its host tier.
         let closed = is_draining && debtor != peers.config.instance;
+        let is_admitted = !peers.config.is_isolated
+            || debtor == peers.config.instance
+            || peers.gossip.ledger().get(debtor).is_some_and(|row| peers.shares_memory_with(row));
         let rmanager = match (host_tier, &mut self.host) {
             (false, _) => &mut self.main,
             (true, Some(host)) => &mut host.rmanager,
@@ -63,9 +68,10 @@ impl Lending {
                 replies.extend(lapsed.map(|it| Message::Lapsed { loan: it.loan, epoch: it.epoch }));
                 replies.push(Message::HeartbeatAck { sent_us });
             }
-            Message::TryMoveKvCache { ticket, .. } if closed => {
+            Message::TryMoveKvCache { ticket, .. } if closed || !is_admitted => {
                 peers.stats.refused += 1;
-                replies.push(Message::Refused { ticket, reason: Refusal::Draining, free: 0 });
+                let reason = if closed { Refusal::Draining } else { Refusal::NotLending };
+                replies.push(Message::Refused { ticket, reason, free: 0 });
             }
             Message::TryMoveKvCache { ticket, request, blocks, shape } => {
                 replies.push(match rmanager.reserve(now, debtor, request, blocks, &shape) {
@@ -81,7 +87,8 @@ impl Lending {
                 });
             }
             Message::Pin { ticket, request, shape, wanted } => {
-                let grant = if closed { None } else { rmanager.pin(now, debtor, request, &wanted, &shape) };
+                let grant =
+                    if closed || !is_admitted { None } else { rmanager.pin(now, debtor, request, &wanted, &shape) };
                 peers.stats.granted += u64::from(grant.is_some());
                 replies.push(Message::Pinned { ticket, lease_ms, grant });
             }

@@ -82,8 +82,9 @@ type Parts = BTreeMap<BlockIndex, Vec<Range<u32>>>;
 /// ids are never reused, so blocks that the record still lists after they were read belonged to the loan throughout.
 #[derive(Default)]
 pub struct LentPool {
-    current: RwLock<Option<Arc<KvPool>>>,
-    version: AtomicU64,
+    current: OnceLock<Arc<KvPool>>,
+    /// The pools of other KV shapes, each with whether the device has failed its check.
+    guests: RwLock<Vec<(Arc<KvPool>, bool)>>,
     ended: AtomicU64,
     loans: RwLock<BTreeMap<LoanId, Arc<LoanRecord>>>,
     ranks: OnceLock<RankPools>,
@@ -95,7 +96,7 @@ impl LentPool {
     /// For a rank other than the leader, whose rManager grants the loans of all ranks' pools.
     pub fn mirror(pool: Arc<KvPool>, ranks: RankPools, report: ReportPart) -> Self {
         let mirror = Some(Mirror { writers: RwLock::new(vec![None; pool.blocks() as usize]), report });
-        Self { current: RwLock::new(Some(pool)), ranks: ranks.into(), mirror, ..Self::default() }
+        Self { current: pool.into(), ranks: ranks.into(), mirror, ..Self::default() }
     }
 
     /// Sets or ends a loan of a [mirror](Self::mirror).
@@ -164,13 +165,18 @@ impl LentPool {
         self.ranks().map_or(*pool.shape(), |ranks| ranks.whole)
     }
 
-    /// The debtor that may write to a block of `pool`.
-    pub fn writer(&self, pool: &KvPool, block: BlockIndex) -> Option<InstanceId> {
+    /// The loan under which a block of `pool` may be written.
+    pub fn writing_loan(&self, pool: &KvPool, block: BlockIndex) -> Option<Arc<LoanRecord>> {
         let loan = match &self.mirror {
             Some(mirror) => *mirror.writers.read().unwrap_or_else(PoisonError::into_inner).get(block as usize)?,
             None => pool.table().writer(block),
         };
-        Some(self.loan(loan?)?.debtor)
+        self.loan(loan?)
+    }
+
+    /// The debtor that may write to a block of `pool`.
+    pub fn writer(&self, pool: &KvPool, block: BlockIndex) -> Option<InstanceId> {
+        Some(self.writing_loan(pool, block)?.debtor)
     }
 
     fn propagate(&self, loan: LoanId, record: Option<&LoanRecord>) {
@@ -179,14 +185,26 @@ impl LentPool {
         }
     }
 
-    /// The KV pool to lend from; `None` on a memory-only lender until a debtor's request has set the KV shape.
+    /// The pool of this instance's own KV shape; `None` on a memory-only lender that has not heard of an engine.
     pub fn current(&self) -> Option<Arc<KvPool>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.get().cloned()
     }
 
-    /// Incremented whenever [`current`](Self::current) changes; the caller must then register the new memory.
-    pub fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
+    /// The pools of other KV shapes within the [`current`](Self::current) one.
+    pub fn guests(&self) -> Vec<Arc<KvPool>> {
+        self.guests.read().unwrap_or_else(PoisonError::into_inner).iter().map(|(pool, _)| pool.clone()).collect()
+    }
+
+    /// The pool of another KV shape, unless that has been [rejected](Self::reject).
+    pub fn guest(&self, shape: &KvShape) -> Option<Arc<KvPool>> {
+        let guests = self.guests.read().unwrap_or_else(PoisonError::into_inner);
+        guests.iter().find(|(pool, is_rejected)| pool.shape() == shape && !is_rejected).map(|(pool, _)| pool.clone())
+    }
+
+    /// Stops lending to a shape for which the device has failed its check.
+    pub fn reject(&self, shape: &KvShape) {
+        let mut guests = self.guests.write().unwrap_or_else(PoisonError::into_inner);
+        guests.iter_mut().for_each(|(pool, is_rejected)| *is_rejected |= pool.shape() == shape);
     }
 
     /// Looks up an active loan.
@@ -199,9 +217,15 @@ impl LentPool {
         self.ended.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_current(&self, pool: Option<Arc<KvPool>>) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = pool;
-        self.version.fetch_add(1, Ordering::Release);
+    pub(super) fn set_current(&self, pool: Arc<KvPool>) {
+        assert!(self.current.set(pool).is_ok(), "a pool keeps its shape");
+    }
+
+    /// Adds or removes the pool of another shape.
+    pub(super) fn set_guest(&self, shape: &KvShape, pool: Option<Arc<KvPool>>) {
+        let mut guests = self.guests.write().unwrap_or_else(PoisonError::into_inner);
+        guests.retain(|(pool, _)| pool.shape() != shape);
+        guests.extend(pool.map(|pool| (pool, false)));
     }
 
     pub(super) fn insert(&self, record: Arc<LoanRecord>) {

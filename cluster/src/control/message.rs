@@ -13,7 +13,7 @@ use distkv_codec::{Protocol, at_most, check_shape, ensure};
 pub use distkv_codec::DecodeError;
 
 /// Wire format version. Peers with a different version are rejected.
-pub const VERSION: u8 = 11;
+pub const VERSION: u8 = 12;
 const PROTOCOL: Protocol = Protocol { name: "control protocol", version: VERSION };
 /// Maximum number of loans renewed per heartbeat; additional loans go into further heartbeats.
 pub const MAX_RENEWALS: usize = 1024;
@@ -61,7 +61,7 @@ pub enum Refusal {
     NoRoom,
     /// The loan would exceed the share of the pool that may be lent.
     LendCap,
-    /// The creditor's pool has a different KV shape.
+    /// The creditor has no pool of this KV shape.
     Shape,
     /// The creditor is shutting down.
     Draining,

@@ -97,7 +97,14 @@ fn row() -> BoxedStrategy<Row> {
             profile,
             service: if serving { Service::Serving } else { Service::Draining },
             shape,
-            shapeable_bytes: wide[1],
+            others: crate::control::row::OtherModels {
+                shapeable_bytes: wide[1],
+                guests: Vec::from_iter(shape.zip(host_tier.as_ref()).map(|(shape, host)| {
+                    crate::control::row::GuestRow { shape, usage: host.usage, spare: host.spare }
+                })),
+                is_isolated: wide[1] % 3 == 0,
+                is_recalling: wide[1] % 5 == 0,
+            },
             tiers,
             debts,
             borrowed: n[2],

@@ -7,6 +7,7 @@
 //! - [`ledger`], [`row`], [`gossip`]: the state of every instance, and how it is replicated
 //! - [`hints`], [`directory`]: who has cached which prefix
 //! - [`rmanager`], [`debts`]: the memory that this instance lends, and the memory that it borrows
+//! - [`guests`], `hosting`: the parts of the pool that other KV shapes use, and how large they are
 //! - [`message`], [`seal`]: the protocol, and datagram encryption
 //! - [`perf`], [`cost`]: measured step times, and the cost model that all placement decisions use
 //! - [`offers`], `standing`: the terms of each creditor, from the ledger and from this instance's own experience
@@ -23,7 +24,9 @@ pub mod debts;
 pub mod directory;
 mod event;
 pub mod gossip;
+pub mod guests;
 pub mod hints;
+mod hosting;
 pub mod ledger;
 mod lending;
 mod lent_pool;

@@ -1,5 +1,7 @@
 //! Derives each creditor's [`Offer`] from the ledger.
 
+use std::collections::BTreeMap;
+
 use distkv_schedule::market::{Market, Offer, POLICY, Rates};
 
 use super::cost::Prices;
@@ -31,7 +33,8 @@ impl Load {
     /// `None` if `pool` is not the main pool of an engine.
     fn of(prices: &Prices<'_>, pool: &PoolRow<'_>) -> Option<Self> {
         let is_engine = pool.owner.profile.role == Role::Engine && !pool.id.is_host_tier();
-        is_engine.then(|| Self { requests: requests(pool.owner), wait_ns: prices.speed(pool.id).kernel_wait_ns(pool) })
+        is_engine
+            .then(|| Self { requests: requests(pool.owner), wait_ns: prices.owner_speed(pool).kernel_wait_ns(pool) })
     }
 
     fn mean(loads: impl Iterator<Item = Self>) -> Self {
@@ -43,20 +46,30 @@ impl Load {
     }
 }
 
+/// Equal for the engines among which requests are routed.
+fn routing_group(row: &Row) -> Option<[u8; 32]> {
+    row.profile.updates.as_ref().map(|group| group.runs).or(row.profile.model)
+}
+
 fn requests(row: &Row) -> f64 {
     f64::from(row.running) + f64::from(row.waiting)
 }
 
-/// The terms on which `pool` lends `blocks` to the instance of `prices`. `usual` is the mean load of the other engines.
+/// The terms on which `pool` lends `blocks` to the instance of `prices`. `usual` is the mean load of the engines
+/// that run the model of its owner.
 fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) -> Offer {
     let (owner, mut rates) = (pool.owner, prices.rates(pool.id));
-    let tokens = |blocks: u32| f64::from(blocks) * f64::from(prices.sizes.block_tokens);
+    // The tokens of this instance that have the size of some rBlocks of `row`.
+    let tokens = |blocks: u32, row: &Row| {
+        f64::from(blocks) * f64::from(row.shape.map_or(prices.sizes.block_tokens, |it| it.block_tokens))
+            / prices.kv_ratio(row)
+    };
     // A creditor serves its debtors one at a time, so each waits for the others.
     let mut users = 0.0;
     for debt in pool.debts.iter().filter(|debt| debt.debtor != prices.own) {
         let Some(debtor) = prices.ledger.get(debt.debtor) else { continue };
         let most = prices.sizes.top_k.map_or(f64::INFINITY, |keys| keys as f64 * f64::from(debtor.running));
-        rates.step_ns += rates.key_ns * tokens(debt.blocks).min(most);
+        rates.step_ns += rates.key_ns * tokens(debt.blocks, debtor).min(most);
         users += requests(debtor);
     }
     // Routing sends the next requests to the replica with the least load, and a loan outlasts that.
@@ -67,12 +80,19 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) ->
     }
     let is_engine = load.is_some();
     let low_water = if is_engine { (f64::from(pool.usage.total) * POLICY.low_water).ceil() as u32 } else { 0 };
+    let is_other_model =
+        is_engine && prices.ledger.get(prices.own).is_some_and(|own| !own.profile.has_model_of(&owner.profile));
+    let is_recalled = is_other_model && owner.others.is_recalling;
     let is_short = is_engine && (owner.waiting > 0 || owner.running > 0 && pool.usage.free < low_water);
     // Lent memory then makes the owner's batch smaller, which spreads the time to read the weights over fewer keys.
-    let used = tokens(pool.usage.total.saturating_sub(pool.usage.free)).max(1.0);
-    let memory_ns = if is_short { f64::from(prices.speed(pool.id).decode.fixed_ns) / used } else { 0.0 };
-    // A loan must not make its creditor short of memory, or the blocks would return at once.
-    let spare = if is_engine { pool.usage.free.saturating_sub(2 * low_water) as usize } else { blocks };
+    let used = pool.usage.total.saturating_sub(pool.usage.free);
+    let fixed_ns = f64::from(prices.owner_speed(pool).decode.fixed_ns);
+    let memory_ns = if is_short || is_recalled { fixed_ns / tokens(used, owner).max(1.0) } else { 0.0 };
+    // A loan must not make its creditor short of memory, or the blocks would return at once. Routing cannot relieve the
+    // engine of another model, so that keeps room for its requests to double.
+    let margin = (2 * low_water).max(if is_other_model { used.saturating_sub(pool.usage.lent) } else { 0 });
+    let spare = tokens(pool.usage.free.saturating_sub(margin), owner) / f64::from(prices.sizes.block_tokens);
+    let spare = if is_engine { spare as usize } else { blocks };
     Offer {
         pool: pool.id,
         blocks: blocks.min(spare),
@@ -81,13 +101,19 @@ fn offer(prices: &Prices<'_>, pool: &PoolRow<'_>, blocks: usize, usual: Load) ->
         rent: (users + own_users) * rates.key_ns + own_users * memory_ns,
         is_short,
         is_idle: !pool.is_busy() && owner.waiting == 0,
-        is_leaving: pool.draining,
+        is_leaving: pool.draining || is_recalled,
+        is_recalled,
     }
 }
 
 /// The market of the instance of `prices`. `pools` are its creditors in order, each with the rBlocks that it can lend.
 pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
-    let usual = Load::mean(pools.iter().filter_map(|(pool, _)| Load::of(prices, pool)));
+    let mut loads: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    pools
+        .iter()
+        .for_each(|(pool, _)| loads.entry(routing_group(pool.owner)).or_default().extend(Load::of(prices, pool)));
+    let usual: BTreeMap<_, _> =
+        loads.into_iter().map(|(group, loads)| (group, Load::mean(loads.into_iter()))).collect();
     let (decode, prefill) = (prices.own_speed.decode, prices.own_speed.prefill);
     Market {
         own: Rates {
@@ -99,6 +125,9 @@ pub fn market(prices: &Prices<'_>, pools: &[(PoolRow<'_>, usize)]) -> Market {
         prefill_row_ns: prefill.row_ns.into(),
         block_tokens: prices.sizes.block_tokens as usize,
         top_k: prices.sizes.top_k,
-        offers: pools.iter().map(|(pool, blocks)| offer(prices, pool, *blocks, usual)).collect(),
+        offers: pools
+            .iter()
+            .map(|(pool, blocks)| offer(prices, pool, *blocks, usual[&routing_group(pool.owner)]))
+            .collect(),
     }
 }

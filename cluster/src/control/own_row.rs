@@ -12,7 +12,7 @@ use super::message::{Role, Service};
 use super::peers::Peers;
 use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
-use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, Row, Stamp, Tier};
+use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, OtherModels, Row, Stamp, Tier};
 
 /// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
 const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
@@ -81,7 +81,12 @@ impl OwnRow {
             profile: peers.config.profile.clone(),
             service: if self.draining { Service::Draining } else { Service::Serving },
             shape: lending.main.shape(),
-            shapeable_bytes: lending.main.shapeable_bytes(),
+            others: OtherModels {
+                shapeable_bytes: lending.main.shapeable_bytes(),
+                guests: lending.main.guest_rows(peers.config.tier),
+                is_isolated: peers.config.is_isolated,
+                is_recalling: lending.hosting.is_recalling(),
+            },
             tiers: vec![lending.main.usage(peers.config.tier)],
             debts: largest_debts(&lending.main, MAX_DEBTORS),
             borrowed,

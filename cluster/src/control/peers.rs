@@ -80,9 +80,20 @@ impl Peers {
 
     /// The other engines that may hold memory which this instance can borrow, or borrow memory which it holds.
     pub fn competitors(&self) -> impl Iterator<Item = &Row> {
-        let has_lender = self.peer_rows().any(|row| row.profile.role == Role::Lender);
+        let mixes =
+            |row: &Row| row.profile.role == Role::Lender || row.others.guests.iter().any(|it| it.usage.total > 0);
+        let has_common_pool = self.gossip.ledger().rows().any(mixes);
         let engines = self.peer_rows().filter(|row| row.profile.role == Role::Engine);
-        engines.filter(move |row| has_lender || row.shape == self.config.shape)
+        engines.filter(move |row| has_common_pool || row.shape == self.config.shape)
+    }
+
+    pub fn has_model_of(&self, row: &Row) -> bool {
+        self.config.profile.has_model_of(&row.profile)
+    }
+
+    /// See [`Profile::shares_memory_with`](super::row::Profile::shares_memory_with).
+    pub fn shares_memory_with(&self, row: &Row) -> bool {
+        self.config.profile.shares_memory_with(&row.profile, self.config.is_isolated || row.others.is_isolated)
     }
 
     pub fn send_own_row(&mut self, recipients: Vec<InstanceId>) {

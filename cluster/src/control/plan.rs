@@ -4,7 +4,7 @@
 //!
 //! The planner runs these passes in order, each on the state left by the preceding moves:
 //!
-//! 1. *Recall*: all blocks leave a draining creditor, for the cheapest places that have room.
+//! 1. *Recall*: all blocks leave a creditor that is draining or has recalled them, for the cheapest places with room.
 //! 2. *Review*: blocks leave a creditor that no longer pays, for home or for a cheaper creditor. That covers a creditor
 //!    that has become slow, busy or short of memory, and instances that owe each other.
 //! 3. *Offload* (paper v2): while this instance is short of memory, blocks of its longest requests move to the creditor
@@ -47,6 +47,8 @@ pub enum Reason {
     CreditorShort(Delay),
     /// The creditor is draining.
     CreditorLeaves,
+    /// The creditor runs another model, whose requests need its memory.
+    Recalled,
 }
 
 /// A planned migration of some of one request's rBlocks.
@@ -119,7 +121,7 @@ impl Planner<'_> {
             let quote = quotes.min_by(|a, b| per_block(b).total_cmp(&per_block(a)));
             // Without any room, the blocks take the place of the next requests to finish.
             let quote = quote.unwrap_or_else(|| self.forecast.quote(from, None, blocks.min(self.home_capacity())));
-            if self.record(quote, &Reason::CreditorLeaves) == 0 {
+            if self.record(quote, if creditor.is_recalled { &Reason::Recalled } else { &Reason::CreditorLeaves }) == 0 {
                 break;
             }
         }

@@ -69,7 +69,7 @@ impl Planning {
         for new in moves.iter().filter(|new| !self.current.iter().any(|old| same_decision(old, new))) {
             match new.why {
                 Reason::Saves(_) => peers.stats.planned_throughput += 1,
-                Reason::CreditorShort(_) => peers.stats.planned_short += 1,
+                Reason::CreditorShort(_) | Reason::Recalled => peers.stats.planned_short += 1,
                 Reason::CreditorLeaves => peers.stats.planned_leaves += 1,
             }
             self.decisions.push_back((now, new.clone()));

@@ -8,23 +8,29 @@ use std::time::Duration;
 use distkv_fabric::Memory;
 use distkv_kv::name::BlockHash;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape, LoanId};
+use distkv_kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape, LoanId};
+use distkv_kv::slabs::Slabs;
 use distkv_kv::table::BlockRef;
 
+use super::guests::{Guest, Guests, Owner};
 use super::message::{BlockRange, MAX_RANGES, Refusal};
-use super::row::{Debt, Tier, TierRow};
+use super::row::{Debt, GuestRow, MAX_GUESTS, Tier, TierRow};
 use distkv_schedule::planted::{Bug, planted};
 
 pub use super::lent_pool::{LentPool, LoanRecord, Placed, Propagate, RankPools, ReportPart};
 pub use super::message::Pinned;
 
+/// The epoch of the pool of an instance's own shape. Guest pools come and go, and have later ones.
+const OWN_EPOCH: u32 = 1;
+/// After a loan has needed idle slabs, caches do not grow for this long, because its debtor may have to ask again.
+const CACHE_PAUSE: Duration = Duration::from_secs(5);
+
 /// The memory to lend from.
 pub enum PoolSource {
     /// The pool of an instance that runs a model.
     Pool(Arc<KvPool>),
-    /// Preallocated memory, and its size in bytes, of an instance without a model. It is formatted (divided into
-    /// rBlocks) for the first debtor's KV shape and can be reformatted while nothing is lent. A debtor never reads a
-    /// previous debtor's data, because a block is read only as far as its current debtor has filled it.
+    /// Preallocated memory, and its size in bytes, of an instance without a model. It is divided into rBlocks of the first
+    /// KV shape that the instance hears of.
     Memory(Arc<Memory>, usize),
     /// A size in bytes, allocated once the KV shape is known. For the simulator and tests, which register no memory.
     Bytes(usize),
@@ -55,9 +61,14 @@ pub struct RManager {
     loans: BTreeMap<LoanId, Lent>,
     /// For each block of the pool, the number of loans that reference it.
     loans_of: Vec<u32>,
+    /// The blocks that are lent in the pool's own shape.
     lent: u32,
     next_loan: u32,
-    epoch: u32,
+    guests: Guests,
+    /// The other shapes that this pool cannot hold.
+    unfit: Vec<KvShape>,
+    last_epoch: u32,
+    caches_pause_until: Duration,
 }
 
 impl RManager {
@@ -67,7 +78,7 @@ impl RManager {
         let mut loans_of = Vec::new();
         if let PoolSource::Pool(pool) = &source {
             loans_of.resize(pool.blocks() as usize, 0);
-            shared.set_current(Some(pool.clone()));
+            shared.set_current(pool.clone());
         }
         Self {
             source,
@@ -78,7 +89,10 @@ impl RManager {
             loans_of,
             lent: 0,
             next_loan: 1,
-            epoch: 1,
+            guests: Guests::default(),
+            unfit: Vec::new(),
+            last_epoch: OWN_EPOCH,
+            caches_pause_until: Duration::ZERO,
         }
     }
 
@@ -86,12 +100,17 @@ impl RManager {
         &self.shared
     }
 
-    /// The current KV pool; `None` on a memory-only lender until a debtor's request has set the KV shape.
+    /// See [`LentPool::current`].
     pub fn pool(&self) -> Option<Arc<KvPool>> {
         self.shared.current()
     }
 
-    /// The shape of the rBlocks that are lent.
+    /// The [`pool`](Self::pool), and those of other shapes within it.
+    pub fn pools(&self) -> impl Iterator<Item = Arc<KvPool>> {
+        self.pool().into_iter().chain(self.guests.iter().map(|guest| guest.pool.clone()))
+    }
+
+    /// The pool's own shape. Counts are in its rBlocks unless a shape is given.
     pub fn shape(&self) -> Option<KvShape> {
         self.pool().map(|pool| self.shared.instance_shape(&pool))
     }
@@ -100,9 +119,14 @@ impl RManager {
         self.lease
     }
 
-    /// Number of blocks currently lent. A block that several loans pin counts once.
+    /// Number of blocks currently lent. A block that several loans pin counts once, and a slab counts whole.
     pub fn lent(&self) -> u32 {
-        self.lent
+        self.lent + self.guests.committed()
+    }
+
+    /// Number of blocks that the engine cannot allocate, because they are lent or in idle slabs.
+    pub fn withheld(&self) -> u32 {
+        self.lent + self.guests.taken()
     }
 
     /// Maximum number of blocks of the current pool that may be lent.
@@ -110,27 +134,28 @@ impl RManager {
         self.pool().map_or(0, |pool| self.limit_for(pool.blocks()))
     }
 
-    /// Number of blocks that are unallocated or held only by the prefix cache, and not set aside for a prompt.
+    /// Number of blocks that are unallocated or held only by a prefix cache, and not set aside for a prompt.
     pub fn free(&self) -> u32 {
-        self.pool().map_or(0, |pool| available(&pool))
+        self.pool().map_or(0, |pool| available(&pool)) + self.withheld() - self.lent()
     }
 
     /// Number of rBlocks of `shape` that could be lent now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
-        if self.shape() == Some(*shape) {
-            return self.free().min(self.lend_cap().saturating_sub(self.lent));
+        match (self.pool(), self.guest(shape)) {
+            (Some(pool), Some(guest)) => self.guests.lendable(guest, self.owner(&pool)),
+            _ if self.shape() == Some(*shape) => self.free().min(self.lend_cap().saturating_sub(self.lent())),
+            _ => 0,
         }
-        let blocks = self.shapeable_bytes().checked_div(shape.block_bytes() as u64);
-        u32::try_from(blocks.unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
     pub fn usage(&self, tier: Tier) -> TierRow {
         let counts = self.pool().map(|pool| pool.table().counts()).unwrap_or_default();
-        let (total, free) = (counts.total, self.free());
-        TierRow { tier, total, free, cached: counts.cached.min(free), lent: self.lent, lend_cap: self.limit_for(total) }
+        let (total, free, lent) = (counts.total, self.free(), self.lent());
+        let cached = (counts.cached + self.withheld() - lent).min(free);
+        TierRow { tier, total, free, cached, lent, lend_cap: self.limit_for(total) }
     }
 
-    /// Lendable bytes that can still be divided into rBlocks of any KV shape.
+    /// See [`OtherModels::shapeable_bytes`](super::row::OtherModels::shapeable_bytes).
     pub fn shapeable_bytes(&self) -> u64 {
         match self.source {
             PoolSource::Bytes(bytes) | PoolSource::Memory(_, bytes) if self.loans.is_empty() => {
@@ -165,17 +190,10 @@ impl RManager {
         if blocks == 0 {
             return Err(Refusal::Invalid);
         }
-        let pool = self.pool_of(shape)?;
-        if self.lent.checked_add(blocks).is_none_or(|lent| lent > self.limit_for(pool.blocks())) {
-            return Err(Refusal::LendCap);
-        }
-        if blocks > available(&pool) {
-            return Err(Refusal::NoRoom);
-        }
+        let (pool, epoch) = self.make_room(now, blocks, shape)?;
         let loan = self.next_loan_id()?;
         let reserved = pool.cache().reserve(blocks, loan).ok_or(Refusal::NoRoom)?;
-        let record =
-            LoanRecord { loan, epoch: self.epoch, debtor, request, blocks: reserved, pinned_at: Vec::new(), pool };
+        let record = LoanRecord { loan, epoch, debtor, request, blocks: reserved, pinned_at: Vec::new(), pool };
         let ranges = ranges(&record.indices());
         if ranges.len() > MAX_RANGES {
             release(&record.pool, &record.blocks);
@@ -185,7 +203,33 @@ impl RManager {
             release(&record.pool, &record.blocks);
         }
         self.record_loan(now, record);
-        Ok(Grant { loan, epoch: self.epoch, blocks: ranges })
+        Ok(Grant { loan, epoch, blocks: ranges })
+    }
+
+    /// The pool of `shape` and its epoch, once it has `blocks` that may be lent.
+    fn make_room(&mut self, now: Duration, blocks: u32, shape: &KvShape) -> Result<(Arc<KvPool>, u32), Refusal> {
+        let own = self.divide(shape)?;
+        if self.shape() != Some(*shape) {
+            let guest = self.guest(shape).ok_or(Refusal::Shape)?;
+            let (found, owner) = ((guest.pool.clone(), guest.epoch), self.owner(&own));
+            if blocks > guest.slabs().blocks_within(owner.limit).saturating_sub(guest.lent()) {
+                return Err(Refusal::LendCap);
+            }
+            if blocks as usize > guest.pool.obtainable() {
+                self.caches_pause_until = now + CACHE_PAUSE;
+            }
+            let has_room = self.guests.make_room(shape, blocks, owner);
+            own.set_lent(self.lent());
+            return has_room.then_some(found).ok_or(Refusal::NoRoom);
+        }
+        if self.lent().checked_add(blocks).is_none_or(|lent| lent > self.lend_cap()) {
+            return Err(Refusal::LendCap);
+        }
+        let missing = |this: &Self| blocks.saturating_sub(available(&own).min(this.lend_cap() - this.withheld()));
+        if blocks <= self.free() && self.guests.release(None, missing(self), &own) > 0 {
+            self.caches_pause_until = now + CACHE_PAUSE;
+        }
+        if missing(self) > 0 { Err(Refusal::NoRoom) } else { Ok((own, OWN_EPOCH)) }
     }
 
     /// Pins those of the `wanted` blocks, given as `(index in the sequence, hash)`, that are cached here, up to the
@@ -198,14 +242,16 @@ impl RManager {
         wanted: &[(u32, BlockHash)],
         shape: &KvShape,
     ) -> Option<Pinned> {
-        let pool = self.pool().filter(|_| self.shape() == Some(*shape))?;
+        let own = || Some((self.pool().filter(|_| self.shape() == Some(*shape))?, OWN_EPOCH));
+        let (pool, epoch) = self.guest(shape).map(|guest| (guest.pool.clone(), guest.epoch)).or_else(own)?;
         let loan = self.next_loan_id().ok()?;
-        let mut allowed = self.limit_for(pool.blocks()).saturating_sub(self.lent);
+        let mut allowed = self.lend_cap().saturating_sub(self.withheld());
         let (mut blocks, mut pinned_at) = (Vec::new(), Vec::new());
         let mut cache = pool.cache();
         for (index, hash) in wanted.iter().filter(|(index, _)| *index < u32::MAX / shape.block_tokens) {
             let Some(block) = cache.get(hash) else { continue };
-            let cost = u32::from(self.loans_of[block.index as usize] == 0);
+            // A slab counts against the limit from when it is cut.
+            let cost = u32::from(!pool.is_guest() && self.loans_of[block.index as usize] == 0);
             if cost <= allowed && (planted(Bug::EvictPinned) || cache.retain(block)) {
                 allowed -= cost;
                 blocks.push(block);
@@ -217,16 +263,8 @@ impl RManager {
             return None;
         }
         let granted = pinned_at.iter().zip(&blocks).map(|(index, block)| (*index, block.index)).collect();
-        self.record_loan(now, LoanRecord { loan, epoch: self.epoch, debtor, request, blocks, pinned_at, pool });
-        Some(Pinned { loan, epoch: self.epoch, blocks: granted })
-    }
-
-    /// Divides the memory of a node without a model into rBlocks of `shape`, unless it has a shape already.
-    pub fn adopt_shape(&mut self, shape: &KvShape) {
-        if self.pool().is_none() {
-            // On failure there is still no pool, which the ledger row shows.
-            let _ = self.pool_of(shape);
-        }
+        self.record_loan(now, LoanRecord { loan, epoch, debtor, request, blocks, pinned_at, pool });
+        Some(Pinned { loan, epoch, blocks: granted })
     }
 
     fn next_loan_id(&mut self) -> Result<LoanId, Refusal> {
@@ -238,16 +276,19 @@ impl RManager {
     fn record_loan(&mut self, now: Duration, record: LoanRecord) {
         assert!(!record.blocks.is_empty(), "a loan has at least one block");
         assert!([0, record.blocks.len()].contains(&record.pinned_at.len()), "a loan is either reserved or pinned");
-        assert_eq!(record.epoch, self.epoch, "a loan is granted from the current pool");
         let may_share = !record.pinned_at.is_empty() || planted(Bug::Reservation) || planted(Bug::EvictPinned);
-        for block in &record.blocks {
-            let loans = &mut self.loans_of[block.index as usize];
-            assert!(may_share || *loans == 0, "block {} was reserved while it is lent", block.index);
-            self.lent += u32::from(*loans == 0);
-            *loans += 1;
+        if record.pool.is_guest() {
+            self.guests.lend(record.pool.shape(), &record.blocks);
+        } else {
+            for block in &record.blocks {
+                let loans = &mut self.loans_of[block.index as usize];
+                assert!(may_share || *loans == 0, "block {} was reserved while it is lent", block.index);
+                self.lent += u32::from(*loans == 0);
+                *loans += 1;
+            }
         }
-        assert!(self.lent <= self.limit_for(record.pool.blocks()), "{} lent blocks exceed the limit", self.lent);
-        record.pool.set_lent(self.lent);
+        assert!(self.withheld() <= self.lend_cap(), "{} lent blocks exceed the limit", self.withheld());
+        self.publish_lent();
         let record = Arc::new(record);
         self.shared.insert(record.clone());
         let replaced = self.loans.insert(record.loan, Lent { record, until: now + self.lease });
@@ -256,17 +297,25 @@ impl RManager {
 
     /// Drops a loan's references to its blocks from `first` on. Named blocks stay as cache.
     fn take_back(&mut self, record: &LoanRecord, first: usize) {
-        assert_eq!(record.epoch, self.epoch, "a loan never outlives its pool");
-        for block in &record.blocks[first..] {
-            let loans = &mut self.loans_of[block.index as usize];
-            assert!(*loans > 0, "block {} is taken back but is not lent", block.index);
-            *loans -= 1;
-            self.lent -= u32::from(*loans == 0);
+        if record.pool.is_guest() {
+            self.guests.take_back(record.pool.shape(), &record.blocks[first..]);
+        } else {
+            for block in &record.blocks[first..] {
+                let loans = &mut self.loans_of[block.index as usize];
+                assert!(*loans > 0, "block {} is taken back but is not lent", block.index);
+                *loans -= 1;
+                self.lent -= u32::from(*loans == 0);
+            }
         }
         if !(planted(Bug::Reservation) || planted(Bug::EvictPinned) && !record.pinned_at.is_empty()) {
             release(&record.pool, &record.blocks[first..]);
         }
-        record.pool.set_lent(self.lent);
+        self.publish_lent();
+    }
+
+    /// Tells the engine and the other threads how much is lent.
+    fn publish_lent(&self) {
+        self.pool().iter().for_each(|pool| pool.set_lent(self.lent()));
     }
 
     /// Renews a loan and releases all but its first `blocks` blocks. Returns false if the debtor holds no such loan.
@@ -325,39 +374,22 @@ impl RManager {
         (f64::from(blocks) * self.lend) as u32
     }
 
-    /// Returns a KV pool of `shape`, first re-dividing the memory into rBlocks if that is necessary and allowed.
-    fn pool_of(&mut self, shape: &KvShape) -> Result<Arc<KvPool>, Refusal> {
-        let current = self.pool();
-        if let Some(pool) = current.as_ref().filter(|pool| self.shared.instance_shape(pool) == *shape) {
-            return Ok(pool.clone());
-        }
-        let (memory, bytes) = match &self.source {
-            PoolSource::Pool(_) => return Err(Refusal::Shape),
-            PoolSource::Nothing => return Err(Refusal::NotLending),
-            _ if !self.loans.is_empty() => return Err(Refusal::Shape),
-            PoolSource::Memory(memory, bytes) => (Some(memory.clone()), *bytes),
-            PoolSource::Bytes(bytes) => (None, *bytes),
+    /// Returns the pool. If there is none yet, it first divides the memory into rBlocks of `shape`.
+    fn divide(&mut self, shape: &KvShape) -> Result<Arc<KvPool>, Refusal> {
+        let (memory, bytes) = match (&self.source, self.pool()) {
+            (_, Some(pool)) => return Ok(pool),
+            (PoolSource::Memory(memory, bytes), _) => (Some(memory.clone()), *bytes),
+            (PoolSource::Bytes(bytes), _) => (None, *bytes),
+            (PoolSource::Pool(_) | PoolSource::Nothing, _) => return Err(Refusal::NotLending),
         };
-        let block = shape.block_bytes();
-        if block == 0 || bytes / block == 0 {
-            return Err(Refusal::NoRoom);
-        }
-        // A transfer may be writing to the old pool, which has the same memory.
-        if current.as_ref().is_some_and(|pool| !pool.cache().retire()) {
-            return Err(Refusal::Shape);
-        }
-        assert_eq!(self.lent, 0, "memory is reformatted only while nothing is lent");
-        // Release the old pool before allocating the new one.
-        self.shared.set_current(None);
-        drop(current);
-        let blocks = u32::try_from(bytes / block).unwrap_or(u32::MAX - 1);
+        let blocks = bytes.checked_div(shape.block_bytes()).filter(|blocks| *blocks > 0).ok_or(Refusal::NoRoom)?;
+        let blocks = u32::try_from(blocks).unwrap_or(u32::MAX - 1);
         let pool = match memory {
             Some(memory) => Arc::new(KvPool::within(*shape, blocks, memory)),
             None => Arc::new(KvPool::new(*shape, blocks).map_err(|_| Refusal::NoRoom)?),
         };
-        self.epoch = self.epoch.wrapping_add(1);
         self.loans_of = vec![0; blocks as usize];
-        self.shared.set_current(Some(pool.clone()));
+        self.shared.set_current(pool.clone());
         Ok(pool)
     }
 
@@ -371,7 +403,107 @@ impl RManager {
         let Some(lent) = self.loans.remove(&loan) else { return };
         self.shared.remove(loan);
         self.take_back(&lent.record, 0);
-        assert_eq!(self.loans.is_empty(), self.lent == 0, "blocks are lent exactly while there are loans");
+        let lent = self.lent + self.guests.iter().map(Guest::lent).sum::<u32>();
+        assert_eq!(self.loans.is_empty(), lent == 0, "blocks are lent exactly while there are loans");
+    }
+
+    // ---- other shapes -----------------------------------------------------------------
+
+    pub fn guests(&self) -> &Guests {
+        &self.guests
+    }
+
+    /// The guest pool that lends rBlocks of `shape`.
+    fn guest(&self, shape: &KvShape) -> Option<&Guest> {
+        self.guests.get(shape).filter(|_| self.shared.guest(shape).is_some())
+    }
+
+    fn owner<'a>(&self, pool: &'a KvPool) -> Owner<'a> {
+        Owner { pool, limit: self.lend_cap() - self.lent, available: available(pool) }
+    }
+
+    /// True if the ledger row says whether this pool holds `shape`.
+    pub fn knows(&self, shape: &KvShape) -> bool {
+        self.shape() == Some(*shape) || self.guests.get(shape).is_some() || self.unfit.contains(shape)
+    }
+
+    /// Prepares to lend rBlocks of `shape` from a pool in `tier`. Returns true if that changes the ledger row.
+    pub fn host(&mut self, shape: &KvShape, tier: Tier) -> bool {
+        if self.knows(shape) {
+            return false;
+        }
+        let Ok(pool) = self.divide(shape) else { return false };
+        let has_room = self.guests.iter().count() + self.unfit.len() < MAX_GUESTS;
+        if !self.knows(shape) && has_room && self.lend_cap() > 0 {
+            let has_kernels = tier == Tier::Host || shape.dtype != KvDtype::F32;
+            match Slabs::plan(&pool, *shape, self.lend_cap()).filter(|_| has_kernels) {
+                Some(slabs) => {
+                    self.last_epoch += 1;
+                    self.guests.add(&pool, slabs, self.last_epoch);
+                    self.shared.set_guest(shape, self.guests.get(shape).map(|guest| guest.pool.clone()));
+                    self.guests.survey(&pool);
+                }
+                None => self.unfit.push(*shape),
+            }
+        }
+        self.knows(shape)
+    }
+
+    /// Forgets the shapes that are unwanted and have no slab.
+    pub fn forget_shapes(&mut self, is_unwanted: impl Fn(&KvShape) -> bool) {
+        self.unfit.retain(|shape| !is_unwanted(shape));
+        let empty = self.guests.iter().filter(|guest| guest.taken() == 0).map(|guest| *guest.pool.shape());
+        for shape in Vec::from_iter(empty.filter(is_unwanted)) {
+            self.shared.set_guest(&shape, None);
+            self.guests.remove(&shape);
+        }
+    }
+
+    pub fn guest_rows(&self, tier: Tier) -> Vec<GuestRow> {
+        let usage = TierRow { tier, total: 0, free: 0, cached: 0, lent: 0, lend_cap: 0 };
+        let row = |shape: &KvShape| match self.pool().zip(self.guest(shape)) {
+            Some((pool, guest)) => self.guests.row(guest, self.owner(&pool), self.lend_cap(), tier),
+            None => GuestRow { shape: *shape, usage, spare: 0 },
+        };
+        self.guests.iter().map(|guest| guest.pool.shape()).chain(&self.unfit).map(row).collect()
+    }
+
+    /// See [`Guests::survey`].
+    pub fn survey(&mut self) {
+        self.pool().iter().for_each(|pool| self.guests.survey(pool));
+    }
+
+    /// See [`Guests::release`].
+    pub fn release_idle(&mut self, shape: Option<&KvShape>, blocks: u32) -> u32 {
+        self.pool().map_or(0, |pool| self.guests.release(shape, blocks, &pool))
+    }
+
+    /// Cuts a fraction of all that a guest shape may borrow, and keeps it until the next call. Returns false if a part is
+    /// missing that the engine's requests could give up.
+    pub fn set_aside(&mut self, part: Option<(KvShape, f64)>) -> bool {
+        let wanted = part.and_then(|(shape, fraction)| {
+            let most = self.guest(&shape)?.slabs().blocks_within(self.lend_cap());
+            Some((shape, (f64::from(most) * fraction).ceil() as u32))
+        });
+        self.guests.keep(wanted.as_ref().map(|(shape, _)| shape));
+        let is_complete = wanted.zip(self.pool()).is_none_or(|((shape, blocks), pool)| {
+            let owner = self.owner(&pool);
+            self.guests.gather(&shape, blocks, owner)
+        });
+        self.publish_lent();
+        is_complete
+    }
+
+    pub fn may_share_cache(&self, now: Duration) -> bool {
+        now >= self.caches_pause_until
+    }
+
+    /// See [`Guests::grow`].
+    pub fn grow_cache(&mut self, shape: &KvShape, blocks: (u32, u32)) {
+        if let Some(pool) = self.pool() {
+            let owner = self.owner(&pool);
+            self.guests.grow(shape, blocks, owner);
+        }
     }
 }
 

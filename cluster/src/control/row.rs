@@ -19,6 +19,8 @@ pub const MAX_TIERS: usize = 4;
 pub const MAX_DEBTORS: usize = 32;
 /// Like [`MAX_DEBTORS`], for a host tier.
 pub const MAX_HOST_DEBTORS: usize = 8;
+/// Maximum number of KV shapes that a pool holds besides its own.
+pub const MAX_GUESTS: usize = 16;
 /// Maximum number of peer link measurements listed in a ledger row.
 pub const MAX_LINKS: usize = 16;
 /// Maximum number of addresses per endpoint.
@@ -53,11 +55,37 @@ pub struct TierRow {
     pub lend_cap: u32,
 }
 
+/// What a main pool can do for another KV shape, in rBlocks of that shape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestRow {
+    pub shape: KvShape,
+    /// `total` is the most that can be lent, and is 0 if the pool cannot hold this shape. `lent` includes the part of it
+    /// that the loans of other shapes take.
+    pub usage: TierRow,
+    /// The part of `usage.free` that is cut already, and so can take cached blocks.
+    pub spare: u32,
+}
+
+/// What a main pool offers to other models.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherModels {
+    /// The lendable bytes of an instance that has neither a model nor loans; otherwise 0.
+    pub shapeable_bytes: u64,
+    #[serde(skip)]
+    pub guests: Vec<GuestRow>,
+    /// The instance neither lends to the engines of other models nor borrows from them.
+    #[serde(skip)]
+    pub is_isolated: bool,
+    /// Its own requests lack memory, so other models should move their blocks away.
+    #[serde(skip)]
+    pub is_recalling: bool,
+}
+
 /// The memory that one debtor has borrowed from the instance that publishes the ledger row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Debt {
     pub debtor: InstanceId,
-    /// rBlocks, summed over all of the debtor's loans.
+    /// rBlocks of the debtor's shape, summed over all of its loans.
     pub blocks: u32,
 }
 
@@ -89,6 +117,10 @@ impl Default for RankLayout {
 }
 
 impl RankLayout {
+    pub fn has_ranks(&self) -> bool {
+        self.tensor > 1 || self.pipeline > 1
+    }
+
     /// Each rank of a debtor has a lane to one rank of the creditor, which must therefore hold all its layers.
     pub fn can_lend_to(&self, debtor: &Self) -> bool {
         self.cuts.iter().all(|cut| debtor.cuts.binary_search(cut).is_ok())
@@ -128,6 +160,17 @@ pub struct Profile {
 }
 
 impl Profile {
+    /// True if both instances run the same model, with whichever weights.
+    pub fn has_model_of(&self, other: &Self) -> bool {
+        let groups = self.updates.as_ref().zip(other.updates.as_ref());
+        self.model.is_some() && self.model == other.model || groups.is_some_and(|(a, b)| a.id == b.id)
+    }
+
+    /// False for two engines of different models, if one of them `is_isolated`.
+    pub fn shares_memory_with(&self, other: &Self, is_isolated: bool) -> bool {
+        !is_isolated || self.role == Role::Lender || other.role == Role::Lender || self.has_model_of(other)
+    }
+
     /// True if both instances run the same model and get the same updates of it, and name their blocks alike.
     pub fn is_replica_of(&self, other: &Self) -> bool {
         let group = |profile: &Self| profile.updates.as_ref().map(|group| group.id);
@@ -203,11 +246,9 @@ pub struct Row {
     pub stamp: Stamp,
     pub profile: Profile,
     pub service: Service,
-    /// Current KV shape of the pool; `None` if there is no pool yet.
+    /// KV shape of the main pool; `None` if there is no pool yet.
     pub shape: Option<KvShape>,
-    /// Lendable bytes that can still be divided into rBlocks of any KV shape. Nonzero only for an instance without a
-    /// model and without active loans.
-    pub shapeable_bytes: u64,
+    pub others: OtherModels,
     #[serde(deserialize_with = "at_most::<MAX_TIERS, _, _>")]
     pub tiers: Vec<TierRow>,
     /// Memory lent to each debtor, largest first.
@@ -263,35 +304,35 @@ impl PoolRow<'_> {
         self.id.is_host_tier() || self.owner.profile.layout.can_lend_to(&debtor.layout) || planted(Bug::ForeignLayout)
     }
 
-    /// True if a debtor with this profile and rBlocks of `shape` can ever borrow from the pool. A memory-only lender can
-    /// divide its memory again for another shape; an engine's shape is fixed by its model.
+    /// The pool's usage in rBlocks of `shape`; `None` if it does not hold that shape. A memory-only node that has no shape
+    /// yet takes the first that it is asked for.
+    pub fn usage_for(&self, shape: &KvShape) -> Option<TierRow> {
+        match self.owner.shape {
+            Some(own) if own == *shape => Some(self.usage),
+            _ if self.id.is_host_tier() => None,
+            Some(_) => self.owner.guest(shape).map(|guest| guest.usage).filter(|usage| usage.total > 0),
+            None => (self.owner.profile.role == Role::Lender).then(|| {
+                let blocks = self.owner.others.shapeable_bytes.checked_div(shape.block_bytes() as u64).unwrap_or(0);
+                let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
+                TierRow { total: blocks, free: blocks, lend_cap: blocks, ..self.usage }
+            }),
+        }
+    }
+
+    /// True if a debtor with this profile and rBlocks of `shape` can borrow from the pool, now or when it has room.
     pub fn can_lend_to(&self, debtor: &Profile, shape: &KvShape) -> bool {
-        let has_shape = self.owner.profile.role == Role::Lender || self.owner.shape.as_ref() == Some(shape);
-        has_shape && self.suits_ranks_of(debtor) && !self.addresses.is_empty()
+        self.usage_for(shape).is_some() && self.suits_ranks_of(debtor) && !self.addresses.is_empty()
     }
 
     /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
-        if !self.id.is_host_tier() {
-            self.owner.lendable(shape)
-        } else if self.draining || self.owner.shape.as_ref() != Some(shape) {
-            0
-        } else {
-            self.usage.free.min(self.usage.lend_cap.saturating_sub(self.usage.lent))
-        }
+        let usage = self.usage_for(shape).filter(|_| !self.draining);
+        usage.map_or(0, |usage| usage.free.min(usage.lend_cap.saturating_sub(usage.lent)))
     }
 
     /// Number of rBlocks of `shape` that this pool may lend at most, once its present loans have ended.
     pub fn capacity(&self, shape: &KvShape) -> u32 {
-        match self.owner.shape {
-            _ if self.draining => 0,
-            Some(own) if own == *shape => self.usage.lend_cap,
-            Some(other) if self.owner.profile.role == Role::Lender && self.usage.lent > 0 => {
-                let bytes = u64::from(self.usage.lend_cap).saturating_mul(other.block_bytes() as u64);
-                u32::try_from(bytes.checked_div(shape.block_bytes() as u64).unwrap_or(0)).unwrap_or(u32::MAX)
-            }
-            _ => self.lendable(shape),
-        }
+        self.usage_for(shape).filter(|_| !self.draining).map_or(0, |usage| usage.lend_cap)
     }
 }
 
@@ -343,7 +384,8 @@ impl Row {
 
     /// Checks the values of a received row.
     pub(super) fn check(&self) -> distkv_codec::Result<()> {
-        self.shape.iter().try_for_each(distkv_codec::check_shape)?;
+        let guests = self.others.guests.iter().map(|guest| &guest.shape);
+        self.shape.iter().chain(guests).try_for_each(distkv_codec::check_shape)?;
         self.residency.iter().try_for_each(|residency| residency.check())?;
         let Profile { control, creditor, cache, http, peers, updates, .. } = &self.profile;
         let lists = [control, creditor, cache].into_iter().chain(self.host_tier.iter().map(|host| &host.creditor));
@@ -384,14 +426,25 @@ impl Row {
 
     /// Estimated number of rBlocks of `shape` that a debtor can borrow now.
     pub fn lendable(&self, shape: &KvShape) -> u32 {
-        if self.service == Service::Draining {
-            0
-        } else if self.shape.as_ref() == Some(shape) {
-            self.sum(|t| t.free.min(t.lend_cap.saturating_sub(t.lent)))
-        } else {
-            let block = shape.block_bytes() as u64;
-            u32::try_from(self.shapeable_bytes.checked_div(block).unwrap_or(0)).unwrap_or(u32::MAX)
-        }
+        self.main_pool().lendable(shape)
+    }
+
+    pub fn guest(&self, shape: &KvShape) -> Option<&GuestRow> {
+        self.others.guests.iter().find(|guest| guest.shape == *shape)
+    }
+
+    /// See [`Profile::shares_memory_with`].
+    pub fn shares_memory_with(&self, other: &Self) -> bool {
+        self.profile.shares_memory_with(&other.profile, self.others.is_isolated || other.others.is_isolated)
+    }
+
+    /// True if this instance has yet to say whether it can hold the KV shape of `debtor`.
+    pub fn will_answer(&self, debtor: &Self) -> bool {
+        let Some(shape) = debtor.shape.filter(|shape| self.shape.is_some_and(|own| own != *shape)) else {
+            return false;
+        };
+        let has_room = self.lend_cap() > 0 && self.others.guests.len() < MAX_GUESTS;
+        has_room && !self.profile.layout.has_ranks() && self.shares_memory_with(debtor) && self.guest(&shape).is_none()
     }
 
     /// rBlocks that `debtor` has borrowed from this instance.
@@ -407,7 +460,7 @@ impl Row {
             profile,
             service: Service::Serving,
             shape: None,
-            shapeable_bytes: 0,
+            others: OtherModels::default(),
             tiers: Vec::new(),
             debts: Vec::new(),
             borrowed: 0,

@@ -1,34 +1,48 @@
 //! The encoding of a ledger row.
 //!
-//! The size of a row decides how many datagrams a gossip round takes. The fields that only updates and swaps use
-//! therefore share one tag, so that they add a single byte to the row of an instance that does neither.
+//! The size of a row decides how many datagrams a gossip round takes. The fields that only updates, swaps and other models
+//! use therefore share one tag, so that they add a single byte to the row of an instance that needs none of them.
 
+use distkv_codec::at_most;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::residency_row::ResidencyRow;
-use super::row::{Row, UpdateRow};
+use super::row::{GuestRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
 
-/// A row's `updates`, `profile.parent` and `residency`, or `None` if it has none of them.
-type OptionalFields<R> = Option<(Option<UpdateRow>, Option<InstanceId>, Option<R>)>;
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct OptionalFields {
+    updates: Option<UpdateRow>,
+    parent: Option<InstanceId>,
+    residency: Option<Box<ResidencyRow>>,
+    #[serde(deserialize_with = "at_most::<MAX_GUESTS, _, _>")]
+    guests: Vec<GuestRow>,
+    is_isolated: bool,
+    is_recalling: bool,
+}
 
 #[derive(Serialize)]
-struct Sent<'a>(#[serde(with = "Row")] &'a Row, OptionalFields<&'a ResidencyRow>);
+struct Sent<'a>(#[serde(with = "Row")] &'a Row, Option<OptionalFields>);
 
 #[derive(Deserialize)]
-struct Received(#[serde(with = "Row")] Row, OptionalFields<Box<ResidencyRow>>);
+struct Received(#[serde(with = "Row")] Row, Option<OptionalFields>);
 
 impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let fields = (self.updates, self.profile.parent, self.residency.as_deref());
-        Sent(self, (!matches!(fields, (None, None, None))).then_some(fields)).serialize(serializer)
+        let OtherModels { guests, is_isolated, is_recalling, .. } = self.others.clone();
+        let (updates, parent, residency) = (self.updates, self.profile.parent, self.residency.clone());
+        let fields = OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling };
+        Sent(self, (fields != OptionalFields::default()).then_some(fields)).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Row {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Received(mut row, fields) = Received::deserialize(deserializer)?;
-        (row.updates, row.profile.parent, row.residency) = fields.unwrap_or_default();
+        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling } =
+            fields.unwrap_or_default();
+        (row.updates, row.profile.parent, row.residency) = (updates, parent, residency);
+        row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }
 }

@@ -59,8 +59,9 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
         if own_requests > 0 && debts.owes(row.instance) {
             slack.busy_creditors.push(row.instance);
         }
-        slack.lent_to_others += pool.usage.lent.saturating_sub(row.owed_by(view.peers.config.instance)) as usize;
-        contention.lent += pool.usage.lent as usize;
+        let lent = pool.usage_for(&shape).map_or(0, |usage| usage.lent);
+        slack.lent_to_others += lent.saturating_sub(row.owed_by(view.peers.config.instance)) as usize;
+        contention.lent += lent as usize;
         if row.profile.role == Role::Engine {
             (requests, engines) = (requests.saturating_add(own_requests), engines + 1);
             let is_alike = row.tier() == view.peers.config.tier;
@@ -76,7 +77,10 @@ pub(super) fn slack(view: CreditorsView<'_>, own_row: &OwnRow, debts: &Debts) ->
         slack.rival =
             claim.is_urgent.then_some(Rival { instance: row.instance, seniority: claim.seniority, wins_ties });
         let can_lend = row.shape == Some(shape) && view.peers.config.profile.layout.can_lend_to(&row.profile.layout);
-        if can_lend && (claim.is_urgent || contention.is_claimed) {
+        if view.lending.hosting.is_in_the_way && claim.is_urgent {
+            // Any block of a later request might be in a slab that the claim needs.
+            slack.hold = view.lending.main.pool().map_or(0, |pool| pool.blocks() as usize);
+        } else if can_lend && view.peers.shares_memory_with(row) && (claim.is_urgent || contention.is_claimed) {
             let limit = u64::from(view.lending.main.lend_cap());
             slack.hold = (limit * u64::from(claim.blocks)).div_ceil(claim.of.max(1).into()).min(limit) as usize;
         }

@@ -85,6 +85,7 @@ impl DecisionEntry {
             Reason::CreditorShort(delay) => {
                 ("creditor_short", format!("the creditor needs its memory; {}", saves(delay)))
             }
+            Reason::Recalled => ("creditor_short", "the creditor's own model needs its memory".to_string()),
             Reason::CreditorLeaves => ("creditor_leaves", "the creditor is draining".to_string()),
         };
         Self { age_ms, request: *request, blocks: *blocks, from, to, why: why.into(), because }
@@ -137,9 +138,9 @@ pub struct RowEntry {
     pub service: Service,
     #[serde(flatten)]
     pub blocks: BlockCounts,
-    /// Current KV shape of the pool.
+    /// KV shape of the main pool.
     pub shape: Option<KvShape>,
-    /// Lendable bytes that can still be divided into rBlocks of any KV shape.
+    /// See [`OtherModels::shapeable_bytes`](super::row::OtherModels::shapeable_bytes).
     pub shapeable_bytes: u64,
     /// Block counts per memory tier (GPU or host memory).
     pub tiers: Vec<TierRow>,
@@ -274,7 +275,7 @@ impl From<&Row> for RowEntry {
                 borrowed: row.borrowed,
             },
             shape: row.shape,
-            shapeable_bytes: row.shapeable_bytes,
+            shapeable_bytes: row.others.shapeable_bytes,
             tiers: row.tiers.clone(),
             host_tier: row.host_tier.as_ref().map(|host| host.usage),
             running: row.running,

@@ -7,7 +7,7 @@
 //! [`Lane::handle_message`]. For each query, call [`Lane::admit`] before computing attention and [`Lane::confirm`]
 //! afterwards, because a loan may end in between. No partial may be sent unless both have succeeded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -130,6 +130,8 @@ pub struct Query<'a, L> {
 pub struct Lane<L> {
     pub link: L,
     hello: LaneHello,
+    /// See [`ValidHello::first_layer`].
+    first_layer: u32,
     /// The debtor's attention layers, with the indices of their KV in this pool.
     layers: Arc<[LayerAttention]>,
     pool: Arc<KvPool>,
@@ -142,6 +144,8 @@ pub struct Lane<L> {
     placed: BTreeMap<LoanId, Vec<KvRun>>,
     /// The value of [`LentPool::ended`] that `placed` reflects.
     placed_revision: u64,
+    /// Set if the debtor writes through a staging ring: the loan and the stored layers of each block that is not placed yet.
+    stored: Option<BTreeMap<BlockIndex, (LoanId, BTreeSet<u32>)>>,
     plan: ReadyPlan,
     is_mapped: bool,
 }
@@ -160,7 +164,8 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
     /// Decodes an untrusted hello, and checks that this rank's pool holds the debtor's layers.
     pub fn check_hello(&self, hello: &[u8]) -> Result<ValidHello, NoLane> {
         let hello = LaneHello::decode(hello).map_err(|error| NoLane::Refused(error.into()))?;
-        let pool = self.loans.current().ok_or(NoLane::Refused(Refusal::NoPool))?;
+        let pool = self.loans.guest(&hello.instance_shape()).or_else(|| self.loans.current());
+        let pool = pool.ok_or(NoLane::Refused(Refusal::NoPool))?;
         let (debtor, creditor) = (hello.instance_shape(), self.loans.instance_shape(&pool));
         if debtor != creditor {
             return Err(NoLane::Refused(Refusal::Shape { debtor, creditor }));
@@ -178,6 +183,10 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
             Some((_, addresses)) => Err(NoLane::Elsewhere(addresses.clone())),
             None => Err(NoLane::Refused(Refusal::Stages(wanted))),
         }
+    }
+
+    pub fn loans(&self) -> &Arc<LentPool> {
+        &self.loans
     }
 
     pub fn guard(&self, pool: &Arc<KvPool>) -> LoanGuard {
@@ -203,12 +212,14 @@ impl<P: Copy + Ord, L> Creditor<P, L> {
             link,
             layers: hello.attention().into_iter().map(in_pool).collect(),
             hello,
+            first_layer,
             view,
             attended,
             pool,
             loans: self.loans.clone(),
             placed: BTreeMap::new(),
             placed_revision: 0,
+            stored: None,
             plan: ReadyPlan::default(),
             is_mapped: false,
         };
@@ -241,7 +252,7 @@ impl<L> Lane<L> {
             Ok(LaneMessage::Place(placements)) => self.place(&placements).map_or_else(Verdict::Close, Verdict::Placed),
             // A second mapping would replace memory that the GPUs may be using.
             Ok(LaneMessage::Mapped) if !std::mem::replace(&mut self.is_mapped, true) => Verdict::Mapped,
-            Ok(LaneMessage::Store(store)) if self.may_store(&store) => Verdict::Store(store),
+            Ok(LaneMessage::Store(store)) if self.record_store(&store) => Verdict::Store(store),
             Ok(LaneMessage::Store(_)) => Verdict::Close(Refusal::Violation("a write to blocks that are not reserved")),
             Ok(_) => Verdict::Close(Refusal::Violation("an unexpected message")),
             Err(error) => Verdict::Close(error.into()),
@@ -370,6 +381,7 @@ impl<L> Lane<L> {
         if std::mem::replace(&mut self.placed_revision, revision) != revision && !planted(Bug::Lease) {
             let loans = &self.loans;
             self.placed.retain(|loan, runs| loans.loan(*loan).inspect(|it| runs.truncate(it.blocks.len())).is_some());
+            self.stored.iter_mut().for_each(|stored| stored.retain(|_, (loan, _)| loans.loan(*loan).is_some()));
         }
     }
 
@@ -390,9 +402,27 @@ impl<L> Lane<L> {
 
     // ---- the debtor's KV --------------------------------------------------------------
 
-    fn may_store(&self, store: &Store) -> bool {
-        let is_reserved = |block: &BlockIndex| self.loans.writer(&self.pool, *block) == Some(self.hello.debtor);
-        store.layer < self.pool.shape().layers && store.blocks.iter().all(is_reserved)
+    /// Call if the debtor can write only through a staging ring. It may then place only blocks of which it has stored every
+    /// layer, so it never attends to what the memory held before.
+    pub fn require_stores(&mut self) {
+        self.stored.get_or_insert_default();
+    }
+
+    /// Returns false unless all blocks are reserved for this debtor, and the layer is one of its own.
+    fn record_store(&mut self, store: &Store) -> bool {
+        let is_own_layer = store.layer.checked_sub(self.first_layer).is_some_and(|it| it < self.hello.shape.layers);
+        is_own_layer
+            && store.blocks.iter().all(|&block| {
+                let record = self.loans.writing_loan(&self.pool, block).filter(|it| it.debtor == self.hello.debtor);
+                if let (Some(record), Some(stored)) = (&record, &mut self.stored) {
+                    let (loan, layers) = stored.entry(block).or_insert((record.loan, BTreeSet::new()));
+                    if std::mem::replace(loan, record.loan) != record.loan {
+                        layers.clear();
+                    }
+                    layers.insert(store.layer);
+                }
+                record.is_some()
+            })
     }
 
     /// Makes written blocks visible to attention, and enters them in the prefix cache. Returns how many.
@@ -404,7 +434,11 @@ impl<L> Lane<L> {
             let Ok(record) = self.check_loan(loan, None) else { continue };
             let (position, runs) = (self.hello.first_position(position), self.placed.entry(loan).or_default());
             let is_next = record.is_some_and(|it| it.blocks.get(runs.len()).is_some_and(|next| next.index == block));
-            if position.checked_add(tokens).is_none() || !(is_next || skips_loan_checks()) {
+            let is_whole = |(stored_under, layers): (LoanId, BTreeSet<u32>)| {
+                stored_under == loan && layers.len() == self.hello.shape.layers as usize
+            };
+            let is_written = self.stored.as_mut().is_none_or(|stored| stored.remove(&block).is_some_and(is_whole));
+            if position.checked_add(tokens).is_none() || !(is_next && is_written || skips_loan_checks()) {
                 return Err(Refusal::Placement { loan, block });
             }
             runs.push(KvRun { block, position, tokens });
@@ -431,6 +465,12 @@ impl<L> Lane<L> {
     /// The debtor's attention layers.
     pub fn layers(&self) -> &Arc<[LayerAttention]> {
         &self.layers
+    }
+
+    /// The KV bytes of the debtor's token, as a multiple of those of the pool's own shape.
+    pub fn kv_ratio(&self) -> f64 {
+        let own = self.loans.current().filter(|_| self.pool.is_guest());
+        own.map_or(1.0, |own| self.pool.shape().token_bytes() as f64 / own.shape().token_bytes() as f64)
     }
 
     /// The plan of the current step.

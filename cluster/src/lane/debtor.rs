@@ -184,8 +184,8 @@ impl<L> Debtor<L> {
     }
 
     /// Records the epoch of a grant; call it before [`open`](Self::open). A lane is bound to the pool that its creditor
-    /// had when it opened. If a lender has since divided its memory anew, for another KV shape and back, this closes
-    /// the lane. No KV is lost, because a lender does that only while it has no loans.
+    /// had when it opened. If the creditor has since ended its guest pool for this shape and begun another, this closes
+    /// the lane. No KV is lost, because such a pool ends only while it has no loans.
     pub fn set_epoch(&mut self, creditor: InstanceId, epoch: u32) {
         if self.epochs.insert(creditor, epoch).is_some_and(|before| before != epoch) {
             self.close(creditor);

@@ -58,6 +58,8 @@ pub enum Refusal {
     Stages(Range<u32>),
     #[error("the creditor's KV is in GPU memory, but it computes attention for debtors on its CPU")]
     PoolOnGpu,
+    #[error("the creditor's GPU has failed its check for the debtor's KV shape: {0}")]
+    Unchecked(String),
     #[error("loan {} has ended or belongs to another debtor", .0.0)]
     UnknownLoan(LoanId),
     #[error("loan {} is in epoch {current}, not {claimed}", loan.0)]

@@ -427,3 +427,20 @@ fn a_short_plan_cannot_expand_to_unbounded_memory() {
     let refusal = Refusal::Violation("a plan attends to too many blocks");
     assert_eq!(lane.handle_message(&plan.encode()), Verdict::Refused { step: 1, refusal });
 }
+
+#[test]
+fn a_debtor_with_a_staging_ring_places_only_what_it_has_stored_in_every_layer() {
+    for layers in [&[][..], &[0, 2], &[1, 1, 1], &[0, 1, 2]] {
+        let mut rig = Rig::new();
+        let grant = rig.manager.reserve(at(0), DEBTOR, 7, 1, &SHAPE).unwrap();
+        let (block, lane) = (grant.blocks[0].start, rig.creditor.lane(0).unwrap());
+        lane.require_stores();
+        for &layer in layers {
+            let store = LaneMessage::Store(super::wire::Store { layer, first_slot: 0, blocks: vec![block] });
+            assert!(matches!(lane.handle_message(&store.encode()), Verdict::Store(_)));
+        }
+        let name = BlockName::from_bytes([7; BlockName::BYTES]);
+        let place = LaneMessage::Place(vec![Placement { loan: grant.loan, block, position: 0, name }]);
+        assert_eq!(lane.handle_message(&place.encode()) == Verdict::Placed(1), layers == [0, 1, 2], "{layers:?}");
+    }
+}

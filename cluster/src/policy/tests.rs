@@ -56,7 +56,7 @@ fn row(instance: u64) -> Row {
         },
         service: Service::Serving,
         shape: Some(SHAPE),
-        shapeable_bytes: 0,
+        others: Default::default(),
         tiers: vec![TierRow { tier: Tier::Device, total: POOL, free: POOL, cached: 0, lent: 0, lend_cap: POOL }],
         debts: Vec::new(),
         borrowed: 0,

@@ -185,13 +185,19 @@ pub fn outlook(own: &Site, models: impl Iterator<Item = Listed>, others: &[Site]
 /// True if the blocks that `creditor` has lent would not fit in the memory of its debtors and of the other creditors.
 pub fn is_needed(creditor: &Row, ledger: &Ledger) -> bool {
     let lent = u64::from(creditor.lent()) + creditor.host_pool().map_or(0, |host| u64::from(host.usage.lent));
-    let Some(shape) = creditor.shape.filter(|_| lent > 0) else { return false };
-    let mut debtors = Vec::from_iter(creditor.debts.iter().map(|debt| debt.debtor));
-    debtors.extend(creditor.host_pool().iter().flat_map(|host| host.debts).map(|debt| debt.debtor));
-    let room = |row: &Row| {
-        let main = if debtors.contains(&row.instance) { row.free() } else { row.lendable(&shape) };
-        u64::from(main) + row.host_pool().map_or(0, |host| u64::from(host.lendable(&shape)))
+    let Some(own) = creditor.shape.filter(|_| lent > 0) else { return false };
+    let debts =
+        Vec::from_iter(creditor.debts.iter().chain(creditor.host_pool().into_iter().flat_map(|host| host.debts)));
+    let shape_of = |debtor| ledger.get(debtor).and_then(|row| row.shape).unwrap_or(own);
+    let is_mixed = debts.iter().any(|debt| shape_of(debt.debtor) != own);
+    let does_not_fit = |shape| {
+        let debts = || debts.iter().filter(move |debt| shape_of(debt.debtor) == shape);
+        let room = |row: &Row| {
+            let main = if debts().any(|debt| debt.debtor == row.instance) { row.free() } else { row.lendable(&shape) };
+            u64::from(main) + row.host_pool().map_or(0, |host| u64::from(host.lendable(&shape)))
+        };
+        let lent = if is_mixed { debts().map(|debt| u64::from(debt.blocks)).sum() } else { lent };
+        ledger.rows().filter(|row| row.instance != creditor.instance).map(room).sum::<u64>() < lent
     };
-    let is_for_others = debtors.iter().any(|debtor| *debtor != creditor.instance);
-    is_for_others && ledger.rows().filter(|row| row.instance != creditor.instance).map(room).sum::<u64>() < lent
+    debts.iter().any(|debt| debt.debtor != creditor.instance && does_not_fit(shape_of(debt.debtor)))
 }

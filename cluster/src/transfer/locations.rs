@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
+use distkv_kv::rblock::KvShape;
 use distkv_kv::table::State;
 
 use super::Config;
@@ -33,6 +34,12 @@ impl Locations {
 
     pub fn pools(&self) -> Vec<Arc<KvPool>> {
         (self.config.pools)()
+    }
+
+    /// Like [`pools`](Self::pools), for blocks of `shape`. Another shape has at most a guest pool within the main pool.
+    pub fn pools_of(&self, shape: &KvShape) -> Vec<Arc<KvPool>> {
+        let guest = || self.config.loans.first().and_then(|loans| loans.guest(shape)).into_iter().collect();
+        Some(self.pools()).filter(|pools| pools.first().is_some_and(|main| main.shape() == shape)).unwrap_or_else(guest)
     }
 
     pub fn main(&self) -> Option<Arc<KvPool>> {
@@ -67,7 +74,7 @@ impl Locations {
     /// The creditor may be this node's own host tier.
     pub fn lent(&self, lent: Lent) -> Origin {
         match lent.creditor.owner() == self.config.instance {
-            true => Origin::referenced(self.find_lent(&lent)),
+            true => Origin::referenced(self.find_lent(&lent, self.pools())),
             false => Origin::Peer(lent.creditor, Selection::Lent(lent)),
         }
     }
@@ -77,16 +84,17 @@ impl Locations {
     /// The requested blocks that this node has, or `None` if the request has to wait for a step. No references are
     /// taken, so that peers cannot keep memory from this node's requests; check the blocks after reading them.
     pub fn find(&self, get: &Get) -> Option<Vec<Part>> {
-        let pools = self.pools();
-        let fits_disk = get.shape.block_bytes() <= MAX_DISK_BLOCK_BYTES;
-        if !pools.first().map_or(fits_disk, |main| *main.shape() == get.shape) || self.was_cleared(&get.selection) {
+        let pools = self.pools_of(&get.shape);
+        let fits_disk = get.shape.block_bytes() <= MAX_DISK_BLOCK_BYTES && self.main().is_none();
+        if pools.is_empty() && !fits_disk || self.was_cleared(&get.selection) {
             return Some(Vec::new());
         }
         let mut parts = match get.selection {
             Selection::Cached { ref names, .. } => self.find_cached(&pools, names),
-            Selection::Lent(ref lent) => self.find_lent(lent).into_iter().collect(),
+            Selection::Lent(ref lent) => self.find_lent(lent, pools).into_iter().collect(),
             Selection::Prompt { ring, end, slice, first, count } => {
-                let Some((ring, main)) = self.ring.as_ref().filter(|it| it.id == ring).zip(pools.first()) else {
+                let main = pools.first().filter(|main| !main.is_guest());
+                let Some((ring, main)) = self.ring.as_ref().filter(|it| it.id == ring).zip(main) else {
                     return Some(Vec::new());
                 };
                 let blocks = ring.find(end as usize, (slice as usize, get.layer), first as usize, count as usize)?;
@@ -109,9 +117,9 @@ impl Locations {
     }
 
     /// Finds only blocks that the loan still has, and that the debtor has placed.
-    fn find_lent(&self, lent: &Lent) -> Option<Part> {
+    fn find_lent(&self, lent: &Lent, pools: Vec<Arc<KvPool>>) -> Option<Part> {
         let index = usize::from(lent.creditor.is_host_tier());
-        let (pool, record) = (self.pools().into_iter().nth(index)?, self.config.loans.get(index)?.loan(lent.loan)?);
+        let (pool, record) = (pools.into_iter().nth(index)?, self.config.loans.get(index)?.loan(lent.loan)?);
         let is_current =
             lent.creditor.owner() == self.config.instance && std::ptr::eq(record.pool.table(), pool.table());
         if !is_current || (record.debtor, record.epoch) != (lent.debtor, lent.epoch) {

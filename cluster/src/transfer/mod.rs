@@ -66,8 +66,7 @@ pub use self::receiver::TransferError;
 /// Interval between checks of the ledger for dead peers, while a reply is due.
 const LEDGER_POLL: Duration = Duration::from_millis(50);
 
-/// Returns the node's main pool and then its host tier. A memory-only node has no pool until its first loan, and a new
-/// one whenever the KV shape changes.
+/// Returns the node's main pool and then its host tier. A memory-only node has no pool until it hears of an engine.
 pub type Pools = Arc<dyn Fn() -> Vec<Arc<KvPool>> + Send + Sync>;
 
 #[derive(Clone)]

@@ -16,6 +16,7 @@ use super::links::{LinkError, LinkId, Links};
 use super::locations::Locations;
 use super::receiver::Origin;
 use super::wire::{Lent, MAX_GETS, Message, Offer, Reason, Selection};
+use crate::control::message::Role;
 use crate::transfer::write_back::{Accepted, Demotion, Intake, Job, Outcome, WriteBack};
 
 /// The most offers that are pulled at once. This leaves slots for loads, and bounds the blocks that offers allocate.
@@ -208,8 +209,7 @@ impl<T> Offers<T> {
         locations: &Locations,
         links: &mut Links,
     ) {
-        // A memory-only node may have replaced its pool since the job began.
-        let pools = self.write_back.as_ref().map_or_else(|| locations.pools(), |(_, pools)| pools.clone());
+        let pools = locations.pools();
         self.last_id += 1;
         let offer =
             Offer { id: self.last_id, shape: *pools[0].shape(), cleared_at: locations.cleared_at(), names, reason };
@@ -246,8 +246,12 @@ impl<T> Offers<T> {
 
     /// Allocates the blocks that this node takes of an offer. Returns `None` to refuse it.
     fn accept(&mut self, (link, peer): (LinkId, InstanceId), offer: Offer, locations: &Locations) -> Option<Pull> {
-        let (pools, own) = (locations.pools(), locations.own_row()?);
-        if (offer.shape, offer.cleared_at) != (*pools.first()?.shape(), own.cleared_at) {
+        let (pools, own) = (locations.pools_of(&offer.shape), locations.own_row()?);
+        // An engine's guest pool grows only for loans, so it has no room for other models' caches.
+        let is_cache = !matches!(offer.reason, Reason::Migration { .. });
+        if pools.first()?.is_guest() && is_cache && own.profile.role == Role::Engine
+            || offer.cleared_at != own.cleared_at
+        {
             return None;
         }
         let (accepted, origin) = if let Reason::Migration { from, to } = &offer.reason {

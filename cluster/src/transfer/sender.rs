@@ -215,7 +215,7 @@ impl Request {
         }
         if let Selection::Cached { names, .. } = selection {
             let sent = || names.iter().zip(&found).filter(|(_, found)| **found).map(|(name, _)| name.hash);
-            locations.pools().iter().for_each(|pool| pool.cache().mark_duplicates(sent()));
+            locations.pools_of(shape).iter().for_each(|pool| pool.cache().mark_duplicates(sent()));
         }
         out.send(link, &Message::Found { id: *id, found });
     }

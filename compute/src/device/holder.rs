@@ -5,7 +5,7 @@ use std::sync::Arc;
 use distkv_fabric::Memory;
 use distkv_kv::exchange::{Joins, QueryDtype};
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun};
+use distkv_kv::rblock::{BlockIndex, InstanceId, KvRun, KvShape};
 
 use super::inbox::{InboxAllocator, PeerInbox};
 use super::mailbox::{Geometry, LaneWords};
@@ -51,6 +51,11 @@ pub trait HolderKernel: Send {
     /// True if this backend can read KV from `pool`.
     fn supports_pool(&self, pool: &KvPool) -> bool {
         pool.on_host().is_some()
+    }
+
+    /// A small pool that this backend can read, for checks.
+    fn scratch_pool(&mut self, shape: KvShape, blocks: u32) -> Result<KvPool> {
+        KvPool::new(shape, blocks).map_err(|error| DeviceError::System(error.to_string()))
     }
 
     /// Makes a lane's host memory accessible to the device, until it is [unregistered](Self::unregister_memory).

@@ -7,6 +7,7 @@
 //! It shares only the lock-free rBlock table and the list of loans with the node's engine, so a query never waits for
 //! the engine's thread.
 
+mod check;
 mod connect;
 mod stores;
 #[cfg(test)]
@@ -24,7 +25,6 @@ use distkv_compute::device::mailbox::{HEADER, Mailbox};
 use distkv_compute::device::{self, DeviceError, HeldStep, HolderKernel, SlotBody};
 use distkv_fabric::{Notify, PeerId, RegionId, RemoteKey, Transport};
 use distkv_kv::exchange::SLOTS;
-use distkv_kv::pool::KvPool;
 
 pub(crate) use self::connect::ring_slots;
 use self::connect::{DirectPath, Ring};
@@ -42,9 +42,10 @@ pub struct Creditor {
     transport: Box<dyn Transport>,
     kernel: Box<dyn HolderKernel>,
     lanes: creditor::Creditor<PeerId, CreditorEnd>,
-    /// The pool that debtors write into, as registered with the transport. A memory-only node replaces its pool when
-    /// the KV shape changes.
-    exported: Option<(Arc<KvPool>, RegionId, RemoteKey)>,
+    /// Opens the pool to the debtors that write directly into it.
+    exported: Option<RemoteKey>,
+    /// The attention of other shapes that has passed its check on this GPU.
+    checked: Vec<check::Subject>,
     /// The number of valid plans so far, on all lanes.
     plans: u64,
     /// Debtors that have yet to prove their mapping of this GPU's inbox.
@@ -68,7 +69,7 @@ struct CreditorEnd {
     partial_key: RemoteKey,
     /// Identifies the current plan or selection to the kernel, which uploads its block list once for all its layers.
     plan_id: u64,
-    /// Receives the debtor's KV if the pool is on a GPU.
+    /// Receives the debtor's KV if the pool is on a GPU or is a guest pool.
     ring: Option<Ring>,
     /// Set if both GPUs are on this host and may exchange queries and partials directly.
     direct: Option<DirectPath>,
@@ -84,7 +85,20 @@ impl Creditor {
         stats: Arc<CreditorStats>,
     ) -> Self {
         let (lanes, (offered, mapping, echo, stores, events)) = (creditor::Creditor::new(loans), Default::default());
-        Self { transport, kernel, lanes, exported: None, plans: 0, offered, mapping, echo, stores, stats, events }
+        Self {
+            transport,
+            kernel,
+            lanes,
+            exported: None,
+            checked: Vec::new(),
+            plans: 0,
+            offered,
+            mapping,
+            echo,
+            stores,
+            stats,
+            events,
+        }
     }
 
     /// Serves until `stop` is set and the transport's waker is called. After each event the thread spins for `spin`
@@ -198,7 +212,7 @@ impl Creditor {
         let header = SlotHeader { replied_ns: monotonic_ns(), ..header };
         let CreditorEnd { writer, outbox, partial_key, .. } = &lane.link;
         let sent = writer.write(&mut *self.transport, (outbox, partial_key), (SlotNotify::Partial(slot), &header, len));
-        self.stats.record_query(&header, lane.plan(), lane.layers().len());
+        self.stats.record_query(&header, lane.plan(), lane.layers().len(), lane.kv_ratio());
         Ok(sent)
     }
 
@@ -299,13 +313,14 @@ pub struct CreditorStats {
     pub refused: AtomicU64,
     /// rBlocks that debtors have placed here.
     pub placed: AtomicU64,
-    /// The keys that decode queries have attended to, and the time that took, multiplied by the number of layers.
+    /// The keys that decode queries have attended to, and the time that took, multiplied by the number of layers. Keys of
+    /// another shape count by their size.
     keys: AtomicU64,
     keys_ns: AtomicU64,
 }
 
 impl CreditorStats {
-    fn record_query(&self, header: &SlotHeader, plan: &creditor::ReadyPlan, layers: usize) {
+    fn record_query(&self, header: &SlotHeader, plan: &creditor::ReadyPlan, layers: usize, kv_ratio: f64) {
         let ns = header.replied_ns - header.received_ns;
         self.answered.fetch_add(1, Relaxed);
         self.rows.fetch_add(plan.rows as u64, Relaxed);
@@ -313,7 +328,8 @@ impl CreditorStats {
         // Prefill is bound by arithmetic, so only queries with one row per sequence measure the time to read a key.
         let (_, runs) = plan.attended();
         if plan.rows == plan.seqs.len() && !runs.is_empty() && !header.gathers {
-            self.keys.fetch_add(runs.iter().map(|run| u64::from(run.tokens)).sum(), Relaxed);
+            let keys: u64 = runs.iter().map(|run| u64::from(run.tokens)).sum();
+            self.keys.fetch_add((keys as f64 * kv_ratio) as u64, Relaxed);
             self.keys_ns.fetch_add(ns * layers as u64, Relaxed);
         }
     }

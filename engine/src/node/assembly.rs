@@ -139,6 +139,7 @@ impl Assembly {
             job: config.job.map(|job| job.id),
             key,
             join,
+            is_isolated: config.is_isolated && role == Role::Engine,
             heartbeat: config.tuning.heartbeat,
             lost_after: config.tuning.lost_after,
             suspicion: config.tuning.suspicion,

@@ -31,10 +31,15 @@ impl Cache {
         let lent = assembly.rmanager.lent_pool().clone();
         let host_loans = assembly.host_tier.as_ref().map(|host| host.rmanager.lent_pool().clone());
         let loans = std::iter::once(lent.clone()).chain(host_loans).collect();
+        let guests = engine.is_none().then(|| lent.clone());
         let main = move || engine.clone().or_else(|| lent.current());
         let host = assembly.host_tier.as_ref().map(|host| host.pool.clone());
         let pools: Pools = Arc::new(move || main().into_iter().chain(host.clone()).collect());
-        let disk = config.disk.clone().map(|disk| DiskTier::start(disk, pools.clone())).transpose()?;
+        // A memory-only node stores the blocks of all shapes.
+        let own = pools.clone();
+        let stored: Pools =
+            Arc::new(move || own().into_iter().chain(guests.iter().flat_map(|it| it.guests())).collect());
+        let disk = config.disk.clone().map(|disk| DiskTier::start(disk, stored)).transpose()?;
         let service = TransferService::start(ServiceParts {
             instance: assembly.config.instance,
             transports,

@@ -110,6 +110,8 @@ pub struct NodeConfig {
     pub fabric: FabricChoice,
     /// Fraction of the KV cache pool that may be lent to other nodes, from 0 to 1.
     pub lend: f64,
+    /// The node neither lends to the engines of other models nor borrows from them.
+    pub is_isolated: bool,
     /// Number of threads that compute attention over lent memory.
     pub creditor_threads: usize,
     pub host_tier: HostTierConfig,
@@ -143,6 +145,7 @@ impl NodeConfig {
             peers: None,
             fabric: FabricChoice::default(),
             lend: 1.0,
+            is_isolated: false,
             creditor_threads: 1,
             host_tier: HostTierConfig::default(),
             shares_cache: true,

@@ -125,6 +125,11 @@ impl ClusterView {
         })
     }
 
+    /// True while a member of another KV shape has yet to say whether it lends to this instance.
+    pub fn awaits_creditors(&self) -> bool {
+        self.read(|own, ledger| ledger.get(own).is_some_and(|own| ledger.rows().any(|row| row.will_answer(own))))
+    }
+
     /// True once the node is shutting down and has no KV memory lent or borrowed.
     pub fn drained(&self) -> bool {
         self.snapshot().drained
@@ -368,7 +373,7 @@ impl ControlLoop {
         if self.engine.is_none() {
             return;
         }
-        let lent = self.controller.rmanager().lent();
+        let lent = self.controller.rmanager().withheld();
         if let Some(command) = self.controller.poll_slack(now).and_then(|slack| state.slack.update(slack)) {
             self.send_to_engine(command);
         }
@@ -419,8 +424,8 @@ fn log(note: &Note) {
         Note::Down(instance) => tracing::warn!(%instance, "a member is down"),
         Note::OtherShape(instance) => tracing::warn!(
             %instance,
-            "no KV is exchanged with this member, because its rBlocks have another shape; compare --tensor-parallel-size \
-             and --block-tokens"
+            "this member and this instance share no cached KV, and one with several ranks lends nothing to the other, \
+             because its rBlocks have another shape; compare --tensor-parallel-size and --block-tokens"
         ),
         Note::OtherStages(instance) => tracing::warn!(
             %instance,

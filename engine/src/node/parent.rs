@@ -69,15 +69,15 @@ impl Node {
         move |row| link.send(NodeCommand::Input(Input::Residency(row.into())))
     }
 
-    /// True once this instance has the rows of the members that its `parent` knows, and has cleared its cache if the
-    /// cluster's has been cleared.
+    /// True once this instance has the rows of the members that its `parent` knows, with their answers about its KV
+    /// shape, and has cleared its cache if the cluster's has been cleared.
     pub fn has_joined(&self, parent: &Self) -> bool {
         let others = parent.view.read(|own, ledger| {
             let is_other = |row: &&Row| row.instance != own && row.profile.parent != Some(own);
             Vec::from_iter(ledger.rows().filter(is_other).map(|row| row.instance))
         });
         let knows_all = self.view.read(|_, ledger| others.iter().all(|other| ledger.get(*other).is_some()));
-        knows_all && self.cleared_at() >= parent.cleared_at()
+        knows_all && !self.view.awaits_creditors() && self.cleared_at() >= parent.cleared_at()
     }
 
     /// Like [`drain`](Self::drain), but the engine still takes the requests of its own node.

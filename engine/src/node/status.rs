@@ -3,8 +3,10 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::Role;
-use distkv_kv::rblock::InstanceId;
+use distkv_cluster::control::row::{GuestRow, Row};
+use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_schedule::waits::Waiter;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -95,11 +97,37 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
     all.iter().flat_map(|(to, paths, lane)| paths.iter().map(move |path| entry(to, path, *lane))).collect()
 }
 
+/// For each instance: the tokens that it can borrow outside its own model, and what it offers to other KV shapes.
+fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
+    let mut borrowable = HashMap::new();
+    let entry = |row: &Row| {
+        let tokens = |shape: KvShape| {
+            let pools = ledger.pools_for(row.instance).filter(|pool| !pool.owner.profile.has_model_of(&row.profile));
+            let counts = pools.map(|pool| [pool.capacity(&shape), pool.lendable(&shape)].map(u64::from));
+            let [total, free] = counts.fold([0; 2], |sum, counts| [sum[0] + counts[0], sum[1] + counts[1]]);
+            json!({"total": total * u64::from(shape.block_tokens), "free": free * u64::from(shape.block_tokens)})
+        };
+        let key = (row.profile.model, row.shape, row.others.is_isolated);
+        let shape = row.shape.filter(|_| row.profile.role == Role::Engine);
+        let tokens = shape.map(|shape| borrowable.entry(key).or_insert_with(|| tokens(shape)).clone());
+        let guest = |&GuestRow { shape, usage, .. }| json!({"shape": shape, "lend_cap": usage.lend_cap, "blocks_free": usage.free, "blocks_cached": usage.cached});
+        let entry = json!({
+            "borrowable_tokens": tokens,
+            "other_shapes": Value::from_iter(row.others.guests.iter().map(guest)),
+            "isolated": row.others.is_isolated,
+            "recalling": row.others.is_recalling,
+        });
+        (row.instance.to_string(), entry)
+    };
+    ledger.rows().map(entry).collect()
+}
+
 /// This node's copy of the ledger, as JSON.
 fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<&str>) -> Value {
     let ledger = view.ledger();
     let layouts: HashMap<_, _> = view
         .read(|_, ledger| ledger.rows().map(|row| (row.instance.to_string(), row.profile.layout.clone())).collect());
+    let mut others = view.read(|_, ledger| other_models_json(ledger));
     let instances = ledger.instances.iter().map(|i| {
         let (row, layout) = (i.row.as_ref(), layouts.get(&i.id));
         let mut entry = json!({
@@ -137,6 +165,9 @@ fn ledger_json(view: &ClusterView, stats: &EngineStats, me: &str, model: Option<
             "links": row.map(|r| &r.links),
             "row_age_ms": i.row_age_ms,
         });
+        if let (Some(entry), Some(Value::Object(others))) = (entry.as_object_mut(), others.remove(&i.id)) {
+            entry.extend(others);
+        }
         if i.me {
             entry["blocks_cached"] = json!(stats.blocks.cached);
         }

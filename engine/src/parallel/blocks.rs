@@ -155,7 +155,7 @@ impl DeviceMemory for Pools {
         Err(ONLY_COPIES)
     }
 
-    fn copier(self: Arc<Self>, _: KvShape, _: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
+    fn copier(self: Arc<Self>, _: &KvPool) -> Result<Box<dyn BlockCopier>, MemoryError> {
         let (mut own, (jobs, queue), (done, results)) = (self.own.copier()?, channel(), channel());
         let work = move || {
             for job in queue {

@@ -1,7 +1,7 @@
 //! The threads that copy blocks within a node: between its pools, its staging ring and its disk.
 
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, Once, Weak};
 
 use distkv_cluster::transfer::Place;
 use distkv_kv::copy::{BlockCopier, Direction, HostBlocks};
@@ -14,8 +14,8 @@ use super::{BlockCopy, Shared, lock};
 
 /// Executes the copies of `queue` until the service stops.
 pub(super) fn run(shared: &Arc<Shared>, queue: &Mutex<Receiver<BlockCopy>>) {
-    // The copier of the main pool, if that is on a GPU or spans several ranks.
-    let mut device_copier = None;
+    // The copiers of the pools that are on a GPU or span several ranks.
+    let mut device_copiers = Vec::new();
     for copy in std::iter::from_fn(|| lock(queue).recv().ok()) {
         let (id, blocks, owner) = (copy.id, copy.blocks, shared.clone());
         let report = move |copied: Vec<bool>| owner.apply(|transfers, now| transfers.handle_copied(now, id, &copied));
@@ -36,7 +36,7 @@ pub(super) fn run(shared: &Arc<Shared>, queue: &Mutex<Receiver<BlockCopy>>) {
                 }
             }
             (Place::Disk(_), ..) => report(vec![false; blocks]),
-            _ => report(vec![check(copy_in_memory(shared, &copy, &mut device_copier)).is_some(); blocks]),
+            _ => report(vec![check(copy_in_memory(shared, &copy, &mut device_copiers)).is_some(); blocks]),
         }
     }
 }
@@ -54,10 +54,10 @@ pub fn pairs(pool: &Place, host: &Place) -> Vec<(BlockIndex, BlockIndex)> {
 fn copy_in_memory(
     shared: &Shared,
     BlockCopy { from, to, shape, layer, .. }: &BlockCopy,
-    device_copier: &mut Option<Box<dyn BlockCopier>>,
+    device_copiers: &mut Vec<(Weak<KvPool>, Box<dyn BlockCopier>)>,
 ) -> Result<(), MemoryError> {
     let is_host = |place: &Place| !matches!(place, Place::Pool(pool, _) if pool.on_host().is_none());
-    let (direction, pool, other): (_, &KvPool, _) = match (from, to) {
+    let (direction, pool, other): (_, &Arc<KvPool>, _) = match (from, to) {
         (_, Place::Pool(pool, _)) if is_host(from) => (Direction::IntoPool, pool, from),
         (Place::Pool(pool, _), _) if is_host(to) => (Direction::OutOfPool, pool, to),
         _ => return Err(MemoryError::Unsupported("a copy within GPU memory")),
@@ -69,12 +69,14 @@ fn copy_in_memory(
     };
     let pairs = pairs(if direction == Direction::IntoPool { to } else { from }, other);
     let is_device = pool.on_host().is_none();
-    let mut copier = device_copier.take_if(|_| is_device).map_or_else(|| pool.copier(), Ok)?;
+    device_copiers.retain(|(pool, _)| pool.strong_count() > 0);
+    let known = device_copiers.iter().position(|(known, _)| known.as_ptr() == Arc::as_ptr(pool));
+    let mut copier = known.map_or_else(|| pool.copier(), |at| Ok(device_copiers.swap_remove(at).1))?;
     // After an error the copier is dropped, which waits for whatever it has started.
     let copy = copier.start(direction, &host, &pairs)?;
     copier.wait(copy)?;
     if is_device {
-        *device_copier = Some(copier);
+        device_copiers.push((Arc::downgrade(pool), copier));
     }
     Ok(())
 }

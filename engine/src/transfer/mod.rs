@@ -39,7 +39,7 @@ pub use distkv_cluster::transfer::{BlockCopy, Move, Place, Pools, TransferError,
 
 /// One thread copies about 10 GB/s of host memory, and the fastest links carry 50 GB/s.
 const MAX_COPY_THREADS: usize = 4;
-/// How soon write-back notices that a memory-only node has created or replaced its pool.
+/// How soon write-back notices that a memory-only node has created its pool.
 const POOL_POLL: Duration = Duration::from_secs(1);
 /// How often an engine that waits for a layer checks whether it should give up.
 const CANCEL_POLL: Duration = Duration::from_millis(5);

@@ -14,7 +14,17 @@ pub const OWN: Rates = Rates { step_ns: 22e6, row_ns: 105e3, key_ns: 85.0, pair_
 /// An idle pool that attends `slowdown` times as long as the debtor's own GPU.
 pub fn offer(pool: InstanceId, blocks: usize, slowdown: f64) -> Offer {
     let rates = Rates { step_ns: 1.6e6, row_ns: 5e3, key_ns: OWN.key_ns * slowdown, pair_ns: OWN.pair_ns * slowdown };
-    Offer { pool, blocks, rates, copy_ns: 700.0, rent: 0.0, is_short: false, is_idle: true, is_leaving: false }
+    Offer {
+        pool,
+        blocks,
+        rates,
+        copy_ns: 700.0,
+        rent: 0.0,
+        is_short: false,
+        is_idle: true,
+        is_leaving: false,
+        is_recalled: false,
+    }
 }
 
 /// A pool whose replies take `reply_ms` in each step.

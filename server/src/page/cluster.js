@@ -98,7 +98,9 @@ function drawMemory({ instances }) {
   const all = { total: 0, own: 0, lent: 0, cached: 0, free: 0 };
   for (const { memory } of instances) for (const kind in all) all[kind] += memory[kind];
   const tokens = instances.reduce((n, i) => n + i.memory.total * (num(i.block_tokens) ?? 0), 0);
-  const room = tokens ? `, room for ${plural(tokens, "token")}` : "";
+  // The tokens of different KV shapes cannot be added.
+  const isMixed = instances.some((i) => list(i.other_shapes).length || i.isolated);
+  const room = tokens && !isMixed ? `, room for ${plural(tokens, "token")}` : "";
   // A lender without loans reports its bytes even if they are divided into rBlocks, which `tokens` has counted.
   const more = sum(instances.filter((i) => !i.memory.total), "lendable_bytes");
   say($("memory-title"), `${plural(instances.length, "instance")}${room}${more ? `, ${bytes(more)} more to lend` : ""}`);

@@ -15,7 +15,7 @@ use distkv_cluster::residency::{Input, Listed, Outlook, Residency, ResidencyActi
 use distkv_kv::rblock::InstanceId;
 
 use self::gpu::{Gpu, Times};
-use self::traffic::{HOUR, Request};
+pub use self::traffic::{HOUR, Request};
 use crate::capacity::Objectives;
 use crate::cost::CostModel;
 
@@ -64,7 +64,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn meets(&self, objectives: Objectives) -> bool {
+    pub fn meets(&self, objectives: Objectives) -> bool {
         self.first_token[0] <= objectives.ttft.as_secs_f64()
             && self.between_tokens <= objectives.inter_token.as_secs_f64()
     }
@@ -130,7 +130,11 @@ struct World<'a> {
 
 /// Simulates an hour with this mean `rate` of requests per second.
 pub fn run(setup: &Setup, rate: f64) -> Outcome {
-    let requests = traffic::requests(setup.models, setup.skew, rate, setup.seed);
+    replay(setup, traffic::requests(setup.models, setup.skew, rate, setup.seed))
+}
+
+/// Simulates an hour with these `requests`, which are sorted by time.
+pub fn replay(setup: &Setup, requests: Vec<Request>) -> Outcome {
     let nodes = assignment(setup, &requests).into_iter().map(|model| Node::new(setup, model)).collect();
     let (times, (rows, unplaced)) = (vec![[f64::INFINITY; 2]; requests.len()], Default::default());
     let mut world =

@@ -12,10 +12,11 @@ impl World {
         (0..self.nodes.len()).filter(|&slot| self.nodes[slot].instance.is_some() && self.nodes[slot].paused.is_none())
     }
 
-    pub(super) fn next_round_robin(&mut self) -> Option<Slot> {
-        let engines = self.responsive().filter(|slot| *slot < self.config.engines());
-        let slot = engines.min_by_key(|&slot| (slot < self.next_ingress, slot))?;
-        self.next_ingress = slot + 1;
+    pub(super) fn next_round_robin(&mut self, model: usize) -> Option<Slot> {
+        let engines = self.responsive().filter(|slot| self.config.slots_of(model).any(|engine| engine == *slot));
+        let next = self.next_ingress.get(&model).copied().unwrap_or(0);
+        let slot = engines.min_by_key(|&slot| (slot < next, slot))?;
+        self.next_ingress.insert(model, slot + 1);
         Some(slot)
     }
 
@@ -27,7 +28,7 @@ impl World {
 
     pub(super) fn through_router(&mut self, policy: Policy, index: usize, names: &[BlockName]) -> Option<Slot> {
         // Rotating the order spreads ties, and with them new conversations, over all instances.
-        let first = self.next_round_robin()?;
+        let first = self.next_round_robin(0)?;
         let mut slots: Vec<_> = self.responsive().collect();
         slots.sort_by_key(|&slot| (slot < first, slot));
         let workers: Vec<_> = slots.iter().filter_map(|&slot| self.worker(slot, names)).collect();

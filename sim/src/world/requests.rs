@@ -23,17 +23,16 @@ impl World {
         }
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
-        let slots = 0..if self.config.stages.is_empty() { 1 } else { self.nodes.len() };
-        let limits = slots.map(|slot| self.longest(slot, index) as u64);
+        let (model, setup) = (job.model, self.config.setup_for(job.model));
+        let limits = self.config.slots_of(model).map(|slot| self.longest(slot, index) as u64);
         if tokens > limits.fold(self.config.max_model_len, u64::min) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
             return Ok(());
         }
-        let block_tokens = self.config.setup.cost.block_tokens;
+        let block_tokens = setup.cost.block_tokens;
         let prompt = job.tokens(index as u64);
-        let (output, chain) =
-            (self.oracle.output(job, &prompt), self.config.setup.features.names(job, &prompt, block_tokens));
+        let (output, chain) = (self.oracle.output(job, &prompt), setup.features.names(job, &prompt, block_tokens));
         let chain = chain.unwrap_or_else(|| self.oracle.names(job, &prompt, block_tokens));
         // The last prompt token is always computed.
         let names = &chain.names()[..((job.prompt - 1) / block_tokens) as usize];
@@ -41,9 +40,9 @@ impl World {
             Routing::Pooled => {
                 let (prompt_tokens, max_output_tokens) = (job.prompt as usize, job.output as usize);
                 let demand = Demand { names, prompt_tokens, max_output_tokens };
-                self.next_round_robin().and_then(|ingress| self.through_ingress(index, ingress, &demand))
+                self.next_round_robin(model).and_then(|ingress| self.through_ingress(index, ingress, &demand))
             }
-            Routing::RoundRobin => self.next_round_robin(),
+            Routing::RoundRobin => self.next_round_robin(model),
             Routing::LeastLoaded => self.least_loaded(),
             Routing::Router(policy) => self.through_router(policy, index, names),
         };
@@ -57,7 +56,8 @@ impl World {
 
     /// The most tokens that a request can have on the node `slot`.
     fn longest(&self, slot: Slot, index: usize) -> usize {
-        let (mut capacity, setup) = (self.config.capacity(slot), &self.config.setup);
+        let mut capacity = *self.nodes[slot].capacity.get_or_init(|| self.config.capacity(slot));
+        let setup = self.config.setup_for(self.config.model_of(slot));
         if setup.features.images.is_some() {
             capacity.local -= setup.features.image_blocks(&self.config.jobs[index].tokens(index as u64), setup);
         }

@@ -100,6 +100,7 @@ pub fn node_config(
     config.rank = rank.map_or(0, |r| r.rank);
     config.peers = http.and_then(|http| peer_address(args, http, bootstrap.listen.ip()));
     config.job = bootstrap.job;
+    config.is_isolated = args.isolate_model;
     config.http = url.trim_start_matches("https://").trim_start_matches("http://").to_string();
     Ok(config)
 }

@@ -36,6 +36,8 @@ const STOP_DELAY: Duration = Duration::from_secs(5);
 /// A node that joins nobody may be the restarted first node of a cluster. It waits this long for its former peers, which
 /// contact it every 2 s, before it serves the weights and adapters on its command line.
 const FORMER_PEERS_DELAY: Duration = Duration::from_secs(3);
+/// The longest wait for members to answer whether they hold this node's KV shape.
+const CREDITORS_DELAY: Duration = Duration::from_secs(1);
 
 /// What a node is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -212,6 +214,11 @@ pub(super) async fn join(
     bootstrap.wait_for_members(node.view(), node.control_address(), min_members, node.joiner()).await?;
     while may_be_known && node.view().members() == 0 && started.elapsed() < FORMER_PEERS_DELAY {
         tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    // A long prompt would be rejected until the members of other KV shapes have said what they lend.
+    let joined = Instant::now();
+    while node.view().awaits_creditors() && joined.elapsed() < CREDITORS_DELAY {
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(())
 }

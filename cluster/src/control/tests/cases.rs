@@ -439,7 +439,7 @@ impl MockPeer {
             profile: profile(PEER),
             service: Service::Serving,
             shape: Some(shape(2)),
-            shapeable_bytes: 0,
+            others: Default::default(),
             tiers: vec![TierRow { cached: 0, tier: Tier::Host, total: 100, free: 100, lent: 0, lend_cap: 100 }],
             debts: Vec::new(),
             borrowed: 0,

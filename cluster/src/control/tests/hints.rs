@@ -227,7 +227,7 @@ fn an_instance_without_cached_blocks_is_silent() {
 }
 
 #[test]
-fn a_node_without_a_model_adopts_a_shape_and_withdraws_its_hints_when_that_changes() {
+fn a_node_without_a_model_adopts_a_shape_and_keeps_its_cache_while_it_lends_to_another() {
     let (mut world, _) = cluster(1, 0);
     world.start(NodeSpec { lender: true, lend: 1.0, ..NodeSpec::new("lender", &["node-0"], 64) });
     world.run_for(ms(1000));
@@ -244,7 +244,8 @@ fn a_node_without_a_model_adopts_a_shape_and_withdraws_its_hints_when_that_chang
         world.input(1, Input::PeerMessage { conn, bytes: &bytes });
     }
     world.run_for(ms(200));
-    assert_eq!(holders(&world, 0, names[0].segment), []);
+    assert_eq!(world.nodes[1].control.rmanager().loans().count(), 1);
+    assert_eq!(holders(&world, 0, names[0].segment).len(), 1);
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distkv_fabric::Memory;
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{InstanceId, LoanId};
@@ -242,39 +241,6 @@ proptest! {
         prop_assert_eq!(expand(&ranges), blocks);
         prop_assert!(ranges.windows(2).all(|w| w[0].start + w[0].count < w[1].start));
     }
-}
-
-#[test]
-fn memory_only_lender_reformats_its_pool_while_nothing_is_lent() {
-    let bytes = shape(2).block_bytes() * 10;
-    check_reformatting(PoolSource::Bytes(bytes), bytes);
-    // The same preallocated memory is re-divided into rBlocks for each KV shape.
-    let memory = Memory::new(bytes).unwrap();
-    let pools = check_reformatting(PoolSource::Memory(memory.clone(), bytes), bytes);
-    assert!(pools.iter().all(|pool| pool.memory().as_ptr() == memory.as_ptr()));
-}
-
-fn check_reformatting(source: PoolSource, bytes: usize) -> [Arc<KvPool>; 2] {
-    let mut manager = RManager::new(source, 1.0, LEASE);
-    let shared = manager.lent_pool().clone();
-    let (debtor, now) = (InstanceId(1), Duration::ZERO);
-    assert!(shared.current().is_none());
-    assert_eq!(manager.shapeable_bytes(), bytes as u64);
-    let grant = manager.reserve(now, debtor, 1, 10, &shape(2)).unwrap();
-    assert_eq!(shared.current().map(|p| (*p.shape(), p.blocks())), Some((shape(2), 10)));
-    let first = shared.current().unwrap();
-    let version = shared.version();
-    assert_eq!(manager.reserve(now, debtor, 1, 1, &shape(4)), Err(Refusal::Shape));
-    assert_eq!(manager.shapeable_bytes(), 0);
-    assert!(manager.repay(debtor, grant.loan, grant.epoch));
-    let again = manager.reserve(now, debtor, 1, 5, &shape(4)).unwrap();
-    assert_eq!(shared.current().map(|p| (*p.shape(), p.blocks())), Some((shape(4), 5)));
-    assert!(shared.version() > version);
-    assert!(again.epoch != grant.epoch && again.loan != grant.loan);
-    let huge = distkv_kv::rblock::KvShape { layers: 4096, head_dim: 4096, ..shape(1) };
-    assert!(manager.repay(debtor, again.loan, again.epoch));
-    assert_eq!(manager.reserve(now, debtor, 1, 1, &huge), Err(Refusal::NoRoom));
-    [first, shared.current().unwrap()]
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod cases;
 mod claims;
 mod creditors;
+mod guests;
 mod hints;
 mod lending;
 #[allow(dead_code, reason = "the scheduler's tests use the rest")]

@@ -35,6 +35,9 @@ pub struct NodeSpec {
     pub job: Option<u64>,
     /// Pool size in blocks; for a memory-only lender, in blocks of `shape(2)`.
     pub blocks: u32,
+    /// The layers of its KV shape, which also stand for its model.
+    pub layers: u32,
+    pub is_isolated: bool,
     pub lender: bool,
     pub lend: f64,
     /// Size of the host tier in blocks; 0 for none.
@@ -50,6 +53,8 @@ impl NodeSpec {
             address: address.into(),
             join,
             cluster: 1,
+            layers: 2,
+            is_isolated: false,
             job: None,
             blocks,
             lender: false,
@@ -176,7 +181,7 @@ impl World {
     }
 
     pub fn start_as(&mut self, plan: NodeSpec, instance: InstanceId) -> usize {
-        let shape = shape(2);
+        let shape = shape(plan.layers);
         let pool = (!plan.lender).then(|| Arc::new(KvPool::new(shape, plan.blocks).unwrap()));
         let source = match &pool {
             Some(pool) => PoolSource::Pool(pool.clone()),
@@ -185,7 +190,7 @@ impl World {
         let profile = Profile {
             cache: Vec::new(),
             role: if plan.lender { Role::Lender } else { Role::Engine },
-            model: (!plan.lender).then_some([7; 32]),
+            model: (!plan.lender).then_some([5 + plan.layers as u8; 32]),
             host: 1,
             rank: 0,
             layout: Default::default(),
@@ -200,6 +205,7 @@ impl World {
             shape: (!plan.lender).then_some(shape),
             join: plan.join.iter().map(|address| gossip(address)).collect(),
             job: plan.job,
+            is_isolated: plan.is_isolated,
             disk: plan.disk.clone(),
             cleared_at: plan.cleared_at,
             ..Config::new(instance, [plan.cluster; 16], profile, gossip(&plan.address))
@@ -536,19 +542,19 @@ impl World {
     fn check(&self, node: usize) {
         let node = &self.nodes[node];
         for (creditor, manager) in node.control.rmanagers() {
-            let lent = manager.loans().flat_map(|l| l.indices()).collect::<BTreeSet<_>>().len() as u32;
-            assert_eq!(lent, manager.lent());
-            assert!(lent <= manager.lend_cap());
-            if let Some(pool) = manager.pool() {
-                let counts = pool.table().check_invariants().unwrap();
-                let local = if creditor.is_host_tier() { 0 } else { node.local.len() as u32 };
-                assert_eq!(lent + local, counts.used, "a block was leaked or lent twice");
-                let reserved = manager.loans().filter(|l| l.pinned_at.is_empty());
-                assert!(
-                    reserved
-                        .flat_map(|l| l.blocks.iter().map(|b| (b, l.loan)))
-                        .all(|(b, l)| pool.table().writer(b.index) == Some(l))
-                );
+            assert!(manager.withheld() <= manager.lend_cap());
+            let Some(pool) = manager.pool() else { continue };
+            let lent = |pool: &KvPool| {
+                let loans = manager.loans().filter(|loan| loan.pool.shape() == pool.shape());
+                loans.flat_map(|loan| loan.indices()).collect::<BTreeSet<_>>().len() as u32
+            };
+            assert!(manager.guests().iter().all(|guest| lent(&guest.pool) == guest.lent()));
+            assert_eq!(lent(&pool) + manager.guests().taken(), manager.withheld());
+            let counts = pool.table().check_invariants().unwrap();
+            let local = if creditor.is_host_tier() { 0 } else { node.local.len() as u32 };
+            assert_eq!(manager.withheld() + local, counts.used, "a block was leaked or lent twice");
+            for loan in manager.loans().filter(|loan| loan.pinned_at.is_empty()) {
+                assert!(loan.blocks.iter().all(|block| loan.pool.table().writer(block.index) == Some(loan.loan)));
             }
         }
         // The loans reported to the engine must match the controller's.

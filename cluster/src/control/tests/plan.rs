@@ -23,7 +23,7 @@ fn row(instance: u64, total: u32, free: u32) -> Row {
     let profile = Profile {
         cache: Vec::new(),
         role: Role::Engine,
-        model: None,
+        model: Some([1; 32]),
         host: 1,
         rank: 0,
         layout: Default::default(),

@@ -94,6 +94,7 @@ impl Intake {
     pub fn accept_migration(own: &Row, pools: &[Arc<KvPool>], to: InstanceId, names: &[BlockName]) -> Option<Accepted> {
         let index = usize::from(to.is_host_tier());
         let (pool, tier) = (pools.get(index)?, own.tiers.get(index).filter(|_| own.service != Service::Draining)?);
+        let tier = own.guest(pool.shape()).map_or(tier, |guest| &guest.usage);
         let stored = names.iter().map(|name| pool.cache().touch(&name.hash)).collect();
         Some(Accepted::allocate(pool, names, stored, tier.lend_cap.saturating_sub(tier.lent).min(tier.free) as usize))
     }

@@ -10,7 +10,7 @@ use distkv_kv::rblock::InstanceId;
 use super::{NextTier, Offer};
 use crate::control::directory::Directory;
 use crate::control::message::{Role, Service};
-use crate::control::row::{Row, Tier, TierRow};
+use crate::control::row::{GuestRow, Row, Tier, TierRow};
 
 /// Maximum age of the list of destinations, which takes a pass over the ledger to build.
 const REFRESH: Duration = Duration::from_millis(100);
@@ -79,9 +79,11 @@ impl Peers {
             return;
         }
         for row in contents.ledger.rows() {
-            let is_compatible = row.shape.as_ref() == Some(pool.shape()) && row.cleared_at == own.cleared_at;
+            let guest = row.guest(pool.shape()).filter(|_| row.profile.role == Role::Lender);
+            let has_shape = guest.is_some() || row.shape.as_ref() == Some(pool.shape());
+            let is_compatible = has_shape && row.cleared_at == own.cleared_at && row.shares_memory_with(own);
             let is_open = row.service == Service::Serving && !row.profile.cache.is_empty();
-            if is_open && row.shape.is_none() && row.shapeable_bytes > 0 {
+            if is_open && row.shape.is_none() && row.others.shapeable_bytes > 0 {
                 self.new_lender_since = Some(new_lender_since);
             }
             if row.instance != own.instance && is_compatible && is_open && !recomputing_is_faster(own, row, pool) {
@@ -160,7 +162,13 @@ fn as_next_tier(peer: &Row, pool: &KvPool, draining: bool) -> NextTier {
     let unallocated = |tier: &TierRow| tier.free.saturating_sub(tier.cached);
     let tiers = peer.tiers.iter().chain(peer.host_tier.as_ref().map(|host| &host.usage));
     if peer.profile.role == Role::Lender {
-        let capacity = tiers.map(|tier| tier.free.min(lendable(tier))).max();
+        // Each shape caches only in its own part of the memory.
+        let guest = peer.guest(pool.shape()).map(|guest| guest.spare);
+        let bytes = |guest: &GuestRow| u64::from(guest.spare).saturating_mul(guest.shape.block_bytes() as u64);
+        let others =
+            peer.others.guests.iter().map(bytes).fold(0, u64::saturating_add) / pool.shape().block_bytes() as u64;
+        let own = tiers.map(|tier| tier.free.min(lendable(tier))).max();
+        let capacity = guest.or(own.map(|own| u64::from(own).saturating_sub(others) as u32));
         return NextTier { capacity: capacity.unwrap_or(0) as usize, evicts: true };
     }
     // Blocks move only to a pool with more unallocated memory, so two engines never trade them.

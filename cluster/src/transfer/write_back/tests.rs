@@ -333,7 +333,7 @@ fn a_drain_waits_briefly_for_a_new_lender_to_divide_its_memory() {
     for divides in [true, false] {
         let mut cluster = Cluster::new(&[(Role::Engine, 8, 0.5), (Role::Lender, 8, 1.0)]);
         let names = fill(&cluster.nodes[0].pool, 1, 4);
-        (cluster.nodes[1].row.shape, cluster.nodes[1].row.shapeable_bytes) = (None, 1 << 20);
+        (cluster.nodes[1].row.shape, cluster.nodes[1].row.others.shapeable_bytes) = (None, 1 << 20);
         cluster.nodes[0].policy.drain();
         assert_eq!(cluster.next(0), None);
         assert!(!cluster.nodes[0].policy.is_drained());

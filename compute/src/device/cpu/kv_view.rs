@@ -38,7 +38,7 @@ impl KvView {
             .expect("the KV pool fits the attention heads of the layer");
         let (layer, part) = pool.shape().locate(heads, layer).expect("the KV pool has the layer");
         Self {
-            base: pool.memory().as_ptr().wrapping_add(layer * pool.layer_stride() + part),
+            base: pool.memory().as_ptr().wrapping_add(pool.layer_start(layer) + part),
             block_bytes: pool.shape().layer_bytes(),
             head_bytes: shape.head_bytes(),
             kv_heads: shape.kv_heads as usize,

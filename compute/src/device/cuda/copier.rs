@@ -18,6 +18,7 @@ use distkv_fabric::GpuRange;
 use distkv_fabric::Memory;
 use distkv_kv::copy::{BlockCopier, Direction, HostBlocks};
 use distkv_kv::error::MemoryError;
+use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, KvShape};
 
 use super::driver::memory::{DmaBatch, ExportableMemory, copy_in, copy_out};
@@ -125,7 +126,7 @@ struct Job {
     runs: Vec<Run>,
     pool: Arc<ExportableMemory>,
     layer_bytes: usize,
-    blocks: u32,
+    layer_starts: Arc<[usize]>,
     progress: Arc<Progress>,
 }
 
@@ -164,6 +165,7 @@ pub struct GpuCopier {
     pool: Arc<ExportableMemory>,
     shape: KvShape,
     blocks: u32,
+    layer_starts: Arc<[usize]>,
     started: u64,
     /// The direction of the last copy.
     direction: Direction,
@@ -173,18 +175,14 @@ pub struct GpuCopier {
 }
 
 impl GpuCopier {
-    pub fn new(
-        queues: Arc<CopyQueues>,
-        pool: Arc<ExportableMemory>,
-        shape: KvShape,
-        blocks: u32,
-        overlaps: Arc<Overlaps>,
-    ) -> Self {
-        assert!(shape.block_bytes() * blocks as usize <= pool.bytes(), "the blocks exceed the KV pool");
+    pub fn new(queues: Arc<CopyQueues>, pool: Arc<ExportableMemory>, layout: &KvPool, overlaps: Arc<Overlaps>) -> Self {
+        let (shape, blocks, layer_starts) = (*layout.shape(), layout.blocks(), Arc::from(layout.layer_starts()));
+        let is_inside = |start: usize| start + layout.layer_stride() <= pool.bytes();
+        assert!(layout.layer_starts().into_iter().all(is_inside), "the blocks exceed the KV pool");
         let status = Status { position: Position::end_of(0), failure: None };
         let progress = Arc::new(Progress { status: Mutex::new(status), changed: Condvar::new() });
         let (direction, registered) = (Direction::IntoPool, Vec::new());
-        Self { queues, pool, shape, blocks, started: 0, direction, progress, overlaps, registered }
+        Self { queues, pool, shape, blocks, layer_starts, started: 0, direction, progress, overlaps, registered }
     }
 
     fn end_of(&self, copy: u64) -> Position {
@@ -230,7 +228,7 @@ impl BlockCopier for GpuCopier {
             runs: coalesce(&mut pairs.to_vec(), longest),
             pool: self.pool.clone(),
             layer_bytes,
-            blocks: self.blocks,
+            layer_starts: self.layer_starts.clone(),
             progress: self.progress.clone(),
         };
         let sent = self.queues.jobs[direction as usize].send(job);
@@ -301,7 +299,7 @@ impl Submitter {
         let (mut bytes, mut parts) = (0, 0);
         for layer in job.host.layers.clone() {
             for (index, run) in job.runs.iter().enumerate() {
-                let in_pool = (layer * job.blocks as usize + run.pool as usize) * job.layer_bytes;
+                let in_pool = job.layer_starts[layer] + run.pool as usize * job.layer_bytes;
                 let (in_host, len) = (job.host.offset(layer, run.host), run.blocks * job.layer_bytes);
                 for piece in registered::pieces(&job.host.memory, in_host..in_host + len) {
                     self.add(&job, job.pool.device_address() + (in_pool + piece.start - in_host) as u64, piece)?;

@@ -39,6 +39,15 @@ impl Element {
         }
     }
 
+    /// The compute dtype of a GPU that sends queries of `dtype`.
+    pub const fn of_queries(dtype: QueryDtype) -> Option<Self> {
+        match dtype {
+            QueryDtype::Bf16 => Some(Self::Bf16),
+            QueryDtype::F16 => Some(Self::F16),
+            QueryDtype::F32 => None,
+        }
+    }
+
     /// The matching dtype of queries sent to a creditor.
     pub const fn query_dtype(self) -> QueryDtype {
         match self {

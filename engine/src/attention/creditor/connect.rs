@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use distkv_cluster::lane::creditor::{LoanGuard, NoLane, ValidHello};
+use distkv_cluster::lane::creditor::{Lane, LoanGuard, NoLane, ValidHello};
 use distkv_cluster::lane::error::Refusal;
 use distkv_cluster::lane::wire::{Accept, LaneMessage, MAX_RING_SLOTS};
 use distkv_compute::device::DirectEndpoints;
@@ -28,7 +28,7 @@ pub fn ring_slots(layer_bytes: usize) -> usize {
     (RING_BYTES / layer_bytes).clamp(MIN_RING_SLOTS, MAX_RING_SLOTS)
 }
 
-/// The staging ring through which a debtor's KV reaches a pool on a GPU.
+/// The staging ring through which a debtor's KV reaches a guest pool, or a pool on a GPU.
 pub(super) struct Ring {
     pub bytes: usize,
     /// The ring in host memory, unless the lane has a GPUDirect buffer.
@@ -77,11 +77,15 @@ impl Creditor {
         if !self.kernel.supports_pool(&valid.pool) {
             return Err(Refusal::PoolOnGpu);
         }
+        if valid.pool.is_guest() && valid.pool.on_host().is_none() {
+            self.check_shape(&valid.hello)?;
+        }
         let (link, accept) = self.allocate(peer, &valid).map_err(Refusal::io)?;
         for (earlier, link) in self.lanes.open(peer, valid, link) {
             self.transport.disconnect(earlier);
             self.release(earlier, &link);
         }
+        self.lanes.lane(peer).filter(|lane| lane.link.ring.is_some()).into_iter().for_each(Lane::require_stores);
         Ok(accept)
     }
 
@@ -97,10 +101,11 @@ impl Creditor {
         let inbox_region = self.register(inbox.memory(), Access::RemoteWrite, &mut regions)?;
         let outbox_region = self.register(outbox.memory(), Access::LocalOnly, &mut regions)?;
 
-        // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring. If the transport
-        // writes to a GPU only from a GPU, the ring is in the same kind of memory as the rows.
+        // The debtor writes KV directly into a pool in host memory, and otherwise into a staging ring. A guest pool has a
+        // ring too, because its memory holds other models' KV. If the transport writes to a GPU only from a GPU, the ring
+        // is in the same kind of memory as the rows.
         let layer_bytes = pool.shape().layer_bytes();
-        let slots = pool.on_host().map_or(ring_slots(layer_bytes), |_| 0);
+        let slots = if pool.on_host().is_some() && !pool.is_guest() { 0 } else { ring_slots(layer_bytes) };
         let (bytes, log) = (slots * layer_bytes, |fallback: Fallback| fallback.log());
         let layout = GpuDirectLayout { geometry, incoming_kv: bytes };
         let has_gpu_rows = hello.device_key.is_some() && self.kernel.supports_in_place(geometry.dtype);
@@ -166,16 +171,13 @@ impl Creditor {
 
     /// The key with which debtors write into their reserved blocks of `pool`.
     fn export_pool(&mut self, pool: &Arc<KvPool>) -> distkv_fabric::Result<RemoteKey> {
-        if let Some((_, region, _)) = self.exported.take_if(|(exported, ..)| !Arc::ptr_eq(exported, pool)) {
-            self.transport.deregister(region)?;
-        }
-        if let Some((.., key)) = &self.exported {
+        if let Some(key) = &self.exported {
             return Ok(key.clone());
         }
         let region =
             self.transport.register(pool.memory(), Access::Guarded(Arc::new(Guard(self.lanes.guard(pool)))))?;
         let key = self.transport.remote_key(region)?;
-        self.exported = Some((pool.clone(), region, key.clone()));
+        self.exported = Some(key.clone());
         Ok(key)
     }
 

@@ -1,4 +1,4 @@
-//! Stores: copies of a debtor's KV from a staging ring into a pool on a GPU. They may run while the creditor's thread
+//! Stores: copies of a debtor's KV from a staging ring into its pool. On a GPU they may run while the creditor's thread
 //! serves queries, under two rules:
 //!
 //! - A store is acknowledged only once its copy has finished, because the debtor then reuses the ring slots.

@@ -11,6 +11,7 @@ use distkv_kv::error::MemoryError;
 use distkv_kv::exchange::QueryDtype;
 use distkv_kv::name::BlockName;
 use distkv_kv::pool::DeviceMemory;
+use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::{BlockIndex, InstanceId, KvDtype, KvShape};
 
 use super::*;
@@ -151,6 +152,10 @@ fn ring_slots_and_placements_wait_for_the_copy_but_other_debtors_do_not() {
     let unfinished = Arc::new(AtomicUsize::new(0));
     let (mut creditor, mut manager) = creditor(Box::new(Background(unfinished.clone())));
     let [mut storing, mut other] = [1, 2].map(|id| TestDebtor::new(&mut creditor, &mut manager, id));
+    (0..2).for_each(|layer| other.store(layer));
+    assert_eq!(other.replies(&mut creditor), []);
+    unfinished.store(0, Ordering::Relaxed);
+    assert!(matches!(other.replies(&mut creditor)[..], [LaneMessage::Stored(_), ..]));
     (0..2).for_each(|layer| storing.store(layer));
     storing.send(&LaneMessage::Place(vec![storing.placement]));
     // This plan would be refused at once if it could overtake the placement.

@@ -560,7 +560,7 @@ impl DeviceMemory for MockDevice {
         self.backing.write(offset, from).map_err(MemoryError::from)
     }
 
-    fn copier(self: Arc<Self>, _: KvShape, _: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
+    fn copier(self: Arc<Self>, _: &KvPool) -> Result<Box<dyn BlockCopier>, MemoryError> {
         Ok(Box::new(MockCopier(self.clone(), self.backing.copier()?)))
     }
 }

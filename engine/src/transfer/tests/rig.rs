@@ -138,7 +138,7 @@ impl DeviceMemory for MockGpu {
         Ok(())
     }
 
-    fn copier(self: Arc<Self>, _: KvShape, _: u32) -> Result<Box<dyn BlockCopier>, MemoryError> {
+    fn copier(self: Arc<Self>, _: &KvPool) -> Result<Box<dyn BlockCopier>, MemoryError> {
         Ok(Box::new(MockCopier { gpu: self, started: None }))
     }
 }

@@ -35,6 +35,8 @@ pub struct KernelSet {
     pub spread: u32,
     pub pool: u64,
     pub blocks: u32,
+    /// The first of those blocks in each layer of the pool.
+    starts: Vec<usize>,
     pub kernels: Backend,
     pub short: Option<ShortDecode>,
 }
@@ -100,7 +102,11 @@ impl KernelSelector<'_> {
             )));
         }
         let (shape, pool_shape) = (*shape, *pool.shape());
-        let set = |kernels, short| KernelSet { shape, pool_shape, kv, spread, pool: address, blocks, kernels, short };
+        let starts: Vec<_> = pool.layer_starts().into_iter().map(|start| start / kv.layer_bytes()).collect();
+        let set = |kernels, short| {
+            let starts = starts.clone();
+            KernelSet { shape, pool_shape, kv, spread, pool: address, blocks, starts, kernels, short }
+        };
         if let Some(rank) = shape.latent {
             let latent =
                 LatentAttention::new(self.context, kernels, (&shape, rank), (&kv, spread), self.batch_invariant)?;
@@ -109,9 +115,14 @@ impl KernelSelector<'_> {
         let group = shape.heads / shape.kv_heads;
         let tiled = HEAD_DIMS.contains(&shape.head_dim) && group <= MAX_GROUP && kv.block_tokens.is_multiple_of(16);
         let backend = match tiled {
-            true => {
-                Backend::Tiled(Box::new(self.tiled_kernels(kernels, stream, &shape, &kv, (blocks, spread), address)?))
-            }
+            true => Backend::Tiled(Box::new(self.tiled_kernels(
+                kernels,
+                stream,
+                &shape,
+                &kv,
+                (blocks, spread, &starts),
+                address,
+            )?)),
             false if shape.head_dim == head512::HEAD_DIM => Backend::Head512(Head512::new(self.context, kernels, &kv)?),
             false if shape.head_dim > 256 => {
                 let supported = "up to 256, and 512";
@@ -132,7 +143,7 @@ impl KernelSelector<'_> {
         stream: &Stream,
         shape: &AttentionShape,
         kv: &KvShape,
-        (pool_blocks, spread): (u32, u32),
+        (pool_blocks, spread, starts): (u32, u32, &[usize]),
         address: u64,
     ) -> Result<Tiled> {
         let d = shape.head_dim;
@@ -153,8 +164,9 @@ impl KernelSelector<'_> {
         let decode = kernels.typed(&format!("attention_decode_d{d}{kv_suffix}"), decode_shared)?;
         let narrow = kernels.typed(&format!("attention_decode_narrow_d{d}{kv_suffix}"), decode_shared)?;
         let rows_of = |blocks: u64| 2 * blocks * shape.kv_heads as u64 * u64::from(kv.block_tokens);
+        let all_blocks = starts.iter().max().map_or(0, |last| *last as u64 + u64::from(pool_blocks));
         let decode_map = match hopper {
-            true => Some(self.decode_map(stream, shape, kv, address, rows_of(pool_blocks.into()), unit)?),
+            true => Some(self.decode_map(stream, shape, kv, address, rows_of(all_blocks), unit)?),
             false => None,
         };
         let tile = PrefillTile::new(d);
@@ -168,7 +180,7 @@ impl KernelSelector<'_> {
         };
         let layers = 0..if use_sm90 { kv.layers * spread } else { 0 };
         let layer = |layer: u32| {
-            let offset = first_block(pool_blocks, spread, layer as usize) * kv.layer_bytes();
+            let offset = first_block(starts, spread, layer as usize) * kv.layer_bytes();
             sm90_map(address + offset as u64, (pool_blocks - layer % spread).into())
         };
         let prefill_maps = layers.map(layer).collect::<Result<Vec<_>>>()?;
@@ -240,7 +252,7 @@ impl KernelSelector<'_> {
         };
         let tensor = Tensor {
             address,
-            dims: &[width, 8, d / width, rows * u64::from(kv.layers) / 8],
+            dims: &[width, 8, d / width, rows / 8],
             strides: &[2 * d, 2 * width, 16 * d],
             box_dims: &[width as u32, 8, (d / width) as u32, unit.box_rows / 8],
             swizzle,
@@ -256,15 +268,15 @@ impl KernelSelector<'_> {
     }
 }
 
-/// See [`KvShape::locate`]. A pool layer has `blocks` blocks of the head shape, `spread` to an rBlock.
-fn first_block(blocks: u32, spread: u32, layer: usize) -> usize {
-    layer / spread as usize * blocks as usize + layer % spread as usize
+/// See [`KvShape::locate`]. The pool's layers begin at the blocks `starts` of the head shape, `spread` to an rBlock.
+fn first_block(starts: &[usize], spread: u32, layer: usize) -> usize {
+    starts[layer / spread as usize] + layer % spread as usize
 }
 
 impl KernelSet {
     /// The index of a layer's first block, counted in blocks of this head shape from the start of the pool.
     pub fn first_block(&self, layer: usize) -> usize {
-        first_block(self.blocks, self.spread, layer)
+        first_block(&self.starts, self.spread, layer)
     }
 
     pub fn is_for(&self, pool: &KvPool) -> bool {

@@ -3,6 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
+use std::sync::Arc;
 
 use cudarc::driver::sys::CUtensorMap;
 
@@ -15,7 +16,7 @@ use crate::device::{DeviceError, Result};
 
 /// All embedded kernels, loaded on one GPU.
 pub struct Kernels {
-    modules: Vec<Module>,
+    modules: Arc<[Module]>,
     code: KernelCode,
     element: Element,
 }
@@ -23,7 +24,12 @@ pub struct Kernels {
 impl Kernels {
     pub fn load(context: &Context, element: Element) -> Result<Self> {
         let (modules, code) = kernel_code::load(context, IMAGES.len())?;
-        Ok(Self { modules, code, element })
+        Ok(Self { modules: modules.into(), code, element })
+    }
+
+    /// The same kernels, for another compute dtype.
+    pub fn with_element(&self, element: Element) -> Self {
+        Self { modules: self.modules.clone(), code: self.code, element }
     }
 
     pub fn code(&self) -> KernelCode {

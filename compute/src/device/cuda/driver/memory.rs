@@ -14,8 +14,7 @@ use distkv_fabric::Memory;
 use distkv_fabric::{Dmabuf, GpuError};
 use distkv_kv::copy::BlockCopier;
 use distkv_kv::error::MemoryError;
-use distkv_kv::pool::DeviceMemory;
-use distkv_kv::rblock::KvShape;
+use distkv_kv::pool::{DeviceMemory, KvPool};
 
 use super::errors::{out_of_gpu_memory, out_of_pinned_memory};
 use super::kernels::Kernels;
@@ -356,13 +355,13 @@ impl DeviceMemory for KvMemory {
         Ok(())
     }
 
-    fn copier(self: Arc<Self>, shape: KvShape, blocks: u32) -> std::result::Result<Box<dyn BlockCopier>, MemoryError> {
+    fn copier(self: Arc<Self>, pool: &KvPool) -> std::result::Result<Box<dyn BlockCopier>, MemoryError> {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let queues = match &*queues {
             Some(queues) => queues,
             None => queues.insert(Arc::new(CopyQueues::new(self.stream.context())?)),
         };
-        Ok(Box::new(GpuCopier::new(queues.clone(), self.pages.clone(), shape, blocks, self.overlaps.clone())))
+        Ok(Box::new(GpuCopier::new(queues.clone(), self.pages.clone(), pool, self.overlaps.clone())))
     }
 
     fn write(&self, offset: usize, from: &[u8]) -> std::result::Result<(), MemoryError> {

@@ -12,13 +12,13 @@
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 
 use distkv_fabric::Memory;
 use distkv_kv::exchange::{Joins, QueryDtype};
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{BlockIndex, InstanceId};
+use distkv_kv::rblock::{BlockIndex, InstanceId, KvShape};
 
 use super::batched_copy::BatchedCopy;
 use super::inbox::{CudaInboxAllocator, JoinedInboxes};
@@ -28,7 +28,7 @@ use super::transfers::TransferQueue;
 use crate::device::cuda::attention::paged::AttentionIo;
 use crate::device::cuda::driver::Context;
 use crate::device::cuda::driver::kernels::{Grid, Kernel, Kernels};
-use crate::device::cuda::driver::memory::{Pinned, copy_in};
+use crate::device::cuda::driver::memory::{KvMemory, Pinned, copy_in};
 use crate::device::cuda::driver::registered::Registered;
 use crate::device::cuda::element::Element;
 use crate::device::cuda::{CudaDevice, Feature, api};
@@ -47,12 +47,13 @@ const MAX_LAYERS: usize = 160;
 
 /// The creditor backend for a KV pool in GPU memory.
 pub struct CudaHolder {
-    // These three come first: fields drop in order, and they wait for their streams before memory is freed.
+    // These four come first: fields drop in order, and they wait for their streams before memory is freed.
     responder: Responder,
+    /// One for each guest pool, on the stream of `responder`, because changing pools would select the kernels anew.
+    guests: Vec<(Weak<KvPool>, Responder)>,
     joined: BTreeMap<u64, Joined>,
     /// Present if imports run in the background.
     imports: Option<TransferQueue>,
-    element: Element,
     /// The registered host memory of all live lanes.
     registered: Vec<Registered>,
     /// Staging buffer for queries and partials whose dtype differs from the compute dtype.
@@ -83,7 +84,7 @@ impl CudaHolder {
     pub(crate) fn new(device: &CudaDevice) -> Result<Self> {
         let (context, kernels, element) = (&device.context, &device.kernels, device.options.element);
         Ok(Self {
-            element,
+            guests: Vec::new(),
             inboxes: device.new_inbox_allocator(),
             responder: Responder::new(context, kernels, element, 0)?
                 .with_reserve(device.sm_reserve.clone())
@@ -102,6 +103,22 @@ impl CudaHolder {
             kernels: kernels.clone(),
             context: context.clone(),
         })
+    }
+
+    fn responder_for(&mut self, pool: &Arc<KvPool>) -> Result<&mut Responder> {
+        if !pool.is_guest() {
+            return Ok(&mut self.responder);
+        }
+        self.guests.retain(|(pool, _)| pool.strong_count() > 0);
+        let known = self.guests.iter().position(|(known, _)| known.as_ptr() == Arc::as_ptr(pool));
+        if known.is_none() {
+            let element = Element::for_kv(pool.shape().dtype)?;
+            let responder = Responder::on(self.responder.stream.clone(), &self.kernels, element, 0)?;
+            let responder = responder.with_reserve(self.sm_reserve.clone());
+            self.guests.push((Arc::downgrade(pool), responder.with_sharing(element, self.sharing_threshold)?));
+        }
+        let index = known.unwrap_or(self.guests.len() - 1);
+        Ok(&mut self.guests[index].1)
     }
 
     /// Waits for the last launch by polling, because a thread that sleeps on the GPU wakes tens of microseconds late.
@@ -125,8 +142,14 @@ impl CudaHolder {
     }
 
     /// Converts the queries to the compute dtype. Returns the staging addresses of the queries and the partials.
-    fn convert(&mut self, rows: usize, shape: &AttentionShape, body: &SlotBody<'_>) -> Result<(u64, u64)> {
-        let (element, bytes) = (self.element, rows * shape.q_width() * self.element.size());
+    fn convert(
+        &mut self,
+        element: Element,
+        rows: usize,
+        shape: &AttentionShape,
+        body: &SlotBody<'_>,
+    ) -> Result<(u64, u64)> {
+        let bytes = rows * shape.q_width() * element.size();
         let all = 2 * bytes + rows * shape.heads * 4;
         if self.converted.as_ref().is_none_or(|memory| memory.bytes().len() < all) {
             self.converted = Some(Pinned::new(&self.context, all.next_power_of_two())?);
@@ -138,11 +161,11 @@ impl CudaHolder {
     }
 
     /// Converts the partials to the debtor's dtype.
-    fn convert_back(&self, rows: usize, shape: &AttentionShape, body: &mut SlotBody<'_>) {
+    fn convert_back(&self, element: Element, rows: usize, shape: &AttentionShape, body: &mut SlotBody<'_>) {
         let Some(memory) = &self.converted else { return };
-        let bytes = rows * shape.q_width() * self.element.size();
+        let bytes = rows * shape.q_width() * element.size();
         let (o, lse) = memory.bytes()[bytes..][..bytes + rows * shape.heads * 4].split_at(bytes);
-        let values = bytemuck::cast_slice::<u8, u16>(o).iter().map(|&bits| self.element.upcast(bits));
+        let values = bytemuck::cast_slice::<u8, u16>(o).iter().map(|&bits| element.upcast(bits));
         let (to, to_lse) = body.partials.split_at_mut(rows * shape.q_width() * body.dtype.size());
         body.dtype.put(to, values);
         to_lse.copy_from_slice(lse);
@@ -159,6 +182,15 @@ impl Drop for CudaHolder {
 impl HolderKernel for CudaHolder {
     fn supports_pool(&self, pool: &KvPool) -> bool {
         pool.device_address().is_some()
+    }
+
+    fn scratch_pool(&mut self, shape: KvShape, blocks: u32) -> Result<KvPool> {
+        self.context.bind()?;
+        let len = shape.block_bytes() * blocks as usize;
+        Ok(KvPool::on_device(
+            shape,
+            Arc::new(KvMemory::new(&self.responder.stream, &self.kernels, len, Arc::default())?),
+        ))
     }
 
     fn register_memory(&mut self, memory: &Arc<Memory>) -> Result<()> {
@@ -181,20 +213,21 @@ impl HolderKernel for CudaHolder {
         let shape = &layer.heads;
         let (rows, width) = (step.seqs.iter().map(|seq| seq.rows as usize).sum::<usize>(), shape.q_width());
         assert!(body.queries.len() == rows * width * body.dtype.size(), "query bytes must match the step's rows");
-        let same_dtype = body.dtype == self.element.query_dtype();
+        let element = Element::for_kv(pool.shape().dtype)?;
+        let same_dtype = body.dtype == element.query_dtype();
         let (q, o) = match same_dtype {
             true => (body.queries.as_ptr() as u64, body.partials.as_mut_ptr() as u64),
-            false => self.convert(rows, shape, &body)?,
+            false => self.convert(element, rows, shape, &body)?,
         };
         self.attend_in_place(layer, pool, step, (q, o))?;
         if !same_dtype {
-            self.convert_back(rows, shape, &mut body);
+            self.convert_back(element, rows, shape, &mut body);
         }
         Ok(())
     }
 
     fn supports_in_place(&self, dtype: QueryDtype) -> bool {
-        dtype == self.element.query_dtype()
+        Element::of_queries(dtype).is_some()
     }
 
     fn attend_in_place(
@@ -205,15 +238,16 @@ impl HolderKernel for CudaHolder {
         (q, o): (u64, u64),
     ) -> Result<()> {
         self.context.bind()?;
-        self.responder.upload_step(pool, step)?;
-        let (rows, width) = (self.responder.rows(), layer.heads.q_width());
+        let (element, responder) = (Element::for_kv(pool.shape().dtype)?, self.responder_for(pool)?);
+        responder.upload_step(pool, step)?;
+        let (rows, width) = (responder.rows(), layer.heads.q_width());
         if !q.is_multiple_of(16) || !o.is_multiple_of(16) {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: mailbox for {rows} rows of {width} elements is not 16-byte aligned"
             )));
         }
-        let lse = o + (rows * width * self.element.size()) as u64;
-        self.responder.attend(layer, pool, AttentionIo { q, q_stride: width, o, lse })?;
+        let lse = o + (rows * width * element.size()) as u64;
+        responder.attend(layer, pool, AttentionIo { q, q_stride: width, o, lse })?;
         self.count = self.count.wrapping_add(1);
         // SAFETY: the counter is pinned and lives as long as `self`, which waits for the stream before it is dropped.
         unsafe { self.responder.stream.write_word(self.completed.address(), self.count)? };
@@ -243,16 +277,15 @@ impl HolderKernel for CudaHolder {
         self.context.bind()?;
         let (layers, geometry) = (endpoints.layers.clone(), endpoints.geometry);
         let size = InboxSize { layers: endpoints.words.layers(), geometry, ring: 0 };
-        let fits =
-            geometry.dtype == self.element.query_dtype() && size.layers <= MAX_LAYERS && size.layers == layers.len();
-        if self.joined.len() >= MAX_JOINED || !fits {
+        let fits = self.joined.len() < MAX_JOINED && size.layers <= MAX_LAYERS && size.layers == layers.len();
+        let Some(element) = Element::of_queries(geometry.dtype).filter(|_| fits) else {
             return Err(DeviceError::Unsupported(format!(
                 "CUDA: cannot connect the GPUs directly: lane limit reached, or unsupported layers or dtype in {size:?}"
             )));
-        }
-        let responder = Responder::new(&self.context, &self.kernels, self.element, geometry.max_rows)?;
+        };
+        let responder = Responder::new(&self.context, &self.kernels, element, geometry.max_rows)?;
         let responder =
-            responder.with_reserve(self.sm_reserve.clone()).with_sharing(self.element, self.sharing_threshold)?;
+            responder.with_reserve(self.sm_reserve.clone()).with_sharing(element, self.sharing_threshold)?;
         self.joined.insert(lane, Joined { responder, layers, inboxes: JoinedInboxes::new(&self.context, endpoints)? });
         Ok(())
     }

@@ -47,12 +47,18 @@ impl Responder {
     /// Preallocates for steps of `rows` rows. The buffers grow on demand, but the old ones can be freed only while no
     /// stream waits for a peer.
     pub fn new(context: &Arc<Context>, kernels: &Arc<Kernels>, element: Element, rows: usize) -> Result<Self> {
+        Self::on(Arc::new(Stream::new(context, true)?), kernels, element, rows)
+    }
+
+    /// Like [`new`](Self::new), on an existing stream.
+    pub fn on(stream: Arc<Stream>, kernels: &Kernels, element: Element, rows: usize) -> Result<Self> {
+        let context = &stream.context().clone();
         let capacity = (
             rows.max(INITIAL_ROWS).next_power_of_two(),
             rows.clamp(INITIAL_ROWS, MAX_INITIAL_SEQS).next_power_of_two(),
         );
         let step = step_memory(context, capacity)?;
-        let stream = Arc::new(Stream::new(context, true)?);
+        let kernels = &Arc::new(kernels.with_element(element));
         Ok(Self {
             _drain: Drain(stream.clone()),
             attention: Attention::new(context, kernels, element, capacity, false)?,
