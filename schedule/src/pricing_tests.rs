@@ -104,9 +104,10 @@ fn a_sequence_starts_over_if_an_owner_waits_for_blocks_that_have_nowhere_to_go()
         let recalled =
             Offer { is_recalled: true, is_leaving: true, is_short, ..late(offer(LENDER, 200, 1.0), FAST_MS) };
         world.report(|report| report.market = market([recalled]));
+        let before = world.scheduler.stats().borrowed;
         steps(&mut world, 1);
         let stats = world.scheduler.stats();
-        assert_eq!((stats.borrowed == 0, stats.counters.preemptions > 0), (is_short, is_short));
+        assert_eq!((stats.borrowed < before, stats.counters.preemptions), (is_short, u64::from(is_short)));
     }
     world.finish(2);
 }

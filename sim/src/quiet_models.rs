@@ -23,6 +23,8 @@ const TENSOR_SIZES: [usize; 3] = [4, 2, 1];
 const BLOCK_TOKENS: u32 = 256;
 /// Requests arrive for this many seconds, and those of the first quarter are left out of the latencies.
 const SECONDS: f64 = 480.0;
+/// `--move-tokens`. The default is too slow for a batch of hundreds of requests, half of whose KV is borrowed.
+const MOVE_TOKENS: u32 = 2048;
 const PROMPT: (u32, u32) = (500, 3000);
 /// A quiet model gets bursts of up to this many requests within two seconds, on average this many seconds apart.
 const BURSTS: (u32, f64) = (16, 30.0);
@@ -60,15 +62,18 @@ pub struct Host {
     output: (u32, u32),
     /// The capacity of each number of instances, tensor size and number of lenders that has been simulated.
     known: BTreeMap<(usize, usize, usize), (f64, Report)>,
+    /// The same for earlier seeds. A search that starts there needs fewer runs.
+    earlier: BTreeMap<(usize, usize, usize), f64>,
 }
 
 fn cost(name: &str) -> CostModel {
     CostModel::preset(name).expect("the name is that of a preset").with_block_tokens(BLOCK_TOKENS)
 }
 
-/// The defaults of a node with this many ranks, except that no prompt is shared.
+/// The defaults of a node with this many ranks, except for [`MOVE_TOKENS`], and that no prompt is shared.
 fn setup(cost: CostModel, ranks: usize, lend: f64) -> Setup {
-    let defaults = SchedulerConfig { move_blocks: 1, share_prompts: SharePrompts::Off, ..SchedulerConfig::GPU };
+    let move_blocks = (MOVE_TOKENS / BLOCK_TOKENS) as usize;
+    let defaults = SchedulerConfig { move_blocks, share_prompts: SharePrompts::Off, ..SchedulerConfig::GPU };
     Setup {
         cost,
         lend,
@@ -87,7 +92,12 @@ fn run(config: Config) -> Report {
 
 impl Host {
     pub fn new(seed: u64, output: (u32, u32)) -> Self {
-        Self { seed, output, known: BTreeMap::new() }
+        Self { seed, output, known: BTreeMap::new(), earlier: BTreeMap::new() }
+    }
+
+    pub fn set_seed(&mut self, seed: u64) {
+        self.seed = seed;
+        self.earlier.extend(std::mem::take(&mut self.known).into_iter().map(|(group, known)| (group, known.0)));
     }
 
     /// The busy model's capacity with its best layout.
@@ -141,10 +151,14 @@ impl Host {
                 return report.violation.clone().map_or(Ok((0.0, report)), Err);
             }
         }
-        // About half of the device's time is left for the requests' own work.
+        // A guess: the requests' own work takes most of the devices' time, and lenders raise that part.
         let (instances, tensor, lenders) = group;
-        let work_ns = cost("h100-32b").work_ns(PROMPT.1 / 2, (PROMPT.1 + self.output.1) / 2);
-        let first = to_beat.max((instances * tensor) as f64 * (0.7 + 0.06 * lenders as f64) * 1e9 / work_ns);
+        let (gpus, work_ns) =
+            ((instances * tensor) as f64, cost("h100-32b").work_ns(PROMPT.1 / 2, (PROMPT.1 + self.output.1) / 2));
+        let alone = self.known.get(&(instances, tensor, 0)).map_or(0.7e9 * gpus / work_ns, |known| known.0);
+        let guess =
+            self.earlier.get(&group).copied().unwrap_or(alone * (1.0 + 0.5 * lenders as f64 / (gpus * gpus).max(5.0)));
+        let first = to_beat.max(guess);
         let found = capacity::best(&[self.config(group, Vec::new(), 0)], first, objectives, |rate, _| probe(rate));
         found.report.violation.clone().map_or(Ok(()), Err)?;
         Ok(self.known.entry(group).or_insert((found.speed, found.report)).clone())

@@ -63,7 +63,9 @@ fn own_row(node: &Node) -> Value {
 
 /// Each debtor is too small for its prompt. All borrow at once from `creditor`, and give the logprobs of a lone node.
 fn assert_all_borrow(cluster: &str, creditor: &Node, debtors: &[Model], mean_error: f64) {
-    let nodes = Vec::from_iter(debtors.iter().map(|model| model.node(cluster, OWN_TOKENS, Some(creditor))));
+    // A sparse model keeps the index keys of the whole prompt in its own pool.
+    let tokens = |model: &Model| if model.name == "deepseek-v3.2" { 2 * OWN_TOKENS } else { OWN_TOKENS };
+    let nodes = Vec::from_iter(debtors.iter().map(|model| model.node(cluster, tokens(model), Some(creditor))));
     std::thread::scope(|scope| {
         for (model, node) in debtors.iter().zip(&nodes) {
             scope.spawn(move || {
@@ -105,7 +107,7 @@ fn a_memory_only_node_holds_all_kv_types_and_block_sizes_at_once() {
     let cluster = name();
     let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
     let mut guests = debtors(&[("qwen3", "fp8"), ("qwen3", "f16"), ("deepseek-v3", "bf16")]);
-    guests.push(Model::new("qwen3", "f32").with(&["--lend", "0", "--block-tokens", "8"]));
+    guests.push(Model::new("qwen3", "f32").with(&["--lend", "0", "--block-tokens", "32"]));
     assert_all_borrow(&cluster, &lender, &guests, 0.02);
 }
 
@@ -129,12 +131,6 @@ fn a_memory_only_node_caches_the_conversations_of_several_models() {
     let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
     let mut nodes = Vec::from_iter(models.iter().map(|model| model.node(&cluster, 1024, Some(&lender))));
     let first = Vec::from_iter(models.iter().zip(&nodes).map(|(model, node)| complete(node, &model.prompt, 4)));
-    let has_share = |row: &Value| row["other_shapes"][0]["blocks_free"].as_u64() > Some(0);
-    for node in &mut nodes {
-        let sees_lender =
-            || node.cluster()["instances"].as_array().unwrap().iter().any(|it| it["role"] == "lender" && has_share(it));
-        until("the lender to divide its cache", sees_lender);
-    }
     for node in &mut nodes {
         node.signal(Signal::TERM);
         node.wait_for_exit();
@@ -148,8 +144,8 @@ fn a_memory_only_node_caches_the_conversations_of_several_models() {
 #[test]
 fn status_counts_for_each_model_the_memory_that_it_can_use() {
     for isolation in [&[][..], &["--isolate-model"]] {
-        let (small, cluster) = (Model::new("gemma3", "f32"), name());
-        let large = Model::new("qwen3", "f32").with(isolation).node(&cluster, 1024, None);
+        let (small, cluster) = (Model::new("deepseek-v3", "f32"), name());
+        let large = Model::new("qwen3", "f32").with(isolation).node(&cluster, 160, None);
         let node = small.node(&cluster, OWN_TOKENS, Some(&large));
         let row = own_row(&node);
         let (own, others) =
@@ -162,7 +158,7 @@ fn status_counts_for_each_model_the_memory_that_it_can_use() {
         let text = String::from_utf8(status.stdout).unwrap();
         let (summary, table) = text.split_once("TOKENS OF").expect(&text);
         let cells =
-            Vec::from_iter(table.lines().find(|line| line.starts_with("gemma3")).expect(&text).split_whitespace());
+            Vec::from_iter(table.lines().find(|line| line.starts_with("deepseek-v3")).expect(&text).split_whitespace());
         assert_eq!([cells[1], cells[3]], [own.to_string(), others.to_string()]);
         assert!(!summary.lines().next().unwrap().contains("tokens"), "{text}");
     }

@@ -46,8 +46,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let mut policies = vec![("fixed".into(), Policy::Fixed), ("lending".into(), Policy::Lending)];
     policies.extend(args.load_seconds.iter().map(swapping).chain([("packed".into(), Policy::Packed)]));
     let broken = |violation: Violation| anyhow!("the simulation broke an invariant: {violation:?}");
+    let mut host = Host::new(0, (args.min_answer, args.max_answer));
     for &seed in &args.seeds {
-        let mut host = Host::new(seed, (args.min_answer, args.max_answer));
+        host.set_seed(seed);
         for (name, policy) in policies.iter().filter(|_| args.rare_contexts) {
             let (gpus, run) = host.rare_contexts(*policy);
             run.violation.clone().map_or(Ok(()), Err).map_err(broken)?;

@@ -17,7 +17,7 @@ use crate::control::controller::Input;
 use crate::control::directory::{Directory, Hint};
 use crate::control::gossip::ROUND;
 use crate::control::hints::{Advertiser, BUDGET_BYTES_S, BURST_BYTES, SLOTS};
-use crate::control::message::{Message, Packet};
+use crate::control::message::Packet;
 use crate::control::seal::Seal;
 use crate::control::swim::Member;
 
@@ -236,13 +236,9 @@ fn a_node_without_a_model_adopts_a_shape_and_keeps_its_cache_while_it_lends_to_a
     cache(&world.nodes[1].control.rmanager().pool().unwrap(), &names);
     world.run_for(ms(200));
     assert_eq!(holders(&world, 0, names[0].segment).len(), 1);
-    let conn = world.raw_connection(1);
-    let hello = Message::Hello { cluster: [1; 16], instance: InstanceId(9) };
-    for message in [hello, Message::TryMoveKvCache { ticket: 1, request: 1, blocks: 1, shape: shape(4) }] {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        world.input(1, Input::PeerMessage { conn, bytes: &bytes });
-    }
+    world.start(NodeSpec { layers: 4, ..NodeSpec::new("other", &["node-0"], 64) });
+    world.run_for(ms(1000));
+    world.input(2, Input::Borrow { request: 1, blocks: 1, avoid: &[], only: Some(lender), host_tiers: false });
     world.run_for(ms(200));
     assert_eq!(world.nodes[1].control.rmanager().loans().count(), 1);
     assert_eq!(holders(&world, 0, names[0].segment).len(), 1);
