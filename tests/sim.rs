@@ -32,7 +32,7 @@ fn every_request_gets_the_correct_tokens_under_faults() {
     let reports = seeds(0..u64::max(count, 240));
     for report in &reports {
         assert_eq!(report.violation, None, "seed {}", report.seed);
-        assert_eq!(report.finished + report.too_long, 24, "seed {}", report.seed);
+        assert_eq!(report.finished + report.too_long, Config::small(report.seed).jobs.len(), "seed {}", report.seed);
     }
     // The seeds must have exercised every path that this test is meant to cover.
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();

@@ -175,37 +175,7 @@ impl CostModel {
     ///
     /// Queries and partials are 16-bit, as on GPUs, which is half the size of a token's multi-head f16 KV.
     pub fn preset(name: &str) -> Option<Self> {
-        let a100 = Self {
-            name: name.to_string(),
-            source: String::new(),
-            tier: default_tier(),
-            stages: 1,
-            layers: 32,
-            block_tokens: 16,
-            blocks: 6973,
-            weight_bytes: 13_500_000_000,
-            token_bytes: 512 << 10,
-            query_bytes: 256 << 10,
-            fixed_ns: 8.3e6,
-            row_ns: 75e3,
-            logit_ns: 0.0,
-            key_ns: 321.0,
-            pair_ns: 2.8,
-            host_instances: 8,
-            layer_rtt_ns: 33e3,
-            host_layer_rtt_ns: 25e3,
-            control_ns: 50e3,
-            link_bytes_s: 25e9,
-            host_link_bytes_s: 250e9,
-            bus_bytes_s: 25e9,
-            disk_bytes_s: default_disk_bytes_s(),
-            cpu_slowdown: default_cpu_slowdown(),
-            launch_wait: default_launch_wait(),
-            chain_rows: 0,
-            reserved_sms: 0.0,
-            sm_bandwidth_boost: default_sm_bandwidth_boost(),
-            sparse: None,
-        };
+        let a100 = Self::a100(name);
         match name {
             "a100" | "a100-7b" => Some(a100),
             "a100-13b" => Some(Self {
@@ -281,6 +251,41 @@ impl CostModel {
                 ..Self::preset("h100-32b")?
             }),
             _ => None,
+        }
+    }
+
+    /// The preset from which the others differ.
+    fn a100(name: &str) -> Self {
+        Self {
+            name: name.to_string(),
+            source: String::new(),
+            tier: default_tier(),
+            stages: 1,
+            layers: 32,
+            block_tokens: 16,
+            blocks: 6973,
+            weight_bytes: 13_500_000_000,
+            token_bytes: 512 << 10,
+            query_bytes: 256 << 10,
+            fixed_ns: 8.3e6,
+            row_ns: 75e3,
+            logit_ns: 0.0,
+            key_ns: 321.0,
+            pair_ns: 2.8,
+            host_instances: 8,
+            layer_rtt_ns: 33e3,
+            host_layer_rtt_ns: 25e3,
+            control_ns: 50e3,
+            link_bytes_s: 25e9,
+            host_link_bytes_s: 250e9,
+            bus_bytes_s: 25e9,
+            disk_bytes_s: default_disk_bytes_s(),
+            cpu_slowdown: default_cpu_slowdown(),
+            launch_wait: default_launch_wait(),
+            chain_rows: 0,
+            reserved_sms: 0.0,
+            sm_bandwidth_boost: default_sm_bandwidth_boost(),
+            sparse: None,
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! A copy reads its source at the end of its time, which is when a block that is evicted meanwhile does the most harm.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +91,7 @@ pub struct Driver {
     pools: Vec<Arc<KvPool>>,
     /// The loans of the main pool, and the KV of its guest pools.
     loans: Arc<LentPool>,
-    guests: HashMap<KvShape, Memory>,
+    guests: Vec<(KvShape, Memory)>,
     disk: Option<Arc<Disk>>,
     block_bytes: u64,
     to_gpu: Channel,
@@ -115,7 +115,7 @@ impl Driver {
         }
         Self {
             loans: config.loans[0].clone(),
-            guests: HashMap::new(),
+            guests: Vec::new(),
             transfers: Transfers::new(config),
             host_memory: Memory::new(pools.get(1).map_or(0, |pool| pool.blocks()), cost.block_tokens),
             delivered: Vec::new(),
@@ -136,7 +136,15 @@ impl Driver {
     }
 
     pub fn guest_memory(&mut self, pool: &KvPool) -> &mut Memory {
-        self.guests.entry(*pool.shape()).or_insert_with(|| Memory::new(pool.blocks(), pool.shape().block_tokens))
+        let index = self.guest_index(pool).unwrap_or_else(|| {
+            self.guests.push((*pool.shape(), Memory::new(pool.blocks(), pool.shape().block_tokens)));
+            self.guests.len() - 1
+        });
+        &mut self.guests[index].1
+    }
+
+    fn guest_index(&self, pool: &KvPool) -> Option<usize> {
+        self.guests.iter().position(|(shape, _)| shape == pool.shape())
     }
 
     /// The size of `blocks` blocks of `shape`, or of one `layer` of each, in whole blocks of the main pool.
@@ -321,7 +329,8 @@ impl Driver {
         match place {
             Place::Pool(pool, blocks) => {
                 let own = if Arc::ptr_eq(pool, &self.pools[0]) { main } else { &self.host_memory };
-                let memory = if pool.is_guest() { self.guests.get(pool.shape()) } else { Some(own) };
+                let memory =
+                    if pool.is_guest() { self.guest_index(pool).map(|index| &self.guests[index].1) } else { Some(own) };
                 blocks.iter().map(|block| Some(memory?.block(block.index))).collect()
             }
             Place::Slot(slot, positions) => {

@@ -111,7 +111,9 @@ class GpuPlan(Plan):
         )
 
     def of_neighbor(self) -> Plan:
-        return dataclasses.replace(self, **dataclasses.asdict(super().of_neighbor()) | {"cpu_instances": 0})
+        fields = dataclasses.asdict(super().of_neighbor())
+        fields["cpu_instances"] = 0
+        return dataclasses.replace(self, **fields)
 
     def environment(self) -> dict[str, str]:
         return {

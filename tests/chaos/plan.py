@@ -107,7 +107,8 @@ class Plan:
             # Nemotron's tensor names have no place for a tower.
             images=seed // len(FAMILIES) % 2 == 0 and family not in FAMILIES["Mamba-2"],
             updates=rng.random() < 0.6,
-            neighbor=rng.choice([it for names in FAMILIES.values() for it in names if it != family]) * (rng.random() < 0.4),
+            neighbor=rng.choice([it for names in FAMILIES.values() for it in names if it != family])
+            * (rng.random() < 0.4),
         )
 
     def of_neighbor(self) -> "Plan":

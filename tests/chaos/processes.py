@@ -165,8 +165,10 @@ class Node:
 
 
 def longest_context(node: Node) -> int:
-    """The limit that the node names when it rejects a prompt."""
-    _, text = node.fetch("/v1/completions", {"prompt": [3] * (MAX_CONTEXT - 2), "max_tokens": 1})
+    """The limit that the node names when it rejects a prompt, or the model's own if the memory holds that much."""
+    status, text = node.fetch("/v1/completions", {"prompt": [3] * (MAX_CONTEXT - 2), "max_tokens": 1})
+    if status == 200:
+        return MAX_CONTEXT - 1
     found = re.search(r"maximum context length is (\d+)", text)
     if not found:
         raise Broken(f"{node.name} does not name its longest context: {text}")

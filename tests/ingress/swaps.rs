@@ -110,6 +110,16 @@ fn status(node: &Node) -> String {
 }
 
 #[test]
+fn a_relayed_request_without_a_model_is_for_the_first_that_its_own_node_lists() {
+    let case = Case::new();
+    let upstream = case.node("ba", None, &[]);
+    let front = Node::serve(&case.1, Some(&upstream), &["--no-model", "--kv-memory", "1MiB"]);
+    until("the list", || listed(&front) == "a b*");
+    let model = |node: &Node| node.post(&json!({"prompt": "Hello", "max_tokens": 1})).1["model"].clone();
+    assert_eq!([&front, &upstream].map(model), ["a", "b"]);
+}
+
+#[test]
 fn every_node_answers_for_models_that_no_node_has_loaded() {
     let case = Case::new();
     let first = case.node("abc", None, &[]);

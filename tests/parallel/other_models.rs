@@ -18,13 +18,17 @@ struct Model {
     prompt: Vec<u32>,
     options: Vec<&'static str>,
     is_on_gpu: bool,
+    /// The tokens of a pool that is too small for the prompt, but can borrow the rest.
+    small_pool: usize,
 }
 
 impl Model {
     fn new(name: &'static str, kv_dtype: &'static str) -> Self {
         let (model, dir) = golden(name);
         let prompt = model.prompt.iter().cycle().step_by(3).take(210).copied().collect();
-        Self { name, dir, prompt, options: vec!["--kv-dtype", kv_dtype], is_on_gpu: false }
+        // A sparse model keeps the index keys of the whole prompt in its own pool.
+        let small_pool = if name == "deepseek-v3.2" { 2 * OWN_TOKENS } else { OWN_TOKENS };
+        Self { name, dir, prompt, options: vec!["--kv-dtype", kv_dtype], is_on_gpu: false, small_pool }
     }
 
     fn with(mut self, options: &[&'static str]) -> Self {
@@ -63,9 +67,7 @@ fn own_row(node: &Node) -> Value {
 
 /// Each debtor is too small for its prompt. All borrow at once from `creditor`, and give the logprobs of a lone node.
 fn assert_all_borrow(cluster: &str, creditor: &Node, debtors: &[Model], mean_error: f64) {
-    // A sparse model keeps the index keys of the whole prompt in its own pool.
-    let tokens = |model: &Model| if model.name == "deepseek-v3.2" { 2 * OWN_TOKENS } else { OWN_TOKENS };
-    let nodes = Vec::from_iter(debtors.iter().map(|model| model.node(cluster, tokens(model), Some(creditor))));
+    let nodes = Vec::from_iter(debtors.iter().map(|model| model.node(cluster, model.small_pool, Some(creditor))));
     std::thread::scope(|scope| {
         for (model, node) in debtors.iter().zip(&nodes) {
             scope.spawn(move || {
@@ -107,7 +109,8 @@ fn a_memory_only_node_holds_all_kv_types_and_block_sizes_at_once() {
     let cluster = name();
     let lender = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "32MiB"]);
     let mut guests = debtors(&[("qwen3", "fp8"), ("qwen3", "f16"), ("deepseek-v3", "bf16")]);
-    guests.push(Model::new("qwen3", "f32").with(&["--lend", "0", "--block-tokens", "32"]));
+    let large_blocks = Model::new("qwen3", "f32").with(&["--lend", "0", "--block-tokens", "32"]);
+    guests.push(Model { small_pool: 2 * OWN_TOKENS, ..large_blocks });
     assert_all_borrow(&cluster, &lender, &guests, 0.02);
 }
 

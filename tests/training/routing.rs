@@ -61,7 +61,7 @@ fn routed_experts_match_transformers_also_after_cache_hits() {
     for model in ["granite-moe", "deepseek-v3", "gemma4-moe", "qwen3-next", "nemotron3"].map(Mixture::new) {
         let node = model.node((&name(), None), 2048, &["--chunk-tokens", "24"]);
         // A stream leaves KV in the cache, but not its experts.
-        let body = json!({"prompt": model.0.prompt, "max_tokens": 1, "stream": true});
+        let body = json!({"prompt": model.0.prompt, "max_tokens": 1, "ignore_eos": true, "stream": true});
         node.stream(body).finish();
         let hits = [(0, 70), (0, 0), (0, 0), (GENERATED + 1, 0), (GENERATED + 1, 99)];
         let hits = hits.map(|(given, start)| model.assert_matches(&node, given, start));

@@ -125,9 +125,11 @@ impl ClusterView {
         })
     }
 
-    /// True while a member of another KV shape has yet to say whether it lends to this instance.
+    /// True while a member has yet to say whether it lends to this instance's KV shape.
     pub fn awaits_creditors(&self) -> bool {
-        self.read(|own, ledger| ledger.get(own).is_some_and(|own| ledger.rows().any(|row| row.will_answer(own))))
+        let Snapshot { own, ledger, view, .. } = &*self.snapshot();
+        view.instances.iter().any(|instance| instance.row.is_none())
+            || ledger.get(*own).is_some_and(|own| ledger.rows().any(|row| row.will_answer(own)))
     }
 
     /// True once the node is shutting down and has no KV memory lent or borrowed.

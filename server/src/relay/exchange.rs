@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::catalog::{Lease, Listing, Wanted};
 use super::keep_alive::error_event;
-use super::wire::{Ask, Call, End, MAX_JOURNAL_BYTES, Outcome, PATH, Piece, Reply, RequestHead, ResponseHead};
+use super::wire::{Ask, Call, Chosen, End, MAX_JOURNAL_BYTES, Outcome, PATH, Piece, Reply, RequestHead, ResponseHead};
 use super::{Relay, Upstream};
 use crate::access_log::REQUEST_ID;
 use crate::arrival::Origin;
@@ -146,6 +146,7 @@ impl Exchange {
             request_id: request.headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).map(str::to_owned),
             origin: Origin::new(),
             quote: None,
+            model: wanted.name.clone().map(Chosen),
         };
         Self { state: state.clone(), relay: relay.clone(), wanted, head, upload, journal: Some(Vec::new()) }
     }

@@ -35,7 +35,7 @@ use catalog::Catalog;
 pub(super) use catalog::Listing;
 pub(super) use front::{MODEL_ROUTES, Named, dispatch};
 pub(super) use upstream::answer;
-pub(super) use wire::{PATH, Quote};
+pub(super) use wire::{Chosen, PATH, Quote};
 
 pub struct Relay {
     view: ClusterView,

@@ -115,6 +115,7 @@ impl Relay {
 fn head_of(head: RequestHead, transcript: Transcript) -> Result<Parts, ApiError> {
     let request = Request::builder().method(&*head.method).uri(head.path).extension((head.origin, transcript));
     let request = head.quote.into_iter().fold(request, |request, quote| request.extension(quote));
+    let request = head.model.into_iter().fold(request, |request, model| request.extension(model));
     let request = head.request_id.into_iter().fold(request.extension(head.key), |it, id| it.header(REQUEST_ID, id));
     let head = request.body(()).ok().map(|request| request.into_parts().0);
     let is_relayed = |head: &Parts| front::target(&head.method, head.uri.path()).is_some();

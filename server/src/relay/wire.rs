@@ -52,7 +52,12 @@ pub(super) struct RequestHead {
     pub request_id: Option<String>,
     pub origin: Origin,
     pub quote: Option<Quote>,
+    pub model: Option<Chosen>,
 }
+
+/// The model for which the front has chosen the upstream. The body may name none, and the upstream's default may differ.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Chosen(pub String);
 
 /// The seconds for which the front expects the request to wait for its model. An upstream at which it would wait much
 /// longer declines it.
@@ -177,7 +182,7 @@ mod tests {
         fn a_damaged_call_is_an_error_or_encodes_to_the_same_bytes(damage in vec(any::<(u8, u8)>(), 0..4)) {
             let (method, path, origin) = ("POST".into(), "/tokenize".into(), Origin { id: 5, created: 6 });
             let key = Presented(Some([7; 32]));
-            let ask = Ask::Request(RequestHead { method, path, key, request_id: None, origin, quote: None });
+            let ask = Ask::Request(RequestHead { method, path, key, request_id: None, origin, quote: None, model: None });
             let call = Call { id: [1; 16], from: InstanceId(2), to: InstanceId(3), ask, journal_bytes: 2 };
             let mut bytes = call.encode(b"ab", b"{}");
             prop_assert_eq!(Call::decode(&bytes).unwrap(), (call, &b"ab"[..], &b"{}"[..]));

@@ -17,7 +17,7 @@ use super::{Admission, LOAD_FAILED, Residence, asleep};
 use crate::error::ApiError;
 use crate::ingress::{self, OpenError};
 use crate::keys::Caller;
-use crate::relay::{MODEL_ROUTES, Named, Quote};
+use crate::relay::{Chosen, MODEL_ROUTES, Named, Quote};
 use crate::state::ServerState;
 use crate::updates::{self, require_operator};
 use crate::upload::Upload;
@@ -79,7 +79,8 @@ async fn serve(State(state): Shared, request: Request) -> Result<Response, ApiEr
     }
     let upload = Upload::from_request(Request::from_parts(head.clone(), body), &state).await?;
     let (named, upload) = Named::read(&mut head, upload).await?;
-    let model = residence.select(named.model.as_ref())?;
+    let chosen = head.extensions.get().map(|Chosen(name)| name);
+    let model = residence.select(named.model.as_ref().or(chosen))?;
     // A request that would fail for this reason at every node but one must not start loads.
     if let Some((id, caller)) = named.previous_response_id.zip(head.extensions.get::<Caller>()) {
         state.responses.history(&id, *caller)?;
