@@ -17,6 +17,8 @@ use super::row::{GuestRow, Tier, TierRow};
 pub const OTHER_SHAPE: LoanId = LoanId(0);
 /// The most bytes that one call erases, so that the control plane does not stall. It may have to be repeated.
 const MAX_ERASED_BYTES: usize = 512 << 20;
+/// A survey is reused at most this often. Other threads can change which blocks are in use, and leave their number equal.
+const SURVEY_REUSES: u32 = 8;
 
 #[derive(Clone, Copy)]
 struct Cut {
@@ -96,6 +98,8 @@ pub struct Guests {
     changes: u64,
     /// The owner's used blocks and `changes` at the last survey.
     surveyed: Option<(u32, u64)>,
+    /// The calls for which that survey has been reused.
+    reuses: u32,
 }
 
 impl Guests {
@@ -204,10 +208,12 @@ impl Guests {
 
     // ---- cutting ----------------------------------------------------------------------
 
-    /// Counts the slabs that each guest could get, unless nothing has changed. That takes a pass over the owner's table.
+    /// Counts the slabs that each guest could get, unless that seems unchanged. That takes a pass over the owner's table.
     pub fn survey(&mut self, owner: &KvPool) {
         let state = Some((owner.table().counts().used, self.changes));
-        if std::mem::replace(&mut self.surveyed, state) != state {
+        self.reuses += 1;
+        if std::mem::replace(&mut self.surveyed, state) != state || self.reuses > SURVEY_REUSES {
+            self.reuses = 0;
             for index in 0..self.all.len() {
                 self.all[index].cuttable = self.candidates(index, owner, true).len() as u32;
             }
@@ -235,7 +241,7 @@ impl Guests {
         let index = self.position(shape);
         let Some(missing @ 1..) = blocks.checked_sub(self.all[index].pool.obtainable() as u32) else { return true };
         let candidates = self.candidates(index, owner.pool, true);
-        self.all[index].cuttable = candidates.len() as u32;
+        (self.all[index].cuttable, self.surveyed) = (candidates.len() as u32, None);
         let wanted = missing.div_ceil(self.all[index].slabs.blocks_per_slab());
         blocks <= self.lendable(&self.all[index], owner) && self.cut(index, candidates, wanted, owner) == wanted
     }

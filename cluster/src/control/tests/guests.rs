@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
+use distkv_kv::rblock::{InstanceId, KvDtype, KvShape, LoanId};
 use distkv_kv::table::BlockRef;
 use proptest::prelude::*;
 
@@ -187,4 +187,16 @@ fn a_memory_only_node_divides_its_cache_among_the_shapes_and_lends_to_all_at_onc
         world.run_for(Duration::from_millis(500));
         assert_eq!(world.nodes[node].control.debts().borrowed(), blocks);
     }
+}
+
+#[test]
+fn a_refusal_while_the_owner_briefly_uses_its_pool_does_not_hide_that_memory_afterwards() {
+    let ((mut manager, owner), guest) = (hosting(60, 1.0), shapes()[1]);
+    manager.survey();
+    let lendable = manager.lendable(&guest);
+    let used = owner.cache().reserve(60, LoanId(999)).unwrap();
+    assert_eq!(manager.reserve(NOW, DEBTOR, 1, 1, &guest).err(), Some(Refusal::NoRoom));
+    used.into_iter().for_each(|block| owner.cache().release(block));
+    manager.survey();
+    assert!(lendable > 0 && manager.lendable(&guest) == lendable);
 }
