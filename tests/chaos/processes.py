@@ -165,10 +165,11 @@ class Node:
 
 
 def longest_context(node: Node) -> int:
-    """The limit that the node names when it rejects a prompt, or the model's own if the memory holds that much."""
+    """The limit that the node names when it rejects a prompt, or nearly the model's own if memory holds that much."""
     status, text = node.fetch("/v1/completions", {"prompt": [3] * (MAX_CONTEXT - 2), "max_tokens": 1})
     if status == 200:
-        return MAX_CONTEXT - 1
+        # Clients ask for completions that go beyond the limit, which a node refuses if the limit is the model's.
+        return MAX_CONTEXT - 1024
     found = re.search(r"maximum context length is (\d+)", text)
     if not found:
         raise Broken(f"{node.name} does not name its longest context: {text}")
