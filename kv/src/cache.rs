@@ -147,7 +147,7 @@ impl PrefixCache {
         self.table.entry(block).is_some_and(|entry| matches!(entry.state, State::Free | State::Cached))
     }
 
-    /// Reserves these blocks for a loan, and evicts those of them that are cached.
+    /// Reserves these blocks for a loan, and evicts any cached KV in them.
     ///
     /// # Panics
     ///

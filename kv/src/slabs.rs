@@ -74,7 +74,7 @@ impl Slabs {
         (width > 0 && count > 0).then_some(Self { shape, stride, slab_bytes, size, count, bands, columns, width })
     }
 
-    /// The guest pool, all of whose blocks are free. Only those of slabs that the owner has given up may be used.
+    /// The guest pool, all of whose blocks are free. A block may be used only once the owner has given up its slab.
     pub fn pool(&self, owner: &KvPool) -> KvPool {
         let start = |layer: usize| {
             let first = self.first_block(layer / self.columns * self.bands * self.stride);

@@ -242,7 +242,7 @@ impl<'a> Prices<'a> {
         speed
     }
 
-    /// The KV bytes of a token of `own`, as a multiple of those of `other`.
+    /// The KV bytes per token of `own`, divided by the KV bytes per token of `other`.
     pub fn kv_ratio(&self, other: &Row) -> f64 {
         let shapes = self.ledger.get(self.own).and_then(|row| row.shape).zip(other.shape);
         shapes.map_or(1.0, |(own, other)| own.token_bytes() as f64 / other.token_bytes().max(1) as f64)

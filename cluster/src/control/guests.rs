@@ -31,7 +31,7 @@ struct Cut {
 /// A pool of another shape within the owner's.
 pub struct Guest {
     pub pool: Arc<KvPool>,
-    /// Differs from that of every earlier pool of this rManager.
+    /// No earlier pool of this rManager has had this epoch.
     pub epoch: u32,
     /// Its idle slabs are kept for a starved request.
     pub is_kept: bool,
@@ -331,7 +331,7 @@ impl Guests {
         released
     }
 
-    /// Returns those of a guest's `slabs` that are idle to the owner, until it has got `wanted` blocks.
+    /// Gives the idle ones among `slabs` back to the owner, until it has got `wanted` blocks.
     ///
     /// Host memory is erased, because debtors of the owner's shape write to it without the creditor's knowledge. One that
     /// placed a block without writing it would otherwise attend to the guest's KV.

@@ -105,7 +105,7 @@ impl RManager {
         self.shared.current()
     }
 
-    /// The [`pool`](Self::pool), and those of other shapes within it.
+    /// The [`pool`](Self::pool), and the guest pools within it.
     pub fn pools(&self) -> impl Iterator<Item = Arc<KvPool>> {
         self.pool().into_iter().chain(self.guests.iter().map(|guest| guest.pool.clone()))
     }

@@ -467,7 +467,7 @@ impl<L> Lane<L> {
         &self.layers
     }
 
-    /// The KV bytes of the debtor's token, as a multiple of those of the pool's own shape.
+    /// The debtor's KV bytes per token, divided by the owner's.
     pub fn kv_ratio(&self) -> f64 {
         let own = self.loans.current().filter(|_| self.pool.is_guest());
         own.map_or(1.0, |own| self.pool.shape().token_bytes() as f64 / own.shape().token_bytes() as f64)
