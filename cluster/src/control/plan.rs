@@ -11,7 +11,8 @@
 //!    where they save the most.
 //!
 //! A move must repay its own copying, and a new loan is priced more cautiously than an existing one, so blocks do not
-//! move back and forth.
+//! move back and forth. The exception is a loan that several creditors share: each plan makes one part of it, and the
+//! first parts may add delay. Such a part is planned only if the following plans would go on with the loan.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,8 @@ pub use distkv_kv::migration::Held;
 
 /// Maximum number of migrations per plan.
 const MAX_MOVES: usize = 32;
+/// A shared loan must pay within this many plans.
+const MAX_PARTS: usize = 16;
 
 /// The location of KV blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,28 +78,51 @@ impl From<&Move> for Migration {
 
 /// Plans this instance's migrations. The result is deterministic.
 pub fn plan(market: &Market, demand: &Demand) -> Vec<Move> {
-    let mut planner = Planner {
-        market,
-        forecast: Forecast::new(market, demand),
-        requests: demand.running.iter().map(|held| (held.request, held.clone())).collect(),
-        room: demand.free.saturating_sub(demand.growth),
-        taken: BTreeMap::new(),
-        moves: Vec::new(),
-    };
-    let creditors: BTreeSet<_> = demand.running.iter().flat_map(|held| held.remote.keys()).collect();
-    let (leaving, mut staying): (Vec<&Offer>, _) =
-        creditors.into_iter().filter_map(|pool| market.offer(*pool)).partition(|offer| offer.is_leaving);
-    leaving.into_iter().for_each(|offer| planner.recall(offer));
-    let reply_ns = |offer: &Offer| offer.reply_ns(1.0, planner.forecast.share(offer.pool).keys);
-    staying.sort_by(|a, b| reply_ns(b).total_cmp(&reply_ns(a)));
-    for offer in staying {
-        // A request's blocks do not move between creditors while others come home, so the slowest creditor goes first.
-        if planner.moves.iter().all(|planned| planned.to == Place::Home) {
-            planner.review(offer);
+    let Planner { mut moves, unpaid_from, .. } = Planner::run(market, demand);
+    if let Some(first) = unpaid_from
+        && !pays_later(market.clone(), demand.clone(), moves.clone())
+    {
+        moves.truncate(first);
+    }
+    moves
+}
+
+/// Whether `moves` and the plans that follow them start a waiting request or lower the delay, before any blocks come home.
+fn pays_later(mut market: Market, mut demand: Demand, mut moves: Vec<Move>) -> bool {
+    let delay = Forecast::new(&market, &demand).outlook().delay;
+    for _ in 0..MAX_PARTS {
+        if moves.is_empty() || moves.iter().any(|planned| planned.to == Place::Home) {
+            return false;
+        }
+        moves.iter().for_each(|planned| carry_out(planned, &mut market, &mut demand));
+        let admits = demand.queue.first().is_some_and(|blocks| *blocks as usize + demand.growth <= demand.free);
+        if admits || Forecast::new(&market, &demand).outlook().delay < delay {
+            return true;
+        }
+        moves = Planner::run(&market, &demand).moves;
+    }
+    false
+}
+
+/// Changes a market and a demand to what they are after a move to a creditor.
+fn carry_out(planned: &Move, market: &mut Market, demand: &mut Demand) {
+    let Migration { request, blocks, from, to } = planned.into();
+    for offer in &mut market.offers {
+        if Some(offer.pool) == from {
+            offer.blocks += blocks as usize;
+        } else if Some(offer.pool) == to {
+            offer.blocks = offer.blocks.saturating_sub(blocks as usize);
         }
     }
-    planner.offload();
-    planner.moves
+    let held = demand.running.iter_mut().find(|held| held.request == request).expect("the request runs");
+    *blocks_at(held, from) -= blocks;
+    *blocks_at(held, to) += blocks;
+    held.remote.retain(|_, blocks| *blocks > 0);
+    demand.free += if from.is_none() { blocks as usize } else { 0 };
+}
+
+fn blocks_at(held: &mut Held, pool: Option<InstanceId>) -> &mut u32 {
+    pool.map_or(&mut held.local, |pool| held.remote.entry(pool).or_default())
 }
 
 /// The state after the moves that are planned so far.
@@ -109,9 +135,38 @@ struct Planner<'a> {
     /// The blocks that the plan borrows from each creditor.
     taken: BTreeMap<InstanceId, usize>,
     moves: Vec<Move>,
+    /// The index at which the moves of a shared loan begin, if they do not pay by themselves.
+    unpaid_from: Option<usize>,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    /// Runs all passes.
+    fn run(market: &'a Market, demand: &'a Demand) -> Self {
+        let mut planner = Self {
+            market,
+            forecast: Forecast::new(market, demand),
+            requests: demand.running.iter().map(|held| (held.request, held.clone())).collect(),
+            room: demand.free.saturating_sub(demand.growth),
+            taken: BTreeMap::new(),
+            moves: Vec::new(),
+            unpaid_from: None,
+        };
+        let creditors: BTreeSet<_> = demand.running.iter().flat_map(|held| held.remote.keys()).collect();
+        let (leaving, mut staying): (Vec<&Offer>, _) =
+            creditors.into_iter().filter_map(|pool| market.offer(*pool)).partition(|offer| offer.is_leaving);
+        leaving.into_iter().for_each(|offer| planner.recall(offer));
+        let reply_ns = |offer: &Offer| offer.reply_ns(1.0, planner.forecast.share(offer.pool).keys);
+        staying.sort_by(|a, b| reply_ns(b).total_cmp(&reply_ns(a)));
+        for offer in staying {
+            // A request's blocks do not move between creditors while others come home, so the slowest creditor goes first.
+            if planner.moves.iter().all(|planned| planned.to == Place::Home) {
+                planner.review(offer);
+            }
+        }
+        planner.offload();
+        planner
+    }
+
     fn recall(&mut self, creditor: &Offer) {
         let from = Some(creditor.pool);
         while let blocks @ 1.. = self.borrowed(creditor.pool) {
@@ -150,6 +205,8 @@ impl Planner<'_> {
             return;
         }
         if let Some(quote) = self.next_offload() {
+            let pays_alone = self.forecast.quote(None, quote.to, quote.blocks).gain > 0.0;
+            self.unpaid_from = (!pays_alone).then_some(self.moves.len());
             self.record(quote, &Reason::Saves(quote.gain));
         }
     }
@@ -197,7 +254,7 @@ impl Planner<'_> {
             let count @ 1.. = count.min(u32::try_from(left).unwrap_or(u32::MAX)) else { break };
             let held = self.requests.get_mut(&request).expect("moves are planned for running requests");
             // Blocks that arrive are not moved on within the same plan.
-            *from.map_or(&mut held.local, |pool| held.remote.entry(pool).or_default()) -= count;
+            *blocks_at(held, from) -= count;
             self.moves.push(Move { request, blocks: count, from: place(from), to: place(to), why: why.clone() });
             left -= count as usize;
         }

@@ -110,6 +110,18 @@ fn apply(market: &mut Market, demand: &mut Demand, moves: &[Move]) {
     }
 }
 
+/// Applies plans until one is empty. A plan refines the previous one, and may take many to balance two creditors.
+fn converge(mut market: Market, mut demand: Demand) -> Demand {
+    let mut placements = Vec::new();
+    while let moves @ [_, ..] = &plan(&market, &demand)[..] {
+        assert!(!placements.contains(&demand), "blocks move in circles: {moves:?}");
+        assert_eq!(moves, &plan(&market, &demand), "planning must be deterministic");
+        placements.push(demand.clone());
+        apply(&mut market, &mut demand, moves);
+    }
+    demand
+}
+
 #[test]
 fn paper_v2_take_the_debtors_longest_request_and_pair_it_with_the_freest_creditor() {
     let market = market_of([row(1, 1000, 10), row(2, 1000, 300), row(3, 1000, 900), row(4, 1000, 500)]);
@@ -242,6 +254,25 @@ fn a_creditor_that_serves_other_debtors_is_slower() {
     assert_eq!(creditor_among([shared, row(3, 1000, 500), Row { running: 9, ..row(4, 1000, 0) }], 1), Some(at(3)));
 }
 
+/// Idle creditors that are as slow as CPUs, each with its free blocks and its reply time in ms.
+fn slow_creditors(creditors: &[(usize, f64)]) -> Market {
+    market(creditors.iter().zip(2..).map(|(&(blocks, ms), id)| late(offer(InstanceId(id), blocks, 140.0), ms)))
+}
+
+#[test]
+fn a_shared_loan_that_cannot_be_completed_is_not_begun() {
+    let running = vec![held(0, 0, &[(2, 10), (4, 21)]), held(1, 2, &[(3, 13)])];
+    let end = converge(slow_creditors(&[(44, 0.2), (41, 2.0), (31, 2.0)]), demand(running, &[110], 94));
+    assert_eq!(end.waiting, 1);
+}
+
+#[test]
+fn a_shared_loan_is_begun_although_its_first_part_does_not_pay() {
+    let short = demand(vec![held(0, 400, &[])], &[100], 0);
+    assert_eq!(moved(&slow_creditors(&[(400, 0.2)]), &short), []);
+    assert_eq!(converge(slow_creditors(&[(400, 0.2); 4]), short).waiting, 0);
+}
+
 #[test]
 fn plan_over_1024_instances_is_deterministic() {
     let market = market_of((1..=1024).map(|instance| row(instance, 8192, (instance * 37 % 5000) as u32)));
@@ -268,20 +299,12 @@ proptest! {
         queue in prop::collection::vec(1u32..120, 0..6),
         free in 0usize..300,
     ) {
-        let mut market = market(peers.iter().zip(2..).map(|((offer, _), id)| Offer { pool: InstanceId(id), ..*offer }));
+        let market = market(peers.iter().zip(2..).map(|((offer, _), id)| Offer { pool: InstanceId(id), ..*offer }));
         let running = locals.iter().zip(0..).map(|(local, request)| {
             let loans = peers.iter().zip(2..).map(|((_, owed), id)| (id, *owed));
             let own: Vec<_> = loans.filter(|(id, owed)| *owed > 0 && id % locals.len() as u64 == request).collect();
             held(request, *local, &own)
         });
-        let mut demand = demand(running.collect(), &queue, free);
-        // A plan refines the previous one, and may take many to balance two creditors.
-        let mut placements = Vec::new();
-        while let moves @ [_, ..] = &plan(&market, &demand)[..] {
-            prop_assert!(!placements.contains(&demand), "blocks move in circles: {:?}", moves);
-            prop_assert_eq!(moves, &plan(&market, &demand), "planning must be deterministic");
-            placements.push(demand.clone());
-            apply(&mut market, &mut demand, moves);
-        }
+        converge(market, demand(running.collect(), &queue, free));
     }
 }
