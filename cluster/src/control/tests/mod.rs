@@ -5,6 +5,7 @@ mod claims;
 mod creditors;
 mod guests;
 mod hints;
+mod invariants;
 mod lending;
 #[allow(dead_code, reason = "the scheduler's tests use the rest")]
 #[path = "../../../../schedule/src/market/fixtures.rs"]
