@@ -47,6 +47,7 @@ fn main() {
             parent: None,
         };
         ledger.merge(Row {
+            index_span: None,
             residency: None,
             host_tier: None,
             backlog: Default::default(),

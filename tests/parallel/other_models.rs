@@ -146,13 +146,15 @@ fn a_memory_only_node_caches_the_conversations_of_several_models() {
 
 #[test]
 fn status_counts_for_each_model_the_memory_that_it_can_use() {
-    for isolation in [&[][..], &["--isolate-model"]] {
-        let (small, cluster) = (Model::new("deepseek-v3", "f32"), name());
-        let large = Model::new("qwen3", "f32").with(isolation).node(&cluster, 160, None);
+    // The sparse model's index keys limit it to less than the other node could lend.
+    let cases =
+        [("deepseek-v3", 160, &[][..]), ("deepseek-v3", 160, &["--isolate-model"]), ("deepseek-v3.2", 4096, &[])];
+    for (model, tokens, isolation) in cases {
+        let (small, cluster) = (Model::new(model, "f32"), name());
+        let large = Model::new("qwen3", "f32").with(isolation).node(&cluster, tokens, None);
         let node = small.node(&cluster, OWN_TOKENS, Some(&large));
         let row = own_row(&node);
-        let (own, others) =
-            (row["blocks_total"].as_u64().unwrap() * 16, row["borrowable_tokens"]["total"].as_u64().unwrap());
+        let [own, others] = ["model_tokens", "borrowable_tokens"].map(|place| row[place]["total"].as_u64().unwrap());
         assert_eq!(others == 0, !isolation.is_empty());
         let post = |tokens: u64| node.post(&json!({"prompt": vec![5; tokens as usize], "max_tokens": 1})).0;
         assert_eq!([post(own + others - 20), post(own + others + 1)], [200, 400]);
@@ -160,8 +162,7 @@ fn status_counts_for_each_model_the_memory_that_it_can_use() {
         let status = Command::new(env!("CARGO_BIN_EXE_distkv")).args(["status", "--url", &node.http]).output().unwrap();
         let text = String::from_utf8(status.stdout).unwrap();
         let (summary, table) = text.split_once("TOKENS OF").expect(&text);
-        let cells =
-            Vec::from_iter(table.lines().find(|line| line.starts_with("deepseek-v3")).expect(&text).split_whitespace());
+        let cells = Vec::from_iter(table.lines().find(|line| line.starts_with(model)).expect(&text).split_whitespace());
         assert_eq!([cells[1], cells[3]], [own.to_string(), others.to_string()]);
         assert!(!summary.lines().next().unwrap().contains("tokens"), "{text}");
     }

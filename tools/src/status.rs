@@ -354,12 +354,12 @@ fn is_mixed(instances: &[Value]) -> bool {
 fn memory_by_model(instances: &[Value]) -> String {
     let mut models: BTreeMap<_, [u64; 4]> = BTreeMap::new();
     for instance in instances.iter().filter(|it| it["borrowable_tokens"].is_object() && is_mixed(instances)) {
-        let count = |value: &Value| value.as_u64().unwrap_or(0);
-        let tokens = |name: &str| count(&instance[name]).saturating_mul(count(&instance["block_tokens"]));
-        let [own, free, others, lendable] = models.entry(text(&instance["model"])).or_default();
-        (*own, *free) = (own.saturating_add(tokens("blocks_total")), free.saturating_add(tokens("blocks_free")));
-        *others = count(&instance["borrowable_tokens"]["total"]).max(*others);
-        *lendable = count(&instance["borrowable_tokens"]["free"]).max(*lendable);
+        let count = |(place, kind): (&str, &str)| instance[place][kind].as_u64().unwrap_or(0);
+        let columns = ["model_tokens", "borrowable_tokens"].into_iter().flat_map(|it| [(it, "total"), (it, "free")]);
+        // Each instance reports for its whole model, but an isolated one cannot borrow.
+        for (most, column) in models.entry(text(&instance["model"])).or_default().iter_mut().zip(columns) {
+            *most = count(column).max(*most);
+        }
     }
     let row =
         |(model, counts): (String, [u64; 4])| std::iter::once(model).chain(counts.map(|it| it.to_string())).collect();

@@ -1,6 +1,7 @@
 //! Controller configuration.
 
 use core::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub struct Config {
     pub shape: Option<KvShape>,
     /// See [`Sizes::top_k`](super::cost::Sizes::top_k).
     pub top_k: Option<usize>,
+    /// See [`Row::index_span`](super::row::Row::index_span).
+    pub index_span: Option<NonZeroU16>,
     /// See [`Sizes::query_bytes`](super::cost::Sizes::query_bytes).
     pub query_bytes: u64,
     /// UDP address for membership and gossip that is advertised to other cluster members.
@@ -70,6 +73,7 @@ impl Config {
             profile,
             shape: None,
             top_k: None,
+            index_span: None,
             query_bytes: 0,
             gossip,
             join: Vec::new(),

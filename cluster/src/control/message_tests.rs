@@ -97,6 +97,7 @@ fn row() -> BoxedStrategy<Row> {
             profile,
             service: if serving { Service::Serving } else { Service::Draining },
             shape,
+            index_span: std::num::NonZeroU16::new(wide[2] as u16 % 5),
             others: crate::control::row::OtherModels {
                 shapeable_bytes: wide[1],
                 guests: Vec::from_iter(shape.zip(host_tier.as_ref()).map(|(shape, host)| {

@@ -81,6 +81,7 @@ impl OwnRow {
             profile: peers.config.profile.clone(),
             service: if self.draining { Service::Draining } else { Service::Serving },
             shape: lending.main.shape(),
+            index_span: peers.config.index_span,
             others: OtherModels {
                 shapeable_bytes: lending.main.shapeable_bytes(),
                 guests: lending.main.guest_rows(peers.config.tier),

@@ -4,6 +4,8 @@
 //! A row is a full snapshot, never a delta, so merging is idempotent and only the newest row matters. Of two rows of
 //! one instance, the one with the greater [`Stamp`] is newer.
 
+use std::num::NonZeroU16;
+
 use distkv_kv::rblock::{InstanceId, KvShape};
 use serde::{Deserialize, Serialize};
 
@@ -248,6 +250,9 @@ pub struct Row {
     pub service: Service,
     /// KV shape of the main pool; `None` if there is no pool yet.
     pub shape: Option<KvShape>,
+    /// Set for a sparse model: the rBlocks of a context that one rBlock of index keys covers. Index keys stay in the pool.
+    #[serde(skip)]
+    pub index_span: Option<NonZeroU16>,
     pub others: OtherModels,
     #[serde(deserialize_with = "at_most::<MAX_TIERS, _, _>")]
     pub tiers: Vec<TierRow>,
@@ -460,6 +465,7 @@ impl Row {
             profile,
             service: Service::Serving,
             shape: None,
+            index_span: None,
             others: OtherModels::default(),
             tiers: Vec::new(),
             debts: Vec::new(),

@@ -3,6 +3,8 @@
 //! The size of a row decides how many datagrams a gossip round takes. The fields that only updates, swaps and other models
 //! use therefore share one tag, so that they add a single byte to the row of an instance that needs none of them.
 
+use std::num::NonZeroU16;
+
 use distkv_codec::at_most;
 use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -19,6 +21,7 @@ struct OptionalFields {
     guests: Vec<GuestRow>,
     is_isolated: bool,
     is_recalling: bool,
+    index_span: Option<NonZeroU16>,
 }
 
 #[derive(Serialize)]
@@ -31,7 +34,15 @@ impl Serialize for Row {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let OtherModels { guests, is_isolated, is_recalling, .. } = self.others.clone();
         let (updates, parent, residency) = (self.updates, self.profile.parent, self.residency.clone());
-        let fields = OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling };
+        let fields = OptionalFields {
+            updates,
+            parent,
+            residency,
+            guests,
+            is_isolated,
+            is_recalling,
+            index_span: self.index_span,
+        };
         Sent(self, (fields != OptionalFields::default()).then_some(fields)).serialize(serializer)
     }
 }
@@ -39,9 +50,9 @@ impl Serialize for Row {
 impl<'de> Deserialize<'de> for Row {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Received(mut row, fields) = Received::deserialize(deserializer)?;
-        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling } =
+        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling, index_span } =
             fields.unwrap_or_default();
-        (row.updates, row.profile.parent, row.residency) = (updates, parent, residency);
+        (row.updates, row.profile.parent, row.residency, row.index_span) = (updates, parent, residency, index_span);
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

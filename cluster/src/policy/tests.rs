@@ -37,6 +37,7 @@ fn prompt(blocks: usize, common: usize, variant: u32) -> Vec<BlockName> {
 fn row(instance: u64) -> Row {
     let address = || vec![format!("10.0.0.{instance}:1")];
     Row {
+        index_span: None,
         residency: None,
         instance: InstanceId(instance),
         stamp: Stamp::default(),

@@ -15,6 +15,7 @@ use distkv_compute::device::cpu::CpuDevice;
 use distkv_compute::device::cuda::CudaDevice;
 use distkv_compute::device::{DeviceError, IndexShape, nvtx};
 use distkv_fabric::Memory;
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -215,6 +216,9 @@ impl Node {
         let sizes = Sizes { top_k, ..Sizes::of(&shape, &transformer.config().layer_attention(0).heads) };
         (assembly.config.shape, assembly.config.top_k, assembly.config.query_bytes) =
             (Some(shape), top_k, sizes.query_bytes);
+        if let LocalGroups::Index { span } = transformer.local_groups(pool.shape()) {
+            assembly.config.index_span = u16::try_from(span).unwrap_or(u16::MAX).try_into().ok();
+        }
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }

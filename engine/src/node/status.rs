@@ -6,7 +6,9 @@ use std::fmt;
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::row::{GuestRow, Row};
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{InstanceId, KvShape};
+use distkv_schedule::capacity::Capacity;
 use distkv_schedule::waits::Waiter;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -97,22 +99,39 @@ fn paths_json(table: &PathTable, me: &str) -> Value {
     all.iter().flat_map(|(to, paths, lane)| paths.iter().map(move |path| entry(to, path, *lane))).collect()
 }
 
-/// For each instance: the tokens that it can borrow outside its own model, and what it offers to other KV shapes.
+/// The tokens that the model of the engine `row` can hold in its own instances, and the further ones that it can hold by
+/// borrowing outside them.
+fn model_tokens_json(ledger: &Ledger, row: &Row, shape: &KvShape) -> [Value; 2] {
+    let is_own = |other: &Row| other.profile.has_model_of(&row.profile) && other.shape == row.shape;
+    let own = ledger.rows().filter(|other| is_own(other)).flat_map(|other| &other.tiers);
+    let others = ledger.pools_for(row.instance).filter(|pool| !pool.owner.profile.has_model_of(&row.profile));
+    let add = |sum: [usize; 2], counts: [u32; 2]| [sum[0] + counts[0] as usize, sum[1] + counts[1] as usize];
+    let own = own.map(|tier| [tier.total, tier.free]).fold([0; 2], add);
+    let others = others.map(|pool| [pool.capacity(shape), pool.lendable(shape)]).fold([0; 2], add);
+    let block_tokens = shape.block_tokens as usize;
+    let tokens = |local: usize, lendable: usize| match row.index_span {
+        None => (local + lendable) * block_tokens,
+        Some(span) => {
+            let groups = LocalGroups::Index { span: span.get().into() };
+            Capacity { local, lendable: Some(lendable), groups, block_tokens }.tokens()
+        }
+    };
+    let [total, free] = [0, 1].map(|at| (tokens(own[at], 0), tokens(own[at], others[at])));
+    [json!({"total": total.0, "free": free.0}), json!({"total": total.1 - total.0, "free": free.1 - free.0})]
+}
+
+/// For each instance: the tokens that its model can hold, and what it offers to other KV shapes.
 fn other_models_json(ledger: &Ledger) -> HashMap<String, Value> {
-    let mut borrowable = HashMap::new();
+    let mut models = HashMap::new();
     let entry = |row: &Row| {
-        let tokens = |shape: KvShape| {
-            let pools = ledger.pools_for(row.instance).filter(|pool| !pool.owner.profile.has_model_of(&row.profile));
-            let counts = pools.map(|pool| [pool.capacity(&shape), pool.lendable(&shape)].map(u64::from));
-            let [total, free] = counts.fold([0; 2], |sum, counts| [sum[0] + counts[0], sum[1] + counts[1]]);
-            json!({"total": total * u64::from(shape.block_tokens), "free": free * u64::from(shape.block_tokens)})
-        };
         let key = (row.profile.model, row.shape, row.others.is_isolated);
         let shape = row.shape.filter(|_| row.profile.role == Role::Engine);
-        let tokens = shape.map(|shape| borrowable.entry(key).or_insert_with(|| tokens(shape)).clone());
+        let tokens = |shape| models.entry(key).or_insert_with(|| model_tokens_json(ledger, row, &shape)).clone();
+        let [own, borrowable] = shape.map(tokens).unwrap_or_default();
         let guest = |&GuestRow { shape, usage, .. }| json!({"shape": shape, "lend_cap": usage.lend_cap, "blocks_free": usage.free, "blocks_cached": usage.cached});
         let entry = json!({
-            "borrowable_tokens": tokens,
+            "model_tokens": own,
+            "borrowable_tokens": borrowable,
             "other_shapes": Value::from_iter(row.others.guests.iter().map(guest)),
             "isolated": row.others.is_isolated,
             "recalling": row.others.is_recalling,

@@ -429,6 +429,7 @@ impl MockPeer {
 
     fn row(&mut self, version: u32, change: impl FnOnce(&mut Row)) {
         let mut row = Row {
+            index_span: None,
             residency: None,
             host_tier: None,
             backlog: Default::default(),
