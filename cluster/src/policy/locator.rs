@@ -113,9 +113,11 @@ impl ClusterLocator {
     /// Everything that could be loaded.
     fn offers(&self, search: &Search<'_>) -> Vec<Offer> {
         let (prices, mut offers) = (&search.prices, Vec::new());
+        let has_transfers = prices.ledger.get(self.own).is_none_or(|row| !row.profile.cache.is_empty());
         for (index, span) in search.spans.iter().enumerate() {
             let own = [CacheTier::Host, CacheTier::Disk].map(|tier| (self.own, tier, search.own_share(span, tier)));
-            for (holder, tier, share) in own.into_iter().chain(span.fetchable(prices.ledger)).filter(|of| of.2 > 0.0) {
+            let peers = span.fetchable(prices.ledger).filter(|_| has_transfers);
+            for (holder, tier, share) in own.into_iter().chain(peers).filter(|of| of.2 > 0.0) {
                 let source = search.source(holder, tier);
                 let nominal = match (source, &self.disk) {
                     (Source::Disk, Some(disk)) => disk.read_bytes_s(),

@@ -223,6 +223,15 @@ fn a_pin_is_charged_to_every_request_in_the_batch() {
 }
 
 #[test]
+fn a_node_without_transfers_loads_nothing_from_peers() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(512, 0, 0));
+    cluster.cache(1, CacheTier::Main, &names);
+    assert_eq!(cluster.locate(&names, &[], true).load.len(), 1);
+    cluster.row(0).profile.cache.clear();
+    assert_eq!(cluster.locate(&names, &[], true).load, []);
+}
+
+#[test]
 fn a_source_that_proves_slow_is_skipped_and_later_tried_again() {
     let (mut cluster, names) = (Cluster::new(1), prompt(LONG, 0, 0));
     let loads = |cluster: &mut Cluster| {

@@ -262,7 +262,9 @@ impl<P> Receiver<P> {
         let mut finished = Vec::new();
         for (_, id) in order {
             let mut transfer = self.transfers.remove(&id).expect("the id was just listed");
-            if transfer.error.is_none() && transfer.requested < transfer.stored.len() && !self.free.is_empty() {
+            // A node without adapters has no slot to wait for, and finds every peer unreachable.
+            let waits_for_slot = self.free.is_empty() && self.slots > 0;
+            if transfer.error.is_none() && transfer.requested < transfer.stored.len() && !waits_for_slot {
                 self.request_chunks(now, (id, &mut transfer), links, out);
             }
             let has_ended = transfer.error.is_some() || transfer.leading == transfer.stored.len();

@@ -73,6 +73,8 @@ impl ModelParts {
         self.vision.take_if(|_| !on.has(Feature::Images));
         if !on.has(Feature::Copies) {
             (self.memory.host_kv_bytes, config.shares_cache) = (0, false);
+            // Blocks that have migrated to a creditor could not come back.
+            self.schedule.move_blocks = 0;
         }
         if !on.has(Feature::SplitSteps) {
             self.schedule.split_steps = SplitSteps::Never;

@@ -80,6 +80,14 @@ fn a_load_completes_if_an_adapter_is_unreachable_or_the_peer_has_fewer() {
 }
 
 #[test]
+fn a_load_of_a_node_without_adapters_ends_and_finds_nothing() {
+    let (mut cluster, names) = (Cluster::new(), names(1, 4));
+    let holder = cluster.node(&[Kind::Loopback], &[pool(LARGE, 4)]);
+    store(&holder.pools[0], &names);
+    assert_eq!(cluster.node(&[], &[pool(LARGE, 4)]).fetch(holder.id, &names), [false; 4]);
+}
+
+#[test]
 fn more_loads_than_slots_complete_in_both_directions() {
     let mut cluster = Cluster::new();
     let nodes = [0, 1].map(|_| cluster.node(&[Kind::Tcp], &[pool(LARGE, 72)]));
