@@ -3,7 +3,7 @@
 use crate::config::ModelConfig;
 
 /// A token's row has `chosen` experts for each layer, in ascending order. A layer without experts has zeros.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RoutingShape {
     /// As the checkpoint numbers them.
     pub layers: usize,

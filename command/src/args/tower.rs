@@ -1,12 +1,13 @@
 //! The options that select a model's vision tower.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
 use distkv_model::hub;
 use distkv_model::load::ModelFiles;
-use distkv_model::vision::{self, ImageOptions, Vision};
+use distkv_model::vision::{self, ImageLayout, ImageOptions, Vision};
+use serde_json::{Map, Value};
 
 use super::json_object;
 use super::model::ModelArg;
@@ -47,16 +48,38 @@ impl TowerOptions {
         Ok(files)
     }
 
-    fn open_tower(&self, model: &ModelArg, files: &ModelFiles) -> anyhow::Result<Option<Vision>> {
+    /// How the model will take images, from the [preview](ModelArg::preview) of its `files`. If its tower cannot be
+    /// read, it takes none, and [`open`](Self::open) reports why.
+    pub fn preview(&self, model: &ModelArg, files: &ModelFiles) -> Option<ImageLayout> {
+        if self.language_model_only || files.embedding.is_some() {
+            return None;
+        }
+        let read = |mmproj: Option<&Path>| Ok(vision::read_layout(files, mmproj, self.overrides()?)?);
+        let layout = match model.hub_model().ok()?.filter(|_| self.mmproj.is_none() && !files.path.is_dir()) {
+            Some(name) => hub::preview_mmproj(&name, read),
+            None => read(self.local_mmproj(model, files).as_deref()),
+        };
+        Some(layout.ok()??.with_background(self.media_options()))
+    }
+
+    fn overrides(&self) -> anyhow::Result<Map<String, Value>> {
         let overrides = self.mm_processor_kwargs.as_deref().map(json_object).transpose();
-        let overrides = overrides.map_err(anyhow::Error::msg).context("--mm-processor-kwargs")?.unwrap_or_default();
-        let mmproj = match (&self.mmproj, model.hub_model()?) {
-            (None, Some(name)) if !files.path.is_dir() => hub::locate_mmproj(&name)?,
-            (None, None) if !files.path.is_dir() => {
-                let entries = model.path().and_then(|directory| directory.read_dir().ok()).into_iter().flatten();
-                vision::preferred_mmproj(entries.flatten().map(|entry| entry.path()))
-            }
-            (given, _) => given.clone(),
+        Ok(overrides.map_err(anyhow::Error::msg).context("--mm-processor-kwargs")?.unwrap_or_default())
+    }
+
+    /// The file that the option names, or else the one in a GGUF model's directory.
+    fn local_mmproj(&self, model: &ModelArg, files: &ModelFiles) -> Option<PathBuf> {
+        self.mmproj.clone().or_else(|| {
+            let entries = model.path().filter(|_| !files.path.is_dir())?.read_dir().ok()?;
+            vision::preferred_mmproj(entries.flatten().map(|entry| entry.path()))
+        })
+    }
+
+    fn open_tower(&self, model: &ModelArg, files: &ModelFiles) -> anyhow::Result<Option<Vision>> {
+        let overrides = self.overrides()?;
+        let mmproj = match model.hub_model()?.filter(|_| self.mmproj.is_none() && !files.path.is_dir()) {
+            Some(name) => hub::locate_mmproj(&name)?,
+            None => self.local_mmproj(model, files),
         };
         let tower = vision::open(files, mmproj.as_deref(), overrides.clone())?;
         for name in tower.iter().flat_map(|tower| tower.without_effect(&overrides)) {

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use minijinja::value::{Kwargs, Rest, Value as Jinja, ValueKind};
 use minijinja::{Environment, Error, ErrorKind, FormatStyle, Output, State, format_filter};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::error::{ModelError, Result};
@@ -39,13 +40,38 @@ struct Shared {
     environment: Environment<'static>,
     /// Template source, which reveals the model's tool call format.
     source: String,
+    /// The name of each template, and the length of its part of `source`.
+    parts: Vec<(String, usize)>,
     /// Template variables for special tokens: `bos_token`, `eos_token`, etc.
     special: Map<String, Value>,
     /// See [`ChatTemplate::needs_parts`].
     needs_parts: OnceLock<bool>,
 }
 
+/// A template as data for another process.
+#[derive(Serialize, Deserialize)]
+pub struct TemplateData {
+    /// With their names.
+    sources: Vec<(String, String)>,
+    special: Vec<(String, String)>,
+}
+
 impl ChatTemplate {
+    pub fn export(&self) -> TemplateData {
+        let (Shared { source, parts, special, .. }, mut end) = (&*self.shared, 0);
+        let part = |(name, length): &(String, usize)| {
+            end += length;
+            (name.clone(), source[end - length..end].to_owned())
+        };
+        let special = special.iter().filter_map(|(name, text)| Some((name.clone(), text.as_str()?.to_owned())));
+        TemplateData { sources: parts.iter().map(part).collect(), special: special.collect() }
+    }
+
+    pub fn import(TemplateData { sources, special }: TemplateData) -> Result<Self> {
+        let special = special.into_iter().map(|(name, text)| (name, text.into())).collect();
+        Self::build("an exported template", sources.iter().map(|(name, source)| (&**name, &**source)), special)
+    }
+
     /// Loads the template of a Hugging Face directory from the first of `chat_template.jinja`, `chat_template.json` and
     /// `tokenizer_config.json` that has one. Returns `None` if none does.
     pub fn open(dir: &Path) -> Result<Option<Self>> {
@@ -107,7 +133,7 @@ impl ChatTemplate {
         templates: impl Iterator<Item = (&'t str, &'t str)>,
         special: Map<String, Value>,
     ) -> Result<Self> {
-        let mut source = String::new();
+        let (mut source, mut parts) = (String::new(), Vec::new());
         let mut environment = Environment::new();
         environment.set_fuel(Some(FUEL));
         environment.set_trim_blocks(true);
@@ -131,6 +157,7 @@ impl ChatTemplate {
             .add_function("strftime_now", |format: &str| python::strftime_utc(format, std::time::SystemTime::now()));
         for (name, template) in templates {
             source.push_str(template);
+            parts.push((name.to_owned(), template.len()));
             environment
                 .add_template_owned(
                     name.to_owned(),
@@ -138,7 +165,7 @@ impl ChatTemplate {
                 )
                 .map_err(|e| ModelError::file(file, format!("cannot parse the chat template: {}", describe(&e))))?;
         }
-        Ok(Self { shared: Arc::new(Shared { environment, source, special, needs_parts: OnceLock::new() }) })
+        Ok(Self { shared: Arc::new(Shared { environment, source, parts, special, needs_parts: OnceLock::new() }) })
     }
 
     /// Compiles `template` with this template's special tokens.

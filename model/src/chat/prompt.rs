@@ -38,7 +38,7 @@ impl Chat {
 }
 
 /// How a prompt ends.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Ending {
     /// With the start of the assistant's turn (`add_generation_prompt`).
     #[default]

@@ -94,7 +94,7 @@ pub(super) fn preview(client: &Client, parts: &[&RemoteFile]) -> Result<ModelFil
     Ok(load::open_without_weights(&folder.path().join(&parts[0].path), &Default::default())?)
 }
 
-fn copy_header(client: &Client, part: &RemoteFile, path: &Path) -> Result<()> {
+pub(super) fn copy_header(client: &Client, part: &RemoteFile, path: &Path) -> Result<()> {
     let output = create(path, |path| File::create(path).and_then(|file| file.set_len(part.size).map(|()| file)))?;
     let copy = |range: Range<u64>| -> Result<()> {
         let mut bytes = vec![0; (range.end - range.start) as usize];

@@ -99,6 +99,24 @@ pub fn locate_mmproj(model: &HubModel) -> Result<Option<PathBuf>> {
     Ok(Some(repository.in_snapshot(file)))
 }
 
+/// Like [`locate_mmproj`], but downloads no weights. The file that `read` gets may have only its header.
+pub fn preview_mmproj<T>(model: &HubModel, read: impl FnOnce(Option<&Path>) -> Result<T>) -> Result<T> {
+    let settings = Settings::read(|name| std::env::var_os(name))?;
+    let (repository, folder) = (Repository::new(&settings.cache, &model.repository), tempfile::tempdir()?);
+    let commit = repository.commit(&model.revision);
+    let tower = |listing: &Listing| preferred_mmproj(listing.files.iter().map(|file| file.path.clone()));
+    let is_missing = |listing: Listing| {
+        tower(&listing).is_some_and(|path| listing.file(&path).is_ok_and(|file| !repository.has(file, Check::Size)))
+    };
+    if commit.as_ref().is_some_and(|commit| !repository.listing(commit).is_some_and(is_missing)) {
+        return read(locate_mmproj(model)?.as_deref());
+    }
+    let (client, listing) = Remote::list(&settings, &repository, model, commit.as_ref().unwrap_or(&model.revision))?;
+    let (Some(path), copy) = (tower(&listing), folder.path().join("mmproj.gguf")) else { return read(None) };
+    gguf::copy_header(&client, listing.file(&path)?, &copy)?;
+    read(Some(&copy))
+}
+
 /// Opens the model for inspection. Weights are included only if they are cached.
 pub fn preview(model: &HubModel) -> Result<ModelFiles> {
     let settings = Settings::read(|name| std::env::var_os(name))?;

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::read_json;
@@ -16,7 +17,7 @@ const TRANSFORMER: &str = "sentence_bert_config.json";
 const MODEL: &str = "config_sentence_transformers.json";
 
 /// How an embedding model prepares its input and its output.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct EmbeddingConfig {
     /// The default prompt: a prefix of every text or, with a chat template, the system message.
     pub prompt: String,
@@ -30,7 +31,7 @@ pub struct EmbeddingConfig {
     pub keeps_length: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ChatInput {
     /// A message's content is a list of parts instead of a string.
     structured: bool,

@@ -13,12 +13,18 @@ pub(super) struct PieceCache {
     young: Entries,
     old: Entries,
     young_bytes: usize,
+    /// Those of the old generation when it was full.
+    old_bytes: usize,
     max_bytes: usize,
 }
 
 impl PieceCache {
     pub fn new(max_bytes: usize) -> Self {
-        Self { young: Entries::new(), old: Entries::new(), young_bytes: 0, max_bytes }
+        Self { young: Entries::new(), old: Entries::new(), young_bytes: 0, old_bytes: 0, max_bytes }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.young_bytes + self.old_bytes
     }
 
     pub fn get(&mut self, key: blake3::Hash) -> Option<Arc<[u32]>> {
@@ -36,7 +42,7 @@ impl PieceCache {
             return;
         }
         if self.young_bytes + bytes > capacity {
-            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+            (self.old, self.old_bytes) = (std::mem::take(&mut self.young), std::mem::take(&mut self.young_bytes));
         }
         self.young_bytes += bytes;
         self.young.insert(key, tokens);

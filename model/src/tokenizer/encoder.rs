@@ -47,6 +47,10 @@ impl Encoder {
         Self { cache: Mutex::new(PieceCache::new(CACHE_BYTES)), small: Gate::new(threads), large: Gate::new(1) }
     }
 
+    pub fn cache_bytes(&self) -> usize {
+        self.cache().bytes()
+    }
+
     /// Encodes `text` without BOS and EOS. `splitter` must belong to `inner`.
     pub fn encode(&self, inner: &Inner, splitter: &Splitter, text: &str, purpose: Purpose) -> Result<Vec<u32>> {
         if text.len() < LENGTHS.before_token {

@@ -14,6 +14,7 @@ mod tiktoken;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokenizers::{Encoding, Token, Tokenizer as Inner};
 
@@ -44,6 +45,16 @@ struct Shared {
     escaping: OnceLock<Result<EscapingTokenizer>>,
     mapping: ByteMapping,
     /// The tokens that `add_special` puts before and after a text.
+    affixes: [Vec<u32>; 2],
+    bos: Option<u32>,
+    eos: Option<u32>,
+}
+
+/// A tokenizer as data for another process. Equal tokenizers have equal data.
+#[derive(Serialize, Deserialize)]
+pub struct TokenizerData {
+    /// In the format of `tokenizer.json`.
+    json: String,
     affixes: [Vec<u32>; 2],
     bos: Option<u32>,
     eos: Option<u32>,
@@ -91,6 +102,34 @@ impl Tokenizer {
         let id = |name: &str| special_text(config?, name).and_then(|token| inner.token_to_id(token));
         let (bos, eos) = (id("bos_token"), id("eos_token"));
         Self::new(file, inner, None, None, bos, eos)
+    }
+
+    pub fn export(&self) -> Result<TokenizerData> {
+        let Shared { inner, affixes, bos, eos, .. } = &*self.shared;
+        let json = inner.to_string(false).map_err(|error| ModelError::Tokenizer(error.to_string()))?;
+        Ok(TokenizerData { json, affixes: affixes.clone(), bos: *bos, eos: *eos })
+    }
+
+    pub fn import(TokenizerData { json, affixes, bos, eos }: TokenizerData) -> Result<Self> {
+        let mut tokenizer = Self::from_json("an exported tokenizer", json.as_bytes(), None)?;
+        let shared = Arc::get_mut(&mut tokenizer.shared).expect("the tokenizer is new");
+        (shared.affixes, shared.bos, shared.eos) = (affixes, bos, eos);
+        Ok(tokenizer)
+    }
+
+    /// Equal for tokenizers whose first `vocab` token IDs have the same meaning, however they split a text.
+    pub fn hash_vocabulary(&self, vocab: usize) -> [u8; 32] {
+        let mut bytes = Vec::new();
+        for id in 0..vocab as u32 {
+            self.append_bytes(id, false, &mut bytes);
+            bytes.extend((bytes.len() as u32).to_le_bytes());
+        }
+        blake3::derive_key("distkv vocabulary v1", &bytes)
+    }
+
+    /// The memory of the recently encoded pieces.
+    pub fn cache_bytes(&self) -> usize {
+        self.shared.encoder.cache_bytes()
     }
 
     /// Builds a tokenizer from GGUF metadata. Returns `None` if the file has no tokenizer.

@@ -33,6 +33,23 @@ fn texts(tokenizer: &Tokenizer, ids: &[u32]) -> Vec<String> {
     ids.iter().map(|id| tokenizer.token_text(*id)).collect()
 }
 
+fn assert_survives_export(tokenizer: &Tokenizer, text: &str) {
+    let copy = Tokenizer::import(tokenizer.export().unwrap()).unwrap();
+    let behavior = |it: &Tokenizer| {
+        let ids = [true, false].map(|adds_special| it.encode(text, adds_special).unwrap());
+        let decoded = [true, false].map(|skips_special| it.decode(&ids[0], skips_special).unwrap());
+        let special = Vec::from_iter((0..it.vocab_size() as u32).filter(|id| it.is_special(*id)));
+        let data = serde_json::to_string(&it.export().unwrap()).unwrap();
+        (ids, decoded, special, it.bos(), it.eos(), it.hash_vocabulary(it.vocab_size()), data)
+    };
+    assert_eq!(behavior(&copy), behavior(tokenizer));
+}
+
+#[test]
+fn a_gguf_tokenizer_survives_export() {
+    [true, false].into_iter().for_each(|prefix| assert_survives_export(&pieces(prefix), "the ré</s> in  there"));
+}
+
 #[test]
 fn sentencepiece_merges_by_score() {
     let tokenizer = pieces(true);
@@ -186,6 +203,7 @@ fn tiktoken_merges_by_rank() {
     assert_eq!(ids, [97, 258, 262, 259, 260, 120, 121, 122, 122]);
     assert_eq!(tokenizer.decode(&ids, true).unwrap(), "abcd<t>xyzxyzz");
     assert_eq!((tokenizer.eos(), tokenizer.vocab_size(), tokenizer.is_special(261)), (Some(260), 516, true));
+    assert_survives_export(&tokenizer, "abcd<t>xyz[EOS]xyzz");
     assert!(open(&ranks, "other.Tokenizer").err().unwrap().contains("\"other.Tokenizer\" is not supported"));
     assert!(open("YQ== 0\nYg== 5\n", kimi).err().unwrap().contains("rank 1"));
     assert!(open("YQ== 0\n", kimi).err().unwrap().contains("a byte has no token"));

@@ -10,8 +10,8 @@ use super::families::{ALL, Description};
 use super::options::{FIXED, override_settings};
 use super::processor::{Filter, Processor, Sizing, WHITE};
 use super::tensors::{Tensors, stored_tensors};
-use super::{MAX_PIXELS, Vision, mmproj};
-use crate::config::{Bidirectional, ModelConfig};
+use super::{ImageLayout, MAX_PIXELS, Vision, mmproj};
+use crate::config::ModelConfig;
 use crate::error::{ModelError, Result};
 use crate::fields::{Fields, show};
 use crate::fingerprint::Feed;
@@ -33,6 +33,20 @@ pub fn open(model: &ModelFiles, mmproj: Option<&Path>, overrides: Map<String, Va
         None => open_hf(model, overrides)?,
     };
     described.map(|described| Vision::new(described, model)).transpose()
+}
+
+/// Like [`open`], but reads no weights. Those in safetensors files need not exist, and `mmproj` needs only its header.
+pub fn read_layout(
+    model: &ModelFiles,
+    mmproj: Option<&Path>,
+    overrides: Map<String, Value>,
+) -> Result<Option<ImageLayout>> {
+    let described = match mmproj {
+        Some(file) => Some(mmproj::open(file, &model.config, overrides).map(|(family, _, it, _)| (family, it))?),
+        None => read_directory(model, overrides)?.map(|(family, _, processor)| (family, processor)),
+    };
+    let layout = described.map(|(family, processor)| ImageLayout::new(family, processor, model)).transpose();
+    layout.map_err(|missing| ModelError::path(&model.path, missing.to_string()))
 }
 
 /// True for the name of a GGUF file with a vision tower.
@@ -104,13 +118,9 @@ pub(crate) fn describe(
 
 impl Vision {
     fn new((family, config, processor, tensors): Described, model: &ModelFiles) -> Result<Self> {
-        let (text, mismatch) = (&model.config, |problem: String| ModelError::file(tensors.file_name(), problem));
-        let id = |token| model.tokenizer.as_ref()?.token_id(token).filter(|id| (*id as usize) < text.vocab);
-        // Some GGUF files of Gemma 3 lack the placeholder, which has no embedding.
-        let placeholder = [family.tokens[0], "<pad>"].into_iter().find_map(|token| Some((id(token)?, token)));
-        let Some(placeholder) = placeholder.filter(|_| id(family.tokens[1]).is_some()) else {
-            return Err(mismatch(format!("the model's tokenizer lacks the tokens {:?} of this tower", family.tokens)));
-        };
+        let layout = ImageLayout::new(family, processor, model);
+        let (text, layout) =
+            (&model.config, layout.map_err(|it| ModelError::file(tensors.file_name(), it.to_string()))?);
         let mut hasher = blake3::Hasher::new_derive_key("distkv vision tower v1");
         family.projector_type.feed(&mut hasher);
         config.feed(&mut hasher);
@@ -118,9 +128,7 @@ impl Vision {
         tensors.feed(&mut hasher);
         text.extras.rope_axes.feed(&mut hasher);
         (0..text.layers).for_each(|layer| text.is_bidirectional(layer).feed(&mut hasher));
-        let (fingerprint, has_rope_axes) = (*hasher.finalize().as_bytes(), !text.extras.rope_axes.is_empty());
-        let is_bidirectional = text.extras.bidirectional != Bidirectional::Never;
-        Ok(Self { config, family, processor, tensors, placeholder, fingerprint, has_rope_axes, is_bidirectional })
+        Ok(Self { config, layout: layout.with_fingerprint(*hasher.finalize().as_bytes()), tensors })
     }
 }
 

@@ -6,6 +6,7 @@
 mod config;
 mod families;
 mod file;
+mod layout;
 mod load;
 mod metadata;
 mod miniature;
@@ -20,19 +21,19 @@ mod tests;
 mod tower;
 mod weights;
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use distkv_kv::name::ImageSpan;
 use distkv_kv::step::StepImages;
 use serde_json::{Map, Value};
 
-use crate::error::{ModelError, Result};
-use crate::fingerprint::Feed;
+use crate::error::Result;
 
 pub use config::TowerConfig;
 pub use file::{ImageFile, MAX_FILE_BYTES, MAX_PIXELS};
+pub use layout::ImageLayout;
 pub(crate) use load::describe;
-pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config};
+pub use load::{PROCESSOR_FILES, built_in, is_mmproj, open, preferred_mmproj, read_config, read_layout};
 pub use options::ImageOptions;
 pub use pixels::Pixels;
 pub use processor::Geometry;
@@ -42,15 +43,16 @@ pub use tower::{Encoder, Tower};
 /// A model's vision tower in its files, and how the model takes images.
 pub struct Vision {
     pub config: TowerConfig,
-    family: &'static families::Description,
-    processor: processor::Processor,
+    layout: ImageLayout,
     tensors: tensors::Tensors,
-    /// The token that stands for one embedding of an image, and its text.
-    placeholder: (u32, &'static str),
-    /// Hash of all that determines an image's KV, besides the image and the language model's fingerprint.
-    fingerprint: [u8; 32],
-    has_rope_axes: bool,
-    is_bidirectional: bool,
+}
+
+impl Deref for Vision {
+    type Target = ImageLayout;
+
+    fn deref(&self) -> &ImageLayout {
+        &self.layout
+    }
 }
 
 /// An image in a prompt.
@@ -64,36 +66,9 @@ pub struct PromptImage {
 }
 
 impl Vision {
-    /// An image's tokens must be computed in one step.
-    pub fn is_bidirectional(&self) -> bool {
-        self.is_bidirectional
-    }
-
-    /// The maximum number of tokens per frame, which is a whole image or one tile.
-    pub fn max_frame_tokens(&self) -> usize {
-        self.processor.max_frame_tokens()
-    }
-
-    pub fn geometry(&self, file: &ImageFile) -> Result<Geometry> {
-        let geometry = file.options.apply(&self.processor)?.geometry(file.size())?;
-        let (tokens, limit) = (geometry.grid.area(), self.max_frame_tokens());
-        if tokens > limit {
-            let remedy = "raise the size with --mm-processor-kwargs";
-            return Err(ModelError::Image(format!(
-                "it would have {tokens} tokens, and the server takes {limit}; {remedy}"
-            )));
-        }
-        Ok(geometry)
-    }
-
-    /// The options of a request with these `mm_processor_kwargs`.
-    pub fn options(&self, kwargs: &Map<String, Value>) -> Result<ImageOptions> {
-        ImageOptions::default().with_processor_kwargs(kwargs, &self.processor)
-    }
-
     /// Makes the background of `options` that of requests which set none.
     pub fn with_background(mut self, options: ImageOptions) -> Self {
-        self.processor.background = options.background.unwrap_or(self.processor.background);
+        self.layout = self.layout.with_background(options);
         self
     }
 
@@ -106,30 +81,6 @@ impl Vision {
     pub fn pixels(&self, file: &ImageFile) -> Result<Pixels> {
         let processor::Processor { background, filter, .. } = file.options.apply(&self.processor)?;
         Pixels::new(file.decode(background)?, self.geometry(file)?, filter)
-    }
-
-    /// Assigns the placeholders in `prompt` to `files`, in order.
-    pub fn locate(&self, prompt: &[u32], files: &[ImageFile]) -> Result<Vec<PromptImage>> {
-        let mut positions = (0..).zip(prompt).filter(|(_, token)| **token == self.placeholder.0).map(|(at, _)| at);
-        let mismatch =
-            || ModelError::Image(format!("the prompt's {} tokens do not match its images", self.placeholder.1));
-        let (mut images, mut shift) = (Vec::new(), 0);
-        for file in files {
-            let geometry = self.geometry(file)?;
-            let placeholders: Vec<u32> = positions.by_ref().take(geometry.tokens()).collect();
-            let last = *placeholders.get(geometry.tokens() - 1).ok_or_else(mismatch)?;
-            let tokens = placeholders[0] as usize..last as usize + 1;
-            if (self.has_rope_axes || self.is_bidirectional()) && tokens.len() > placeholders.len() {
-                return Err(mismatch());
-            }
-            let mut hasher = blake3::Hasher::new_derive_key("distkv image v1");
-            geometry.feed(hasher.update(&self.fingerprint).update(file.digest()));
-            file.options.apply(&self.processor)?.feed_changes(&self.processor, &mut hasher);
-            shift += if self.has_rope_axes { (geometry.tokens() - geometry.grid.longest()) as u32 } else { 0 };
-            let span = ImageSpan { tokens, content: *hasher.finalize().as_bytes(), shift };
-            images.push(PromptImage { file: file.clone(), span, geometry, placeholders });
-        }
-        if positions.next().is_some() && !files.is_empty() { Err(mismatch()) } else { Ok(images) }
     }
 
     /// Adds the rows of a sequence with these `images` to a step. They compute `tokens` and start at
@@ -156,11 +107,6 @@ impl Vision {
         if self.is_bidirectional() && first < end {
             step.spans.push(row(placeholders[first])..row(placeholders[end - 1]) + 1);
         }
-    }
-
-    /// If true, the [positions](StepImages::positions) of all rows must be listed before [`add_rows`](Self::add_rows).
-    pub fn has_rope_axes(&self) -> bool {
-        self.has_rope_axes
     }
 }
 

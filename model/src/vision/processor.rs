@@ -1,5 +1,7 @@
 //! The sizes to which images are scaled. They follow each family's image processor in transformers, with its rounding.
 
+use serde::{Deserialize, Serialize};
+
 use crate::error::ModelError;
 use crate::fingerprint::Feed;
 
@@ -43,7 +45,7 @@ impl Size {
 }
 
 /// All sizes are in pixels.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Sizing {
     /// The longer side is scaled to `longest`. If `splits`, the image is then stretched to whole square tiles, which are
     /// followed by a thumbnail.
@@ -65,7 +67,7 @@ pub(super) enum Sizing {
 }
 
 /// A resampling filter, with its number in Pillow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Filter {
     Lanczos = 1,
     Bilinear = 2,
@@ -78,7 +80,7 @@ impl Filter {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Processor {
     pub sizing: Sizing,
     pub filter: Filter,

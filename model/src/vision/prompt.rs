@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ImageFile, PromptImage, Vision};
+use super::{ImageFile, ImageLayout, PromptImage};
 use crate::chat::{Chat, ChatTemplate, Prompt};
 use crate::error::{ModelError, Result};
 use crate::tokenizer::{MARK, Purpose, Tokenizer};
@@ -29,7 +29,7 @@ fn parts(text: &str, images: usize) -> impl Iterator<Item = Part<'_>> {
     })
 }
 
-impl Vision {
+impl ImageLayout {
     /// Like [`ChatTemplate::prompt`], for a chat whose marks refer to `files`. The prompt has the images of the messages
     /// that the template renders, and a note for each that is `None`.
     pub fn prompt(
