@@ -10,6 +10,7 @@ use safetensors::SafeTensors;
 use serde_json::{Value, json};
 
 use crate::common::server::Server;
+use crate::ingress::cluster::{Node, name};
 
 pub fn golden() -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/embeddings.json");
@@ -60,6 +61,22 @@ pub fn compare(mut command: Command, case: &str, tolerance: f32) {
     }
     // `max_seq_length` is 200, and the context is 256.
     assert!(matches!(embed(&json!("a".repeat(201))), Err(ureq::Error::StatusCode(400))));
+}
+
+#[test]
+fn a_node_without_a_model_returns_the_vectors_of_the_node_that_has_it() {
+    let (golden, folder, cluster) = (golden(), tempfile::tempdir().unwrap(), name());
+    write_model(folder.path(), &golden["cases"]["llama"]);
+    let runner = Node::start(folder.path(), &cluster, 1024, None, &["--batch-invariant"]);
+    let front = Node::serve(&cluster, Some(&runner), &["--no-model", "--kv-memory", "1MiB"]);
+    front.wait_for_peers(1);
+    for (input, status) in [(golden["texts"].clone(), 200), (json!("a".repeat(201)), 400)] {
+        let [direct, forwarded] = [&runner, &front].map(|node| {
+            let (status, mut body) = node.post_to("/v1/embeddings", &json!({"input": input}));
+            (status, ["data", "usage", "error"].map(|field| body[field].take()))
+        });
+        assert_eq!((direct.0, &forwarded), (status, &direct));
+    }
 }
 
 #[test]

@@ -17,6 +17,9 @@ use crate::adapters;
 use crate::common::server::Server;
 use mock::{COMMIT, Files, MockHub};
 
+use crate::ingress::cluster::Node;
+use crate::ingress::swaps::Case;
+
 const NAME: &str = "org/tiny";
 const WEIGHTS: &str = "model.safetensors";
 
@@ -319,7 +322,15 @@ fn gguf(architecture: &str) -> [Vec<u8>; 2] {
         header.resize(header.len().next_multiple_of(32), 0);
         [header, data].concat()
     };
+    let strings = |texts: &[&str]| {
+        let items = texts.iter().flat_map(|text| string(text));
+        Vec::from_iter(8u32.to_le_bytes().into_iter().chain((texts.len() as u64).to_le_bytes()).chain(items))
+    };
     let fields = [
+        field("tokenizer.ggml.model", 8, &string("gpt2")),
+        field("tokenizer.ggml.pre", 8, &string("llama-bpe")),
+        field("tokenizer.ggml.tokens", 9, &strings(&["a", "b"])),
+        field("tokenizer.ggml.merges", 9, &strings(&[])),
         field("general.description", 8, &string(&"x".repeat(2 << 20))),
         field("general.architecture", 8, &string(architecture)),
         field("llama.attention.layer_norm_rms_epsilon", 6, &1e-5f32.to_le_bytes()),
@@ -345,6 +356,20 @@ fn a_gguf_model_is_downloaded_with_its_16_bit_tower() {
     let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).collect());
     stdout(&mut setup.download());
     assert_eq!(towers.map(|name| setup.cached(name).exists()), [false, true]);
+}
+
+#[test]
+fn a_model_that_is_not_loaded_tokenizes_without_its_weights_or_those_of_its_tower() {
+    let ([first, second], case) = (gguf("llama"), Case::new());
+    let (weights_bytes, tower) = (first.len(), ("mmproj-f16.gguf", first.clone()));
+    let files = [("m-Q8_0-00001-of-00002.gguf", first), ("m-Q8_0-00002-of-00002.gguf", second), tower];
+    let setup = Setup::new(files.map(|(name, bytes)| (name.to_owned(), bytes)).into());
+    let args = [&case.path("a"), "org/tiny:Q8_0", "--kv-tokens", "128"];
+    let node = Node::serve_with(setup.command(&[]), &case.1, None, &args);
+    let (status, response) = node.post_to("/tokenize", &json!({"model": "org/tiny:Q8_0", "prompt": "ba"}));
+    assert_eq!((status, &response["tokens"]), (200, &json!([1, 0])), "{response}");
+    assert!(setup.hub.offsets("mmproj-f16.gguf").contains(&0));
+    assert!(setup.hub.state().sent < weights_bytes);
 }
 
 #[test]

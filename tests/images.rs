@@ -447,6 +447,20 @@ fn a_model_without_its_tower_serves_text() {
 }
 
 #[test]
+fn a_node_without_a_model_lays_out_the_images_of_every_family() {
+    let cluster = name();
+    let front = Node::serve(&cluster, None, &["--no-model", "--kv-memory", "1MiB"]);
+    for model in MODELS.map(VisionModel::write) {
+        let runner = Node::start(model.dir.path(), &cluster, 2048, Some(&front), &["--served-model-name", "vision"]);
+        until("the model to be listed", || front.get("/v1/models").contains("vision"));
+        assert_matches_transformers(&model, &front);
+        assert_eq!(images_encoded(&runner), 2);
+        runner.signal(Signal::TERM);
+        until("the model to be gone", || !front.get("/v1/models").contains("vision"));
+    }
+}
+
+#[test]
 fn generate_and_batch_take_images() {
     let model = VisionModel::write("gemma4-e");
     let body = chat([user([image("flag"), json!({"type": "text", "text": "What?"})])], 8);

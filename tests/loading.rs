@@ -34,11 +34,11 @@ impl Loading {
         synth::synth_to(folder, &config(), 1, DType::F32).unwrap();
         synth::write_tokenizer(folder, 260).unwrap();
         fs::remove_file(folder.join("config.json")).unwrap();
-        for name in ["config.json", "template"] {
+        for name in ["config.json", "keys"] {
             mknodat(CWD, folder.join(name), FileType::Fifo, Mode::RWXU, 0).unwrap();
         }
         let mut command = Command::new(env!("CARGO_BIN_EXE_distkv"));
-        command.args(["serve", ".", "--chat-template", "template", "--kv-tokens", "256", "--threads", "1"]);
+        command.args(["serve", ".", "--kv-tokens", "256", "--threads", "1"]);
         command.args(["--log", "distkv::cli=info", "--log-format", "json"]).args(options);
         let mut child = command.current_dir(folder).env_remove("DISTKV_LISTEN").stderr(Stdio::piped()).spawn().unwrap();
         let log = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -74,7 +74,7 @@ fn exchange(mut stream: impl Read + Write, target: &str, body: &str) -> (u16, Op
 #[test]
 fn every_route_reports_the_progress_until_the_model_is_loaded() {
     let folder = tempfile::tempdir().unwrap();
-    let mut node = Loading::start(folder.path(), &["--port", "0"]);
+    let mut node = Loading::start(folder.path(), &["--port", "0", "--api-key-file", "keys"]);
     let address = node.address.clone().unwrap();
     let stream = TcpStream::connect(&address).unwrap();
     let larger_than_socket_buffers = " ".repeat(8 << 20);
@@ -92,15 +92,15 @@ fn every_route_reports_the_progress_until_the_model_is_loaded() {
     assert!(!status.status.success() && error.contains("the model is loading"), "{error}");
 
     fs::write(folder.path().join("config.json"), config().to_string()).unwrap();
-    // Opening the pipe waits for the node, which reads the template after the weights.
-    let mut template = fs::File::options().write(true).open(folder.path().join("template")).unwrap();
+    // Opening the pipe waits for the node, which reads the keys after the weights.
+    let mut keys = fs::File::options().write(true).open(folder.path().join("keys")).unwrap();
     let (status, _, body) = exchange(&stream, "GET /health", "");
     let progress = &body["progress"];
     assert!(status == 503 && progress["loaded_bytes"] == progress["total_bytes"], "{body}");
     assert!(body["error"]["message"].as_str().unwrap().contains("100%"), "{body}");
 
-    template.write_all(b"{{ messages[0].content }}").unwrap();
-    drop(template);
+    keys.write_all(b"secret\n").unwrap();
+    drop(keys);
     node.wait_for("ready");
     assert_eq!(exchange(&stream, "GET /ready", "").0, 200, "a connection from before must reach the API");
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use distkv_compute::device::DeviceError;
-use distkv_engine::engine::{Rejected, Submission, Submit};
+use distkv_engine::engine::Rejected;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::rblock::KvDtype;
 use distkv_model::load::ModelFiles;
-use distkv_server::{ServerState, serve};
+use distkv_server::serve;
 use serde_json::{Value, json};
 
 use crate::common::cluster::{Cluster, Setup, greedy, model, outcome, prompt, tokens, until};
@@ -48,7 +48,7 @@ fn requests_fail_and_loans_are_repaid() {
     assert_eq!(cluster.node.stats().lost, Some(reason));
     let (engine, request) = (cluster.node.handle().unwrap(), greedy(prompt(3, 5), 1));
     assert_eq!(engine.submit(request.clone()).err(), Some(Rejected::Draining));
-    assert_eq!(engine.resume(Submission::new(request).0), Err(Rejected::Draining));
+    assert_eq!(engine.resume(request).err(), Some(Rejected::Draining));
     let lender = cluster.lenders[0].lent_pool().unwrap();
     until("the loan to be repaid", || lender.table().counts().used == 0);
     cluster.stop();
@@ -92,7 +92,7 @@ fn the_node_is_no_longer_healthy() {
     let setup = Setup::new(FabricChoice::Shm, KvDtype::F32, &[256]);
     let cluster = start_failing(&setup, &files);
     let ready = Arc::new(AtomicBool::new(true));
-    let state = ServerState::new(None, cluster.node.stats_source(), Arc::new(|| json!({})), ready);
+    let state = crate::server::toy::state_in(Default::default(), None, Some(cluster.node.stats_source()), ready);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();

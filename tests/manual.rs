@@ -306,9 +306,11 @@ fn reference_has_the_metrics() {
     // Others appear only once a GPU has computed.
     let on_gpu = Metrics::new(Arc::new(|| EngineStats { device_ns: (1, 1), ..Default::default() }));
     existing.extend(exported_metrics(&on_gpu.encode().unwrap()));
-    // This one has no sample before a failover.
-    if read("server/src/ingress/stats.rs").contains("register(\"requests_continued\"") {
-        existing.insert("requests_continued_total{reason}".into());
+    // These have no sample before a failover or a move.
+    let source = read("server/src/dispatch/stats.rs");
+    for name in ["requests_continued", "requests_moved"].iter().filter(|name| source.contains(&format!("(\"{name}\"")))
+    {
+        existing.insert(format!("{name}_total{{reason}}"));
     }
 
     let page = read("docs/metrics.md");

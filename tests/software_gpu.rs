@@ -451,7 +451,7 @@ fn gpus_of_several_processes_lend_to_each_other() {
     let join = |tokens| serve(&model, tokens, &["--join", &fabric]);
     // The request fits in no single node, so it has to borrow again after one creditor is killed.
     let mut lenders = vec![join(240), join(240), first];
-    let node = join(96);
+    let node = serve(&model, 96, &["--join", &fabric, "--place", "local"]);
     let cluster = |server: &Server| -> Value {
         let response = ureq::get(format!("{}/cluster", server.url)).call().unwrap();
         serde_json::from_reader(response.into_body().into_reader()).unwrap()

@@ -144,10 +144,12 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("lane", &["codec", "kv", "control", "schedule", "transfer"]),
     ("step_loop", &["schedule", "lane"]),
     ("policy", &["kv", "control", "schedule"]),
-    ("residency", &["codec", "kv", "control", "policy"]),
+    ("residency", &["codec", "kv", "control", "schedule", "policy"]),
+    ("dispatch", &["codec", "kv", "control", "schedule", "policy", "residency", "updates"]),
     (
         "sim",
         &[
+            "codec",
             "kv",
             "workload",
             "planted",
@@ -157,6 +159,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "step_loop",
             "policy",
             "residency",
+            "dispatch",
             "transfer",
             "updates",
         ],
@@ -191,6 +194,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "kv",
             "control",
+            "policy",
             "schedule",
             "lane",
             "device",
@@ -228,7 +232,6 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "engine",
         ],
     ),
-    ("ingress", &["codec", "kv", "control", "policy", "model", "updates", "engine", "node"]),
     (
         "server",
         &[
@@ -243,7 +246,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "updates",
             "engine",
             "node",
-            "ingress",
+            "policy",
+            "dispatch",
             "residency",
         ],
     ),

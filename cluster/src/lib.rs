@@ -1,7 +1,8 @@
-//! Cluster logic as state machines without clocks or sockets: the control plane, both ends of a lane, transfers,
-//! updates, swaps and the step loop. `distkv-engine` drives them in a node, and `distkv-sim` in virtual time.
+//! Cluster logic as state machines without clocks or sockets: the control plane, the dispatcher, both ends of a
+//! lane, transfers, updates, swaps and the step loop. A node drives them, and so does `distkv-sim` in virtual time.
 
 pub mod control;
+pub mod dispatch;
 pub mod lane;
 pub mod policy;
 pub mod residency;

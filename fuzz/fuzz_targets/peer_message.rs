@@ -1,24 +1,24 @@
-//! Decrypted messages between ingress and runner: arbitrary bytes either fail to decode, or decode to a forwarded
-//! request or a reply frame that re-encodes to the same bytes.
+//! Decrypted messages between HTTP servers: arbitrary bytes either fail to decode, or decode to a message that
+//! re-encodes to the same bytes.
 #![no_main]
 
-use distkv_server::ingress::Keys;
-use distkv_server::ingress::wire::{ForwardedRequest, Frame};
+use distkv_codec::{decode, to_vec};
+use distkv_model::vision::ImageFile;
+use distkv_server::dispatch::work::{decode_frame, decode_message};
+use distkv_server::peer::channel::Hello;
+use distkv_server::peer::{Call, CallError};
+use distkv_server::{Listing, StoreReply};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let mut again = Vec::new();
-    if let Ok(request) = ForwardedRequest::decode(bytes) {
-        request.encode(&mut again);
-        assert_eq!(again, bytes);
-    }
-    again.clear();
-    if let Ok(frame) = Frame::decode(bytes) {
-        frame.encode(&mut again);
-        assert_eq!(again, bytes);
-    }
-    // On the wire, bytes that were not sealed with the key must never be accepted.
-    let keys = Keys::new([0; 32]);
-    assert!(keys.open_request(bytes).is_none());
-    assert!(!matches!(keys.reply_codec(&[0; 16]).decode(&mut bytes.to_vec()), Ok(Some(_))));
+    let again = [
+        decode_message(bytes).map(|it| to_vec(&it)),
+        decode_frame(bytes).map(|it| to_vec(&it)),
+        Listing::decode(bytes).map(|it| to_vec(&it)),
+        decode::<Call>(bytes).map(|it| to_vec(&it)),
+        decode::<Result<StoreReply, CallError>>(bytes).map(|it| to_vec(&it)),
+        decode::<Result<Vec<Option<ImageFile>>, CallError>>(bytes).map(|it| to_vec(&it)),
+    ];
+    assert!(again.iter().flatten().all(|again| again == bytes));
+    assert!(Hello::from_header(bytes, &[0; 32]).is_err(), "a header without the key was accepted");
 });

@@ -68,6 +68,13 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// The sequences that the step works on in earnest. A chunk ends at a block boundary, and the few rows that it leaves
+    /// go to later prompts, so sooner or later each waiting prompt gets some. That must not bind it to this instance.
+    pub fn main_sequences(&self, block_tokens: usize) -> impl Iterator<Item = SeqId> {
+        let least = self.items.iter().map(|item| item.rows.len()).max().unwrap_or(0).min(block_tokens);
+        self.items.iter().filter(move |item| item.rows.len() >= least || !item.logits.is_empty()).map(|item| item.seq)
+    }
+
     pub(super) fn clear(&mut self) {
         self.tokens.clear();
         self.slots.clear();

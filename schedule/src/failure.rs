@@ -1,8 +1,44 @@
-//! Why a request that was accepted has failed. The same value reaches the client's node from wherever the request ran.
+//! How a request ends, or why it does not begin. The same values reach the client's node from wherever it ran.
 
 use serde::{Deserialize, Serialize};
 
-/// Each variant has the message for the client.
+/// Why a generation ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FinishReason {
+    /// A stop token.
+    Stop,
+    /// `max_tokens` or the model's length reached.
+    Length,
+    /// A trainer's pause has ended it.
+    Abort,
+}
+
+/// Why an engine has rejected a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Rejected {
+    /// Longer than this model or cluster can ever hold.
+    #[error("the request needs {tokens} tokens of context (prompt + max_tokens at least 1); the limit is {limit}")]
+    TooLong {
+        /// Prompt tokens plus one.
+        tokens: usize,
+        /// Longest context.
+        limit: usize,
+    },
+    /// The queue is full: try again later.
+    #[error("overloaded: {waiting} requests are waiting")]
+    Overloaded {
+        /// Requests in the queue.
+        waiting: usize,
+    },
+    /// The engine is shutting down.
+    #[error("draining: this node takes no new requests")]
+    Draining,
+    /// The request needs the memory of a creditor that does not work at present. Has the message that names it.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// Why a request that was accepted has failed. Each variant has the message for the client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
     /// The KV memory that the instance can reach does not hold the prompt.

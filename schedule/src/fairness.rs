@@ -4,6 +4,8 @@
 //! Shares are counted in running sequences. If every request has one sequence and all have the same tenant and
 //! priority, the order is first come, first served.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::lendable::Seniority;
@@ -25,6 +27,19 @@ impl Flow {
     pub fn seniority(&self) -> Seniority {
         Seniority { arrived_us: self.arrived_us, request: self.request }
     }
+}
+
+/// True if a queue with this `limit` takes a request of `tenant`. `waiting` has its tenants, each with a number of requests.
+///
+/// A full queue still takes requests of a tenant that has less than an equal share of the limit. With k tenants, the queue
+/// can thus reach `limit * (1 + 1/2 + … + 1/k)`.
+pub fn has_share(limit: usize, waiting: impl Iterator<Item = (u64, usize)> + Clone, tenant: u64) -> bool {
+    if waiting.clone().map(|(_, count)| count).sum::<usize>() < limit {
+        return true;
+    }
+    let mut counts = BTreeMap::from([(tenant, 0)]);
+    waiting.for_each(|(tenant, count)| *counts.entry(tenant).or_default() += count);
+    counts[&tenant] < limit / counts.len()
 }
 
 /// The number of sequences per tenant and per request.

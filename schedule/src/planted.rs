@@ -33,6 +33,10 @@ pub enum Bug {
     TimedYield,
     /// A forwarded request that has exhausted the cluster's memory keeps looking for an instance.
     RetryExhausted,
+    /// A request's first token does not pin it to its weights.
+    NoPin,
+    /// A request resumes without the last token that its client has got.
+    ShortResume,
     /// A sequence waits for the memory that its own replicas hold.
     OwnReplicas,
     /// A debtor counts on a creditor whose ranks divide the layers differently.

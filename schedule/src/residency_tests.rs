@@ -78,7 +78,8 @@ fn another_tenant_or_a_more_urgent_request_is_not_held_back() {
 /// The steps from the end of request `id` to the admission of the next conversation, which waits for its memory.
 fn steps_retained(world: &mut World, id: SeqId) -> usize {
     let prompt = (0..300).map(|at| at * 1000 + 5000 + id as u32).collect();
-    world.scheduler.add(NewSequence { id: id + 1, prompt, limit: 302, ..NewSequence::default() });
+    let flow = Flow { arrived_us: world.now.as_micros() as u64, ..Flow::default() };
+    world.scheduler.add(NewSequence { id: id + 1, prompt, limit: 302, flow, ..NewSequence::default() });
     while !step(world).contains(&id) {}
     (1..).find(|_| step(world).is_empty() && world.scheduler.get(id + 1).is_some()).unwrap() - 1
 }

@@ -31,6 +31,14 @@ impl Tenant {
         self.requests.remove(self.requests.iter().position(|request| request.flow == flow)?)
     }
 
+    /// A request that has waited at another instance goes ahead of those that have arrived after it.
+    fn insert_by_arrival(&mut self, request: Request) {
+        let (Flow { priority, arrived_us, .. }, requests) = (request.flow, &mut self.requests);
+        let end = requests.partition_point(|other| other.flow.priority <= priority);
+        let is_later = |other: &&Request| other.flow.priority == priority && other.flow.arrived_us > arrived_us;
+        requests.insert(end - requests.range(..end).rev().take_while(is_later).count(), request);
+    }
+
     fn insert_last(&mut self, request: Request) {
         let at = self.requests.partition_point(|other| other.flow.priority <= request.flow.priority);
         self.requests.insert(at, request);
@@ -60,7 +68,7 @@ impl Waiting {
         let tenant = &mut self.tenants[at];
         match tenant.requests.iter_mut().rfind(|request| request.flow == s.params.flow) {
             Some(request) => request.sequences.push_back(s),
-            None => tenant.insert_last(Request { flow: s.params.flow, sequences: VecDeque::from([s]) }),
+            None => tenant.insert_by_arrival(Request { flow: s.params.flow, sequences: VecDeque::from([s]) }),
         }
     }
 

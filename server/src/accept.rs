@@ -12,9 +12,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::ConnectInfo;
 use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
 use hyper::service::{Service, service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -195,9 +195,8 @@ async fn serve_http(
     Dispatcher { routes, mut closed }: Dispatcher,
     select: fn(&Routes) -> &Router,
 ) {
-    // Protocol auto-detection would wait forever on a client that sends nothing.
-    let mut builder = Builder::new(TokioExecutor::new()).http1_only();
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    let mut builder = Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let (request_seen_tx, mut request_seen) = watch::channel(false);
     let app = service_fn(move |mut request: hyper::Request<Incoming>| {
         request_seen_tx.send_replace(true);
@@ -206,7 +205,7 @@ async fn serve_http(
         }
         TowerToHyperService::new(select(&routes.borrow()).clone()).call(request)
     });
-    let connection = builder.serve_connection(TokioIo::new(socket), app);
+    let connection = builder.serve_connection(TokioIo::new(socket), app).with_upgrades();
     let mut connection = pin!(connection);
     let shutdown = async {
         drop(closed.wait_for(|closed| *closed).await);

@@ -6,25 +6,24 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Extension, State};
 use distkv_engine::node::ClearReport;
-use distkv_kv::name::Salt;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::fields::Fields;
 use super::job::blocking;
-use super::keys::Caller;
+use super::keys::{Caller, Salts};
 use super::state::ServerState;
 
 const MAX_SALT_BYTES: usize = 1024;
 /// How long a request to clear the cache waits for all nodes to confirm.
 const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The salt of a request. `cache_salt` is a secret, so errors do not quote it.
-pub(super) fn salt(fields: &Fields, caller: Caller) -> Result<Salt, ApiError> {
+/// The salts of a request. `cache_salt` is a secret, so errors do not quote it.
+pub(super) fn salts(fields: &Fields, caller: Caller) -> Result<Salts, ApiError> {
     match fields.get("cache_salt") {
-        None => Ok(caller.salt),
+        None => Ok(caller.salts),
         Some(Value::String(text)) if (1..=MAX_SALT_BYTES).contains(&text.len()) => {
-            Ok(caller.salt.with(text.as_bytes()))
+            Ok(caller.salts.with(text.as_bytes()))
         }
         Some(_) => {
             Err(ApiError::field("cache_salt", format!("`cache_salt` must be a string of 1 to {MAX_SALT_BYTES} bytes")))

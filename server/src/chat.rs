@@ -7,7 +7,7 @@ use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::{Map, Value, json};
 
-use super::arrival::{Arrival, Relayed};
+use super::arrival::Arrival;
 use super::conversation::Conversation;
 use super::conversation::images::Attachments;
 use super::error::ApiError;
@@ -16,9 +16,11 @@ use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
 use super::length::MaxTokens;
+use super::model::Model;
 use super::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
 use super::request::{Options, logprob_json, top_logprobs};
-use super::state::{Model, ServerState, TextModel};
+use super::state::ServerState;
+use super::text::TextModel;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::tools::ToolExtensions;
@@ -55,22 +57,22 @@ pub(super) struct ChatRequest {
 pub(super) async fn chat_completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now(relayed);
+    let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
+    let model = Model::of(&state, &fields).await?;
     let names = TokenNames::read(&fields)?;
     let include_reasoning = fields.bool("include_reasoning")?.unwrap_or(true);
     let request = ChatRequest {
         fields,
         names: Vec::new(),
         tools: ToolExtensions::default(),
-        images: state.attachments(),
+        images: model.attachments(),
         clamps_max_tokens: false,
     };
-    run(state, caller, request, arrival, |model, options, parser_config| {
+    run(state, (caller, model), request, arrival, |model, options, parser_config| {
         Box::new(ChatFormatter {
             envelope: Envelope::new("chatcmpl", origin, model, options.include_usage),
             text: model.text.clone(),
@@ -98,27 +100,26 @@ pub(super) fn require_single_choice(fields: &Fields) -> Result<(), ApiError> {
 /// Runs a chat request; `formatter` creates the endpoint's response formatter.
 pub(super) async fn run(
     state: Arc<ServerState>,
-    caller: Caller,
+    (caller, model): (Caller, Arc<Model>),
     mut request: ChatRequest,
     arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let names = std::mem::take(&mut request.names);
-    generate(&state, caller, request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
+    generate(&state, (caller, &model), request, arrival, formatter).await.map_err(|error| error.rename_fields(&names))
 }
 
 /// Its errors name chat fields.
 async fn generate(
     state: &Arc<ServerState>,
-    caller: Caller,
+    (caller, model): (Caller, &Arc<Model>),
     request: ChatRequest,
     arrival: Arrival,
     formatter: impl FnOnce(&Model, &Options, &ParserConfig) -> Box<dyn ResponseFormatter>,
 ) -> Result<Response, ApiError> {
     let fields = &request.fields;
-    let model = &*state.model(fields.string("model")?).await?;
     let mut admitted = state.admit()?;
-    let mut options = Options::read(fields, caller, model, state.policy)?;
+    let mut options = Options::read(fields, caller, model)?;
     if options.max_tokens == MaxTokens::Tokens(0) {
         let field = options.max_tokens_field;
         return Err(ApiError::field(field, format!("`{field}` must be at least 1")));
@@ -132,10 +133,10 @@ async fn generate(
     options.set_logprobs(logprobs(fields)?)?;
     options.details.routing.take_if(|_| options.stream);
     let mut conversation =
-        Conversation::translated(fields, (&*model.text, state.policy), &request.tools, request.images)?;
+        Conversation::translated(fields, (&*model.text, model.policy), &request.tools, request.images)?;
     admitted.reservation = fields.reservation();
     drop(request.fields);
-    let image_bytes = conversation.load_images(&*model.text, options.salt).await?;
+    let image_bytes = conversation.load_images(state, (caller, model), options.salt).await?;
     let text = model.text.clone();
     let (mut options, prompt, images, parser_config) = blocking(move || conversation.prepare(options, &*text)).await?;
     admitted.reservation.iter().for_each(|reservation| reservation.shrink(image_bytes));

@@ -8,16 +8,18 @@ use distkv_model::sampler::TokenLogprobs;
 use distkv_model::tokenizer::Purpose;
 use serde_json::{Map, Value, json};
 
-use super::arrival::{Arrival, Relayed};
+use super::arrival::Arrival;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
 use super::length::MaxTokens;
+use super::model::Model;
 use super::parser::ParserConfig;
 use super::request::{Options, logprob_count, logprob_json, top_logprobs};
-use super::state::{Model, ServerState, TextModel};
+use super::state::ServerState;
+use super::text::TextModel;
 use super::text::tokenize_error;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
@@ -67,15 +69,14 @@ impl Prompt {
 pub(super) async fn completions(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now(relayed);
+    let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
+    let model = &Model::of(&state, &fields).await?;
     let admitted = state.admit()?;
-    let mut options = Options::read(&fields, caller, model, state.policy)?;
+    let mut options = Options::read(&fields, caller, model)?;
     if fields.string("suffix")?.is_some_and(|suffix| !suffix.is_empty()) {
         return Err(ApiError::unsupported("suffix", "fill-in-the-middle is not implemented"));
     }

@@ -19,10 +19,13 @@ use serde_json::{Map, Value};
 use super::budget::Reservation;
 use super::error::ApiError;
 use super::fields::Fields;
+use super::keys::Caller;
+use super::model::Model;
 use super::parser::{ParserConfig, ToolCallFormat, control_token, has_channels};
 use super::policy::Policy;
 use super::request::Options;
-use super::state::TextModel;
+use super::state::ServerState;
+use super::text::TextModel;
 use super::text::prompt_error;
 use super::tools::{ToolExtensions, Tools};
 use images::Attachments;
@@ -60,7 +63,7 @@ impl Conversation {
             return Err(ApiError::field("messages", "`messages` is empty; it needs at least one message"));
         }
         let tools = Tools::read(fields, extensions, policy.is_for_training)?;
-        images.options = text.images().map_or(Ok(images.options), |input| input.options(fields))?;
+        images.options = text.images().map_or(Ok(images.options), |layout| images::options(layout, fields))?;
         let ending = match (fields.bool("continue_final_message")?, fields.bool("add_generation_prompt")?) {
             (Some(true), Some(true)) => {
                 return Err(ApiError::field(
@@ -92,9 +95,14 @@ impl Conversation {
     }
 
     /// Must precede the rendering. Returns the bytes of the files.
-    pub(super) async fn load_images(&mut self, text: &dyn TextModel, salt: Salt) -> Result<usize, ApiError> {
-        let Some((input, reservation)) = text.images().zip(self.reservation.as_ref()) else { return Ok(0) };
-        self.files = std::mem::take(&mut self.images).load(input, reservation, salt).await?;
+    pub(super) async fn load_images(
+        &mut self,
+        state: &Arc<ServerState>,
+        (caller, model): (Caller, &Model),
+        salt: Salt,
+    ) -> Result<usize, ApiError> {
+        let Some(reservation) = &self.reservation else { return Ok(0) };
+        self.files = std::mem::take(&mut self.images).load(state, (caller, model), reservation, salt).await?;
         Ok(self.files.iter().flatten().map(|file| file.bytes().len()).sum())
     }
 
@@ -104,7 +112,7 @@ impl Conversation {
         mut self,
         mut options: Options,
         text: &dyn TextModel,
-    ) -> Result<(Options, Vec<u32>, Vec<PromptImage>, ParserConfig), ApiError> {
+    ) -> Result<(Options, Vec<u32>, Vec<ImageFile>, ParserConfig), ApiError> {
         let (prompt, images) = self.fit_and_render(text, options.purpose)?;
         let template = self.template_source(text);
         let calls = (!self.tools.callable.is_empty()).then(|| text.parsers().call_format(template));
@@ -119,7 +127,7 @@ impl Conversation {
         options.stop.marker_tokens = parser_config.markers().filter_map(|mark| control_token(text, mark)).collect();
         options.stop.reasoning = Some(ParserConfig { tools: Vec::new(), ..parser_config.clone() });
         options.compile(&parser_config, self.tools.required, text)?;
-        Ok((options, prompt.tokens, images, parser_config))
+        Ok((options, prompt.tokens, images.into_iter().map(|image| image.file).collect(), parser_config))
     }
 
     pub(super) fn prompt(mut self, text: &dyn TextModel, purpose: Purpose) -> Result<Prompt, ApiError> {

@@ -7,20 +7,23 @@ use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use distkv_engine::engine::{Flow, Output, Request, Stream};
+use distkv_engine::engine::Output;
 use distkv_kv::name::Salt;
 use distkv_model::load::EmbeddingConfig;
-use distkv_model::sampler::SamplingParams;
 use distkv_model::tokenizer::Purpose;
 use serde_json::{Value, json};
 
-use super::cache;
 use super::completions::{Input, read_inputs};
+use super::dispatch::work::Work;
+use super::dispatch::{Choice, Submission};
 use super::error::ApiError;
 use super::fields::Fields;
 use super::job::{add_version, blocking};
 use super::keys::Caller;
-use super::state::{Model, ServerState, TextModel};
+use super::model::Model;
+use super::request::common_work;
+use super::state::ServerState;
+use super::text::TextModel;
 use super::text::tokenize_error;
 use super::upload::Upload;
 
@@ -35,7 +38,7 @@ pub(super) async fn embeddings(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
+    let model = &Model::of(&state, &fields).await?;
     let Some(config) = model.embedding.clone() else {
         return Err(ApiError::unsupported("model", "the served model is not an embedding model"));
     };
@@ -48,8 +51,14 @@ pub(super) async fn embeddings(
             return Err(ApiError::field("encoding_format", message));
         }
     };
-    let (salt, flow) = (cache::salt(&fields, caller)?, caller.flow(&fields)?);
+    let work = common_work(&fields, caller, model)?;
+    let salt = work.salts.of(model.isolates_keys);
     let (dimensions, keeps_length) = (fields.count("dimensions")?.or(config.dimensions), config.keeps_length);
+    let is_wrong = |dimensions: &usize| !(1..=model.hidden).contains(dimensions);
+    if let Some(dimensions) = dimensions.filter(is_wrong) {
+        let message = format!("`dimensions` must be from 1 to {}, not {dimensions}", model.hidden);
+        return Err(ApiError::field("dimensions", message));
+    }
     let sources = read_inputs(&fields, "input", model)?;
     if sources.len() > MAX_INPUTS {
         return Err(ApiError::field("input", format!("too many inputs: {}, the limit is {MAX_INPUTS}", sources.len())));
@@ -62,23 +71,19 @@ pub(super) async fn embeddings(
     })
     .await?;
     let prompt_tokens: usize = inputs.iter().map(Vec::len).sum();
-    let (mut embeddings, mut version) = (Vec::with_capacity(inputs.len()), None);
+    let (mut embeddings, mut version, mut pin) = (Vec::with_capacity(inputs.len()), None, None);
     for inputs in inputs.chunks(BATCH_SIZE) {
-        let streams =
-            inputs.iter().map(|input| model.engine.submit(request(input.clone(), state.salt(salt), flow, model)));
-        for stream in streams.collect::<Result<Vec<Stream>, _>>()? {
-            embeddings.push(embedding(stream, &mut version).await?);
+        let choices = inputs.iter().map(|input| (Work { prompt: input.clone(), ..work.clone() }, 0)).collect();
+        let submitted;
+        (submitted, pin) =
+            Submission { model: model.clone(), choices, n: 1, is_stream: false, pin }.submit(&state).await?;
+        for choice in submitted {
+            embeddings.push(embedding(choice, &mut version).await?);
         }
     }
     let mut data = Vec::with_capacity(embeddings.len());
     for (index, mut embedding) in embeddings.into_iter().enumerate() {
-        if let Some(dimensions) = dimensions {
-            if dimensions == 0 || dimensions > embedding.len() {
-                let message = format!("`dimensions` must be from 1 to {}, not {dimensions}", embedding.len());
-                return Err(ApiError::field("dimensions", message));
-            }
-            embedding.truncate(dimensions);
-        }
+        embedding.truncate(dimensions.unwrap_or(usize::MAX));
         if !keeps_length {
             normalize(&mut embedding);
         }
@@ -118,32 +123,14 @@ fn tokens(
     }
 }
 
-fn request(prompt: Vec<u32>, salt: Salt, flow: Flow, model: &Model) -> Request {
-    let sampling = SamplingParams::default();
-    Request {
-        images: Vec::new(),
-        prompt,
-        sampling,
-        max_tokens: 0,
-        stop_tokens: Vec::new(),
-        prompt_logprobs: false,
-        resume: Vec::new(),
-        salt,
-        flow,
-        adapter: model.adapter.clone(),
-    }
-}
-
 /// Sets `version` to the weights' version, if the engine names one.
-async fn embedding(mut stream: Stream, version: &mut Option<Arc<str>>) -> Result<Vec<f32>, ApiError> {
+async fn embedding(mut choice: Choice, version: &mut Option<Arc<str>>) -> Result<Vec<f32>, ApiError> {
     loop {
-        match stream.next().await {
-            Some(Output::Embedding(embedding)) => return Ok(embedding),
-            Some(Output::Failed(error)) => return Err(error.into()),
-            Some(Output::Version(name)) => *version = Some(name),
-            Some(Output::Finished { .. }) => return Err(ApiError::not_ready("a pause has aborted the request")),
-            Some(_) => {}
-            None => return Err(ApiError::internal("the engine dropped the request before it finished; try again")),
+        match choice.next().await? {
+            Output::Embedding(embedding) => return Ok(embedding),
+            Output::Version(name) => *version = Some(name),
+            Output::Finished { .. } => return Err(ApiError::not_ready("a pause has aborted the request")),
+            _ => {}
         }
     }
 }

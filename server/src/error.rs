@@ -2,6 +2,8 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use distkv_cluster::dispatch::Loss;
+use distkv_cluster::dispatch::message::Refusal;
 use distkv_engine::engine::{Rejected, RequestError};
 use serde_json::{Value, json};
 
@@ -70,13 +72,9 @@ impl ApiError {
         Self { status: StatusCode::NOT_FOUND, code: "not_found", ..Self::invalid(message) }
     }
 
-    /// 404: this node does not serve the requested model.
-    pub fn unknown_model(requested: &str, served: &str) -> Self {
-        Self {
-            code: "model_not_found",
-            param: Some("model".to_owned()),
-            ..Self::not_found(format!("the model `{requested}` does not exist; this node serves `{served}`"))
-        }
+    /// 404: no node serves the requested model.
+    pub fn unknown_model(message: String) -> Self {
+        Self { code: "model_not_found", param: Some("model".to_owned()), ..Self::not_found(message) }
     }
 
     /// 409.
@@ -117,6 +115,22 @@ impl ApiError {
             retry_after: Some(10),
             ..Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message)
         }
+    }
+
+    /// 500: an instance has the adapter's `name`, but not the adapter.
+    pub(crate) fn broken_adapter(name: &str, problem: &str) -> Self {
+        Self::internal(format!("this node cannot serve `{name}`: {problem}"))
+    }
+
+    /// 503: no node that has the model is left.
+    pub(crate) fn model_unavailable(message: &str) -> Self {
+        Self { code: "model_unavailable", retry_after: Some(10), ..Self::not_ready(message) }
+    }
+
+    pub(crate) fn model_lost(loss: &Loss) -> Self {
+        Self::model_unavailable(&format!(
+            "a node that has the model was lost, and no other could take its place: {loss}"
+        ))
     }
 
     /// 503: shutting down.
@@ -195,10 +209,38 @@ impl From<Rejected> for ApiError {
                 Self { param: None, message: error.message + ", or add KV memory to the cluster", ..error }
             }
             Rejected::Overloaded { .. } => Self::overloaded(message),
-            Rejected::Behind => Self::not_ready(&message),
             Rejected::Draining => Self::draining(),
             Rejected::Unavailable(_) => Self::unavailable(message),
-            Rejected::NoVisionTower | Rejected::NoAdapter => Self::invalid(message),
+        }
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> Self {
+        let no_room = |cause: &str| {
+            Self::model_unavailable(&format!("the model is not loaded, and no node can make room for it: {cause}"))
+        };
+        match refusal {
+            Refusal::LoadQueueFull => {
+                Self::overloaded("overloaded: too many requests are waiting for their models to load")
+            }
+            Refusal::Engine(rejected) => rejected.into(),
+            Refusal::LoadFailed(cause) => Self { code: "model_load_failed", ..Self::internal(cause) },
+            Refusal::BrokenAdapter(problem) => Self::internal(problem),
+            Refusal::Pinned(model) => no_room(&format!("`{model}` is always resident")),
+            Refusal::Needed => no_room("running requests have borrowed its memory, and fit nowhere else"),
+            Refusal::NotReady(cause) => Self::not_ready(&cause),
+            Refusal::Asleep => {
+                Self { code: "sleeping", retry_after: Some(10), ..Self::not_ready("the node is asleep; POST /wake_up") }
+            }
+            Refusal::NoAdapter => {
+                Self::model_unavailable("no node has the adapter that has begun the response any more")
+            }
+            Refusal::NoVisionTower => Self::invalid("no instance of the model has a vision tower for these images"),
+            Refusal::Unauthorized => Self::unauthorized(),
+            Refusal::OtherWeights | Refusal::OtherModel => {
+                Self::model_unavailable("no node is left that has the model, with the weights that the request needs")
+            }
         }
     }
 }

@@ -10,14 +10,14 @@ use super::job::blocking;
 use super::upload::Upload;
 
 /// Bodies above this size in bytes take longer to parse than a handoff to the blocking pool costs.
-pub(super) const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
+const MAX_INLINE_PARSE_BYTES: usize = 64 << 10;
 /// Parsing, translating and rendering take this many times the size of a body.
 const COPIES: usize = 8;
 /// The most that is reserved for that. A larger body is mostly images, which take less.
 const MAX_RESERVED_BYTES: usize = 256 << 20;
 
 /// Some Windows programs prepend a UTF-8 byte order mark.
-pub(super) fn without_mark(body: &[u8]) -> &[u8] {
+fn without_mark(body: &[u8]) -> &[u8] {
     body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
 }
 
@@ -27,6 +27,8 @@ pub(super) fn without_mark(body: &[u8]) -> &[u8] {
 pub(super) struct Fields {
     map: Map<String, Value>,
     /// The size of the body.
+    body_bytes: usize,
+    /// That and the size of the stored data.
     bytes: usize,
     reservation: Option<Arc<Reservation>>,
 }
@@ -34,7 +36,7 @@ pub(super) struct Fields {
 impl Fields {
     /// Parses a body. Large bodies are parsed on the blocking pool.
     pub(super) async fn from_body(Upload { bytes: body, reservation }: Upload) -> Result<Self, ApiError> {
-        let mut fields = Self { map: Map::new(), bytes: 0, reservation: Some(reservation) };
+        let mut fields = Self { map: Map::new(), body_bytes: body.len(), bytes: 0, reservation: Some(reservation) };
         fields.include(body.len()).await?;
         let is_small = body.len() <= MAX_INLINE_PARSE_BYTES;
         let parse = move || Self::parse(&body).map(|map| fields.translated(map));
@@ -50,7 +52,11 @@ impl Fields {
 
     /// The translation of this request to another API.
     pub(super) fn translated(&self, map: Map<String, Value>) -> Self {
-        Self { map, bytes: self.bytes, reservation: self.reservation() }
+        Self { map, reservation: self.reservation(), ..*self }
+    }
+
+    pub(super) fn body_bytes(&self) -> usize {
+        self.body_bytes
     }
 
     /// For work on a copy of the fields, which continues even if the client disconnects.
@@ -124,7 +130,7 @@ impl Fields {
 
 impl From<Map<String, Value>> for Fields {
     fn from(map: Map<String, Value>) -> Self {
-        Self { map, bytes: 0, reservation: None }
+        Self { map, body_bytes: 0, bytes: 0, reservation: None }
     }
 }
 

@@ -7,16 +7,18 @@ use axum::response::Response;
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::{Value, json};
 
-use super::arrival::{Arrival, Relayed};
+use super::arrival::Arrival;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
 use super::generation::{Finish, OutputToken};
 use super::job::{ChoiceOutput, Envelope, Job, ResponseFormatter, SseEvent, Usage, blocking};
 use super::keys::Caller;
 use super::length::MaxTokens;
+use super::model::Model;
 use super::parser::ParserConfig;
 use super::request::{Options, logprob_count, logprob_json, top_logprobs};
-use super::state::{ServerState, TextModel};
+use super::state::ServerState;
+use super::text::TextModel;
 use super::token_details::TokenDetails;
 use super::token_names::TokenNames;
 use super::upload::Upload;
@@ -42,13 +44,12 @@ const CHOICE_FIELDS: [&str; 4] = ["routed_experts", "sampling_mask", "weight_ver
 pub(super) async fn generate(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now(relayed);
+    let arrival = Arrival::now();
     let origin = arrival.origin;
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
+    let model = &Model::of(&state, &fields).await?;
     let admitted = state.admit()?;
     if fields.get("features").is_some() {
         return Err(ApiError::unsupported("features", "images are taken only by the chat routes"));
@@ -62,7 +63,7 @@ pub(super) async fn generate(
     flat.extend(COMMON_FIELDS.iter().filter_map(|field| Some((field.to_string(), fields.get(field)?.clone()))));
     flat.extend(["return_token_ids", "return_weight_versions"].map(|field| (field.into(), true.into())));
     let flat = fields.translated(flat);
-    let mut options = Options::read(&flat, caller, model, state.policy)?;
+    let mut options = Options::read(&flat, caller, model)?;
     options.set_logprobs(logprob_count(&flat)?)?;
     (options.sampling.keeps_stop_token, options.details.is_complete) = (true, true);
     if options.max_tokens == MaxTokens::Tokens(0) {

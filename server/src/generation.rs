@@ -2,21 +2,23 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
-use distkv_engine::engine::{FinishReason, Output, Request, RequestError};
+use distkv_engine::engine::{FinishReason, Output};
 use distkv_model::sampler::TokenLogprobs;
 use serde_json::Value;
 
-use super::metrics::Metrics;
+use super::dispatch::Choice;
+use super::dispatch::work::Work;
+use super::error::ApiError;
 use super::parser::{ParserConfig, ReasoningSplitter};
-use super::relay::transcript::Source;
-use super::state::{TextModel, TextStream};
 use super::stop::{StopMatcher, StopResult};
+use super::text::{TextModel, TextStream};
+use super::timings::{Timings, reason_name};
 
-/// One choice (an entry of the response's `choices`) before it is submitted to the engine.
+/// One choice (an entry of the response's `choices`) before it is submitted.
 pub(super) struct ChoiceSpec {
-    pub request: Request,
+    pub work: Work,
+    pub max_tokens: usize,
     pub stop: StopOptions,
     /// Only prompt logprobs were requested. The engine always generates one token, which is discarded.
     pub prompt_only: bool,
@@ -87,12 +89,12 @@ pub(super) enum Event {
         tokens: Vec<OutputToken>,
     },
     Finished(Finish),
-    Failed(RequestError),
+    Failed(ApiError),
 }
 
-/// A running choice. Dropping it cancels the engine request.
+/// A running choice. Dropping it cancels it.
 pub(super) struct Generation<'a> {
-    pub source: Source,
+    source: Choice,
     model: &'a dyn TextModel,
     text: Box<dyn TextStream + 'a>,
     stop: StopMatcher,
@@ -136,14 +138,7 @@ pub(super) struct Generation<'a> {
 }
 
 impl<'a> Generation<'a> {
-    /// Wraps the stream of a submitted request. `arrived` is the arrival time of the HTTP request.
-    pub(super) fn new(
-        source: Source,
-        text: &'a dyn TextModel,
-        params: OutputParams,
-        arrived: Instant,
-        metrics: Arc<Metrics>,
-    ) -> Self {
+    pub(super) fn new(source: Choice, text: &'a dyn TextModel, params: OutputParams, timings: Timings) -> Self {
         Self {
             source,
             model: text,
@@ -165,16 +160,7 @@ impl<'a> Generation<'a> {
             decoded: 0,
             emitted: 0,
             queued: VecDeque::new(),
-            timings: Timings {
-                metrics,
-                arrived,
-                submitted: Instant::now(),
-                started: None,
-                first: None,
-                last: None,
-                ended: false,
-                is_replaying: false,
-            },
+            timings,
             prompt_tokens: params.prompt_tokens,
             cached_tokens: 0,
             generated: 0,
@@ -191,12 +177,9 @@ impl<'a> Generation<'a> {
             if let Some(event) = self.queued.pop_front() {
                 return event;
             }
-            self.timings.is_replaying = self.source.is_replaying();
             match self.source.next().await {
-                Some(output) => self.handle_output(output),
-                None => self.fail(RequestError::Internal(
-                    "the engine dropped the request before it finished; try again".into(),
-                )),
+                Ok(output) => self.handle_output(output),
+                Err(error) => self.fail(error),
             }
         }
     }
@@ -221,14 +204,14 @@ impl<'a> Generation<'a> {
             Output::Routing { offset, experts } => {
                 let most = (self.prompt_tokens + self.generated) * self.routing_width;
                 if offset > self.routing.len() || offset + experts.len() > most {
-                    return self.fail(RequestError::Internal("the routed experts do not match the tokens".into()));
+                    return self.fail(ApiError::internal("the routed experts do not match the tokens"));
                 }
                 self.routing.truncate(offset);
                 self.routing.extend(experts);
             }
             // Only sent for embedding requests.
             Output::Embedding(_) => {}
-            Output::Token { .. } if self.prompt_only => self.finish("length"),
+            Output::Token { .. } if self.prompt_only => self.finish(FinishReason::Length),
             Output::Token { id, logprobs } => self.handle_token(id, logprobs),
             Output::Finished { reason } => {
                 let rest = self.text.finish();
@@ -240,13 +223,9 @@ impl<'a> Generation<'a> {
                 }
                 let held = self.stop.finish();
                 self.emit(result.text + &held, true);
-                self.finish(match reason {
-                    FinishReason::Stop => "stop",
-                    FinishReason::Length => "length",
-                    FinishReason::Abort => "abort",
-                });
+                self.finish(reason);
             }
-            Output::Failed(error) => self.fail(error),
+            Output::Failed(error) => self.fail(error.into()),
         }
     }
 
@@ -264,7 +243,7 @@ impl<'a> Generation<'a> {
         let text = match self.text.push(id) {
             Ok(None) if !self.keep_control_tokens && self.marker_tokens.contains(&id) => self.model.token_text(id),
             Ok(text) => text.unwrap_or_default(),
-            Err(error) => return self.fail(RequestError::Internal(format!("cannot detokenize token {id}: {error:#}"))),
+            Err(error) => return self.fail(ApiError::internal(format!("cannot detokenize token {id}: {error:#}"))),
         };
         self.decoded += text.chars().count();
         let is_hidden = text.is_empty() && !self.keep_control_tokens && self.model.is_control(id);
@@ -300,7 +279,7 @@ impl<'a> Generation<'a> {
     fn finish_at_stop(&mut self, text: String) {
         self.emit(text, self.kept_stop_tokens.is_some());
         self.pending.clear();
-        self.finish("stop");
+        self.finish(FinishReason::Stop);
     }
 
     /// Emits `text` with the tokens that start in it, or with all pending tokens if `all` is set.
@@ -317,17 +296,18 @@ impl<'a> Generation<'a> {
         }
     }
 
-    fn finish(&mut self, reason: &'static str) {
-        self.timings.finished(reason, self.prompt_tokens, self.generated);
+    fn finish(&mut self, reason: FinishReason) {
+        self.timings.finished(reason);
+        self.source.set_ending(reason);
         self.queued.push_back(Event::Finished(Finish {
-            reason,
+            reason: reason_name(reason),
             stop: self.stop.found().map(str::to_owned),
             stop_token: self.stop_token,
         }));
     }
 
-    fn fail(&mut self, error: RequestError) {
-        tracing::warn!(message = %error, tokens = self.generated, "request failed");
+    fn fail(&mut self, error: ApiError) {
+        tracing::warn!(message = %error.message, tokens = self.generated, "request failed");
         self.timings.failed();
         self.queued.push_back(Event::Failed(error));
     }
@@ -344,66 +324,4 @@ pub(super) struct OutputParams {
     pub kept_stop_tokens: Option<Vec<u32>>,
     /// The elements of a token's row of experts; 0 if there are none.
     pub routing_width: usize,
-}
-
-/// Timestamps of a choice, for the latency metrics.
-struct Timings {
-    metrics: Arc<Metrics>,
-    arrived: Instant,
-    submitted: Instant,
-    started: Option<Instant>,
-    first: Option<Instant>,
-    last: Option<Instant>,
-    ended: bool,
-    /// The latest output has been timed by the node that generated it.
-    is_replaying: bool,
-}
-
-impl Timings {
-    fn started(&mut self) {
-        self.started = Some(Instant::now());
-        if !self.is_replaying {
-            self.metrics.queue.observe(self.submitted.elapsed());
-        }
-    }
-
-    fn token(&mut self) {
-        let now = Instant::now();
-        match self.last {
-            _ if self.is_replaying => {}
-            None => self.metrics.time_to_first_token.observe(now - self.arrived),
-            Some(last) => self.metrics.inter_token.observe(now - last),
-        }
-        self.first.get_or_insert(now);
-        self.last = Some(now);
-    }
-
-    fn finished(&mut self, reason: &'static str, prompt: usize, tokens: usize) {
-        self.ended = true;
-        self.metrics.prompt_length.observe(prompt as f64);
-        self.metrics.completion_length.observe(tokens as f64);
-        if let (Some(started), Some(first), Some(last)) = (self.started, self.first, self.last) {
-            self.metrics.prefill.observe(first.saturating_duration_since(started));
-            self.metrics.decode.observe(last - first);
-            self.metrics.inference.observe(last.saturating_duration_since(started));
-        }
-        self.metrics.e2e.observe(self.arrived.elapsed());
-        if let (Some(first), Some(last), 2..) = (self.first, self.last, tokens) {
-            self.metrics.time_per_output_token.observe((last - first).div_f64((tokens - 1) as f64));
-        }
-        self.metrics.succeeded(reason);
-    }
-
-    fn failed(&mut self) {
-        self.ended = true;
-        self.metrics.failed();
-    }
-}
-
-impl Drop for Timings {
-    fn drop(&mut self) {
-        if !self.ended {
-            self.metrics.succeeded("abort");
-        }
-    }
 }

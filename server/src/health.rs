@@ -1,25 +1,30 @@
 //! Endpoints that do not run the model: health, metrics, cluster state, model list and tokenization.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
-use distkv_cluster::updates::state::Value as Entry;
+use distkv_cluster::dispatch::message::Refusal;
 use distkv_engine::watchdog;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::cache;
+use super::catalog;
 use super::conversation::Conversation;
+use super::dispatch::RequestStats;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids};
+use super::instance::Monitor;
 use super::job::blocking;
 use super::keys::Caller;
+use super::model::{Model, unknown_model};
 use super::prometheus;
-use super::relay::Listing;
-use super::state::{ServerState, TextModel, no_model};
+use super::state::ServerState;
+use super::text::TextModel;
 use super::text::tokenize_error;
 use super::upload::Upload;
 use axum::Extension;
@@ -43,7 +48,9 @@ pub(super) async fn ready(State(state): Shared) -> Result<Json<Value>, ApiError>
     }
     state.check_ready()?;
     if let Some(residence) = &state.residence {
-        residence.check_awake()?;
+        if residence.is_asleep() {
+            return Err(Refusal::Asleep.into());
+        }
         state.check_started()?;
     }
     Ok(Json(json!({"status": "ready"})))
@@ -55,7 +62,7 @@ pub(super) async fn version() -> Json<Value> {
 
 /// Serves OpenMetrics if the `Accept` header names it, else the Prometheus text format.
 pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    let text = state.current().metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
+    let text = state.monitor().metrics.encode().map_err(|_| ApiError::internal("cannot encode the metrics"))?;
     let accepts =
         |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains("application/openmetrics-text"));
     if headers.get_all(header::ACCEPT).iter().any(accepts) {
@@ -68,81 +75,27 @@ pub(super) async fn metrics(State(state): Shared, headers: HeaderMap) -> Result<
 
 /// This node's view of the cluster, plus its own latency percentiles.
 pub(super) async fn cluster(State(state): Shared) -> Json<Value> {
-    let current = state.current();
-    let mut cluster = (current.cluster)();
+    let Monitor { cluster, metrics, .. } = state.monitor();
+    let mut cluster = cluster();
     if let Value::Object(map) = &mut cluster {
-        map.insert("latency".into(), current.metrics.latencies());
-        map.extend(current.updates.as_ref().map(|api| ("updates".into(), api.status())));
-        drop(current);
+        map.insert("requests".into(), RequestStats::json(&state));
+        map.insert("latency".into(), metrics.latencies());
+        map.extend(state.host.resident().and_then(|it| Some(("updates".into(), it.updates.as_ref()?.status()))));
         if let (Some(residence), Some(Value::Array(waits))) = (&state.residence, map.get_mut("waits")) {
             waits.extend(residence.waits());
         }
-        if let Some(relay) = &state.relay {
-            relay.describe(own_listing(&state), &mut cluster).await;
-        }
+        catalog::describe(&state, &mut cluster).await;
     }
     Json(cluster)
 }
 
-pub(super) fn model_entry(name: &str, created: u64, root: &str, max_len: usize) -> Value {
-    json!({
-        "id": name,
-        "object": "model",
-        "created": created,
-        "owned_by": "distkv",
-        "root": root,
-        "max_model_len": max_len,
-        "loaded": true,
-    })
-}
-
-pub(super) fn adapter_entry(mut entry: Value, model: &str) -> Value {
-    entry["parent"] = model.into();
-    entry
-}
-
-/// A model can also be named by its path.
-pub(super) fn is_named(entry: &Value, name: &str) -> bool {
-    entry["id"] == name || entry["root"] == name && entry["parent"].is_null()
-}
-
-/// One entry for the model's name, and one for each alias and each adapter.
-pub(super) fn own_entries(state: &ServerState) -> Vec<Value> {
-    let Some(model) = &state.model else { return Vec::new() };
-    let names = std::iter::once(&model.name).chain(&model.aliases);
-    let names = names.map(|name| model_entry(name, state.started, &model.root, model.max_len));
-    let desired = state.updates.as_ref().map(|api| api.updates.snapshot().state.clone()).unwrap_or_default();
-    let adapters = desired.adapters().filter_map(|(name, adapter)| {
-        let Entry::Adapter { path, loaded_at, .. } = &adapter.value else { return None };
-        Some(adapter_entry(model_entry(name, *loaded_at, path, model.max_len), &model.name))
-    });
-    names.chain(adapters).collect()
-}
-
-pub(super) fn own_listing(state: &ServerState) -> Listing {
-    match &state.residence {
-        Some(residence) => residence.listing(),
-        None => state.model.iter().map(|_| own_entries(state)).collect(),
-    }
-}
-
-/// This node's own entries come first.
-async fn model_entries(state: &ServerState) -> Vec<Value> {
-    match &state.relay {
-        Some(relay) => relay.entries(own_listing(state)).await,
-        None => own_entries(state),
-    }
-}
-
 pub(super) async fn models(State(state): Shared) -> Json<Value> {
-    Json(json!({"object": "list", "data": model_entries(&state).await}))
+    Json(json!({"object": "list", "data": catalog::entries(&state).await}))
 }
 
 pub(super) async fn model(State(state): Shared, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
-    let entries = model_entries(&state).await;
-    let first = entries.first().and_then(|entry| entry["id"].as_str()).ok_or_else(no_model)?;
-    let found = entries.iter().find(|entry| entry["id"] == id.as_str());
-    found.cloned().map(Json).ok_or_else(|| ApiError::unknown_model(&id, first))
+    let found = catalog::entries(&state).await.into_iter().find(|entry| entry["id"] == id.as_str());
+    found.map(Json).ok_or_else(|| unknown_model(&state.catalog.table(), &id))
 }
 
 /// `/tokenize`: maps `{prompt}` or `{messages}` to `{tokens, count, max_model_len}`.
@@ -152,14 +105,16 @@ pub(super) async fn tokenize(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
+    let model = &Model::of(&state, &fields).await?;
+    model.check_key(&state, caller).await?;
     let (text, purpose, max_model_len) = (model.text.clone(), model.counting(), model.max_len);
     let special = fields.bool("add_special_tokens")?.unwrap_or(true);
     let with_strings = fields.bool("return_token_strs")?.unwrap_or(false);
     let mut conversation =
-        fields.get("messages").map(|_| Conversation::read(&fields, &*text, state.policy)).transpose()?;
+        fields.get("messages").map(|_| Conversation::read(&fields, &*text, model.policy)).transpose()?;
     if let Some(conversation) = &mut conversation {
-        conversation.load_images(&*text, cache::salt(&fields, caller)?).await?;
+        let salt = cache::salts(&fields, caller)?.of(model.isolates_keys);
+        conversation.load_images(&state, (caller, model), salt).await?;
     }
     blocking(move || {
         let tokens = match (conversation, fields.string("prompt")) {
@@ -194,8 +149,13 @@ impl Serialize for TokenStrings<'_> {
 }
 
 /// Tokenizer metadata for clients that tokenize locally.
-pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, ApiError> {
-    let model = &*state.model(None).await?;
+pub(super) async fn tokenizer_info(
+    State(state): Shared,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<HashMap<String, String>>,
+) -> Result<Json<Value>, ApiError> {
+    let model = Model::named(&state, query.get("model").map(String::as_str)).await?;
+    model.check_key(&state, caller).await?;
     let [bos, eos] = model.text.bos_eos();
     Ok(Json(json!({
         "tokenizer_class": "PreTrainedTokenizerFast", "vocab_size": model.vocab, "model_max_length": model.max_len,
@@ -204,9 +164,14 @@ pub(super) async fn tokenizer_info(State(state): Shared) -> Result<Json<Value>, 
 }
 
 /// `/detokenize`: maps `{tokens}` to `{prompt}`.
-pub(super) async fn detokenize(State(state): Shared, body: Upload) -> Result<Response, ApiError> {
+pub(super) async fn detokenize(
+    State(state): Shared,
+    Extension(caller): Extension<Caller>,
+    body: Upload,
+) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
+    let model = &Model::of(&state, &fields).await?;
+    model.check_key(&state, caller).await?;
     let tokens = fields.array("tokens")?.ok_or_else(|| ApiError::field("tokens", "`tokens` is required"))?;
     let tokens = token_ids("tokens", tokens, model.vocab)?;
     let prompt = model

@@ -1,7 +1,7 @@
 //! Runs all choices of a request and sends the response, as one JSON object or as server-sent events (SSE).
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -9,26 +9,28 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use distkv_model::sampler::TokenLogprobs;
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::time::{timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::arrival::{Arrival, Origin};
+use super::dispatch::{Choice, Submission};
 use super::error::ApiError;
 use super::generation::{ChoiceSpec, Event, Finish, Generation, OutputParams, OutputToken};
-use super::metrics::Metrics;
-use super::relay::transcript::{End, Journal, Past, Piece, Source, Turn, invalid_journal};
-use super::state::{InflightGuard, Model, ServerState, TextModel};
+use super::model::Model;
+use super::state::{InflightGuard, ServerState};
+use super::text::TextModel;
+use super::timings::Timings;
 use super::token_details::TokenDetails;
 
-/// Events buffered for a slow client before the server stops reading from the engine streams.
-pub(super) const BACKLOG: usize = 64;
-pub(super) const EVENT_STREAM: &str = "text/event-stream";
+/// Events buffered for a slow client before the server stops reading its choices.
+const BACKLOG: usize = 64;
 
 /// Formats the response of one endpoint. The `on_*` methods return SSE events.
-pub(super) trait ResponseFormatter: Send + Sync {
+pub(super) trait ResponseFormatter: Send {
     /// `None` if the endpoint returns no token details.
     fn details(&mut self) -> Option<&mut TokenDetails> {
         None
@@ -49,10 +51,14 @@ pub(super) trait ResponseFormatter: Send + Sync {
     }
     /// Called when a stream has had no event for a while.
     fn on_idle(&mut self) -> Vec<SseEvent> {
-        vec![SseEvent(": waiting\n\n".into())]
+        vec![SseEvent::waiting()]
     }
     /// Builds the non-streaming response body.
     fn full_response(&mut self, choices: &[ChoiceOutput], usage: &Usage) -> Value;
+    /// Called after `on_done` or `full_response`. Their result is sent when the future has resolved.
+    fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 }
 
 /// One server-sent event.
@@ -68,8 +74,9 @@ impl SseEvent {
         Self(format!("event: {}\ndata: {data}\n\n", data["type"].as_str().unwrap_or_default()))
     }
 
-    pub(super) fn into_bytes(self) -> Vec<u8> {
-        self.0.into_bytes()
+    /// A comment, which keeps a stream alive.
+    fn waiting() -> Self {
+        Self(": waiting\n\n".into())
     }
 
     /// Like [`add_version`], for an event whose data is an object.
@@ -151,148 +158,148 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Submits the choices and returns the response. Nothing is sent until the engine has accepted all of them.
+    /// Submits the choices and returns the response. Nothing is sent until engines have accepted all of them, so that a
+    /// refusal is an HTTP error. Only a stream that has to wait for a long time begins sooner.
     pub(super) async fn run(
-        mut self,
+        self,
         state: &Arc<ServerState>,
-        model: &Model,
+        model: &Arc<Model>,
         admitted: InflightGuard,
     ) -> Result<Response, ApiError> {
-        let mut streams = Vec::with_capacity(self.specs.len());
-        let routing_width = state.policy.routing.map_or(0, |shape| shape.width());
-        let transcript = self.arrival.transcript.filter(|_| self.stream);
-        // A journal that has the prompt's logprobs takes that wish out of the request.
-        let wishes: Vec<_> = self.specs.iter().map(|spec| spec.request.prompt_logprobs).collect();
-        let mut requests: Vec<_> = self.specs.iter_mut().map(|spec| &mut spec.request).collect();
-        let (past, sources) = Past::read(transcript.as_ref().map(|it| &*it.journal), &mut requests, model.vocab)?;
-        for ((spec, source), prompt_logprobs) in self.specs.into_iter().zip(sources).zip(wishes) {
-            let ChoiceSpec { mut request, stop, prompt_only } = spec;
-            request.salt = state.salt(request.salt);
-            request.sampling.seed = request.sampling.seed.or_else(|| state.next_seed());
-            let min_tokens = request.sampling.min_tokens;
-            let (prompt_tokens, kept_stop_tokens) =
-                (request.prompt.len(), request.sampling.keeps_stop_token.then(|| request.stop_tokens.clone()));
-            let params = OutputParams {
-                stop,
-                min_tokens,
-                prompt_tokens,
-                prompt_logprobs,
-                prompt_only,
-                kept_stop_tokens,
-                routing_width,
+        let Self { specs, prompt_tokens, n, stream, arrival, mut formatter } = self;
+        let usage = Usage { prompt_tokens, n, ..Usage::default() };
+        let mut submitted = Box::pin(submit(state.clone(), model.clone(), specs, (n, stream), arrival.at));
+        if !stream {
+            let choices = Choices::new(submitted.await?, &*model.text);
+            return collect(choices, &mut *formatter, usage).await.map(|body| axum::Json(body).into_response());
+        }
+        let accepted = timeout(state.keep_alive, &mut submitted).await.ok().transpose()?;
+        let ((pieces, body), state, text) = (mpsc::channel(BACKLOG), state.clone(), model.text.clone());
+        tokio::spawn(async move {
+            let (_admitted, mut writer) =
+                (admitted, Writer { formatter, pieces: &pieces, keep_alive: state.keep_alive });
+            let send = async {
+                let accepted = match accepted {
+                    Some(accepted) => accepted,
+                    None => writer.wait_for(submitted).await?,
+                };
+                writer.send_all(Choices::new(accepted, &*text), usage).await
             };
-            // If the engine rejects this choice, the streams of the earlier choices are dropped, which cancels them.
-            streams.push((source.start(&model.engine, request).await?, params));
-        }
-        let running = Running {
-            text: model.text.clone(),
-            metrics: state.metrics.clone(),
-            arrived: self.arrival.at,
-            keep_alive: state.keep_alive,
-            streams,
-            usage: Usage { prompt_tokens: self.prompt_tokens, n: self.n, ..Usage::default() },
-        };
-        if self.stream {
-            let (pieces, body) = transcript.map_or_else(client_channel, |it| (it.pieces, Body::empty()));
-            tokio::spawn(running.stream(self.formatter, (past, pieces), state.clone(), admitted));
-            Ok(event_stream(body))
-        } else {
-            running.collect(self.formatter).await.map(|body| axum::Json(body).into_response())
-        }
+            let sent = tokio::select! {
+                // The client has disconnected, and dropping the choices cancels them.
+                () = pieces.closed() => return,
+                sent = state.unless_cut_off(send) => sent.flatten(),
+            };
+            // The error event ends the stream, without `on_done`.
+            if let Err(error) = sent {
+                let events = writer.formatter.on_error(&error);
+                writer.send(events, None).await;
+            }
+        });
+        Ok(event_stream(Body::from_stream(ReceiverStream::new(body).map(Ok::<_, Infallible>))))
     }
 }
 
-/// The choices of a request that the engine has accepted.
-struct Running {
-    text: Arc<dyn TextModel>,
-    metrics: Arc<Metrics>,
+/// A choice that an engine has accepted.
+type Accepted = (Choice, OutputParams, Timings);
+
+/// The request has `n` choices for each prompt, and has `arrived` at that time.
+async fn submit(
+    state: Arc<ServerState>,
+    model: Arc<Model>,
+    specs: Vec<ChoiceSpec>,
+    (n, is_stream): (usize, bool),
     arrived: Instant,
-    keep_alive: Duration,
-    streams: Vec<(Source, OutputParams)>,
-    usage: Usage,
+) -> Result<Vec<Accepted>, ApiError> {
+    let routing_width = model.policy.routing.map_or(0, |shape| shape.width());
+    let prepare = |ChoiceSpec { mut work, max_tokens, stop, prompt_only }| {
+        work.sampling.seed.get_or_insert_with(|| state.next_seed());
+        let params = OutputParams {
+            stop,
+            min_tokens: work.sampling.min_tokens,
+            prompt_tokens: work.prompt.len(),
+            prompt_logprobs: work.prompt_logprobs,
+            prompt_only,
+            kept_stop_tokens: work.sampling.keeps_stop_token.then(|| work.stop_tokens.clone()),
+            routing_width,
+        };
+        let metrics = if work.is_timed_by_runner { Weak::new() } else { model.metrics.clone() };
+        let timings = Timings::new(metrics, arrived, params.prompt_tokens);
+        ((work, max_tokens), (params, timings))
+    };
+    let (choices, mut outputs): (_, Vec<_>) = specs.into_iter().map(prepare).unzip();
+    let submitted = Submission { model, choices, n, is_stream, pin: None }.submit(&state).await;
+    let (choices, _) = submitted.inspect_err(|_| outputs.iter_mut().for_each(|(_, timings)| timings.discard()))?;
+    Ok(choices.into_iter().zip(outputs).map(|(choice, (params, timings))| (choice, params, timings)).collect())
 }
 
-impl Running {
-    /// Collects every choice. Dropping the future cancels them.
-    async fn collect(self, mut formatter: Box<dyn ResponseFormatter>) -> Result<Value, ApiError> {
-        let Self { text, metrics, arrived, streams, mut usage, .. } = self;
-        let mut collected: Vec<ChoiceOutput> = streams.iter().map(|_| ChoiceOutput::default()).collect();
-        let mut choices = Choices::new(streams, &*text, arrived, &metrics);
-        while let Some((index, event)) = choices.next(&mut usage, formatter.details()).await {
-            let choice = &mut collected[index];
-            match event {
-                Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
-                Event::Text { text, tokens } => {
-                    choice.text.push_str(&text);
-                    choice.tokens.extend(tokens);
-                }
-                Event::Finished(end) => choice.end = end,
-                Event::Failed(error) => return Err(error.into()),
+/// Collects every choice. Dropping the future cancels them.
+async fn collect(
+    mut choices: Choices<'_>,
+    formatter: &mut dyn ResponseFormatter,
+    mut usage: Usage,
+) -> Result<Value, ApiError> {
+    let mut collected: Vec<ChoiceOutput> = (0..choices.pending.len()).map(|_| ChoiceOutput::default()).collect();
+    while let Some((index, event)) = choices.next(&mut usage, formatter.details()).await {
+        let choice = &mut collected[index];
+        match event {
+            Event::Started { prompt_logprobs } => choice.prompt_logprobs = prompt_logprobs,
+            Event::Text { text, tokens } => {
+                choice.text.push_str(&text);
+                choice.tokens.extend(tokens);
+            }
+            Event::Finished(end) => choice.end = end,
+            Event::Failed(error) => return Err(error),
+        }
+    }
+    let mut body = formatter.full_response(&collected, &usage);
+    OptionFuture::from(formatter.storing()).await;
+    add_version(&mut body, choices.version.as_deref());
+    Ok(body)
+}
+
+/// Sends server-sent events.
+struct Writer<'a> {
+    formatter: Box<dyn ResponseFormatter>,
+    pieces: &'a mpsc::Sender<String>,
+    keep_alive: Duration,
+}
+
+impl Writer<'_> {
+    async fn send(&mut self, events: Vec<SseEvent>, version: Option<&str>) {
+        // Sending fails only if the client has disconnected, which the caller notices.
+        _ = self.pieces.send(events.into_iter().map(|event| event.with_version(version).0).collect()).await;
+    }
+
+    /// Keeps the stream alive with comments, because none of its choices has begun.
+    async fn wait_for<T>(&mut self, mut work: impl Future<Output = T> + Unpin) -> T {
+        loop {
+            self.send(vec![SseEvent::waiting()], None).await;
+            if let Ok(done) = timeout(self.keep_alive, &mut work).await {
+                return done;
             }
         }
-        let mut body = formatter.full_response(&collected, &usage);
-        add_version(&mut body, choices.version.as_deref());
-        Ok(body)
     }
 
-    /// Sends server-sent events. A client that disconnects ends this, which cancels the choices.
-    async fn stream(
-        self,
-        mut formatter: Box<dyn ResponseFormatter>,
-        (past, pieces): (Past, mpsc::Sender<Piece>),
-        state: Arc<ServerState>,
-        _admitted: InflightGuard,
-    ) {
-        let last = tokio::select! {
-            () = pieces.closed() => return,
-            last = state.unless_cut_off(self.send(&mut *formatter, past, &pieces, &state)) => last.flatten(),
-        };
-        // The error event ends the stream, without `on_done`.
-        let failed = |error: ApiError| {
-            let end = if error.status.is_server_error() { End::Failure } else { End::Last };
-            piece(Vec::new(), formatter.on_error(&error), None, end)
-        };
-        state.unless_stalled(pieces.send(last.unwrap_or_else(failed))).await;
-    }
-
-    /// Returns the last piece.
-    async fn send(
-        self,
-        formatter: &mut dyn ResponseFormatter,
-        Past { turns, journal }: Past,
-        pieces: &mpsc::Sender<Piece>,
-        state: &ServerState,
-    ) -> Result<Piece, ApiError> {
-        let Self { text, metrics, arrived, keep_alive, streams, mut usage } = self;
-        let mut choices = Choices { journal, ..Choices::new(streams, &*text, arrived, &metrics) };
-        for turn in turns {
-            let event = match turn {
-                Turn::Choice(index) => Some((index, choices.replay(index, &mut usage, formatter.details()).await?)),
-                Turn::KeepAlive => None,
-            };
-            format(formatter, event, &usage)?;
-        }
+    async fn send_all(&mut self, mut choices: Choices<'_>, mut usage: Usage) -> Result<(), ApiError> {
         let mut last_sent = tokio::time::Instant::now();
         loop {
-            let next = choices.next(&mut usage, formatter.details());
-            let (event, version) = match tokio::time::timeout_at(last_sent + keep_alive, next).await {
+            let next = choices.next(&mut usage, self.formatter.details());
+            let (event, version) = match timeout_at(last_sent + self.keep_alive, next).await {
                 Ok(Some(event)) => (Some(event), choices.version.as_deref()),
-                Ok(None) => {
-                    return Ok(piece(Vec::new(), formatter.on_done(&usage), choices.version.as_deref(), End::Last));
-                }
-                Err(_) => {
-                    choices.journal.add_keep_alive();
-                    (None, None)
-                }
+                Ok(None) => break,
+                Err(_) => (None, None),
             };
-            let events = format(formatter, event, &usage)?;
+            let events = format(&mut *self.formatter, event, &usage)?;
             if !events.is_empty() {
-                let sent = state.unless_stalled(pieces.send(piece(choices.journal.take(), events, version, End::More)));
-                // Sending fails only if the client has disconnected, which the caller notices.
-                _ = sent.await.ok_or_else(ApiError::cut_off)?;
+                self.send(events, version).await;
                 last_sent = tokio::time::Instant::now();
             }
         }
+        let events = self.formatter.on_done(&usage);
+        OptionFuture::from(self.formatter.storing()).await;
+        self.send(events, choices.version.as_deref()).await;
+        Ok(())
     }
 }
 
@@ -310,24 +317,13 @@ fn format(
         }
         Some((index, Event::Text { text, tokens })) => formatter.on_text(index, &text, &tokens),
         Some((index, Event::Finished(end))) => formatter.on_finish(index, &end),
-        Some((_, Event::Failed(error))) => return Err(error.into()),
+        Some((_, Event::Failed(error))) => return Err(error),
     })
 }
 
-fn piece(journal: Vec<u8>, events: Vec<SseEvent>, version: Option<&str>, end: End) -> Piece {
-    let body: String = events.into_iter().map(|event| event.with_version(version).0).collect();
-    Piece { journal, body: body.into_bytes(), end }
-}
-
-/// For a stream that goes straight to its client.
-fn client_channel() -> (mpsc::Sender<Piece>, Body) {
-    let (pieces, body) = mpsc::channel(BACKLOG);
-    (pieces, Body::from_stream(ReceiverStream::new(body).map(|piece: Piece| Ok::<_, Infallible>(piece.body))))
-}
-
-pub(super) fn event_stream(body: Body) -> Response {
+fn event_stream(body: Body) -> Response {
     let headers = [
-        (header::CONTENT_TYPE, EVENT_STREAM),
+        (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-cache"),
         // Stops nginx from buffering the events.
         (header::HeaderName::from_static("x-accel-buffering"), "no"),
@@ -340,44 +336,21 @@ type NextEvent<'a> = BoxFuture<'a, (usize, Generation<'a>, Event)>;
 
 /// Merges the event streams of a request's choices.
 struct Choices<'a> {
-    /// The choices that have not ended, until the first live event is asked for.
-    parked: Vec<Option<Generation<'a>>>,
     pending: FuturesUnordered<NextEvent<'a>>,
     /// The version of the weights behind the latest event.
     version: Option<Arc<str>>,
-    journal: Journal,
 }
 
 impl<'a> Choices<'a> {
-    fn new(
-        streams: Vec<(Source, OutputParams)>,
-        text: &'a dyn TextModel,
-        arrived: Instant,
-        metrics: &Arc<Metrics>,
-    ) -> Self {
-        let generation = |(source, params)| Some(Generation::new(source, text, params, arrived, metrics.clone()));
-        let parked = streams.into_iter().map(generation).collect();
-        Self { parked, pending: FuturesUnordered::new(), version: None, journal: Journal::default() }
-    }
-
-    /// The next event of one choice, which its client has got from another node.
-    async fn replay(
-        &mut self,
-        index: usize,
-        usage: &mut Usage,
-        details: Option<&mut TokenDetails>,
-    ) -> Result<Event, ApiError> {
-        let mut generation = self.parked.get_mut(index).and_then(Option::take).ok_or_else(invalid_journal)?;
-        let event = generation.next().await;
-        self.parked[index] = self.account(index, generation, &event, usage, details);
-        Ok(event)
+    fn new(accepted: Vec<Accepted>, text: &'a dyn TextModel) -> Self {
+        let start =
+            |(index, (choice, params, timings))| next_event(index, Generation::new(choice, text, params, timings));
+        Self { pending: accepted.into_iter().enumerate().map(start).collect(), version: None }
     }
 
     /// The next event of any choice; `None` once all have ended.
     async fn next(&mut self, usage: &mut Usage, details: Option<&mut TokenDetails>) -> Option<(usize, Event)> {
-        self.pending.extend(self.parked.drain(..).enumerate().filter_map(|(index, it)| Some(next_event(index, it?))));
-        let (index, mut generation, event) = self.pending.next().await?;
-        self.journal.add_event(index, &mut generation.source);
+        let (index, generation, event) = self.pending.next().await?;
         let running = self.account(index, generation, &event, usage, details);
         self.pending.extend(running.map(|generation| next_event(index, generation)));
         Some((index, event))

@@ -26,15 +26,41 @@ pub(super) struct ApiKeys {
 /// An authenticated client.
 #[derive(Clone, Copy)]
 pub(super) struct Caller {
-    /// The salt from which a request's `cache_salt` derives its own.
-    pub salt: Salt,
+    pub key: Presented,
+    /// Those from which a request's `cache_salt` derives its own.
+    pub salts: Salts,
     /// Identifies the key in the scheduler and in the response store.
     pub tenant: u64,
     /// False for the keys in the key file, which belong to tenants and must not affect each other.
     pub is_operator: bool,
 }
 
+/// The salts of a request, of which its runner chooses one. They are equal if its ingress separates the keys' caches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Salts {
+    shared: Salt,
+    of_key: Salt,
+}
+
+impl Salts {
+    pub(crate) fn with(self, secret: &[u8]) -> Self {
+        Self { shared: self.shared.with(secret), of_key: self.of_key.with(secret) }
+    }
+
+    /// The salt at a node that gives each API key its own cache, or at one that does not.
+    pub(crate) fn of(self, isolates_keys: bool) -> Salt {
+        if isolates_keys { self.of_key } else { self.shared }
+    }
+}
+
 impl Caller {
+    pub(super) const EXEMPT: Self = Self {
+        key: Presented::Exempt,
+        salts: Salts { shared: Salt::NONE, of_key: Salt::NONE },
+        tenant: 0,
+        is_operator: true,
+    };
+
     /// The flow of a new request, with vLLM's `priority` field.
     pub(super) fn flow(self, fields: &Fields) -> Result<Flow, ApiError> {
         let priority = fields.i64("priority")?.unwrap_or(0);
@@ -72,6 +98,10 @@ impl ApiKeys {
         self.are_required()
     }
 
+    pub(super) fn separates_caches(&self) -> bool {
+        self.separate_caches
+    }
+
     pub(super) fn has_file(&self) -> bool {
         self.file.is_some()
     }
@@ -81,36 +111,45 @@ impl ApiKeys {
     }
 
     /// `None` if a request with this key is not authorized.
-    pub(super) fn caller(&self, Presented(given): Presented) -> Option<Caller> {
-        if !self.are_required() {
-            return Some(Caller { salt: Salt::NONE, tenant: 0, is_operator: true });
-        }
-        let given = blake3::Hash::from(given?);
+    pub(super) fn caller(&self, key: Presented) -> Option<Caller> {
+        let given = match key {
+            Presented::Key(hash) if self.are_required() => blake3::Hash::from(hash),
+            Presented::Nothing if self.are_required() => return None,
+            _ => return Some(Caller::EXEMPT),
+        };
         let is_operator = self.key_hash == Some(given);
         // Two derivations, so that no `cache_salt` sent to a node without separate caches yields a key's salt.
-        let salt = if self.separate_caches { Salt::NONE.with(b"API key").with(given.as_bytes()) } else { Salt::NONE };
+        let of_key = Salt::NONE.with(b"API key").with(given.as_bytes());
         let [tenant, ..]: [[u8; 8]; 4] = bytemuck::cast(blake3::derive_key("distkv tenant v1", given.as_bytes()));
         (is_operator || self.file.as_ref().is_some_and(|file| file.contains(given))).then_some(Caller {
-            salt,
+            key,
+            salts: Salts { shared: if self.separate_caches { of_key } else { Salt::NONE }, of_key },
             tenant: u64::from_le_bytes(tenant),
             is_operator,
         })
     }
 }
 
-/// The hash of a request's key, if it has one. The key itself never leaves the node that has received it.
+/// What a request has shown to be authorized. The key itself never leaves the node that has received it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Presented(pub Option<[u8; 32]>);
+pub enum Presented {
+    Nothing,
+    /// The hash of a key.
+    Key([u8; 32]),
+    /// The request comes from a node's own process, or from a node that needs no key. Other nodes take its word, because
+    /// their channels show that they have the same `--api-key`.
+    Exempt,
+}
 
 impl Presented {
-    pub fn of(headers: &HeaderMap) -> Self {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
         let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).and_then(|value| {
             let (scheme, key) = value.split_once(' ')?;
             scheme.eq_ignore_ascii_case("bearer").then_some(key)
         });
         // Anthropic clients use `x-api-key` instead.
         let key = bearer.or_else(|| headers.get("x-api-key")?.to_str().ok());
-        Self(key.map(|key| blake3::hash(key.trim().as_bytes()).into()))
+        key.map_or(Self::Nothing, |key| Self::Key(blake3::hash(key.trim().as_bytes()).into()))
     }
 }
 
@@ -152,7 +191,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut keys = ApiKeys::default();
-        assert!(keys.caller(Presented(None)).is_some());
+        assert!(keys.caller(Presented::Nothing).is_some());
         assert!(keys.set_file(path.clone()).is_err());
         std::fs::write(&path, "# nobody\n\n").unwrap();
         assert!(keys.set_file(path.clone()).is_err());
@@ -167,7 +206,7 @@ mod tests {
             accepts("authorization", "Bearer alpha") && accepts("x-api-key", "beta") && accepts("x-api-key", "first")
         );
         assert!(!accepts("authorization", "Bearer gamma") && !accepts("authorization", "alpha"));
-        assert!(keys.caller(Presented(None)).is_none());
+        assert!(keys.caller(Presented::Nothing).is_none());
         std::fs::write(&path, "gamma delta\n").unwrap();
         assert!(accepts("x-api-key", "gamma delta") && !accepts("x-api-key", "alpha"));
         std::fs::remove_file(&path).unwrap();

@@ -6,12 +6,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::accept::{Listener, Routes};
-use super::error::ApiError;
 use super::loading::{self, LoadProgress};
 use super::state::ServerState;
 use super::{peer_router, router};
@@ -24,6 +24,7 @@ pub struct Server {
     routes: watch::Sender<Routes>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
+    runtime: Handle,
 }
 
 impl Server {
@@ -37,16 +38,21 @@ impl Server {
     fn start(listener: Listener, routes: Routes) -> Self {
         let (routes, current) = watch::channel(routes);
         let (stop, stopped) = oneshot::channel();
-        Self { routes, stop, task: tokio::spawn(listener.serve(current, async { drop(stopped.await) })) }
+        let task = tokio::spawn(listener.serve(current, async { drop(stopped.await) }));
+        Self { routes, stop, task, runtime: Handle::current() }
     }
 
     /// Serves the API from now on.
     pub fn open(&self, state: &Arc<ServerState>) {
+        let _entered = self.runtime.enter();
+        state.start();
         self.routes.send_replace(api(state));
     }
 
     /// Serves only the requests that other nodes forward from now on.
     pub fn open_to_peers(&self, state: &Arc<ServerState>) {
+        let _entered = self.runtime.enter();
+        state.start();
         let app = peer_router(state.clone(), "this port accepts only requests from other nodes");
         self.routes.send_replace(Routes { plaintext: app.clone(), app });
     }
@@ -58,7 +64,7 @@ impl Server {
         let listener = task.abort_handle();
         state.drain();
         let mut closed = pin!(async {
-            state.idle().await;
+            state.activity.idle().await;
             drop(stop);
             task.await.map_err(io::Error::other)
         });
@@ -66,7 +72,7 @@ impl Server {
             return result;
         }
         tracing::warn!(running = state.running(), "drain timed out; cutting off the running requests");
-        state.cut_off(ApiError::cut_off());
+        state.activity.stop();
         timeout(CUT_OFF_GRACE, closed).await.unwrap_or_else(|_| {
             listener.abort();
             Ok(())
@@ -85,6 +91,7 @@ pub async fn serve(
     state: Arc<ServerState>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
+    state.start();
     let server = Server::start(listener.into(), api(&state));
     shutdown.await;
     server.drain(&state).await

@@ -13,13 +13,14 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::access_log::REQUEST_ID;
-use super::arrival::{Arrival, Relayed};
+use super::arrival::Arrival;
 use super::chat::{self, require_single_choice};
 use super::conversation::Conversation;
 use super::error::ApiError;
 use super::fields::Fields;
 use super::job::blocking;
 use super::keys::Caller;
+use super::model::Model;
 use super::state::ServerState;
 use super::upload::Upload;
 use response::MessagesFormatter;
@@ -30,19 +31,19 @@ pub(super) const ANTHROPIC_REQUEST_ID: HeaderName = HeaderName::from_static("req
 pub(super) async fn messages(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now(relayed);
+    let arrival = Arrival::now();
     let fields = Fields::from_body(body).await?;
     if fields.get("max_tokens").is_none() {
         return Err(ApiError::field("max_tokens", "`max_tokens` is required"));
     }
     require_single_choice(&fields)?;
     let max_tokens = fields.count("max_tokens").ok().flatten();
-    let request = request::translate(&fields, state.attachments())?;
+    let model = Model::of(&state, &fields).await?;
+    let request = request::translate(&fields, model.attachments())?;
     drop(fields);
-    chat::run(state, caller, request, arrival, |model, _, parser_config| {
+    chat::run(state, (caller, model), request, arrival, |model, _, parser_config| {
         Box::new(MessagesFormatter::new(model, parser_config, max_tokens))
     })
     .await
@@ -55,12 +56,14 @@ pub(super) async fn count_tokens(
     body: Upload,
 ) -> Result<Response, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let model = &*state.model(fields.string("model")?).await?;
-    let request = request::translate(&fields, state.attachments())?;
+    let model = &Model::of(&state, &fields).await?;
+    model.check_key(&state, caller).await?;
+    let request = request::translate(&fields, model.attachments())?;
     let conversation =
-        Conversation::translated(&request.fields, (&*model.text, state.policy), &request.tools, request.images);
+        Conversation::translated(&request.fields, (&*model.text, model.policy), &request.tools, request.images);
     let mut conversation = conversation.map_err(|error| error.rename_fields(&request.names))?;
-    conversation.load_images(&*model.text, super::cache::salt(&fields, caller)?).await?;
+    let salt = super::cache::salts(&fields, caller)?.of(model.isolates_keys);
+    conversation.load_images(&state, (caller, model), salt).await?;
     let (text, purpose) = (model.text.clone(), model.counting());
     let prompt = blocking(move || conversation.prompt(&*text, purpose)).await?;
     Ok(axum::Json(json!({"input_tokens": prompt.tokens.len()})).into_response())

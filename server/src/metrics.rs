@@ -1,7 +1,7 @@
 //! Prometheus metrics, named as LLM serving dashboards expect.
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use distkv_engine::engine::EngineStats;
@@ -16,7 +16,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use serde_json::{Value, json};
 
-use super::state::Stats;
+use super::instance::Stats;
 use super::vllm_metrics;
 
 /// A latency, recorded both as Prometheus buckets and as an HDR histogram for percentiles.
@@ -68,6 +68,7 @@ pub(super) struct FinishLabels {
 /// The metrics exported at `/metrics`.
 pub struct Metrics {
     registry: Mutex<Registry>,
+    has_node_metrics: Once,
     /// Arrival to first token.
     pub time_to_first_token: Latency,
     /// Time between consecutive output tokens.
@@ -112,6 +113,7 @@ impl Metrics {
     pub fn with_model_name(stats: Stats, model: &str) -> Self {
         let mut metrics = Self {
             registry: Mutex::default(),
+            has_node_metrics: Once::new(),
             time_to_first_token: Latency::new(&REQUEST_BOUNDS),
             inter_token: Latency::new(&TOKEN_BOUNDS),
             time_per_output_token: Latency::new(&TOKEN_BOUNDS),
@@ -157,6 +159,11 @@ impl Metrics {
     /// ```
     pub fn register(&self, add: impl FnOnce(&mut Registry)) {
         add(&mut lock(&self.registry));
+    }
+
+    /// Like [`register`](Self::register), for the metrics of the node. A fixed instance shares its node's `Metrics`.
+    pub(super) fn register_once(&self, add: impl FnOnce(&mut Registry)) {
+        self.has_node_metrics.call_once(|| self.register(add));
     }
 
     /// Encodes all metrics as OpenMetrics text.

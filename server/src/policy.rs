@@ -1,13 +1,14 @@
 //! What the operator lets requests ask for.
 
 use distkv_model::routing::RoutingShape;
+use serde::{Deserialize, Serialize};
 
 /// OpenAI's limit, and vLLM's default.
 pub const DEFAULT_MAX_LOGPROBS: u32 = 20;
 /// A request may have this many choices even if the queue is shorter.
 pub const MIN_CHOICES: usize = 256;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Policy {
     /// The most alternatives at a position.
     pub max_logprobs: u32,

@@ -1,25 +1,23 @@
 //! Request options shared by completions and chat completions: sampling, stop conditions and streaming.
 
-use std::sync::Arc;
-
-use distkv_engine::engine::{Flow, Request};
 use distkv_kv::name::Salt;
-use distkv_model::adapter::Adapter;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::tokenizer::Purpose;
-use distkv_model::vision::PromptImage;
+use distkv_model::vision::ImageFile;
 use serde_json::Value;
 
 use super::cache;
 use super::constraint::{self, StructuredOutput};
+use super::dispatch::work::Work;
 use super::error::ApiError;
 use super::fields::{Fields, token_ids, type_error};
 use super::generation::{ChoiceSpec, StopOptions};
 use super::keys::Caller;
 use super::length::{MaxTokens, output_too_long, prompt_too_long};
+use super::model::Model;
 use super::parser::{self, ParserConfig};
 use super::policy::Policy;
-use super::state::{Model, TextModel};
+use super::text::TextModel;
 use super::token_details::DetailOptions;
 
 /// Maximum number of stop strings; each is searched for after every token.
@@ -42,10 +40,11 @@ pub(super) struct Options {
     pub details: DetailOptions,
     /// How the prompts are to be tokenized.
     pub purpose: Purpose,
+    /// For the caches of tokens and images.
     pub salt: Salt,
     policy: Policy,
-    flow: Flow,
-    adapter: Option<Arc<Adapter>>,
+    /// What the choices have in common.
+    work: Work,
 }
 
 /// Unsupported OpenAI, vLLM and llama-server fields, as (name, neutral value, reason). They would change the output, so
@@ -112,8 +111,9 @@ fn reject_unsupported(fields: &Fields) -> Result<(), ApiError> {
 }
 
 impl Options {
-    pub(super) fn read(fields: &Fields, caller: Caller, model: &Model, policy: Policy) -> Result<Self, ApiError> {
+    pub(super) fn read(fields: &Fields, caller: Caller, model: &Model) -> Result<Self, ApiError> {
         reject_unsupported(fields)?;
+        let policy = model.policy;
         let stream = fields.bool("stream")?.unwrap_or(false);
         let include_usage = match fields.object("stream_options")? {
             None => false,
@@ -139,7 +139,10 @@ impl Options {
         if !fields.bool("ignore_eos")?.unwrap_or(false) {
             stop_tokens.extend(&model.eos);
         }
-        let salt = cache::salt(fields, caller)?;
+        stop_tokens.sort_unstable();
+        stop_tokens.dedup();
+        let work = common_work(fields, caller, model)?;
+        let salt = work.salts.of(model.isolates_keys);
         Ok(Self {
             sampling: sampling(fields, model)?,
             max_tokens,
@@ -160,8 +163,7 @@ impl Options {
             purpose: Purpose::Prompt { context: model.max_len, salt },
             salt,
             policy,
-            flow: caller.flow(fields)?,
-            adapter: model.adapter.clone(),
+            work,
         })
     }
 
@@ -235,18 +237,18 @@ impl Options {
         Ok(())
     }
 
-    /// Builds the engine request and output options of each of the `n` choices for one prompt.
+    /// Builds the work and the output options of each of the `n` choices for one prompt.
     pub(super) fn specs(
         &self,
         prompt: &[u32],
-        images: &[PromptImage],
+        images: &[ImageFile],
         max_tokens: usize,
         scores_echo: bool,
     ) -> Vec<ChoiceSpec> {
         let of_prompt = self.details.prompt_logprobs.map(|count| count as u32);
         (0..self.n)
             .map(|index| ChoiceSpec {
-                request: Request {
+                work: Work {
                     prompt: prompt.to_vec(),
                     images: images.to_vec(),
                     sampling: SamplingParams {
@@ -255,19 +257,34 @@ impl Options {
                         routing_from: self.details.routing.map(|(from, _)| from as u32),
                         ..self.sampling.clone()
                     },
-                    max_tokens: max_tokens.max(1),
                     stop_tokens: self.stop_tokens.clone(),
                     prompt_logprobs: scores_echo || of_prompt.is_some(),
-                    resume: Vec::new(),
-                    salt: self.salt,
-                    flow: self.flow,
-                    adapter: self.adapter.clone(),
+                    ..self.work.clone()
                 },
+                max_tokens: max_tokens.max(1),
                 stop: self.stop.clone(),
                 prompt_only: max_tokens == 0,
             })
             .collect()
     }
+}
+
+/// The work of a request, still without its prompt and its sampling parameters.
+pub(super) fn common_work(fields: &Fields, caller: Caller, model: &Model) -> Result<Work, ApiError> {
+    Ok(Work {
+        vocabulary: model.target.site.outline.vocabulary,
+        key: caller.key,
+        salts: cache::salts(fields, caller)?,
+        adapter: model.target.adapter.as_ref().map(|adapter| adapter.name.clone()),
+        updates: model.updates,
+        is_timed_by_runner: model.metrics.strong_count() == 0,
+        prompt: Vec::new(),
+        images: Vec::new(),
+        sampling: SamplingParams::default(),
+        stop_tokens: Vec::new(),
+        prompt_logprobs: false,
+        flow: caller.flow(fields)?,
+    })
 }
 
 /// Derives the seed of choice `index`; choice 0 uses `seed` itself. The SplitMix64 finalizer keeps the choices' random

@@ -1,31 +1,36 @@
 //! `/v1/responses`, OpenAI's Responses API. The request is translated to a chat request, and the parsed output to
 //! output items.
 
+mod locate;
 mod request;
 mod response;
 mod store;
 mod tools;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Extension, Path, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
-use super::arrival::{Arrival, Relayed};
+use super::arrival::Arrival;
 use super::chat::{self, require_single_choice};
 use super::error::ApiError;
 use super::fields::{Fields, type_error};
 use super::job::blocking;
 use super::keys::Caller;
+use super::model::Model;
 use super::state::ServerState;
 use super::upload::Upload;
+use locate::{PendingEntry, Stores, hint, too_long};
 use response::ResponsesFormatter;
-use store::PendingEntry;
-pub(super) use store::{ResponseStore, is_not_stored};
+use store::Json as Stored;
+pub(super) use store::ResponseStore;
+pub use store::{StoreCall, StoreReply};
 
 /// Fields that need stored objects or background execution, with the reason for rejecting each.
 const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
@@ -37,11 +42,9 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 3] = [
 pub(super) async fn responses(
     State(state): State<Arc<ServerState>>,
     Extension(caller): Extension<Caller>,
-    relayed: Relayed,
     body: Upload,
 ) -> Result<Response, ApiError> {
-    let arrival = Arrival::now(relayed);
-    let origin = arrival.origin;
+    let arrival = Arrival::now();
     let mut fields = Fields::from_body(body).await?;
     require_single_choice(&fields)?;
     for (field, reason) in UNSUPPORTED_FIELDS {
@@ -49,42 +52,59 @@ pub(super) async fn responses(
             return Err(ApiError::unsupported(field, reason));
         }
     }
-    let store = state.responses.clone();
+    let (model, stores) = (Model::of(&state, &fields).await?, Stores { state: state.clone(), caller });
     let previous = fields.string("previous_response_id")?.map(str::to_owned);
-    let history = previous.as_ref().map(|id| store.history(id, caller)).transpose()?.unwrap_or_default();
-    let referenced = referenced_items(&fields, &store, caller)?;
+    let (history, holder) = match &previous {
+        Some(id) => stores.history(id, state.max_upload_bytes()).await?,
+        None => Default::default(),
+    };
+    let referenced = referenced_items(&fields, &stores).await?;
     let stored_bytes = history.iter().chain(referenced.values()).map(|item| item.len()).sum();
-    if stored_bytes > state.max_body_bytes {
-        let message = format!("prompt is too long: its stored items have more than {} bytes", state.max_body_bytes);
-        return Err(ApiError::too_long(message, "input"));
+    let max_bytes = if model.text.images().is_some() { state.max_upload_bytes() } else { state.max_body_bytes };
+    if stored_bytes > max_bytes {
+        return Err(too_long(max_bytes));
     }
     fields.include(stored_bytes).await?;
-    let images = state.attachments();
+    let nodes = if fields.bool("store")?.unwrap_or(true) { stores.choose(&model, holder) } else { Vec::new() };
+    let origin = nodes.first().map_or(arrival.origin, |node| arrival.origin.with_hint(hint(*node)));
+    let images = model.attachments();
     let (request, toolbox, echoed, entry) = blocking(move || {
         let history = history.iter().map(|item| parse_stored(item)).collect::<Result<Vec<_>, _>>()?;
         let input = input(&fields, &referenced)?;
         let (request, toolbox) = request::translate(&fields, &history, &input, images)?;
-        let is_stored = fields.bool("store")?.unwrap_or(true) && store.is_enabled();
-        let entry = is_stored.then(|| PendingEntry::new(store, caller, previous, &input));
+        let is_stored = !nodes.is_empty();
+        let entry =
+            is_stored.then(|| PendingEntry { stores, nodes, previous, input: input.iter().map(Stored::of).collect() });
         Ok((request, toolbox, response::echoed_fields(&fields, is_stored), entry))
     })
     .await?;
-    chat::run(state, caller, request, arrival, |model, _, parser_config| {
+    chat::run(state, (caller, model), request, arrival, |model, _, parser_config| {
         Box::new(ResponsesFormatter::new(origin, model, parser_config, toolbox, echoed, entry))
     })
     .await
 }
 
 /// The stored items that `input` refers to, by their index in it.
-type Referenced = BTreeMap<usize, Arc<str>>;
+type Referenced = BTreeMap<usize, Stored>;
 
-fn referenced_items(fields: &Fields, store: &ResponseStore, caller: Caller) -> Result<Referenced, ApiError> {
+async fn referenced_items(fields: &Fields, stores: &Stores) -> Result<Referenced, ApiError> {
+    /// The most items that are looked up at once.
+    const CONCURRENCY: usize = 8;
     let is_reference =
         |item: &Value| item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null();
     let items = fields.get("input").and_then(Value::as_array).into_iter().flatten().enumerate();
-    let ids =
-        items.filter(|(_, item)| is_reference(item)).filter_map(|(index, item)| Some((index, item["id"].as_str()?)));
-    store.items(ids, caller)
+    let ids = items.filter(|(_, item)| is_reference(item)).filter_map(|(index, it)| Some((index, it["id"].as_str()?)));
+    let (ids, mut seen, mut found, mut bytes) = (Vec::from_iter(ids), BTreeSet::new(), BTreeMap::new(), 0);
+    let distinct = ids.iter().filter(|(_, id)| seen.insert(*id));
+    let lookups = Vec::from_iter(distinct.map(|(index, id)| async move { (*id, stores.item(id, *index).await) }));
+    let (mut items, max_bytes) = (stream::iter(lookups).buffered(CONCURRENCY), stores.state.max_upload_bytes());
+    while let Some((id, item)) = items.next().await {
+        bytes += found.entry(id).or_insert(item?).len();
+        if bytes > max_bytes {
+            return Err(too_long(max_bytes));
+        }
+    }
+    Ok(ids.iter().map(|(index, id)| (*index, found[id].clone())).collect())
 }
 
 /// The request's own input items, with references resolved.
@@ -110,7 +130,10 @@ pub(super) async fn get(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    let body = state.responses.response(&id, caller).ok_or_else(|| unknown_response(&id))?;
+    let Some((_, StoreReply::Found(body))) = (Stores { state, caller }).find(&id, StoreCall::Get(id.clone())).await
+    else {
+        return Err(unknown_response(&id));
+    };
     Ok(([(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response())
 }
 
@@ -120,9 +143,7 @@ pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    if !state.responses.delete(&id, caller) {
-        return Err(unknown_response(&id));
-    }
+    Stores { state, caller }.find(&id, StoreCall::Delete(id.clone())).await.ok_or_else(|| unknown_response(&id))?;
     Ok(Json(json!({"id": id, "object": "response.deleted", "deleted": true})))
 }
 

@@ -1,4 +1,4 @@
-//! The [`TextModel`] implementation for real models.
+//! The [`TextModel`] trait, and its implementation for real models.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,60 +8,93 @@ use distkv_model::chat::{Chat, ChatTemplate, Prompt};
 use distkv_model::error::ModelError;
 use distkv_model::structured_output::{Constraint, GrammarCompiler, GrammarError};
 use distkv_model::tokenizer::{DecodeStream, Purpose, Tokenizer};
-use distkv_model::vision::{ImageFile, PromptImage};
+use distkv_model::vision::{ImageFile, ImageLayout, PromptImage};
 use serde_json::{Map, Value};
 
-use super::conversation::images::ImageInput;
 use super::error::ApiError;
 use super::length::prompt_too_long;
 use super::parser::Parsers;
-use super::state::{TextModel, TextStream};
 
-/// A model's tokenizer, grammar compiler and optional chat template.
+/// Tokenizer, chat template and grammar compiler: everything the server needs from a model besides the engine.
+pub trait TextModel: Send + Sync {
+    /// Tokenizes `text`; `add_special` adds the model's BOS and EOS tokens, if it uses them.
+    fn encode(&self, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>>;
+    /// Like [`encode`](Self::encode), for a client's text: within the limits of `purpose`.
+    fn encode_for(&self, purpose: Purpose, text: &str, add_special: bool) -> anyhow::Result<Vec<u32>>;
+    fn decode(&self, tokens: &[u32], skip_special: bool) -> anyhow::Result<String>;
+    /// Creates an incremental detokenizer.
+    fn stream(&self, skip_special: bool) -> Box<dyn TextStream + '_>;
+    /// The display text of one token.
+    fn token_text(&self, id: u32) -> String;
+    /// The raw bytes of one token, which may not be valid UTF-8.
+    fn token_bytes(&self, id: u32) -> Vec<u8>;
+    /// Whether `id` is a control token. These are omitted from the output text by default.
+    fn is_control(&self, id: u32) -> bool;
+    /// Renders and tokenizes a chat; `template` overrides the model's chat template. Errors (an invalid chat, or no
+    /// template) are returned to the client.
+    fn prompt(
+        &self,
+        chat: &Chat,
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<Prompt>;
+    /// Set if the model takes images.
+    fn images(&self) -> Option<&ImageLayout> {
+        None
+    }
+    /// Like [`prompt`](Self::prompt), for a chat with marks for `files`. Only for a model that takes images.
+    fn prompt_with_images(
+        &self,
+        chat: &Chat,
+        files: &[Option<ImageFile>],
+        template: Option<&str>,
+        add_special: bool,
+        purpose: Purpose,
+    ) -> anyhow::Result<(Prompt, Vec<PromptImage>)> {
+        let _ = (chat, files, template, add_special, purpose);
+        anyhow::bail!("this model takes no images")
+    }
+    /// The text of [`prompt`](Self::prompt), without the cost of tokenizing it.
+    fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String>;
+    /// Compiles a structured output grammar. The error names the invalid or unsupported construct.
+    fn compile(&self, grammar: &str) -> Result<Constraint, GrammarError>;
+    /// The text of the BOS and EOS tokens.
+    fn bos_eos(&self) -> [Option<String>; 2];
+    /// Whether requests may supply their own chat template. A malicious template can exhaust memory.
+    fn trusts_templates(&self) -> bool;
+    /// The source of the chat template, if the model has one.
+    fn template(&self) -> Option<&str>;
+    /// Output formats that override what the chat template implies.
+    fn parsers(&self) -> Parsers {
+        Parsers::default()
+    }
+}
+
+/// An incremental detokenizer.
+pub trait TextStream: Send {
+    /// The text that `id` completes, if any.
+    fn push(&mut self, id: u32) -> anyhow::Result<Option<String>>;
+    /// Flushes the buffered text after the last token.
+    fn finish(&mut self) -> String;
+}
+
+/// See [`DescriptionParts`](super::DescriptionParts).
 pub struct ModelText {
-    tokenizer: Tokenizer,
-    chat: Option<ChatTemplate>,
-    compiler: Arc<GrammarCompiler>,
-    /// Default chat template variables; a request's own take precedence.
-    variables: Map<String, Value>,
-    trusts_templates: bool,
-    parsers: Parsers,
-    images: Option<ImageInput>,
+    pub tokenizer: Tokenizer,
+    pub chat: Option<ChatTemplate>,
+    pub compiler: Arc<GrammarCompiler>,
+    pub variables: Map<String, Value>,
+    pub trusts_templates: bool,
+    pub parsers: Parsers,
+    pub images: Option<ImageLayout>,
 }
 
 impl ModelText {
+    /// With the default options.
     pub fn new(tokenizer: Tokenizer, chat: Option<ChatTemplate>, compiler: Arc<GrammarCompiler>) -> Self {
-        Self {
-            tokenizer,
-            chat,
-            compiler,
-            variables: Map::new(),
-            trusts_templates: false,
-            parsers: Parsers::default(),
-            images: None,
-        }
-    }
-
-    pub fn with_parsers(mut self, parsers: Parsers) -> Self {
-        self.parsers = parsers;
-        self
-    }
-
-    pub fn with_images(mut self, images: Option<ImageInput>) -> Self {
-        self.images = images;
-        self
-    }
-
-    /// Sets whether requests may supply their own chat template.
-    pub fn with_trusted_templates(mut self, trusts: bool) -> Self {
-        self.trusts_templates = trusts;
-        self
-    }
-
-    /// Sets the default chat template variables.
-    pub fn with_variables(mut self, variables: Map<String, Value>) -> Self {
-        self.variables = variables;
-        self
+        let (variables, parsers) = Default::default();
+        Self { tokenizer, chat, compiler, variables, trusts_templates: false, parsers, images: None }
     }
 
     /// The model's chat template, or a request's `replacement`.
@@ -126,7 +159,7 @@ impl TextModel for ModelText {
         Ok(self.chat_template(template)?.prompt(&self.tokenizer, &self.with_defaults(chat), add_special, purpose)?)
     }
 
-    fn images(&self) -> Option<&ImageInput> {
+    fn images(&self) -> Option<&ImageLayout> {
         self.images.as_ref()
     }
 
@@ -138,9 +171,8 @@ impl TextModel for ModelText {
         add_special: bool,
         purpose: Purpose,
     ) -> anyhow::Result<(Prompt, Vec<PromptImage>)> {
-        let (vision, template) =
-            (&self.images.as_ref().context("no vision tower")?.vision, self.chat_template(template)?);
-        Ok(vision.prompt((&template, &self.tokenizer), &self.with_defaults(chat), files, add_special, purpose)?)
+        let (layout, template) = (self.images.as_ref().context("no vision tower")?, self.chat_template(template)?);
+        Ok(layout.prompt((&template, &self.tokenizer), &self.with_defaults(chat), files, add_special, purpose)?)
     }
 
     fn render(&self, chat: &Chat, template: Option<&str>) -> anyhow::Result<String> {

@@ -12,7 +12,7 @@ use super::generation::Finish;
 use super::policy::Policy;
 use super::request::logprob_json;
 use super::routed_experts;
-use super::state::TextModel;
+use super::text::TextModel;
 
 const ROUTING_START: &str = "routed_experts_prompt_start";
 

@@ -2,7 +2,7 @@
 
 use super::error::ApiError;
 use super::fields::Fields;
-use super::state::TextModel;
+use super::text::TextModel;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenNames {

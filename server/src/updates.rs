@@ -1,11 +1,13 @@
 //! The routes that change the cluster: adapters, pauses and new weights. Their names and bodies follow vLLM and the
 //! trainers that extend it.
 
+mod subject;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use axum::extract::{Extension, Query, Request, State};
+use axum::extract::{Extension, Query, Request};
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -15,12 +17,13 @@ use distkv_engine::updates::{PauseMode, UpdateError};
 use serde_json::{Value, json};
 
 use super::cache;
+use super::catalog::{self, Ask};
 use super::error::ApiError;
 use super::fields::Fields;
-use super::job::blocking;
 use super::keys::Caller;
 use super::state::ServerState;
 use super::upload::Upload;
+use subject::Subject;
 
 /// Why an adapter's name on the Hub does not lead to its files.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,12 +33,27 @@ pub struct LocateError(pub String);
 /// Finds the files of an adapter that is given by a name on a model hub. Returns `None` for a path.
 pub type LocateAdapter = Arc<dyn Fn(&Path) -> Result<Option<PathBuf>, LocateError> + Send + Sync>;
 
-/// What the routes of a node that takes updates need.
+/// What the options of a model allow. It is known before the model is loaded.
+#[derive(Clone, Default)]
+pub struct UpdateRoutes {
+    pub takes_adapters: bool,
+    /// Without it, there are no routes that load or unload adapters.
+    pub locate_adapter: Option<LocateAdapter>,
+    pub is_for_training: bool,
+    /// The routes read files only below this directory.
+    pub root: Option<PathBuf>,
+}
+
+impl UpdateRoutes {
+    fn has(&self, path: &str) -> bool {
+        if ADAPTER_PATHS.contains(&path) { self.locate_adapter.is_some() } else { self.is_for_training }
+    }
+}
+
+/// What the routes need of an instance that takes updates.
 #[derive(Clone)]
 pub struct UpdateApi {
     pub updates: Updates,
-    /// Without it, there are no routes that load or unload adapters.
-    pub locate_adapter: Option<LocateAdapter>,
     /// The number of this instance's processes.
     pub ranks: u32,
     /// PyTorch's name for the type that the model computes in.
@@ -43,19 +61,11 @@ pub struct UpdateApi {
 }
 
 impl UpdateApi {
-    pub(super) fn is_for_training(&self) -> bool {
-        self.updates.config.checkpoint.is_some()
-    }
-
-    pub(super) fn adapter_names(&self) -> Vec<String> {
-        self.updates.snapshot().state.adapters().map(|(name, _)| name.clone()).collect()
-    }
-
     /// For `/cluster`.
     pub(super) fn status(&self) -> Value {
-        let (adapters, snapshot) = (self.adapter_names(), self.updates.snapshot());
+        let snapshot = self.updates.snapshot();
         json!({
-            "adapters": adapters,
+            "adapters": Vec::from_iter(snapshot.state.adapters().map(|(name, _)| name)),
             "is_paused": snapshot.state.pause().is_some(),
             "weight_version": snapshot.version,
             "is_catching_up": !snapshot.pending.is_empty(),
@@ -64,7 +74,6 @@ impl UpdateApi {
     }
 }
 
-type Shared = State<Arc<ServerState>>;
 type Parameters = Query<HashMap<String, String>>;
 type Reply = Result<Json<Value>, ApiError>;
 
@@ -84,35 +93,26 @@ const TRAINING_PATHS: [&str; 10] = [
 ];
 const NO_TRANSFER: &str = "weights are not received over NCCL; save a checkpoint and send its path as `weight_dir`";
 
-pub(super) fn routes(api: &UpdateApi) -> Router<Arc<ServerState>> {
-    let mut routes = Vec::new();
-    if api.locate_adapter.is_some() {
-        let handlers = [post(load_adapter), post(unload_adapter), post(replace_adapter), post(replace_adapter)];
-        routes.extend(ADAPTER_PATHS.into_iter().zip(handlers));
-    }
-    if api.is_for_training() {
-        let handlers = [
-            post(pause),
-            post(resume),
-            get(is_paused),
-            get(server_info),
-            get(world_size),
-            get(weight_info),
-            post(rename_version),
-            post(update_weights),
-            post(collective_rpc),
-            post(async || ApiError::unsupported("init_info", NO_TRANSFER)),
-        ];
-        routes.extend(TRAINING_PATHS.into_iter().zip(handlers));
-    }
+/// The routes that any of the node's models has.
+pub(super) fn routes(state: &ServerState) -> Router<Arc<ServerState>> {
+    let for_adapters = [post(load_adapter), post(unload_adapter), post(replace_adapter), post(replace_adapter)];
+    let for_training = [
+        post(pause),
+        post(resume),
+        get(is_paused),
+        get(server_info),
+        get(world_size),
+        get(weight_info),
+        post(rename_version),
+        post(update_weights),
+        post(collective_rpc),
+        post(async || ApiError::unsupported("init_info", NO_TRANSFER)),
+    ];
+    let routes = ADAPTER_PATHS.into_iter().zip(for_adapters).chain(TRAINING_PATHS.into_iter().zip(for_training));
     let guarded = |router: Router<_>, (path, handler): (_, axum::routing::MethodRouter<_>)| {
         router.route(path, handler.route_layer(middleware::from_fn(require_operator)))
     };
-    routes.into_iter().fold(Router::new(), guarded)
-}
-
-pub(super) fn paths() -> impl Iterator<Item = &'static str> {
-    ADAPTER_PATHS.into_iter().chain(TRAINING_PATHS)
+    routes.filter(|(path, _)| state.host.models.iter().any(|(_, it)| it.routes.has(path))).fold(Router::new(), guarded)
 }
 
 /// What a node needs to have the route `path`, if it is one of these.
@@ -146,64 +146,54 @@ impl From<UpdateError> for ApiError {
     }
 }
 
-fn api(state: &ServerState) -> &UpdateApi {
-    state.updates.as_ref().expect("the routes exist only with updates")
-}
-
-/// Runs an operation on the cluster. It continues even if the client disconnects.
-async fn operate<T: Send + 'static>(
-    state: &Arc<ServerState>,
-    operation: impl FnOnce(&UpdateApi) -> Result<T, UpdateError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let (admitted, api) = (state.admit_update()?, api(state).clone());
-    blocking(move || {
-        let _admitted = admitted;
-        Ok(operation(&api)?)
-    })
-    .await
-}
-
 fn required(fields: &Fields, name: &str) -> Result<String, ApiError> {
     let value = fields.string(name)?.filter(|value| !value.is_empty());
     value.map(String::from).ok_or_else(|| ApiError::field(name, format!("`{name}` is required")))
 }
 
-async fn load(state: &Arc<ServerState>, fields: &Fields, replaces: bool) -> Result<String, ApiError> {
-    let (name, path) = (required(fields, "lora_name")?, PathBuf::from(required(fields, "lora_path")?));
-    if state.model.as_ref().is_some_and(|model| model.is_named(&name)) {
-        return Err(ApiError::field("lora_name", format!("The lora adapter '{name}' conflicts with the base model.")));
+async fn load(subject: &Subject, fields: &Fields, replaces: bool) -> Result<String, ApiError> {
+    let (name, given) = (required(fields, "lora_name")?, PathBuf::from(required(fields, "lora_path")?));
+    Updates::check_adapter_name(&name)?;
+    if subject.check_adapter_name(&name).await? && !replaces && !subject.is_loaded() {
+        return Err(UpdateError::already_loaded(&name).into());
     }
-    operate(state, move |api| {
-        let locate = api.locate_adapter.as_ref().filter(|_| api.updates.config.root.is_none());
-        let downloaded =
-            || locate.map_or(Ok(None), |locate| locate(&path)).map_err(|error| UpdateError::NotFound(error.0));
-        api.updates.load_adapter(&name, replaces, || Ok(downloaded()?.unwrap_or_else(|| path.clone())))?;
-        tracing::info!(name, path = %path.display(), "loaded an adapter");
+    let locate = subject.routes().locate_adapter.clone().filter(|_| subject.routes().root.is_none());
+    let locate = move || {
+        let downloaded = locate.as_ref().map_or(Ok(None), |locate| locate(&given));
+        Ok(downloaded.map_err(|error| UpdateError::NotFound(error.0))?.unwrap_or_else(|| given.clone()))
+    };
+    subject.check_path(locate.clone()).await?;
+    let load = move |api: &UpdateApi| {
+        api.updates.load_adapter(&name, replaces, locate)?;
+        tracing::info!(name, "loaded an adapter");
         Ok(name)
-    })
-    .await
+    };
+    subject.operate(load).await
 }
 
-async fn load_adapter(State(state): Shared, body: Upload) -> Result<String, ApiError> {
+async fn load_adapter(subject: Subject, body: Upload) -> Result<String, ApiError> {
     let fields = Fields::from_body(body).await?;
-    let name = load(&state, &fields, fields.bool("load_inplace")?.unwrap_or(false)).await?;
+    let name = load(&subject, &fields, fields.bool("load_inplace")?.unwrap_or(false)).await?;
     Ok(format!("Success: LoRA adapter '{name}' added successfully."))
 }
 
 /// prime-rl's and SkyRL's form.
-async fn replace_adapter(State(state): Shared, body: Upload) -> Reply {
-    let name = load(&state, &Fields::from_body(body).await?, true).await?;
+async fn replace_adapter(subject: Subject, body: Upload) -> Reply {
+    let name = load(&subject, &Fields::from_body(body).await?, true).await?;
     Ok(Json(json!({"status": "ok", "lora_name": name})))
 }
 
-async fn unload_adapter(State(state): Shared, body: Upload) -> Result<String, ApiError> {
+async fn unload_adapter(subject: Subject, body: Upload) -> Result<String, ApiError> {
     let name = required(&Fields::from_body(body).await?, "lora_name")?;
-    operate(&state, move |api| {
+    if !subject.is_loaded() && !subject.has_adapter(&*catalog::refresh(&subject.state, Ask::Adapters).await, &name) {
+        return Err(UpdateError::no_adapter(&name).into());
+    }
+    let unload = move |api: &UpdateApi| {
         api.updates.unload_adapter(&name)?;
         tracing::info!(name, "unloaded an adapter");
         Ok(format!("Success: LoRA adapter '{name}' removed successfully."))
-    })
-    .await
+    };
+    subject.operate(unload).await
 }
 
 fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>, ApiError> {
@@ -215,7 +205,7 @@ fn flag(parameters: &HashMap<String, String>, name: &str) -> Result<Option<bool>
     }
 }
 
-async fn pause(State(state): Shared, Query(parameters): Parameters) -> Reply {
+async fn pause(subject: Subject, Query(parameters): Parameters) -> Reply {
     let mode = match parameters.get("mode").map(String::as_str) {
         // vLLM's earlier form.
         None if flag(&parameters, "wait_for_inflight_requests")? == Some(true) => PauseMode::Wait,
@@ -226,41 +216,48 @@ async fn pause(State(state): Shared, Query(parameters): Parameters) -> Reply {
     };
     // Unlike in vLLM this is off by default: cached KV is never stale, and clearing it would empty the disks too.
     let clears_cache = flag(&parameters, "clear_cache")?.unwrap_or(false);
-    operate(&state, move |api| api.updates.pause(Some(mode))).await?;
+    subject.operate(move |api| api.updates.pause(Some(mode))).await?;
     tracing::info!(?mode, "paused the cluster");
     if clears_cache {
-        cache::clear_all(&state).await?;
+        cache::clear_all(&subject.state).await?;
     }
     Ok(Json(json!({"status": "paused"})))
 }
 
-async fn resume(State(state): Shared) -> Reply {
-    operate(&state, |api| api.updates.pause(None)).await?;
+async fn resume(subject: Subject) -> Reply {
+    subject.operate(|api| api.updates.pause(None)).await?;
     tracing::info!("resumed the cluster");
     Ok(Json(json!({"status": "resumed"})))
 }
 
-async fn is_paused(State(state): Shared) -> Json<Value> {
-    Json(json!({"is_paused": api(&state).updates.snapshot().state.pause().is_some()}))
+async fn is_paused(subject: Subject) -> Reply {
+    Ok(Json(json!({"is_paused": subject.enter().await?.instance.is_paused()})))
 }
 
-async fn weight_info(State(state): Shared) -> Json<Value> {
-    Json(json!({"weight_version": api(&state).updates.snapshot().version}))
+async fn weight_info(subject: Subject) -> Reply {
+    Ok(Json(json!({"weight_version": subject.enter().await?.api().updates.snapshot().version})))
 }
 
-async fn world_size(State(state): Shared, Query(parameters): Parameters) -> Reply {
-    let (api, with_others) = (api(&state), flag(&parameters, "include_dp")?.unwrap_or(true));
+async fn world_size(subject: Subject, Query(parameters): Parameters) -> Reply {
+    let (with_others, entered) = (flag(&parameters, "include_dp")?.unwrap_or(true), subject.enter().await?);
+    let api = entered.api();
     Ok(Json(json!({"world_size": api.ranks.saturating_add(if with_others { api.updates.other_ranks() } else { 0 })})))
 }
 
 /// The part of vLLM's configuration that trainers read.
-async fn server_info(State(state): Shared, Query(parameters): Parameters) -> Reply {
-    let (api, model) = (api(&state), state.model(None).await?);
+async fn server_info(subject: Subject, Query(parameters): Parameters) -> Reply {
+    let is_text = match parameters.get("config_format").map(String::as_str) {
+        None | Some("text") => true,
+        Some("json") => false,
+        Some(_) => return Err(ApiError::field("config_format", "`config_format` must be text or json")),
+    };
+    let entered = subject.enter().await?;
+    let (api, own, model) = (entered.api(), subject.model(), &entered.instance.description.settings);
     let limits = api.updates.config.adapters.as_ref().map(|reader| reader.targets().limits());
     let config = json!({
         "model_config": {
-            "model": model.root,
-            "served_model_name": model.name,
+            "model": own.root,
+            "served_model_name": own.names[0],
             "max_model_len": model.max_len,
             "dtype": api.dtype,
             "logprobs_mode": if model.defaults.processed_logprobs { "processed_logprobs" } else { "raw_logprobs" },
@@ -271,43 +268,44 @@ async fn server_info(State(state): Shared, Query(parameters): Parameters) -> Rep
         "parallel_config": {"data_parallel_size": 1, "world_size": api.ranks},
         "weight_transfer_config": null,
     });
-    let config = match parameters.get("config_format").map(String::as_str) {
-        None | Some("text") => config.to_string().into(),
-        Some("json") => config,
-        Some(_) => return Err(ApiError::field("config_format", "`config_format` must be text or json")),
-    };
+    let config = if is_text { config.to_string().into() } else { config };
     Ok(Json(json!({"vllm_config": config, "vllm_env": {}, "system_env": {}})))
 }
 
-async fn rename_version(State(state): Shared, body: Upload) -> Reply {
+async fn rename_version(subject: Subject, body: Upload) -> Reply {
     let version = required(&Fields::from_body(body).await?, "new_version")?;
-    operate(&state, move |api| {
-        api.updates.rename_version(&version).map(|()| Json(json!({"success": true, "new_version": version})))
-    })
-    .await
+    subject
+        .operate(move |api| {
+            api.updates.rename_version(&version).map(|()| Json(json!({"success": true, "new_version": version})))
+        })
+        .await
 }
 
-async fn reload(state: &Arc<ServerState>, fields: &Fields, path: Option<String>) -> Result<String, ApiError> {
+async fn reload(subject: &Subject, fields: &Fields, path: Option<String>) -> Result<(String, u32), ApiError> {
     let version = fields.string("weight_version")?.map(String::from);
-    operate(state, move |api| {
-        let version = api.updates.update_weights(path.as_deref().map(Path::new), version.as_deref())?;
-        tracing::info!(version, path, "updated the weights");
-        Ok(version)
-    })
-    .await
+    if let Some(path) = path.as_ref().map(PathBuf::from) {
+        subject.check_path(move || Ok(path)).await?;
+    }
+    subject
+        .operate(move |api| {
+            let version = api.updates.update_weights(path.as_deref().map(Path::new), version.as_deref())?;
+            tracing::info!(version, path, "updated the weights");
+            Ok((version, api.ranks))
+        })
+        .await
 }
 
 /// prime-rl's form.
-async fn update_weights(State(state): Shared, body: Upload) -> Reply {
+async fn update_weights(subject: Subject, body: Upload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if fields.get("update_info").is_some() {
         return Err(ApiError::unsupported("update_info", NO_TRANSFER));
     }
-    let version = reload(&state, &fields, Some(required(&fields, "weight_dir")?)).await?;
+    let (version, _) = reload(&subject, &fields, Some(required(&fields, "weight_dir")?)).await?;
     Ok(Json(json!({"status": "ok", "weight_version": version})))
 }
 
-async fn collective_rpc(State(state): Shared, body: Upload) -> Reply {
+async fn collective_rpc(subject: Subject, body: Upload) -> Reply {
     let fields = Fields::from_body(body).await?;
     if required(&fields, "method")? != "reload_weights" {
         return Err(ApiError::unsupported("method", "`reload_weights` is the only one"));
@@ -316,6 +314,6 @@ async fn collective_rpc(State(state): Shared, body: Upload) -> Reply {
         return Err(ApiError::unsupported("args", "the path must be `kwargs.weights_path`"));
     }
     let kwargs = fields.translated(fields.object("kwargs")?.cloned().unwrap_or_default());
-    let version = reload(&state, &kwargs, kwargs.string("weights_path")?.map(String::from)).await?;
-    Ok(Json(json!({"results": vec![Value::Null; api(&state).ranks as usize], "weight_version": version})))
+    let (version, ranks) = reload(&subject, &kwargs, kwargs.string("weights_path")?.map(String::from)).await?;
+    Ok(Json(json!({"results": vec![Value::Null; ranks as usize], "weight_version": version})))
 }

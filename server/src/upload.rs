@@ -1,11 +1,10 @@
 //! Reads the body of a request: within its limit, the [budget](super::budget) and a deadline.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
-use axum::http::request;
 use futures_util::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -22,30 +21,16 @@ pub(super) struct Upload {
     pub reservation: Arc<Reservation>,
 }
 
-/// An extension with the body of a request that has been read already.
-type Received = Arc<Mutex<Option<Upload>>>;
-
 impl FromRequest<Arc<ServerState>> for Upload {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &Arc<ServerState>) -> Result<Self, ApiError> {
-        let limit = state.max_body_bytes;
-        match request.extensions().get::<Received>().and_then(|received| received.lock().ok()?.take()) {
-            Some(upload) if upload.bytes.len() > limit => Err(ApiError::too_large(limit)),
-            Some(upload) => Ok(upload),
-            None => Self::read(request.into_body(), limit, state).await,
-        }
+        Self::read(request.into_body(), state.max_upload_bytes(), state).await
     }
 }
 
 impl Upload {
-    /// A request from which a handler extracts this upload.
-    pub fn into_request(self, mut head: request::Parts) -> Request {
-        head.extensions.insert::<Received>(Arc::new(Mutex::new(Some(self))));
-        Request::from_parts(head, Body::empty())
-    }
-
-    pub async fn read(body: Body, limit: usize, state: &ServerState) -> Result<Self, ApiError> {
+    async fn read(body: Body, limit: usize, state: &ServerState) -> Result<Self, ApiError> {
         // It is 0 for a body that is compressed or sent in chunks.
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         let mut parts = Parts { stream: body.into_data_stream(), started: Instant::now(), received: 0 };

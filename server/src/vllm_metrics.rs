@@ -7,8 +7,8 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::instance::Stats;
 use super::metrics::{EngineCollector, Metrics, encode_common_counters, encode_speculation, kv_usage};
-use super::state::Stats;
 
 /// Registers the `vllm:` metrics, labeled with `model`.
 pub(super) fn register(registry: &mut Registry, metrics: &Metrics, stats: Stats, model: &str) {

@@ -11,6 +11,8 @@ pub enum Baseline {
     Isolated,
     /// Isolated instances with round-robin dispatch.
     RoundRobin,
+    /// Isolated instances that one central queue feeds.
+    Central,
     /// One tensor-parallel instance.
     Static,
     /// Isolated instances that cache only in GPU memory, behind a cache-aware router.
@@ -34,6 +36,7 @@ impl Config {
         let (mode, routing) = match baseline {
             Baseline::Isolated => ("isolated", Routing::LeastLoaded),
             Baseline::RoundRobin => ("round-robin", Routing::RoundRobin),
+            Baseline::Central => ("central", Routing::Central),
             Baseline::Static => ("static", Routing::LeastLoaded),
             Baseline::Router(policy) => ("router", Routing::Router(policy)),
             Baseline::RouterHost(policy) => ("router-host", Routing::Router(policy)),

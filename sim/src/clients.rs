@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::policy::resumption::Resumption;
-use distkv_cluster::policy::routing::Ticket;
+use distkv_cluster::dispatch::RequestId;
 use distkv_kv::name::Chain;
-use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BrokenInvariant;
 use distkv_workload::Job;
 use hdrhistogram::Histogram;
@@ -15,11 +13,18 @@ use super::capacity::Objectives;
 use super::ceiling::Ceiling;
 use super::config::Config;
 use super::network::Slot;
+use super::path::Weights;
 use super::report::{Latencies, Report, SteadyState, Times};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Unassigned,
+    /// The client is connected to an ingress, which knows the request by `id`.
+    Sent {
+        ingress: Slot,
+        id: RequestId,
+    },
+    /// The client of a baseline is connected to this instance.
     At(Slot),
     Done,
     TooLong,
@@ -37,12 +42,20 @@ pub struct Request {
     pub first_token: Option<Duration>,
     /// The tokens that had been computed at the end of the warm-up, and at the last arrival.
     computed: [u32; 2],
-    /// The ingress that routed the request, and its router's ticket.
-    pub ticket: Option<(InstanceId, Ticket)>,
-    /// Set once a runner has given the request back to its ingress, with the output so far.
-    pub resumed: Option<(InstanceId, Resumption, Vec<u32>)>,
+    /// The number of output tokens so far, and the weights that have computed them.
+    pub tokens: usize,
+    weights: Option<Weights>,
+    /// The prompt tokens that came from a cache.
+    pub cached: usize,
     /// The correct output and the prompt's block names, while the request is assigned.
     pub expected: Option<(Vec<u32>, Chain)>,
+}
+
+impl Request {
+    /// The client has discarded its output, and will try again.
+    pub fn reset(&mut self) {
+        (self.state, self.tokens, self.weights) = (State::Unassigned, 0, None);
+    }
 }
 
 pub struct Clients {
@@ -82,8 +95,9 @@ impl Clients {
             uncached: 0,
             first_token: None,
             computed: [0; 2],
-            ticket: None,
-            resumed: None,
+            tokens: 0,
+            weights: None,
+            cached: 0,
             expected: None,
         };
         let (mut requests, mut latest): (Vec<_>, _) = (jobs.iter().map(request).collect(), BTreeMap::new());
@@ -119,26 +133,39 @@ impl Clients {
         }
     }
 
-    /// Ends a request. Fails unless `output` is the expected one, or the start of it if the memory was exhausted.
-    pub fn complete(&mut self, now: Duration, index: usize, output: &[u32]) -> Result<(), BrokenInvariant> {
+    /// Fails unless `token` is the request's next one, and comes from the same `weights` as the others. Returns the number
+    /// of its tokens so far.
+    pub fn token(
+        &mut self,
+        now: Duration,
+        index: usize,
+        token: u32,
+        weights: Option<Weights>,
+    ) -> Result<usize, BrokenInvariant> {
         let request = &mut self.requests[index];
-        let (expected, _) = request.expected.take().ok_or(format!("request {index} completed twice"))?;
-        if let Some(at) = output.iter().zip(&expected).position(|(a, b)| a != b) {
+        let (expected, at) = (request.expected.as_ref().map_or(&[][..], |(output, _)| output), request.tokens);
+        if expected.get(at) != Some(&token) {
             let count = expected.len();
             return Err(BrokenInvariant(format!(
                 "request {index}: output token {at} of {count} differs from the single-instance reference"
             )));
         }
-        if !(1..=expected.len()).contains(&output.len()) {
-            return Err(BrokenInvariant(format!(
-                "request {index}: got {} output tokens, expected {}",
-                output.len(),
-                expected.len()
-            )));
+        if std::mem::replace(&mut request.weights, weights) != weights && at > 0 {
+            return Err(BrokenInvariant(format!("request {index}: output token {at} comes from other weights")));
+        }
+        request.first_token.get_or_insert(now);
+        request.tokens += 1;
+        Ok(request.tokens)
+    }
+
+    pub fn complete(&mut self, now: Duration, index: usize) -> Result<(), BrokenInvariant> {
+        let request = &mut self.requests[index];
+        if request.expected.take().is_none() || request.tokens == 0 {
+            return Err(BrokenInvariant(format!("request {index} has completed twice, or without a token")));
         }
         request.state = State::Done;
         let us = |from: Duration, to: Duration| to.saturating_sub(from).as_micros() as u64;
-        let (first, count) = (request.first_token.unwrap_or(now), output.len() as u64);
+        let (first, count) = (request.first_token.unwrap_or(now), request.tokens as u64);
         if index >= self.warm_up && request.model > 0 {
             let [ttft, inter_token] =
                 self.other_models.entry(request.model).or_insert_with(|| [histogram(), histogram()]);

@@ -15,6 +15,7 @@ use super::capacity::Objectives;
 use super::cost::CostModel;
 use super::fault::{self, Fault, Timed};
 use super::features::Features;
+use super::path::Weights;
 use super::router::Policy;
 use super::{toy, workload};
 
@@ -72,12 +73,67 @@ pub struct Neighbor {
 /// How requests reach instances. Only with `Pooled` do the instances form a cluster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Routing {
-    /// Round robin to an ingress, which routes with the product's router from its own directory.
+    /// To an [ingress](Ingress), which has the product's dispatcher.
     Pooled,
     RoundRobin,
     /// To the instance with the fewest assigned tokens. The dispatcher knows all loads and output lengths exactly.
     LeastLoaded,
     Router(Policy),
+    /// One queue holds the requests until an instance can start them. It knows all loads and output lengths exactly.
+    Central,
+}
+
+/// The nodes to which the clients of a pooled cluster send their requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ingress {
+    /// Those of the request's model, in turn.
+    #[default]
+    OfModel,
+    /// The first one that responds.
+    First,
+    /// All in turn, even those without a model.
+    Any,
+}
+
+/// What the [request paths](crate::path) of a pooled cluster meet.
+#[derive(Clone, Debug)]
+pub struct Paths {
+    pub ingress: Ingress,
+    /// The limit of each queue.
+    pub max_waiting: usize,
+    /// Some clients stop reading for a while.
+    pub has_slow_clients: bool,
+    /// The first model's requests ask for this many names in turn. Only the nodes that swap have more than the first.
+    pub names: usize,
+    /// The number of leading nodes that swap, and the time of a load.
+    pub swapping: usize,
+    pub load: Duration,
+    /// This node has other weights under the same names.
+    pub odd_node: Option<usize>,
+}
+
+impl Default for Paths {
+    fn default() -> Self {
+        Self {
+            ingress: Ingress::default(),
+            max_waiting: usize::MAX,
+            has_slow_clients: false,
+            names: 1,
+            swapping: 0,
+            load: Duration::ZERO,
+            odd_node: None,
+        }
+    }
+}
+
+impl Paths {
+    pub fn swaps(&self, slot: usize) -> bool {
+        slot < self.swapping
+    }
+
+    pub fn weights(&self, slot: usize, name: usize) -> Weights {
+        (2 * name + usize::from(self.odd_node == Some(slot))) as Weights
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -85,6 +141,8 @@ pub struct Config {
     /// Label for the report.
     pub mode: String,
     pub seed: u64,
+    /// Another value gives the same cluster and requests other delays and losses on the network.
+    pub schedule: u64,
     pub instances: usize,
     /// The last of the `instances`.
     pub memory_nodes: Vec<MemoryNode>,
@@ -101,6 +159,7 @@ pub struct Config {
     pub routing: Routing,
     /// If false, a request runs on its ingress, as with `--place local`.
     pub forwards: bool,
+    pub paths: Paths,
     /// If false, instances do not transfer blocks to each other.
     pub shares_cache: bool,
     /// Size in rBlocks of a store that all instances share instead of having disks; 0 for none.
@@ -131,6 +190,7 @@ impl Config {
         Self {
             mode: "pooled".into(),
             seed,
+            schedule: 0,
             instances,
             memory_nodes: Vec::new(),
             every_event: setup.cost.blocks <= 512 && setup.cost.block_tokens <= 16,
@@ -141,6 +201,7 @@ impl Config {
             stages: Vec::new(),
             routing: Routing::Pooled,
             forwards: true,
+            paths: Paths::default(),
             shares_cache: true,
             store_blocks: 0,
             jobs,
@@ -157,7 +218,8 @@ impl Config {
     /// A small stress scenario derived from `seed`: 2 to 5 instances with a few dozen rBlocks each, requests that
     /// outgrow them, and random faults. Seeds differ in whether they have conversations, tenants, host tiers, disks,
     /// replicas, sliding windows, recurrent state, split steps, pipeline stages, clearing and [`Features`].
-    /// Some are [crowded](Self::crowd), and some have [other models](Self::with_small_neighbors).
+    /// Some are [crowded](Self::crowd), some have [other models](Self::with_small_neighbors), and some
+    /// [try the request path](Self::with_small_paths).
     pub fn small(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x5eed);
         let instances = rng.random_range(2..=5);
@@ -220,7 +282,37 @@ impl Config {
         }
         let config = Self { faults, ..Self::new(seed, instances, setup, jobs) };
         let config = if seed % 11 >= 6 { config.crowd(&mut rng) } else { config };
-        if seed % 13 >= 9 { config.with_small_neighbors() } else { config }
+        let config = if seed % 13 >= 9 { config.with_small_neighbors() } else { config };
+        if config.forwards && seed % 17 >= 9 { config.with_small_paths() } else { config }
+    }
+
+    /// Lets any node be the ingress, and adds some of: short queues, slow clients, other weights under the same name, and
+    /// nodes that swap, whose loads may fail or hang.
+    fn with_small_paths(mut self) -> Self {
+        let (rng, engines) = (&mut ChaCha8Rng::seed_from_u64(self.seed ^ 0x9a75), self.engines());
+        let swapping = if rng.random_bool(0.6) { rng.random_range(1..=engines) } else { 0 };
+        self.paths = Paths {
+            ingress: if rng.random_bool(0.3) { Ingress::First } else { Ingress::Any },
+            max_waiting: if rng.random_bool(0.3) { rng.random_range(1..=4) } else { usize::MAX },
+            has_slow_clients: rng.random_bool(0.6),
+            names: if swapping > 0 { rng.random_range(1..=3) } else { 1 },
+            swapping,
+            load: Duration::from_millis(rng.random_range(50..1500)),
+            odd_node: rng.random_bool(0.5).then(|| rng.random_range(0..engines)),
+        };
+        for _ in 0..if swapping > 0 && !self.faults.is_empty() { 3 } else { 0 } {
+            let (node, ms) = (rng.random_range(0..swapping), rng.random_range(500..15_000));
+            let fault =
+                if rng.random_bool(0.5) { Fault::FailLoads { node, ms } } else { Fault::HangLoads { node, ms } };
+            self.faults.push(Timed { at_ms: rng.random_range(0..20_000), fault });
+        }
+        self.faults.sort_by_key(|timed| timed.at_ms);
+        self
+    }
+
+    /// The [name](Paths::names) that a request asks for.
+    pub fn name_of(&self, index: usize) -> usize {
+        if self.jobs[index].model == 0 { index % self.paths.names } else { 0 }
     }
 
     /// Makes requests compete for memory, mostly without faults. They come in bursts, their outputs fill the pool or

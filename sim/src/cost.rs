@@ -1,6 +1,7 @@
 //! The simulator's timing model: step time from batch rows and attended keys, transfer time from bytes. A few devices
 //! are built in; measured ones are read from JSON files with the same fields.
 
+use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::row::Tier;
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::rblock::{KvDtype, KvShape};
@@ -448,6 +449,11 @@ impl CostModel {
     }
 
     /// A KV shape with about `token_bytes` per token, from which the product's cost model derives transfer times.
+    pub fn sizes(&self) -> Sizes {
+        let Self { block_tokens, layers, token_bytes, query_bytes, .. } = *self;
+        Sizes { block_tokens, layers, token_bytes, query_bytes, top_k: self.sparse.map(|indexer| indexer.top_k) }
+    }
+
     pub fn shape(&self) -> KvShape {
         let layers = self.layers.min(4096);
         let elements = (self.token_bytes / (4 * u64::from(layers))).clamp(8, 128 << 10) as u32;

@@ -17,6 +17,9 @@ use super::fault::{Fault, Timed};
 
 /// The least throughput of a drawn cluster, as a part of its throughput with lending off.
 pub const NEVER_WORSE: f64 = 0.97;
+/// That is the mean over this many [schedules](Config::schedule) of a workload. In a single one, the order of two messages
+/// can decide where a long request runs, and thus several percent.
+pub const SCHEDULES: u64 = 4;
 
 /// The largest pool, in tokens. Larger ones take longer to simulate and add no new case.
 const MAX_POOL_TOKENS: u32 = 220_000;

@@ -39,8 +39,13 @@ pub enum Fault {
     Slow { node: Slot, ms: u64, reply_ms: u64 },
     /// The node gossips, but nothing arrives on the connections that others have opened to it.
     Silent { node: Slot, ms: u64 },
-    /// Large packets to the node are lost, as with mismatched MTUs. A connection stalls at its first write of KV.
+    /// Large packets to the node are lost, as with mismatched MTUs. A connection stalls at its first write of KV or its
+    /// first request.
     Lossy { node: Slot, ms: u64 },
+    /// The loads of a node that swaps fail.
+    FailLoads { node: Slot, ms: u64 },
+    /// They do not end.
+    HangLoads { node: Slot, ms: u64 },
     /// An operator clears the cluster's prefix cache through this instance.
     Clear { node: Slot },
 }
@@ -64,6 +69,8 @@ impl Timed {
             | Fault::Slow { ms, .. }
             | Fault::Silent { ms, .. }
             | Fault::Lossy { ms, .. }
+            | Fault::FailLoads { ms, .. }
+            | Fault::HangLoads { ms, .. }
             | Fault::Cut { ms, .. }
             | Fault::Isolate { ms, .. } => ms,
             Fault::HangStage { back_ms, .. } => back_ms.saturating_add(STAGE_TIMEOUT.as_millis() as u64),
@@ -82,6 +89,8 @@ impl Timed {
             | Fault::Slow { node, .. }
             | Fault::Silent { node, .. }
             | Fault::Lossy { node, .. }
+            | Fault::FailLoads { node, .. }
+            | Fault::HangLoads { node, .. }
             | Fault::Isolate { node, .. }
             | Fault::Clear { node } => vec![node],
             Fault::Cut { a, b, .. } => vec![a, b],

@@ -14,13 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::controller::{ControlAction, Input, Loan, LocalStats};
-use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::rmanager::{PoolSource, RManager};
 use distkv_cluster::control::row::{Backlog, LinkRow, RankLayout, Tier};
 use distkv_cluster::policy::locator::ClusterLocator;
-use distkv_cluster::policy::routing::Router;
 use distkv_cluster::step_loop::{Executor, StepLoop};
 use distkv_cluster::transfer;
 use distkv_kv::rblock::InstanceId;
@@ -73,8 +71,6 @@ fn layout(tensor: u32, stages: u32) -> RankLayout {
 /// One simulated process; a restart creates a new one.
 pub struct Instance {
     pub id: InstanceId,
-    /// The routing state of this node's ingress.
-    pub router: Router,
     pub steps: StepLoop<InFlight>,
     pub worker: Worker,
     role: Role,
@@ -84,6 +80,11 @@ pub struct Instance {
     host_lender: Option<Lender>,
     next_seq: SeqId,
     inbox: Vec<EngineEvent>,
+    /// The sequences that have come and gone during the current step.
+    unseen: Vec<SeqId>,
+    cancelled: Vec<SeqId>,
+    /// The backlog without `unseen`.
+    seen_backlog: Backlog,
     /// The device is busy with debtors' queries until this time.
     serving: Duration,
     /// The same for the thread that serves the host tier.
@@ -141,9 +142,7 @@ impl Instance {
         let directory = control.controller().directory().clone();
         let pools: Vec<_> = std::iter::once(&main).chain(&host).cloned().collect();
         let tiers = Tiers { main, host, disk: disk.clone().map(|disk| disk as Arc<dyn DiskIndex>) };
-        let CostModel { block_tokens, layers, token_bytes, query_bytes, .. } = *cost;
-        let sizes = Sizes { block_tokens, layers, token_bytes, query_bytes, top_k };
-        let locator = ClusterLocator::new(directory.clone(), sizes, tiers.disk.clone());
+        let locator = ClusterLocator::new(directory.clone(), cost.sizes(), tiers.disk.clone());
         let scheduler = Scheduler::new(setup.schedule, tiers.clone(), FINGERPRINT, Box::new(locator)).with_mode(Mode {
             local_groups: setup.local_groups,
             stages: cost.stages as usize,
@@ -155,7 +154,7 @@ impl Instance {
             pools: Arc::new(move || pools.clone()),
             loans,
             disk: tiers.disk.clone(),
-            directory: directory.clone(),
+            directory,
             lend: setup.lend,
             timeout: transfers::TIMEOUT,
             chunk_bytes,
@@ -163,7 +162,6 @@ impl Instance {
         let (driver, debtor) = (Driver::new(config, disk, life, cost), Debtor::new(id, life, shape, cost));
         Self {
             id,
-            router: Router::new(directory, sizes),
             steps: StepLoop::new(scheduler),
             worker: Worker::new(setup, tiers, control, driver, debtor),
             role,
@@ -172,6 +170,9 @@ impl Instance {
             host_lender,
             next_seq: 1,
             inbox: Vec::new(),
+            unseen: Vec::new(),
+            cancelled: Vec::new(),
+            seen_backlog: Backlog::default(),
             serving: Duration::ZERO,
             host_serving: Duration::ZERO,
             lendable: 0,
@@ -413,6 +414,10 @@ impl Instance {
 
     fn iterate(&mut self, now: Duration) {
         self.deliver_returned();
+        self.unseen.clear();
+        for seq in self.cancelled.drain(..).filter(|seq| self.worker.clients.remove(*seq)) {
+            self.steps.detach(seq);
+        }
         loop {
             self.collect();
             if self.inbox.is_empty() {

@@ -3,6 +3,7 @@
 //!
 //! - [`config`], [`world`]: what to simulate, and the event loop
 //! - [`instance`]: one simulated instance, with [`control`] as the adapter to its controller
+//! - [`path`]: a node's dispatcher and runners, and the loads of a node that swaps
 //! - [`debtor`], [`lender`], [`packet`]: drivers for both ends of a lane, and the traffic between them
 //! - [`transfers`], [`disk`]: the driver of transfers between tiers and instances, and the disk
 //! - [`network`], [`fault`], [`cost`], [`launches`]: the network, fault and timing models
@@ -40,6 +41,7 @@ mod mixed;
 pub mod network;
 pub mod oracle;
 pub mod packet;
+pub mod path;
 pub mod quiet_models;
 pub mod report;
 pub mod router;
@@ -54,6 +56,8 @@ mod cooperative_tests;
 #[cfg(test)]
 mod lending_tests;
 #[cfg(all(test, debug_assertions))]
+mod path_tests;
+#[cfg(test)]
 mod planted_tests;
 #[cfg(test)]
 mod sparse_tests;

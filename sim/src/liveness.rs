@@ -1,4 +1,4 @@
-//! Checks that requests do not hang. Both checks are suspended while the cluster recovers from a fault.
+//! Checks that requests do not hang. The checks are suspended while the cluster recovers from a fault.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use distkv_kv::table::BrokenInvariant;
 pub const MAX_IDLE: Duration = Duration::from_secs(1);
 /// Without a new token anywhere, the open requests may be computed this many times over.
 const MAX_RECOMPUTATIONS: u64 = 8;
+/// The longest wait for a load. It allows for the turns of all other models, and for their requests to end.
+const MAX_LOAD_WAIT: Duration = Duration::from_secs(300);
 /// After a fault, the time for a death to be declared and for the deadlines of transfers to pass, besides a lease.
 const RECOVERY: Duration = Duration::from_secs(6);
 
@@ -59,6 +61,13 @@ impl Liveness {
                 Err(BrokenInvariant(format!("the cluster has been idle since {since:?}")))
             }
             _ => Ok(()),
+        }
+    }
+
+    pub fn check_load_wait(&self, now: Duration, longest: Option<Duration>) -> Result<(), BrokenInvariant> {
+        match longest.filter(|wait| *wait > MAX_LOAD_WAIT && now > self.disturbed_until + MAX_LOAD_WAIT) {
+            Some(wait) => Err(BrokenInvariant(format!("a request has waited {wait:?} for a load"))),
+            None => Ok(()),
         }
     }
 

@@ -18,6 +18,8 @@ pub enum Port {
     /// A lane to a host tier, which a GPU interconnect does not reach.
     HostLane,
     Transfer,
+    /// A link from an ingress to a runner.
+    Requests,
 }
 
 /// Latency, bandwidth and loss parameters.
@@ -197,7 +199,7 @@ impl<M> Network<M> {
                 start =
                     self.occupy_bulk(since, from, to, Duration::from_secs_f64(bytes as f64 / self.config.bytes_s[0]));
             }
-            Port::Transfer => {}
+            Port::Transfer | Port::Requests => {}
         }
         let at = start + self.delay(rng, port, from, to);
         self.post(at, peer, Arrival::Message { conn: peer, message });
@@ -292,7 +294,7 @@ impl<M> Network<M> {
         match port {
             Port::Lane | Port::HostLane => self.config.lane_delay[usize::from(self.same_host(from, to))],
             Port::Transfer => self.config.delay,
-            Port::Control => {
+            Port::Control | Port::Requests => {
                 let jitter = self.config.jitter.as_nanos() as u64;
                 self.config.delay + Duration::from_nanos(rng.random_range(0..=jitter))
             }

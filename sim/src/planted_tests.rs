@@ -119,3 +119,13 @@ fn detects_a_wait_for_the_own_replicas() {
 fn detects_a_loan_from_a_peer_with_other_stages() {
     assert_detected(Bug::ForeignLayout, 100);
 }
+
+#[test]
+fn detects_other_weights_that_continue_a_request() {
+    assert_detected(Bug::NoPin, 200);
+}
+
+#[test]
+fn detects_a_request_that_resumes_without_its_last_token() {
+    assert_detected(Bug::ShortResume, 50);
+}

@@ -130,8 +130,14 @@ pub struct Report {
     pub cache_bytes: u64,
     /// rBlocks that instances stored at a peer's offer.
     pub offloaded: u64,
-    /// Requests that their ingress forwarded to another instance.
+    /// Offers that the engine of another node than the ingress has accepted.
     pub forwarded: u64,
+    /// Requests that were withdrawn before they had started, because they would finish sooner elsewhere.
+    pub moved: u64,
+    /// Requests that were withdrawn until their clients had caught up.
+    pub held: u64,
+    /// Requests that lost their runner.
+    pub resumed: u64,
     /// Bytes sent between debtors and creditors: KV, step plans, attention queries and partial results.
     pub lane_bytes: u64,
     /// Control-plane messages, including datagrams.

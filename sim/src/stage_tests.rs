@@ -55,7 +55,11 @@ fn a_stage_that_dies_or_hangs_ends_its_instance_and_the_requests_continue_elsewh
     for stage in [0, 2] {
         let killed = after(Fault::KillStage { node: 1, stage, back_ms: 60_000 });
         let hung = after(Fault::HangStage { node: 1, stage, back_ms: 60_000 });
-        assert!(killed.retries > 0 && hung.retries >= killed.retries, "{killed:?}\n{hung:?}");
+        // Until a hang is noticed, the node still passes on the output of the requests that it has forwarded.
+        assert!(
+            killed.retries > 0 && hung.retries + hung.forwarded >= killed.retries && hung.retries > 0,
+            "{killed:?}\n{hung:?}"
+        );
         assert!(killed.seconds < 2.0 * healthy.seconds + 1.0, "{killed:?}");
         let delay = Duration::from_secs_f64(hung.seconds - killed.seconds);
         assert!(delay.abs_diff(STAGE_TIMEOUT) < Duration::from_secs(1), "{delay:?}");

@@ -3,20 +3,23 @@
 
 mod dispatch;
 mod faults;
+mod nodes;
 mod requests;
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 use distkv_cluster::control::row::Stamp;
+use distkv_cluster::dispatch::{self as dispatcher, RequestId};
 use distkv_cluster::transfer::wire::Message;
 use distkv_kv::rblock::InstanceId;
 use distkv_schedule::capacity::Capacity;
-use rand::{Rng, SeedableRng};
+use distkv_schedule::sequence::SeqId;
+use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use self::faults::Impairment;
@@ -25,10 +28,11 @@ use super::clients::{Clients, State};
 use super::config::{Routing, Setup};
 use super::disk::Disk;
 use super::fault::{Fault, Timed};
-use super::instance::{Instance, Payload, SimAction, Start, Wake, slot_of_instance};
+use super::instance::{Instance, Payload, Wake};
 use super::liveness::Liveness;
 use super::network::{Arrival, Network, NetworkConfig, Slot};
 use super::oracle::Oracle;
+use super::path::Path;
 use super::report::{Report, Violation};
 use super::toy::Digest;
 use super::transfers::Packet;
@@ -56,6 +60,14 @@ enum Event {
     Resume(Slot),
     Heal(Slot, Slot),
     Tick(Slot),
+    /// For the request path.
+    Timer(Slot),
+    /// A client's buffer fills or drains.
+    Client {
+        ingress: Slot,
+        id: RequestId,
+        is_full: bool,
+    },
     Net(Slot, Arrival<Payload>),
     Wake(Slot, u64, Wake),
     /// An instance detects the loss of a pipeline stage. Ignored if the node has restarted since.
@@ -69,9 +81,9 @@ enum Event {
 impl Event {
     fn kind(&self) -> &'static str {
         match self {
-            Self::Job(_) | Self::Retry(_) => "a request",
+            Self::Job(_) | Self::Retry(_) | Self::Client { .. } => "a request",
             Self::Fault(_) | Self::Restart(_) | Self::Resume(_) | Self::Heal(..) | Self::StageLost { .. } => "a fault",
-            Self::Tick(_) | Self::Wake(..) => "a timer",
+            Self::Tick(_) | Self::Timer(_) | Self::Wake(..) => "a timer",
             Self::Net(..) => "a message",
         }
     }
@@ -80,15 +92,18 @@ impl Event {
 struct Node {
     life: u64,
     instance: Option<Instance>,
+    /// The instances of a baseline have none.
+    path: Option<Path>,
     /// The process is paused until this time.
     paused: Option<Duration>,
     impairment: Impairment,
-    /// Time of the next queued tick.
+    /// The times of the next queued tick, and of the next timer of the path.
     tick: Option<Duration>,
+    timer: Option<Duration>,
     /// The last result of [`Instance::is_working`].
     is_working: bool,
-    /// The requests that run on this node.
-    requests: BTreeSet<usize>,
+    /// The requests that this node's engine has.
+    requests: BTreeMap<SeqId, usize>,
     disk: Option<Arc<Disk>>,
     /// See [`Config::capacity`].
     capacity: OnceCell<Capacity>,
@@ -108,6 +123,10 @@ pub struct World {
     /// Number of events between periodic invariant checks, whose cost grows with the memory.
     audit_interval: u64,
     clients: Clients,
+    /// The request behind each id that an ingress has been given.
+    sent: Vec<usize>,
+    /// The queue of [`Routing::Central`].
+    central: VecDeque<usize>,
     oracle: Oracle,
     /// For each model.
     next_ingress: BTreeMap<usize, Slot>,
@@ -137,11 +156,13 @@ impl World {
         let node = |slot| Node {
             life: 0,
             instance: None,
+            path: None,
             paused: None,
             impairment: Impairment::default(),
             tick: None,
+            timer: None,
             is_working: false,
-            requests: BTreeSet::new(),
+            requests: BTreeMap::new(),
             disk: Some(config.setup_of(slot).disk_blocks)
                 .filter(|blocks| *blocks > 0)
                 .map(|blocks| Arc::new(Disk::new(blocks, cost.disk_bytes_s)))
@@ -152,7 +173,7 @@ impl World {
         let start = Duration::from_millis(10) * config.instances as u32 + Duration::from_secs(1);
         let mut world = Self {
             now: Duration::ZERO,
-            rng: ChaCha8Rng::seed_from_u64(config.seed),
+            rng: ChaCha8Rng::seed_from_u64(config.seed ^ config.schedule << 48),
             nodes: (0..config.instances).map(node).collect(),
             network: Network::new(network),
             events: BTreeMap::new(),
@@ -161,6 +182,8 @@ impl World {
             audit_interval: CHECK_INTERVAL
                 .max(4 * config.instances as u64 * (u64::from(cost.blocks) + u64::from(host_blocks))),
             clients: Clients::new(&config.jobs, config.warm_up, start),
+            sent: Vec::new(),
+            central: VecDeque::new(),
             oracle: Oracle::default(),
             next_ingress: BTreeMap::new(),
             faults_end: start + config.faults.iter().map(Timed::end).max().unwrap_or_default(),
@@ -239,17 +262,26 @@ impl World {
             }
             self.step()?;
         }
+        if let Some(slot) =
+            self.nodes.iter().position(|node| node.path.as_ref().is_some_and(|path| !path.has_no_requests()))
+        {
+            return Err(self.violation("the end", format!("the request path of {slot} still has a request")));
+        }
         let mut instances = self.nodes.iter().filter_map(|node| node.instance.as_ref());
         instances.try_for_each(checker::no_leaks).map_err(|broken| self.violation("the end", broken.to_string()))
     }
 
     fn check_liveness(&mut self) -> Result<(), BrokenInvariant> {
         let is_stalled = !self.nodes.iter().any(|node| node.is_working) && !self.clients.is_idle();
+        let paths = || self.nodes.iter().filter_map(|node| node.path.as_ref());
+        let load_wait = paths().filter_map(|path| path.load_wait(self.now)).max();
+        self.liveness.check_load_wait(self.now, load_wait)?;
+        let is_stalled = is_stalled && load_wait.is_none() && paths().all(|path| path.dispatcher.held() == 0);
         self.liveness.check_idle(self.now, is_stalled)?;
         if !self.done.is_multiple_of(CHECK_INTERVAL) {
             return Ok(());
         }
-        let running = self.nodes.iter().flat_map(|node| &node.requests).map(|index| &self.config.jobs[*index]);
+        let running = self.nodes.iter().flat_map(|node| node.requests.values()).map(|index| &self.config.jobs[*index]);
         self.liveness.check_repetition(running.map(|job| u64::from(job.prompt) + u64::from(job.output)).sum())
     }
 
@@ -294,7 +326,8 @@ impl World {
         };
         self.now = at;
         let slot = match &event {
-            Event::Tick(slot) | Event::Net(slot, _) | Event::Wake(slot, ..) => Some(*slot),
+            Event::Tick(slot) | Event::Timer(slot) | Event::Net(slot, _) | Event::Wake(slot, ..) => Some(*slot),
+            Event::Client { ingress, .. } => Some(*ingress),
             _ => None,
         };
         // Defer the events of a paused process, preserving their order.
@@ -314,7 +347,10 @@ impl World {
         let description = (self.config.keep_log || self.config.every_event).then(|| self.describe(&event));
         let what = description.as_deref().unwrap_or(event.kind());
         self.note(format_args!("{what}"));
-        self.apply(event).map_err(|broken| self.violation(what, broken.to_string()))?;
+        let applied = self.apply(event).and_then(|()| self.feed_from_central_queue());
+        let checks_places = self.config.every_event || self.done.is_multiple_of(self.audit_interval);
+        let checked = applied.and_then(|()| if checks_places { self.check_places() } else { Ok(()) });
+        checked.map_err(|broken| self.violation(what, broken.to_string()))?;
         let audited = match slot {
             Some(slot) if self.config.every_event => slot..slot + 1,
             _ if self.done.is_multiple_of(self.audit_interval) => 0..self.nodes.len(),
@@ -336,6 +372,11 @@ impl World {
             Event::Heal(a, b) => format!("heal {a} {b}"),
             Event::StageLost { slot, .. } => format!("{slot} has lost a stage"),
             Event::Tick(slot) => format!("tick {slot}"),
+            Event::Timer(slot) => format!("timer {slot}"),
+            Event::Client { id, is_full, .. } => format!("the buffer of {id} is full: {is_full}"),
+            Event::Net(slot, Arrival::Message { conn, message: Payload::Link { bytes, .. } }) => {
+                format!("{slot} < {conn}: {} bytes for a request", bytes.len())
+            }
             Event::Net(slot, Arrival::Message { conn, message: Payload::Control(bytes) }) => {
                 format!("{slot} < {conn}: {} bytes", bytes.len())
             }
@@ -359,6 +400,7 @@ impl World {
         let mut seen = std::mem::take(&mut self.nodes[slot].seen);
         if let Some(it) = &self.nodes[slot].instance {
             checker::instance(it)?;
+            self.nodes[slot].path.iter().try_for_each(Path::check)?;
             // Between periodic invariant checks a ledger row can be removed and learned again, so its version may
             // regress.
             if self.config.every_event {
@@ -407,7 +449,19 @@ impl World {
                     _ => {}
                 })
             }
+            Event::Timer(slot) if self.nodes[slot].timer.is_none_or(|at| at > self.now) => Ok(()),
+            Event::Timer(slot) => {
+                self.nodes[slot].timer = None;
+                self.drive_path(slot, Path::on_timer)
+            }
+            Event::Client { ingress, id, is_full } => {
+                let event = if is_full { dispatcher::Event::Full(id) } else { dispatcher::Event::Drained(id) };
+                self.drive_path(ingress, |path, cx| path.dispatch(cx, event))
+            }
             Event::Net(slot, arrival) => match self.network.admits(&arrival) {
+                true if self.nodes[slot].path.as_ref().is_some_and(|path| path.takes(&arrival)) => {
+                    self.drive_path(slot, |path, cx| path.arrived(cx, arrival))
+                }
                 true => self.drive(slot, |it, now| it.arrived(now, arrival)),
                 false => Ok(()),
             },
@@ -416,114 +470,6 @@ impl World {
             }
             Event::Wake(..) => Ok(()),
         }
-    }
-
-    /// True if the process `to` is alive and not partitioned from the node `from`.
-    fn reaches(&self, from: Slot, to: InstanceId) -> bool {
-        let slot = slot_of_instance(to);
-        self.nodes[slot].instance.as_ref().is_some_and(|it| it.id == to) && !self.network.is_cut(from, slot)
-    }
-
-    /// Runs `act` on an instance, executes the resulting actions and schedules the instance's next tick.
-    fn drive(&mut self, slot: Slot, act: impl FnOnce(&mut Instance, Duration)) -> Result<(), BrokenInvariant> {
-        let Some(it) = self.nodes[slot].instance.as_mut() else { return Ok(()) };
-        let rows = it.worker.rows;
-        act(it, self.now);
-        self.liveness.computed(it.worker.rows - rows);
-        let actions = it.take_actions();
-        let (id, deadline) = (it.id, it.worker.control.deadline());
-        self.nodes[slot].is_working = it.is_working();
-        for action in actions {
-            self.apply_action(id, action)?;
-        }
-        for (at, to, arrival) in self.network.take() {
-            self.push(at, Event::Net(to, arrival));
-        }
-        // An isolated instance without requests has nothing to do, and at a low speed that is most of the time.
-        let is_isolated = self.config.routing != Routing::Pooled && self.config.faults.is_empty();
-        if is_isolated && self.clients.open > 0 && self.nodes[slot].requests.is_empty() {
-            return Ok(());
-        }
-        if let Some(at) = deadline.filter(|at| self.nodes[slot].tick.is_none_or(|tick| *at < tick)) {
-            self.nodes[slot].tick = Some(at);
-            self.push(at, Event::Tick(slot));
-        }
-        Ok(())
-    }
-
-    fn apply_action(&mut self, from: InstanceId, action: SimAction) -> Result<(), BrokenInvariant> {
-        let (slot, now, rng) = (slot_of_instance(from), self.now, &mut self.rng);
-        match action {
-            SimAction::Dial { to, port, ask } => {
-                let there = to.filter(|to| self.nodes.get(*to).is_some_and(|node| node.instance.is_some()));
-                self.network.dial(now, rng, slot, there, port, ask);
-            }
-            SimAction::Send { conn, bytes, since, payload } => {
-                self.network.send(now, since.unwrap_or(now), rng, conn, bytes, payload);
-            }
-            SimAction::Datagram { to, bytes } => self.network.datagram(now, rng, slot, to, bytes),
-            SimAction::Close { conn } => self.network.close(now, rng, conn),
-            SimAction::Wake { at, what } => {
-                let life = self.nodes[slot].life;
-                self.push(at, Event::Wake(slot, life, what));
-            }
-            SimAction::Write { conn, bytes, payload, then } => {
-                if let Some(at) = self.network.send(now, now, rng, conn, bytes, payload) {
-                    self.push(at, Event::Wake(slot, self.nodes[slot].life, then));
-                }
-            }
-            SimAction::Progress { request, tokens } => {
-                self.liveness.progressed();
-                self.clients.progress(now, request as usize, tokens as u32);
-            }
-            SimAction::Started { request } => {
-                self.clients.requests[request as usize].first_token.get_or_insert(now);
-                self.note(format_args!("request {request} produced its first token"));
-            }
-            SimAction::Finished { request, output, cached } => return self.complete(request as usize, &output, cached),
-            SimAction::Exhausted { request, output, cached, reason } => {
-                self.note(format_args!("request {request} failed at {slot}: {reason}"));
-                return self.exhausted(request as usize, from, output, cached);
-            }
-            SimAction::Unavailable { request, reason } => {
-                self.note(format_args!("request {request} failed at {slot}: {reason}"));
-                self.report.unavailable += 1;
-                self.requeue(request as usize);
-            }
-            SimAction::Avoided { time, reason } if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!(
-                    "{slot} avoids a creditor for {time:?} without a fault: {reason}"
-                )));
-            }
-            SimAction::Avoided { time, .. } => {
-                self.report.avoidances += 1;
-                self.liveness.excuse(now + time);
-            }
-            SimAction::MemberDown => self.liveness.disturb(now),
-            SimAction::LaneFailed(reason) if self.config.truncates && self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!("{slot} {reason}, without a fault")));
-            }
-            SimAction::Stuck(waiter) if self.liveness.is_calm(now) => {
-                return Err(BrokenInvariant(format!("{slot} reports {waiter:?}")));
-            }
-            SimAction::Stuck(_) => {}
-            SimAction::Log(line) | SimAction::LaneFailed(line) => self.note(format_args!("{slot}: {line}")),
-        }
-        Ok(())
-    }
-
-    fn restart(&mut self, slot: Slot) -> Result<(), BrokenInvariant> {
-        if self.nodes[slot].instance.is_some() {
-            return Ok(());
-        }
-        let seed = self.rng.random();
-        let node = &mut self.nodes[slot];
-        node.life += 1;
-        node.tick = None;
-        node.seen.clear();
-        let start = Start { slot, life: node.life, seed, disk: node.disk.clone() };
-        node.instance = Some(Instance::new(&self.config, start));
-        self.drive(slot, |it, now| it.tick(now))
     }
 
     // ---- statistics ---------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 mod assemble;
 mod catalog;
+mod description;
 mod follower;
 mod instance;
 mod lifecycle;

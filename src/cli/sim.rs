@@ -11,9 +11,9 @@ use distkv_schedule::interface::{DEFAULT_LEND, DEFAULT_MOVE_TOKENS, SchedulerCon
 use distkv_sim::baseline;
 use distkv_sim::capacity::{self, Capacity, Objectives};
 use distkv_sim::ceiling::Ceiling;
-use distkv_sim::config::{self, MemoryNode, Setup};
+use distkv_sim::config::{self, Ingress, MemoryNode, Paths, Setup};
 use distkv_sim::cost::CostModel;
-use distkv_sim::drawn::NEVER_WORSE;
+use distkv_sim::drawn::{NEVER_WORSE, SCHEDULES};
 use distkv_sim::fault::{self, Timed};
 use distkv_sim::report::Report;
 use distkv_sim::router::Policy;
@@ -35,6 +35,8 @@ pub enum Baseline {
     Isolated,
     /// The same instances without lending; they take turns.
     RoundRobin,
+    /// The same instances without lending; one central queue feeds them.
+    Central,
     /// All instances as one tensor-parallel group.
     Static,
     /// Isolated instances that cache only in GPU memory, behind a cache-aware router.
@@ -59,6 +61,7 @@ impl Baseline {
         match self {
             Self::Isolated => vec![Kind::Isolated],
             Self::RoundRobin => vec![Kind::RoundRobin],
+            Self::Central => vec![Kind::Central],
             Self::Static => vec![Kind::Static],
             Self::Router => routed(Kind::Router),
             Self::RouterHost => routed(Kind::RouterHost),
@@ -185,6 +188,9 @@ pub struct Args {
     /// Maximum number of sequences per step [default: as in `distkv serve`, for a GPU or for CPUs].
     #[arg(long)]
     sequences: Option<usize>,
+    /// Send all requests of the pooled cluster to its first node, instead of to all instances in turn.
+    #[arg(long, conflicts_with = "small")]
+    one_ingress: bool,
     /// Also run the same requests on these baselines, and compare throughput with the first.
     #[arg(long, value_delimiter = ',')]
     baseline: Vec<Baseline>,
@@ -343,22 +349,25 @@ fn capacities(args: &Args, pooled: Config) -> anyhow::Result<()> {
 fn never_worse(args: &Args) -> anyhow::Result<()> {
     let (mut reports, mut ratios) = (Vec::new(), Vec::new());
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
-        let config = Config { keep_log: args.world_log.is_some() && seed == args.seed, ..Config::drawn(seed) };
-        let (name, alone) = (config.setup.cost.name.clone(), config.baseline(baseline::Baseline::NoLending));
-        let [pooled, alone] =
-            [config, alone].map(|config| run_with_progress(format!("seed {seed} {}", config.mode), config));
-        if let Some(path) = args.world_log.as_ref().filter(|_| seed == args.seed) {
-            std::fs::write(path, pooled.log).with_context(|| format!("--world-log {}", path.display()))?;
+        let runs = reports.len();
+        for schedule in 0..SCHEDULES {
+            let keep_log = args.world_log.is_some() && (seed, schedule) == (args.seed, 0);
+            let config = Config { keep_log, schedule, ..Config::drawn(seed) };
+            let alone = config.baseline(baseline::Baseline::NoLending);
+            let [pooled, alone] =
+                [config, alone].map(|config| run_with_progress(format!("seed {seed} {}", config.mode), config));
+            if let Some(path) = args.world_log.as_ref().filter(|_| keep_log) {
+                std::fs::write(path, pooled.log).with_context(|| format!("--world-log {}", path.display()))?;
+            }
+            reports.extend([pooled.report, alone.report]);
         }
-        let (pooled, alone) = (pooled.report, alone.report);
-        let (ratio, latency) = (pooled.tokens_s / alone.tokens_s, pooled.whole_ms.mean / alone.whole_ms.mean);
+        let sum = |side: usize, of: fn(&Report) -> f64| reports[runs + side..].iter().step_by(2).map(of).sum::<f64>();
+        let figures: [fn(&Report) -> f64; 2] = [|report| report.tokens_s, |report| report.whole_ms.mean];
+        let [ratio, latency] = figures.map(|figure| sum(0, figure) / sum(1, figure));
         if !args.json {
-            println!(
-                "seed {seed:<5} {name:<9} {:>6} loans  throughput {ratio:.3}  mean latency {latency:.3}",
-                pooled.loans
-            );
+            let (name, loans) = (Config::drawn(seed).setup.cost.name, sum(0, |it| it.loans as f64) / SCHEDULES as f64);
+            println!("seed {seed:<5} {name:<9} {loans:>6.0} loans  throughput {ratio:.3}  mean latency {latency:.3}");
         }
-        reports.extend([pooled, alone]);
         ratios.push((seed, ratio));
     }
     let mean = compare(&reports, 2);
@@ -451,7 +460,9 @@ fn config(args: &Args, cost: &CostModel, seed: u64, trace: Option<&[Job]>) -> an
         features: Default::default(),
     };
     let max_model_len = args.max_model_len.map_or(u64::MAX, u64::from);
-    Ok(Config { faults, memory_nodes, max_model_len, warm_up: args.warm_up, ..Config::new(seed, nodes, setup, jobs) })
+    let paths = Paths { ingress: if args.one_ingress { Ingress::First } else { Ingress::OfModel }, ..Paths::default() };
+    let config = Config::new(seed, nodes, setup, jobs);
+    Ok(Config { faults, memory_nodes, paths, max_model_len, warm_up: args.warm_up, ..config })
 }
 
 /// Ratio of the pooled throughput to the first baseline's, averaged over the seeds.
@@ -523,6 +534,7 @@ fn longest(args: &Args, cost: &CostModel) -> anyhow::Result<()> {
 fn print(r: &Report) {
     println!("{} of {} instances, seed {}", label(&r.mode, r.router.as_ref()), r.instances, r.seed);
     println!("  requests     {} completed, {} too long, {} retried", r.finished, r.too_long, r.retries);
+    println!("  dispatch     {} forwarded, {} moved before their start, {} resumed", r.forwarded, r.moved, r.resumed);
     println!("  throughput   {:.1} tokens/s ({:.1} generated) over {:.1} s", r.tokens_s, r.generated_s, r.seconds);
     println!("  steady state {:.3} requests/s; the ceiling is {:.3}", r.steady.requests_s, r.steady.ceiling_s);
     println!("  context      up to {} tokens", r.longest);

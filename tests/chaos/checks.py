@@ -21,6 +21,7 @@ FEATURES = {
     "accepted tokens": "spec_decode_num_accepted_tokens_total",
     "images": "images_encoded_total",
     "forwarded": "requests_placed_elsewhere_total",
+    "moves": 'requests_moved_total{reason="queue"}',
     **{
         f"{tier} hits": f'prefix_cache_tier_hits_total{{tier="{tier}"}}'
         for tier in ("local", "host", "disk", "peer", "pinned")

@@ -8,7 +8,7 @@ import math
 import random
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from chats import ROUTE, Chats
@@ -65,7 +65,7 @@ class Load:
         self.openings = [self.text(rng, length) for length in divided([40, 150, 290], divisors.prompts)]
         self.histories = collections.deque(self.openings, maxlen=12)
         self.completions: list[Completion] = []
-        # The nodes without a model that relay requests.
+        # The nodes without a model that take requests.
         self.fronts: list[Node] = []
         # For each client with an open request, when it was sent.
         self.open: dict[int, float] = {}
@@ -119,7 +119,7 @@ class Load:
             node = rng.choice([it for it in self.engines if it.hurt_until < sent or rng.random() < 0.1] or self.engines)
             if self.fronts and rng.random() < 0.3:
                 node = rng.choice(self.fronts)
-                self.journal.count("relayed")
+                self.journal.count("through nodes without a model")
             self.open[number] = sent
             versions: dict[int, list[Json]] = {}
             choices, error = complete(node, body, cancel_at, versions)
@@ -140,9 +140,9 @@ class Load:
         error: str | None,
     ) -> None:
         prompt, model = body["prompt"], body.get("model")
-        # Any engine may have been the upstream of a relayed request.
-        is_relayed = node in self.fronts
-        worst = max([node, *self.engines * is_relayed], key=lambda it: it.hurt_until)
+        # Any engine may have run the request of a node without a model.
+        is_front = node in self.fronts
+        worst = max([node, *self.engines * is_front], key=lambda it: it.hurt_until)
         adapters, is_loaded = self.updater.candidates(model, worst, sent) if self.updater and model else ([None], True)
         options = {name: body[name] for name in ("max_tokens", "n", "temperature", "priority", "stream", "echo")}
         options |= {"model": model, "adapters": adapters, "versions": versions} if self.updater else {}
@@ -180,9 +180,9 @@ class Load:
             is_unavailable = was_hurt and must_borrow and "memory_unavailable" in error
             # A stream is not continued with another adapter than it has begun with.
             hurt = [it.hurt_until > sent - RECOVERY_S for it in self.engines]
-            has_no_upstream = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
-            lost_upstreams = is_relayed and has_no_upstream and re.search("^404|^503|model_unavailable|node_ends|draining", error)
-            is_lost = lost_ingress or lost_upstreams
+            has_no_runner = node.hurt_until > sent - RECOVERY_S or all(hurt) or (any(hurt) and len(adapters) > 1)
+            lost_runners = is_front and has_no_runner and re.search("^404|^503|model_unavailable|node_ends|draining", error)
+            is_lost = lost_ingress or lost_runners
             if is_too_long or is_lost or is_unavailable or (not is_loaded and "model_not_found" in error):
                 self.journal.count("documented errors")
             else:
@@ -204,7 +204,11 @@ def routed_tokens(encoded: str) -> int:
 
 
 def complete(
-    node: Node, body: Json, cancel_at: int | None, versions: dict[int, list[Json]]
+    node: Node,
+    body: Json,
+    cancel_at: int | None,
+    versions: dict[int, list[Json]],
+    before_reading: Callable[[], object] = lambda: None,
 ) -> tuple[list[Scored], str | None]:
     """Returns the tokens and logprobs of each choice, and an error unless all choices were finished. Fills `versions`."""
     choices: list[Scored] = [[] for _ in range(body["n"])]
@@ -213,6 +217,7 @@ def complete(
         with node.request(ROUTE if "messages" in body else "/v1/completions", body) as response:
             if response.status != 200:
                 return choices, f"{response.status} {response.read().decode()}"
+            before_reading()
             for line in response if body["stream"] else [b"data: " + response.read()]:
                 if not line.startswith(b"data: {"):
                     continue

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv_engine::engine::{EngineStats, FinishReason, Output, Rejected, Stream, Submission, Submit};
+use distkv_engine::engine::{EngineStats, FinishReason, Output, Rejected, Stream};
 use distkv_engine::node::Node;
 use distkv_engine::node::transports::FabricChoice;
 use distkv_kv::entry::State;
@@ -334,12 +334,11 @@ fn a_draining_engine_finishes_a_request_that_has_lost_its_runner() {
     let engine = cluster.node.handle().unwrap();
     cluster.node.drain();
     assert_eq!(engine.submit(greedy(prompt(1, 20), 3)).err(), Some(Rejected::Draining));
-    let (submission, mut stream) = Submission::new(greedy(prompt(1, 20), 3));
-    engine.resume(submission).unwrap();
+    let mut stream = engine.resume(greedy(prompt(1, 20), 3)).unwrap();
     let last = std::iter::from_fn(|| stream.blocking_next()).last();
     assert_eq!(last, Some(Output::Finished { reason: FinishReason::Length }));
     // The ingress ends such a request with the tokens that it has.
-    let too_long = engine.resume(Submission::new(greedy(prompt(1, 200), 3)).0);
-    assert!(matches!(too_long, Err(Rejected::TooLong { .. })), "{too_long:?}");
+    let too_long = engine.resume(greedy(prompt(1, 200), 3)).err();
+    assert!(matches!(too_long, Some(Rejected::TooLong { .. })), "{too_long:?}");
     cluster.stop();
 }

@@ -1,11 +1,13 @@
-//! Request forwarding and failover, tested against scripted peers and against real processes that are killed, stopped
+//! The request path between nodes, tested against scripted peers and against real processes that are killed, stopped
 //! and drained.
 
 pub mod cluster;
 mod crashes;
 mod failover;
+mod models;
+mod moves;
+mod names;
 mod peers;
 mod placement;
-mod relay;
 mod scripted;
-mod swaps;
+pub mod swaps;

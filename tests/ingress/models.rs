@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::cluster::{Node, TIMEOUT, model, name, until};
+use super::swaps::counted;
 use crate::adapters::{LLAMA, assert_error, load, path};
 use crate::common::golden::GoldenModel;
 
@@ -30,16 +31,16 @@ impl Case {
         Self(dir, name())
     }
 
-    fn upstream(&self, model: &str, join: Option<&Node>, more: &[&str]) -> Node {
+    fn runner(&self, model: &str, join: Option<&Node>, more: &[&str]) -> Node {
         let args = [&["--served-model-name", model, "--speculative-tokens", "0"], more].concat();
         Node::start(&self.0.path().join(model), &self.1, 4096, join, &args)
     }
 
     /// A node without a model, once it knows this many nodes with one.
-    fn front(&self, join: &Node, upstreams: usize, more: &[&str]) -> Node {
+    fn front(&self, join: &Node, runners: usize, more: &[&str]) -> Node {
         let front = Node::serve(&self.1, Some(join), &[&["--no-model", "--kv-memory", "1MiB"], more].concat());
         if more.is_empty() {
-            front.wait_for_peers(upstreams);
+            front.wait_for_peers(runners);
         }
         front
     }
@@ -98,8 +99,8 @@ fn events(node: &Node, route: &str, mut body: Value) -> impl Iterator<Item = Val
 #[test]
 fn every_node_gives_the_answers_of_the_node_that_has_the_model() {
     let case = Case::new();
-    let small = case.upstream("small", None, &[]);
-    let large = case.upstream("large", Some(&small), &[]);
+    let small = case.runner("small", None, &[]);
+    let large = case.runner("large", Some(&small), &[]);
     let front = case.front(&large, 2, &[]);
     [&small, &large].into_iter().for_each(|node| node.wait_for_peers(2));
     assert_eq!(names(&small.get("/v1/models")), ["small", "large"]);
@@ -110,7 +111,7 @@ fn every_node_gives_the_answers_of_the_node_that_has_the_model() {
     assert!(shown.contains("\"large\"") && shown.contains("\"small\""), "{shown:?}");
     let routes =
         ["/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"];
-    for (model, upstream, other) in [("small", &small, &large), ("large", &large, &small)] {
+    for (model, runner, other) in [("small", &small, &large), ("large", &large, &small)] {
         // These models have no embeddings, and no context of a million tokens.
         let routes = routes.into_iter().chain(["/tokenize", "/detokenize"]).map(|route| (route, 16, 200));
         for (route, tokens, expected) in routes.chain([("/v1/embeddings", 16, 400), ("/v1/completions", 1 << 20, 400)])
@@ -121,8 +122,8 @@ fn every_node_gives_the_answers_of_the_node_that_has_the_model() {
                 let (status, body) = node.post_to(route, &body);
                 (status, essence(body))
             };
-            assert_eq!(answer(upstream).0, expected, "{route}: {:?}", answer(upstream));
-            assert_eq!([answer(other), answer(&front)], [answer(upstream), answer(upstream)], "{route}");
+            assert_eq!(answer(runner).0, expected, "{route}: {:?}", answer(runner));
+            assert_eq!([answer(other), answer(&front)], [answer(runner), answer(runner)], "{route}");
         }
     }
     let unnamed = json!({"prompt": "Hello", "max_tokens": 1});
@@ -137,10 +138,10 @@ fn every_node_gives_the_answers_of_the_node_that_has_the_model() {
 }
 
 #[test]
-fn a_stored_response_is_found_at_whichever_upstream_has_it() {
+fn a_stored_response_is_found_at_whichever_node_has_it() {
     let case = Case::new();
-    let first = case.upstream("small", None, &[]);
-    let second = case.upstream("small", Some(&first), &[]);
+    let first = case.runner("small", None, &[]);
+    let second = case.runner("small", Some(&first), &[]);
     let front = case.front(&first, 2, &[]);
     for node in [&front, &first, &second] {
         let id = node.post_to("/v1/responses", &without_prompt(request("small", 16))).1["id"].take();
@@ -156,61 +157,67 @@ fn a_stored_response_is_found_at_whichever_upstream_has_it() {
 #[test]
 fn another_models_adapters_are_served_as_soon_as_they_are_loaded() {
     let case = Case::new();
-    let upstream = case.upstream("small", None, &["--enable-lora"]);
-    let (replica, front) = (case.upstream("small", Some(&upstream), &["--enable-lora"]), case.front(&upstream, 2, &[]));
+    let runner = case.runner("small", None, &["--enable-lora"]);
+    let (replica, front) = (case.runner("small", Some(&runner), &["--enable-lora"]), case.front(&runner, 2, &[]));
     assert_eq!(names(&front.get("/v1/models")), ["small"]);
-    load(&upstream, "tuned", &path(LLAMA, "a"));
-    assert_eq!(essence(front.post(&request("tuned", 8)).1), essence(upstream.post(&request("tuned", 8)).1));
+    load(&runner, "tuned", &path(LLAMA, "a"));
+    assert_eq!(essence(front.post(&request("tuned", 8)).1), essence(runner.post(&request("tuned", 8)).1));
     assert_eq!([&front, &replica].map(|node| names(&node.get("/v1/models"))), [["small", "tuned"]; 2]);
-    assert_eq!(upstream.post_to("/v1/unload_lora_adapter", &json!({"lora_name": "tuned"})).0, 200);
+    assert_eq!(runner.post_to("/v1/unload_lora_adapter", &json!({"lora_name": "tuned"})).0, 200);
     assert_error(front.post(&request("tuned", 8)), 404, "`tuned` does not exist");
     assert_eq!([&front, &replica].map(|node| names(&node.get("/v1/models"))), [["small"]; 2]);
 }
 
 #[test]
-fn a_front_opens_no_model_to_a_client_that_its_upstream_would_refuse() {
+fn a_front_opens_no_model_to_a_client_that_its_runner_would_refuse() {
     let case = Case::new();
     let file = |name: &str, keys: &str| {
         std::fs::write(case.0.path().join(name), keys).unwrap();
         case.0.path().join(name).display().to_string()
     };
-    let (of_upstream, of_front) = (file("upstream", "both\nupstream"), file("front", "both\nfront"));
-    let upstream = case.upstream("small", None, &["--api-key-file", &of_upstream]);
+    let (of_runner, of_front) = (file("runner", "both\nrunner"), file("front", "both\nfront"));
+    let runner = case.runner("small", None, &["--api-key-file", &of_runner]);
     let status = |node: &Node, key: &str| call(node, ("POST", "/v1/completions"), key, &request("small", 1)).0;
-    let front = case.front(&upstream, 1, &["--api-key-file", &of_front]);
+    let front = case.front(&runner, 1, &["--api-key-file", &of_front]);
     until("the front to know the model", || status(&front, "both") == 200);
-    assert_eq!(["upstream", "front", ""].map(|key| status(&front, key)), [401; 3]);
+    assert_eq!(["runner", "front", ""].map(|key| status(&front, key)), [401; 3]);
     for more in [&[][..], &["--api-key", "both"]] {
-        let other = case.front(&upstream, 1, more);
-        until("the node to know the upstream", || {
-            call(&other, ("GET", "/cluster"), "both", &json!({})).1.contains(&upstream.http)
+        let other = case.front(&runner, 1, more);
+        until("the node to know the runner", || {
+            call(&other, ("GET", "/cluster"), "both", &json!({})).1.contains(&runner.http)
         });
         assert!(names(&call(&other, ("GET", "/v1/models"), "both", &json!({})).1).is_empty());
         assert_eq!(status(&other, "both"), 404);
     }
-    assert_eq!(call(&upstream, ("POST", "/peer/relay"), "both", &json!({})).0, 403);
+    let tokenize = |key| call(&front, ("POST", "/tokenize"), key, &request("small", 1)).0;
+    assert_eq!(["both", "front"].map(tokenize), [200, 401]);
+    let (_, stored) = call(&front, ("POST", "/v1/responses"), "both", &without_prompt(request("small", 16)));
+    let route = format!("/v1/responses/{}", serde_json::from_str::<Value>(&stored).unwrap()["id"].as_str().unwrap());
+    let statuses = [(&front, "front"), (&runner, "runner"), (&front, "both")];
+    assert_eq!(statuses.map(|(node, key)| call(node, ("DELETE", &route), key, &json!({})).0), [404, 404, 200]);
+    assert_eq!(call(&runner, ("POST", "/peer/requests"), "both", &json!({})).0, 403);
 }
 
-/// Streams through a front, and sends `signal` to the upstream after the first events.
+/// Streams through a front, and sends `signal` to the runner after the first events.
 fn interrupted(route: &str, body: &Value, signal: Signal) -> (Vec<Value>, Node, Case) {
     let case = Case::new();
     // Otherwise, the rounding after a failure would change some of the sampled tokens.
     let options = ["--batch-invariant", "--drain-seconds", "0"];
-    let first = case.upstream("large", None, &options);
-    let second = case.upstream("large", Some(&first), &options);
+    let first = case.runner("large", None, &options);
+    let second = case.runner("large", Some(&first), &options);
     let front = case.front(&first, 2, &[]);
     let mut stream = events(&front, route, body.clone());
     let mut seen: Vec<_> = stream.by_ref().take(20).collect();
-    let mut upstreams = vec![first, second];
-    upstreams.sort_by_cached_key(|node| (node.requests("placed_elsewhere"), node.requests("taken_in")));
-    upstreams[1].signal(signal);
+    let mut runners = vec![first, second];
+    runners.sort_by_cached_key(|runner| counted(runner, "generation_tokens_total"));
+    runners[1].signal(signal);
     seen.extend(stream);
     assert!(front.requests("continued") >= 1, "the stream has ended before the fault");
-    (seen, upstreams.remove(0), case)
+    (seen, runners.remove(0), case)
 }
 
 #[test]
-fn a_stream_with_two_choices_is_continued_when_its_upstream_dies_freezes_or_drains() {
+fn a_stream_with_two_choices_is_continued_when_its_runner_dies_freezes_or_drains() {
     let mut body = request("large", TOKENS);
     let sampling = json!({"n": 2, "temperature": 1, "seed": 7, "ignore_eos": true, "logprobs": 1, "echo": true});
     body.as_object_mut().unwrap().extend(sampling.as_object().unwrap().clone());
@@ -257,27 +264,27 @@ fn a_continued_response_keeps_its_ids_and_its_numbering() {
 }
 
 #[test]
-fn a_client_that_disconnects_cancels_its_request_and_one_that_loses_the_last_upstream_is_told() {
+fn a_client_that_disconnects_cancels_its_request_and_one_that_loses_the_last_runner_is_told() {
     let case = Case::new();
-    let upstream = case.upstream("large", None, &[]);
-    let front = case.front(&upstream, 1, &[]);
+    let runner = case.runner("large", None, &[]);
+    let front = case.front(&runner, 1, &[]);
     let body = json!({"prompt": "Hello", "max_tokens": 4000, "ignore_eos": true, "seed": 1});
     let client = front.stream(body.clone());
     client.wait_for_events(5);
     client.disconnect();
     let is_aborted = |line: &str| line.contains("finished_reason=\"abort\"") && line.ends_with(" 1");
-    until("the upstream to cancel the request", || upstream.get("/metrics").lines().any(is_aborted));
+    until("the runner to cancel the request", || runner.get("/metrics").lines().any(is_aborted));
     let mut stream = events(&front, "/v1/completions", body);
     stream.next().unwrap();
-    upstream.signal(Signal::KILL);
+    runner.signal(Signal::KILL);
     assert_eq!(stream.last().unwrap()["error"]["code"], "model_unavailable");
 }
 
 #[test]
 fn a_batch_file_may_name_any_model_of_the_cluster() {
     let case = Case::new();
-    let small = case.upstream("small", None, &[]);
-    let _large = case.upstream("large", Some(&small), &[]);
+    let small = case.runner("small", None, &[]);
+    let _large = case.runner("large", Some(&small), &[]);
     let front = case.front(&small, 2, &[]);
     let line =
         |model| json!({"custom_id": model, "method": "POST", "url": "/v1/completions", "body": request(model, 2)});

@@ -1,281 +1,207 @@
-//! Tests the runner: which forwarded requests it accepts, and how it handles an ingress that disappears.
+//! Tests the runner: which links and requests it accepts, and how it handles an ingress that disappears.
 
-use std::net::SocketAddr;
+use std::io::{BufReader, Read};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use distkv_engine::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
+use distkv_cluster::dispatch::Loss;
+use distkv_cluster::dispatch::message::{HEARTBEAT_TIMEOUT, Message};
+use distkv_engine::engine::{Output, Rejected};
 use distkv_kv::rblock::InstanceId;
-use distkv_server::ingress::wire::{Event, ForwardedRequest};
-use distkv_server::ingress::{IngressStats, Keys, PATH, PROOF_HEADER, Runner};
-use distkv_server::{ServerState, serve};
-use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
-use tokio::time::timeout;
+use distkv_server::ServerState;
+use distkv_server::dispatch::work::decode_frame;
+use distkv_server::peer::channel::{self, Hello, PATH, Purpose};
+use serde_json::{Value, json};
 
-use super::scripted::{Engine, Harness, Ledger, TIMEOUT, expected_outputs, identity, keys, outputs, request};
+use super::cluster::until;
+use super::scripted::{Engine, KEY, Mesh, body, complete, count, outputs, runtime, token, undisturbed};
+use crate::server::http::{HttpResponse, Server, TIMEOUT, read_head};
+use crate::server::toy::Model;
 
-/// An HTTP server with a runner, as instance 2.
-struct Node {
-    address: SocketAddr,
-    stats: IngressStats,
-    ledger: Arc<Ledger>,
-    drain: Option<oneshot::Sender<()>>,
+/// An ingress with a busy engine, and a runner.
+struct Pair {
+    mesh: Mesh,
+    servers: [Server; 2],
+    engines: [Arc<Engine>; 2],
 }
 
-impl Node {
-    async fn start(engine: Arc<dyn Submit>) -> Self {
-        let (stats, ledger) = (IngressStats::default(), Arc::new(Ledger::default()));
-        let engine = EngineHandle::new(engine);
-        let runner = Runner::new(identity(2), engine, keys(), ledger.clone(), stats.clone());
-        let ready = Arc::new(AtomicBool::new(true));
-        let state = ServerState::new(None, Arc::new(EngineStats::default), Arc::new(|| json!({})), ready)
-            .with_api_key(Some("clients only"))
-            .with_runner(Some(Arc::new(runner)));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (drain, drained) = oneshot::channel();
-        tokio::spawn(serve(listener, Arc::new(state), async { drop(drained.await) }));
-        Self { address, stats, ledger, drain: Some(drain) }
+impl Pair {
+    fn new(is_manual: bool) -> Self {
+        Self::with(is_manual, |_, state| state)
     }
 
-    async fn send(&self, body: &[u8]) -> (String, TcpStream) {
-        let mut socket = TcpStream::connect(self.address).await.unwrap();
-        let (bytes, proof) = (body.len(), keys().proof(body.len() as u64));
-        let head = format!("POST {PATH} HTTP/1.0\r\n{PROOF_HEADER}: {proof}\r\nContent-Length: {bytes}\r\n\r\n");
-        socket.write_all(head.as_bytes()).await.unwrap();
-        socket.write_all(body).await.unwrap();
-        let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") {
-            line.push(timeout(TIMEOUT, socket.read_u8()).await.unwrap().unwrap());
+    fn with(is_manual: bool, configure: impl Fn(usize, ServerState) -> ServerState) -> Self {
+        let (mesh, engines) = (Mesh::default(), [Engine::busy(), Engine { is_manual, ..Engine::default() }.into()]);
+        let servers = [0, 1].map(|at| mesh.server(1 + at as u64, engines[at].model(), |state| configure(at, state)));
+        mesh.introduce(&servers[0]);
+        Self { mesh, servers, engines }
+    }
+
+    fn open(&self, body: &Value) -> std::net::TcpStream {
+        self.servers[0].open("POST", "/v1/completions", &[], body.to_string().as_bytes())
+    }
+
+    fn submissions(&self) -> [usize; 2] {
+        self.engines.each_ref().map(|engine| engine.requests().len())
+    }
+}
+
+#[test]
+fn a_link_needs_the_key_the_right_node_and_valid_messages() {
+    let pair = Pair::new(false);
+    let (runner, runtime) = (&pair.servers[1], runtime());
+    let connect = |key, to| {
+        let hello = Hello { from: InstanceId(1), to: InstanceId(to), purpose: Purpose::Link, nonce: [1; 16] };
+        runtime.block_on(channel::connect(&runner.address.to_string(), &key, hello))
+    };
+    let is_refused =
+        |key, to, status: &str| matches!(connect(key, to), Err(Loss::Unreachable(it)) if it.contains(status));
+    assert!(is_refused([9; 32], 2, "403") && is_refused(KEY, 3, "421"));
+    assert_eq!((runner.post(PATH, &body()).status, count(runner, "refused")), (403, 2));
+    let (mut sender, mut receiver) = connect(KEY, 2).unwrap();
+    runtime.block_on(async {
+        sender.send(&distkv_codec::to_vec(&Message::<()>::Probe), TIMEOUT).await.unwrap();
+        assert!(decode_frame(&receiver.receive(1 << 20, TIMEOUT).await.unwrap()).unwrap().status.is_some());
+        sender.send(b"{}", TIMEOUT).await.unwrap();
+        while receiver.receive(1 << 20, TIMEOUT).await.is_ok() {}
+    });
+    until("the count", || count(runner, "refused") == 3);
+    assert_eq!(pair.submissions(), [0, 0]);
+}
+
+#[test]
+fn a_request_runs_at_a_peer_as_it_would_at_home_unless_the_peer_cannot_take_it() {
+    let pair = Pair::new(false);
+    let ([ingress, runner], mut long) = (&pair.servers, body());
+    long["prompt"] = Value::from_iter((0..50_000).map(token));
+    assert_eq!(complete(ingress, &long), undisturbed(&long));
+    assert_eq!((pair.submissions(), count(ingress, "placed_elsewhere"), count(runner, "taken_in")), ([0, 1], 1, 1));
+    *pair.engines[1].refuses.lock().unwrap() = Some(Rejected::Overloaded { waiting: 3 });
+    assert_eq!(complete(ingress, &body()), undisturbed(&body()));
+    assert_eq!((pair.submissions(), count(ingress, "declined")), ([1, 2], 1));
+    let [here, there] = pair.engines.each_ref().map(|engine| engine.requests().pop().unwrap());
+    assert_eq!((here.salt, here.flow, here.flow.priority), (there.salt, there.flow, -2));
+
+    let (mesh, engines) = (Mesh::default(), [Engine::busy(), Arc::default()]);
+    let ingress = mesh.server(1, engines[0].model(), |state| state);
+    let _shorter = mesh.server(2, Model { max_len: 40, ..engines[1].model() }, |state| state);
+    mesh.introduce(&ingress);
+    assert_eq!((complete(&ingress, &body()), engines[1].requests()), (undisturbed(&body()), Vec::new()));
+}
+
+#[test]
+fn a_runner_applies_its_own_keys_and_its_own_isolation() {
+    let files = ["both\nother\ningress", "both\nother"].map(|keys| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, keys).unwrap();
+        file
+    });
+    let pair = Pair::with(false, |at, state| {
+        let state = state.with_api_key(Some("operator")).with_api_key_file(files[at].path().into()).unwrap();
+        if at == 1 { state.with_cache_per_api_key().unwrap() } else { state }
+    });
+    let post = |at: usize, key| {
+        pair.servers[at].send("POST", "/v1/completions", &[("x-api-key", key)], body().to_string().as_bytes())
+    };
+    assert_eq!([post(0, "both"), post(0, "other"), post(1, "both")].map(|response| response.status), [200; 3]);
+    let salts = Vec::from_iter(pair.engines[1].requests().iter().map(|request| request.salt));
+    assert!(salts[0] != salts[1] && salts[0] == salts[2], "{salts:?}");
+    assert_eq!((post(0, "ingress").status, pair.submissions()), (200, [1, 3]));
+}
+
+#[test]
+fn the_runner_sends_heartbeats_while_a_request_is_computed() {
+    let pair = Pair::new(true);
+    let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+    let mut outputs = outputs(&submission.request).into_iter();
+    submission.outputs.send(outputs.next().unwrap()).unwrap();
+    std::thread::sleep(HEARTBEAT_TIMEOUT + Duration::from_millis(500));
+    outputs.for_each(|output| submission.outputs.send(output).unwrap());
+    assert_eq!(HttpResponse::read(socket).json()["choices"], undisturbed(&body()));
+    assert_eq!((count(&pair.servers[0], "continued"), pair.submissions()), (0, [0, 1]));
+}
+
+#[test]
+fn a_request_leaves_a_runner_that_is_alive_but_never_starts_it() {
+    let pair = Pair::new(true);
+    assert_eq!(complete(&pair.servers[0], &body()), undisturbed(&body()));
+    until("the cancellation", || pair.engines[1].submission(0).cancelled.load(Ordering::Acquire));
+    assert!(pair.servers[0].get("/metrics").body.contains("requests_moved_total{reason=\"queue\"} 1"));
+    assert_eq!(["moved", "continued"].map(|name| count(&pair.servers[0], name)), [1, 0]);
+}
+
+#[test]
+fn the_runner_cancels_when_the_client_disconnects_or_the_ingress_is_partitioned() {
+    for is_partitioned in [false, true] {
+        let pair = Pair::new(true);
+        let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+        submission.outputs.send(Output::Started { cached_tokens: 0 }).unwrap();
+        assert!(!submission.cancelled.load(Ordering::Acquire));
+        // The connection stays open, as it would in a network partition.
+        if is_partitioned {
+            pair.mesh.declare_dead(1)
+        } else {
+            drop(socket)
         }
-        (String::from_utf8(line).unwrap(), socket)
-    }
-
-    async fn status(&self, body: &[u8]) -> u16 {
-        self.send(body).await.0.split(' ').nth(1).unwrap().parse().unwrap()
-    }
-
-    fn count(&self, name: &str) -> u64 {
-        self.stats.json()[name].as_u64().unwrap()
+        until("the cancellation", || submission.cancelled.load(Ordering::Acquire));
+        pair.mesh.declare_dead(2);
     }
 }
 
-fn forwarded(id: u8) -> ForwardedRequest {
-    let mut request = request(&[1, 2, 3]);
-    request.sampling.seed = Some(1);
-    ForwardedRequest {
-        state: Default::default(),
-        adapter: None,
-        images: Vec::new(),
-        id: [id; 16],
-        from: InstanceId(1),
-        to: InstanceId(2),
-        model: identity(2).model,
-        request,
-    }
+#[test]
+fn a_draining_runner_hands_its_requests_back() {
+    let mut pair = Pair::new(true);
+    let (socket, submission) = (pair.open(&body()), pair.engines[1].submission(0));
+    outputs(&submission.request).into_iter().take(7).for_each(|output| submission.outputs.send(output).unwrap());
+    pair.servers[1].shut_down();
+    assert_eq!(HttpResponse::read(socket).json()["choices"], undisturbed(&body()));
+    assert!(submission.cancelled.load(Ordering::Acquire));
+    assert!(pair.servers[0].get("/metrics").body.contains("requests_continued_total{reason=\"leaving\"} 1"));
+    assert_eq!(pair.engines[0].requests()[0].resume.len(), 5);
 }
 
-/// A mock engine whose outputs the test sends by hand.
-struct Manual(UnboundedSender<Submitted>);
-type Submitted = (Request, UnboundedSender<Output>, Arc<AtomicBool>);
-
-fn manual() -> (Arc<Manual>, UnboundedReceiver<Submitted>) {
-    let (sender, submitted) = unbounded_channel();
-    (Arc::new(Manual(sender)), submitted)
+#[test]
+fn a_stream_that_is_not_read_leaves_its_engine_and_is_resumed_without_a_gap() {
+    const TOKENS: usize = 100_000;
+    let engine = Arc::new(Engine { is_manual: true, ..Engine::default() });
+    let server = Server::start(engine.model());
+    let body = json!({"prompt": "a", "max_tokens": TOKENS, "logprobs": 1, "stream": true});
+    let (socket, first) =
+        (server.open("POST", "/v1/completions", &[], body.to_string().as_bytes()), engine.submission(0));
+    let mut all = outputs(&first.request);
+    all.truncate(TOKENS - 10);
+    all.into_iter().for_each(|output| _ = first.outputs.send(output));
+    until("the withdrawal", || first.cancelled.load(Ordering::Acquire) && count(&server, "held") == 1);
+    let text = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| HttpResponse::read(socket).events().0);
+        let mut served = 1;
+        until("the stream to end", || {
+            for submission in Vec::from_iter(engine.seen.lock().unwrap()[served..].iter().cloned()) {
+                outputs(&submission.request).into_iter().for_each(|output| _ = submission.outputs.send(output));
+                served += 1;
+            }
+            reader.is_finished()
+        });
+        String::from_iter(reader.join().unwrap().iter().map(|event| event["choices"][0]["text"].as_str().unwrap()))
+    });
+    assert!(text.chars().map(u32::from).eq((0..TOKENS).map(token)));
+    assert!(server.get("/metrics").body.contains("requests_moved_total{reason=\"slow_client\"}"));
+    assert_eq!(count(&server, "held"), 0);
 }
 
-impl Submit for Manual {
-    fn submit(&self, Submission { request, outputs, cancelled }: Submission) -> Result<(), Rejected> {
-        self.0.send((request, outputs, cancelled)).map_err(|_| Rejected::Draining)
-    }
-
-    fn stats(&self) -> EngineStats {
-        EngineStats::default()
-    }
-}
-
-#[tokio::test]
-async fn unauthenticated_and_replayed_requests_are_refused_and_counted() {
-    let engine = Arc::new(Engine::default());
-    let node = Node::start(engine.clone()).await;
-    let sealed = keys().seal_request(&forwarded(1));
-    let mut corrupted = sealed.clone();
-    corrupted[40] ^= 1;
-    let invalid = [
-        vec![],
-        b"{\"prompt\": \"a\"}".to_vec(),
-        vec![1; 4000],
-        Keys::new([9; 32]).seal_request(&forwarded(1)),
-        corrupted,
-        sealed[..sealed.len() - 1].to_vec(),
-    ];
-    // A body above the size limit is rejected without being read.
-    assert_eq!(node.status(&vec![1; 1 << 20]).await, 413);
-    for body in &invalid {
-        assert_eq!(node.status(body).await, 403);
-    }
-    assert_eq!(node.count("refused"), invalid.len() as u64);
-    assert!(engine.seen.lock().unwrap().is_empty());
-    // A valid request is accepted once; a replay is refused.
-    assert_eq!(node.status(&sealed).await, 200);
-    assert_eq!(node.status(&sealed).await, 403);
-    assert_eq!((node.count("refused"), node.count("taken_in")), (invalid.len() as u64 + 1, 1));
-}
-
-#[tokio::test]
-async fn a_peer_without_the_key_is_refused_before_its_body_is_read() {
-    let node = Node::start(Arc::new(Engine::default())).await;
-    for proof in [String::new(), Keys::new([9; 32]).proof(5000).to_string(), keys().proof(4999).to_string()] {
-        let (mut socket, mut status) = (TcpStream::connect(node.address).await.unwrap(), [0; 12]);
-        let head = format!("POST {PATH} HTTP/1.0\r\n{PROOF_HEADER}: {proof}\r\nContent-Length: 5000\r\n\r\n");
-        socket.write_all(head.as_bytes()).await.unwrap();
-        timeout(TIMEOUT, socket.read_exact(&mut status)).await.unwrap().unwrap();
-        assert_eq!(&status, b"HTTP/1.0 403");
-    }
-}
-
-#[tokio::test]
-async fn a_runner_that_is_behind_its_ingress_runs_nothing() {
-    use distkv_cluster::updates::state::{Key, Register, State};
-    let (engine, ingress, mut register) = (Arc::new(Engine::default()), Harness::new(), Register::default());
-    let node = Node::start(engine.clone()).await;
-    ingress.ledger.add(2, node.address);
-    register.confirmed.order.counter = 1;
-    *ingress.ledger.state.lock().unwrap() = State([(Key::Weights, register)].into()).mark();
-    let request = request(&[1, 2, 3]);
-    assert_eq!(outputs(ingress.handle.place(request.clone()).await.unwrap()).await, expected_outputs(&request));
-    assert!(engine.seen.lock().unwrap().is_empty() && ingress.count("declined") == 1);
-}
-
-#[tokio::test]
-async fn a_request_for_another_instance_or_model_is_not_run() {
-    let engine = Arc::new(Engine::default());
-    let node = Node::start(engine.clone()).await;
-    assert_eq!(node.status(&keys().seal_request(&ForwardedRequest { to: InstanceId(3), ..forwarded(1) })).await, 421);
-    assert_eq!(node.status(&keys().seal_request(&ForwardedRequest { model: [9; 32], ..forwarded(2) })).await, 421);
-    assert!(engine.seen.lock().unwrap().is_empty());
-}
-
-#[tokio::test]
-async fn ingress_and_runner_interoperate() {
-    let engine = Arc::new(Engine::default());
-    let node = Node::start(engine.clone()).await;
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    let mut original = request(&(0..5000).map(|i| i % 900).collect::<Vec<u32>>());
-    original.max_tokens = 40;
-    let expected = expected_outputs(&original);
-    // The request exceeds the runner's context limit, so it runs locally.
-    assert_eq!(outputs(harness.handle.place(original).await.unwrap()).await, expected);
-    assert_eq!(harness.count("placed_elsewhere"), 0);
-
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    let original = request(&(0..1000).map(|i| i % 900).collect::<Vec<u32>>());
-    let expected = expected_outputs(&original);
-    assert_eq!(outputs(harness.handle.place(original).await.unwrap()).await, expected);
-    assert_eq!((harness.count("placed_elsewhere"), harness.count("continued"), node.count("taken_in")), (1, 0, 1));
-    assert!(harness.engine.seen.lock().unwrap().is_empty());
-
+#[test]
+fn a_stream_that_no_engine_has_accepted_yet_gets_comments_and_then_its_error_as_an_event() {
+    let (mesh, engine) = (Mesh::default(), Engine::busy());
+    let ingress = mesh.server(1, engine.model(), |state| state.with_keep_alive(Duration::from_millis(10)));
+    mesh.runner(2, |mut runner| while runner.receive().is_some() {});
+    mesh.introduce(&ingress);
     *engine.refuses.lock().unwrap() = Some(Rejected::Overloaded { waiting: 3 });
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    assert_eq!(
-        outputs(harness.handle.place(request(&[4, 5])).await.unwrap()).await,
-        expected_outputs(&request(&[4, 5]))
-    );
-    assert_eq!((harness.count("placed_elsewhere"), harness.count("declined")), (0, 1));
-}
-
-#[tokio::test]
-async fn the_runner_sends_heartbeats_while_a_request_waits() {
-    let (engine, mut submitted) = manual();
-    let node = Node::start(engine).await;
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    let stream = harness.handle.place(request(&[4, 5])).await.unwrap();
-    let (request, to, _) = submitted.recv().await.unwrap();
-    // Wait longer than the heartbeat timeout.
-    tokio::time::sleep(distkv_server::ingress::HEARTBEAT_TIMEOUT + Duration::from_millis(500)).await;
-    for output in expected_outputs(&request) {
-        to.send(output).unwrap();
-    }
-    drop(to);
-    outputs(stream).await;
-    assert_eq!((harness.count("continued"), node.count("taken_in")), (0, 1));
-}
-
-#[tokio::test]
-async fn the_runner_cancels_when_the_client_disconnects() {
-    let (engine, mut submitted) = manual();
-    let node = Node::start(engine).await;
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    let mut stream = harness.handle.place(request(&[4, 5])).await.unwrap();
-    let (_, to, cancelled) = submitted.recv().await.unwrap();
-    to.send(Output::Started { cached_tokens: 0 }).unwrap();
-    stream.next().await.unwrap();
-    assert!(!cancelled.load(Ordering::Acquire));
-    drop(stream);
-    timeout(TIMEOUT, to.closed()).await.unwrap();
-    assert!(cancelled.load(Ordering::Acquire));
-}
-
-#[tokio::test]
-async fn the_runner_cancels_when_the_ingress_is_partitioned() {
-    let (engine, mut submitted) = manual();
-    let node = Node::start(engine).await;
-    node.ledger.down.lock().unwrap().push(InstanceId(1));
-    // The connection stays open, as it would in a network partition.
-    let (line, _socket) = node.send(&keys().seal_request(&forwarded(1))).await;
-    assert!(line.contains("200"), "{line}");
-    let (_, to, cancelled) = submitted.recv().await.unwrap();
-    timeout(TIMEOUT, to.closed()).await.unwrap();
-    assert!(cancelled.load(Ordering::Acquire));
-}
-
-#[tokio::test]
-async fn a_draining_runner_hands_its_requests_back() {
-    let (engine, mut submitted) = manual();
-    let mut node = Node::start(engine).await;
-    let harness = Harness::new();
-    harness.ledger.add(2, node.address);
-    let mut stream = harness.handle.place(request(&[4, 5])).await.unwrap();
-    let (request, to, cancelled) = submitted.recv().await.unwrap();
-    for output in expected_outputs(&request).into_iter().take(7) {
-        to.send(output).unwrap();
-    }
-    let mut seen = Vec::new();
-    while seen.len() < 7 {
-        seen.push(stream.next().await.unwrap());
-    }
-    node.drain.take().unwrap().send(()).unwrap();
-    seen.extend(outputs(stream).await);
-    assert_eq!(seen, expected_outputs(&request));
-    assert!(cancelled.load(Ordering::Acquire));
-    assert!(harness.reasons().contains("reason=\"leaving\"} 1"), "{}", harness.reasons());
-    assert_eq!(harness.engine.seen.lock().unwrap()[0].resume.len(), 5);
-}
-
-#[tokio::test]
-async fn the_sender_of_a_request_can_decode_the_reply() {
-    let node = Node::start(Arc::new(Engine::default())).await;
-    let forwarded = forwarded(4);
-    let (_, mut socket) = node.send(&keys().seal_request(&forwarded)).await;
-    let mut bytes = Vec::new();
-    timeout(TIMEOUT, socket.read_to_end(&mut bytes)).await.unwrap().unwrap();
-    let body = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap() + 4;
-    let mut received = bytes.split_off(body);
-    let (mut codec, mut events) = (keys().reply_codec(&forwarded.id), Vec::new());
-    while let Some(frame) = codec.decode(&mut received).unwrap() {
-        events.push(frame);
-    }
-    events.retain(|event| *event != Event::Heartbeat);
-    assert_eq!(events, super::scripted::frames(&forwarded.request));
-    assert!(matches!(events.last(), Some(Event::Finished(FinishReason::Length))) && received.is_empty());
+    let body = json!({"max_tokens": 9, "stream": true, "messages": [{"role": "user", "content": "a"}]});
+    let (mut reader, mut text) =
+        (BufReader::new(ingress.open("POST", "/v1/messages", &[], body.to_string().as_bytes())), String::new());
+    assert_eq!(read_head(&mut reader).0, 200);
+    reader.read_to_string(&mut text).unwrap();
+    let (waiting, error) = text.split_once("event: error").unwrap_or_else(|| panic!("{text}"));
+    assert!(waiting.matches(": waiting\n\n").count() > 1 && error.contains("rate_limit_error"), "{text}");
 }

@@ -95,7 +95,7 @@ fn excess_requests_are_forwarded_instead_of_rejected() {
 }
 
 #[test]
-fn a_node_with_another_api_key_refuses_forwarded_requests() {
+fn a_node_with_another_api_key_is_offered_no_requests() {
     let dir = tempfile::tempdir().unwrap();
     model(dir.path());
     let cluster = name();
@@ -104,8 +104,8 @@ fn a_node_with_another_api_key_refuses_forwarded_requests() {
     node.wait_for_peers(2);
     let (status, response) = node.post(&json!({"prompt": prompt(0, 220), "max_tokens": 5, "temperature": 0}));
     assert_eq!((status, node.requests("placed_elsewhere")), (200, 0), "{response}");
-    assert_eq!(node.requests("declined"), 1);
-    assert!(other.get("/metrics").contains("peer_requests_refused_total 1"));
+    assert_eq!(node.requests("declined"), 0);
+    assert!(other.get("/metrics").contains("requests_taken_in_total 0"));
 }
 
 #[test]

@@ -1,291 +1,283 @@
-//! Test harness: an ingress with a mock engine, a mock ledger and scripted peers.
+//! Test harness: servers with mock engines and a common ledger, and runners that follow a script.
 
-use std::future::Future;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use distkv_cluster::control::cost::Sizes;
-use distkv_cluster::control::directory;
-use distkv_cluster::policy::routing::{Candidate, Load, Router};
-use distkv_cluster::updates::state::Mark;
+use distkv_cluster::control::directory::Directory;
+use distkv_cluster::control::ledger::Ledger;
+use distkv_cluster::control::message::{Role, Service};
+use distkv_cluster::control::row::{ListingRow, Profile, Row, Tier, TierRow};
+use distkv_cluster::dispatch::message::{self, Frame, Message, Offer, Reply, Source};
 use distkv_engine::engine::{
-    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit,
+    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
 };
-use distkv_kv::name::Salt;
-use distkv_kv::rblock::InstanceId;
-use distkv_model::sampler::{SamplingParams, TokenLogprobs};
-use distkv_server::ingress::wire::{Event, ForwardedRequest};
-use distkv_server::ingress::{Directory, Identity, Ingress, IngressStats, Keys, ReplyCodec};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use distkv_kv::rblock::{InstanceId, KvDtype, KvShape};
+use distkv_model::sampler::TokenLogprobs;
+use distkv_server::ServerState;
+use distkv_server::dispatch::work::{Detail, Work, decode_message};
+use distkv_server::peer::Member;
+use distkv_server::peer::channel::{self, HELLO_HEADER, Hello, NONCE_HEADER, Receiver, Sender};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
 
-pub const VOCAB: usize = 1000;
+use super::cluster::until;
+use crate::server::http::{Server, TIMEOUT};
+use crate::server::toy::{self, Model, WEIGHTS};
+
+pub const KEY: [u8; 32] = [5; 32];
+pub const PROMPT: [u32; 4] = [65, 66, 67, 68];
 pub const MAX_TOKENS: usize = 40;
-const SALT: Salt = Salt([9; 16]);
-/// Long enough that only a hang reaches it.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub const SOURCE: Source = Source { weights: WEIGHTS, adapter: None, updates: None };
 
-/// The `k`-th output token that every mock engine generates for `prompt`.
-pub fn token(prompt: &[u32], k: usize) -> u32 {
-    (prompt.iter().sum::<u32>() + 7 * k as u32) % VOCAB as u32
+/// The `k`-th output token of every mock engine.
+pub fn token(k: usize) -> u32 {
+    97 + 7 * k as u32 % 26
 }
 
 /// The mock logprobs of the `k`-th token.
 pub fn logprobs(k: usize) -> TokenLogprobs {
-    TokenLogprobs { sampled: -(k as f32), rank: Some(1), top: vec![(k as u32, -0.5)] }
+    TokenLogprobs { sampled: -(k as f32), rank: Some(1), top: vec![(48 + k as u32 % 64, -0.5)] }
 }
 
-pub fn request(prompt: &[u32]) -> Request {
-    Request {
-        adapter: None,
-        images: Vec::new(),
-        prompt: prompt.to_vec(),
-        sampling: SamplingParams { logprobs: Some(1), ..SamplingParams::default() },
-        max_tokens: MAX_TOKENS,
-        stop_tokens: Vec::new(),
-        prompt_logprobs: true,
-        resume: Vec::new(),
-        salt: SALT,
-        flow: distkv_engine::engine::Flow { tenant: 3, priority: -2, request: 7, arrived_us: 11 },
-    }
+pub fn body() -> Value {
+    json!({"prompt": PROMPT, "max_tokens": MAX_TOKENS, "echo": true, "logprobs": 1, "cache_salt": "s", "priority": -2})
 }
 
-pub fn identity(instance: u64) -> Identity {
-    Identity {
-        instance: InstanceId(instance),
-        model: [3; 32],
-        blocks: [3; 32],
-        vocab: VOCAB,
-        block_tokens: 16,
-        max_model_len: 4096,
-    }
+/// The choices of a response that has succeeded.
+#[track_caller]
+pub fn complete(server: &Server, body: &Value) -> Value {
+    let response = server.post("/v1/completions", body);
+    assert_eq!(response.status, 200, "{}", response.body);
+    response.json()["choices"].take()
 }
 
-pub fn keys() -> Keys {
-    Keys::new([5; 32])
+/// What a server without peers answers.
+pub fn undisturbed(body: &Value) -> Value {
+    complete(&Server::start(Arc::new(Engine::default()).model()), body)
 }
 
-/// A mock engine that completes or rejects requests immediately.
+/// One of a server's request counters.
+pub fn count(server: &Server, name: &str) -> u64 {
+    server.send("GET", "/cluster", &[("x-api-key", "operator")], b"").json()["requests"][name].as_u64().unwrap()
+}
+
+/// A mock engine that completes or rejects requests at once, unless it `is_manual`.
 #[derive(Default)]
 pub struct Engine {
     pub waiting: usize,
+    pub is_manual: bool,
     pub refuses: Mutex<Option<Rejected>>,
-    pub seen: Mutex<Vec<Request>>,
+    pub seen: Mutex<Vec<Submission>>,
+}
+
+impl Engine {
+    /// It reports a queue, so its node prefers the others.
+    pub fn busy() -> Arc<Self> {
+        Arc::new(Self { waiting: 1, ..Self::default() })
+    }
+
+    pub fn model(self: &Arc<Self>) -> Model {
+        Model { engine: EngineHandle::new(self.clone()), max_len: 1 << 20, ..toy::fixed_model("") }
+    }
+
+    pub fn requests(&self) -> Vec<Request> {
+        self.seen.lock().unwrap().iter().map(|submission| submission.request.clone()).collect()
+    }
+
+    /// Waits for the submission with this index.
+    pub fn submission(&self, index: usize) -> Submission {
+        until("a submission", || self.seen.lock().unwrap().len() > index);
+        self.seen.lock().unwrap()[index].clone()
+    }
 }
 
 impl Submit for Engine {
-    fn submit(&self, Submission { request, outputs, .. }: Submission) -> Result<(), Rejected> {
-        self.seen.lock().unwrap().push(request.clone());
-        if let Some(rejected) = self.refuses.lock().unwrap().clone() {
-            return Err(rejected);
-        }
-        for output in expected_outputs(&request) {
-            // The client may have disconnected.
-            let _ = outputs.send(output);
-        }
+    fn submit(&self, submission: Submission) -> Result<(), Rejected> {
+        self.seen.lock().unwrap().push(submission.clone());
+        self.refuses.lock().unwrap().clone().map_or(Ok(()), Err)?;
+        // The client may have disconnected.
+        outputs(&submission.request)
+            .into_iter()
+            .filter(|_| !self.is_manual)
+            .for_each(|it| _ = submission.outputs.send(it));
         Ok(())
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats {
-            waiting: self.waiting,
-            blocks: BlockStats { total: 100, free: 100, ..Default::default() },
-            ..EngineStats::default()
-        }
+        let blocks = BlockStats { total: POOL as usize, free: POOL as usize, ..Default::default() };
+        EngineStats { waiting: self.waiting, blocks, ..EngineStats::default() }
     }
 }
 
 /// The outputs that an engine produces for a request, starting after its resumed tokens.
-pub fn expected_outputs(request: &Request) -> Vec<Output> {
-    let Request { prompt, resume, .. } = request;
-    assert!(
-        resume.iter().enumerate().all(|(k, &id)| id == token(prompt, k)),
-        "resumed tokens must match the sent ones"
-    );
-    assert_eq!(request.salt, SALT, "forwarding and failover must keep the salt");
+pub fn outputs(Request { prompt, resume, prompt_logprobs, max_tokens, .. }: &Request) -> Vec<Output> {
+    assert!(resume.iter().enumerate().all(|(k, &id)| id == token(k)), "resumed tokens must match the sent ones");
     let mut outputs = vec![Output::Started { cached_tokens: resume.len() }];
-    if request.prompt_logprobs {
-        outputs.push(Output::PromptLogprobs((1..prompt.len()).map(logprobs).collect()));
-    }
-    let id = |k| Output::Token { id: token(prompt, k), logprobs: Some(logprobs(k)) };
-    outputs.extend((resume.len()..MAX_TOKENS).map(id));
+    outputs.extend(prompt_logprobs.then(|| Output::PromptLogprobs((1..prompt.len()).map(logprobs).collect())));
+    outputs.extend((resume.len()..*max_tokens).map(|k| Output::Token { id: token(k), logprobs: Some(logprobs(k)) }));
     outputs.push(Output::Finished { reason: FinishReason::Length });
     outputs
 }
 
-/// The same outputs as reply events, preceded by `Accepted`.
-pub fn frames(request: &Request) -> Vec<Event> {
-    let mut index = request.resume.len() as u32;
-    let mut events = vec![Event::Accepted];
-    for output in expected_outputs(request) {
-        let token = matches!(output, Output::Token { .. });
-        events.extend(Event::from_output(output, index));
-        index += u32::from(token);
+const POOL: u32 = 100_000;
+
+fn row(instance: u64, address: SocketAddr, listing: ListingRow) -> Row {
+    let (host, rank, layout, control, creditor, cache, http, updates, parent) = Default::default();
+    let (role, model, peers) = (Role::Engine, Some(WEIGHTS), Some(address.to_string()));
+    Row {
+        instance: InstanceId(instance),
+        stamp: Default::default(),
+        profile: Profile { role, model, host, rank, layout, control, creditor, cache, http, peers, updates, parent },
+        service: Service::Serving,
+        shape: Some(KvShape { layers: 32, kv_heads: 8, head_dim: 128, block_tokens: 16, dtype: KvDtype::Bf16 }),
+        index_span: None,
+        others: Default::default(),
+        tiers: vec![TierRow { tier: Tier::Device, total: POOL, free: POOL, cached: 0, lent: 0, lend_cap: 0 }],
+        debts: Vec::new(),
+        borrowed: 0,
+        running: 0,
+        waiting: 0,
+        claim: None,
+        tokens_s: 0,
+        perf: None,
+        links: Vec::new(),
+        host_tier: None,
+        backlog: Default::default(),
+        cleared_at: 0,
+        updates: None,
+        residency: None,
+        listing: Some(listing),
     }
-    events
 }
 
-/// A mock ledger that lists instances and their addresses.
+/// Nodes that all see the same ledger at once. The first server is number 1.
+#[derive(Clone, Default)]
+pub struct Mesh(Arc<Mutex<Members>>);
+
 #[derive(Default)]
-pub struct Ledger {
-    pub candidates: Mutex<Vec<Candidate>>,
-    pub down: Mutex<Vec<InstanceId>>,
-    pub state: Mutex<Mark>,
+struct Members {
+    directories: Vec<Directory>,
+    addresses: BTreeMap<u64, SocketAddr>,
+    listings: BTreeMap<u64, ListingRow>,
 }
 
-impl Ledger {
-    pub fn add(&self, instance: u64, address: SocketAddr) {
-        let load = Load { total: 100, free: 100, ..Load::default() };
-        let candidate = Candidate { instance: InstanceId(instance), address: address.to_string(), load };
-        self.candidates.lock().unwrap().push(candidate);
-    }
-}
-
-impl Directory for Ledger {
-    fn candidates(&self) -> Vec<Candidate> {
-        self.candidates.lock().unwrap().clone()
+impl Mesh {
+    fn change<T>(&self, change: impl FnOnce(&mut Members) -> T) -> T {
+        let (mut members, mut ledger) = (self.0.lock().unwrap(), Ledger::default());
+        let result = change(&mut members);
+        for (id, address) in &members.addresses {
+            members.listings.get(id).into_iter().for_each(|listing| _ = ledger.merge(row(*id, *address, *listing)));
+        }
+        members.directories.iter().for_each(|directory| directory.set_ledger(ledger.clone()));
+        result
     }
 
-    fn is_up(&self, instance: InstanceId) -> bool {
-        !self.down.lock().unwrap().contains(&instance)
+    pub fn server(&self, id: u64, model: Model, configure: impl FnOnce(ServerState) -> ServerState) -> Server {
+        let (directory, mesh) = (Directory::new(InstanceId(id)), self.clone());
+        self.change(|members| members.directories.push(directory.clone()));
+        let publish = Box::new(move |listing| mesh.change(|members| _ = members.listings.insert(id, listing)));
+        let member = Member { directory, key: KEY, takes_links: true, places_locally: false, publish };
+        let server = Server::with(configure(toy::state_in(member, Some(model), None, AtomicBool::new(true).into())));
+        until("the listing", || self.0.lock().unwrap().listings.contains_key(&id));
+        self.change(|members| members.addresses.insert(id, server.address));
+        server
     }
 
-    fn state(&self) -> Mark {
-        *self.state.lock().unwrap()
-    }
-}
-
-/// An ingress with its mocks. The local engine reports a waiting request, so placement prefers peers.
-pub struct Harness {
-    pub handle: EngineHandle,
-    pub engine: Arc<Engine>,
-    pub ledger: Arc<Ledger>,
-    pub stats: IngressStats,
-}
-
-impl Harness {
-    pub fn new() -> Self {
-        let engine = Arc::new(Engine { waiting: 1, ..Engine::default() });
-        let (ledger, stats) = (Arc::new(Ledger::default()), IngressStats::default());
-        let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
-        let router = Router::new(directory::Directory::new(InstanceId(1)), sizes);
-        let ingress = Ingress::new(identity(1), engine.clone(), keys(), ledger.clone(), router, stats.clone());
-        Self { handle: EngineHandle::new(Arc::new(ingress)), engine, ledger, stats }
-    }
-
-    /// Starts a peer that handles each forwarded request with `script`.
-    pub async fn peer<F: Future<Output = ()> + Send + 'static>(
-        &self,
-        instance: u64,
-        script: impl Fn(Incoming) -> F + Send + Sync + 'static,
-    ) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.ledger.add(instance, listener.local_addr().unwrap());
-        tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                script(Incoming::read(socket).await).await;
-            }
+    /// Starts a node with the first server's listing, which handles each connection with `script`.
+    pub fn listener(&self, id: u64, script: impl Fn(TcpStream) + Send + 'static) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        self.change(|members| {
+            members.addresses.insert(id, listener.local_addr().unwrap());
+            members.listings.insert(id, members.listings[&1]);
         });
+        std::thread::spawn(move || listener.incoming().flatten().for_each(script));
     }
 
-    pub fn count(&self, name: &str) -> u64 {
-        self.stats.json()[name].as_u64().unwrap()
+    /// Like [`listener`](Self::listener), for a node that accepts links.
+    pub fn runner(&self, id: u64, script: impl Fn(Incoming) + Send + 'static) {
+        self.listener(id, move |socket| script(Incoming::accept(socket)));
     }
 
-    /// The `requests_continued_total` metric lines, one per failover reason.
-    pub fn reasons(&self) -> String {
-        let mut registry = prometheus_client::registry::Registry::default();
-        self.stats.register(&mut registry);
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-        text.lines().filter(|line| line.starts_with("requests_continued_total{")).collect()
+    pub fn declare_dead(&self, id: u64) {
+        self.change(|members| members.addresses.remove(&id));
+    }
+
+    /// Returns when `server` has the listings of all nodes.
+    pub fn introduce(&self, server: &Server) {
+        let known =
+            || server.send("GET", "/cluster", &[("x-api-key", "operator")], b"").json()["models"][0]["nodes"].take();
+        until("the listings", || known() == self.0.lock().unwrap().addresses.len());
     }
 }
 
-/// A forwarded request as a scripted peer received it, with the connection to reply on.
+pub fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// A link as a scripted runner has it, with its first offer.
 pub struct Incoming {
-    pub forwarded: ForwardedRequest,
-    pub codec: ReplyCodec,
+    pub offer: Offer<Work>,
+    /// For bytes that bypass the channel.
     pub socket: TcpStream,
+    channel: (Sender, Receiver),
+    runtime: Runtime,
 }
 
 impl Incoming {
-    async fn read(mut socket: TcpStream) -> Self {
-        let mut bytes = Vec::new();
-        let body = loop {
-            socket.read_buf(&mut bytes).await.unwrap();
-            let text = String::from_utf8_lossy(&bytes);
-            let Some(head) = text.find("\r\n\r\n") else { continue };
-            let length = text.split("Content-Length: ").nth(1).unwrap().split('\r').next().unwrap();
-            if bytes.len() >= head + 4 + length.parse::<usize>().unwrap() {
-                break bytes.split_off(text.find("\r\n\r\n").unwrap() + 4);
-            }
-        };
-        let forwarded = keys().open_request(&body).unwrap().unwrap();
-        let codec = keys().reply_codec(&forwarded.id);
-        Self { forwarded, codec, socket }
+    fn accept(mut socket: TcpStream) -> Self {
+        let lines = BufReader::new(&socket).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+        let header = lines.filter_map(|line| Some(line.strip_prefix(HELLO_HEADER)?[2..].to_owned())).last().unwrap();
+        let (hello, nonce, runtime) = (Hello::from_header(header.as_bytes(), &KEY).unwrap(), [9; 16], runtime());
+        write!(socket, "HTTP/1.1 101 OK\r\n{NONCE_HEADER}: {}\r\n\r\n", channel::nonce_to_header(nonce)).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let (channel, first) = runtime.block_on(async {
+            let socket = tokio::net::TcpStream::from_std(socket.try_clone().unwrap()).unwrap();
+            let mut channel = channel::accept(socket, &KEY, &hello, nonce);
+            let first = channel.1.receive(1 << 20, TIMEOUT).await.unwrap();
+            (channel, first)
+        });
+        let Ok(Message::Offer(offer)) = decode_message(&first) else { panic!("the link has begun without an offer") };
+        Self { offer: *offer, socket, channel, runtime }
     }
 
-    pub async fn write(&mut self, bytes: &[u8]) {
-        // The ingress may have closed already.
-        let _ = self.socket.write_all(bytes).await;
+    /// Returns false if the ingress has closed the link.
+    pub fn send_bytes(&mut self, bytes: &[u8]) -> bool {
+        self.runtime.block_on(self.channel.0.send(bytes, TIMEOUT)).is_ok()
     }
 
-    pub async fn accept(&mut self) {
-        self.write(b"HTTP/1.0 200 OK\r\n\r\n").await;
+    pub fn send(&mut self, replies: impl IntoIterator<Item = Reply<Detail>>) -> bool {
+        let replies = replies.into_iter().map(|reply| (self.offer.id, reply)).collect();
+        self.send_bytes(&distkv_codec::to_vec(&Frame { received: 1, status: None, replies }))
     }
 
-    pub async fn send(&mut self, event: Event) {
-        let frame = self.codec.encode(event);
-        self.write(&frame).await;
+    /// The correct replies, without the last.
+    pub fn replies(&self) -> Vec<Reply<Detail>> {
+        let (first, length) = (self.offer.resume.len(), self.offer.request.prompt.len());
+        let of_prompt = Detail::PromptLogprobs { offset: 0, logprobs: (1..length).map(logprobs).collect() };
+        let opening = [message::Output::Started { cached_tokens: 0 }, message::Output::Detail(of_prompt)];
+        let opening = opening.map(|output| Reply::Output { position: first as u32, output });
+        [Reply::Accepted(SOURCE.into())]
+            .into_iter()
+            .chain(opening)
+            .chain((first..MAX_TOKENS).map(token_reply))
+            .collect()
     }
 
-    /// Replies correctly up to and including `count` tokens, without a final frame.
-    pub async fn begin(&mut self, count: usize) {
-        self.accept().await;
-        let mut tokens = 0;
-        for frame in frames(&self.forwarded.request) {
-            tokens += usize::from(matches!(frame, Event::Token { .. }));
-            if tokens > count || frame.is_last() {
-                return;
-            }
-            self.send(frame).await;
-        }
+    /// Replies correctly up to and including `count` tokens.
+    pub fn begin(&mut self, count: usize) {
+        self.send(self.replies().into_iter().take(3 + count));
     }
 
-    /// Waits until the ingress closes the connection.
-    pub async fn closed(&mut self) {
-        let read = tokio::time::timeout(TIMEOUT, self.socket.read(&mut [0; 16])).await;
-        assert!(matches!(read, Ok(Ok(0) | Err(_))), "the ingress should close the connection");
+    /// The ingress's next message; `None` once it has closed the link.
+    pub fn receive(&mut self) -> Option<Message<Work>> {
+        Some(decode_message(&self.runtime.block_on(self.channel.1.receive(1 << 20, TIMEOUT)).ok()?).unwrap())
     }
 }
 
-/// Collects all outputs of a stream, and asserts that the last one is final.
-pub async fn outputs(mut stream: Stream) -> Vec<Output> {
-    let mut outputs = Vec::new();
-    while let Some(output) = tokio::time::timeout(TIMEOUT, stream.next()).await.expect("the stream ends") {
-        outputs.push(output);
-    }
-    assert!(matches!(outputs.last(), Some(Output::Finished { .. } | Output::Failed(_))), "{outputs:?}");
-    outputs
-}
-
-/// A flag that one task sets and another awaits.
-#[derive(Clone, Default)]
-pub struct Flag(Arc<AtomicBool>);
-
-impl Flag {
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Release);
-    }
-
-    pub async fn wait(&self) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while !self.0.load(Ordering::Acquire) {
-            assert!(tokio::time::Instant::now() < deadline);
-            tokio::task::yield_now().await;
-        }
-    }
+pub fn token_reply(k: usize) -> Reply<Detail> {
+    let output = message::Output::Token { id: token(k), detail: Some(Detail::Logprobs(logprobs(k))) };
+    Reply::Output { position: k as u32, output }
 }

@@ -19,12 +19,12 @@ use crate::parallel::assert_close;
 use crate::software_gpu::{libraries, static_shared_memory};
 
 /// The models `a`, `b` and `c`, which differ in their weights and in the shape of their KV, and the name of a cluster.
-struct Case(TempDir, String);
+pub struct Case(TempDir, pub String);
 
-const EXACT: [&str; 6] = ["--math", "exact", "--kv-dtype", "f32", "--speculative-tokens", "0"];
+pub const EXACT: [&str; 6] = ["--math", "exact", "--kv-dtype", "f32", "--speculative-tokens", "0"];
 
 impl Case {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let case = Self(tempfile::tempdir().unwrap(), name());
         case.write("a", json!({}));
         case.write("b", json!({"num_hidden_layers": 3}));
@@ -32,7 +32,7 @@ impl Case {
         case
     }
 
-    fn write(&self, model: &str, changes: Value) {
+    pub fn write(&self, model: &str, changes: Value) {
         let mut config = GoldenModel::all().into_iter().find(|model| model.name == LLAMA).unwrap().config;
         config["max_position_embeddings"] = 65536.into();
         config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
@@ -40,12 +40,12 @@ impl Case {
         write_tokenizer(self.path(model).as_ref(), 320).unwrap();
     }
 
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         self.0.path().join(name).display().to_string()
     }
 
     /// Each letter of `models` is a model.
-    fn node(&self, models: &str, join: Option<&Node>, more: &[&str]) -> Node {
+    pub fn node(&self, models: &str, join: Option<&Node>, more: &[&str]) -> Node {
         let paths: Vec<_> = models.chars().map(|model| self.path(&model.to_string())).collect();
         let paths = paths.iter().map(String::as_str);
         Node::serve(
@@ -55,31 +55,38 @@ impl Case {
         )
     }
 
+    /// A node without a model, once it lists these `names`.
+    pub fn front(&self, join: &Node, names: &str) -> Node {
+        let front = Node::serve(&self.1, Some(join), &["--no-model", "--kv-memory", "1MiB"]);
+        until("the list", || listed(&front) == names);
+        front
+    }
+
     /// The logprobs of a node that serves only `model`.
     fn expected(&self, model: &str) -> Vec<f64> {
         logprobs(&Node::start(self.path(model).as_ref(), &name(), 1024, None, &[]), model)
     }
 
-    fn config(&self, text: &str) -> String {
+    pub fn config(&self, text: &str) -> String {
         std::fs::write(self.path("models.yaml"), text.replace("DIR", &self.path(""))).unwrap();
         self.path("models.yaml")
     }
 }
 
-fn request(model: &str, tokens: usize) -> Value {
+pub fn request(model: &str, tokens: usize) -> Value {
     let prompt = Vec::from_iter((0..100).map(|index| index * 37 % 311));
     json!({"model": model, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": true, "logprobs": 0})
 }
 
 #[track_caller]
-fn complete(node: &Node, model: &str) -> Value {
+pub fn complete(node: &Node, model: &str) -> Value {
     let (status, reply) = node.post(&request(model, 6));
     assert_eq!((status, &reply["model"]), (200, &json!(model)), "{reply}");
     reply
 }
 
 #[track_caller]
-fn logprobs(node: &Node, model: &str) -> Vec<f64> {
+pub fn logprobs(node: &Node, model: &str) -> Vec<f64> {
     serde_json::from_value(complete(node, model)["choices"][0]["logprobs"]["token_logprobs"].take()).unwrap()
 }
 
@@ -88,29 +95,29 @@ fn cached_tokens(node: &Node, model: &str) -> u64 {
 }
 
 /// The names in `/v1/models`, with a star for each that is loaded.
-fn listed(node: &Node) -> String {
+pub fn listed(node: &Node) -> String {
     let list: Value = serde_json::from_str(&node.get("/v1/models")).unwrap();
     let name = |it: &Value| format!("{}{}", it["id"].as_str().unwrap(), if it["loaded"] == true { "*" } else { "" });
     Vec::from_iter(list["data"].as_array().unwrap().iter().map(name)).join(" ")
 }
 
 /// The sum of the counters whose names and labels begin with `prefix`.
-fn counted(node: &Node, prefix: &str) -> usize {
+pub fn counted(node: &Node, prefix: &str) -> usize {
     let value = |line: &str| line.strip_prefix(prefix)?.rsplit(' ').next()?.parse::<usize>().ok();
     node.get("/metrics").lines().filter_map(value).sum()
 }
 
-fn loads(node: &Node) -> usize {
+pub fn loads(node: &Node) -> usize {
     counted(node, "model_loads_total")
 }
 
-fn status(node: &Node) -> String {
+pub fn status(node: &Node) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_distkv")).args(["status", "--url", &node.http]).output();
     String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
 #[test]
-fn a_relayed_request_without_a_model_is_for_the_first_that_its_own_node_lists() {
+fn a_request_without_a_model_is_for_the_first_that_its_own_node_lists() {
     let case = Case::new();
     let upstream = case.node("ba", None, &[]);
     let front = Node::serve(&case.1, Some(&upstream), &["--no-model", "--kv-memory", "1MiB"]);

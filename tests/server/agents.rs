@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request};
-use distkv_server::{Model, ServerState};
+use distkv_server::ServerState;
 use serde_json::{Value, json};
 
 use super::http::{Server, read_chunk, read_head};
-use super::toy::{self, ToyText};
+use super::toy::{self, Model, ToyText};
 
 const MESSAGES: &str = "/v1/messages";
 const RESPONSES: &str = "/v1/responses";

@@ -7,12 +7,12 @@ use distkv_engine::engine::{FinishReason, Output};
 use distkv_engine::node::ClearReport;
 use distkv_kv::name::Salt;
 use distkv_kv::rblock::InstanceId;
-use distkv_server::{Model, ServerState};
+use distkv_server::ServerState;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::http::Server;
-use super::toy;
+use super::toy::{self, Model};
 
 type Salts = Arc<Mutex<Vec<Salt>>>;
 

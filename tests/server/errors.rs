@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::http::Server;
 use super::toy::{self, fixed_model};
+use crate::ingress::cluster::until;
 
 #[test]
 fn bad_requests_name_the_field() {
@@ -245,7 +246,7 @@ fn unknown_model_error_names_the_served_model() {
         assert_eq!(reply.status, 404);
         let error = reply.json()["error"].take();
         assert_eq!(error["code"], "model_not_found");
-        assert_eq!(error["message"], "the model `gpt-9` does not exist; this node serves `toy`");
+        assert_eq!(error["message"], "the model `gpt-9` does not exist; the cluster serves `toy`");
     }
     assert_eq!(server.get("/v1/models/gpt-9").status, 404);
     assert_eq!(server.get("/v1/models/org/toy").json()["id"], "org/toy");
@@ -341,7 +342,8 @@ fn a_rejected_choice_cancels_earlier_choices() {
         Ok(())
     }));
     assert_eq!(server.post("/v1/completions", &json!({"prompt": "a", "n": 2})).status, 429);
-    assert!(receiver.recv().unwrap().is_cancelled());
+    let first = receiver.recv().unwrap();
+    until("the cancellation", || first.is_cancelled());
 }
 
 #[test]

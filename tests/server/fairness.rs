@@ -4,13 +4,12 @@ use std::io::BufReader;
 use std::sync::{Arc, Mutex};
 
 use distkv_engine::engine::{FinishReason, Flow, Output};
-use distkv_server::Model;
 use serde_json::json;
 
 use super::cache::{routes, with_keys};
 use super::http::{Server, read_chunk, read_head};
 use super::real_engine::RealServer;
-use super::toy;
+use super::toy::{self, Model};
 
 #[test]
 fn key_and_priority_reach_the_engine_from_every_route() {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use distkv_server::{Listener, Model, ServerState, serve};
+use distkv_server::{Listener, ServerState, serve};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
-use super::toy;
+use super::toy::{self, Model};
 
 /// Long enough that only a hang reaches it.
 pub const TIMEOUT: Duration = Duration::from_secs(20);

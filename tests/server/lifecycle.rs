@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use distkv_engine::engine::{EngineStats, FinishReason};
 use distkv_schedule::waits::{Wait, Waiter};
-use distkv_server::ServerState;
+use distkv_server::peer::Member;
 use distkv_tools::status;
 use serde_json::json;
 
@@ -22,13 +22,18 @@ const RAW_REQUEST: &str = "POST /v1/completions HTTP/1.1\r\nHost: toy\r\nConnect
 
 /// A server whose engine output is driven by the test.
 fn manual() -> (Server, Receiver<Submitted>) {
+    let (model, submitted) = manual_model();
+    (Server::start(model), submitted)
+}
+
+fn manual_model() -> (toy::Model, Receiver<Submitted>) {
     let (sender, submitted) = channel();
     let sender = Mutex::new(sender);
-    let server = Server::start(toy::model(move |request| {
+    let model = toy::model(move |request| {
         sender.lock().unwrap().send(request).unwrap();
         Ok(())
-    }));
-    (server, submitted)
+    });
+    (model, submitted)
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -59,8 +64,8 @@ fn a_client_disconnect_cancels_its_request() {
             wait_until("the cancellation", || request.is_cancelled());
         }
     }
-    let metrics = server.get("/metrics").body;
-    assert!(metrics.contains("request_success_total{finished_reason=\"abort\"} 4"), "{metrics}");
+    let aborts = "request_success_total{finished_reason=\"abort\"} 4";
+    wait_until("four aborts", || server.get("/metrics").body.contains(aborts));
     assert_eq!(server.get("/health").status, 200);
 }
 
@@ -84,15 +89,16 @@ fn tokens_are_streamed_without_buffering() {
 
 #[test]
 fn a_slow_client_does_not_block_others() {
-    let (server, submitted) = manual();
-    let body = json!({"prompt": "slow", "stream": true}).to_string();
+    let (model, submitted) = manual_model();
+    let server = Server::start(toy::Model { max_len: 200_000, ..model });
+    let body = json!({"prompt": "slow", "stream": true, "max_tokens": 100_000}).to_string();
     let slow = server.open("POST", "/v1/completions", &[], body.as_bytes());
     let request = submitted.recv_timeout(TIMEOUT).unwrap();
     request.started(0);
     // Far more than the socket buffers hold: each token is an event of about 200 bytes.
     let text = "x".repeat(100_000);
     request.emit(&text);
-    request.finish(FinishReason::Length);
+    wait_until("the slow client's request to give up its place", || request.is_cancelled());
     for _ in 0..3 {
         let body = json!({"prompt": "fast"}).to_string();
         let fast = server.open("POST", "/v1/completions", &[], body.as_bytes());
@@ -102,8 +108,17 @@ fn a_slow_client_does_not_block_others() {
         request.finish(FinishReason::Stop);
         assert_eq!(HttpResponse::read(fast).json()["choices"][0]["text"], "ok");
     }
-    // The slow client still receives everything.
-    let (events, done) = HttpResponse::read(slow).events();
+    // The slow client still receives everything, because its request resumes whenever it has caught up.
+    let reader = std::thread::spawn(move || HttpResponse::read(slow).events());
+    wait_until("the end of the stream", || {
+        for resumed in submitted.try_iter() {
+            resumed.started(0);
+            resumed.emit(&text[resumed.request.resume.len()..]);
+            resumed.finish(FinishReason::Length);
+        }
+        reader.is_finished()
+    });
+    let (events, done) = reader.join().unwrap();
     assert!(done);
     let got: usize = events.iter().filter_map(|e| e["choices"][0]["text"].as_str()).map(str::len).sum();
     assert_eq!(got, text.len());
@@ -226,7 +241,7 @@ fn requests_that_a_drain_cuts_off_are_told_to_retry() {
 fn requests_get_503_until_the_node_is_ready() {
     let ready = Arc::new(AtomicBool::new(false));
     let model = fixed_model("x");
-    let state = ServerState::new(Some(model), Arc::new(Default::default), Arc::new(|| json!({})), ready.clone());
+    let state = toy::state_in(Member::default(), Some(model), None, ready.clone());
     let server = Server::with(state);
     assert_eq!(server.get("/ready").status, 503);
     assert_eq!(server.get("/health").status, 200);
@@ -252,7 +267,7 @@ fn health_fails_while_a_request_is_stuck_unless_the_node_drains() {
         requests.send(request).unwrap();
         Ok(())
     });
-    let mut server = Server::with(ServerState::new(Some(model), Arc::new(stats), Arc::new(|| json!({})), ready));
+    let mut server = Server::with(toy::state_in(Member::default(), Some(model), Some(Arc::new(stats)), ready));
     assert_eq!(server.get("/health").status, 200);
     is_stuck.store(true, Ordering::Release);
     let failed = server.get("/health");

@@ -7,12 +7,12 @@ use distkv_model::chat::ChatTemplate;
 use distkv_model::structured_output::GrammarCompiler;
 use distkv_model::synth::write_tokenizer;
 use distkv_model::tokenizer::Tokenizer;
-use distkv_server::{Model, ModelText};
+use distkv_server::ModelText;
 use serde_json::{Value, json};
 
 use super::cache::routes;
 use super::http::{HttpResponse, Server, TIMEOUT};
-use super::toy;
+use super::toy::{self, Model};
 
 /// One token per byte, and a context of 128 tokens.
 fn server() -> Server {

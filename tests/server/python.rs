@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use distkv_engine::engine::{EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit};
 use distkv_model::sampler::Sampler;
-use distkv_server::Model;
 
 use super::http::Server;
-use super::toy::{self, BOS, EOS, VOCAB};
+use super::toy::{self, BOS, EOS, Model, VOCAB};
 
 /// Block size of the simulated prefix cache, in tokens.
 const BLOCK: usize = 16;

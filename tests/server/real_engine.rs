@@ -14,11 +14,12 @@ use distkv_model::sampler::SamplingParams;
 use distkv_model::structured_output::GrammarCompiler;
 use distkv_model::synth::write_tokenizer;
 use distkv_model::weights::Param;
-use distkv_server::{Model, ModelText};
+use distkv_server::ModelText;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::http::Server;
+use super::toy::Model;
 use crate::common::cluster::{Cluster, Setup, model};
 
 /// `<|im_end|>` of the toy tokenizer.
@@ -54,7 +55,6 @@ impl RealServer {
         let eos = files.config.eos.clone();
         let compiler = Arc::new(GrammarCompiler::new(tokenizer.clone(), files.config.vocab, eos.clone()));
         let served = Model {
-            adapter: None,
             engine: cluster.node.handle().unwrap().clone(),
             text: Arc::new(ModelText::new(tokenizer, Some(chat), compiler)),
             name: "real".into(),
@@ -62,6 +62,7 @@ impl RealServer {
             aliases: Vec::new(),
             max_len: files.config.max_positions,
             vocab: files.config.vocab,
+            hidden: files.config.hidden,
             eos,
             defaults: SamplingParams::default(),
             embedding: files.embedding,

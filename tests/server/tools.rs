@@ -1,11 +1,11 @@
 //! Tool calls and reasoning in the chat, Messages and Responses APIs, with and without streaming.
 
 use distkv_engine::engine::FinishReason;
-use distkv_server::{Model, TextModel};
+use distkv_server::TextModel;
 use serde_json::{Value, json};
 
 use super::http::Server;
-use super::toy::{self, ToyText};
+use super::toy::{self, Model, ToyText};
 
 /// A server that always generates `output`, parsed in the format detected from `template`.
 fn server_with_template(template: &'static str, output: &'static str) -> Server {

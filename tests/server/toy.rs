@@ -3,16 +3,23 @@
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use anyhow::bail;
+use distkv_cluster::control::cost::Sizes;
 use distkv_engine::engine::{
     BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
 };
+use distkv_engine::node::ModelIdentity;
 use distkv_model::chat::{Chat, Ending, Prompt};
+use distkv_model::load::EmbeddingConfig;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::structured_output::Constraint;
 use distkv_model::tokenizer::Purpose;
-use distkv_server::{Model, ServerState, TextModel, TextStream};
+use distkv_server::peer::Member;
+use distkv_server::{
+    Description, Instance, Monitor, Outline, OwnModel, Packed, ServerState, Settings, Stats, TextModel, TextStream,
+};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -188,10 +195,28 @@ impl Submit for ToyEngine {
     }
 }
 
+/// A node's fixed model.
+#[derive(Clone)]
+pub struct Model {
+    pub engine: EngineHandle,
+    pub text: Arc<dyn TextModel>,
+    pub name: String,
+    pub root: String,
+    pub aliases: Vec<String>,
+    pub max_len: usize,
+    pub vocab: usize,
+    pub hidden: usize,
+    pub eos: Vec<u32>,
+    pub defaults: SamplingParams,
+    pub embedding: Option<EmbeddingConfig>,
+}
+
+/// The hash of every toy model's weights.
+pub const WEIGHTS: [u8; 32] = [3; 32];
+
 /// A model served by `script`, with a context of 128 tokens.
 pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 'static) -> Model {
     Model {
-        adapter: None,
         engine: EngineHandle::new(Arc::new(ToyEngine { script: Box::new(script), submitted: Mutex::new(0) })),
         text: Arc::new(ToyText::default()),
         name: "toy".into(),
@@ -199,6 +224,7 @@ pub fn model(script: impl Fn(Submitted) -> Result<(), Rejected> + Send + Sync + 
         aliases: vec!["org/toy".into()],
         max_len: 128,
         vocab: VOCAB,
+        hidden: 4,
         eos: vec![EOS],
         defaults: SamplingParams::default(),
         embedding: None,
@@ -217,8 +243,37 @@ pub fn fixed_model(text: &'static str) -> Model {
 
 /// The state of a server that is ready.
 pub fn state(model: Option<Model>) -> ServerState {
-    let engine = model.as_ref().map(|model| model.engine.clone());
-    let stats = move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default();
+    state_in(Member::default(), model, None, Arc::new(AtomicBool::new(true)))
+}
+
+/// Without `stats`, it reports those of its engine.
+pub fn state_in(member: Member, model: Option<Model>, stats: Option<Stats>, ready: Arc<AtomicBool>) -> ServerState {
+    let (engine, id) = (model.as_ref().map(|model| model.engine.clone()), member.directory.read().own);
+    let stats = stats.unwrap_or(Arc::new(move || engine.as_ref().map(EngineHandle::stats).unwrap_or_default()));
     let cluster = || json!({"self": "0", "instances": [], "loans": [], "links": []});
-    ServerState::new(model, Arc::new(stats), Arc::new(cluster), Arc::new(AtomicBool::new(true)))
+    let monitor = Monitor::new(stats, cluster, model.as_ref().map_or("", |model| &model.name));
+    let Some(Model { engine, text, name, root, aliases, max_len, vocab, hidden, eos, defaults, embedding }) = model
+    else {
+        return ServerState::new(member, Vec::new(), monitor, ready);
+    };
+    let (names, (adapters, routes, policy, activity)) = ([vec![name], aliases].concat(), Default::default());
+    let own = OwnModel { names, root, adapters, routes, reuses_prefixes: true };
+    let packed = Packed { outline: Outline { max_len, ..Outline::default() }, ..Packed::default() };
+    let settings = Settings { max_len, vocab, hidden, eos, defaults, embedding, policy }.into();
+    let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
+    let instance = Instance {
+        id,
+        model: 0,
+        engine,
+        identity: ModelIdentity { weights: WEIGHTS, source: WEIGHTS, fingerprint: WEIGHTS, blocks: WEIGHTS, sizes },
+        description: Description { text, settings },
+        packed: packed.clone(),
+        vision: None,
+        updates: None,
+        monitor: monitor.clone(),
+        ready: ready.clone(),
+        discovers_until: Instant::now(),
+        activity,
+    };
+    ServerState::new(member, vec![(own, packed)], monitor, ready).with_instance(instance)
 }

@@ -128,6 +128,7 @@ fn render(cluster: &Value) -> String {
         by_model(instances).map(|instance| instance_row(cluster, instance)),
     );
     out += &models(list("models"));
+    out += &name_conflicts(list("name_conflicts"));
     out += &memory_by_model(instances);
     out += &updates(&cluster["updates"]);
     out += &waits(list("waits"));
@@ -195,6 +196,19 @@ fn render(cluster: &Value) -> String {
         out += "\n";
     }
     out
+}
+
+/// One line for each name under which instances serve different weights.
+fn name_conflicts(conflicts: &[Value]) -> String {
+    let version = |weights: &Value| {
+        let instances = weights["instances"].as_array().into_iter().flatten().map(text);
+        format!("{} at {}", text(&weights["hash"]), Vec::from_iter(instances).join(", "))
+    };
+    let line = |conflict: &Value| {
+        let weights = Vec::from_iter(conflict["weights"].as_array().into_iter().flatten().map(version));
+        format!("\nDIFFERENT WEIGHTS share the name {}: {}\n", text(&conflict["name"]), weights.join("; "))
+    };
+    conflicts.iter().map(line).collect()
 }
 
 /// Table of the cluster's models; empty if it has only one, which all its nodes have loaded.

@@ -26,13 +26,13 @@ use super::hosting::{Hosting, Needs, may_be_hosted};
 use super::ledger::Ledger;
 use super::lending::{HostPool, Lending};
 use super::message::{Message, Packet, Role, Service};
-use super::own_row::{OwnRow, spread_claim};
+use super::own_row::{OwnRow, spread_row};
 use super::peers::Peers;
 use super::pinning::Pinning;
 use super::planning::Planning;
 use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
-use super::row::{Row, Stamp};
+use super::row::{ListingRow, Row, Stamp};
 use super::seal::Seal;
 use super::slack::{Reported, slack};
 use super::swim::Change;
@@ -162,6 +162,7 @@ impl Controller {
                 }
                 self.own_row.residency = Some(row);
             }
+            Input::Listing(listing) => self.set_listing(listing),
             Input::Advertise => self.caching.advertise_early(now, &self.lending, &mut self.peers),
             Input::ClearCache { at_ms } => self.caching.request_clear(at_ms, &mut self.peers),
             Input::CacheCleared { at_ms } => {
@@ -303,13 +304,22 @@ impl Controller {
         self.own_row.publish_soon(&self.peers);
     }
 
+    /// The other nodes send no requests before they have the first listing, so it does not wait for a gossip round.
+    fn set_listing(&mut self, listing: ListingRow) {
+        if self.own_row.listing.replace(listing).is_some() {
+            return self.publish_soon();
+        }
+        self.publish();
+        spread_row(&mut self.peers);
+    }
+
     /// A request is blocked until its urgent claim is met, and other requests until the claim is withdrawn, so neither
     /// change waits for the next gossip round.
     fn set_claim(&mut self, claim: Option<Claim>) {
         let before = std::mem::replace(&mut self.own_row.claim, claim);
         if [before, claim].into_iter().flatten().any(|claim| claim.is_urgent) {
             self.publish();
-            spread_claim(&mut self.peers);
+            spread_row(&mut self.peers);
         }
     }
 

@@ -18,6 +18,7 @@ use std::ops::Range;
 use distkv_kv::heads::AttentionShape;
 use distkv_kv::rblock::{InstanceId, KvShape};
 use distkv_kv::tiers::CacheTier;
+use serde::{Deserialize, Serialize};
 
 use super::ledger::Ledger;
 use super::message::Role;
@@ -49,7 +50,7 @@ const CREDITOR_CHUNK: (f64, usize) = (20e6, 32);
 const PREFILL_LAUNCHES: f64 = 5.0;
 
 /// The sizes of a model that determine costs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sizes {
     pub block_tokens: u32,
     pub layers: u32,

@@ -13,7 +13,7 @@ use super::offers::Exchanges;
 use super::perf::PerfModel;
 use super::plan::Move;
 use super::residency_row::ResidencyRow;
-use super::row::{Backlog, LinkRow, UpdateRow};
+use super::row::{Backlog, LinkRow, ListingRow, UpdateRow};
 use distkv_schedule::lendable::Claim;
 use distkv_schedule::market::Demand;
 
@@ -107,6 +107,8 @@ pub enum Input<'a> {
     LocalRow(LocalStats),
     /// Replaces what the row says about the models that this node can load.
     Residency(Box<ResidencyRow>),
+    /// The node's models, or their adapters, have changed.
+    Listing(ListingRow),
     /// Measured latency and bandwidth of the fastest transport to a creditor.
     LaneMeasured(LinkRow),
     /// Sends new prefix hints before the next gossip round, if the traffic budget is mostly unused.

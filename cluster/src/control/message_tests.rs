@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::control::perf::PerfModel;
 use crate::control::residency_row::{ModelId, ResidencyRow};
+use crate::control::row::ListingRow;
 use crate::control::row::*;
 use distkv_schedule::lendable::{Claim, Seniority};
 
@@ -128,6 +129,7 @@ fn row() -> BoxedStrategy<Row> {
                 is_applied: n[0] % 2 == 0,
                 weights: Some(wide[2]),
             }),
+            listing: (n[2] % 2 == 0).then(|| ListingRow { authority: [n[2] as u8; 4], digest: [n[1] as u8; 8] }),
             residency: (n[1] % 2 == 0).then(|| ResidencyRow::fixed(ModelId([n[1] as u8; 6])).into()),
         })
         .boxed()

@@ -12,12 +12,12 @@ use super::message::{Role, Service};
 use super::peers::Peers;
 use super::residency_row::ResidencyRow;
 use super::rmanager::RManager;
-use super::row::{HostTier, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, OtherModels, Row, Stamp, Tier};
+use super::row::{HostTier, ListingRow, MAX_DEBTORS, MAX_HOST_DEBTORS, MAX_LINKS, OtherModels, Row, Stamp, Tier};
 
 /// Minimum interval between publications of this instance's ledger row after memory is lent or repaid.
 const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of engines that are sent an urgent claim directly. The others learn of it by gossip.
-const CLAIM_FANOUT: usize = 64;
+/// Maximum number of engines that are sent an urgent row directly. The others learn of it by gossip.
+const FANOUT: usize = 64;
 
 /// Urgent claims go first, then earlier ones.
 pub(super) fn precedence(instance: InstanceId, claim: Claim) -> impl Ord + Copy {
@@ -29,6 +29,7 @@ pub(super) struct OwnRow {
     pub local: LocalStats,
     pub claim: Option<Claim>,
     pub residency: Option<Box<ResidencyRow>>,
+    pub listing: Option<ListingRow>,
     pub draining: bool,
     pub stamp: Stamp,
     /// When the row is published next.
@@ -108,14 +109,15 @@ impl OwnRow {
             cleared_at,
             updates: self.local.updates,
             residency: self.residency.clone(),
+            listing: self.listing,
         }
     }
 }
 
 /// Sends the published row to the other engines.
-pub(super) fn spread_claim(peers: &mut Peers) {
+pub(super) fn spread_row(peers: &mut Peers) {
     let engines = peers.peer_rows().filter(|row| row.profile.role == Role::Engine);
-    peers.send_own_row(engines.map(|row| row.instance).take(CLAIM_FANOUT).collect());
+    peers.send_own_row(engines.map(|row| row.instance).take(FANOUT).collect());
 }
 
 /// The claim among `rows` that has precedence.

@@ -54,6 +54,8 @@ pub struct ResidencyRow {
     pub current: Option<u8>,
     /// The expected rest of its load, or the rest of its stay.
     pub left_ms: u32,
+    /// For how long the opening, the unload or the load in progress has been late without progress.
+    pub overdue_ms: u32,
     /// In queue order. While a model is loading, its entry is first.
     #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
     pub turns: Vec<TurnRow>,
@@ -86,6 +88,11 @@ impl ResidencyRow {
     /// The model that takes requests now.
     pub fn serving(&self) -> Option<ModelId> {
         self.current.filter(|_| self.stage == Stage::Serving).map(|index| self.model(index).id)
+    }
+
+    /// The model that has an instance, even if that takes no further requests.
+    pub fn on_device(&self) -> Option<ModelId> {
+        self.current.filter(|_| self.stage != Stage::Loading).map(|index| self.model(index).id)
     }
 
     /// The model that will be resident when all turns have been taken.

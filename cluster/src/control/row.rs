@@ -283,6 +283,17 @@ pub struct Row {
     /// Set in the row of a [parent](Profile::parent).
     #[serde(skip)]
     pub residency: Option<Box<ResidencyRow>>,
+    /// Set in the row of a node that takes requests from others, which is its parent's if it has one.
+    #[serde(skip)]
+    pub listing: Option<ListingRow>,
+}
+
+/// Names what a node says about its models. Of the nodes that have the same listing, only one needs to be asked for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ListingRow {
+    /// A short hash of the key of its links. Only nodes with the same key run each other's requests.
+    pub authority: [u8; 4],
+    pub digest: [u8; 8],
 }
 
 /// A pool as a creditor: the main pool or the host tier of a ledger row.
@@ -481,6 +492,7 @@ impl Row {
             cleared_at: 0,
             updates: None,
             residency: None,
+            listing: None,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The encoding of a ledger row.
 //!
-//! The size of a row decides how many datagrams a gossip round takes. The fields that only updates, swaps and other models
-//! use therefore share one tag, so that they add a single byte to the row of an instance that needs none of them.
+//! The size of a row decides how many datagrams a gossip round takes. The fields that only some members use therefore
+//! share one tag, so that they add a single byte to the row of a member that needs none of them.
 
 use std::num::NonZeroU16;
 
@@ -10,7 +10,7 @@ use distkv_kv::rblock::InstanceId;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::residency_row::ResidencyRow;
-use super::row::{GuestRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
+use super::row::{GuestRow, ListingRow, MAX_GUESTS, OtherModels, Row, UpdateRow};
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct OptionalFields {
@@ -22,6 +22,7 @@ struct OptionalFields {
     is_isolated: bool,
     is_recalling: bool,
     index_span: Option<NonZeroU16>,
+    listing: Option<ListingRow>,
 }
 
 #[derive(Serialize)]
@@ -42,6 +43,7 @@ impl Serialize for Row {
             is_isolated,
             is_recalling,
             index_span: self.index_span,
+            listing: self.listing,
         };
         Sent(self, (fields != OptionalFields::default()).then_some(fields)).serialize(serializer)
     }
@@ -50,9 +52,10 @@ impl Serialize for Row {
 impl<'de> Deserialize<'de> for Row {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Received(mut row, fields) = Received::deserialize(deserializer)?;
-        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling, index_span } =
+        let OptionalFields { updates, parent, residency, guests, is_isolated, is_recalling, index_span, listing } =
             fields.unwrap_or_default();
         (row.updates, row.profile.parent, row.residency, row.index_span) = (updates, parent, residency, index_span);
+        row.listing = listing;
         row.others = OtherModels { guests, is_isolated, is_recalling, ..row.others };
         Ok(row)
     }

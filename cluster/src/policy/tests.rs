@@ -11,12 +11,13 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::locator::ClusterLocator;
-use super::routing::{Candidate, Demand, Hints, Load, Route, Router, candidates};
+use super::routing::{Candidate, Demand, Hints, Load, Prompt, Route, Router};
 use crate::control::cost::{Prices, Sizes};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
 use crate::control::message::{Role, Service};
 use crate::control::perf::PerfModel;
+use crate::control::residency_row::ModelId;
 use crate::control::row::{Backlog, LinkRow, Profile, Row, Stamp, Tier, TierRow};
 use distkv_schedule::locate::{HalfWork, Locations, Locator, Query};
 
@@ -34,11 +35,12 @@ fn prompt(blocks: usize, common: usize, variant: u32) -> Vec<BlockName> {
     chain.names().to_vec()
 }
 
-fn row(instance: u64) -> Row {
+pub(crate) fn row(instance: u64) -> Row {
     let address = || vec![format!("10.0.0.{instance}:1")];
     Row {
         index_span: None,
         residency: None,
+        listing: None,
         instance: InstanceId(instance),
         stamp: Stamp::default(),
         profile: Profile {
@@ -91,14 +93,7 @@ impl Cluster {
         (0..instances).for_each(|instance| assert!(ledger.merge(row(instance))));
         let sizes = Sizes::of(&SHAPE, &HEADS);
         let locator = ClusterLocator::new(Directory::new(OWN), sizes, None);
-        Self {
-            ledger,
-            hints: Vec::new(),
-            prefills: Vec::new(),
-            locator,
-            router: Router::new(Directory::new(OWN), sizes),
-            now: Duration::ZERO,
-        }
+        Self { ledger, hints: Vec::new(), prefills: Vec::new(), locator, router: Router::new(OWN), now: Duration::ZERO }
     }
 
     fn row(&mut self, instance: u64) -> &mut Row {
@@ -129,29 +124,38 @@ impl Cluster {
         self.locator.locate_in(&self.ledger, holders(&self.hints), &query)
     }
 
-    fn route_among<'a>(&mut self, names: &[BlockName], others: &'a [Candidate]) -> Route<'a> {
-        let demand = Demand { names, prompt_tokens: names.len() * 16 + 10, max_output_tokens: 1000 };
-        let here = Load::of(self.ledger.get(OWN).unwrap());
+    /// The index of the chosen candidate is the number of its instance.
+    fn route(&mut self, names: &[BlockName]) -> Route {
+        let prompt = Prompt { names, tokens: names.len() * 16 + 10, sizes: Sizes::of(&SHAPE, &HEADS) };
+        let demand = Demand { prompt, generated: 0, max_tokens: 1000, left: &[] };
+        let candidate = |row: &Row| Candidate {
+            node: row.instance,
+            model: ModelId([0; 6]),
+            instance: Some((row.instance, Load::of(row))),
+            is_current: row.instance == OWN,
+            turn: None,
+            shares_names: true,
+            overdue: Duration::ZERO,
+        };
         let prefills = |instance, segment| {
             let (_, names) = self.prefills.iter().find(|(at, _)| *at == instance)?;
             Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
         };
         let hints = Hints { holders: &holders(&self.hints), prefills: &prefills };
-        self.router.place_in(&self.ledger, hints, self.now, &demand, Some(&here), others).unwrap()
+        let candidates = Vec::from_iter(self.ledger.rows().map(candidate));
+        self.router.route_in((&self.ledger, hints), self.now, &demand, &candidates, None)
     }
 
     /// Routes a request, which stays in the router's memory.
     fn place(&mut self, names: &[BlockName]) -> u64 {
-        let others = candidates(OWN, &self.ledger);
-        self.route_among(names, &others).target.map_or(0, |target| target.instance.0)
+        self.route(names).candidate as u64
     }
 
     /// Where a request would run.
     fn ask(&mut self, names: &[BlockName]) -> u64 {
-        let others = candidates(OWN, &self.ledger);
-        let route = self.route_among(names, &others);
-        self.router.refused(route.ticket);
-        route.target.map_or(0, |target| target.instance.0)
+        let route = self.route(names);
+        self.router.forget(route.ticket);
+        route.candidate as u64
     }
 }
 
@@ -458,9 +462,8 @@ fn finished_requests_are_no_load() {
     let (mut cluster, names) = (Cluster::new(3), prompt(POOL as usize * 2 / 3, 0, 0));
     cluster.load(0, 1, POOL, 1);
     cluster.load(2, 10, 10, 0);
-    let others = candidates(OWN, &cluster.ledger);
-    let route = cluster.route_among(&names, &others);
-    assert_eq!(route.target, Some(&others[0]));
+    let route = cluster.route(&names);
+    assert_eq!(route.candidate, 1);
     let next = prompt(names.len(), 0, 1);
     assert_eq!(cluster.ask(&next), 2);
     cluster.router.finished(route.ticket);

@@ -1,6 +1,6 @@
 //! Decides which of the models that a node knows is resident on its device.
 //!
-//! There is no placement service. The node that receives a request [prices](price) each node from its ledger row,
+//! There is no placement service. A load is a term of a request's [price](price) at each node,
 //! and the chosen node's [`Residency`] gives the models their turns, first come first served:
 //!
 //! ```text
@@ -16,6 +16,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+
+use distkv_schedule::fairness::has_share;
 
 use crate::control::residency_row::{KnownModel, ModelId, ResidencyRow, Stage, TurnRow};
 
@@ -59,13 +61,24 @@ pub struct Outlook {
     pub is_needed: bool,
     /// See [`Pressure::occupancy`](price::Pressure::occupancy).
     pub occupancy: f64,
+    /// The part of the weights that a load has read, in percent.
+    pub progress: u8,
+}
+
+/// A request for a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    pub model: usize,
+    pub tenant: u64,
+    /// It has had a place in a queue before, so it is exempt from the limit.
+    pub has_place: bool,
 }
 
 /// Models are named by their index in the node's list.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Input {
     /// Ends with [`ResidencyAction::Admit`] or [`ResidencyAction::Refuse`].
-    Request(Ticket, usize),
+    Request(Ticket, Request),
     /// The request was canceled, or the engine has it now.
     Release(Ticket),
     /// Gives a model a turn for which no request waits.
@@ -119,8 +132,8 @@ enum Phase {
 /// The requests that wait for one model.
 struct Turn {
     model: usize,
-    /// With their times of arrival.
-    tickets: BTreeMap<Ticket, Duration>,
+    /// With their times of arrival and their tenants.
+    tickets: BTreeMap<Ticket, (Duration, u64)>,
     /// It takes place even if no request waits.
     is_firm: bool,
     is_open: bool,
@@ -143,6 +156,8 @@ pub struct Residency {
     turns: VecDeque<Turn>,
     /// The model whose files are being opened.
     opening: Option<usize>,
+    /// When the latest opening, unload or load has begun, or the load has read more.
+    progressed: Duration,
     admitted: BTreeSet<Ticket>,
     is_asleep: bool,
     /// The time that unloading and failed loads have taken since a model was last resident; `None` unless one has had
@@ -161,6 +176,7 @@ impl Residency {
             phase: Phase::Empty,
             turns: VecDeque::new(),
             opening: None,
+            progressed: Duration::ZERO,
             admitted: BTreeSet::new(),
             is_asleep: false,
             swapping: None,
@@ -189,12 +205,12 @@ impl Residency {
 
     /// The waiting requests, each with its model and its time of arrival.
     pub fn waiting(&self) -> impl Iterator<Item = (Ticket, usize, Duration)> {
-        self.turns.iter().flat_map(|turn| turn.tickets.iter().map(|(ticket, since)| (*ticket, turn.model, *since)))
+        self.turns.iter().flat_map(|turn| turn.tickets.iter().map(|(ticket, (since, _))| (*ticket, turn.model, *since)))
     }
 
     pub fn handle(&mut self, now: Duration, input: Input) {
         match input {
-            Input::Request(ticket, model) => self.request(now, ticket, model),
+            Input::Request(ticket, request) => self.request(now, ticket, request),
             Input::Release(ticket) => {
                 self.admitted.remove(&ticket);
                 self.turns.iter_mut().for_each(|turn| _ = turn.tickets.remove(&ticket));
@@ -220,16 +236,17 @@ impl Residency {
         self.advance(now);
     }
 
-    fn request(&mut self, now: Duration, ticket: Ticket, model: usize) {
+    fn request(&mut self, now: Duration, ticket: Ticket, Request { model, tenant, has_place }: Request) {
         self.models[model].rate += 1.0 / MEMORY.as_secs_f64();
         if self.serving() == Some(model) {
             self.admitted.insert(ticket);
             return self.outputs.push_back(ResidencyAction::Admit(ticket));
         }
-        let waiting: usize = self.turns.iter().map(|turn| turn.tickets.len()).sum();
-        match self.refusal(now, model).or((waiting >= self.max_waiting).then_some(Refusal::Full)) {
+        let waiting = self.turns.iter().flat_map(|turn| turn.tickets.values()).map(|(_, tenant)| (*tenant, 1));
+        let is_full = !has_place && !has_share(self.max_waiting, waiting, tenant);
+        match self.refusal(now, model).or(is_full.then_some(Refusal::Full)) {
             Some(refusal) => self.outputs.push_back(ResidencyAction::Refuse(ticket, refusal)),
-            None => _ = self.turn(now, model).tickets.insert(ticket, now),
+            None => _ = self.turn(now, model).tickets.insert(ticket, (now, tenant)),
         }
     }
 
@@ -253,7 +270,7 @@ impl Residency {
         &mut self.turns[position]
     }
 
-    fn serving(&self) -> Option<usize> {
+    pub fn serving(&self) -> Option<usize> {
         if let Phase::Serving { model, .. } = self.phase { Some(model) } else { None }
     }
 
@@ -304,6 +321,9 @@ impl Residency {
         let kept = (-(now - self.outlook.1).div_duration_f64(MEMORY)).exp();
         self.models.iter_mut().for_each(|model| model.rate *= kept);
         let occupancy = kept * self.outlook.0.occupancy + (1.0 - kept) * outlook.occupancy;
+        if outlook.progress > self.outlook.0.progress && matches!(self.phase, Phase::Loading { .. }) {
+            self.progressed = now;
+        }
         self.outlook = (Outlook { occupancy, ..outlook }, now);
         outlook.missing.into_iter().for_each(|model| self.preload(now, model));
     }
@@ -317,18 +337,19 @@ impl Residency {
         }
         match (self.phase, self.turns.front_mut()) {
             (Phase::Closing(model), _) if self.admitted.is_empty() => {
-                self.phase = Phase::Unloading(model);
+                (self.phase, self.progressed) = (Phase::Unloading(model), now);
                 self.outputs.push_back(ResidencyAction::Unload);
             }
             (Phase::Empty, Some(turn)) if turn.is_open => {
                 (self.phase, turn.is_firm) = (Phase::Loading { model: turn.model, since: now }, true);
+                (self.progressed, self.outlook.0.progress) = (now, 0);
                 self.outputs.push_back(ResidencyAction::Load(turn.model));
             }
             _ => {}
         }
         let is_loading = matches!(self.phase, Phase::Loading { .. });
         if let Some(turn) = self.turns.front().filter(|turn| !turn.is_open && !is_loading && self.opening.is_none()) {
-            self.opening = Some(turn.model);
+            (self.opening, self.progressed) = (Some(turn.model), now);
             self.outputs.push_back(ResidencyAction::Open(turn.model));
         }
     }
@@ -350,6 +371,12 @@ impl Residency {
         self.outputs.push_back(ResidencyAction::Close);
     }
 
+    /// By the model's latest load, unless the progress of this one shows that it takes longer.
+    fn end_of_load(&self, model: usize, since: Duration) -> Duration {
+        let by_progress = ((self.progressed - since) * 100).checked_div(self.outlook.0.progress.into());
+        since + self.models[model].listed.load.max(by_progress.unwrap_or_default())
+    }
+
     pub fn row(&self, now: Duration) -> ResidencyRow {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let known = |model: &Model| KnownModel {
@@ -359,22 +386,25 @@ impl Residency {
         };
         let (stage, current, until) = match self.phase {
             Phase::Empty => (Stage::Empty, None, now),
-            Phase::Loading { model, since } => (Stage::Loading, Some(model), since + self.models[model].listed.load),
+            Phase::Loading { model, since } => (Stage::Loading, Some(model), self.end_of_load(model, since)),
             Phase::Serving { model, until } => (Stage::Serving, Some(model), until),
             Phase::Closing(model) | Phase::Unloading(model) => (Stage::Unloading, Some(model), now),
         };
+        let is_working = self.opening.is_some() || matches!(self.phase, Phase::Loading { .. } | Phase::Unloading(_));
+        let due = if stage == Stage::Loading { until.max(self.progressed) } else { self.progressed };
         let turn = |turn: &Turn| TurnRow { model: turn.model as u8, waiting: turn.tickets.len() as u32 };
         ResidencyRow {
             models: self.models.iter().map(known).collect(),
             stage: if self.is_asleep { Stage::Asleep } else { stage },
             current: current.map(|model| model as u8),
             left_ms: ms(until.saturating_sub(now)),
+            overdue_ms: if is_working { ms(now.saturating_sub(due)) } else { 0 },
             turns: self.turns.iter().map(turn).collect(),
             is_pinned: self.pinned().is_some(),
             is_needed: self.outlook.0.is_needed,
             hourly_requests: current.map_or(0, |model| (self.models[model].rate * 3600.0).round() as u32),
             occupancy: (self.outlook.0.occupancy * 100.0).round() as u8,
-            progress: 0,
+            progress: if stage == Stage::Loading { self.outlook.0.progress } else { 0 },
         }
     }
 }

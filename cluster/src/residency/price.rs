@@ -1,8 +1,8 @@
-//! Prices the nodes that could answer a request for a model, in seconds of delay. A node's price is the sum of
+//! The term that a load adds to a request's [price](crate::policy::routing), in seconds of delay. It is the sum of
 //!
-//! - the request's own wait there: for the instance's backlog, or for the turns before its own and its model's load;
-//! - if the node would have to load the model: the change in all other requests' waits, over the time of one
-//!   load. The displaced model loses a replica, and the requested one gains one.
+//! - the request's own wait: for the turns before its own, for its model's load, and for what the node is overdue;
+//! - if no other request has asked for that load: the change in all other requests' waits, over the time of one load.
+//!   The displaced model loses a replica, and the requested one gains one.
 //!
 //! A busy model thus gains replicas before its requests wait as long as a load takes, and the model that gives way is
 //! the one that is missed least.
@@ -14,10 +14,11 @@ use distkv_kv::rblock::InstanceId;
 use super::{LOAN_PATIENCE, Listed, MEMORY, Outlook, STAY};
 use crate::control::cost::expected_steps;
 use crate::control::ledger::Ledger;
+use crate::control::message::Role;
 use crate::control::perf::PerfModel;
 use crate::control::residency_row::{ModelId, ResidencyRow, Stage};
 use crate::control::row::Row;
-use crate::policy::routing::Load;
+use crate::policy::routing::{Load, LoadPrice};
 
 /// The mean wait at a model's replicas, as a fraction of a load, is their occupancy to this power. Batching keeps waits
 /// short until an instance is nearly full.
@@ -64,6 +65,19 @@ pub struct Site {
     pub pressure: Pressure,
 }
 
+/// The row of the instance that the member `node` has at present, which may be its own.
+pub fn engine_of<'a>(node: &'a Row, ledger: &'a Ledger) -> Option<&'a Row> {
+    let children = || ledger.rows().filter(|row| row.profile.parent == Some(node.instance));
+    (node.profile.role == Role::Engine).then_some(node).or_else(|| children().min_by_key(|row| row.service as u8))
+}
+
+/// `None` unless `row` is from a node that can swap or sleep.
+pub fn site_of(row: &Row, ledger: &Ledger) -> Option<Site> {
+    let residency = row.residency.as_deref()?.clone();
+    let pressure = engine_of(row, ledger).map(Pressure::of).unwrap_or_default();
+    Some(Site { id: row.instance, row: residency, pressure })
+}
+
 impl ResidencyRow {
     fn load(&self, model: u8) -> f64 {
         f64::from(self.model(model).load_ms) / 1e3
@@ -75,10 +89,10 @@ impl ResidencyRow {
             return Some(pressure.wait);
         }
         let index = self.index_of(model).filter(|index| !self.model(*index).has_failed && !self.is_pinned)?;
-        let left = f64::from(self.left_ms) / 1e3;
+        let left = (f64::from(self.left_ms) + f64::from(self.overdue_ms)) / 1e3;
         let mut wait = match self.stage {
             Stage::Asleep => return None,
-            Stage::Empty => 0.0,
+            Stage::Empty => left,
             Stage::Loading => left - self.current.map_or(0.0, |current| self.load(current)),
             Stage::Serving if self.is_needed => left + pressure.drain + LOAN_PATIENCE.as_secs_f64(),
             Stage::Serving | Stage::Unloading => left + pressure.drain,
@@ -92,12 +106,6 @@ impl ResidencyRow {
     /// True if a request for `model` would start no further load.
     pub fn expects(&self, model: ModelId) -> bool {
         self.serving() == Some(model) || self.turns.iter().any(|turn| self.model(turn.model).id == model)
-    }
-
-    /// True if the node sends a request back, because it was priced from an outdated row. `quoted` is the
-    /// [`wait`](Self::wait) without pressure in that row.
-    pub fn declines(&self, model: ModelId, quoted: f64) -> bool {
-        self.wait(model, Pressure::default()).is_some_and(|wait| wait > 2.0 * quoted + 1.0)
     }
 }
 
@@ -144,17 +152,18 @@ impl Market {
     }
 
     /// `None` if the node would refuse the request.
-    pub fn price(&self, Site { row, pressure, .. }: &Site, model: ModelId) -> Option<f64> {
+    pub fn price(&self, Site { row, pressure, .. }: &Site, model: ModelId) -> Option<LoadPrice> {
         let wait = row.wait(model, *pressure)?;
         if row.expects(model) {
-            return Some(wait);
+            let is_first = row.turns.first().is_some_and(|turn| row.model(turn.model).id == model);
+            return Some(LoadPrice { wait, others: 0.0, has_begun: is_first && row.stage != Stage::Serving });
         }
         let change = |model: ModelId, by: i32| {
             let (share, load) = (self.0.get(&model)?, row.load(row.index_of(model)?));
             Some(share.delay(share.replicas.saturating_add_signed(by), load) - share.delay(share.replicas, load))
         };
         let per_second = change(model, 1).unwrap_or(0.0) + row.last().and_then(|it| change(it, -1)).unwrap_or(0.0);
-        Some(wait + per_second * row.load(row.index_of(model)?))
+        Some(LoadPrice { wait, others: per_second * row.load(row.index_of(model)?), has_begun: false })
     }
 }
 

@@ -47,6 +47,10 @@ impl Node {
     }
 }
 
+fn request(ticket: Ticket, model: usize) -> Input {
+    Input::Request(ticket, Request { model, tenant: 0, has_place: false })
+}
+
 fn tick() -> Input {
     Input::Tick(Outlook::default())
 }
@@ -54,10 +58,10 @@ fn tick() -> Input {
 #[test]
 fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
     let mut node = Node::serving(0);
-    assert_eq!(node.feed(Input::Request(1, 0)), [Admit(1)]);
-    assert_eq!(node.feed(Input::Request(2, 1)), [Open(1)]);
+    assert_eq!(node.feed(request(1, 0)), [Admit(1)]);
+    assert_eq!(node.feed(request(2, 1)), [Open(1)]);
     assert_eq!(node.feed(Input::Opened(Ok(()))), [Close]);
-    assert_eq!(node.feed(Input::Request(3, 0)), []);
+    assert_eq!(node.feed(request(3, 0)), []);
     assert_eq!(node.feed(Input::Release(1)), [Unload]);
     assert_eq!(node.after(LOAD, Input::Unloaded(LOAD / 10)), [Load(1)]);
     assert_eq!(node.after(LOAD, Input::Loaded(Ok(()))), [Admit(2), Open(0)]);
@@ -70,27 +74,49 @@ fn a_swap_waits_for_admitted_requests_and_the_next_for_the_stay() {
 #[test]
 fn a_model_that_cannot_be_opened_displaces_none_and_is_not_tried_again_at_once() {
     let (mut node, cause) = (Node::serving(0), LoadFailed("no such file".into()));
-    node.feed(Input::Request(1, 1));
+    node.feed(request(1, 1));
     assert_eq!(node.feed(Input::Opened(Err(cause.clone()))), [Refuse(1, Refusal::Failed(cause.clone()))]);
-    assert_eq!(node.feed(Input::Request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
-    assert_eq!(node.feed(Input::Request(3, 0)), [Admit(3)]);
-    assert_eq!(node.after(FAILURE_BACKOFF, Input::Request(4, 1)), [Open(1)]);
+    assert_eq!(node.feed(request(2, 1)), [Refuse(2, Refusal::Failed(cause))]);
+    assert_eq!(node.feed(request(3, 0)), [Admit(3)]);
+    assert_eq!(node.after(FAILURE_BACKOFF, request(4, 1)), [Open(1)]);
 }
 
 #[test]
 fn a_canceled_request_starts_no_swap_and_the_queue_is_bounded() {
     let mut node = Node::serving(0);
-    let actions = (1..=4).flat_map(|ticket| node.feed(Input::Request(ticket, 1)));
+    let actions = (1..=4).flat_map(|ticket| node.feed(request(ticket, 1)));
     assert_eq!(Vec::from_iter(actions), [Open(1), Refuse(4, Refusal::Full)]);
     (1..=3).for_each(|ticket| drop(node.feed(Input::Release(ticket))));
     assert_eq!(node.feed(Input::Opened(Ok(()))), []);
 }
 
 #[test]
+fn each_key_has_a_share_of_the_queue_and_a_request_that_has_moved_keeps_its_place() {
+    let mut node = Node::serving(0);
+    (1..=3).for_each(|ticket| drop(node.feed(request(ticket, 1))));
+    let mut ask =
+        |ticket, tenant, has_place| node.feed(Input::Request(ticket, Request { model: 1, tenant, has_place }));
+    assert_eq!([ask(4, 7, false), ask(5, 0, true), ask(6, 0, false)], [vec![], vec![], vec![Refuse(6, Refusal::Full)]]);
+}
+
+#[test]
+fn a_load_that_hangs_grows_dearer() {
+    let mut node = Node::serving(0);
+    node.after(10 * LOAD, request(1, 1));
+    assert_eq!(node.feed(Input::Opened(Ok(()))), [Close, Unload]);
+    assert_eq!(node.feed(Input::Unloaded(Duration::ZERO)), [Load(1)]);
+    let waits = [0, 1, 3].map(|loads| {
+        node.after(loads * LOAD, tick());
+        node.site(1).row.wait(id(1), Pressure::default()).unwrap()
+    });
+    assert_eq!(waits, [10.0, 0.0, 30.0]);
+}
+
+#[test]
 fn a_swap_waits_for_loans_that_fit_nowhere_else_and_is_then_declined() {
     let (mut node, needed) = (Node::serving(0), Input::Tick(Outlook { is_needed: true, ..Outlook::default() }));
     node.feed(needed.clone());
-    node.feed(Input::Request(1, 1));
+    node.feed(request(1, 1));
     assert_eq!(node.feed(Input::Opened(Ok(()))), []);
     assert_eq!(node.after(LOAN_PATIENCE, needed), [Refuse(1, Refusal::Needed)]);
 }
@@ -101,7 +127,7 @@ fn one_node_keeps_an_always_resident_model_and_another_replaces_it() {
     let of = |own: Site, others: &[Site]| outlook(&own, (0..4).map(listed), others);
     assert!(!of(second.site(2), &[keeper.site(1)]).is_pinned);
     keeper.feed(Input::Tick(of(keeper.site(1), &[second.site(2)])));
-    assert_eq!(keeper.feed(Input::Request(1, 0)), [Refuse(1, Refusal::Pinned(3))]);
+    assert_eq!(keeper.feed(request(1, 0)), [Refuse(1, Refusal::Pinned(3))]);
     assert!(!of(second.site(0), &[keeper.site(1)]).is_pinned);
     assert_eq!(of(spare.site(4), &[keeper.site(1), other.site(3)]).missing, None);
     assert_eq!(of(other.site(3), &[spare.site(4)]).missing, None);
@@ -115,7 +141,7 @@ fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
         Site { row: ResidencyRow { hourly_requests, occupancy, ..site.row }, ..site }
     };
     let cheapest = |sites: &[Site]| {
-        let price = |site: &&Site| Market::new(sites).price(site, id(0)).unwrap() as i64;
+        let price = |site: &&Site| Market::new(sites).price(site, id(0)).map(|it| it.wait + it.others).unwrap() as i64;
         sites.iter().min_by_key(price).unwrap().id.0
     };
     assert_eq!(cheapest(&[with(0, 1, 20_000, 90), with(1, 2, 20_000, 90), with(2, 3, 10, 0)]), 3);
@@ -129,7 +155,7 @@ fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
 fn the_largest_row_fits_in_a_datagram_and_a_wrong_index_is_rejected() {
     let slow = |model| Listed { load: Duration::from_secs(2000), ..listed(model) };
     let mut residency = Residency::new((0..MAX_MODELS).map(slow), usize::MAX);
-    (0..MAX_MODELS * 200).for_each(|ticket| residency.handle(LOAD, Input::Request(ticket as u64, ticket % MAX_MODELS)));
+    (0..MAX_MODELS * 200).for_each(|ticket| residency.handle(LOAD, request(ticket as u64, ticket % MAX_MODELS)));
     let row = residency.row(LOAD);
     assert!(distkv_codec::encoded_len(&row) + 256 <= crate::control::gossip::MAX_ROW_BYTES);
     assert!(row.check().is_ok() && ResidencyRow { current: Some(MAX_MODELS as u8), ..row }.check().is_err());
@@ -173,7 +199,7 @@ impl Driver {
             0 | 1 => {
                 let ticket = node.now.as_millis() as u64;
                 self.waiting.insert(ticket, value % 3);
-                Input::Request(ticket, value % 3)
+                request(ticket, value % 3)
             }
             2 => match self.admitted.pop_first().or_else(|| self.waiting.pop_first().map(|it| it.0)) {
                 Some(ticket) => Input::Release(ticket),

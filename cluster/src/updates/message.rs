@@ -70,6 +70,19 @@ pub enum UpdateError {
     Unavailable(String),
 }
 
+/// The messages are vLLM's.
+impl UpdateError {
+    pub fn already_loaded(name: &str) -> Self {
+        Self::Invalid(format!(
+            "The lora adapter '{name}' has already been loaded. To replace it, set 'load_inplace' to true."
+        ))
+    }
+
+    pub fn no_adapter(name: &str) -> Self {
+        Self::NotFound(format!("The lora adapter '{name}' cannot be found."))
+    }
+}
+
 impl UpdateError {
     /// Names the instance at which the error has occurred.
     pub(super) fn at(mut self, instance: InstanceId) -> Self {

@@ -146,13 +146,11 @@ impl Replica {
             register.trial().is_some() || register.confirmed.order.counter > replaces.confirmed.order.counter;
         match (register.target().value.adapter().is_some(), is_load) {
             _ if register.target().value.is_like(value) && (overlaps || is_recent) => Ok(!overlaps),
-            (true, true) if *must_be_new => Err(UpdateError::Invalid(format!(
-                "The lora adapter '{name}' has already been loaded. To replace it, set 'load_inplace' to true."
-            ))),
+            (true, true) if *must_be_new => Err(UpdateError::already_loaded(name)),
             (false, true) if self.state.adapters().count() >= MAX_ADAPTERS => {
                 Err(UpdateError::Invalid(format!("{MAX_ADAPTERS} adapters are loaded; unload one first")))
             }
-            (false, false) => Err(UpdateError::NotFound(format!("The lora adapter '{name}' cannot be found."))),
+            (false, false) => Err(UpdateError::no_adapter(name)),
             _ => Ok(false),
         }
     }

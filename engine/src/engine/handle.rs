@@ -5,16 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::row::Backlog;
+use distkv_cluster::policy::routing::Load;
 use distkv_kv::name::{Salt, Variant};
 use distkv_model::adapter::Adapter;
 use distkv_model::sampler::{SamplingParams, TokenLogprobs};
 use distkv_model::vision::PromptImage;
-use distkv_schedule::failure::RequestError;
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::interface::Counters;
 use distkv_schedule::waits::Waiter;
-use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 /// A tokenized request. Detokenization, stop strings and templates are up to the caller.
@@ -26,7 +25,7 @@ pub struct Request {
     pub images: Vec<PromptImage>,
     /// Sampling parameters.
     pub sampling: SamplingParams,
-    /// Most tokens to generate. 0 embeds the prompt, and such a request is never forwarded.
+    /// Most tokens to generate. 0 embeds the prompt.
     pub max_tokens: usize,
     /// Tokens that end the generation (reported as a stop, and not emitted unless `sampling` keeps them).
     pub stop_tokens: Vec<u32>,
@@ -49,22 +48,11 @@ impl Request {
     }
 }
 
-/// Why a generation ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FinishReason {
-    /// A stop token.
-    Stop,
-    /// `max_tokens` or the model's length reached.
-    Length,
-    /// A [pause](crate::updates::PauseMode::Abort) has ended it.
-    Abort,
-}
-
 /// What a request yields, in order: `Started`, `Token`s, then `Finished` or
 /// `Failed`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// The prompt is being computed.
+    /// The request's first step has begun.
     Started {
         /// Prompt tokens whose KV was found in the prefix cache.
         cached_tokens: usize,
@@ -93,40 +81,6 @@ pub enum Output {
     },
     /// The last output of a failed request.
     Failed(RequestError),
-}
-
-/// Why a request was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Rejected {
-    /// Longer than this model or cluster can ever hold.
-    #[error("the request needs {tokens} tokens of context (prompt + max_tokens at least 1); the limit is {limit}")]
-    TooLong {
-        /// Prompt tokens plus one.
-        tokens: usize,
-        /// Longest context.
-        limit: usize,
-    },
-    /// The queue is full: try again later.
-    #[error("overloaded: {waiting} requests are waiting")]
-    Overloaded {
-        /// Requests in the queue.
-        waiting: usize,
-    },
-    /// The engine is shutting down.
-    #[error("draining: this node takes no new requests")]
-    Draining,
-    /// The request has images.
-    #[error("this instance has no vision tower for these images")]
-    NoVisionTower,
-    /// The request's adapter has been replaced or unloaded here, or has yet to arrive.
-    #[error("this instance does not have the request's adapter")]
-    NoAdapter,
-    /// The request needs the memory of a creditor that does not work at present. Has the message that names it.
-    #[error("{0}")]
-    Unavailable(String),
-    /// The ingress knows of an update that has yet to arrive here.
-    #[error("this instance has not caught up with the cluster's updates")]
-    Behind,
 }
 
 /// One accepted request's outputs. Dropping it cancels the request.
@@ -180,14 +134,10 @@ pub struct EngineHandle {
 pub trait Submit: Send + Sync {
     /// Queues a request.
     fn submit(&self, submission: Submission) -> Result<(), Rejected>;
-    /// Like [`submit`](Self::submit), for a request that was accepted before and has lost its runner. It is exempt from
-    /// the limit on waiting requests, and a draining engine still takes it.
+    /// Like [`submit`](Self::submit), for a request that has had a place in a queue before. It is exempt from the limit
+    /// on waiting requests, and a draining engine still takes it.
     fn resume(&self, submission: Submission) -> Result<(), Rejected> {
         self.submit(submission)
-    }
-    /// Like [`submit`](Self::submit), but the request may be forwarded. Resolves once an instance has accepted it.
-    fn place(&self, submission: Submission) -> BoxFuture<'_, Result<(), Rejected>> {
-        Box::pin(std::future::ready(self.submit(submission)))
     }
     /// Statistics for `/metrics` and `/cluster`.
     fn stats(&self) -> EngineStats;
@@ -258,29 +208,25 @@ pub struct BlockStats {
 }
 
 impl EngineStats {
+    pub fn load(&self) -> Load {
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let free = (self.blocks.free + self.blocks.cached).saturating_sub(self.blocks.promised);
+        Load {
+            total: count(self.blocks.total),
+            free: count(free),
+            cached: count(self.blocks.cached.min(free)),
+            lent: count(self.blocks.lent),
+            running: count(self.running),
+            waiting: count(self.waiting - self.deferred),
+            queued: count(self.queued),
+            backlog: self.backlog,
+        }
+    }
+
     /// Describes a request whose wait nothing will end, if there is one.
     pub fn stuck(&self) -> Option<String> {
         let Waiter { seq, wait, waited, .. } = self.waiters.iter().find(|waiter| waiter.is_stuck)?;
         Some(format!("request {seq} has waited {} s for {wait}, and nothing will end that wait", waited.as_secs()))
-    }
-}
-
-/// Lets a wrapper, such as the ingress, stand in for an engine.
-impl Submit for EngineHandle {
-    fn submit(&self, submission: Submission) -> Result<(), Rejected> {
-        self.inner.submit(submission)
-    }
-
-    fn resume(&self, submission: Submission) -> Result<(), Rejected> {
-        self.inner.resume(submission)
-    }
-
-    fn place(&self, submission: Submission) -> BoxFuture<'_, Result<(), Rejected>> {
-        self.inner.place(submission)
-    }
-
-    fn stats(&self) -> EngineStats {
-        self.inner.stats()
     }
 }
 
@@ -297,11 +243,10 @@ impl EngineHandle {
         Ok(stream)
     }
 
-    /// Runs a request on this or another instance.
-    pub async fn place(&self, request: Request) -> Result<Stream, Rejected> {
-        // Dropping this future drops the stream, which cancels the request.
+    /// See [`Submit::resume`].
+    pub fn resume(&self, request: Request) -> Result<Stream, Rejected> {
         let (submission, stream) = Submission::new(request);
-        self.inner.place(submission).await?;
+        self.inner.resume(submission)?;
         Ok(stream)
     }
 

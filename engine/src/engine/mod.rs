@@ -21,12 +21,10 @@ mod turn;
 mod worker;
 
 pub use command::{Command, ControlPlane, Failure, GrantedLoan, LatestSlack, Update};
-pub use distkv_schedule::failure::RequestError;
+pub use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
 pub use distkv_schedule::fairness::Flow;
 pub use distkv_schedule::interface::Counters;
-pub use handle::{
-    BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Stream, Submission, Submit,
-};
+pub use handle::{BlockStats, EngineHandle, EngineStats, Output, Request, Stream, Submission, Submit};
 pub use images::ImageParts;
 pub use lost::Lost;
 pub use requests::LogitTap;

@@ -1,6 +1,8 @@
 //! The limit on waiting requests, applied so that a tenant that fills the queue does not lock the others out.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use distkv_schedule::fairness::has_share;
 
 /// Counts the waiting requests by tenant.
 #[derive(Default)]
@@ -26,17 +28,9 @@ impl QueueLimit {
         self.submitted.len()
     }
 
-    /// A full queue still takes requests of a tenant that has less than an equal share of the limit. With k tenants,
-    /// the queue can thus reach `limit * (1 + 1/2 + … + 1/k)`.
     pub fn admits(&self, tenant: u64) -> bool {
-        if self.waiting() < self.limit {
-            return true;
-        }
-        let mut counts = BTreeMap::from([(tenant, 0)]);
-        for (tenant, count) in self.scheduled.iter().copied().chain(self.submitted.iter().map(|tenant| (*tenant, 1))) {
-            *counts.entry(tenant).or_default() += count;
-        }
-        counts[&tenant] < self.limit / counts.len()
+        let waiting = self.scheduled.iter().copied().chain(self.submitted.iter().map(|tenant| (*tenant, 1)));
+        has_share(self.limit, waiting, tenant)
     }
 
     /// Must be called in the order in which the engine receives the requests.

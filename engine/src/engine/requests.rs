@@ -12,11 +12,11 @@ use distkv_model::structured_output::GrammarError;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::helper::HELPED;
 use distkv_schedule::cooperative::wire::Score;
-use distkv_schedule::failure::RequestError;
+use distkv_schedule::failure::{FinishReason, RequestError};
 use distkv_schedule::sequence::{SeqId, Sequence};
 use tokio::sync::mpsc;
 
-use super::handle::{FinishReason, Output, Request};
+use super::handle::{Output, Request};
 use super::masks::{GrammarState, Masks, Pending};
 use super::routing::{Recording, RoutingCache};
 use super::scores::{self, Collected};
@@ -187,6 +187,17 @@ impl Clients {
         self.finish(seq, reason);
     }
 
+    /// Tells the client of a sequence in the step that is about to be computed, if it is its first. From then on, the
+    /// request stays on this instance.
+    pub(super) fn start<'a>(&mut self, seq: SeqId, sequence: impl FnOnce() -> Option<&'a Sequence>) {
+        if let Some(client) = self.by_seq.get_mut(&seq).filter(|client| !client.started)
+            && let Some(sequence) = sequence()
+        {
+            client.started = true;
+            client.send(Output::Started { cached_tokens: sequence.lookup.cached_tokens() });
+        }
+    }
+
     /// Records that a request borrowed memory. True the first time.
     pub(super) fn note_loan(&mut self, seq: SeqId) -> bool {
         self.by_seq.get_mut(&seq).is_some_and(|client| !std::mem::replace(&mut client.has_borrowed, true))
@@ -295,10 +306,6 @@ impl Clients {
         let certain = item.rows.len() - item.proposal.len();
         self.add_routing(item, (routing, certain), None);
         let Some(client) = self.by_seq.get_mut(&item.seq) else { return Verdict::Over };
-        if !client.started {
-            client.started = true;
-            client.send(Output::Started { cached_tokens: sequence.lookup.cached_tokens() });
-        }
         if item.logits.is_empty() {
             return Verdict::Continues;
         }

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use distkv_kv::groups::LocalGroups;
 use distkv_kv::pool::KvPool;
 use distkv_schedule::capacity::Capacity;
+use distkv_schedule::failure::Rejected;
 use distkv_schedule::interface::Avoided;
 
 use super::command::Command;
-use super::handle::{EngineStats, Rejected, Submission, Submit};
+use super::handle::{EngineStats, Submission, Submit};
 use super::lost::Lost;
 use super::queue_limit::QueueLimit;
 use crate::attention::stats::ExchangeStats;

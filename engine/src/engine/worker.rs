@@ -156,6 +156,9 @@ impl<D: Device> Executor for Worker<D> {
     }
 
     fn submit(&mut self, iteration: &mut Iteration) {
+        for seq in iteration.batch.main_sequences(self.backend.pool.shape().block_tokens as usize) {
+            self.clients.start(seq, || iteration.scheduler.get(seq));
+        }
         self.error = self.forward(iteration).err();
     }
 

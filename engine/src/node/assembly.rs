@@ -7,15 +7,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::{Config, Controller, LocalStats};
+use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::message::Role;
 use distkv_cluster::control::perf::PerfModel;
 use distkv_cluster::control::rmanager::{LentPool, PoolSource, RManager};
 use distkv_cluster::control::row::Profile;
 use distkv_compute::device::HolderKernel;
 use distkv_fabric::{Transport, Waker};
+use distkv_kv::groups::LocalGroups;
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
-use distkv_kv::rblock::InstanceId;
+use distkv_kv::rblock::{InstanceId, KvShape};
 use tokio::sync::watch;
 
 use super::cache::Cache;
@@ -162,6 +164,14 @@ impl Assembly {
             inbox,
             threads: Threads::default(),
         })
+    }
+
+    /// Tells the control plane what the model's blocks and queries are like.
+    pub(super) fn describe_blocks(&mut self, shape: KvShape, sizes: Sizes, groups: LocalGroups) {
+        (self.config.shape, self.config.top_k, self.config.query_bytes) = (Some(shape), sizes.top_k, sizes.query_bytes);
+        if let LocalGroups::Index { span } = groups {
+            self.config.index_span = u16::try_from(span).unwrap_or(u16::MAX).try_into().ok();
+        }
     }
 
     pub(super) fn finish(

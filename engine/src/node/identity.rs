@@ -39,6 +39,16 @@ pub(super) fn fingerprint(model: &ModelParts, weights: [u8; 32]) -> [u8; 32] {
     combine(hash_config(&model.config), weights, model.kv_dtype, model.device, model.math, invariant_release)
 }
 
+/// The [`weights`](super::ModelIdentity::weights) and the [`source`](super::ModelIdentity::source) of a model whose
+/// checkpoint has this `hash`. It is in the `trained` update group if a trainer can replace its weights.
+pub(super) fn source(model: &ModelParts, hash: [u8; 32], trained: Option<u64>) -> [[u8; 32]; 2] {
+    let weights = match trained {
+        Some(group) => blake3::derive_key("distkv trained weights v1", &group.to_le_bytes()),
+        None => blake3::derive_key("distkv checkpoint v1", &[hash_config(&model.config), hash].concat()),
+    };
+    [weights, if model.batch_invariant { fingerprint(model, weights) } else { weights }]
+}
+
 /// What block names are derived from: the model's fingerprint, and the
 /// [format](distkv_model::share::Partition::block_format) of the instance's blocks.
 pub(super) fn block_fingerprint(model: [u8; 32], format: &[u64]) -> [u8; 32] {

@@ -42,7 +42,7 @@ pub use clear::ClearReport;
 pub use config::{HostTierConfig, Job, NodeConfig, Trust, Tuning};
 pub use control_loop::ClusterView;
 pub use model_parts::{GpuSettings, MemorySettings, ModelParts};
-pub use running::Node;
+pub use running::{ModelIdentity, Node};
 pub use start::NodeError;
 pub use status::{ControlMetrics, RankMetrics, cluster_json};
 pub use updates::{Saved, Snapshot, Updates};

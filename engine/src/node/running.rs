@@ -6,14 +6,16 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::controller::Input;
+use distkv_cluster::control::cost::Sizes;
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::rmanager::LentPool;
-use distkv_cluster::control::row::Row;
+use distkv_cluster::control::row::{ListingRow, Row};
 use distkv_cluster::control::seal::KEY_BYTES;
 use distkv_fabric::Pages;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
 use distkv_model::vision::Vision;
+use serde::{Deserialize, Serialize};
 
 use super::Updates;
 use super::assembly::Threads;
@@ -52,11 +54,26 @@ pub struct Node {
     pub(super) model: ModelInfo,
 }
 
+/// What decides whether two instances may continue each other's requests, and use each other's blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelIdentity {
+    /// The hash of the configuration and the weights. It is the same on all devices and for all KV types. Weights that a
+    /// trainer can replace are identified by their update group instead.
+    pub weights: [u8; 32],
+    /// Like `weights`, unless the instance promises bitwise equal output. It then covers the arithmetic too.
+    pub source: [u8; 32],
+    /// Covers all that affects its KV: the weights that it has started with, the device, the KV type and the arithmetic.
+    pub fingerprint: [u8; 32],
+    /// What the names of its blocks are derived from.
+    pub blocks: [u8; 32],
+    pub sizes: Sizes,
+}
+
 /// What a node tells of its model; empty on a lender.
 #[derive(Default)]
 pub(super) struct ModelInfo {
     pub fingerprint: Option<[u8; 32]>,
-    pub block_fingerprint: Option<[u8; 32]>,
+    pub identity: Option<ModelIdentity>,
     pub ranks: Vec<RankInfo>,
     pub gpu_features: Vec<FeatureStatus>,
     pub vision: Option<Arc<Vision>>,
@@ -156,9 +173,15 @@ impl Node {
         self.model.fingerprint
     }
 
-    /// What the names of this node's blocks are derived from; `None` on a lender.
-    pub fn block_fingerprint(&self) -> Option<[u8; 32]> {
-        self.model.block_fingerprint
+    /// `None` on a lender.
+    pub fn identity(&self) -> Option<ModelIdentity> {
+        self.model.identity
+    }
+
+    /// Returns a function that names the node's listing in its ledger row.
+    pub fn listing_publisher(&self) -> impl Fn(ListingRow) + Send + Sync + use<> {
+        let link = self.link.clone();
+        move |row| link.send(NodeCommand::Input(Input::Listing(row)))
     }
 
     /// Key that protects requests forwarded between the nodes of this cluster.

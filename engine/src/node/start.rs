@@ -15,7 +15,6 @@ use distkv_compute::device::cpu::CpuDevice;
 use distkv_compute::device::cuda::CudaDevice;
 use distkv_compute::device::{DeviceError, IndexShape, nvtx};
 use distkv_fabric::Memory;
-use distkv_kv::groups::LocalGroups;
 use distkv_kv::leases::Leases;
 use distkv_kv::pool::KvPool;
 use distkv_kv::rblock::InstanceId;
@@ -29,7 +28,7 @@ use super::cache::Cache;
 use super::config::NodeConfig;
 use super::device::{DeviceName, EngineDevice, cpu_holder};
 use super::identity::{fingerprint, new_instance};
-use super::running::ModelInfo;
+use super::running::{ModelIdentity, ModelInfo};
 use super::sockets::Sockets;
 use super::transports::FabricChoice;
 use super::{ModelParts, Node};
@@ -206,7 +205,10 @@ impl Node {
         let shape = *whole.shape();
         assembly.creditor_spin = spin::<D>(config);
         assembly.config.profile.model = Some(fingerprint);
+        let is_trained = model.updates.as_ref().is_some_and(|updates| updates.checkpoint.is_some());
         let (updates, intake) = super::updates::prepare(&mut model, config, weights_hash)?.unzip();
+        let trained = updates.as_ref().filter(|_| is_trained).map(|start| start.group.id);
+        let [weights, source] = super::identity::source(&model, weights_hash, trained);
         assembly.config.profile.updates = updates.as_ref().map(|start| start.group.clone());
         assembly.updates = updates.as_ref().map(|start| start.snapshots.subscribe());
         if let Some(Layout { tensor, pipeline }) = leader.as_ref().map(Leader::layout) {
@@ -214,14 +216,11 @@ impl Node {
         }
         let top_k = transformer.config().index_shape().map(|index| index.top_k);
         let sizes = Sizes { top_k, ..Sizes::of(&shape, &transformer.config().layer_attention(0).heads) };
-        (assembly.config.shape, assembly.config.top_k, assembly.config.query_bytes) =
-            (Some(shape), top_k, sizes.query_bytes);
-        if let LocalGroups::Index { span } = transformer.local_groups(pool.shape()) {
-            assembly.config.index_span = u16::try_from(span).unwrap_or(u16::MAX).try_into().ok();
-        }
+        assembly.describe_blocks(shape, sizes, transformer.local_groups(pool.shape()));
         if pool.on_host().is_none() {
             assembly.config.tier = Tier::Device;
         }
+        let identity = Some(ModelIdentity { weights, source, fingerprint, blocks: block_fingerprint, sizes });
         let exchange = Arc::new(ExchangeStats::default());
         let debtor = debtor_config(config, (&device, &transformer, &model), instance, assembly.link.leases.clone())?;
         let transports = config.open_transports(config.fabric, None)?;
@@ -264,8 +263,8 @@ impl Node {
         let mut node = assembly.finish(config, Some(running), cache, holders, exchange, describe)?;
         node.updates = updates.map(|start| start.finish(&mut node, commands)).transpose()?;
         model.gpu.qualified.excluded.iter().for_each(|(feature, reason)| crate::unused::report(feature.name(), reason));
-        let (block_fingerprint, gpu_features) = (Some(block_fingerprint), model.gpu.qualified.statuses());
-        let model = ModelInfo { block_fingerprint, gpu_features, vision, ..std::mem::take(&mut node.model) };
+        let gpu_features = model.gpu.qualified.statuses();
+        let model = ModelInfo { identity, gpu_features, vision, ..std::mem::take(&mut node.model) };
         Ok(Self { pool: Some(whole), pages, host_pool, model, ..node })
     }
 

@@ -25,6 +25,8 @@ const BACKLOG_CHUNKS: u64 = 4;
 struct Membership {
     ring: RingId,
     sequence: Sequence,
+    /// The largest chunk that the helper has offered.
+    max_rows: usize,
     /// `None` until the ring starts.
     assignment: Option<Assignment>,
     /// Set while there is no chunk to compute.
@@ -150,7 +152,14 @@ impl Helper {
             if let Some(sequence) = tokens.and_then(|tokens| self.admit(now, &invitation, tokens, memory)) {
                 rows = max_rows(&sequence, memory) as u32;
                 let deadline = Some(now + RUNNER_TIMEOUT);
-                self.membership = Some(Membership { ring, sequence, assignment: None, deadline, ended: None });
+                self.membership = Some(Membership {
+                    ring,
+                    sequence,
+                    max_rows: rows as usize,
+                    assignment: None,
+                    deadline,
+                    ended: None,
+                });
                 memory.actions.push(Action::Ring(RingAction::Open(ring)));
             }
             memory.send(ring.runner, ring, Body::Reply { candidate: invitation.candidate, max_rows: rows });
@@ -234,10 +243,13 @@ impl Helper {
     }
 
     pub fn outstanding(&self) -> Outstanding {
-        let Some(Membership { sequence, assignment, .. }) = &self.membership else { return Outstanding::default() };
+        let Some(Membership { sequence, assignment, max_rows, .. }) = &self.membership else {
+            return Outstanding::default();
+        };
         let (size, position) = (sequence.block_tokens(), sequence.progress.scheduled());
-        let chunk = assignment.as_ref().and_then(|a| a.plan.chunk(a.position, position / size));
-        let prefill_rows = BACKLOG_CHUNKS * chunk.map_or(size, |blocks| blocks.len() * size) as u64;
+        let next_rows = |it: &Assignment| it.plan.chunk(it.position, position / size).map_or(1, |it| it.len()) * size;
+        // A ring that has yet to start needs the same protection, or arriving requests break one after another.
+        let prefill_rows = BACKLOG_CHUNKS * assignment.as_ref().map_or(*max_rows, next_rows) as u64;
         Outstanding { prefill_rows, prefill_pairs: prefill_rows * position as u64, keys: 0 }
     }
 }

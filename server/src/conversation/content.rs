@@ -14,7 +14,7 @@ use crate::error::ApiError;
 use crate::fields::type_error;
 
 /// What to do with a part that the model cannot read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Media {
     Refuse,
     /// Tell the model that something was there.

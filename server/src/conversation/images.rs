@@ -8,19 +8,26 @@ use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
+use distkv_cluster::control::residency_row::ModelId;
+use distkv_codec::at_most;
 use distkv_engine::watchdog::watching;
 use distkv_kv::name::Salt;
 use distkv_model::error::{ModelError, Result as ModelResult};
-use distkv_model::vision::{ImageFile, ImageOptions, MAX_FILE_BYTES, Vision, image_mark};
+use distkv_model::vision::{ImageFile, ImageLayout, ImageOptions, MAX_FILE_BYTES, image_mark};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::content::Media;
 use super::verified::VerifiedImages;
 use crate::budget::Reservation;
+use crate::catalog;
 use crate::error::ApiError;
 use crate::fields::Fields;
-use crate::ingress::{MAX_IMAGE_BYTES, MAX_IMAGES};
 use crate::job::blocking;
+use crate::keys::Caller;
+use crate::model::{Model, describe};
+use crate::peer::{self, Call};
+use crate::state::ServerState;
 
 /// Why an image could not be fetched from its URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,6 +40,10 @@ impl<S: Into<String>> From<S> for FetchError {
     }
 }
 
+/// The most images that a request may have, whether it comes from a client or from a peer.
+pub const MAX_IMAGES: usize = 1000;
+/// The most bytes that all image files of a request may have together.
+const MAX_IMAGE_BYTES: usize = 64 << 20;
 /// The limit on a request body if the model takes images, which are a third larger in base64.
 pub const MAX_BODY_BYTES_WITH_IMAGES: usize = 2 * MAX_IMAGE_BYTES;
 /// For all URLs of a request.
@@ -50,53 +61,64 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub type FetchImage =
     Arc<dyn Fn(&str, Instant) -> Result<(Box<dyn Read + Send>, Option<u64>), FetchError> + Send + Sync>;
 
-/// What a server needs to take images.
-#[derive(Clone)]
-pub struct ImageInput {
-    pub vision: Arc<Vision>,
-    pub fetch: FetchImage,
-    /// The bytes that decoding may take. The engine decodes one image at a time.
-    pub decoding_bytes: usize,
-    pub verified: Arc<VerifiedImages>,
+/// Reads the images of the requests for a node's own models.
+pub struct ImageReader {
+    fetch: FetchImage,
+    decoding_bytes: usize,
+    verified: VerifiedImages,
 }
 
-impl ImageInput {
-    /// Reads the fields of a request that change its images.
-    pub(super) fn options(&self, fields: &Fields) -> Result<ImageOptions, ApiError> {
-        let object = |field| Ok::<_, ApiError>(fields.object(field)?.cloned().unwrap_or_default());
-        let invalid = |field| move |error: ModelError| ApiError::field(field, error.to_string());
-        let [processor, media] = ["mm_processor_kwargs", "media_io_kwargs"];
-        let options = self.vision.options(&object(processor)?).map_err(invalid(processor))?;
-        options.with_media_kwargs(&object(media)?).map_err(invalid(media))
+impl Default for ImageReader {
+    fn default() -> Self {
+        Self::new(Arc::new(|_, _| Err("this server fetches no URLs".into())), usize::MAX)
+    }
+}
+
+impl ImageReader {
+    /// Decoding may take `decoding_bytes`. The engine decodes one image at a time.
+    pub fn new(fetch: FetchImage, decoding_bytes: usize) -> Self {
+        Self { fetch, decoding_bytes, verified: VerifiedImages::default() }
     }
 
     /// Returns the image's tokens.
-    fn check(&self, file: &ImageFile) -> ModelResult<usize> {
+    fn check(&self, layout: &ImageLayout, file: &ImageFile) -> ModelResult<usize> {
         let (pixels, most) = (file.size().area(), self.decoding_bytes / file.decoding_bytes_per_pixel());
         if pixels > most {
             return Err(ModelError::Image(format!(
                 "it has {pixels} pixels, and this node has memory to decode {most}"
             )));
         }
-        Ok(self.vision.geometry(file)?.tokens())
+        Ok(layout.geometry(file)?.tokens())
     }
 }
 
+/// Reads the fields of a request that change its images.
+pub(super) fn options(layout: &ImageLayout, fields: &Fields) -> Result<ImageOptions, ApiError> {
+    let object = |field| Ok::<_, ApiError>(fields.object(field)?.cloned().unwrap_or_default());
+    let invalid = |field| move |error: ModelError| ApiError::field(field, error.to_string());
+    let [processor, media] = ["mm_processor_kwargs", "media_io_kwargs"];
+    let options = layout.options(&object(processor)?).map_err(invalid(processor))?;
+    options.with_media_kwargs(&object(media)?).map_err(invalid(media))
+}
+
 /// The images that the messages of a request have [marks](image_mark) for.
-#[derive(Default)]
-pub(crate) struct Attachments {
+#[derive(Default, Serialize, Deserialize)]
+pub struct Attachments {
     /// False if the model reads only text.
     pub takes_images: bool,
     pub options: ImageOptions,
+    #[serde(deserialize_with = "at_most::<MAX_IMAGES, _, _>")]
     images: Vec<Attachment>,
 }
 
+#[derive(Serialize, Deserialize)]
 struct Attachment {
     field: String,
     media: Media,
     source: ImageSource,
 }
 
+#[derive(Serialize, Deserialize)]
 enum ImageSource {
     Base64(String),
     Url(String),
@@ -110,7 +132,7 @@ impl Attachments {
     }
 
     /// Adds the image of a content part of any API, and returns its mark.
-    pub fn add(&mut self, field: &str, part: &Value, media: Media) -> String {
+    pub(crate) fn add(&mut self, field: &str, part: &Value, media: Media) -> String {
         let urls =
             [&part["image_url"]["url"], &part["image_url"], &part["source"]["url"], &part["url"], &part["image"]];
         let data = part["source"]["data"].as_str().or(part["base64"].as_str());
@@ -125,24 +147,59 @@ impl Attachments {
         image_mark(self.images.len() - 1)
     }
 
-    /// Reads the files and their headers. An image that may be [replaced](Media::Replace) is `None` if that fails, or if
-    /// it cannot be decoded.
-    pub async fn load(
+    /// Reads the files and their headers, at a node that has the model. An image that may be [replaced](Media::Replace)
+    /// is `None` if that fails, or if it cannot be decoded.
+    pub(crate) async fn load(
         self,
-        input: &ImageInput,
+        state: &Arc<ServerState>,
+        (caller, model): (Caller, &Model),
         reservation: &Arc<Reservation>,
         salt: Salt,
     ) -> Result<Vec<Option<ImageFile>>, ApiError> {
-        // Agents shorten their history after this wording.
-        let too_many = |limit: String| ApiError::too_long(format!("prompt is too long: {limit}"), "messages");
+        let Some(layout) = model.text.images().filter(|_| !self.images.is_empty()) else { return Ok(Vec::new()) };
         if self.images.len() > MAX_IMAGES {
             return Err(too_many(format!("it has {} images; the limit is {MAX_IMAGES}", self.images.len())));
         }
+        if model.own.is_some() {
+            return self.read(&state.images, layout, reservation, salt).await;
+        }
+        let (before, count, site) = (reservation.bytes(), self.images.len(), &model.target.site);
+        let urls = self.images.iter().filter(|image| matches!(image.source, ImageSource::Url(_))).count();
+        reservation.grow(before + MAX_IMAGE_BYTES.min(urls * MAX_FILE_BYTES)).await?;
+        let nodes = model.peers(state, |other| other.id == site.id && other.outline.takes_images);
+        let call = Call::Images { key: caller.key, model: site.id, salt, images: self };
+        let files: Vec<Option<ImageFile>> = peer::ask_any(state, nodes, &call).await?;
+        let is_whole = files.len() == count;
+        is_whole.then_some(files).ok_or_else(|| ApiError::internal("a node has returned the wrong number of images"))
+    }
+
+    /// Like [`load`](Self::load), for another node's request for one of this node's models.
+    pub(crate) async fn load_here(
+        self,
+        state: &Arc<ServerState>,
+        model: ModelId,
+        reservation: &Arc<Reservation>,
+        salt: Salt,
+    ) -> Result<Vec<Option<ImageFile>>, ApiError> {
+        let gone = || ApiError::not_ready("a node no longer has the model, or its vision tower");
+        let site =
+            catalog::current(state).sites().find(|site| site.group.is_own && site.id == model).ok_or_else(gone)?;
+        let text = describe(state, &site).await?.text;
+        self.read(&state.images, text.images().ok_or_else(gone)?, reservation, salt).await
+    }
+
+    async fn read(
+        self,
+        input: &ImageReader,
+        layout: &ImageLayout,
+        reservation: &Arc<Reservation>,
+        salt: Salt,
+    ) -> Result<Vec<Option<ImageFile>>, ApiError> {
         let (mut deadline, mut files, mut bytes, mut tokens) = (Instant::now() + FETCH_TIME, Vec::new(), 0, 0);
         for Attachment { field, media, source } in self.images {
             let mut checked = source.read(input, reservation, &mut deadline).await?.and_then(|mut file| {
                 file.options = self.options;
-                Ok((input.check(&file)?, file))
+                Ok((input.check(layout, &file)?, file))
             });
             if let (Ok((_, file)), Media::Replace) = (&checked, media) {
                 let started = Instant::now();
@@ -170,11 +227,16 @@ impl Attachments {
     }
 }
 
+/// Agents shorten their history after this wording.
+fn too_many(limit: String) -> ApiError {
+    ApiError::too_long(format!("prompt is too long: {limit}"), "messages")
+}
+
 impl ImageSource {
     /// The outer error is the server's, and the inner one the image's. A wait for memory extends the `deadline`.
     async fn read(
         self,
-        input: &ImageInput,
+        input: &ImageReader,
         reservation: &Arc<Reservation>,
         deadline: &mut Instant,
     ) -> Result<ModelResult<ImageFile>, ApiError> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::calls::CallStyle;
 use super::message::REASONING_FIELDS;
-use crate::state::TextModel;
+use crate::text::TextModel;
 
 /// Mistral's templates accept only tool call IDs of nine alphanumeric characters.
 pub(super) const SHORT_ID_LEN: usize = 9;

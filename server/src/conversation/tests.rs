@@ -7,7 +7,7 @@ use distkv_model::tokenizer::Tokenizer;
 use serde_json::json;
 
 use super::*;
-use crate::ModelText;
+use crate::text::ModelText;
 
 /// Shows everything.
 const PLAIN: &str = "{% for m in messages %}[{{ m.role }}]{{ m.reasoning_content }}{{ m.content }}\

@@ -9,8 +9,8 @@ use crate::chat::call_id;
 use crate::error::ApiError;
 use crate::generation::{Finish, OutputToken};
 use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage, item_id};
+use crate::model::Model;
 use crate::parser::{OutputParser, ParserConfig, Part};
-use crate::state::Model;
 
 pub(super) struct MessagesFormatter {
     id: String,

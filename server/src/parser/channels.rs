@@ -8,7 +8,7 @@ use super::grammar::marker_terminal;
 use super::reasoning::Phase;
 use super::{ParserConfig, Part, scan};
 use crate::constraint::literal;
-use crate::state::TextModel;
+use crate::text::TextModel;
 
 pub(super) const MESSAGE: &str = "<|message|>";
 /// Markers that end a message; the last two also start the next header.

@@ -6,7 +6,7 @@ use super::arguments::rules::{self, Tags};
 use super::arguments::{dsml, gemma};
 use super::{ParserConfig, ReasoningMode, Tool, ToolCallFormat, channels};
 use crate::constraint::{json_rule, literal, schema};
-use crate::state::TextModel;
+use crate::text::TextModel;
 
 impl ToolCallFormat {
     /// Whether the model always emits the opening marker before a tool call.

@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use super::format::{GEMMA, INNER, MISTRAL, Markers, THINK};
 use super::{ReasoningMode, ToolCallFormat};
 
@@ -50,32 +52,32 @@ const REASONING_PARSERS: &[(&str, Option<Markers>)] = &[
     ("qwen3", Some(THINK)),
 ];
 
-fn find<T: Copy>(parsers: &[(&str, T)], name: &str) -> Result<T, String> {
-    parsers.iter().find(|(known, _)| *known == name).map(|(_, format)| *format).ok_or_else(|| {
+fn find<T: Copy>(parsers: &[(&'static str, T)], name: &str) -> Result<(T, &'static str), String> {
+    parsers.iter().find(|(known, _)| *known == name).map(|(name, format)| (*format, *name)).ok_or_else(|| {
         let names: Vec<&str> = parsers.iter().map(|(name, _)| *name).collect();
         format!("this parser is not implemented; omit it to follow the chat template, or use {}", names.join(", "))
     })
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct ToolParser(Option<ToolCallFormat>);
+pub struct ToolParser(Option<ToolCallFormat>, &'static str);
 
 impl FromStr for ToolParser {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        find(TOOL_PARSERS, name).map(Self)
+        find(TOOL_PARSERS, name).map(|(format, name)| Self(format, name))
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct ReasoningParser(Option<Markers>);
+pub struct ReasoningParser(Option<Markers>, &'static str);
 
 impl FromStr for ReasoningParser {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        find(REASONING_PARSERS, name).map(Self)
+        find(REASONING_PARSERS, name).map(|(markers, name)| Self(markers, name))
     }
 }
 
@@ -84,6 +86,21 @@ impl FromStr for ReasoningParser {
 pub struct Parsers {
     pub tools: Option<ToolParser>,
     pub reasoning: Option<ReasoningParser>,
+}
+
+/// They are serialized as their names.
+impl Serialize for Parsers {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.tools.map(|parser| parser.1), self.reasoning.map(|parser| parser.1)).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Parsers {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (tools, reasoning) = <(Option<&str>, Option<&str>)>::deserialize(deserializer)?;
+        let tools = tools.map(str::parse).transpose().map_err(de::Error::custom)?;
+        Ok(Self { tools, reasoning: reasoning.map(str::parse).transpose().map_err(de::Error::custom)? })
+    }
 }
 
 impl Parsers {

@@ -4,7 +4,7 @@ use super::arguments::Head;
 use super::grammar::marker_terminal;
 use super::{Tool, ToolCallFormat};
 use crate::constraint::literal;
-use crate::state::TextModel;
+use crate::text::TextModel;
 
 /// The start and end of the section, the start and end of a call, and the marker before or after the name.
 type Markers = [&'static str; 5];

@@ -6,7 +6,7 @@ use distkv_model::tokenizer::Tokenizer;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ModelText;
+use crate::text::ModelText;
 
 /// Parses `pieces` and returns the joined content, reasoning and tool calls.
 fn parse(config: &ParserConfig, pieces: &[&str]) -> (String, String, Vec<(String, Value)>) {

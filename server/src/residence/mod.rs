@@ -1,8 +1,7 @@
 //! The HTTP side of a node that can swap models or sleep.
 //!
-//! Such a node has one [`ServerState`] without a model, which receives all requests, and one for each model while that
-//! is resident. A [`Residence`] feeds the requests to the [state machine](distkv_cluster::residency), and passes its
-//! [orders](Order) to whoever loads the models. `routes` hands a request to its model, and `report` describes it all.
+//! A [`Residence`] feeds the requests that wait for their models to the [state machine](distkv_cluster::residency), and
+//! passes its [orders](Order) to whoever loads the models. `routes` has those for sleep, and `report` describes it all.
 
 mod report;
 mod routes;
@@ -11,36 +10,27 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::Router;
 use distkv_cluster::control::ledger::Ledger;
-use distkv_cluster::control::residency_row::{ModelId, ResidencyRow, Stage};
-use distkv_cluster::control::row::Row;
-use distkv_cluster::residency::price::{self, Pressure, Site};
-use distkv_cluster::residency::{Input, Listed, LoadFailed, Outlook, Refusal, Residency, ResidencyAction, Ticket};
-use distkv_engine::node::{ClusterView, Saved};
-use distkv_kv::rblock::InstanceId;
-use serde_json::Value;
+use distkv_cluster::control::residency_row::{ModelId, ResidencyRow};
+use distkv_cluster::dispatch::message::Refusal;
+use distkv_cluster::residency::price::{self, Pressure, Site, site_of};
+use distkv_cluster::residency::{Input, Listed, LoadFailed, Outlook, Request, Residency, ResidencyAction, Ticket};
+use distkv_engine::engine::Rejected;
+use distkv_engine::node::ClusterView;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::error::ApiError;
-use super::health::{is_named, own_entries};
 use super::loading::LoadProgress;
-use super::state::ServerState;
 use report::Counters;
 
-pub(super) use routes::{SLEEP_PATHS, Verdict, forwarded, routes};
+pub(super) use routes::{SLEEP_PATHS, routes};
 
+const DRAINING: Refusal = Refusal::Engine(Rejected::Draining);
 const TICK: Duration = Duration::from_millis(100);
 
 /// A model that the node may load, as far as that is known from its configuration.
 pub struct KnownModel {
-    /// The first is the one in responses.
-    pub names: Vec<String>,
-    /// The path that the model is loaded from.
-    pub root: String,
-    /// The names and paths of the adapters that are loaded with it.
-    pub adapters: Vec<(String, String)>,
-    pub max_len: usize,
+    /// Its served name.
+    pub name: String,
     /// An estimate.
     pub load: Duration,
     pub is_always_resident: bool,
@@ -48,7 +38,7 @@ pub struct KnownModel {
 
 pub struct ResidenceConfig {
     pub models: Vec<KnownModel>,
-    /// The key of the [relay](super::Relay), from which the models get their ids.
+    /// The key of the [member](super::peer::Member), from which the models get their IDs.
     pub key: [u8; 32],
     pub max_waiting: usize,
     pub can_sleep: bool,
@@ -65,26 +55,12 @@ pub enum Order {
     Load(usize, Arc<LoadProgress>),
 }
 
-/// The model on the device.
-#[derive(Clone)]
-struct Resident {
-    model: usize,
-    state: Arc<ServerState>,
-    /// That of its instance.
-    view: ClusterView,
-    /// The routes for requests that have been authorized, and for those that other nodes forward.
-    api: Router,
-}
-
 struct Inner {
     residency: Residency,
-    /// Each model's entries of `/v1/models`, as of the last time that it was resident.
-    entries: Vec<Vec<Value>>,
-    /// The desired state of each model that takes updates, as of the same time.
-    saved: BTreeMap<ModelId, Saved>,
-    waiters: BTreeMap<Ticket, oneshot::Sender<Result<Resident, ApiError>>>,
+    waiters: BTreeMap<Ticket, oneshot::Sender<Result<(), Refusal>>>,
     last_ticket: Ticket,
-    resident: Option<Resident>,
+    /// That of the resident instance.
+    resident_view: Option<ClusterView>,
     /// The model that was loaded last, or is being loaded.
     latest: usize,
     progress: Arc<LoadProgress>,
@@ -106,8 +82,8 @@ pub struct Residence {
     counters: Counters,
 }
 
-/// A request's place in the queue.
-struct Place(Arc<Residence>, Ticket);
+/// A request's place in the queue. Once it is admitted, this keeps its model resident.
+pub(crate) struct Place(Arc<Residence>, Ticket);
 
 impl Drop for Place {
     fn drop(&mut self) {
@@ -117,29 +93,20 @@ impl Drop for Place {
     }
 }
 
-/// Keeps a request's model resident until it is dropped.
-#[derive(Clone)]
-pub(crate) struct Admission {
-    resident: Resident,
-    _place: Arc<Place>,
-}
-
 impl Residence {
     /// Call it in a runtime. It begins with the order to open the model `first`.
     pub fn start(config: ResidenceConfig, first: usize) -> (Arc<Self>, mpsc::UnboundedReceiver<Order>) {
         let ResidenceConfig { models, key, max_waiting, can_sleep, view, publish } = config;
         let listed = |model: &KnownModel| Listed {
-            id: ModelId::of(&key, &model.names[0]),
+            id: ModelId::of(&key, &model.name),
             load: model.load,
             is_always_resident: model.is_always_resident,
         };
         let inner = Inner {
             residency: Residency::new(models.iter().map(listed), max_waiting),
-            entries: models.iter().map(report::entries).collect(),
-            saved: BTreeMap::new(),
             waiters: BTreeMap::new(),
             last_ticket: 0,
-            resident: None,
+            resident_view: None,
             latest: first,
             progress: Arc::default(),
             published: ResidencyRow::default(),
@@ -147,7 +114,7 @@ impl Residence {
         };
         let (orders, receiver) = mpsc::unbounded_channel();
         let residence = Arc::new(Self {
-            names: models.into_iter().map(|mut model| model.names.swap_remove(0)).collect(),
+            names: models.into_iter().map(|model| model.name).collect(),
             can_sleep,
             view,
             publish,
@@ -174,112 +141,73 @@ impl Residence {
         self.feed(Input::Opened(result));
     }
 
-    /// `instance` has the state that serves the model, and its view of the cluster. `took` is the time of the load.
-    pub fn loaded(&self, took: Duration, instance: Result<(Arc<ServerState>, ClusterView), LoadFailed>) {
+    /// `instance` is the new instance's view of the cluster. `took` is the time of the load.
+    pub fn loaded(&self, took: Duration, instance: Result<ClusterView, LoadFailed>) {
         let mut inner = self.lock();
-        let model = inner.latest;
-        let result = instance.map(|(state, view)| {
-            inner.resident = Some(Resident { model, api: routes::of_model(&state), state, view });
-        });
-        self.counters.count_load(&self.names[model], took, &result);
+        let result = instance.map(|view| inner.resident_view = Some(view));
+        self.counters.count_load(&self.names[inner.latest], took, &result);
         self.apply(&mut inner, Input::Loaded(result));
     }
 
-    /// Lets go of the resident model, whose requests have ended.
-    pub fn vacate(&self) {
-        let mut inner = self.lock();
-        if let Some(Resident { model, state, .. }) = inner.resident.take() {
-            inner.entries[model] = report::current_entries(&inner.entries[model], own_entries(&state));
-            let (id, Some(api)) = (inner.published.models[model].id, &state.updates) else { return };
-            inner.saved.insert(id, api.updates.save());
-        }
-    }
-
-    pub(super) fn saved(&self, model: ModelId) -> Option<Saved> {
-        self.lock().saved.get(&model).cloned()
-    }
-
-    /// `took` is the time since [`vacate`](Self::vacate).
+    /// `took` is the time since the instance's last request has ended.
     pub fn unloaded(&self, took: Duration) {
         self.counters.count_unload(took);
-        self.feed(Input::Unloaded(took));
+        let mut inner = self.lock();
+        inner.resident_view = None;
+        self.apply(&mut inner, Input::Unloaded(took));
     }
 
-    pub(super) fn resident(&self) -> Option<Arc<ServerState>> {
-        self.lock().resident.as_ref().map(|resident| resident.state.clone())
-    }
-
-    /// Fails the waiting requests, and starts no further load.
+    /// Refuses the waiting requests, and starts no further load.
     pub(super) fn drain(&self) {
         let mut inner = self.lock();
         inner.is_draining = true;
-        std::mem::take(&mut inner.waiters).into_values().for_each(|waiter| _ = waiter.send(Err(ApiError::draining())));
-        inner.resident.iter().for_each(|resident| resident.state.drain());
+        std::mem::take(&mut inner.waiters).into_values().for_each(|waiter| _ = waiter.send(Err(DRAINING)));
         self.changed.send_replace(());
     }
 
-    /// Fails while the node sleeps.
-    pub(super) fn check_awake(&self) -> Result<(), ApiError> {
-        if self.lock().residency.is_asleep() { Err(asleep()) } else { Ok(()) }
+    pub(super) fn is_asleep(&self) -> bool {
+        self.lock().residency.is_asleep()
     }
 
-    pub(super) fn first_name(&self) -> &str {
-        &self.names[0]
-    }
-
-    /// The model that has this name, or an adapter of this name.
-    pub(super) fn find(&self, name: &str) -> Option<usize> {
-        let inner = self.lock();
-        let resident = inner.resident.as_ref();
-        let is_listed = |(model, entries): &(usize, &Vec<Value>)| match resident.filter(|it| it.model == *model) {
-            Some(resident) => resident.state.serves(name),
-            None => entries.iter().any(|entry| is_named(entry, name)),
-        };
-        inner.entries.iter().enumerate().find(is_listed).map(|(model, _)| model)
-    }
-
-    /// Without a name, it is the first model.
-    fn select(&self, name: Option<&String>) -> Result<usize, ApiError> {
-        name.map_or(Ok(0), |name| {
-            self.find(name).ok_or_else(|| ApiError::unknown_model(name, &self.names.join("`, `")))
-        })
-    }
-
-    pub(super) fn id(&self, model: usize) -> ModelId {
-        self.lock().published.models[model].id
+    /// The model that takes requests now.
+    pub(super) fn serving(&self) -> Option<usize> {
+        self.lock().residency.serving()
     }
 
     /// It is newer than the one in the ledger.
     pub(super) fn row(&self) -> ResidencyRow {
-        self.row_of(&self.lock())
+        self.lock().residency.row(self.start.elapsed())
     }
 
-    fn row_of(&self, inner: &Inner) -> ResidencyRow {
-        let row = inner.residency.row(self.start.elapsed());
-        ResidencyRow { progress: inner.progress.percent().filter(|_| row.stage == Stage::Loading).unwrap_or(0), ..row }
-    }
-
-    /// Waits until `model` is resident.
-    pub(super) async fn admit(self: &Arc<Self>, model: usize) -> Result<Admission, ApiError> {
+    /// Returns when the request's model is resident. If it has to wait for that, `waits` is called.
+    pub(super) async fn admit(self: &Arc<Self>, request: Request, waits: impl FnOnce()) -> Result<Place, Refusal> {
         let (sender, mut decision) = oneshot::channel();
-        let _place = {
+        let place = {
             let mut inner = self.lock();
-            if inner.is_draining {
-                return Err(ApiError::draining());
-            }
             inner.last_ticket += 1;
             let ticket = inner.last_ticket;
-            inner.waiters.insert(ticket, sender);
-            self.apply(&mut inner, Input::Request(ticket, model));
-            Arc::new(Place(self.clone(), ticket))
+            if inner.is_draining {
+                // The resident model stays to the end, for the node's own requests.
+                _ = sender.send((inner.residency.serving() == Some(request.model)).then_some(()).ok_or(DRAINING));
+            } else {
+                inner.waiters.insert(ticket, sender);
+                self.apply(&mut inner, Input::Request(ticket, request));
+            }
+            Place(self.clone(), ticket)
         };
         if let Ok(decision) = decision.try_recv() {
-            return Ok(Admission { resident: decision?, _place });
+            return decision.map(|()| place);
         }
+        waits();
         let arrived = Instant::now();
-        let resident = decision.await.unwrap_or_else(|_| Err(ApiError::draining()))?;
+        decision.await.unwrap_or(Err(DRAINING))?;
         self.counters.count_wait(arrived.elapsed());
-        Ok(Admission { resident, _place })
+        Ok(place)
+    }
+
+    /// Like [`admit`](Self::admit), for an operator's call, which no limit on the queue applies to.
+    pub(super) async fn load(self: &Arc<Self>, model: usize) -> Result<Place, Refusal> {
+        self.admit(Request { model, tenant: 0, has_place: true }, || {}).await
     }
 
     fn tick(&self) {
@@ -289,9 +217,10 @@ impl Residence {
         });
         let mut inner = self.lock();
         let load = |own, ledger: &Ledger| ledger.get(own).map(|row| (Pressure::of(row), price::is_needed(row, ledger)));
-        let (pressure, is_needed) = inner.resident.as_ref().and_then(|it| it.view.read(load)).unwrap_or_default();
-        let own = Site { id, row: self.row_of(&inner), pressure };
-        let outlook = Outlook { is_needed, ..price::outlook(&own, inner.residency.listed(), &others) };
+        let (pressure, is_needed) = inner.resident_view.as_ref().and_then(|view| view.read(load)).unwrap_or_default();
+        let own = Site { id, row: inner.residency.row(self.start.elapsed()), pressure };
+        let progress = inner.progress.percent().unwrap_or(0);
+        let outlook = Outlook { is_needed, progress, ..price::outlook(&own, inner.residency.listed(), &others) };
         self.apply(&mut inner, Input::Tick(outlook));
     }
 
@@ -312,7 +241,7 @@ impl Residence {
             order.into_iter().for_each(|order| _ = self.orders.send(order));
         }
         if is_news {
-            let row = self.row_of(inner);
+            let row = inner.residency.row(self.start.elapsed());
             if row != inner.published {
                 (self.publish)(row.clone());
                 inner.published = row;
@@ -323,8 +252,10 @@ impl Residence {
 
     fn execute(&self, inner: &mut Inner, action: ResidencyAction) -> Option<Order> {
         let (ticket, decision) = match action {
-            ResidencyAction::Admit(ticket) => (ticket, Ok(inner.resident.clone().expect("a model is resident"))),
-            ResidencyAction::Refuse(ticket, refusal) => (ticket, Err(self.error(refusal))),
+            ResidencyAction::Admit(ticket) => (ticket, Ok(())),
+            ResidencyAction::Refuse(ticket, refusal) => {
+                (ticket, Err(Refusal::of_load(refusal, |model| self.names[model].clone())))
+            }
             ResidencyAction::Open(model) => return Some(Order::Open(model)),
             ResidencyAction::Close => return Some(Order::Close),
             ResidencyAction::Unload => return Some(Order::Unload),
@@ -338,41 +269,7 @@ impl Residence {
         None
     }
 
-    fn error(&self, refusal: Refusal) -> ApiError {
-        let unavailable = |cause: &str| ApiError {
-            code: "model_unavailable",
-            retry_after: Some(10),
-            ..ApiError::not_ready(&format!("the model is not loaded, and this node cannot make room for it: {cause}"))
-        };
-        match refusal {
-            Refusal::Failed(LoadFailed(cause)) => ApiError { code: LOAD_FAILED, ..ApiError::internal(cause) },
-            Refusal::Asleep => asleep(),
-            Refusal::Pinned(model) => unavailable(&format!("`{}` is always resident", self.names[model])),
-            Refusal::Needed => unavailable("running requests have borrowed its memory, and fit nowhere else"),
-            Refusal::Full => ApiError::overloaded("overloaded: too many requests are waiting for their models to load"),
-        }
-    }
-
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// The code of the error after which no further node is tried, because each would unload its model in vain.
-pub(super) const LOAD_FAILED: &str = "model_load_failed";
-
-fn asleep() -> ApiError {
-    ApiError { code: "sleeping", retry_after: Some(10), ..ApiError::not_ready("the node is asleep; POST /wake_up") }
-}
-
-/// The row of the instance that `parent` has at present.
-pub(super) fn child_of(parent: InstanceId, ledger: &Ledger) -> Option<&Row> {
-    ledger.rows().filter(|row| row.profile.parent == Some(parent)).min_by_key(|row| row.service as u8)
-}
-
-/// `None` unless `row` is a parent's.
-fn site_of(row: &Row, ledger: &Ledger) -> Option<Site> {
-    let residency = row.residency.as_deref()?.clone();
-    let pressure = child_of(row.instance, ledger).map(Pressure::of).unwrap_or_default();
-    Some(Site { id: row.instance, row: residency, pressure })
 }

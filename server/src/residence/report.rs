@@ -1,4 +1,4 @@
-//! What a node that can swap models or sleep tells in `/v1/models`, `/cluster` and `/metrics`.
+//! What a node that can swap models or sleep tells in `/cluster` and `/metrics`.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -16,9 +16,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use serde_json::{Value, json};
 
-use super::{KnownModel, Residence};
-use crate::health::{adapter_entry, model_entry, own_entries};
-use crate::state::unix_time;
+use super::Residence;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ModelLabel {
@@ -63,41 +61,11 @@ impl Counters {
     }
 }
 
-/// The entries of `/v1/models` for a model that has not been loaded yet.
-pub(super) fn entries(model: &KnownModel) -> Vec<Value> {
-    let KnownModel { names, root, adapters, max_len, .. } = model;
-    let adapter =
-        |(name, path): &(String, String)| adapter_entry(model_entry(name, unix_time(), path, *max_len), &names[0]);
-    names
-        .iter()
-        .map(|name| model_entry(name, unix_time(), root, *max_len))
-        .chain(adapters.iter().map(adapter))
-        .collect()
-}
-
-/// The entries of a resident model, which keeps its time of creation from load to load.
-pub(super) fn current_entries(earlier: &[Value], mut entries: Vec<Value>) -> Vec<Value> {
-    for entry in entries.iter_mut().filter(|entry| entry["parent"].is_null()) {
-        entry["created"] = earlier[0]["created"].clone();
-    }
-    entries
-}
-
 impl Residence {
-    /// Each model's entries of `/v1/models`.
-    pub(crate) fn listing(&self) -> Vec<Vec<Value>> {
-        let inner = self.lock();
-        let mut listing = inner.entries.clone();
-        if let Some(resident) = &inner.resident {
-            listing[resident.model] = current_entries(&listing[resident.model], own_entries(&resident.state));
-        }
-        listing
-    }
-
     /// The requests that wait for their models, as entries of `waits` in `/cluster`.
     pub(crate) fn waits(&self) -> Vec<Value> {
         let (inner, now) = (self.lock(), self.start.elapsed());
-        let row = self.row_of(&inner);
+        let row = inner.residency.row(now);
         let current = row.current.map(|model| &self.names[usize::from(model)]);
         let wait = |(ticket, model, since): (_, usize, Duration)| {
             let name = &self.names[model];
@@ -118,7 +86,7 @@ impl Residence {
     }
 
     /// Registers the metrics that outlive the resident model.
-    pub fn register(self: &Arc<Self>, registry: &mut Registry) {
+    pub(crate) fn register(self: &Arc<Self>, registry: &mut Registry) {
         let Counters { loads, failures, swapping, waits } = &self.counters;
         registry.register("model_loads", "Loads that have succeeded", loads.clone());
         registry.register("model_load_failures", "Loads that have failed", failures.clone());

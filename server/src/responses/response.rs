@@ -1,9 +1,10 @@
 //! Writes the output as the items and events of the Responses API.
 
 use distkv_model::sampler::TokenLogprobs;
+use futures_util::future::BoxFuture;
 use serde_json::{Map, Value, json};
 
-use super::store::PendingEntry;
+use super::locate::PendingEntry;
 use super::tools::{Declared, ToolKind, Toolbox, custom_input};
 use crate::arrival::Origin;
 use crate::blocks::{Block, Blocks, Change, Kind};
@@ -12,8 +13,8 @@ use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::{Finish, OutputToken};
 use crate::job::{ChoiceOutput, ResponseFormatter, SseEvent, Usage};
+use crate::model::Model;
 use crate::parser::{OutputParser, ParserConfig, Part, ToolCallFormat};
-use crate::state::Model;
 
 /// The request fields that the response echoes, with their defaults.
 pub(super) fn echoed_fields(fields: &Fields, is_stored: bool) -> Map<String, Value> {
@@ -46,6 +47,7 @@ pub(super) struct ResponsesFormatter {
     events: Events,
     /// `None` if the response is not to be stored.
     entry: Option<PendingEntry>,
+    storing: Option<BoxFuture<'static, ()>>,
 }
 
 /// Turns the changes of output blocks into events.
@@ -123,7 +125,7 @@ impl Events {
             None if block.kind == Kind::Reasoning => "rs",
             None => "msg",
         };
-        let [item, call] = self.origin.part_ids(self.items.len());
+        let (item, call) = (self.origin.new_item_id(), rand::random());
         let call = tool.map(|tool| (call_id(self.call_format, call), tool));
         self.items.push(Item { id: format!("{prefix}_{item:032x}"), call, status: "in_progress" });
     }
@@ -196,6 +198,7 @@ impl ResponsesFormatter {
             blocks: Blocks::default(),
             events: Events { origin, toolbox, call_format, items: Vec::new(), sent: 0, truncated: false },
             entry,
+            storing: None,
         }
     }
 
@@ -224,9 +227,7 @@ impl ResponsesFormatter {
     fn complete(&mut self, usage: &Usage) -> (&'static str, Value) {
         let status = if self.events.truncated { "incomplete" } else { "completed" };
         let response = self.body(status, Some(usage));
-        if let Some(entry) = self.entry.take() {
-            entry.complete(&response);
-        }
+        self.storing = self.entry.take().map(|entry| Box::pin(entry.complete(&response)) as _);
         (status, response)
     }
 
@@ -291,5 +292,9 @@ impl ResponseFormatter for ResponsesFormatter {
         drop(self.on_text(0, &choice.text, &[]));
         drop(self.on_finish(0, &choice.end));
         self.complete(usage).1
+    }
+
+    fn storing(&mut self) -> Option<BoxFuture<'static, ()>> {
+        self.storing.take()
     }
 }

@@ -1,20 +1,82 @@
-//! Recent responses, kept in memory for `previous_response_id` and item references.
+//! The recent responses that this node keeps in memory, for `previous_response_id` and item references.
 //!
 //! An entry holds only its own turn and names the one before it, so a conversation takes memory in proportion to its
 //! length. Using a response counts as using all of its ancestors.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
-
-use crate::error::ApiError;
-use crate::keys::Caller;
 
 /// What an entry and each of its items take in the maps, roughly.
 const OVERHEAD_BYTES: usize = 256;
-const NOT_STORED: &str = "Responses are kept in the memory of the node that served them, until it restarts or needs the \
-                          room (--response-store); send the whole conversation as `input`";
+/// A request may refer to every item of a long conversation, which is marked as used only once in this time.
+const ITEM_USE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Serialized JSON, because a `Value` takes many times the memory. Clones share the text.
+#[derive(Clone)]
+pub struct Json(Arc<str>);
+
+impl Json {
+    pub(super) fn of(value: &Value) -> Self {
+        Self(value.to_string().into())
+    }
+}
+
+impl Deref for Json {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Serialize for Json {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Json {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&str>::deserialize(deserializer).map(|text| Self(text.into()))
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Entry {
+    pub(super) previous: Option<String>,
+    pub(super) input: Vec<Json>,
+    /// Items with their IDs.
+    pub(super) output: Vec<(String, Json)>,
+    pub(super) response: Json,
+}
+
+/// What this node or another asks of a store.
+#[derive(Clone, Serialize, Deserialize)]
+pub enum StoreCall {
+    History { id: String, max_bytes: usize },
+    Item(String),
+    Get(String),
+    Delete(String),
+    Insert(String, Entry),
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum StoreReply {
+    Missing,
+    /// The items of a response and of its ancestors, the latest first. They end at one that this node lacks, which is
+    /// then `previous`, or once they exceed the limit.
+    History {
+        items: Vec<Json>,
+        previous: Option<String>,
+    },
+    Found(Json),
+    Done,
+}
 
 /// Evicts the least recently used responses to stay within its capacity. A caller finds only its own API key's responses.
 pub(crate) struct ResponseStore {
@@ -24,7 +86,7 @@ pub(crate) struct ResponseStore {
 
 #[derive(Default)]
 struct Contents {
-    entries: HashMap<String, Entry>,
+    entries: HashMap<String, Slot>,
     /// Response IDs by the time of their last use.
     by_use: BTreeMap<u64, String>,
     /// The response ID of each output item.
@@ -33,19 +95,15 @@ struct Contents {
     bytes: usize,
 }
 
-/// All JSON is serialized, because a `Value` takes many times the memory.
-struct Entry {
+struct Slot {
+    entry: Entry,
     tenant: u64,
-    previous: Option<String>,
-    input: Vec<Arc<str>>,
-    /// Items with their IDs.
-    output: Vec<(String, Arc<str>)>,
-    response: Arc<str>,
-    used: u64,
+    /// Its key in `by_use`, and the time of that use.
+    used: (u64, Instant),
 }
 
 impl Entry {
-    fn items(&self) -> impl DoubleEndedIterator<Item = &Arc<str>> {
+    fn items(&self) -> impl DoubleEndedIterator<Item = &Json> {
         self.input.iter().chain(self.output.iter().map(|(_, item)| item))
     }
 
@@ -55,28 +113,72 @@ impl Entry {
 }
 
 impl Contents {
-    fn get(&self, id: &str, caller: Caller) -> Option<&Entry> {
-        self.entries.get(id).filter(|entry| entry.tenant == caller.tenant)
+    fn get(&self, id: &str, tenant: u64) -> Option<&Slot> {
+        self.entries.get(id).filter(|slot| slot.tenant == tenant)
     }
 
     /// Marks a response and its ancestors as used. The oldest comes last, so no entry is evicted before its successors.
     fn touch(&mut self, id: &str) {
-        let mut next = Some(id.to_owned());
+        let (mut next, began, now) = (Some(id.to_owned()), self.clock, Instant::now());
+        // Another node could send entries that name each other.
         while let Some(id) = next.take()
-            && let Some(entry) = self.entries.get_mut(&id)
+            && let Some(slot) = self.entries.get_mut(&id).filter(|slot| slot.used.0 <= began)
         {
             self.clock += 1;
-            self.by_use.remove(&std::mem::replace(&mut entry.used, self.clock));
+            self.by_use.remove(&std::mem::replace(&mut slot.used, (self.clock, now)).0);
             self.by_use.insert(self.clock, id);
-            next.clone_from(&entry.previous);
+            next.clone_from(&slot.entry.previous);
         }
     }
 
     fn remove(&mut self, id: &str) {
-        let Some(entry) = self.entries.remove(id) else { return };
-        self.by_use.remove(&entry.used);
+        let Some(Slot { entry, used, .. }) = self.entries.remove(id) else { return };
+        self.by_use.remove(&used.0);
         entry.output.iter().for_each(|(item, _)| drop(self.items.remove(item)));
         self.bytes -= entry.bytes();
+    }
+
+    fn history(&mut self, id: &str, max_bytes: usize, tenant: u64) -> Option<StoreReply> {
+        let (mut items, mut bytes, mut next) = (Vec::new(), 0, Some(id));
+        self.get(id, tenant)?;
+        for _ in 0..self.entries.len() {
+            let Some(Slot { entry, .. }) = next.and_then(|id| self.get(id, tenant)).filter(|_| bytes <= max_bytes)
+            else {
+                break;
+            };
+            items.extend(entry.items().rev().cloned());
+            bytes += entry.items().map(|item| item.len()).sum::<usize>();
+            next = entry.previous.as_deref();
+        }
+        let previous = next.map(str::to_owned);
+        self.touch(id);
+        Some(StoreReply::History { items, previous })
+    }
+
+    fn item(&mut self, id: &str, tenant: u64) -> Option<Json> {
+        let response = self.items.get(id)?.clone();
+        let Slot { entry, used, .. } = self.get(&response, tenant)?;
+        let item = entry.output.iter().find(|(item, _)| item == id)?.1.clone();
+        if used.1.elapsed() > ITEM_USE_INTERVAL {
+            self.touch(&response);
+        }
+        Some(item)
+    }
+
+    fn insert(&mut self, id: String, entry: Entry, tenant: u64, capacity: usize) {
+        // It would evict everything else, and then itself.
+        if entry.bytes() > capacity || self.entries.contains_key(&id) {
+            return;
+        }
+        self.bytes += entry.bytes();
+        self.items.extend(entry.output.iter().map(|(item, _)| (item.clone(), id.clone())));
+        self.entries.insert(id.clone(), Slot { entry, tenant, used: (0, Instant::now()) });
+        self.touch(&id);
+        while self.bytes > capacity
+            && let Some((_, oldest)) = self.by_use.pop_first()
+        {
+            self.remove(&oldest);
+        }
     }
 }
 
@@ -86,118 +188,25 @@ impl ResponseStore {
         Self { capacity, contents: Mutex::default() }
     }
 
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.capacity > 0
     }
 
-    fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    /// For a caller whose key is that of `tenant`.
+    pub(crate) fn answer(&self, call: StoreCall, tenant: u64) -> StoreReply {
+        let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
+        let reply = match call {
+            StoreCall::History { id, max_bytes } => contents.history(&id, max_bytes, tenant),
+            StoreCall::Item(id) => contents.item(&id, tenant).map(StoreReply::Found),
+            StoreCall::Get(id) => contents.get(&id, tenant).map(|slot| StoreReply::Found(slot.entry.response.clone())),
+            StoreCall::Delete(id) => {
+                contents.get(&id, tenant).is_some().then(|| contents.remove(&id)).map(|()| StoreReply::Done)
+            }
+            StoreCall::Insert(id, entry) => {
+                contents.insert(id, entry, tenant, self.capacity);
+                Some(StoreReply::Done)
+            }
+        };
+        reply.unwrap_or(StoreReply::Missing)
     }
-
-    pub(crate) fn has(&self, id: &str, caller: Caller) -> bool {
-        self.lock().get(id, caller).is_some()
-    }
-
-    /// The input and output items of a response and of all before it, oldest first.
-    pub(crate) fn history(&self, id: &str, caller: Caller) -> Result<Vec<Arc<str>>, ApiError> {
-        let mut contents = self.lock();
-        let (mut items, mut next) = (Vec::new(), Some(id));
-        while let Some(current) = next {
-            let entry = contents.get(current, caller).ok_or_else(|| ApiError {
-                code: "previous_response_not_found",
-                ..not_found("Previous response", id, "previous_response_id")
-            })?;
-            items.extend(entry.items().rev().cloned());
-            next = entry.previous.as_deref();
-        }
-        contents.touch(id);
-        items.reverse();
-        Ok(items)
-    }
-
-    /// Looks up output items, given their IDs with their indices in `input`.
-    pub(super) fn items<'a>(
-        &self,
-        ids: impl Iterator<Item = (usize, &'a str)>,
-        caller: Caller,
-    ) -> Result<BTreeMap<usize, Arc<str>>, ApiError> {
-        let mut contents = self.lock();
-        let (started, mut found) = (contents.clock, BTreeMap::new());
-        for (index, id) in ids {
-            let find = || {
-                let response = contents.items.get(id)?;
-                let entry = contents.get(response, caller)?;
-                let (_, item) = entry.output.iter().find(|(item, _)| item == id)?;
-                Some((item.clone(), (entry.used <= started).then(|| response.clone())))
-            };
-            let (item, untouched) = find().ok_or_else(|| not_found("Item", id, &format!("input[{index}]")))?;
-            untouched.iter().for_each(|response| contents.touch(response));
-            found.insert(index, item);
-        }
-        Ok(found)
-    }
-
-    pub(super) fn response(&self, id: &str, caller: Caller) -> Option<Arc<str>> {
-        Some(self.lock().get(id, caller)?.response.clone())
-    }
-
-    /// Returns false if there is no such response.
-    pub(super) fn delete(&self, id: &str, caller: Caller) -> bool {
-        let mut contents = self.lock();
-        let exists = contents.get(id, caller).is_some();
-        if exists {
-            contents.remove(id);
-        }
-        exists
-    }
-
-    fn insert(&self, id: &str, entry: Entry) {
-        // It would evict everything else, and then itself.
-        if entry.bytes() > self.capacity {
-            return;
-        }
-        let mut contents = self.lock();
-        contents.bytes += entry.bytes();
-        contents.items.extend(entry.output.iter().map(|(item, _)| (item.clone(), id.to_owned())));
-        contents.entries.insert(id.to_owned(), entry);
-        contents.touch(id);
-        while contents.bytes > self.capacity
-            && let Some((_, oldest)) = contents.by_use.pop_first()
-        {
-            contents.remove(&oldest);
-        }
-    }
-}
-
-/// The input of a running response, which is stored when it has its output.
-pub(super) struct PendingEntry {
-    store: Arc<ResponseStore>,
-    tenant: u64,
-    previous: Option<String>,
-    input: Vec<Arc<str>>,
-}
-
-impl PendingEntry {
-    pub(super) fn new(store: Arc<ResponseStore>, caller: Caller, previous: Option<String>, input: &[Value]) -> Self {
-        let input = input.iter().map(|item| item.to_string().into()).collect();
-        Self { store, tenant: caller.tenant, previous, input }
-    }
-
-    pub(super) fn complete(self, response: &Value) {
-        let Self { store, tenant, previous, input } = self;
-        let id = |object: &Value| object["id"].as_str().unwrap_or_default().to_owned();
-        let items = response["output"].as_array().into_iter().flatten();
-        let output = items.map(|item| (id(item), item.to_string().into())).collect();
-        let entry = Entry { tenant, previous, input, output, response: response.to_string().into(), used: 0 };
-        store.insert(&id(response), entry);
-    }
-}
-
-/// Whether a request has failed for a response or an item that this node has not stored.
-pub(crate) fn is_not_stored(error: &ApiError) -> bool {
-    error.message.ends_with(NOT_STORED)
-}
-
-fn not_found(what: &str, id: &str, field: &str) -> ApiError {
-    ApiError::field(field, format!("{what} with id '{id}' not found. {NOT_STORED}"))
 }

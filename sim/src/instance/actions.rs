@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use distkv_cluster::dispatch::message::Output;
+use distkv_schedule::sequence::SeqId;
 use distkv_schedule::waits::Waiter;
 
 use crate::network::{Port, Slot};
 use crate::packet::Packet;
+use crate::path::Weights;
 use crate::transfers::{self, Timer};
 
 /// A message on a simulated connection.
@@ -15,6 +18,11 @@ pub enum Payload {
     Control(Vec<u8>),
     Lane(Packet),
     Transfer(transfers::Packet),
+    /// An encoded message or frame of the [request path](crate::path).
+    Link {
+        bytes: Vec<u8>,
+        is_large: bool,
+    },
 }
 
 /// An action or notification from an instance to the event loop.
@@ -57,31 +65,29 @@ pub enum SimAction {
     },
     /// A step computed tokens of a request that it had not computed before; now it has `tokens`.
     Progress {
-        request: u64,
+        request: usize,
         tokens: usize,
     },
-    /// A request produced its first token.
-    Started {
-        request: u64,
+    /// The engine has queued a request as this sequence.
+    Received {
+        seq: SeqId,
+        request: usize,
     },
-    /// A request completed.
-    Finished {
-        request: u64,
-        output: Vec<u32>,
-        /// Prompt tokens that came from a cache.
+    Cancelled(SeqId),
+    /// A request is about to get its first token, and this many of its prompt tokens came from a cache.
+    Prefilled {
+        request: usize,
         cached: usize,
     },
-    /// The memory that this instance can reach cannot hold another token of a request.
+    Output {
+        seq: SeqId,
+        request: usize,
+        output: Output<Weights>,
+    },
+    /// The memory that this instance can reach cannot hold more than these tokens of a request. Its last output follows.
     Exhausted {
-        request: u64,
-        output: Vec<u32>,
-        cached: usize,
-        reason: String,
-    },
-    /// A request needs the memory of an avoided creditor, so its client gets a 503.
-    Unavailable {
-        request: u64,
-        reason: String,
+        request: usize,
+        tokens: usize,
     },
     /// This instance avoids a creditor for this long.
     Avoided {

@@ -1,27 +1,29 @@
-//! A simulated instance's requests: routing, intake and output.
+//! A simulated instance's requests: intake and output.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use distkv_cluster::policy::routing::{self, Demand, Load, Ticket};
+use distkv_cluster::dispatch::message::Output;
+use distkv_cluster::policy::routing::Load;
 use distkv_cluster::step_loop::Verdict;
-use distkv_kv::rblock::InstanceId;
 use distkv_schedule::batch::BatchItem;
 use distkv_schedule::cooperative::wire::Score;
-use distkv_schedule::failure::RequestError;
+use distkv_schedule::failure::{FinishReason, RequestError};
 use distkv_schedule::fairness::Flow;
 use distkv_schedule::sequence::{NewSequence, SeqId, Sequence};
 use distkv_workload::Job;
 
 use super::{Instance, SimAction};
+use crate::path::Weights;
 
 struct Running {
-    request: u64,
+    request: usize,
     tenant: u64,
-    output: Vec<u32>,
+    prompt: usize,
+    /// Includes the tokens of earlier runners.
+    generated: usize,
     want: usize,
-    /// Cached prompt tokens as of the first output token.
-    cached: usize,
+    has_started: bool,
     /// High-water mark of the number of tokens with computed KV.
     furthest: usize,
     /// For each position of the prompt, the token whose logprob has yet to arrive.
@@ -29,31 +31,19 @@ struct Running {
 }
 
 impl Instance {
-    /// Chooses the runner of a request that arrives at this node: this instance, or an `eligible` other.
-    pub fn route(
-        &mut self,
-        now: Duration,
-        demand: &Demand<'_>,
-        eligible: impl Fn(InstanceId) -> bool,
-    ) -> (InstanceId, Ticket) {
-        let mut others = routing::candidates(self.id, self.worker.control.controller().ledger());
-        others.retain(|other| eligible(other.instance));
-        let (usage, stats) = (
-            self.worker.control.controller().rmanager().usage(self.worker.setup.cost.tier),
-            self.steps.iteration.scheduler.stats(),
-        );
-        let here = Load {
+    pub fn load(&self) -> Load {
+        let usage = self.worker.control.controller().rmanager().usage(self.worker.setup.cost.tier);
+        let stats = self.steps.iteration.scheduler.stats();
+        Load {
             total: usage.total,
             free: usage.free,
             cached: usage.cached,
             lent: usage.lent,
             running: stats.running as u32,
-            waiting: (stats.waiting - stats.deferred) as u32,
-            queued: 0,
-            backlog: self.backlog(),
-        };
-        let route = self.router.route(now, demand, &here, &others);
-        (route.target.map_or(self.id, |target| target.instance), route.ticket)
+            waiting: (stats.waiting - stats.deferred).saturating_sub(self.unseen.len() + self.cancelled.len()) as u32,
+            queued: self.unseen.len() as u32,
+            backlog: if self.unseen.is_empty() { self.backlog() } else { self.seen_backlog },
+        }
     }
 
     /// An engine's admission check for a request that has `tokens` so far. Avoided creditors count, because a request
@@ -63,9 +53,11 @@ impl Instance {
     }
 
     /// `output` has the tokens that earlier runners have generated.
-    pub fn submit(&mut self, now: Duration, request: u64, (prompt, output): (Vec<u32>, Vec<u32>), job: &Job) {
-        let (seq, want) = (self.next_seq, job.output as usize);
+    pub fn submit(&mut self, now: Duration, index: usize, output: Vec<u32>, job: &Job) -> SeqId {
+        let (seq, want, request) = (self.next_seq, job.output as usize, index as u64);
+        let (prompt, generated) = (job.tokens(request), output.len());
         self.next_seq += 1;
+        self.seen_backlog = self.load().backlog;
         let features = self.worker.setup.features;
         let (salt, variant) = features.salt_and_variant(job);
         // These requests end with a stop token, which a device that runs ahead does not expect.
@@ -79,17 +71,30 @@ impl Instance {
             id: seq,
             prompt,
             limit,
-            generated: output.clone(),
+            generated: output,
             prompt_logprobs: is_scored.then_some(0),
             recorded_from,
             salt,
             flow: Flow { request, arrived_us: job.at.as_micros() as u64, ..Flow::default() },
         });
-        let running = Running { request, tenant: job.tenant, output, want, cached: 0, furthest: 0, unscored };
+        let (tenant, prompt) = (job.tenant, job.prompt as usize);
+        let running =
+            Running { request: index, tenant, prompt, generated, want, has_started: false, furthest: 0, unscored };
+        self.worker.actions.push(SimAction::Received { seq, request: index });
         self.worker.clients.0.insert(seq, running);
+        self.unseen.push(seq);
         if self.steps.iteration.scheduler.stats().is_helping && self.worker.driver.transfers.is_pulling() {
             self.worker.driver.transfers.execute(now, distkv_schedule::cooperative::RingAction::Close);
         }
+        self.work(now);
+        seq
+    }
+
+    /// As in a real engine, this takes effect between two steps.
+    pub fn cancel(&mut self, now: Duration, seq: SeqId) {
+        self.unseen.retain(|unseen| *unseen != seq);
+        self.cancelled.push(seq);
+        self.worker.actions.push(SimAction::Cancelled(seq));
         self.work(now);
     }
 }
@@ -138,14 +143,14 @@ impl Clients {
         if !item.ends {
             return Verdict::Continues;
         }
-        if running.output.is_empty() {
+        if running.generated == 0 {
             assert!(running.unscored.is_empty(), "request {request} lacks logprobs: {:?}", running.unscored);
-            running.cached = sequence.lookup.cached_tokens();
-            actions.push(SimAction::Started { request });
+            actions.push(SimAction::Prefilled { request, cached: sequence.lookup.cached_tokens() });
         }
         for (index, &token) in next.iter().enumerate() {
-            running.output.push(token);
-            if running.output.len() == running.want {
+            running.generated += 1;
+            actions.push(running.output(item.seq, Output::Token { id: token, detail: None }));
+            if running.generated == running.want {
                 break;
             }
             tokens.push(token);
@@ -153,16 +158,39 @@ impl Clients {
                 return Verdict::Continues;
             }
         }
-        let finished = self.0.remove(&item.seq);
-        actions.extend(finished.map(|Running { output, cached, .. }| SimAction::Finished { request, output, cached }));
+        actions.extend(self.0.remove(&item.seq).map(|it| it.output(item.seq, Output::Finished(FinishReason::Length))));
         Verdict::Over
     }
 
-    pub fn give_up(&mut self, seq: SeqId, error: RequestError) -> Option<SimAction> {
-        let Running { request, output, cached, .. } = self.0.remove(&seq)?;
-        Some(match error {
-            RequestError::MemoryUnavailable(reason) => SimAction::Unavailable { request, reason },
-            error => SimAction::Exhausted { request, output, cached, reason: error.to_string() },
-        })
+    /// Reports the sequences of a step that is their first.
+    pub fn start(&mut self, sequences: impl Iterator<Item = SeqId>, actions: &mut Vec<SimAction>) {
+        for seq in sequences {
+            if let Some(running) = self.0.get_mut(&seq).filter(|running| !running.has_started) {
+                running.has_started = true;
+                actions.push(running.output(seq, Output::Started { cached_tokens: 0 }));
+            }
+        }
+    }
+
+    /// As in a real engine, a lack of memory is an error only for a request without output.
+    pub fn give_up(&mut self, seq: SeqId, error: RequestError, actions: &mut Vec<SimAction>) {
+        let Some(running) = self.0.remove(&seq) else { return };
+        let Running { request, prompt, generated, .. } = running;
+        let is_exhausted = !matches!(error, RequestError::MemoryUnavailable(_));
+        actions.extend(is_exhausted.then_some(SimAction::Exhausted { request, tokens: prompt + generated }));
+        let end =
+            if is_exhausted && generated > 0 { Output::Finished(FinishReason::Length) } else { Output::Failed(error) };
+        actions.push(running.output(seq, end));
+    }
+
+    /// Returns false if the sequence has ended already.
+    pub fn remove(&mut self, seq: SeqId) -> bool {
+        self.0.remove(&seq).is_some()
+    }
+}
+
+impl Running {
+    fn output(&self, seq: SeqId, output: Output<Weights>) -> SimAction {
+        SimAction::Output { seq, request: self.request, output }
     }
 }

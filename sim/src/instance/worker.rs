@@ -132,6 +132,7 @@ impl Executor for Worker {
     fn submit(&mut self, iteration: &mut Iteration) {
         self.set_lane_timer(false);
         let (now, batch) = (self.now(), &iteration.batch);
+        self.clients.start(batch.main_sequences(self.setup.cost.block_tokens as usize), &mut self.actions);
         self.debtor.send_queries(batch.halves.is_some());
         let cost = &self.setup.cost;
         let attention = |seq: &AttnSeq| {
@@ -237,7 +238,7 @@ impl Executor for Worker {
     }
 
     fn fail(&mut self, seq: SeqId, error: RequestError) {
-        self.actions.extend(self.clients.give_up(seq, error));
+        self.clients.give_up(seq, error, &mut self.actions);
     }
 }
 

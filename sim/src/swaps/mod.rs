@@ -10,8 +10,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use distkv_cluster::control::residency_row::ModelId;
-use distkv_cluster::residency::price::{Market, Pressure, Site};
-use distkv_cluster::residency::{Input, Listed, Outlook, Residency, ResidencyAction};
+use distkv_cluster::policy::routing::{LoadPrice, is_worth_a_move};
+use distkv_cluster::residency::price::{Market, Site};
+use distkv_cluster::residency::{self, Input, Listed, Outlook, Residency, ResidencyAction};
 use distkv_kv::rblock::InstanceId;
 
 use self::gpu::{Gpu, Times};
@@ -22,8 +23,6 @@ use crate::cost::CostModel;
 /// The interval of a node's ticks in seconds. Routing sees the rows of the tick before the latest.
 const TICK: f64 = 0.1;
 const UNLOAD: f64 = 1.0;
-/// As in a node: how long a request that was declined waits for newer rows, and how often that may happen.
-const DECLINES: (f64, u8) = (0.3, 3);
 /// A run ends this long after its last request at the latest.
 const OVERTIME: f64 = 1800.0;
 /// The rates that [`capacity`] tries, per node: from the highest downwards by this factor, and then by bisection.
@@ -124,8 +123,11 @@ struct World<'a> {
     /// The rows that routing sees, and the next ones.
     rows: [Vec<Site>; 2],
     market: Market,
-    /// Requests that have no node yet: the time of the next try, the request, and the number of its tries.
-    unplaced: VecDeque<(f64, usize, u8)>,
+    /// For each request: how often it has moved, and what others gain from its load.
+    moves: Vec<u32>,
+    credits: Vec<f64>,
+    /// Requests for which the gateway has no node yet, each with the time of its next try.
+    unplaced: VecDeque<(f64, usize)>,
 }
 
 /// Simulates an hour with this mean `rate` of requests per second.
@@ -137,15 +139,15 @@ pub fn run(setup: &Setup, rate: f64) -> Outcome {
 pub fn replay(setup: &Setup, requests: Vec<Request>) -> Outcome {
     let nodes = assignment(setup, &requests).into_iter().map(|model| Node::new(setup, model)).collect();
     let (times, (rows, unplaced)) = (vec![[f64::INFINITY; 2]; requests.len()], Default::default());
-    let mut world =
-        World { setup, requests, times, nodes, now: 0.0, swaps: 0, rows, market: Market::new([]), unplaced };
+    let (moves, credits, market) = (vec![0; requests.len()], vec![0.0; requests.len()], Market::new([]));
+    let mut world = World { setup, requests, times, nodes, now: 0.0, swaps: 0, rows, market, moves, credits, unplaced };
     let (mut next, mut ticks) = (0, 0.0);
     while world.now < HOUR + OVERTIME && (world.now < HOUR || !world.is_idle()) {
         world.tick();
         ticks += 1.0;
         while let Some(at) = world.requests.get(next).map(|request| request.at).filter(|at| *at < ticks * TICK) {
             world.advance(at);
-            world.place(next, 0);
+            world.place(next);
             next += 1;
         }
         world.advance(ticks * TICK);
@@ -212,10 +214,11 @@ impl World<'_> {
             let earlier = std::mem::replace(&mut self.rows[1], rows);
             self.rows[0] = if earlier.is_empty() { self.rows[1].clone() } else { earlier };
             self.market = Market::new(&self.rows[0]);
+            (0..self.nodes.len()).for_each(|node| self.review(node));
         }
-        while let Some(&(_, request, tries)) = self.unplaced.front().filter(|(at, ..)| *at <= self.now) {
+        while let Some(&(_, request)) = self.unplaced.front().filter(|(at, ..)| *at <= self.now) {
             self.unplaced.pop_front();
-            self.place(request, tries);
+            self.place(request);
         }
     }
 
@@ -262,25 +265,54 @@ impl World<'_> {
         }
     }
 
-    fn place(&mut self, request: usize, tries: u8) {
+    fn place(&mut self, request: usize) {
         match self.setup.policy {
-            Policy::Priced => self.place_by_price(request, tries),
+            Policy::Priced => self.place_by_price(request),
             Policy::Gateway | Policy::Fixed => self.place_centrally(request),
         }
     }
 
-    fn place_by_price(&mut self, request: usize, tries: u8) {
+    /// The wait and the price of a request at a node, in ns.
+    fn price(&self, request: usize, site: &Site) -> (f64, f64) {
         let model = id(self.requests[request].model);
+        let LoadPrice { wait, others, .. } = self.market.price(site, model).expect("no node refuses a model");
+        (wait * 1e9, (wait + others) * 1e9)
+    }
+
+    fn cheapest(&self, request: usize) -> &Site {
+        let model = id(self.requests[request].model);
+        // The timing model has no forecast, so instances with about the same wait share the requests equally.
         let rank = |(site, node): &(&Site, &Node)| {
-            let seconds = self.market.price(site, model).unwrap_or(f64::MAX) as i64;
-            (seconds, !site.row.expects(model), node.gpu.requests())
+            ((self.price(request, site).1 / 1e9) as i64, !site.row.expects(model), node.gpu.requests())
         };
-        let (site, node) = self.rows[0].iter().zip(&self.nodes).min_by_key(rank).expect("there is a node");
-        let is_outdated = |quoted| node.residency.row(self.clock()).declines(model, quoted);
-        if tries < DECLINES.1 && site.row.wait(model, Pressure::default()).is_some_and(is_outdated) {
-            return self.unplaced.push_back((self.now + DECLINES.0, request, tries + 1));
+        self.rows[0].iter().zip(&self.nodes).min_by_key(rank).expect("there is a node").0
+    }
+
+    fn place_by_price(&mut self, request: usize) {
+        let (site, model) = (self.cheapest(request), self.requests[request].model);
+        let (node, (wait, price)) = (site.id.0 as usize, self.price(request, site));
+        self.credits[request] = (price - wait).min(0.0);
+        self.feed(node, Input::Request(request as u64, residency::Request { model, tenant: 0, has_place: true }));
+        // A node's reply has its status.
+        self.rows[0][node].row = self.nodes[node].residency.row(self.clock());
+    }
+
+    /// Like a dispatcher, moves the oldest request of each turn if it would finish sooner elsewhere.
+    fn review(&mut self, node: usize) {
+        let mut waiting = Vec::from_iter(self.nodes[node].residency.waiting());
+        waiting.dedup_by_key(|(_, model, _)| *model);
+        for (ticket, model, _) in waiting {
+            self.rows[0][node].row = self.nodes[node].residency.row(self.clock());
+            let (request, site) = (ticket as usize, &self.rows[0][node]);
+            let has_begun = self.market.price(site, id(model)).is_some_and(|price| price.has_begun);
+            let (wait, price) = self.price(request, site);
+            let here = (wait, price + if has_begun { 0.0 } else { self.credits[request] });
+            if is_worth_a_move(here, self.price(request, self.cheapest(request)), self.moves[request]) {
+                self.moves[request] += 1;
+                self.feed(node, Input::Release(ticket));
+                self.place_by_price(request);
+            }
         }
-        self.feed(site.id.0 as usize, Input::Request(request as u64, self.requests[request].model));
     }
 
     /// The gateway knows every node's state without delay, and prefers to replace a model that has no requests.
@@ -290,7 +322,7 @@ impl World<'_> {
             let settled = self.nodes.iter_mut().filter(|node| node.work == Work::None);
             match settled.min_by_key(|node| (node.gpu.requests() > 0, node.used.to_bits())) {
                 Some(node) => (node.model, node.work) = (model, Work::Draining),
-                None => return self.unplaced.push_back((self.now + TICK, request, 0)),
+                None => return self.unplaced.push_back((self.now + TICK, request)),
             }
         }
         let replicas = self.nodes.iter_mut().filter(|node| node.model == model);

@@ -1,14 +1,18 @@
 //! How the baselines assign requests to instances.
 
 use distkv_kv::name::BlockName;
+use distkv_kv::table::BrokenInvariant;
 
 use super::World;
 use crate::network::Slot;
 use crate::router::{Policy, Worker};
 
+/// The output tokens for which the central queue leaves memory, as the cluster's own routing does.
+const HEADROOM_TOKENS: u32 = 128;
+
 impl World {
     /// The nodes that pass a health check.
-    fn responsive(&self) -> impl Iterator<Item = Slot> + '_ {
+    pub(super) fn responsive(&self) -> impl Iterator<Item = Slot> + '_ {
         (0..self.nodes.len()).filter(|&slot| self.nodes[slot].instance.is_some() && self.nodes[slot].paused.is_none())
     }
 
@@ -21,9 +25,46 @@ impl World {
     }
 
     pub(super) fn least_loaded(&self) -> Option<Slot> {
+        self.least_loaded_of(self.responsive())
+    }
+
+    fn least_loaded_of(&self, slots: impl Iterator<Item = Slot>) -> Option<Slot> {
         let tokens =
             |index: &usize| u64::from(self.config.jobs[*index].prompt) + u64::from(self.config.jobs[*index].output);
-        self.responsive().min_by_key(|&slot| self.nodes[slot].requests.iter().map(tokens).sum::<u64>())
+        slots.min_by_key(|&slot| self.nodes[slot].requests.values().map(tokens).sum::<u64>())
+    }
+
+    /// Gives the oldest requests to instances that can start them at once. Of several, it takes the least loaded.
+    pub(super) fn feed_from_central_queue(&mut self) -> Result<(), BrokenInvariant> {
+        while let Some(&index) = self.central.front()
+            && let Some(slot) = self.least_loaded_of(self.responsive().filter(|slot| self.can_start(*slot, index)))
+        {
+            self.central.pop_front();
+            self.send_to_engine(index, slot)?;
+        }
+        Ok(())
+    }
+
+    /// True if the instance has the memory and a place in its batch, and its prefill is about to run out.
+    fn can_start(&self, slot: Slot, index: usize) -> bool {
+        let (node, setup) = (&self.nodes[slot], &self.config.setup);
+        let Some(it) = node.instance.as_ref().filter(|_| !node.requests.is_empty()) else { return true };
+        let blocks = |index: &usize| {
+            let job = &self.config.jobs[*index];
+            (job.prompt + job.output.min(HEADROOM_TOKENS)).div_ceil(setup.cost.block_tokens)
+        };
+        let load = it.load();
+        node.requests.len() < setup.schedule.max_sequences
+            && it.steps.iteration.backlog().prefill_rows <= 2 * setup.schedule.chunk_rows as u64
+            && node
+                .requests
+                .values()
+                .rev()
+                .take((load.waiting + load.queued) as usize)
+                .chain([&index])
+                .map(blocks)
+                .sum::<u32>()
+                <= load.free
     }
 
     pub(super) fn through_router(&mut self, policy: Policy, index: usize, names: &[BlockName]) -> Option<Slot> {
@@ -42,7 +83,7 @@ impl World {
 
     fn worker(&self, slot: Slot, names: &[BlockName]) -> Option<Worker> {
         let (node, it) = (&self.nodes[slot], self.nodes[slot].instance.as_ref()?);
-        let requests = || node.requests.iter().map(|index| &self.clients.requests[*index]);
+        let requests = || node.requests.values().map(|index| &self.clients.requests[*index]);
         let common = |theirs: &[BlockName]| names.iter().zip(theirs).take_while(|(a, b)| a == b).count();
         let in_flight = requests().filter_map(|request| request.expected.as_ref());
         let active = in_flight.map(|(_, chain)| common(chain.names())).max().unwrap_or(0);

@@ -6,9 +6,11 @@ use std::time::Duration;
 use distkv_kv::table::BrokenInvariant;
 
 use super::{Event, Node, World};
+use crate::clients::State;
 use crate::fault::{Fault, STAGE_TIMEOUT};
 use crate::instance::{Instance, Payload};
 use crate::network::{Arrival, Network, Slot};
+use crate::path::LoadFault;
 use crate::{packet, transfers};
 
 /// What does not reach a node that is alive.
@@ -26,7 +28,8 @@ impl Impairment {
         self.stalled.retain(|_, until| now < *until);
         let (conn, is_large) = match arrival {
             Arrival::Message { conn, message: Payload::Lane(packet::Packet::Block { .. }) }
-            | Arrival::Message { conn, message: Payload::Transfer(transfers::Packet::Write(..)) } => (*conn, true),
+            | Arrival::Message { conn, message: Payload::Transfer(transfers::Packet::Write(..)) }
+            | Arrival::Message { conn, message: Payload::Link { is_large: true, .. } } => (*conn, true),
             Arrival::Message { conn, .. } | Arrival::Closed { conn } => (*conn, false),
             _ => return None,
         };
@@ -48,7 +51,12 @@ impl World {
                 (self.nodes[node].paused, self.nodes[node].is_working) = (None, false);
                 self.network.crash(self.now, &mut self.rng, node);
                 self.nodes[node].disk.iter().for_each(|disk| disk.crash());
-                self.nodes[node].requests.clone().into_iter().for_each(|index| self.requeue(index));
+                (self.nodes[node].path, self.nodes[node].requests) = (None, BTreeMap::new());
+                let is_connected =
+                    |state| matches!(state, State::At(slot) | State::Sent { ingress: slot, .. } if slot == node);
+                let clients =
+                    (0..self.clients.requests.len()).filter(|it| is_connected(self.clients.requests[*it].state));
+                Vec::from_iter(clients).into_iter().for_each(|index| self.requeue(index));
                 self.push(self.now + ms(back_ms), Event::Restart(node));
             }
             Fault::KillStage { node, stage, back_ms } => {
@@ -75,6 +83,10 @@ impl World {
             }
             Fault::Silent { node, ms: length } => self.nodes[node].impairment.silent_until = self.now + ms(length),
             Fault::Lossy { node, ms: length } => self.nodes[node].impairment.lossy_until = self.now + ms(length),
+            Fault::FailLoads { node, ms: length } | Fault::HangLoads { node, ms: length } => {
+                let kind = if matches!(fault, Fault::FailLoads { .. }) { LoadFault::Fail } else { LoadFault::Hang };
+                self.nodes[node].path.iter_mut().for_each(|path| path.fail_loads(self.now + ms(length), kind));
+            }
             Fault::Clear { node } if self.nodes[node].paused.is_some() => {}
             Fault::Clear { node } => self.drive(node, Instance::request_clear)?,
             Fault::Cut { a, b, ms: length } => self.cut(a, b, ms(length)),

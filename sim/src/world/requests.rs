@@ -1,31 +1,33 @@
-//! A request's path through the simulated cluster: routing, retries and completion.
+//! The simulated clients: where they send their requests, what they check of the output, and when they try again.
 
+use std::rc::Rc;
 use std::time::Duration;
 
-use distkv_cluster::policy::resumption::{Rejection, Resumption};
-use distkv_cluster::policy::routing::Demand;
+use distkv_cluster::dispatch::message::{Output, Refusal};
+use distkv_cluster::dispatch::{self, Action, Failure, Job, Move, Note};
+use distkv_kv::name::BlockName;
 use distkv_kv::rblock::InstanceId;
 use distkv_kv::table::BrokenInvariant;
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
+use distkv_schedule::sequence::SeqId;
+use distkv_workload::mix;
 
 use super::{Event, World};
 use crate::clients::State;
-use crate::config::Routing;
+use crate::config::{Ingress, Routing};
 use crate::instance::slot_of_instance;
 use crate::network::Slot;
+use crate::path::{self, Weights};
 
 /// Delay before a client retries a failed request.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn route(&mut self, index: usize) -> Result<(), BrokenInvariant> {
-        if self.clients.requests[index].resumed.is_some() {
-            return self.resume(index);
-        }
         let job = &self.config.jobs[index];
         let tokens = u64::from(job.prompt) + if self.config.truncates { 1 } else { u64::from(job.output) };
         let (model, setup) = (job.model, self.config.setup_for(job.model));
-        let limits = self.config.slots_of(model).map(|slot| self.longest(slot, index) as u64);
-        if tokens > limits.fold(self.config.max_model_len, u64::min) {
+        if tokens > self.config.max_model_len.min(self.longest_anywhere(index) as u64) {
             self.too_long(index);
             self.note(format_args!("request {index} is too long: {tokens} tokens"));
             return Ok(());
@@ -36,22 +38,38 @@ impl World {
         let chain = chain.unwrap_or_else(|| self.oracle.names(job, &prompt, block_tokens));
         // The last prompt token is always computed.
         let names = &chain.names()[..((job.prompt - 1) / block_tokens) as usize];
-        let runner = match self.config.routing {
-            Routing::Pooled => {
-                let (prompt_tokens, max_output_tokens) = (job.prompt as usize, job.output as usize);
-                let demand = Demand { names, prompt_tokens, max_output_tokens };
-                self.next_round_robin(model).and_then(|ingress| self.through_ingress(index, ingress, &demand))
-            }
+        let slot = match self.config.routing {
+            Routing::Pooled => self.ingress(model),
             Routing::RoundRobin => self.next_round_robin(model),
             Routing::LeastLoaded => self.least_loaded(),
             Routing::Router(policy) => self.through_router(policy, index, names),
+            Routing::Central => {
+                self.clients.requests[index].expected = Some((output, chain));
+                self.central.push_back(index);
+                return Ok(());
+            }
         };
-        let Some(slot) = runner else {
+        let Some(slot) = slot else {
             self.push(self.now + RETRY_DELAY, Event::Retry(index));
             return Ok(());
         };
+        let names = (self.config.routing == Routing::Pooled).then(|| names.into());
         self.clients.requests[index].expected = Some((output, chain));
-        self.submit(index, slot, prompt, Vec::new())
+        match names {
+            Some(names) => self.send_to_ingress(index, slot, names),
+            None => self.send_to_engine(index, slot),
+        }
+    }
+
+    fn ingress(&mut self, model: usize) -> Option<Slot> {
+        match self.config.paths.ingress {
+            Ingress::OfModel => self.next_round_robin(model),
+            Ingress::First => self.responsive().next(),
+            Ingress::Any => {
+                let slots = Vec::from_iter(self.responsive());
+                slots.get(self.sent.len().checked_rem(slots.len())?).copied()
+            }
+        }
     }
 
     /// The most tokens that a request can have on the node `slot`.
@@ -64,96 +82,150 @@ impl World {
         capacity.tokens()
     }
 
-    fn submit(&mut self, index: usize, slot: Slot, prompt: Vec<u32>, output: Vec<u32>) -> Result<(), BrokenInvariant> {
-        self.clients.requests[index].state = State::At(slot);
-        self.nodes[slot].requests.insert(index);
-        self.note(format_args!("request {index} to {slot}: {} + {} tokens", prompt.len(), output.len()));
-        let job = self.config.jobs[index].clone();
-        self.drive(slot, |it, now| it.submit(now, index as u64, (prompt, output), &job))
+    /// The most tokens that a request can have on every node of its model.
+    fn longest_anywhere(&self, index: usize) -> usize {
+        let slots = self.config.slots_of(self.config.jobs[index].model);
+        slots.map(|slot| self.longest(slot, index)).min().unwrap_or(usize::MAX)
     }
 
-    /// The memory that `runner` can reach cannot hold another token. The ingress of a forwarded request tries to
-    /// resume it elsewhere.
-    pub(super) fn exhausted(
-        &mut self,
-        index: usize,
-        runner: InstanceId,
-        output: Vec<u32>,
-        cached: usize,
-    ) -> Result<(), BrokenInvariant> {
-        let slot = slot_of_instance(runner);
-        let tokens = self.config.jobs[index].prompt as usize + output.len();
-        let (longest, request) = (self.longest(slot, index), &mut self.clients.requests[index]);
-        if !self.config.truncates || tokens < longest {
-            if self.config.truncates && self.liveness.is_calm(self.now) {
-                return Err(BrokenInvariant(format!(
-                    "request {index} ended after {tokens} tokens, but {slot} can hold {longest}"
-                )));
-            }
-            if self.config.give_up {
-                self.too_long(index)
-            } else {
-                self.requeue(index)
-            }
-            return Ok(());
-        }
-        let Some((ingress, _)) = request.ticket.filter(|(ingress, _)| *ingress != runner) else {
-            return self.complete(index, &output, cached);
+    fn send_to_ingress(&mut self, index: usize, slot: Slot, names: Rc<[BlockName]>) -> Result<(), BrokenInvariant> {
+        let (id, job) = (self.sent.len() as u64, &self.config.jobs[index]);
+        let ingress = self.nodes[slot].instance.as_ref().expect("the node is responsive").id;
+        let job = Job {
+            request: path::Request { index, ingress, names },
+            tenant: job.tenant,
+            max_tokens: job.output as usize,
+            bytes: 4 * job.prompt as usize,
+            pin: None,
+            pins_early: false,
         };
-        let mut resumption = request.resumed.take().map_or_else(Resumption::default, |(_, resumption, _)| resumption);
-        resumption.runner_ended(runner, true);
-        request.resumed = Some((ingress, resumption, output));
-        self.detach(index);
-        self.push(self.now, Event::Retry(index));
+        self.sent.push(index);
+        self.clients.requests[index].state = State::Sent { ingress: slot, id };
+        self.note(format_args!("request {index} arrives at {slot} as {id}"));
+        self.drive_path(slot, |path, cx| path.dispatch(cx, dispatch::Event::Submit(id, job)))
+    }
+
+    /// For a baseline.
+    pub(super) fn send_to_engine(&mut self, index: usize, slot: Slot) -> Result<(), BrokenInvariant> {
+        self.clients.requests[index].state = State::At(slot);
+        let job = self.config.jobs[index].clone();
+        self.drive(slot, |it, now| _ = it.submit(now, index, Vec::new(), &job))
+    }
+
+    /// Takes what the engine of `slot` has yielded for the sequence `seq` of the request `index`.
+    pub(super) fn engine_output(
+        &mut self,
+        slot: Slot,
+        (seq, index): (SeqId, usize),
+        output: Output<Weights>,
+    ) -> Result<(), BrokenInvariant> {
+        if matches!(output, Output::Finished(_) | Output::Failed(_)) {
+            self.nodes[slot].requests.remove(&seq);
+        }
+        let is_first = self.clients.requests[index].first_token.is_none();
+        match (&mut self.nodes[slot].path, output) {
+            (Some(path), output) => path.engine_output(self.now, seq, output, is_first),
+            (None, Output::Failed(error)) => self.failed(index, &Failure::Failed(error))?,
+            (None, output) => self.deliver(index, output)?,
+        }
         Ok(())
     }
 
-    fn resume(&mut self, index: usize) -> Result<(), BrokenInvariant> {
-        let Some((ingress, resumption, output)) = self.clients.requests[index].resumed.clone() else { return Ok(()) };
-        let (job, slot) = (&self.config.jobs[index], slot_of_instance(ingress));
-        if !self.reaches(slot, ingress) || self.nodes[slot].paused.is_some() {
-            self.requeue(index);
-            return Ok(());
+    /// The memory that `runner` can reach cannot hold more than these `tokens` of a request.
+    pub(super) fn exhausted(&self, index: usize, runner: InstanceId, tokens: usize) -> Result<(), BrokenInvariant> {
+        let slot = slot_of_instance(runner);
+        let longest = self.longest(slot, index);
+        if self.config.truncates && tokens < longest && self.liveness.is_calm(self.now) {
+            let broken = format!("request {index} ended after {tokens} tokens, but {slot} can hold {longest}");
+            return Err(BrokenInvariant(broken));
         }
-        let (prompt, tokens) = (job.tokens(index as u64), job.prompt as usize + output.len());
-        let demand =
-            Demand { names: &[], prompt_tokens: tokens, max_output_tokens: job.output as usize - output.len() };
-        let can_hold =
-            |world: &Self, slot: Slot| world.nodes[slot].instance.as_ref().is_some_and(|it| it.can_hold(tokens));
-        if let Some(runner) = self.through_ingress(index, slot, &demand).filter(|runner| can_hold(self, *runner)) {
-            return self.submit(index, runner, prompt, output);
-        }
-        self.detach(index);
-        if resumption.waits_after(Rejection::TooLong) {
-            self.push(self.now + RETRY_DELAY, Event::Retry(index));
-            return Ok(());
-        }
-        self.complete(index, &output, 0)
+        Ok(())
     }
 
-    fn through_ingress(&mut self, index: usize, ingress: Slot, demand: &Demand<'_>) -> Option<Slot> {
-        let mut failed = Vec::new();
-        loop {
-            let resumed = &self.clients.requests[index].resumed;
-            let eligible = |other| {
-                let is_allowed = resumed.as_ref().is_none_or(|(_, resumption, _)| resumption.may_forward_to(other));
-                self.config.forwards && is_allowed && !failed.contains(&other)
-            };
-            let it = self.nodes[ingress].instance.as_mut()?;
-            let (own, (target, ticket)) = (it.id, it.route(self.now, demand, eligible));
-            let runner = slot_of_instance(target);
-            if self.reaches(ingress, target) && self.nodes[runner].paused.is_none() {
-                self.clients.requests[index].ticket = Some((own, ticket));
-                self.report.forwarded += u64::from(runner != ingress);
-                return Some(runner);
+    /// Carries out an action of the dispatcher of `slot`.
+    pub(super) fn tell_client(&mut self, slot: Slot, action: Action<path::Request>) -> Result<(), BrokenInvariant> {
+        let is_current = |world: &Self, id| {
+            let index = world.sent[id as usize];
+            let is_current = world.clients.requests[index].state == State::Sent { ingress: slot, id };
+            if is_current {
+                Ok(index)
+            } else {
+                Err(BrokenInvariant(format!("request {index} has output after its end")))
             }
-            self.nodes[ingress].instance.as_mut()?.router.refused(ticket);
-            failed.push(target);
+        };
+        match action {
+            Action::Deliver(id, output) => return self.deliver(is_current(self, id)?, output),
+            Action::Fail(id, failure) => return self.failed(is_current(self, id)?, &failure),
+            Action::Note(note) => {
+                match &note {
+                    Note::Forwarded(_) => self.report.forwarded += 1,
+                    Note::Withdrawn(_, Move::SlowClient) => self.report.held += 1,
+                    Note::Withdrawn(..) => self.report.moved += 1,
+                    Note::Interrupted(..) => self.report.resumed += 1,
+                    Note::Declined(..) | Note::Abandoned => {}
+                }
+                self.note(format_args!("{slot}: {note:?}"));
+            }
+            Action::Accepted(..) | Action::Send(..) | Action::Disconnect(_) => {}
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self, index: usize, output: Output<Weights>) -> Result<(), BrokenInvariant> {
+        match output {
+            Output::Token { id, detail } => {
+                let count = self.clients.token(self.now, index, id, detail)?;
+                self.read_slowly(index, count);
+            }
+            Output::Finished(FinishReason::Length) => return self.complete(index),
+            Output::Started { .. } => self.note(format_args!("request {index} has started")),
+            other => return Err(BrokenInvariant(format!("request {index} has got {other:?}"))),
+        }
+        Ok(())
+    }
+
+    /// Every fifth client stops reading for a while, after some of its tokens.
+    fn read_slowly(&mut self, index: usize, tokens: usize) {
+        let (draw, output) = (mix(self.config.seed, index as u64), u64::from(self.config.jobs[index].output));
+        if let State::Sent { ingress, id } = self.clients.requests[index].state
+            && self.config.paths.has_slow_clients
+            && draw.is_multiple_of(5)
+            && tokens as u64 == 1 + (draw >> 8) % output
+        {
+            let pause = Duration::from_micros(1 << ((draw >> 40) % 23));
+            self.push(self.now, Event::Client { ingress, id, is_full: true });
+            self.push(self.now + pause, Event::Client { ingress, id, is_full: false });
         }
     }
 
-    pub(super) fn too_long(&mut self, index: usize) {
-        self.detach(index);
+    fn failed(&mut self, index: usize, failure: &Failure) -> Result<(), BrokenInvariant> {
+        self.note(format_args!("request {index} has failed: {failure:?}"));
+        match failure {
+            Failure::Failed(RequestError::MemoryUnavailable(_)) => self.report.unavailable += 1,
+            // The engine's own report has been checked.
+            Failure::Failed(RequestError::TooLong(_)) => return self.ended_early(index),
+            Failure::Refused(Refusal::LoadQueueFull | Refusal::Engine(Rejected::Overloaded { .. })) => {}
+            // A failed load is not repeated for a while after its fault.
+            Failure::Refused(Refusal::LoadFailed(_)) => self.liveness.excuse(self.now + RETRY_DELAY),
+            _ if self.liveness.is_calm(self.now) => {
+                return Err(BrokenInvariant(format!("request {index} has failed without a fault: {failure:?}")));
+            }
+            _ => {}
+        }
+        self.requeue(index);
+        Ok(())
+    }
+
+    fn ended_early(&mut self, index: usize) -> Result<(), BrokenInvariant> {
+        if self.config.give_up {
+            self.too_long(index)
+        } else {
+            self.requeue(index)
+        }
+        Ok(())
+    }
+
+    fn too_long(&mut self, index: usize) {
         self.clients.requests[index].state = State::TooLong;
         self.clients.open -= 1;
         self.report.too_long += 1;
@@ -171,32 +243,21 @@ impl World {
 
     /// Schedules the client's retry.
     pub(super) fn requeue(&mut self, index: usize) {
-        self.detach(index);
-        self.clients.requests[index].resumed = None;
+        self.clients.requests[index].reset();
         self.report.retries += 1;
         self.push(self.now + RETRY_DELAY, Event::Retry(index));
     }
 
-    /// Takes a request off its runner and its ingress.
-    fn detach(&mut self, index: usize) {
-        let request = &mut self.clients.requests[index];
-        if let State::At(slot) = std::mem::replace(&mut request.state, State::Unassigned) {
-            self.nodes[slot].requests.remove(&index);
-        }
-        if let Some((ingress, ticket)) = request.ticket.take()
-            && let Some(it) = self.nodes[slot_of_instance(ingress)].instance.as_mut().filter(|it| it.id == ingress)
-        {
-            it.router.finished(ticket);
-        }
-    }
-
-    /// `cached` of the request's prompt tokens came from a cache.
-    pub(super) fn complete(&mut self, index: usize, output: &[u32], cached: usize) -> Result<(), BrokenInvariant> {
-        self.detach(index);
+    fn complete(&mut self, index: usize) -> Result<(), BrokenInvariant> {
         let (prompt, wanted) = (self.config.jobs[index].prompt as usize, self.config.jobs[index].output as usize);
-        self.clients.complete(self.now, index, output)?;
+        let request = &self.clients.requests[index];
+        let (output, cached) = (request.tokens, request.cached);
+        if output < wanted && !(self.config.truncates && prompt + output >= self.longest_anywhere(index)) {
+            return self.ended_early(index);
+        }
+        self.clients.complete(self.now, index)?;
         self.continue_session(index);
-        self.report.truncated += usize::from(output.len() < wanted);
+        self.report.truncated += usize::from(output < wanted);
         if cached >= prompt {
             return Err(BrokenInvariant(format!(
                 "request {index}: {cached} of {prompt} prompt tokens count as cached"
@@ -204,7 +265,7 @@ impl World {
         }
         self.liveness.progressed();
         self.report.finished += 1;
-        self.report.longest = self.report.longest.max(prompt + output.len());
+        self.report.longest = self.report.longest.max(prompt + output);
         self.report.prompt_tokens += prompt as u64;
         self.report.cached_tokens += cached as u64;
         self.note(format_args!("request {index} completed, with {cached} of {prompt} prompt tokens cached"));

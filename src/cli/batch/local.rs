@@ -16,7 +16,7 @@ use distkv_support::log::status_line;
 use distkv_tools::batch::driver::{self, Backend, Failure, Reply, Settings};
 use distkv_tools::batch::plan::BatchPlan;
 use distkv_tools::batch::{Ending, interrupted};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::oneshot;
@@ -70,13 +70,12 @@ fn run(
         }
         let members = view.members();
         let plan = started.insert(planned.await?);
-        let served = state.model_names();
-        let is_unknown = plan.usual_model.as_ref().is_some_and(|name| !served.contains(name));
+        let model = OptionFuture::from(plan.usual_model.as_ref().map(|name| state.instead_of(name))).await.flatten();
         let default_concurrency = REQUESTS_PER_SEQUENCE * args.node.engine.max_sequences() * (members + 1);
         let settings = Settings {
             concurrency: args.concurrency.map_or(default_concurrency, |n| n as usize),
             wait_limit: args.wait_limit(),
-            model: served.into_iter().next().filter(|_| is_unknown),
+            model,
         };
         driver::run(plan, Arc::new(LocalNode { router: local_router(state), view: view.clone(), members }), settings)
             .await

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use distkv_cluster::control::residency_row::MAX_MODELS;
 use distkv_model::share::Partition;
-use distkv_server::KnownModel;
+use distkv_server::{KnownModel, OwnModel, Packed};
 use distkv_support::log::status_line;
 
-use super::Args;
+use super::{Args, description};
 
 /// The rate at which a model is assumed to load until it has been loaded once, and the further time that this takes.
 const ASSUMED_BYTES_PER_SECOND: f64 = 1e9;
@@ -27,8 +27,17 @@ pub struct ResidencyOptions {
     pub enable_sleep_mode: bool,
 }
 
-/// Each model with its index in `models`. One that the node's ranks cannot divide is left out, unless no other fits.
-pub fn check(models: &[Args]) -> Result<Vec<(usize, KnownModel)>> {
+/// A model that the node may load.
+pub struct Entry {
+    /// Its index among the models of the command line.
+    pub index: usize,
+    pub own: OwnModel,
+    pub packed: Packed,
+    pub known: KnownModel,
+}
+
+/// A model that the node's ranks cannot divide is left out, unless no other fits.
+pub fn check(models: &[Args]) -> Result<Vec<Entry>> {
     ensure!(models.len() <= MAX_MODELS, "a node can know at most {MAX_MODELS} models, but {} were given", models.len());
     ensure!(
         models.len() == 1 || !models[0].updates.is_for_training(),
@@ -37,18 +46,18 @@ pub fn check(models: &[Args]) -> Result<Vec<(usize, KnownModel)>> {
     );
     let (mut known, mut names, mut misfit) = (Vec::new(), BTreeSet::new(), None);
     for (index, args) in models.iter().enumerate() {
-        let (model, fits) = describe(args)?;
-        for name in model.names.iter().chain(model.adapters.iter().map(|(name, _)| name)) {
+        let (model, fits) = describe(index, args)?;
+        for name in model.own.names.iter().chain(model.own.adapters.iter().map(|(name, _)| name)) {
             ensure!(
                 names.insert(name.clone()),
                 "two models are named `{name}`; give each a `served-model-name` in --config"
             );
         }
         match fits {
-            Ok(()) => known.push((index, model)),
+            Ok(()) => known.push(model),
             Err(error) if models.len() == 1 => return Err(error),
             Err(error) => {
-                status_line(format_args!("this node does not serve `{}`: {error}", model.names[0]));
+                status_line(format_args!("this node does not serve `{}`: {error}", model.known.name));
                 misfit = Some(error);
             }
         }
@@ -61,22 +70,22 @@ pub fn check(models: &[Args]) -> Result<Vec<(usize, KnownModel)>> {
 }
 
 /// Also returns whether the node's ranks can divide the model.
-fn describe(args: &Args) -> Result<(KnownModel, Result<()>)> {
+fn describe(index: usize, args: &Args) -> Result<(Entry, Result<()>)> {
     let (files, layout) = (args.model.preview()?, args.parallel.layout());
-    let root = args.model.path().context("no model was given")?.display().to_string();
-    args.vllm.check(&files, &args.engine).with_context(|| format!("--model {root}"))?;
-    let (names, stages) = (args.model_names(&files.name), vec![1; layout.pipeline]);
+    let own = description::own_model(args, &files)?;
+    let pack = || {
+        args.vllm.check(&files, &args.engine)?;
+        anyhow::Ok(description::parts(args, &files, args.tower.preview(&args.model, &files))?.pack()?)
+    };
+    let (packed, stages) = (pack().with_context(|| format!("--model {}", own.root))?, vec![1; layout.pipeline]);
     let fits =
         args.parallel.has_several_ranks().then(|| Partition::new(&files.config, &*files.weights, layout, &stages));
-    let model = KnownModel {
-        is_always_resident: names.iter().any(|name| args.residency.always_resident.contains(name)),
-        names,
-        root,
-        adapters: args.updates.modules().collect(),
-        max_len: args.engine.max_model_len(&files.config),
+    let known = KnownModel {
+        name: own.names[0].clone(),
+        is_always_resident: own.names.iter().any(|name| args.residency.always_resident.contains(name)),
         load: ASSUMED_SETUP + Duration::from_secs_f64(files.weights.total_bytes() as f64 / ASSUMED_BYTES_PER_SECOND),
     };
-    Ok((model, fits.transpose().map(drop).map_err(Into::into)))
+    Ok((Entry { index, own, packed, known }, fits.transpose().map(drop).map_err(Into::into)))
 }
 
 /// The model that instance number `instance` of a job starts with. The always-resident ones come first.

@@ -23,8 +23,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::SignalKind;
 
 use super::instance::Instance;
-use super::state::state;
-use super::{Args, Role, assemble, loaders};
+use super::{Args, Role, assemble, description, loaders, state};
 use crate::cli::http::{self, HttpAddress};
 
 /// How long a leader that is loading has to notice by itself that its instance has ended.
@@ -124,12 +123,17 @@ impl Serving {
         let (config, launcher) =
             (assemble::node_config(args, rank, &bootstrap, (address, &url))?, rank.and_then(|_| Launcher::find()));
         let files = args.model.path().map(|_| args.tower.open(&args.model)).transpose()?;
-        let node = match &files {
-            Some(files) => assemble::engine(args, (rank, group, loaders), config, (files, 1), progress),
-            None => assemble::lender(args, rank, &config),
+        let takes_links = config.peers.is_some();
+        let loaded = match &files {
+            Some(files) => {
+                let load = || assemble::engine(args, (rank, group, loaders), config, (files, 1), progress);
+                let own = description::own_model(args, files)?;
+                description::while_loading(args, files, load).map(|(node, described)| (node, Some((own, described))))
+            }
+            None => assemble::lender(args, rank, &config).map(|node| (node, None)),
         };
         guard.inspect(|guard| guard.abort());
-        let node = node?;
+        let (node, model) = loaded?;
         if let Some(ranks) = &ranks {
             runtime.spawn(exit_if_failed(ranks.clone(), EXIT_DELAY));
         }
@@ -137,7 +141,14 @@ impl Serving {
         // Scripts may send a signal or a request as soon as they have read the node's description.
         let signals = runtime.block_on(async { Signals::watch(launcher) })?;
         let ready = Arc::new(AtomicBool::new(false));
-        let state = state(args, files, &node, ready.clone(), None)?;
+        let state = Arc::new(match model {
+            Some((own, described)) => {
+                let instance = state::instance(args, &node, (0, &own.names[0]), described, ready.clone())?;
+                let (monitor, models) = (instance.monitor.clone(), vec![(own, instance.packed.clone())]);
+                state::state(args, (&node, monitor), models, takes_links, ready.clone())?.with_instance(instance)
+            }
+            None => state::state(args, (&node, state::monitor(&node, None)), Vec::new(), takes_links, ready.clone())?,
+        });
         match is_for_peers {
             true => server.open_to_peers(&state),
             false => server.open(&state),

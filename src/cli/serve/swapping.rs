@@ -16,7 +16,7 @@ use distkv_engine::node::rank::Rank;
 use distkv_engine::node::weights::Loaders;
 use distkv_engine::node::{ClusterView, Node, NodeConfig};
 use distkv_model::load::ModelFiles;
-use distkv_server::{LoadProgress, Order, Residence, ResidenceConfig, ServerState};
+use distkv_server::{Instance, LoadProgress, Order, Residence, ResidenceConfig, ServerState};
 use distkv_support::error_line;
 use distkv_support::log::status_line;
 use futures_util::future::OptionFuture;
@@ -25,8 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::lifecycle::{self, Entrance, Purpose};
 use super::regroup::{self, Ranks};
-use super::state::{self, Front};
-use super::{Args, Role, assemble, catalog};
+use super::{Args, Role, assemble, catalog, description, state};
 
 /// The host tier is divided among this many models at most, which are those that were resident last.
 const MAX_HOST_TIERS: usize = 4;
@@ -37,7 +36,7 @@ const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 struct Resident {
     model: usize,
     node: Node,
-    state: Arc<ServerState>,
+    instance: Arc<Instance>,
 }
 
 struct Swapper {
@@ -52,7 +51,8 @@ struct Swapper {
     parent: Arc<Node>,
     config: NodeConfig,
     url: String,
-    front: Front,
+    state: Arc<ServerState>,
+    residence: Arc<Residence>,
     /// True once the parent has found its cluster.
     has_joined: watch::Receiver<bool>,
     /// True once the first load has ended.
@@ -68,7 +68,9 @@ struct Swapper {
 /// Serves until SIGTERM or SIGINT. `arguments` has an entry for each model, all with the node's options.
 pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result<ExitCode> {
     let args = &arguments[0];
-    let (indices, known): (Vec<_>, Vec<_>) = catalog::check(&arguments)?.into_iter().unzip();
+    let entries = catalog::check(&arguments)?;
+    let models = entries.iter().map(|entry| (entry.index, entry.known.name.clone())).collect();
+    let (own, known): (_, Vec<_>) = entries.into_iter().map(|entry| ((entry.own, entry.packed), entry.known)).unzip();
     let ranks = role.instance.as_ref().map(|instance| Ranks::config(args, instance));
     let Entrance { mut bootstrap, group, loaders, server, address, url, .. } =
         Entrance::open(args, runtime, role, Purpose::Server)?;
@@ -78,21 +80,22 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
     let config = assemble::node_config(args, role.rank.as_ref(), &bootstrap, (address, &url))?;
     let parent = Arc::new(Node::parent(&config)?);
     let min_members = lifecycle::min_members(args, &bootstrap, &parent, role.nodes);
-    let models = indices.into_iter().zip(known.iter().map(|model| model.names[0].clone())).collect();
     let first = catalog::first(&known, config.rank as usize / args.parallel.layout().ranks());
     let _entered = runtime.enter();
     let mut signals = Signals::watch(role.rank.as_ref().and_then(|_| Launcher::find()))?;
     let settings = ResidenceConfig {
         models: known,
-        key: state::relay_key(&parent, args),
+        key: state::member_key(&parent, args),
         max_waiting: args.engine.max_waiting,
         can_sleep: args.residency.enable_sleep_mode,
         view: parent.view().clone(),
         publish: Box::new(parent.residency_publisher()),
     };
     let ((residence, mut orders), ready) = (Residence::start(settings, first), Arc::new(AtomicBool::new(false)));
-    let front = state::front(args, &parent, residence, ready.clone())?;
-    server.open(&front.state);
+    let state =
+        state::state(args, (&parent, state::monitor(&parent, None)), own, config.peers.is_some(), ready.clone())?;
+    let state = Arc::new(state.with_residence(residence.clone()));
+    server.open(&state);
     let ((joined, has_joined), (has_started, mut started)) = (watch::channel(false), watch::channel(false));
     let mut swapper = Swapper {
         arguments: arguments.clone(),
@@ -103,7 +106,8 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
         parent: parent.clone(),
         config,
         url,
-        front: front.clone(),
+        state: state.clone(),
+        residence,
         has_joined,
         has_started,
         opened: Arc::default(),
@@ -117,7 +121,7 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
         ready.store(true, Ordering::Release);
         joined.send_replace(true);
         drop(started.wait_for(|has_started| *has_started).await);
-        front.state.set_started();
+        state.set_started();
         status_line(format_args!("ready"));
         std::future::pending().await
     };
@@ -135,7 +139,7 @@ pub fn run(arguments: Arc<[Args]>, runtime: &Runtime, role: &mut Role) -> Result
     status_line(format_args!("draining"));
     let deadline = Instant::now() + drain_limit;
     [&*parent].into_iter().chain(swapper.resident.iter().map(|resident| &resident.node)).for_each(Node::drain);
-    let drained = runtime.block_on(server.drain(&front.state)).context("the HTTP server failed");
+    let drained = runtime.block_on(server.drain(&state)).context("the HTTP server failed");
     swapper.stop(deadline);
     // A load that is still running has no handle to the parent.
     Arc::into_inner(parent).into_iter().for_each(Node::stop);
@@ -164,8 +168,7 @@ impl Swapper {
     fn open(&self, model: usize) {
         let (arguments, (index, name)) = (self.arguments.clone(), self.models[model].clone());
         let files = on_thread("open", move || arguments[index].tower.open(&arguments[index].model));
-        let (opened, residence, has_started) =
-            (self.opened.clone(), self.front.residence.clone(), self.has_started.clone());
+        let (opened, residence, has_started) = (self.opened.clone(), self.residence.clone(), self.has_started.clone());
         tokio::spawn(async move {
             let store = |files| *opened.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
             let result = outcome(files).await.map(store).map_err(|error| failure(&name, &error));
@@ -192,37 +195,35 @@ impl Swapper {
         if loaded.is_ok() {
             status_line(format_args!("loaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
         }
-        self.front.residence.loaded(started.elapsed(), loaded);
+        self.residence.loaded(started.elapsed(), loaded);
         self.has_started.send_replace(true);
         Ok(())
     }
 
     /// Returns when the instance can take requests, or has failed to catch up with its model's updates.
-    async fn start_instance(
-        &mut self,
-        model: usize,
-        progress: Arc<LoadProgress>,
-    ) -> Result<(Arc<ServerState>, ClusterView)> {
+    async fn start_instance(&mut self, model: usize, progress: Arc<LoadProgress>) -> Result<ClusterView> {
         let files = self.opened.lock().unwrap_or_else(PoisonError::into_inner).take().context("no files are open")?;
         let retained = self.retained.iter().find(|(of, _)| *of == model).map(|(_, it)| it.clone());
         let (config, tiers) = (self.parent.child_config(&self.config, retained), self.host_tiers());
         let (arguments, index, rank) = (self.arguments.clone(), self.models[model].0, self.rank.clone());
-        let (ranks, loaders, front) = (self.ranks.clone(), self.loaders.take(), self.front.clone());
+        let (ranks, loaders, name) = (self.ranks.clone(), self.loaders.take(), self.models[model].1.clone());
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
         let load = on_thread("load", move || {
             let (args, group) = (&arguments[index], ranks.map(|ranks| ranks.lead(index, tiers)).transpose()?);
-            let node = assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, tiers), progress)?;
-            match state::state(args, Some(files), &node, is_ready, Some(&front)) {
-                Ok(state) => Ok((node, state)),
+            let (node, described) = description::while_loading(args, &files, || {
+                assemble::engine(args, (rank.as_ref(), group, loaders), config, (&files, tiers), progress)
+            })?;
+            match state::instance(args, &node, (model, &name), described, is_ready) {
+                Ok(instance) => Ok((node, Arc::new(instance))),
                 Err(error) => {
                     node.stop();
                     Err(error)
                 }
             }
         });
-        let (node, state) = outcome(load).await?;
-        let Resident { node, .. } = self.resident.insert(Resident { model, node, state: state.clone() });
+        let (node, instance) = outcome(load).await?;
+        let Resident { node, .. } = self.resident.insert(Resident { model, node, instance: instance.clone() });
         self.retained.retain(|(of, _)| *of != model);
         self.has_joined.wait_for(|has_joined| *has_joined).await?;
         let deadline = Instant::now() + JOIN_PATIENCE;
@@ -230,9 +231,9 @@ impl Swapper {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         node.wait_for_lendable_memory().await;
-        let (updates, front) = (node.updates().cloned(), self.front.state.clone());
+        let (updates, state) = (node.updates().cloned(), self.state.clone());
         let catch_up = tokio::spawn(async move {
-            OptionFuture::from(updates.as_ref().map(|updates| front.catch_up(model, updates))).await;
+            OptionFuture::from(updates.as_ref().map(|updates| state.catch_up(model, updates))).await;
             ready.store(true, Ordering::Release);
         });
         let has_failed = async {
@@ -246,7 +247,8 @@ impl Swapper {
             () = has_failed => {}
             _ = lost.wait() => {}
         }
-        Ok((state, node.view().clone()))
+        self.state.install(instance);
+        Ok(node.view().clone())
     }
 
     fn host_tiers(&self) -> usize {
@@ -255,16 +257,15 @@ impl Swapper {
 
     async fn unload(&mut self) -> Result<()> {
         let resident = self.resident.as_ref().context("no model is resident")?;
-        resident.state.close();
         resident.node.drain();
         let lost = resident.node.lost();
         tokio::select! {
             reason = lost.wait() => bail!("exiting because {reason}"),
-            () = resident.state.idle() => self.front.residence.vacate(),
+            () = resident.instance.activity.idle() => self.state.vacate(),
         }
         let (started, limit) = (Instant::now(), Duration::from_secs(self.arguments[0].drain_seconds.into()));
-        let Resident { model, node, state } = self.resident.take().context("no model is resident")?;
-        drop(state);
+        let Resident { model, node, instance } = self.resident.take().context("no model is resident")?;
+        drop(instance);
         let unloading = self.unloading.insert(on_thread("unload", move || Ok(node.unload(started + limit))));
         let retained = unloading.await;
         self.unloading = None;
@@ -273,7 +274,7 @@ impl Swapper {
         self.retained.extend(retained.map(|retained| (model, retained)));
         self.retained.drain(..self.retained.len().saturating_sub(self.host_tiers()));
         status_line(format_args!("unloaded `{}` in {:.2} s", self.models[model].1, started.elapsed().as_secs_f64()));
-        self.front.residence.unloaded(started.elapsed());
+        self.residence.unloaded(started.elapsed());
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use distkv_model::hub::{self, HubModel};
 use distkv_model::load::ModelFiles;
 use distkv_model::routing::RoutingShape;
 use distkv_model::sampler::MAX_LOGPROBS;
-use distkv_server::{DEFAULT_MAX_LOGPROBS, LocateAdapter, LocateError, MIN_CHOICES, Policy, UpdateApi};
+use distkv_server::{DEFAULT_MAX_LOGPROBS, LocateAdapter, LocateError, MIN_CHOICES, Policy, UpdateApi, UpdateRoutes};
 use serde::Deserialize;
 
 use super::Args;
@@ -92,6 +92,12 @@ impl UpdateOptions {
         self.enable_lora || self.enable_training_api
     }
 
+    fn root(&self) -> Result<Option<PathBuf>> {
+        let canonical =
+            |dir: &PathBuf| dir.canonicalize().with_context(|| format!("--allowed-update-path {}", dir.display()));
+        self.allowed_update_path.as_ref().map(canonical).transpose()
+    }
+
     /// The names and paths of `--lora-modules`.
     pub fn modules(&self) -> impl Iterator<Item = (String, String)> {
         self.lora_modules.iter().map(|module| (module.name.clone(), module.path.display().to_string()))
@@ -126,8 +132,6 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
     let expert_rank =
         options.max_expert_lora_rank.unwrap_or(if args.engine.device == DeviceName::Cpu { *rank } else { 0 });
     let limits = AdapterLimits { slots: options.max_loras, rank: *rank, expert_rank };
-    let canonical =
-        |dir: &PathBuf| dir.canonicalize().with_context(|| format!("--allowed-update-path {}", dir.display()));
     let name = args.served_model_name.first().cloned();
     let (config, overrides, params) =
         (files.config.clone(), files.overrides.clone(), files.path.is_dir().then_some(files.params));
@@ -137,7 +141,7 @@ pub fn config(args: &Args, files: &ModelFiles) -> Result<Option<UpdateConfig>> {
         initial_adapters: Vec::new(),
         checkpoint: enable_training_api.then(checkpoint).transpose()?,
         records_routing,
-        root: options.allowed_update_path.as_ref().map(canonical).transpose()?,
+        root: options.root()?,
         secret: args.api_key.clone().unwrap_or_default(),
     }))
 }
@@ -165,14 +169,22 @@ fn locate(given: &Path) -> Result<Option<PathBuf>> {
     HubModel::parse(given, None)?.map(|adapter| hub::locate_adapter(&adapter)).transpose()
 }
 
-pub fn api(args: &Args, updates: &Updates) -> UpdateApi {
+pub fn routes(args: &Args) -> Result<UpdateRoutes> {
     let is_off = |value: String| ["0", "false"].contains(&value.to_ascii_lowercase().as_str());
     let is_fixed = std::env::var("VLLM_ALLOW_RUNTIME_LORA_UPDATING").is_ok_and(is_off);
     let locate: LocateAdapter =
         Arc::new(|given| locate(given).map_err(|error| LocateError(format!("{}: {error:#}", given.display()))));
+    Ok(UpdateRoutes {
+        takes_adapters: args.updates.enable_lora,
+        locate_adapter: (args.updates.enable_lora && !is_fixed).then_some(locate),
+        is_for_training: args.updates.enable_training_api,
+        root: if args.updates.are_taken() { args.updates.root()? } else { None },
+    })
+}
+
+pub fn api(args: &Args, updates: &Updates) -> UpdateApi {
     UpdateApi {
         updates: updates.clone(),
-        locate_adapter: (args.updates.enable_lora && !is_fixed).then_some(locate),
         ranks: args.parallel.layout().ranks() as u32,
         dtype: match (args.engine.device, args.engine.kv_dtype) {
             (DeviceName::Cpu, _) => "torch.float32",

@@ -431,6 +431,7 @@ impl MockPeer {
         let mut row = Row {
             index_span: None,
             residency: None,
+            listing: None,
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,

@@ -151,6 +151,10 @@ impl Updates {
         drop(snapshots.wait_for(is_done).await);
     }
 
+    pub fn check_adapter_name(name: &str) -> Result<()> {
+        check_name("an adapter's name", name)
+    }
+
     /// Loads an adapter under `name`. One that has the name is `replaced`, or else is an error. `locate` gives its path.
     pub fn load_adapter(
         &self,
@@ -158,7 +162,7 @@ impl Updates {
         replaces: bool,
         locate: impl FnOnce() -> Result<std::path::PathBuf>,
     ) -> Result<()> {
-        check_name("an adapter's name", name)?;
+        Self::check_adapter_name(name)?;
         let (key, reader) = (Key::Adapter(name.into()), self.config.adapters.clone().expect("the node takes adapters"));
         let (known, path) = (self.known(&key), locate()?);
         let adapter = Arc::new(read_confined(&path, self.config.root.clone(), move |path| {

@@ -1,0 +1,283 @@
+//! Chooses the node to which a request is offered, and decides when to stop looking.
+
+use std::cell::OnceCell;
+use std::time::Duration;
+
+use distkv_kv::rblock::InstanceId;
+use distkv_schedule::failure::{FinishReason, Rejected};
+use distkv_schedule::planted::{Bug, planted};
+
+use super::{Action, Binding, Cluster, Dispatcher, Failure, Holder, Payload, Request, RequestId, Stage, Wait};
+use crate::control::gossip::publish_interval;
+use crate::control::ledger::Ledger;
+use crate::control::message::Service;
+use crate::dispatch::message::{HEARTBEAT_INTERVAL, Message, Offer, OfferId, Output, Refusal, Status};
+use crate::policy::routing::{Candidate, Demand, Load, Route};
+use crate::residency::price::{Market, Pressure, Site, engine_of, site_of};
+
+/// After this many runners in a row have been lost without a new token, only the ingress's own node is tried.
+const MAX_LOSSES: u32 = 4;
+/// After this many runners in all, a request stays on its ingress if that has the model. It then fails only together with
+/// the client's connection.
+const MAX_RUNNERS: u32 = 8;
+/// The instances of a cluster reach about the same memory, so no more are asked once this many have found too little.
+const MAX_TOO_LONG: u32 = 4;
+/// How long a request that was accepted waits for a refusal to pass.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The time for which two nodes may each believe that they keep an always-resident model.
+const PIN_PATIENCE: Duration = Duration::from_millis(600);
+
+/// What has gone wrong with a request's offers.
+#[derive(Default)]
+pub(super) struct Search {
+    /// The nodes that will never run it.
+    unfit: Vec<InstanceId>,
+    /// The nodes that have refused it since it was last accepted, for a reason that may pass.
+    refusing: Vec<InstanceId>,
+    /// What its client gets if no node is left.
+    failure: Option<Failure>,
+    losses: u32,
+    runners: u32,
+    too_long: u32,
+    /// It would fail after a load too, so it may start none.
+    is_hopeless: bool,
+    /// When all nodes had first refused it.
+    waits_since: Option<Duration>,
+}
+
+impl Search {
+    pub fn failed(&mut self, node: InstanceId, failure: Failure, was_accepted: bool) {
+        use Refusal::*;
+        self.runners += u32::from(was_accepted);
+        self.too_long += u32::from(failure.is_lack_of_memory());
+        self.losses +=
+            u32::from(matches!(failure, Failure::Lost(_) | Failure::Failed(_)) && !failure.is_lack_of_memory());
+        self.is_hopeless |= failure.is_lack_of_memory()
+            || matches!(failure, Failure::Refused(LoadFailed(_)))
+            || matches!(failure, Failure::Refused(NoAdapter)) && self.runners == 0;
+        match &failure {
+            // It may have been only the link.
+            Failure::Lost(_) => {}
+            Failure::Refused(
+                LoadQueueFull | Engine(Rejected::Overloaded { .. }) | Pinned(_) | NotReady(_) | Asleep,
+            )
+            | Failure::Leaving(_) => self.refusing.push(node),
+            _ => self.unfit.push(node),
+        }
+        self.note(failure);
+    }
+
+    fn note(&mut self, failure: Failure) {
+        self.failure = self.failure.take().filter(|earlier| earlier.rank() < failure.rank()).or(Some(failure));
+    }
+
+    pub fn accepted(&mut self) {
+        self.refusing.clear();
+        (self.failure, self.waits_since) = (None, None);
+    }
+
+    pub fn progressed(&mut self) {
+        (self.losses, self.too_long) = (0, 0);
+    }
+
+    pub fn was_interrupted(&self) -> bool {
+        self.runners > 0
+    }
+
+    /// True if the request should try again: its failure is one that passes, and it has not waited for that too long.
+    fn waits(&mut self, now: Duration, is_accepted: bool) -> bool {
+        let patience = match &self.failure {
+            Some(Failure::Refused(Refusal::Pinned(_))) => PIN_PATIENCE,
+            Some(Failure::Refused(Refusal::Engine(Rejected::Overloaded { .. }) | Refusal::NotReady(_)))
+                if is_accepted =>
+            {
+                PATIENCE
+            }
+            Some(failure) if failure.is_lack_of_memory() && planted(Bug::RetryExhausted) => return true,
+            _ => return false,
+        };
+        let waits = now < *self.waits_since.get_or_insert(now) + patience;
+        if waits {
+            self.refusing.clear();
+            self.failure = None;
+        }
+        waits
+    }
+}
+
+/// A request is offered to a node of a later class only if there is none of an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Class {
+    Willing,
+    /// The ingress's own node while it shuts down.
+    Draining,
+    Shunned,
+    /// Its row says that it cannot load the model. It is asked so that the client learns why.
+    Unable,
+}
+
+impl<R: Payload> Dispatcher<R> {
+    /// Offers a request that is at no node, or else lets it wait or ends it. A review may have chosen its `next` node.
+    pub(super) fn place(&mut self, now: Duration, id: RequestId, next: Option<InstanceId>, cluster: &impl Cluster<R>) {
+        let Some(request) = self.requests.get_mut(&id) else { return };
+        // A runner can be lost between the last token and the end.
+        if let Some(&last) = request.tokens.last()
+            && let has_stopped = request.job.request.stops_at(last)
+            && (has_stopped || request.tokens.len() >= request.job.max_tokens)
+        {
+            self.requests.remove(&id);
+            let reason = if has_stopped { FinishReason::Stop } else { FinishReason::Length };
+            return self.actions.push_back(Action::Deliver(id, Output::Finished(reason)));
+        }
+        if request.is_held {
+            request.stage = Stage::Unplaced(Wait::Client);
+            return;
+        }
+        let (candidates, full) = self.candidates(now, &self.requests[&id], cluster);
+        let (best, has_choice) = (candidates.iter().map(|(class, _)| *class).min(), candidates.len() > 1);
+        let candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
+        let chosen = candidates.iter().position(|candidate| Some(candidate.node) == next);
+        let request = self.requests.get_mut(&id).expect("the request exists");
+        full.into_iter().for_each(|refusal| request.search.note(Failure::Refused(refusal)));
+        if candidates.is_empty() {
+            if request.search.waits(now, request.is_accepted) {
+                self.retries.insert(id);
+            } else {
+                let failure = request.search.failure.take().unwrap_or(Failure::NoHolder);
+                self.give_up(id, failure);
+            }
+            return;
+        }
+        let Route { candidate, ticket, wait, credit } = if has_choice {
+            let demand = request.demand(cluster);
+            self.router.route(&self.directory.read(), now, &demand, &candidates, chosen)
+        } else {
+            self.router.route_without_choice()
+        };
+        let Candidate { node, model, .. } = candidates[candidate];
+        let mut resume = request.tokens.clone();
+        resume.pop_if(|_| planted(Bug::ShortResume));
+        request.attempt += 1;
+        request.stage = Stage::Offered(Binding { node, model, ticket, source: None, credit, since: now, next: None });
+        let offer = Offer {
+            id: OfferId { request: id, attempt: request.attempt },
+            model,
+            pin: request.job.pin,
+            has_place: request.has_place,
+            age: now - request.arrived,
+            resume,
+            max_tokens: request.job.max_tokens,
+            request: request.job.request.clone(),
+        };
+        let bytes = request.job.bytes + 4 * request.tokens.len();
+        self.send(now, node, Message::Offer(offer.into()), bytes);
+        let peer = self.peers.entry(node).or_default();
+        peer.requests.insert(id);
+        peer.unstarted.insert(id, now + wait);
+    }
+
+    /// The nodes that may run a request, and the refusal of one that is left out because its queue is full.
+    pub(super) fn candidates(
+        &self,
+        now: Duration,
+        request: &Request<R>,
+        cluster: &impl Cluster<R>,
+    ) -> (Vec<(Class, Candidate)>, Option<Refusal>) {
+        let (Request { job, search, .. }, mut holders, mut full) =
+            (request, cluster.holders(&request.job.request), None);
+        let is_local_only = search.losses >= MAX_LOSSES
+            || search.runners >= MAX_RUNNERS && holders.iter().any(|it| it.node == self.own);
+        holders.retain(|Holder { node, model, weights, .. }| {
+            let is_ruled_out = search.unfit.contains(node) || search.refusing.contains(node);
+            let has_other_weights = job.pin.zip(*weights).is_some_and(|(pin, weights)| pin.weights != weights);
+            if is_ruled_out
+                || has_other_weights
+                || *node != self.own && (is_local_only || search.too_long >= MAX_TOO_LONG)
+            {
+                return false;
+            }
+            let known = self.peers.get(node).and_then(|peer| peer.full.get(&(*model, job.tenant)));
+            let known = known.filter(|(until, _)| now < *until && !request.has_place);
+            full = known.map(|(_, refusal)| refusal.clone()).or(full.take());
+            known.is_none()
+        });
+        let own = holders.iter().any(|holder| holder.node == self.own).then(|| cluster.status());
+        let contents = self.directory.read();
+        let survey = Survey { dispatcher: self, now, ledger: &contents.ledger, own, market: OnceCell::new() };
+        let candidates = holders.into_iter().filter_map(|holder| survey.candidate(holder));
+        (candidates.filter(|(_, candidate)| !search.is_hopeless || candidate.turn.is_none()).collect(), full)
+    }
+}
+
+impl<R> Request<R> {
+    pub(super) fn demand(&self, cluster: &impl Cluster<R>) -> Demand<'_> {
+        let Self { job, tokens, left, .. } = self;
+        Demand { prompt: cluster.prompt(&job.request), generated: tokens.len(), max_tokens: job.max_tokens, left }
+    }
+}
+
+/// The state of the nodes at one moment: from their links where that is newer, and otherwise from the ledger.
+struct Survey<'a, R: Payload> {
+    dispatcher: &'a Dispatcher<R>,
+    now: Duration,
+    ledger: &'a Ledger,
+    own: Option<Status>,
+    market: OnceCell<Market>,
+}
+
+impl<R: Payload> Survey<'_, R> {
+    fn status(&self, node: InstanceId) -> Option<&Status> {
+        if node == self.dispatcher.own {
+            return self.own.as_ref();
+        }
+        let lifetime = publish_interval(self.ledger.len()).max(HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL / 4);
+        let (at, status) = self.dispatcher.peers.get(&node)?.status.as_ref()?;
+        (self.now < *at + lifetime).then_some(status)
+    }
+
+    /// `None` unless the node can swap or sleep.
+    fn site(&self, node: InstanceId) -> Option<Site> {
+        let Some(Status { instance, residency }) = self.status(node) else {
+            return site_of(self.ledger.get(node)?, self.ledger);
+        };
+        let pressure = |(id, load): &(_, Load)| Pressure::new(load, self.ledger.get(*id).and_then(|row| row.perf));
+        Some(Site { id: node, row: residency.clone()?, pressure: instance.as_ref().map(pressure).unwrap_or_default() })
+    }
+
+    fn market(&self) -> &Market {
+        self.market.get_or_init(|| {
+            let swapping = self.ledger.rows().filter(|row| row.residency.is_some());
+            Market::new(&Vec::from_iter(swapping.filter_map(|row| self.site(row.instance))))
+        })
+    }
+
+    fn candidate(&self, Holder { node, model, shares_names, .. }: Holder) -> Option<(Class, Candidate)> {
+        let (row, peer, is_own) =
+            (self.ledger.get(node), self.dispatcher.peers.get(&node), node == self.dispatcher.own);
+        let is_draining = row.is_some_and(|row| row.service != Service::Serving);
+        if !is_own && (row.is_none() || is_draining) {
+            return None;
+        }
+        let (status, site) = (self.status(node), self.site(node));
+        let from_row = || engine_of(row?, self.ledger).map(|engine| (engine.instance, Load::of(engine)));
+        let is_on_device = site.as_ref().is_none_or(|site| site.row.on_device() == Some(model));
+        let instance = status.map_or_else(from_row, |status| status.instance).filter(|_| is_on_device);
+        let turn = site.filter(|site| site.row.serving() != Some(model)).map(|site| self.market().price(&site, model));
+        let class = match turn {
+            Some(None) => Class::Unable,
+            _ if peer.is_some_and(|peer| self.now < peer.shunned_until) && !is_own => Class::Shunned,
+            _ if is_draining => Class::Draining,
+            _ => Class::Willing,
+        };
+        let candidate = Candidate {
+            node,
+            model,
+            instance,
+            is_current: status.is_some(),
+            turn: turn.map(Option::unwrap_or_default),
+            shares_names,
+            overdue: peer.map(|peer| peer.overdue(self.now)).unwrap_or_default(),
+        };
+        Some((class, candidate))
+    }
+}

@@ -1,0 +1,231 @@
+//! What travels on a link: [`Message`]s to the runner, and [`Frame`]s back. `R` is the content of a request, and `D` is
+//! what its output has besides tokens. A change to these types needs a new version of the protocol that carries them.
+
+use std::time::Duration;
+
+use distkv_codec::{Result, at_most, ensure};
+use distkv_kv::name::AdapterId;
+use distkv_kv::rblock::InstanceId;
+use distkv_schedule::failure::{FinishReason, Rejected, RequestError};
+use serde::{Deserialize, Serialize};
+
+use crate::control::residency_row::{ModelId, ResidencyRow};
+use crate::policy::routing::Load;
+use crate::residency::{self, LoadFailed};
+use crate::updates::state::{Hash, Mark};
+
+/// A runner sends a frame at least this often while it has requests of the ingress.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// A runner that sends nothing for this long is presumed dead.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The most tokens of a prompt, or of a completion.
+pub const MAX_TOKENS: usize = 16 << 20;
+/// The most replies in a frame.
+pub const MAX_REPLIES: usize = 1024;
+
+/// Identifies one attempt to run a request. Replies to an earlier attempt are ignored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct OfferId {
+    pub request: u64,
+    pub attempt: u32,
+}
+
+/// What computes a request. A request's first token pins it to its source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The same on all devices and for all KV types. Weights that a trainer replaces keep theirs.
+    pub weights: Hash,
+    pub adapter: Option<AdapterId>,
+    /// The instance's update group, and the updates that it knows of.
+    pub updates: Option<(u64, Mark)>,
+}
+
+impl Source {
+    /// Fails unless this source may continue what `pin` has begun.
+    pub fn continues(&self, pin: &Self) -> std::result::Result<(), Refusal> {
+        if self.weights != pin.weights {
+            Err(Refusal::OtherWeights)
+        } else if self.adapter != pin.adapter {
+            Err(Refusal::NoAdapter)
+        } else {
+            self.knows(pin.updates)
+        }
+    }
+
+    /// Fails if a member of the same update group knows of more `updates`.
+    pub fn knows(&self, updates: Option<(u64, Mark)>) -> std::result::Result<(), Refusal> {
+        match self.updates.zip(updates) {
+            Some(((group, own), (other, mark))) if group == other && own.is_behind(&mark) => {
+                Err(Refusal::NotReady("this instance has not caught up with the cluster's updates".into()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Offer<R> {
+    pub id: OfferId,
+    /// One of the runner's models.
+    pub model: ModelId,
+    pub pin: Option<Source>,
+    /// The request has had a place in a queue before, so it is exempt from the limits on queues.
+    pub has_place: bool,
+    /// The time since the request has arrived at its ingress.
+    pub age: Duration,
+    /// The tokens that the client has got already.
+    #[serde(deserialize_with = "at_most::<MAX_TOKENS, _, _>")]
+    pub resume: Vec<u32>,
+    /// Includes `resume`. It is 0 for an embedding.
+    pub max_tokens: usize,
+    pub request: R,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Message<R> {
+    Offer(Box<Offer<R>>),
+    /// Asks for [`Reply::Withdrawn`]. Unless it `is_forced`, it has no effect on a request that has started.
+    Withdraw {
+        id: OfferId,
+        is_forced: bool,
+    },
+    /// The ingress has ended the request, for example at a stop string. There is no reply.
+    Cancel {
+        id: OfferId,
+        reason: FinishReason,
+    },
+    /// Asks for a frame with the [`Status`].
+    Probe,
+}
+
+impl<R> Message<R> {
+    pub fn map<S>(self, convert: impl FnOnce(R) -> S) -> Message<S> {
+        match self {
+            Self::Offer(offer) => {
+                let Offer { id, model, pin, has_place, age, resume, max_tokens, request } = *offer;
+                let request = convert(request);
+                Message::Offer(Offer { id, model, pin, has_place, age, resume, max_tokens, request }.into())
+            }
+            Self::Withdraw { id, is_forced } => Message::Withdraw { id, is_forced },
+            Self::Cancel { id, reason } => Message::Cancel { id, reason },
+            Self::Probe => Message::Probe,
+        }
+    }
+
+    /// Checks the values of a received message, apart from its `R`.
+    pub fn check(&self) -> Result<()> {
+        let Self::Offer(offer) = self else { return Ok(()) };
+        ensure(offer.resume.len() < offer.max_tokens.max(1), "the request has no tokens left to generate")
+    }
+}
+
+/// Why a node does not take an offer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The requests that wait for loads have reached their limit.
+    LoadQueueFull,
+    Engine(Rejected),
+    LoadFailed(String),
+    /// The instance cannot serve the request's adapter, although it has that name.
+    BrokenAdapter(String),
+    /// The node keeps this always-resident model.
+    Pinned(String),
+    /// The node has lent memory that fits nowhere else.
+    Needed,
+    NotReady(String),
+    Asleep,
+    NoAdapter,
+    NoVisionTower,
+    /// The node does not accept the client's API key.
+    Unauthorized,
+    OtherWeights,
+    /// The node has no such model, or not with this vocabulary.
+    OtherModel,
+}
+
+impl Refusal {
+    /// For a request that cannot wait for a load. `name` gives the name of one of the node's models.
+    pub fn of_load(refusal: residency::Refusal, name: impl FnOnce(usize) -> String) -> Self {
+        match refusal {
+            residency::Refusal::Failed(LoadFailed(cause)) => Self::LoadFailed(cause),
+            residency::Refusal::Asleep => Self::Asleep,
+            residency::Refusal::Pinned(model) => Self::Pinned(name(model)),
+            residency::Refusal::Needed => Self::Needed,
+            residency::Refusal::Full => Self::LoadQueueFull,
+        }
+    }
+}
+
+/// What an engine yields for a request, in order: `Started`, tokens and details, and then `Finished` or `Failed`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Output<D> {
+    /// The request's first step has begun.
+    Started {
+        cached_tokens: usize,
+    },
+    Token {
+        id: u32,
+        detail: Option<D>,
+    },
+    /// It may precede `Started`, and may be repeated after a change of runner.
+    Detail(D),
+    Finished(FinishReason),
+    Failed(RequestError),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Reply<D> {
+    /// The request waits for its model to be loaded.
+    Waiting,
+    /// The engine has queued the request. This is repeated when the source's updates change.
+    Accepted(Box<Source>),
+    /// `position` is the number of the request's tokens before this output.
+    Output {
+        position: u32,
+        output: Output<D>,
+    },
+    Refused(Refusal),
+    Withdrawn,
+    /// The runner is shutting down or falling asleep, and hands the request back.
+    Leaving(Refusal),
+    /// The memory that the runner can reach cannot hold another token, but another instance's may.
+    Exhausted,
+}
+
+impl<D> Reply<D> {
+    /// True if no further reply to the offer follows.
+    pub fn is_last(&self) -> bool {
+        match self {
+            Self::Waiting | Self::Accepted(_) => false,
+            Self::Output { output, .. } => matches!(output, Output::Finished(_) | Output::Failed(_)),
+            Self::Refused(_) | Self::Withdrawn | Self::Leaving(_) | Self::Exhausted => true,
+        }
+    }
+}
+
+/// What a node's ledger rows would say if they did not lag.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Status {
+    /// The instance on its device.
+    pub instance: Option<(InstanceId, Load)>,
+    /// Set if the node can swap or sleep.
+    pub residency: Option<ResidencyRow>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(bound(deserialize = "D: Deserialize<'de>"))]
+pub struct Frame<D> {
+    /// The number of messages that have arrived on the link.
+    pub received: u64,
+    /// It reflects all of `replies`.
+    pub status: Option<Box<Status>>,
+    #[serde(deserialize_with = "at_most::<MAX_REPLIES, _, _>")]
+    pub replies: Vec<(OfferId, Reply<D>)>,
+}
+
+impl<D> Frame<D> {
+    /// Checks the values of a received frame. The dispatcher checks each reply against its request.
+    pub fn check(&self) -> Result<()> {
+        self.status.iter().flat_map(|status| &status.residency).try_for_each(ResidencyRow::check)
+    }
+}

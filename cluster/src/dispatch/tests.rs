@@ -1,0 +1,249 @@
+//! Tests of the protocol, in which the test plays the runners. The simulator tests the two state machines together.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use distkv_kv::rblock::InstanceId;
+use distkv_schedule::failure::{FinishReason, Rejected};
+
+use super::message::{Frame, HEARTBEAT_TIMEOUT, Message, Offer, OfferId, Output, Refusal, Reply, Source, Status};
+use super::*;
+use crate::control::cost::Sizes;
+use crate::control::directory::Directory;
+use crate::control::ledger::Ledger;
+use crate::control::residency_row::ModelId;
+use crate::policy::routing::{Load, Prompt};
+use crate::policy::tests::row;
+
+const A: InstanceId = InstanceId(1);
+const B: InstanceId = InstanceId(2);
+const ID: RequestId = 7;
+const STOP: u32 = 99;
+const TICK: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug, PartialEq)]
+struct Text;
+
+impl Payload for Text {
+    type Detail = ();
+
+    fn allows(&self, _: &Output<()>) -> bool {
+        true
+    }
+
+    fn stops_at(&self, token: u32) -> bool {
+        token == STOP
+    }
+}
+
+/// The nodes that have the model, each with its weights if they are known.
+struct Nodes(Vec<(InstanceId, Option<u8>)>);
+
+impl Cluster<Text> for Nodes {
+    fn holders(&self, _: &Text) -> Vec<Holder> {
+        let holder = |&(node, weights): &(_, Option<u8>)| Holder {
+            node,
+            model: ModelId([0; 6]),
+            weights: weights.map(|it| [it; 32]),
+            shares_names: true,
+        };
+        self.0.iter().map(holder).collect()
+    }
+
+    fn prompt<'a>(&self, _: &'a Text) -> Prompt<'a> {
+        let sizes = Sizes { block_tokens: 16, layers: 32, token_bytes: 128 << 10, query_bytes: 256 << 10, top_k: None };
+        Prompt { names: &[], tokens: 100, sizes }
+    }
+
+    fn status(&self) -> Status {
+        Status::default()
+    }
+}
+
+/// An ingress without a model, which has offered one request to `A`. `B` has the model too, and has joined since.
+struct Ingress {
+    dispatcher: Dispatcher<Text>,
+    nodes: Nodes,
+    now: Duration,
+    /// The requests that wait at each node.
+    queues: BTreeMap<InstanceId, u32>,
+}
+
+fn source(weights: u8) -> Source {
+    Source { weights: [weights; 32], ..Source::default() }
+}
+
+fn offer_id(attempt: u32) -> OfferId {
+    OfferId { request: ID, attempt }
+}
+
+fn token(position: u32, id: u32) -> Reply<()> {
+    Reply::Output { position, output: Output::Token { id, detail: None } }
+}
+
+fn started(position: u32) -> Reply<()> {
+    Reply::Output { position, output: Output::Started { cached_tokens: 0 } }
+}
+
+fn offers(actions: Vec<Action<Text>>) -> Vec<(InstanceId, Offer<Text>)> {
+    let offer = |action| if let Action::Send(node, Message::Offer(it)) = action { Some((node, *it)) } else { None };
+    actions.into_iter().filter_map(offer).collect()
+}
+
+impl Ingress {
+    fn new(weights_of_b: Option<u8>) -> Self {
+        let (directory, mut ledger) = (Directory::new(InstanceId(0)), Ledger::default());
+        [A, B].into_iter().for_each(|node| assert!(ledger.merge(row(node.0))));
+        directory.set_ledger(ledger);
+        let (dispatcher, nodes) = (Dispatcher::new(directory), Nodes(vec![(A, Some(1))]));
+        let mut ingress = Self { dispatcher, nodes, now: Duration::ZERO, queues: BTreeMap::new() };
+        let job = Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+        assert_eq!(offers(ingress.feed(Event::Submit(ID, job)))[0].0, A);
+        ingress.nodes.0.push((B, weights_of_b));
+        ingress
+    }
+
+    /// With a request that has got these `tokens` from `A`.
+    fn running(weights_of_b: Option<u8>, tokens: &[u32]) -> Self {
+        let mut ingress = Self::new(weights_of_b);
+        let tokens = (0..).zip(tokens).map(|(position, id)| token(position, *id));
+        ingress.reply(A, 1, [Reply::Accepted(source(1).into()), started(0)].into_iter().chain(tokens));
+        ingress
+    }
+
+    /// With a request that is being withdrawn from a long queue.
+    fn moving() -> Self {
+        let mut ingress = Self { queues: [(A, 50)].into(), ..Self::new(Some(1)) };
+        ingress.reply(A, 1, [Reply::Accepted(source(1).into())]);
+        assert_eq!(ingress.wait(2 * TICK), [Action::Send(B, Message::Probe)]);
+        ingress.reply(B, 1, []);
+        let withdraw = Message::Withdraw { id: offer_id(1), is_forced: false };
+        assert_eq!(ingress.feed(Event::Timeout), [Action::Send(A, withdraw)]);
+        ingress
+    }
+
+    fn feed(&mut self, event: Event<Text>) -> Vec<Action<Text>> {
+        self.dispatcher.handle(self.now, event, &self.nodes);
+        self.dispatcher.check().unwrap();
+        std::iter::from_fn(|| self.dispatcher.poll_action()).collect()
+    }
+
+    fn reply(
+        &mut self,
+        node: InstanceId,
+        attempt: u32,
+        replies: impl IntoIterator<Item = Reply<()>>,
+    ) -> Vec<Action<Text>> {
+        let (idle, waiting) = (Load::of(&row(node.0)), self.queues.get(&node).copied().unwrap_or(0));
+        let load = if waiting > 0 { Load { running: 5, waiting, free: 0, ..idle } } else { idle };
+        let status = Some(Box::new(Status { instance: Some((node, load)), residency: None }));
+        let replies = replies.into_iter().map(|reply| (offer_id(attempt), reply)).collect();
+        self.feed(Event::Frame(node, Frame { received: u64::MAX, status, replies }))
+    }
+
+    /// Stops at the first timeout that has actions.
+    fn wait(&mut self, time: Duration) -> Vec<Action<Text>> {
+        let (end, mut actions) = (self.now + time, Vec::new());
+        while let Some(due) = self.dispatcher.poll_timeout().filter(|due| *due <= end && actions.is_empty()) {
+            self.now = self.now.max(due);
+            actions = self.feed(Event::Timeout);
+        }
+        actions
+    }
+}
+
+#[test]
+fn a_request_is_offered_again_only_when_its_withdrawal_is_acknowledged_and_keeps_its_place() {
+    let mut ingress = Ingress::moving();
+    assert_eq!(ingress.wait(4 * TICK), []);
+    let [(node, offer)] = &offers(ingress.reply(A, 1, [Reply::Withdrawn]))[..] else { panic!() };
+    assert_eq!((*node, offer.id, offer.has_place, offer.age, offer.pin), (B, offer_id(2), true, ingress.now, None));
+    assert_eq!(ingress.reply(A, 1, [started(0), token(0, 5)]), [], "the earlier offer is over");
+}
+
+#[test]
+fn a_request_that_starts_during_its_withdrawal_stays() {
+    let mut ingress = Ingress::moving();
+    let actions = ingress.reply(A, 1, [started(0), token(0, 5)]);
+    assert_eq!(actions.last(), Some(&Action::Deliver(ID, Output::Token { id: 5, detail: None })));
+    assert_eq!((ingress.wait(4 * TICK), ingress.dispatcher.offer_of(ID)), (vec![], Some((A, offer_id(1)))));
+}
+
+#[test]
+fn a_request_stays_where_moving_gains_nothing() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.reply(A, 1, [Reply::Accepted(source(1).into())]);
+    // A request that has not started as early as its price has said makes the ingress look at the other node.
+    assert_eq!(ingress.wait(2 * TICK), [Action::Send(B, Message::Probe)]);
+    ingress.queues = [(B, 5000)].into();
+    assert_eq!([ingress.reply(B, 1, []), ingress.feed(Event::Timeout), ingress.wait(4 * TICK)].concat(), []);
+    assert_eq!(ingress.dispatcher.offer_of(ID), Some((A, offer_id(1))));
+}
+
+#[test]
+fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
+    let mut ingress = Ingress::running(Some(1), &[5, 6]);
+    let actions = ingress.wait(2 * HEARTBEAT_TIMEOUT);
+    assert!(ingress.now > HEARTBEAT_TIMEOUT && actions[0] == Action::Disconnect(A));
+    let [(B, offer)] = &offers(actions)[..] else { panic!() };
+    assert_eq!((&offer.resume[..], offer.pin), (&[5, 6][..], Some(source(1))));
+    let actions = ingress.reply(B, 2, [Reply::Accepted(source(1).into()), started(2), token(2, 7)]);
+    let token = Action::Deliver(ID, Output::Token { id: 7, detail: None });
+    assert_eq!(actions, [Action::Note(Note::Forwarded(B)), token], "the client sees one start");
+}
+
+#[test]
+fn other_weights_may_start_a_request_but_never_continue_one() {
+    let leave = || [Reply::Leaving(Refusal::Asleep)];
+    assert_eq!(offers(Ingress::running(Some(2), &[]).reply(A, 1, leave()))[0].0, B);
+    let actions = Ingress::running(Some(2), &[5]).reply(A, 1, leave());
+    assert_eq!(actions.last(), Some(&Action::Fail(ID, Failure::Leaving(Refusal::Asleep))));
+    // Weights that are not known until they are loaded are checked by the runner, and once more by the ingress.
+    let mut ingress = Ingress::running(None, &[5]);
+    assert_eq!(offers(ingress.reply(A, 1, leave()))[0].0, B);
+    assert_eq!(ingress.reply(B, 2, [Reply::Accepted(source(2).into())])[0], Action::Disconnect(B));
+}
+
+#[test]
+fn a_request_that_loses_its_runner_after_its_last_token_is_finished() {
+    for (tokens, reason) in [(&[5, 6, 7][..], FinishReason::Length), (&[STOP], FinishReason::Stop)] {
+        let actions = Ingress::running(Some(1), tokens).feed(Event::Closed(A, Loss::Down));
+        assert_eq!(actions.last(), Some(&Action::Deliver(ID, Output::Finished(reason))));
+    }
+}
+
+#[test]
+fn a_slow_clients_request_holds_no_runner_until_the_client_has_read() {
+    let mut ingress = Ingress::running(Some(1), &[5]);
+    let withdraw = Message::Withdraw { id: offer_id(1), is_forced: true };
+    assert_eq!(ingress.feed(Event::Full(ID)), [Action::Send(A, withdraw)]);
+    assert_eq!(offers(ingress.reply(A, 1, [token(1, 6), Reply::Withdrawn])), []);
+    assert_eq!(ingress.wait(Duration::from_secs(3600)), [Action::Disconnect(A)], "the link is idle");
+    assert_eq!((ingress.dispatcher.held(), ingress.dispatcher.offer_of(ID)), (1, None));
+    assert_eq!(offers(ingress.feed(Event::Drained(ID)))[0].1.resume, [5, 6]);
+}
+
+#[test]
+fn a_full_queue_is_reported_only_if_every_node_has_one() {
+    let (mut ingress, full) = (Ingress::new(Some(1)), Refusal::Engine(Rejected::Overloaded { waiting: 9 }));
+    assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(full.clone())]))[0].0, B);
+    let actions = ingress.reply(B, 2, [Reply::Refused(Refusal::Unauthorized)]);
+    assert_eq!(actions.last(), Some(&Action::Fail(ID, Failure::Refused(full))));
+}
+
+#[test]
+fn a_runner_withdraws_a_request_that_has_started_only_by_force() {
+    let (mut runner, now, id) = (Runner::<Text, ()>::new(Duration::ZERO, false), Duration::ZERO, offer_id(1));
+    let (model, resume) = (ModelId([0; 6]), vec![5]);
+    let offer = Offer { id, model, pin: None, has_place: false, age: now, resume, max_tokens: 3, request: Text };
+    runner.handle_message(now, Message::Offer(offer.clone().into()));
+    assert_eq!(runner.poll_action(), Some(RunnerAction::Start(offer.into())));
+    runner.handle_progress(now, id, Progress::Output(Output::Started { cached_tokens: 0 }));
+    runner.handle_message(now, Message::Withdraw { id, is_forced: false });
+    assert_eq!(runner.poll_action(), None);
+    runner.handle_message(now, Message::Withdraw { id, is_forced: true });
+    assert_eq!(runner.poll_action(), Some(RunnerAction::Stop(id, None)));
+    runner.handle_progress(now, id, Progress::Output(Output::Token { id: 6, detail: None }));
+    let frame = runner.poll_frame(Status::default).unwrap();
+    assert_eq!((frame.received, frame.replies), (3, vec![(id, started(1)), (id, Reply::Withdrawn)]));
+}

@@ -1,0 +1,17 @@
+//! A model's description as a peer sends it, without the compression. One that decodes can be used.
+#![no_main]
+
+use distkv_model::chat::Chat;
+use distkv_model::tokenizer::Purpose;
+use distkv_server::DescriptionParts;
+use libfuzzer_sys::fuzz_target;
+use serde_json::json;
+
+fuzz_target!(|bytes: &[u8]| {
+    let Ok(parts) = DescriptionParts::decode(bytes) else { return };
+    let text = parts.build().text;
+    let chat = Chat { messages: vec![json!({"role": "user", "content": "Hello, world"})], ..Chat::default() };
+    if let Ok(prompt) = text.prompt(&chat, None, true, Purpose::Local) {
+        drop(text.decode(&prompt.tokens, true));
+    }
+});

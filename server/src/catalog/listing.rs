@@ -1,0 +1,116 @@
+//! What a node tells its peers about its models. A change needs a new version of the [protocol](crate::peer).
+
+use distkv_cluster::control::residency_row::{MAX_MODELS, ModelId};
+use distkv_cluster::updates::state::{Hash, Key, Order, State, Value};
+use distkv_codec::{Result, at_most, ensure};
+use distkv_engine::node::ModelIdentity;
+use distkv_kv::name::AdapterId;
+use serde::{Deserialize, Serialize};
+
+use crate::description::Outline;
+
+pub(super) const MAX_LISTING_BYTES: usize = 64 << 20;
+/// For the names of a model, and for its adapters.
+const MAX_NAMES: usize = 1 << 16;
+
+pub(crate) type Digest = [u8; 8];
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Listing {
+    #[serde(deserialize_with = "at_most::<MAX_MODELS, _, _>")]
+    pub models: Vec<ListedModel>,
+    /// Its only model stays loaded until the node ends.
+    pub is_fixed: bool,
+    pub stores_responses: bool,
+    /// Each API key has its own prefix cache.
+    pub isolates_keys: bool,
+    /// When the node has started, in seconds since the Unix epoch. The [digest](Self::digest) does not cover it.
+    pub created: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ListedModel {
+    pub id: ModelId,
+    /// The served name, and then the aliases.
+    #[serde(deserialize_with = "at_most::<MAX_NAMES, _, _>")]
+    pub names: Vec<String>,
+    /// The path that it is loaded from.
+    pub root: String,
+    pub outline: Outline,
+    pub reuses_prefixes: bool,
+    pub takes_adapters: bool,
+    #[serde(deserialize_with = "at_most::<MAX_NAMES, _, _>")]
+    pub adapters: Vec<ListedAdapter>,
+    /// `None` until the node has loaded it once.
+    pub facts: Option<Facts>,
+}
+
+/// What a node's latest instance of a model is, or was.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Facts {
+    pub identity: ModelIdentity,
+    /// See [`Variant::weights`](distkv_kv::name::Variant::weights).
+    pub variant: Option<Hash>,
+    /// The fingerprint of its vision tower.
+    pub tower: Option<Hash>,
+    /// Its update group.
+    pub group: Option<u64>,
+}
+
+/// The latest that a node knows of an adapter's name. A node whose model is not loaded may be behind.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ListedAdapter {
+    pub name: String,
+    pub order: Order,
+    /// `None` if it has been unloaded.
+    pub path: Option<String>,
+    /// Its content and its time of loading, once a node has read it.
+    pub loaded: Option<(AdapterId, u64)>,
+}
+
+impl ListedAdapter {
+    /// One of `--lora-modules`, whose model has not been loaded yet.
+    pub(crate) fn initial((name, path): &(String, String)) -> Self {
+        Self { name: name.clone(), order: Order::default(), path: Some(path.clone()), loaded: None }
+    }
+
+    pub(crate) fn all_of(state: &State) -> Vec<Self> {
+        let listed = state.0.iter().filter_map(|(key, register)| {
+            let (Key::Adapter(name), entry) = (key, register.target()) else { return None };
+            let (path, loaded) = match &entry.value {
+                Value::Adapter { id, path, loaded_at } => (Some(path.clone()), Some((*id, *loaded_at))),
+                _ => (None, None),
+            };
+            Some(Self { name: name.clone(), order: entry.order, path, loaded })
+        });
+        listed.collect()
+    }
+}
+
+impl ListedModel {
+    pub fn name(&self) -> &str {
+        &self.names[0]
+    }
+
+    pub fn group(&self) -> Option<u64> {
+        self.facts?.group
+    }
+}
+
+impl Listing {
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        let listing: Self = distkv_codec::decode(bytes)?;
+        for ListedModel { names, facts, .. } in &listing.models {
+            ensure(!names.is_empty(), "a model has no name")?;
+            ensure(facts.is_none_or(|facts| facts.identity.sizes.block_tokens > 0), "a model's blocks are empty")?;
+        }
+        Ok(listing)
+    }
+
+    /// Keyed, because a ledger row reaches nodes that must not learn the names.
+    pub(crate) fn digest(&self, key: &[u8; 32]) -> Digest {
+        let Self { models, is_fixed, stores_responses, isolates_keys, created: _ } = self;
+        let hash = blake3::keyed_hash(key, &distkv_codec::to_vec(&(models, is_fixed, stores_responses, isolates_keys)));
+        std::array::from_fn(|at| hash.as_bytes()[at])
+    }
+}

@@ -1,0 +1,118 @@
+use distkv_cluster::control::cost::Sizes;
+use distkv_cluster::control::residency_row::ModelId;
+use distkv_cluster::updates::state::Order;
+use distkv_engine::node::ModelIdentity;
+
+use super::*;
+use crate::catalog::Facts;
+use crate::description::Outline;
+
+/// A model that has been loaded with these `weights`, unless they are 0. Its update group is its weights.
+fn model(names: &[&str], root: &str, weights: u8) -> ListedModel {
+    let sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
+    let hash = [weights; 32];
+    let identity = ModelIdentity { weights: hash, source: hash, fingerprint: hash, blocks: hash, sizes };
+    ListedModel {
+        id: ModelId::of(&[0; 32], names[0]),
+        names: names.iter().map(ToString::to_string).collect(),
+        root: root.into(),
+        outline: Outline::default(),
+        reuses_prefixes: true,
+        takes_adapters: true,
+        adapters: Vec::new(),
+        facts: (weights > 0).then_some(Facts { identity, variant: None, tower: None, group: Some(weights.into()) }),
+    }
+}
+
+/// The adapter has had this many changes, of which each second one has unloaded it.
+fn with_adapter(mut model: ListedModel, name: &str, counter: u64) -> ListedModel {
+    let (order, path) = (Order { counter, ..Order::default() }, counter.is_multiple_of(2).then(|| "path".into()));
+    model.adapters.push(ListedAdapter { name: name.into(), order, path, loaded: None });
+    model
+}
+
+/// The models of each node. Node 0 is this one.
+fn table(nodes: Vec<Vec<ListedModel>>) -> Table {
+    let group = |(models, node): (Vec<_>, _)| {
+        let listing = Listing { is_fixed: models.len() == 1, models, ..Listing::default() };
+        Group { listing: listing.into(), nodes: vec![InstanceId(node)], is_own: node == 0 }
+    };
+    Table::new(nodes.into_iter().zip(0..).map(group).collect())
+}
+
+/// The served name that `name` resolves to, and the nodes that may run its requests.
+fn resolved(table: &Table, name: &str) -> Option<(String, Vec<u64>)> {
+    let target = table.resolve(Some(name))?;
+    Some((target.site.name().into(), table.holders(&target).map(|site| site.group.nodes[0].0).collect()))
+}
+
+fn at(name: &str, nodes: &[u64]) -> Option<(String, Vec<u64>)> {
+    Some((name.into(), nodes.into()))
+}
+
+#[test]
+fn served_names_hide_aliases_which_hide_paths_which_hide_adapters() {
+    let mut nodes = vec![
+        vec![with_adapter(model(&["adapted"], "", 1), "x", 0)],
+        vec![model(&["loaded from x"], "x/", 2)],
+        vec![model(&["also called x", "x"], "", 3)],
+        vec![model(&["x"], "", 4)],
+    ];
+    while let Some(last) = nodes.last() {
+        assert_eq!(resolved(&table(nodes.clone()), "x"), at(last[0].name(), &[nodes.len() as u64 - 1]));
+        nodes.pop();
+    }
+}
+
+#[test]
+fn an_alias_selects_only_the_nodes_that_have_it_with_one_models_weights() {
+    let table = table(vec![
+        vec![],
+        vec![model(&["chat", "v1", "checkpoint"], "", 1)],
+        vec![model(&["chat", "v2"], "", 2)],
+        vec![model(&["code", "checkpoint"], "", 3)],
+        vec![model(&["same", "checkpoint"], "", 1)],
+    ]);
+    let expected = [at("chat", &[1, 2]), at("chat", &[1]), at("chat", &[1, 4]), None];
+    assert_eq!(["chat", "v1", "checkpoint", ""].map(|name| resolved(&table, name)), expected);
+    assert_eq!(Vec::from_iter(table.conflicts(|_, _| true).into_keys()), ["chat", "checkpoint"]);
+    assert_eq!(Vec::from_iter(table.conflicts(|_, node| node.0 != 2).into_keys()), ["checkpoint"]);
+}
+
+#[test]
+fn a_node_uses_its_own_description_or_else_the_longest_context_and_only_nodes_with_that_vocabulary() {
+    let with = |max_len, vocabulary| {
+        vec![ListedModel {
+            outline: Outline { max_len, vocabulary: [vocabulary; 32], ..Outline::default() },
+            ..model(&["m"], "", 1)
+        }]
+    };
+    assert_eq!(resolved(&table(vec![vec![], with(8, 1), with(9, 2), with(7, 2)]), "m"), at("m", &[2, 3]));
+    assert_eq!(resolved(&table(vec![with(6, 1), with(8, 1), with(9, 2)]), "m"), at("m", &[0, 1]));
+}
+
+#[test]
+fn an_adapter_is_gone_once_any_node_of_its_model_knows_that() {
+    let nodes = |latest| {
+        let (never_loaded, other) = (model(&["m"], "", 0), model(&["other"], "", 2));
+        let knows = |counter| vec![with_adapter(model(&["m"], "", 1), "x", counter)];
+        let unrelated = vec![with_adapter(other, "x", 9)];
+        table(vec![
+            vec![with_adapter(never_loaded.clone(), "x", 0)],
+            knows(2),
+            knows(latest),
+            vec![never_loaded],
+            unrelated,
+        ])
+    };
+    assert_eq!(resolved(&nodes(3), "x"), None);
+    assert_eq!(resolved(&nodes(4), "x"), at("m", &[0, 1, 2, 3]));
+}
+
+#[test]
+fn a_fixed_model_has_replicas_under_other_names_and_comes_first() {
+    let table = table(vec![vec![model(&["z"], "", 1)], vec![model(&["b"], "", 1)], vec![model(&["a"], "", 2)]]);
+    assert_eq!(Vec::from_iter(table.replicas.iter().map(|site| site.name())), ["b"]);
+    assert_eq!(Vec::from_iter(table.models().map(|site| site.name().to_owned())), ["z", "a", "b"]);
+    assert_eq!(table.resolve(None).unwrap().site.name(), "z");
+}

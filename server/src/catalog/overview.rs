@@ -1,0 +1,166 @@
+//! The cluster's models, for `/v1/models`, `/cluster` and the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use distkv_cluster::control::residency_row::{ResidencyRow, Stage};
+use distkv_cluster::residency::price::engine_of;
+use distkv_cluster::updates::state::Hash;
+use distkv_kv::rblock::InstanceId;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::names::Conflict;
+use super::{Ask, Kind, Site, Table, current, is_loaded, refresh};
+use crate::state::ServerState;
+
+/// How long `/cluster` waits for names. It must not hang with another node.
+const STATUS_PATIENCE: Duration = Duration::from_millis(250);
+
+/// One of the `models` of `/cluster`.
+#[derive(Default, Serialize)]
+struct Summary {
+    name: String,
+    /// The nodes that have it or can load it.
+    nodes: usize,
+    /// The nodes at which it is loaded and takes requests.
+    instances: usize,
+    /// For each node that is loading it, the percentage of its weights that have been read.
+    loading: Vec<u8>,
+    /// Requests that wait for a load.
+    queued: u64,
+    running: u64,
+    waiting: u64,
+    tokens_s: u64,
+}
+
+fn entry(site: &Site, name: &str, (root, created): (&str, Option<u64>), is_loaded: bool) -> Value {
+    json!({
+        "id": name,
+        "object": "model",
+        "created": created.unwrap_or(site.group.listing.created),
+        "owned_by": "distkv",
+        "root": root,
+        "max_model_len": site.outline.max_len,
+        "loaded": is_loaded,
+    })
+}
+
+/// The entries of `/v1/models`. Each model is followed by the aliases and the adapters that resolve to it.
+pub(crate) async fn entries(state: &Arc<ServerState>) -> Vec<Value> {
+    let (table, mut loaded, mut aliases) = (refresh(state, Ask::Adapters).await, BTreeSet::new(), Vec::new());
+    for site in table.sites() {
+        loaded.extend(site.group.nodes.iter().any(|node| is_loaded(state, &site, *node)).then_some(site.id));
+        aliases.extend(site.names[1..].iter().cloned());
+    }
+    let (mut seen, mut further) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+    for name in aliases.iter().map(String::as_str).chain(table.adapter_names()).filter(|name| seen.insert(*name)) {
+        let Some(target) = table.resolve(Some(name)) else { continue };
+        let (site, is_loaded) = (&target.site, loaded.contains(&target.site.id));
+        let listed = match (target.kind(), site.adapters.iter().find(|adapter| adapter.name == name)) {
+            (Some(Kind::Alias), _) => entry(site, name, (&site.root, None), is_loaded),
+            (None, Some(adapter)) => {
+                let origin = (adapter.path.as_deref().unwrap_or_default(), adapter.loaded.map(|(_, at)| at));
+                let mut entry = entry(site, name, origin, is_loaded);
+                entry["parent"] = site.name().into();
+                entry
+            }
+            _ => continue,
+        };
+        further.entry(site.id).or_default().push(listed);
+    }
+    let entries = |site: Site| {
+        let own = entry(&site, site.name(), (&site.root, None), loaded.contains(&site.id));
+        [own].into_iter().chain(further.remove(&site.id).unwrap_or_default())
+    };
+    table.models().flat_map(entries).collect()
+}
+
+fn conflicts<'a>(state: &ServerState, table: &'a Table) -> BTreeMap<&'a str, Conflict> {
+    table.conflicts(|site, node| is_loaded(state, site, node))
+}
+
+fn conflict_json(state: &ServerState, conflict: &Conflict) -> Value {
+    let ledger = &state.member.directory.read().ledger;
+    let instance =
+        |node: &InstanceId| ledger.get(*node).and_then(|it| engine_of(it, ledger)).map_or(*node, |it| it.instance);
+    let entry = |(weights, nodes): (&Hash, &BTreeSet<InstanceId>)| {
+        let instances = Value::from_iter(nodes.iter().map(|node| instance(node).to_string()));
+        json!({"hash": blake3::Hash::from(*weights).to_hex()[..12], "instances": instances})
+    };
+    conflict.iter().map(entry).collect()
+}
+
+/// Logs the conflicts that differ from those `logged` before, and returns the weights of all.
+pub(super) fn log_conflicts(
+    state: &ServerState,
+    table: &Table,
+    logged: &BTreeMap<String, Vec<Hash>>,
+) -> BTreeMap<String, Vec<Hash>> {
+    let log = |(name, conflict): (&str, Conflict)| {
+        let hashes = Vec::from_iter(conflict.keys().copied());
+        if logged.get(name) != Some(&hashes) {
+            let weights = conflict_json(state, &conflict);
+            tracing::warn!(name, %weights, "different weights share a name, so a request for it may get either");
+        }
+        (name.to_owned(), hashes)
+    };
+    conflicts(state, table).into_iter().map(log).collect()
+}
+
+/// Gives the `instances` of `/cluster` the names of their models, and adds `models` and `name_conflicts`. A parent is
+/// shown only while it has no instance.
+pub(crate) async fn describe(state: &Arc<ServerState>, cluster: &mut Value) {
+    let table = tokio::time::timeout(STATUS_PATIENCE, refresh(state, Ask::Announced)).await;
+    let (table, (parents, rows)) = (table.unwrap_or_else(|_| current(state)), families(state));
+    let (mut models, mut names) = (BTreeMap::<String, Summary>::new(), BTreeMap::new());
+    for site in table.sites() {
+        let (name, fixed) = (site.name().to_owned(), ResidencyRow::fixed(site.id));
+        let summary = models.entry(name.clone()).or_insert_with(|| Summary { name, ..Summary::default() });
+        for node in site.group.nodes.iter().map(ToString::to_string) {
+            summary.nodes += 1;
+            let Some(row) = rows.get(&node).or(site.group.listing.is_fixed.then_some(&fixed)) else { continue };
+            let index = row.index_of(site.id);
+            summary.queued += row.turns.iter().find(|it| Some(it.model) == index).map_or(0, |it| it.waiting.into());
+            if index.is_some() && index == row.current {
+                names.insert(node, site.name().to_owned());
+                summary.instances += usize::from(row.stage == Stage::Serving);
+                summary.loading.extend((row.stage == Stage::Loading).then_some(row.progress));
+            }
+        }
+    }
+    let Some(instances) = cluster["instances"].as_array_mut() else { return };
+    let id = |instance: &Value| instance["id"].as_str().unwrap_or_default().to_owned();
+    // The ledger may still have the row of an instance that has ended.
+    let is_alive = |parent: &String| rows.get(parent).is_none_or(|row| row.current.is_some());
+    instances.retain(|instance| parents.get(&id(instance)).is_none_or(is_alive));
+    let shown: BTreeSet<_> = instances.iter().filter_map(|instance| parents.get(&id(instance))).collect();
+    instances.retain(|instance| !shown.contains(&id(instance)));
+    for instance in instances {
+        let own = id(instance);
+        rows.get(&own).into_iter().for_each(|row| instance["state"] = json!(row.stage));
+        let node = parents.get(&own).unwrap_or(&own);
+        let Some(summary) = names.get(node).and_then(|name| models.get_mut(name)) else { continue };
+        instance["model"] = summary.name.as_str().into();
+        summary.running += instance["running"].as_u64().unwrap_or(0);
+        summary.waiting += instance["waiting"].as_u64().unwrap_or(0);
+        summary.tokens_s += instance["tokens_s"].as_u64().unwrap_or(0);
+    }
+    let is_shown = |link: &Value| ["from", "to"].iter().all(|end| shown.iter().all(|id| link[end] != **id));
+    cluster["links"].as_array_mut().into_iter().for_each(|links| links.retain(is_shown));
+    cluster["models"] = json!(Vec::from_iter(models.values()));
+    let conflict =
+        |(name, conflict): (&str, Conflict)| json!({"name": name, "weights": conflict_json(state, &conflict)});
+    cluster["name_conflicts"] = conflicts(state, &table).into_iter().map(conflict).collect();
+}
+
+/// The parent of each instance that has one, and the row of each parent.
+fn families(state: &ServerState) -> (BTreeMap<String, String>, BTreeMap<String, ResidencyRow>) {
+    let own = state.residence.as_ref().map(|residence| (state.member.id().to_string(), residence.row()));
+    let contents = state.member.directory.read();
+    let parents =
+        contents.ledger.rows().filter_map(|it| Some((it.instance.to_string(), it.profile.parent?.to_string())));
+    let rows = contents.ledger.rows().filter_map(|it| Some((it.instance.to_string(), *it.residency.clone()?)));
+    (parents.collect(), rows.chain(own).collect())
+}

@@ -1,0 +1,116 @@
+//! The unpacked descriptions of the models that are not loaded at this node.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use distkv_cluster::updates::state::Hash;
+use distkv_model::tokenizer::Tokenizer;
+use tokio::sync::{OnceCell, Semaphore};
+
+use super::{Description, DescriptionParts};
+use crate::error::ApiError;
+use crate::job::blocking;
+
+/// The least budget, and the default.
+const MIN_BYTES: usize = 1 << 30;
+/// An unpacked description takes about this many times the size of its encoding, once it has compiled a grammar and
+/// escaped a special token. `benches/descriptions` measures that.
+const EXPANSION: usize = 24;
+/// Unpacking takes a core for about a second, and as much memory again as its result.
+const CONCURRENT_LOADS: usize = 2;
+
+/// Drops the least recently used descriptions to stay within its budget. A request keeps its own until it ends.
+pub(crate) struct Library {
+    budget: usize,
+    slots: Mutex<HashMap<Hash, Slot>>,
+    loads: Arc<Semaphore>,
+}
+
+struct Slot {
+    /// Requests that arrive during a load wait for that one.
+    cell: Arc<OnceCell<Loaded>>,
+    used: Instant,
+}
+
+struct Loaded {
+    description: Description,
+    tokenizer: Tokenizer,
+    encoded_bytes: usize,
+}
+
+impl Slot {
+    fn bytes(&self) -> usize {
+        self.cell.get().map_or(0, |loaded| EXPANSION * loaded.encoded_bytes + loaded.tokenizer.cache_bytes())
+    }
+}
+
+impl Library {
+    pub fn new(budget: usize) -> Self {
+        Self { budget: budget.max(MIN_BYTES), slots: Mutex::default(), loads: Semaphore::new(CONCURRENT_LOADS).into() }
+    }
+
+    /// `packed` is awaited only if the description has to be loaded.
+    pub async fn get(
+        &self,
+        hash: Hash,
+        packed: impl Future<Output = Result<Arc<[u8]>, ApiError>>,
+    ) -> Result<Description, ApiError> {
+        let cell = {
+            let (mut slots, used) = (self.slots(), Instant::now());
+            let slot = slots.entry(hash).or_insert_with(|| Slot { cell: Arc::default(), used });
+            slot.used = used;
+            slot.cell.clone()
+        };
+        if let Some(loaded) = cell.get() {
+            return Ok(loaded.description.clone());
+        }
+        let load = async || {
+            let (bytes, turn) = (packed.await?, self.loads.clone().acquire_owned().await);
+            blocking(move || {
+                let (_turn, unpacked) = (turn, DescriptionParts::unpack(&bytes, hash));
+                let invalid = |error| ApiError::internal(format!("cannot read the model's description: {error}"));
+                let (parts, encoded_bytes) = unpacked.map_err(invalid)?;
+                Ok(Loaded { tokenizer: parts.tokenizer.clone(), description: parts.build(), encoded_bytes })
+            })
+            .await
+        };
+        let description = cell.get_or_try_init(load).await?.description.clone();
+        self.slots().entry(hash).and_modify(|slot| slot.used = Instant::now());
+        self.trim();
+        Ok(description)
+    }
+
+    /// Call it from time to time, because tokenizers grow with use. The latest description always stays.
+    pub fn trim(&self) {
+        let mut slots = self.slots();
+        slots.retain(|_, slot| slot.cell.initialized() || Arc::strong_count(&slot.cell) > 1);
+        let loaded = slots.iter().filter(|(_, slot)| slot.cell.initialized());
+        let mut loaded = Vec::from_iter(loaded.map(|(hash, slot)| (slot.used, slot.bytes(), *hash)));
+        loaded.sort_unstable();
+        let (mut bytes, mut dropped) = (loaded.pop().map_or(0, |(_, bytes, _)| bytes), Vec::new());
+        for (_, more, hash) in loaded.into_iter().rev() {
+            bytes += more;
+            dropped.extend((bytes > self.budget).then(|| slots.remove(&hash)));
+        }
+        if !dropped.is_empty() {
+            tracing::debug!(count = dropped.len(), "dropping descriptions to stay within their memory");
+            // Freeing a vocabulary takes tens of milliseconds.
+            tokio::task::spawn_blocking(move || drop(dropped));
+        }
+    }
+
+    /// The number of descriptions, and an estimate of their memory.
+    pub fn usage(&self) -> (usize, usize) {
+        let slots = self.slots();
+        (slots.values().filter(|slot| slot.cell.initialized()).count(), slots.values().map(Slot::bytes).sum())
+    }
+
+    fn slots(&self) -> MutexGuard<'_, HashMap<Hash, Slot>> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+#[path = "tests.rs"]
+mod tests;

@@ -1,0 +1,51 @@
+//! A model's *description*: all that a node needs to turn a request into tokens, and tokens into a response.
+//!
+//! A node reads the descriptions of its own models from their files, without the weights, and keeps them `packed`. It
+//! fetches those of other models from its peers, by their hash. The `library` holds the unpacked ones that are in use.
+
+mod library;
+mod packed;
+
+use std::sync::Arc;
+
+use distkv_model::load::EmbeddingConfig;
+use distkv_model::sampler::SamplingParams;
+use distkv_model::tokenizer::Purpose;
+use serde::{Deserialize, Serialize};
+
+use crate::policy::Policy;
+use crate::text::TextModel;
+
+pub(crate) use library::Library;
+pub(crate) use packed::MAX_PACKED_BYTES;
+pub use packed::{DescriptionError, DescriptionParts, Outline, Packed};
+
+#[derive(Clone)]
+pub struct Description {
+    pub text: Arc<dyn TextModel>,
+    pub settings: Arc<Settings>,
+}
+
+/// The limits and defaults of a model's requests.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Settings {
+    /// Maximum context length in tokens, prompt plus completion.
+    pub max_len: usize,
+    /// Vocabulary size.
+    pub vocab: usize,
+    /// The length of an embedding.
+    pub hidden: usize,
+    /// Tokens that end a generation.
+    pub eos: Vec<u32>,
+    pub defaults: SamplingParams,
+    /// Set for an embedding model.
+    pub embedding: Option<EmbeddingConfig>,
+    pub policy: Policy,
+}
+
+impl Settings {
+    /// The purpose of tokenizing on routes that only count or list tokens.
+    pub(crate) fn counting(&self) -> Purpose {
+        Purpose::Count { context: self.max_len }
+    }
+}

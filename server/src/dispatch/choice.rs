@@ -1,0 +1,229 @@
+//! A handler's end of the dispatcher: submits the choices of a request, and buffers their output.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use distkv_cluster::dispatch::message::{Output, Refusal, Source};
+use distkv_cluster::dispatch::{Cluster, Event, Failure, Job, RequestId};
+use distkv_engine::engine::{self, FinishReason, Rejected};
+use distkv_model::sampler::TokenLogprobs;
+use tokio::sync::mpsc;
+
+use super::task::{Blocks, Task};
+use super::work::{Detail, Work};
+use crate::error::ApiError;
+use crate::job::blocking;
+use crate::model::{Model, unknown_model};
+use crate::state::ServerState;
+
+/// The output that a stream's client may leave unread before its request leaves its runner. That is about 25,000 tokens
+/// without logprobs. The choices of a request share it, but each has at least the minimum.
+const BUFFER_BYTES: usize = 2 << 20;
+const MIN_BUFFER_BYTES: usize = 64 << 10;
+/// The blocks of a longer prompt are named off the server's threads.
+const MAX_INLINE_TOKENS: usize = 32 << 10;
+
+/// The choices of one request, before they are submitted.
+pub(crate) struct Submission {
+    pub model: Arc<Model>,
+    /// Each with its `max_tokens`.
+    pub choices: Vec<(Work, usize)>,
+    /// This many consecutive choices have the same prompt.
+    pub n: usize,
+    pub is_stream: bool,
+    /// Set if earlier choices have been given a source.
+    pub pin: Option<Source>,
+}
+
+impl Submission {
+    /// Returns when engines have accepted all choices, which all get the source that is returned too.
+    pub async fn submit(self, state: &Arc<ServerState>) -> Result<(Vec<Choice>, Option<Source>), ApiError> {
+        let Self { model, choices, n, is_stream, pin } = self;
+        let (count, mut pin) = (choices.len(), pin.or(model.pin));
+        let limit = if is_stream { (BUFFER_BYTES / count.max(1)).max(MIN_BUFFER_BYTES) } else { usize::MAX };
+        let (mut submitted, mut blocks) = (Vec::<Choice>::with_capacity(count), Arc::<Blocks>::default());
+        for (index, (work, max_tokens)) in choices.into_iter().enumerate() {
+            blocks = if index.is_multiple_of(n) { Arc::default() } else { blocks };
+            let task = Task { work: work.into(), max_tokens, model: model.clone(), blocks: blocks.clone() };
+            if index.is_multiple_of(n) && task.work.prompt.len() > MAX_INLINE_TOKENS && state.holders(&task).len() > 1 {
+                let task = task.clone();
+                blocking(move || Ok(task.prompt().tokens)).await?;
+            }
+            let (tenant, bytes) = (task.work.flow.tenant, task.work.bytes());
+            // The embeddings of one request are submitted in several parts.
+            let pins_early = pin.is_none() && (count > 1 || max_tokens == 0);
+            // If a choice is refused, the earlier ones are dropped, which cancels them.
+            let mut choice =
+                Choice::new(state, Job { request: task, tenant, max_tokens, bytes, pin, pins_early }, limit);
+            if pins_early {
+                pin = Some(choice.accepted().await?);
+            }
+            submitted.push(choice);
+        }
+        for choice in &mut submitted {
+            choice.accepted().await?;
+        }
+        Ok((submitted, pin))
+    }
+}
+
+pub(super) enum Delivery {
+    Accepted(Box<Source>),
+    Output(Output<Detail>),
+    Failed(Failure),
+}
+
+impl Delivery {
+    pub fn is_last(&self) -> bool {
+        matches!(self, Self::Output(Output::Finished(_)) | Self::Failed(_))
+    }
+
+    /// What it takes of the buffer. What a prompt yields does not count, because resuming would only repeat that.
+    fn bytes(&self) -> usize {
+        let logprobs = |it: &Detail| if let Detail::Logprobs(it) = it { size_of_val(&*it.top) } else { 0 };
+        match self {
+            Self::Output(Output::Token { detail, .. }) => size_of::<Self>() + detail.as_ref().map_or(0, logprobs),
+            _ => 0,
+        }
+    }
+}
+
+/// What has been delivered and not read.
+struct Buffer {
+    bytes: AtomicUsize,
+    limit: usize,
+    is_full: AtomicBool,
+}
+
+/// The dispatcher's end of a [`Choice`].
+pub(super) struct Client {
+    deliveries: mpsc::UnboundedSender<Delivery>,
+    buffer: Arc<Buffer>,
+}
+
+impl Client {
+    /// Delivers, and returns true if that has filled the buffer.
+    pub fn fills_with(&self, delivery: Delivery) -> bool {
+        let (Buffer { bytes, limit, is_full }, more) = (&*self.buffer, delivery.bytes());
+        // The flag is set before the delivery, so the reader sees it when it has read everything.
+        let fills = bytes.fetch_add(more, Ordering::SeqCst) + more > *limit && !is_full.swap(true, Ordering::SeqCst);
+        // A choice that has been dropped is about to be canceled.
+        _ = self.deliveries.send(delivery);
+        fills
+    }
+}
+
+/// The output of one choice, from whichever runners. Dropping it cancels the choice.
+pub(crate) struct Choice {
+    state: Arc<ServerState>,
+    id: RequestId,
+    model: Arc<Model>,
+    deliveries: mpsc::UnboundedReceiver<Delivery>,
+    buffer: Arc<Buffer>,
+    source: Option<Source>,
+    /// The prompt's logprobs until they are complete, and their number then.
+    prompt_logprobs: Option<(Vec<TokenLogprobs>, usize)>,
+    /// What a runner records if the choice is dropped before its end. `None` after the end.
+    ending: Option<FinishReason>,
+}
+
+impl Choice {
+    fn new(state: &Arc<ServerState>, job: Job<Task>, limit: usize) -> Self {
+        let (Task { work, model, .. }, (sender, deliveries)) = (&job.request, mpsc::unbounded_channel());
+        let (model, prompt_logprobs) =
+            (model.clone(), work.prompt_logprobs.then(|| (Vec::new(), work.prompt.len() - 1)));
+        let buffer = Arc::new(Buffer { bytes: AtomicUsize::new(0), limit, is_full: AtomicBool::new(false) });
+        let id = super::submit(state, job, Client { deliveries: sender, buffer: buffer.clone() });
+        let ending = Some(FinishReason::Abort);
+        Self { state: state.clone(), id, model, deliveries, buffer, source: None, prompt_logprobs, ending }
+    }
+
+    /// For a choice that its handler ends, as at a stop string.
+    pub fn set_ending(&mut self, reason: FinishReason) {
+        self.ending = self.ending.and(Some(reason));
+    }
+
+    async fn receive(&mut self) -> Result<Option<Output<Detail>>, ApiError> {
+        let delivery = self.deliveries.recv().await.ok_or_else(|| ApiError::internal("the request has ended"))?;
+        let (Buffer { bytes, limit, is_full }, less) = (&*self.buffer, delivery.bytes());
+        if bytes.fetch_sub(less, Ordering::SeqCst) - less <= limit / 2 && is_full.swap(false, Ordering::SeqCst) {
+            super::feed(&self.state, Event::Drained(self.id));
+        }
+        self.ending.take_if(|_| delivery.is_last());
+        match delivery {
+            Delivery::Accepted(source) => self.source = Some(*source),
+            Delivery::Output(output) => return Ok(Some(output)),
+            Delivery::Failed(failure) => return Err(self.error(failure)),
+        }
+        Ok(None)
+    }
+
+    async fn accepted(&mut self) -> Result<Source, ApiError> {
+        loop {
+            match self.source {
+                Some(source) => return Ok(source),
+                // No output precedes the acceptance.
+                None => drop(self.receive().await?),
+            }
+        }
+    }
+
+    /// Cancel-safe. Must not be called after `Finished` or an error.
+    pub async fn next(&mut self) -> Result<engine::Output, ApiError> {
+        let incomplete = || ApiError::internal("the logprobs of the prompt are incomplete");
+        loop {
+            let Some(output) = self.receive().await? else { continue };
+            return Ok(match output {
+                Output::Started { cached_tokens } => engine::Output::Started { cached_tokens },
+                Output::Token { .. } if self.prompt_logprobs.is_some() => return Err(incomplete()),
+                Output::Token { id, detail: Some(Detail::Logprobs(it)) } => {
+                    engine::Output::Token { id, logprobs: Some(it) }
+                }
+                Output::Token { id, .. } => engine::Output::Token { id, logprobs: None },
+                Output::Detail(Detail::PromptLogprobs { offset, logprobs }) => {
+                    let Some((gathered, total)) = &mut self.prompt_logprobs else { continue };
+                    if offset > gathered.len() {
+                        return Err(incomplete());
+                    }
+                    gathered.splice(offset.., logprobs);
+                    let is_complete = gathered.len() == *total;
+                    let Some((all, _)) = self.prompt_logprobs.take_if(|_| is_complete) else { continue };
+                    engine::Output::PromptLogprobs(all)
+                }
+                Output::Detail(Detail::Routing { offset, experts }) => engine::Output::Routing { offset, experts },
+                Output::Detail(Detail::Version(version)) => engine::Output::Version(version.into()),
+                Output::Detail(Detail::Embedding(embedding)) => engine::Output::Embedding(embedding),
+                Output::Detail(Detail::Logprobs(_)) => continue,
+                Output::Finished(reason) => engine::Output::Finished { reason },
+                Output::Failed(error) => return Err(error.into()),
+            });
+        }
+    }
+
+    fn error(&self, failure: Failure) -> ApiError {
+        let name = &self.model.name;
+        let refusal = match failure {
+            Failure::Refused(refusal) | Failure::Leaving(refusal) => refusal,
+            Failure::Failed(error) => return error.into(),
+            Failure::Exhausted => return engine::RequestError::TooLong(NO_MEMORY.into()).into(),
+            Failure::Lost(loss) => return ApiError::model_lost(&loss),
+            Failure::NoHolder => Refusal::OtherModel,
+        };
+        match refusal {
+            Refusal::NoAdapter if self.source.is_none() => unknown_model(&self.state.catalog.table(), name),
+            Refusal::BrokenAdapter(problem) => ApiError::broken_adapter(name, &problem),
+            Refusal::Engine(Rejected::Draining) if !self.state.is_draining() => {
+                ApiError::model_unavailable("the nodes that have the model are shutting down")
+            }
+            refusal => refusal.into(),
+        }
+    }
+}
+
+const NO_MEMORY: &str = "prompt is too long for the cluster's KV memory";
+
+impl Drop for Choice {
+    fn drop(&mut self) {
+        self.ending.into_iter().for_each(|reason| super::feed(&self.state, Event::Cancel(self.id, reason)));
+    }
+}

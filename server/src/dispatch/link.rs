@@ -1,0 +1,157 @@
+//! The two ends of a link.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use distkv_cluster::dispatch::message::{Frame, Message};
+use distkv_cluster::dispatch::{Circumstances, Cluster, Event, Loss, Runner, RunnerAction};
+use distkv_kv::rblock::InstanceId;
+use futures_util::future::abortable;
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{FutureExt, Stream, StreamExt};
+use tokio::sync::mpsc;
+use tokio::time::sleep_until;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use super::feed_from;
+use super::run::Run;
+use super::work::{Detail, Work, decode_frame, decode_message};
+use crate::peer::channel::{Purpose, Receiver, Sender};
+use crate::peer::{self, MAX_MESSAGE_BYTES};
+use crate::state::ServerState;
+
+/// An ingress that reads nothing for this long is presumed dead.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The state machines decide when the other end has been silent for too long.
+const UNLIMITED: Duration = Duration::from_secs(1 << 24);
+/// The most outputs that a runner gathers before it sends them.
+const BATCH: usize = 256;
+
+type Outbox = mpsc::UnboundedReceiver<Message<Arc<Work>>>;
+
+/// The ingress's end of the `link` with this node and ID.
+pub(super) async fn open(state: Arc<ServerState>, link: (InstanceId, u64), outbox: Outbox) {
+    let ended = match link.0 == state.member.id() {
+        true => serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(link)).await,
+        false => carry(&state, link, outbox).await,
+    };
+    let loss = ended.err().unwrap_or(Loss::Closed("the link has ended".into()));
+    feed_from(&state, link, Event::Closed(link.0, loss));
+}
+
+async fn carry(state: &Arc<ServerState>, link: (InstanceId, u64), mut outbox: Outbox) -> Result<(), Loss> {
+    let (mut sender, mut receiver) = state.member.connect(link.0, Purpose::Link).await?;
+    let send = async {
+        while let Some(message) = outbox.recv().await {
+            let mut work = None;
+            let message = message.map(|shared| &**work.insert(shared));
+            sender.send(&distkv_codec::to_vec(&message), UNLIMITED).await?;
+        }
+        Ok(())
+    };
+    let receive = async {
+        loop {
+            let frame = peer::decode(receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await?, decode_frame).await?;
+            feed_from(state, link, Event::Frame(link.0, frame));
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = receive => ended,
+        ended = send => ended,
+    }
+}
+
+/// The runner's end of a link that the node `from` has opened.
+pub(crate) async fn serve_link(
+    state: &Arc<ServerState>,
+    from: InstanceId,
+    (sender, receiver): (Sender, Receiver),
+) -> Result<(), Loss> {
+    let messages = stream::unfold(receiver, async |mut receiver| {
+        let message = match receiver.receive(MAX_MESSAGE_BYTES, UNLIMITED).await {
+            Ok(bytes) => peer::decode(bytes, decode_message).await,
+            Err(loss) => Err(loss),
+        };
+        Some((message.map(|message| message.map(Arc::new)), receiver))
+    });
+    serve(state, messages, Ingress::At(from, sender)).await
+}
+
+/// Where a runner's frames go.
+enum Ingress {
+    /// With the ID of the link.
+    Here((InstanceId, u64)),
+    At(InstanceId, Sender),
+}
+
+impl Ingress {
+    async fn send(&mut self, state: &Arc<ServerState>, frame: Frame<Detail>) -> Result<(), Loss> {
+        match self {
+            Self::Here(link) => feed_from(state, *link, Event::Frame(link.0, frame)),
+            Self::At(_, sender) => sender.send(&distkv_codec::to_vec(&frame), SEND_TIMEOUT).await?,
+        }
+        Ok(())
+    }
+}
+
+/// Runs all requests of a link in the current task, so that the tokens of one step share a frame.
+async fn serve(
+    state: &Arc<ServerState>,
+    messages: impl Stream<Item = Result<Message<Arc<Work>>, Loss>>,
+    mut ingress: Ingress,
+) -> Result<(), Loss> {
+    let (Ingress::Here((node, _)) | Ingress::At(node, _)) = ingress;
+    let (is_local, clock) = (matches!(ingress, Ingress::Here(_)), &state.ingress);
+    let mut runner = Runner::<Arc<Work>, Detail>::new(clock.now(), is_local);
+    let (mut runs, mut handles, mut batch) = (FuturesUnordered::new(), HashMap::new(), Vec::new());
+    let (progress, mut reports) = mpsc::unbounded_channel();
+    let (mut messages, mut timer) = (pin!(messages), pin!(sleep_until(clock.start.into())));
+    loop {
+        let due = runner.poll_timeout().map(|at| tokio::time::Instant::from(clock.start + at));
+        due.filter(|due| *due != timer.deadline()).into_iter().for_each(|due| timer.as_mut().reset(due));
+        tokio::select! {
+            biased;
+            () = &mut timer, if due.is_some() => {
+                let is_ingress_up = state.member.directory.read().ledger.get(node).is_some();
+                runner.handle_timeout(clock.now(), Circumstances { is_ingress_up, is_leaving: state.is_draining() });
+            }
+            message = messages.next() => match message {
+                Some(message) => runner.handle_message(clock.now(), message?),
+                None => return Ok(()),
+            },
+            Some(id) = runs.next() => drop(handles.remove(&id)),
+            _ = reports.recv_many(&mut batch, BATCH) => {
+                let now = clock.now();
+                batch.drain(..).for_each(|(id, progress)| runner.handle_progress(now, id, progress));
+            }
+        }
+        while let Some(action) = runner.poll_action() {
+            match action {
+                RunnerAction::Start(offer) => {
+                    let (id, ending) = (offer.id, Arc::new(OnceLock::new()));
+                    let run = Run { state, is_local, progress: progress.clone(), ending: ending.clone(), offer };
+                    let (run, handle) = abortable(run.run());
+                    runs.push(run.map(move |_| id));
+                    handles.insert(id, (handle, ending));
+                }
+                RunnerAction::Stop(id, reason) => {
+                    let Some((handle, ending)) = handles.get(&id) else { continue };
+                    ending.get_or_init(|| reason);
+                    handle.abort();
+                }
+                RunnerAction::Close(cause) => {
+                    if !runs.is_empty() {
+                        tracing::warn!(%node, cause, requests = runs.len(), "canceling the requests of another node");
+                    }
+                    return Ok(());
+                }
+            }
+        }
+        while let Some(frame) = runner.poll_frame(|| state.status()) {
+            ingress.send(state, frame).await?;
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Takes one offer through the node's guards and into its engine, and reports what becomes of it.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use distkv_cluster::dispatch::Progress;
+use distkv_cluster::dispatch::message::{Offer, OfferId, Refusal};
+use distkv_cluster::residency;
+use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
+use distkv_kv::name::AdapterId;
+use distkv_model::adapter::Adapter;
+use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
+use tokio::sync::mpsc;
+
+use super::work::{Detail, Work, split};
+use crate::instance::{Active, Instance};
+use crate::job::blocking;
+use crate::state::{InflightGuard, ServerState};
+use crate::timings::Timings;
+
+/// The interval at which a prompt is tried again while the instance discovers its lenders.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct Run<'a> {
+    pub state: &'a Arc<ServerState>,
+    /// The request comes from this node's own dispatcher, which has checked and counted it.
+    pub is_local: bool,
+    pub offer: Box<Offer<Arc<Work>>>,
+    pub progress: mpsc::UnboundedSender<(OfferId, Progress<Detail>)>,
+    /// Set before the run is dropped at its ingress's wish. It has a reason unless the request goes on elsewhere.
+    pub ending: Arc<OnceLock<Option<FinishReason>>>,
+}
+
+/// A request in an engine.
+struct Accepted {
+    stream: Stream,
+    instance: Arc<Instance>,
+    adapter: Option<AdapterId>,
+    /// It is dropped after `instance`.
+    _active: Active,
+}
+
+/// Records the end of a request that the runner has not seen end.
+struct Timed(Timings, Arc<OnceLock<Option<FinishReason>>>);
+
+impl Drop for Timed {
+    fn drop(&mut self) {
+        match self.1.get() {
+            Some(Some(FinishReason::Abort)) | None => {}
+            Some(Some(reason)) => self.0.finished(*reason),
+            Some(None) => self.0.discard(),
+        }
+    }
+}
+
+impl Run<'_> {
+    pub async fn run(self) {
+        let received = Instant::now();
+        let accept = async { Ok::<_, Refusal>((self.guard().await?, self.accept().await?)) };
+        match accept.await {
+            Ok((_admitted, accepted)) => self.follow(accepted, received).await,
+            Err(refusal) => self.report(Progress::Refused(refusal)),
+        }
+    }
+
+    fn report(&self, progress: Progress<Detail>) {
+        // The receiver outlives the runs.
+        _ = self.progress.send((self.offer.id, progress));
+    }
+
+    /// Treats another node's request as it would a client's.
+    async fn guard(&self) -> Result<Option<InflightGuard>, Refusal> {
+        if self.is_local {
+            return Ok(None);
+        }
+        let (state, work) = (self.state, &self.offer.request);
+        state.authorize(work.key).await.or(Err(Refusal::Unauthorized))?;
+        let mut admitted = state.admit().map_err(|error| match state.is_draining() {
+            true => Refusal::Engine(Rejected::Draining),
+            false => Refusal::NotReady(error.message),
+        })?;
+        // The offer is in memory already, so it must not wait for any.
+        let reservation = admitted.reservation.insert(state.budget.open());
+        let has_room = reservation.grow(work.bytes()).now_or_never().is_some();
+        let overloaded = || Refusal::Engine(Rejected::Overloaded { waiting: state.stats().waiting });
+        has_room.then_some(Some(admitted)).ok_or_else(overloaded)
+    }
+
+    async fn accept(&self) -> Result<Accepted, Refusal> {
+        let (state, Offer { model, pin, has_place, request: work, .. }) = (self.state, &*self.offer);
+        let has_vocabulary = |model: &usize| state.host.outline(*model).vocabulary == work.vocabulary;
+        let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(Refusal::OtherModel)?;
+        let request = residency::Request { model, tenant: work.flow.tenant, has_place: *has_place };
+        let admission = state.residence.as_ref().map(|it| it.admit(request, || self.report(Progress::Waiting)));
+        // It keeps the model resident until the instance counts the request.
+        let _place = OptionFuture::from(admission).await.transpose()?;
+        // The load may have found other files.
+        let instance = state.host.resident().filter(|it| it.model == model && has_vocabulary(&model));
+        let instance = instance.ok_or(Refusal::OtherModel)?;
+        let _active = instance.activity.enter();
+        instance.unready().map_or(Ok(()), |cause| Err(Refusal::NotReady(cause)))?;
+        let adapter = self.adapter(&instance).await?;
+        let source = instance.source(adapter.as_ref().map(|adapter| adapter.id()));
+        pin.iter().try_for_each(|pin| source.continues(pin))?;
+        source.knows(work.updates)?;
+        let stream = self.submit(&instance, self.request(&instance, adapter).await?).await.map_err(Refusal::Engine)?;
+        self.report(Progress::Accepted(source));
+        state.requests.taken_in.inc_by((!self.is_local).into());
+        Ok(Accepted { stream, instance, adapter: source.adapter, _active })
+    }
+
+    async fn adapter(&self, instance: &Instance) -> Result<Option<Arc<Adapter>>, Refusal> {
+        let Some(name) = &self.offer.request.adapter else { return Ok(None) };
+        let updates = &instance.updates.as_ref().ok_or(Refusal::NoAdapter)?.updates;
+        let pinned = self.offer.pin.and_then(|pin| pin.adapter).and_then(|id| updates.store.get(id));
+        match pinned {
+            Some(adapter) => Ok(Some(adapter)),
+            None => updates
+                .adapter(name)
+                .await
+                .ok_or(Refusal::NoAdapter)?
+                .map(Some)
+                .map_err(|it| Refusal::BrokenAdapter(it.0)),
+        }
+    }
+
+    async fn request(&self, instance: &Instance, adapter: Option<Arc<Adapter>>) -> Result<Request, Refusal> {
+        let (state, Offer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
+        let (tokens, limit) = (work.prompt.len() + max_tokens, instance.description.settings.max_len);
+        // The engine would cut such a request short.
+        if tokens > limit {
+            return Err(Refusal::Engine(Rejected::TooLong { tokens, limit }));
+        }
+        // A tower that gives an image other tokens is of no more use than none.
+        let locate = || instance.vision.as_ref()?.locate(&work.prompt, &work.images).ok();
+        let images = if work.images.is_empty() { Vec::new() } else { locate().ok_or(Refusal::NoVisionTower)? };
+        let mut sampling = work.sampling.clone();
+        if let Some(constraint) = sampling.constraint.as_mut().filter(|_| !self.is_local) {
+            let (text, given) = (instance.description.text.clone(), constraint.clone());
+            let compiled = blocking(move || Ok(text.compile(given.grammar()).ok())).await;
+            *constraint = compiled.ok().flatten().ok_or(Refusal::OtherModel)?;
+        }
+        let salt = work.salts.of(state.api_keys.separates_caches());
+        let reuses_prefixes = state.host.models[instance.model].1.reuses_prefixes;
+        Ok(Request {
+            prompt: work.prompt.clone(),
+            images,
+            sampling,
+            max_tokens: *max_tokens,
+            stop_tokens: work.stop_tokens.clone(),
+            prompt_logprobs: work.prompt_logprobs && resume.is_empty(),
+            resume: resume.clone(),
+            salt: if reuses_prefixes { salt } else { salt.with(&rand::random::<[u8; 16]>()) },
+            flow: work.flow,
+            adapter,
+        })
+    }
+
+    async fn submit(
+        &self,
+        Instance { engine, discovers_until, .. }: &Instance,
+        request: Request,
+    ) -> Result<Stream, Rejected> {
+        let submit = |request| if self.offer.has_place { engine.resume(request) } else { engine.submit(request) };
+        while Instant::now() < *discovers_until {
+            match submit(request.clone()) {
+                Err(Rejected::TooLong { limit, .. }) if limit >= engine.stats().reach_tokens => {
+                    tokio::time::sleep(DISCOVERY_INTERVAL).await;
+                }
+                submitted => return submitted,
+            }
+        }
+        submit(request)
+    }
+
+    /// The offer has been `received` at that time.
+    async fn follow(&self, mut accepted: Accepted, received: Instant) {
+        let (Accepted { stream, instance, adapter, .. }, offer) = (&mut accepted, &self.offer);
+        let is_timed = offer.request.is_timed_by_runner && offer.max_tokens > 0;
+        let metrics = if is_timed { Arc::downgrade(&instance.monitor.metrics) } else { Default::default() };
+        let timings =
+            Timings::new(metrics, received.checked_sub(offer.age).unwrap_or(received), offer.request.prompt.len());
+        let (mut timed, mut has_started) = (Timed(timings.resuming(offer.resume.len()), self.ending.clone()), false);
+        let relay = async {
+            loop {
+                let stopped =
+                    || RequestError::Internal("the engine dropped the request before it finished; try again".into());
+                let output = stream.next().await.unwrap_or_else(|| Output::Failed(stopped()));
+                let is_last = matches!(output, Output::Finished { .. } | Output::Failed(_));
+                match &output {
+                    Output::Started { .. } => {
+                        has_started = true;
+                        timed.0.started();
+                    }
+                    Output::Token { .. } => timed.0.token(),
+                    // No instance that lacks this version may continue the request.
+                    Output::Version(_) => self.report(Progress::Accepted(instance.source(*adapter))),
+                    Output::Finished { reason: FinishReason::Length } if timed.0.tokens() < offer.max_tokens => {
+                        timed.0.discard()
+                    }
+                    Output::Finished { reason } => timed.0.finished(*reason),
+                    Output::Failed(_) => timed.0.failed(),
+                    Output::PromptLogprobs(_) | Output::Routing { .. } | Output::Embedding(_) => {}
+                }
+                // A pause ends the requests that have not started too.
+                let start = (matches!(output, Output::Finished { .. }) && !has_started)
+                    .then_some(Output::Started { cached_tokens: 0 });
+                start.into_iter().chain([output]).for_each(|it| split(it, |part| self.report(Progress::Output(part))));
+                if is_last {
+                    return;
+                }
+            }
+        };
+        if instance.activity.unless_stopped(relay).await.is_none() {
+            timed.0.discard();
+            self.report(Progress::Evicted(Refusal::Asleep));
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! A request as its dispatcher has it, and what the node tells the dispatcher about the cluster.
+
+use std::sync::{Arc, OnceLock};
+
+use distkv_cluster::control::cost::Sizes;
+use distkv_cluster::dispatch::message::{MAX_TOKENS, Output, Status};
+use distkv_cluster::dispatch::{Cluster, Holder, Payload};
+use distkv_cluster::policy::routing::Prompt;
+use distkv_cluster::updates::state::Hash;
+use distkv_kv::name::{BlockHash, Chain, Variant};
+use distkv_kv::rblock::InstanceId;
+
+use super::work::{Detail, Work};
+use crate::catalog::{self, Site};
+use crate::model::Model;
+use crate::peer::MAX_MESSAGE_BYTES;
+use crate::state::ServerState;
+
+/// For a model that no node has loaded yet. Only loads are then priced.
+const UNKNOWN_SIZES: Sizes = Sizes { block_tokens: 16, layers: 1, token_bytes: 1, query_bytes: 1, top_k: None };
+
+#[derive(Clone)]
+pub(super) struct Task {
+    pub work: Arc<Work>,
+    pub max_tokens: usize,
+    pub model: Arc<Model>,
+    /// Shared by the choices of one prompt.
+    pub blocks: Arc<Blocks>,
+}
+
+/// The names of a prompt's blocks, as the first of its holders that has been loaded would give them.
+#[derive(Default)]
+pub(super) struct Blocks {
+    naming: OnceLock<Naming>,
+    chain: OnceLock<Chain>,
+}
+
+/// What the names of blocks depend on, besides the request.
+#[derive(Clone, Copy, PartialEq)]
+struct Naming {
+    fingerprint: Hash,
+    sizes: Sizes,
+    variant: Option<Hash>,
+    tower: Option<Hash>,
+    isolates_keys: bool,
+    reuses_prefixes: bool,
+}
+
+impl Naming {
+    fn of(site: &Site, work: &Work) -> Option<Self> {
+        let facts = site.facts?;
+        Some(Self {
+            fingerprint: facts.identity.blocks,
+            sizes: facts.identity.sizes,
+            variant: facts.variant,
+            tower: facts.tower.filter(|_| !work.images.is_empty()),
+            isolates_keys: site.group.listing.isolates_keys && work.salts.of(true) != work.salts.of(false),
+            reuses_prefixes: site.reuses_prefixes,
+        })
+    }
+}
+
+impl Task {
+    /// Takes about 5 ns per token, once.
+    pub fn prompt(&self) -> Prompt<'_> {
+        let (Self { work, model, blocks, .. }, tokens) = (self, self.work.prompt.len());
+        let Some(naming) = blocks.naming.get() else { return Prompt { names: &[], tokens, sizes: UNKNOWN_SIZES } };
+        let chain = blocks.chain.get_or_init(|| {
+            let variant =
+                Variant { weights: naming.variant, adapter: model.target.adapter.as_ref().and_then(|it| it.id) };
+            let root = BlockHash::root(&naming.fingerprint, work.salts.of(naming.isolates_keys).for_variant(variant));
+            let layout = model.text.images().zip(naming.tower).map(|(it, tower)| it.clone().with_fingerprint(tower));
+            let images = layout.and_then(|layout| layout.locate(&work.prompt, &work.images).ok()).unwrap_or_default();
+            let chain = Chain::new(root, naming.sizes.block_tokens as usize);
+            let mut chain = chain.with_images(images.into_iter().map(|image| image.span).collect());
+            // Logits are needed for the last token, and with `prompt_logprobs` for all, so those are never reused.
+            if naming.reuses_prefixes && !work.prompt_logprobs {
+                chain.extend(&work.prompt[..tokens - 1]);
+            }
+            chain
+        });
+        Prompt { names: chain.names(), tokens, sizes: naming.sizes }
+    }
+}
+
+impl Payload for Task {
+    type Detail = Detail;
+
+    fn allows(&self, output: &Output<Detail>) -> bool {
+        self.work.allows(output, self.max_tokens, self.model.vocab)
+    }
+
+    fn stops_at(&self, token: u32) -> bool {
+        self.work.stop_tokens.contains(&token)
+    }
+}
+
+impl Cluster<Task> for ServerState {
+    fn holders(&self, Task { work, max_tokens, model, blocks }: &Task) -> Vec<Holder> {
+        let (table, context) = (self.catalog.table(), work.prompt.len() + max_tokens);
+        let is_sendable = context <= MAX_TOKENS && work.bytes() + 4 * max_tokens <= MAX_MESSAGE_BYTES;
+        let stays = !is_sendable || self.member.places_locally && model.own.is_some();
+        let fits = |site: &&Site| {
+            let takes_it = context <= site.outline.max_len && (work.images.is_empty() || site.outline.takes_images);
+            takes_it && (site.group.is_own || !stays)
+        };
+        let mut holders = Vec::new();
+        let mut add = |site: &Site, is_wanted: &dyn Fn(InstanceId) -> bool| {
+            let (naming, weights) = (Naming::of(site, work), site.facts.map(|facts| facts.identity.source));
+            let shares_names = naming.is_some_and(|naming| naming == *blocks.naming.get_or_init(|| naming));
+            let nodes = site.group.nodes.iter().filter(|node| is_wanted(**node));
+            holders.extend(nodes.map(|node| Holder { node: *node, model: site.id, weights, shares_names }));
+        };
+        table.holders(&model.target).filter(fits).for_each(|site| add(site, &|_| true));
+        if model.pin.is_some() && !table.replicas.is_empty() {
+            table.replicas.iter().filter(fits).for_each(|site| add(site, &|node| catalog::is_loaded(self, site, node)));
+            holders.sort_by_key(|holder| holder.node);
+            holders.dedup_by_key(|holder| holder.node);
+        }
+        holders
+    }
+
+    fn prompt<'a>(&self, task: &'a Task) -> Prompt<'a> {
+        task.prompt()
+    }
+
+    fn status(&self) -> Status {
+        let instance = self.host.resident().map(|instance| (instance.id, instance.engine.stats().load()));
+        Status { instance, residency: self.residence.as_ref().map(|residence| residence.row()) }
+    }
+}

@@ -1,0 +1,184 @@
+//! Resolves the name in a request, once, to all that its handler and its dispatcher need.
+
+use std::ops::Deref;
+use std::sync::{Arc, Weak};
+
+use distkv_cluster::dispatch::message::Source;
+use distkv_cluster::updates::state::Mark;
+use distkv_kv::rblock::InstanceId;
+use distkv_model::adapter::Adapter;
+use futures_util::future::OptionFuture;
+use rand::seq::SliceRandom;
+
+use crate::catalog::{self, Ask, Site, Table, Target};
+use crate::conversation::images::Attachments;
+use crate::description::{Description, MAX_PACKED_BYTES, Settings};
+use crate::error::ApiError;
+use crate::fields::Fields;
+use crate::keys::Caller;
+use crate::metrics::Metrics;
+use crate::peer::{self, Call};
+use crate::state::ServerState;
+use crate::text::TextModel;
+
+/// The most models that an error names.
+const LISTED: usize = 8;
+/// The most nodes that are asked for a description.
+const MAX_SOURCES: usize = 4;
+
+/// The model or the adapter that a request has named. It keeps no instance loaded.
+pub(crate) struct Model {
+    /// The name in the response.
+    pub name: String,
+    pub text: Arc<dyn TextModel>,
+    pub settings: Arc<Settings>,
+    pub target: Target,
+    /// Its index among this node's models, if this node may run the request.
+    pub own: Option<usize>,
+    /// Set if it is this node's only model, whose weights then answer all of the node's clients.
+    pub pin: Option<Source>,
+    /// The updates that this node's instance of it knows of. A runner must know them too.
+    pub updates: Option<(u64, Mark)>,
+    /// Those of this node's instance of it. Without one, the runner records the latencies.
+    pub metrics: Weak<Metrics>,
+    /// This node or one of the model's gives each API key its own cache.
+    pub isolates_keys: bool,
+    /// With `pin`: keeps the adapter, whatever becomes of its name.
+    _adapter: Option<Arc<Adapter>>,
+}
+
+impl Deref for Model {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.settings
+    }
+}
+
+impl Model {
+    /// For the field `model` of a body.
+    pub async fn of(state: &Arc<ServerState>, fields: &Fields) -> Result<Arc<Self>, ApiError> {
+        let model = Self::named(state, fields.string("model")?).await?;
+        // The upload may have had the limit of another model, which takes images.
+        match model.text.images().is_none() && fields.body_bytes() > state.max_body_bytes {
+            true => Err(ApiError::too_large(state.max_body_bytes)),
+            false => Ok(model),
+        }
+    }
+
+    /// Without a name, it is the first model that this node lists.
+    pub async fn named(state: &Arc<ServerState>, name: Option<&str>) -> Result<Arc<Self>, ApiError> {
+        let (table, target) = resolve(state, name).await?;
+        let own = table.holders(&target).next().filter(|site| site.group.is_own).map(|site| site.index);
+        let instance = state.host.resident().filter(|instance| Some(instance.model) == own);
+        let (updates, metrics) = (
+            instance.as_ref().and_then(|instance| instance.mark()),
+            instance.as_ref().map(|instance| Arc::downgrade(&instance.monitor.metrics)).unwrap_or_default(),
+        );
+        let (mut pin, mut adapter) = (None, None);
+        if let Some(instance) = instance.filter(|_| state.residence.is_none()) {
+            if let Some(name) = target.adapter.as_ref().map(|adapter| &adapter.name) {
+                let found = OptionFuture::from(instance.updates.as_ref().map(|api| api.updates.adapter(name))).await;
+                let found = found.flatten().ok_or_else(|| unknown_model(&table, name))?;
+                adapter = Some(found.map_err(|problem| ApiError::broken_adapter(name, &problem.0))?);
+            }
+            pin = Some(instance.source(adapter.as_ref().map(|adapter| adapter.id())));
+        }
+        let Description { text, settings } = describe(state, &target.site).await?;
+        let is_isolated = |site: &Site| site.group.listing.isolates_keys;
+        let isolates_keys = state.api_keys.separates_caches() || table.holders(&target).any(is_isolated);
+        let name = target.adapter.as_ref().map_or(target.site.name(), |adapter| &adapter.name).to_owned();
+        Ok(Arc::new(Self {
+            name,
+            text,
+            settings,
+            target,
+            own,
+            pin,
+            updates,
+            metrics,
+            isolates_keys,
+            _adapter: adapter,
+        }))
+    }
+
+    /// An empty list for the images of a request.
+    pub fn attachments(&self) -> Attachments {
+        Attachments::new(self.text.images().is_some())
+    }
+
+    /// The other nodes that have the model and are `suitable`, in random order.
+    pub fn peers(&self, state: &ServerState, suitable: impl Fn(&Site) -> bool) -> Vec<InstanceId> {
+        let table = state.catalog.table();
+        shuffled(table.holders(&self.target).filter(|site| suitable(site)))
+    }
+
+    /// For a route that runs nothing. Fails unless a node of the model accepts the client's key, as a runner would.
+    pub async fn check_key(&self, state: &ServerState, caller: Caller) -> Result<(), ApiError> {
+        // All of these nodes have the same operator.
+        if self.own.is_some() || caller.is_operator {
+            return Ok(());
+        }
+        peer::ask_any(state, self.peers(state, |_| true), &Call::Key(caller.key)).await
+    }
+}
+
+fn shuffled<'a>(sites: impl Iterator<Item = &'a Site>) -> Vec<InstanceId> {
+    let mut nodes = Vec::from_iter(sites.filter(|site| !site.group.is_own).flat_map(|site| site.group.nodes.clone()));
+    nodes.shuffle(&mut rand::rng());
+    nodes
+}
+
+async fn resolve(state: &Arc<ServerState>, name: Option<&str>) -> Result<(Arc<Table>, Target), ApiError> {
+    let table = catalog::current(state);
+    let is_loaded = |site: &Site| site.group.nodes.iter().any(|node| catalog::is_loaded(state, site, *node));
+    let ask = match table.resolve(name) {
+        Some(target) if table.holders(&target).any(is_loaded) => return Ok((table, target)),
+        // A node that has just joined may have the model loaded.
+        Some(Target { adapter: None, .. }) => Ask::Announced,
+        _ => Ask::Adapters,
+    };
+    let table = catalog::refresh(state, ask).await;
+    match table.resolve(name) {
+        Some(target) => Ok((table, target)),
+        // A node that is not ready may not know the cluster's models and adapters yet.
+        None => Err(state.check_joined().err().unwrap_or_else(|| unknown_model(&table, name.unwrap_or_default()))),
+    }
+}
+
+/// The description of a site's model.
+pub(crate) async fn describe(state: &Arc<ServerState>, site: &Site) -> Result<Description, ApiError> {
+    let hash = site.outline.hash;
+    if let Some(instance) = state.host.resident().filter(|instance| instance.packed.outline.hash == hash) {
+        return Ok(instance.description.clone());
+    }
+    let fetch = async {
+        if let Some(own) = state.host.packed(hash) {
+            return Ok(own);
+        }
+        let sites = Vec::from_iter(state.catalog.table().sites().filter(|site| site.outline.hash == hash));
+        let mut error = ApiError::model_unavailable("no node has the model's description any more");
+        for node in shuffled(sites.iter()).into_iter().take(MAX_SOURCES) {
+            match peer::call(state, node, &Call::Description(hash), MAX_PACKED_BYTES).await {
+                Ok(bytes) if bytes.is_empty() => {}
+                Ok(bytes) => return Ok(bytes.into()),
+                Err(loss) => error = ApiError::model_lost(&loss),
+            }
+        }
+        Err(error)
+    };
+    state.library.get(hash, fetch).await
+}
+
+/// The error for a name that the `table` lacks.
+pub(crate) fn unknown_model(table: &Table, name: &str) -> ApiError {
+    let names = Vec::from_iter(table.models().take(LISTED + 1).map(|site| site.name().to_owned()));
+    if names.is_empty() {
+        return ApiError::not_found(
+            "this node lends memory and serves no model, and it reaches no node that does; start one with --model",
+        );
+    }
+    let more = if names.len() > LISTED { " and more; see /v1/models" } else { "" };
+    let names = names[..names.len().min(LISTED)].join("`, `");
+    ApiError::unknown_model(format!("the model `{name}` does not exist; the cluster serves `{names}`{more}"))
+}

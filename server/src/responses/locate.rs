@@ -1,0 +1,151 @@
+//! Finds stored responses at whichever nodes have them, and chooses the node that stores a new one.
+//!
+//! Only nodes that have models store responses. The IDs of a response and of its items end with a part of that node's
+//! ID. If that node does not have it, all others are asked.
+
+use std::sync::Arc;
+
+use distkv_kv::rblock::InstanceId;
+use futures_util::{StreamExt, stream};
+use serde_json::Value;
+
+use super::store::{Entry, Json, StoreCall, StoreReply};
+use crate::catalog::{self, Ask};
+use crate::error::ApiError;
+use crate::keys::Caller;
+use crate::model::Model;
+use crate::peer::{self, Call};
+use crate::state::ServerState;
+
+/// The most nodes that are asked at once.
+const CONCURRENCY: usize = 32;
+/// A response is not stored once this many nodes have not answered.
+const MAX_LOSSES: usize = 4;
+const NOT_STORED: &str = "Responses are kept in the memory of a node that has their model, until it restarts or needs \
+                          the room (--response-store); send the whole conversation as `input`";
+
+/// The part of an ID that names `node`.
+pub(super) fn hint(node: InstanceId) -> u32 {
+    u32::from_le_bytes(std::array::from_fn(|at| blake3::hash(&node.0.to_le_bytes()).as_bytes()[at]))
+}
+
+/// The stored responses of one API key.
+#[derive(Clone)]
+pub(super) struct Stores {
+    pub state: Arc<ServerState>,
+    pub caller: Caller,
+}
+
+impl Stores {
+    /// `None` if the node has not answered.
+    async fn ask(&self, node: InstanceId, call: StoreCall) -> Option<StoreReply> {
+        if node == self.state.member.id() {
+            return Some(self.state.responses.answer(call, self.caller.tenant));
+        }
+        let reply = peer::ask(&self.state, node, &Call::Store(self.caller.key, call)).await;
+        let reply = reply.inspect_err(|loss| tracing::info!(%node, %loss, "a node has not answered for its responses"));
+        Some(reply.ok()?.unwrap_or(StoreReply::Missing))
+    }
+
+    /// The reply of the node that has what `call` refers to by this `id`.
+    pub async fn find(&self, id: &str, call: StoreCall) -> Option<(InstanceId, StoreReply)> {
+        let ask = async |node| {
+            Some((node, self.ask(node, call.clone()).await.filter(|reply| !matches!(reply, StoreReply::Missing))?))
+        };
+        if let Some(found) = ask(self.state.member.id()).await {
+            return Some(found);
+        }
+        let hinted = u32::from_str_radix(id.get(id.len().checked_sub(8)?..)?, 16).ok()?;
+        let table = catalog::refresh(&self.state, Ask::Announced).await;
+        let groups = table.groups.iter().filter(|group| !group.is_own && group.listing.stores_responses);
+        let nodes: (Vec<_>, Vec<_>) = groups.flat_map(|it| it.nodes.clone()).partition(|node| hint(*node) == hinted);
+        for nodes in <[_; 2]>::from(nodes) {
+            let mut replies = stream::iter(nodes).map(&ask).buffer_unordered(CONCURRENCY);
+            while let Some(reply) = replies.next().await {
+                if reply.is_some() {
+                    return reply;
+                }
+            }
+        }
+        None
+    }
+
+    /// The input and output items of a response and of all before it, oldest first, and the node that has the response.
+    /// It stops once they have more than `max_bytes`.
+    pub async fn history(&self, id: &str, max_bytes: usize) -> Result<(Vec<Json>, Option<InstanceId>), ApiError> {
+        let (mut all, mut holder, mut next, mut room) = (Vec::new(), None, Some(id.to_owned()), Some(max_bytes));
+        while let (Some(current), Some(max_bytes)) = (next.take(), room) {
+            let call = StoreCall::History { id: current.clone(), max_bytes };
+            let Some((node, StoreReply::History { items, previous })) = self.find(&current, call).await else {
+                let error = not_found("Previous response", id, "previous_response_id");
+                return Err(ApiError { code: "previous_response_not_found", ..error });
+            };
+            // Every step takes room, so a chain that leads in a circle ends too.
+            room = max_bytes.checked_sub(items.iter().map(|item| item.len()).sum::<usize>().max(1024));
+            (next, holder) = (previous, holder.or(Some(node)));
+            all.extend(items);
+        }
+        if room.is_none() {
+            return Err(too_long(max_bytes));
+        }
+        all.reverse();
+        Ok((all, holder))
+    }
+
+    /// An output item, for the input item with this `index`.
+    pub async fn item(&self, id: &str, index: usize) -> Result<Json, ApiError> {
+        match self.find(id, StoreCall::Item(id.into())).await {
+            Some((_, StoreReply::Found(item))) => Ok(item),
+            _ => Err(not_found("Item", id, &format!("input[{index}]"))),
+        }
+    }
+
+    /// The nodes that may store a response of `model`, the best first. A conversation stays with its `holder`.
+    pub fn choose(&self, model: &Model, holder: Option<InstanceId>) -> Vec<InstanceId> {
+        let others = match model.own {
+            Some(_) if !self.state.responses.is_enabled() => return Vec::new(),
+            Some(_) => vec![self.state.member.id()],
+            None => model.peers(&self.state, |site| site.group.listing.stores_responses),
+        };
+        holder.into_iter().chain(others.into_iter().filter(|node| Some(*node) != holder)).collect()
+    }
+}
+
+/// The input of a running response, which is stored when it has its output.
+pub(super) struct PendingEntry {
+    pub stores: Stores,
+    pub nodes: Vec<InstanceId>,
+    pub previous: Option<String>,
+    pub input: Vec<Json>,
+}
+
+impl PendingEntry {
+    pub fn complete(self, response: &Value) -> impl Future<Output = ()> + use<> {
+        let Self { stores, nodes, previous, input } = self;
+        let id = |object: &Value| object["id"].as_str().unwrap_or_default().to_owned();
+        let items = response["output"].as_array().into_iter().flatten();
+        let output = items.map(|item| (id(item), Json::of(item))).collect();
+        let call = StoreCall::Insert(id(response), Entry { previous, input, output, response: Json::of(response) });
+        async move {
+            let mut losses = 0;
+            for node in nodes {
+                match stores.ask(node, call.clone()).await {
+                    Some(StoreReply::Done) => return,
+                    reply => losses += usize::from(reply.is_none()),
+                }
+                if losses == MAX_LOSSES {
+                    break;
+                }
+            }
+            tracing::warn!("no node has stored a response");
+        }
+    }
+}
+
+pub(super) fn too_long(max_bytes: usize) -> ApiError {
+    ApiError::too_long(format!("prompt is too long: its stored items have more than {max_bytes} bytes"), "input")
+}
+
+fn not_found(what: &str, id: &str, field: &str) -> ApiError {
+    ApiError::field(field, format!("{what} with id '{id}' not found. {NOT_STORED}"))
+}

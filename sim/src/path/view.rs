@@ -1,0 +1,64 @@
+//! What a simulated node's dispatcher knows of the cluster. The configuration stands in for the nodes' listings.
+
+use distkv_cluster::control::residency_row::{ModelId, ResidencyRow};
+use distkv_cluster::control::row::Row;
+use distkv_cluster::dispatch::message::Status;
+use distkv_cluster::dispatch::{Cluster, Holder};
+use distkv_cluster::policy::routing::Prompt;
+
+use super::Request;
+use crate::config::Config;
+use crate::instance::{Instance, slot_of_instance};
+
+pub(super) struct View<'a> {
+    pub config: &'a Config,
+    pub instance: &'a Instance,
+    pub residency: Option<ResidencyRow>,
+}
+
+/// See [`Paths::names`](crate::config::Paths::names).
+pub(super) fn model_id(model: usize, name: usize) -> ModelId {
+    ModelId([name as u8, model as u8, 0, 0, 0, 0])
+}
+
+pub(super) fn name_of(id: ModelId) -> usize {
+    id.0[0].into()
+}
+
+pub(super) fn status(instance: &Instance, residency: Option<ResidencyRow>) -> Status {
+    Status { instance: Some((instance.id, instance.load())), residency }
+}
+
+impl Cluster<Request> for View<'_> {
+    fn holders(&self, request: &Request) -> Vec<Holder> {
+        let (Self { config, instance, .. }, paths) = (self, &self.config.paths);
+        let (model, name) = (config.jobs[request.index].model, config.name_of(request.index));
+        let holder = |row: &Row| {
+            let (slot, id) = (slot_of_instance(row.instance), model_id(model, name));
+            let has_model = config.memory_node(slot).is_none() && config.model_of(slot) == model;
+            let residency =
+                if row.instance == instance.id { self.residency.as_ref() } else { row.residency.as_deref() };
+            let is_listed = if paths.swaps(slot) { residency.is_some() } else { name == 0 };
+            let is_loaded = residency.is_none_or(|row| row.on_device() == Some(id));
+            let weights = is_loaded.then(|| [paths.weights(slot, name); 32]);
+            let is_open = config.forwards || row.instance == instance.id;
+            (has_model && is_listed && is_open).then_some(Holder {
+                node: row.instance,
+                model: id,
+                weights,
+                shares_names: true,
+            })
+        };
+        instance.worker.control.controller().ledger().rows().filter_map(holder).collect()
+    }
+
+    fn prompt<'a>(&self, request: &'a Request) -> Prompt<'a> {
+        let job = &self.config.jobs[request.index];
+        let sizes = self.config.setup_for(job.model).cost.of_stage().sizes();
+        Prompt { names: &request.names, tokens: job.prompt as usize, sizes }
+    }
+
+    fn status(&self) -> Status {
+        status(self.instance, self.residency.clone())
+    }
+}

@@ -1,0 +1,60 @@
+//! The queues of all instances act as one.
+
+use std::time::Duration;
+
+use distkv_workload::{Job, Synthetic};
+
+use super::baseline::Baseline;
+use super::config::{Ingress, Paths};
+use super::fault::{Fault, Timed};
+use super::report::Report;
+use super::tests::gpus;
+use super::world::{Config, World};
+
+fn run(config: Config) -> Report {
+    let (requests, report) = (config.jobs.len(), World::new(config).run().report);
+    assert_eq!((report.finished, &report.violation), (requests, &None));
+    report
+}
+
+/// Requests of very different lengths, which arrive at once and of which a few fill an instance.
+fn burst(instances: usize, seed: u64) -> Config {
+    let (prompt, output) = ((1000, 20_000), (200, 2000));
+    let synthetic = Synthetic { requests: 25 * instances, rate: 4000.0, prompt, output, long_share: 0.0, long: prompt };
+    Config { every_event: false, ..gpus(instances, "a100-13b", 128, synthetic.jobs(seed)) }
+}
+
+#[test]
+fn a_burst_is_served_about_as_fast_as_from_a_central_queue() {
+    for ingress in [Ingress::First, Ingress::OfModel] {
+        let ratio = |seed| {
+            let config = Config { paths: Paths { ingress, ..Paths::default() }, ..burst(4, seed) };
+            run(config.clone()).tokens_s / run(config.baseline(Baseline::Central)).tokens_s
+        };
+        let ratios = [1, 2, 3].map(ratio);
+        assert!(ratios.iter().sum::<f64>() / 3.0 >= 0.95, "{ingress:?}: {ratios:?}");
+    }
+}
+
+#[test]
+fn an_instance_that_joins_takes_its_part_of_the_queue() {
+    let with_second_after = |back_ms| {
+        let faults = vec![Timed { at_ms: 0, fault: Fault::Crash { node: 1, back_ms } }];
+        run(Config { faults, paths: Paths { ingress: Ingress::First, ..Paths::default() }, ..burst(2, 1) })
+    };
+    let (joined, alone) = (with_second_after(10_000), run(Config { instances: 1, ..burst(2, 1) }));
+    assert!(joined.moved > 10 && joined.tokens_s > 1.6 * alone.tokens_s, "{joined:?}");
+}
+
+#[test]
+fn no_request_waits_for_a_load_that_hangs_while_another_node_can_serve_it() {
+    const HANG: Duration = Duration::from_secs(300);
+    let job = |number: u64| Job { at: Duration::from_secs(10 + number), prompt: 1000, output: 20, ..Job::default() };
+    for node in 0..3 {
+        // No node begins with the fourth name.
+        let paths = Paths { names: 4, swapping: 3, load: Duration::from_secs(2), ..Paths::default() };
+        let faults = vec![Timed { at_ms: 5000, fault: Fault::HangLoads { node, ms: HANG.as_millis() as u64 } }];
+        let report = run(Config { paths, faults, ..gpus(3, "a100", 128, (0..40).map(job).collect()) });
+        assert!(report.whole_ms.max < HANG.as_millis() as f64 / 5.0, "{node}: {report:?}");
+    }
+}

@@ -1,0 +1,79 @@
+//! A request that has not started moves to where it finishes sooner.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::cluster::{Client, Node, until};
+use super::swaps::{Case, EXACT, complete, counted, listed, request, status};
+
+#[test]
+fn a_node_that_joins_takes_queued_requests_and_gives_the_same_answers() {
+    let case = Case::new();
+    let first = case.node("a", None, &["--max-sequences", "1"]);
+    let blocker = first.stream(request("a", 60_000));
+    blocker.wait_for_events(1);
+    let queued = [(); 6].map(|()| first.stream(request("a", 20)));
+    until("the queue", || first.busy() == 7);
+    let second = case.node("a", Some(&first), &["--max-sequences", "1"]);
+    let texts = queued.each_ref().map(|stream| stream.finish().text);
+    assert!(blocker.is_running() && second.requests("taken_in") >= 6);
+    blocker.disconnect();
+    assert_eq!(texts, [(); 6].map(|()| second.stream(request("a", 20)).finish().text));
+    assert!(counted(&first, "requests_moved_total{reason=\"queue\"}") >= 6 && status(&first).contains(" moved "));
+}
+
+/// A node whose load of `b` never ends, because the configuration of its draft model is a pipe. Streams wait for it.
+fn hung(case: &Case, more: &[&str], streams: usize) -> (Node, Vec<Client>) {
+    let config = case.config("models: [DIRa, {model: DIRb, draft-model: DIRc, speculative-tokens: 2}]");
+    let node = Node::serve(&case.1, None, &[&EXACT[..4], &["--kv-tokens", "4096", "--config", &config], more].concat());
+    std::fs::remove_file(case.path("c/config.json")).unwrap();
+    assert!(Command::new("mkfifo").arg(case.path("c/config.json")).status().unwrap().success());
+    let waiting = Vec::from_iter((0..streams).map(|_| node.stream(request("b", 4))));
+    until("the waits", || counted(&node, "model_requests_waiting") == streams && listed(&node) == "a b");
+    (node, waiting)
+}
+
+#[test]
+fn requests_leave_a_load_that_hangs_and_later_ones_avoid_it() {
+    let case = Case::new();
+    let (hung, waiting) = hung(&case, &[], 3);
+    let healthy = case.node("b", Some(&hung), &[]);
+    waiting.iter().for_each(|stream| drop(stream.finish()));
+    assert!(counted(&hung, "requests_moved_total{reason=\"load\"}") >= 3);
+    [&case.front(&hung, "a b*"), &hung].into_iter().for_each(|node| drop(complete(node, "b")));
+    assert_eq!(healthy.requests("taken_in"), 5);
+}
+
+#[test]
+fn a_full_queue_for_loads_is_an_error_only_if_no_other_node_has_room() {
+    let case = Case::new();
+    let (hung, _waiting) = hung(&case, &["--max-waiting", "2"], 2);
+    let front = case.front(&hung, "a b");
+    assert_eq!(front.post(&request("b", 1)).1["error"]["code"], "overloaded");
+    let _idle = case.node("ab", Some(&hung), &["--max-waiting", "2"]);
+    until("the second node", || front.cluster()["models"][1]["nodes"] == 2);
+    complete(&front, "b");
+}
+
+#[test]
+fn the_choices_of_a_request_spread_over_the_instances_and_their_latencies_count_once() {
+    let case = Case::new();
+    let first = case.node("a", None, &["--max-sequences", "1"]);
+    let second = case.node("a", Some(&first), &["--max-sequences", "1"]);
+    let (front, mut body) = (case.front(&first, "a*"), request("a", 300));
+    until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
+    (body["n"], body["stop"]) = (12.into(), json!(["never"]));
+    let choices = front.post(&body).1["choices"].take();
+    assert_eq!(
+        Value::from(vec![choices[0]["text"].clone(); 12]),
+        Value::from_iter((0..12).map(|at| choices[at]["text"].clone()))
+    );
+    for metric in ["request_success_total", "time_to_first_token_seconds_count"] {
+        let counts = [&first, &second, &front].map(|node| counted(node, metric));
+        assert!(
+            counts[0] > 0 && counts[1] > 0 && counts[0] + counts[1] == 12 && counts[2] == 0,
+            "{metric}: {counts:?}"
+        );
+    }
+}
