@@ -49,6 +49,7 @@ fn main() {
         ledger.merge(Row {
             index_span: None,
             residency: None,
+            listing: None,
             host_tier: None,
             backlog: Default::default(),
             cleared_at: 0,

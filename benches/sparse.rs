@@ -59,7 +59,7 @@ fn setup(dir: &Path, tokens: usize) -> Setup {
 /// Writes random blocks to the disk cache, under the names of `tokens`.
 fn write_cache(files: &ModelFiles, dir: &Path, tokens: &[u32]) {
     let cluster = setup(dir, 2 * tokens.len()).start(files);
-    let (pool, fingerprint) = (cluster.node.pool().unwrap(), cluster.node.block_fingerprint().unwrap());
+    let (pool, fingerprint) = (cluster.node.pool().unwrap(), cluster.node.identity().unwrap().blocks);
     fill(pool).unwrap();
     let mut chain = Chain::new(BlockHash::root(&fingerprint, Salt::NONE), pool.shape().block_tokens as usize);
     chain.extend(tokens);
