@@ -384,6 +384,10 @@ impl Scheduler {
         self.retries || self.admitted.iter().any(|s| s.has_memory() && awaits_blocks(s))
     }
 
+    pub fn max_sequences(&self) -> usize {
+        self.memory.config.max_sequences
+    }
+
     pub fn outstanding(&self) -> Outstanding {
         let mut total = self.helper.outstanding();
         for s in self.admitted.iter().chain(self.queue.iter()) {

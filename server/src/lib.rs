@@ -183,7 +183,9 @@ async fn unknown_path(uri: Uri) -> ApiError {
 
 fn missing_route(path: &str) -> ApiError {
     let for_sleep = residence::SLEEP_PATHS.contains(&path).then_some("--enable-sleep-mode");
-    let hint = updates::requirement(path).or(for_sleep).map(|option| format!("; it exists with {option}"));
+    let hint = updates::requirement(path)
+        .or(for_sleep)
+        .map(|option| format!("; on a node that has a model, it exists with {option}"));
     ApiError::not_found(format!("unknown path {path}{}", hint.unwrap_or_default()))
 }
 

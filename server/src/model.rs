@@ -69,6 +69,7 @@ impl Model {
     /// Without a name, it is the first model that this node lists.
     pub async fn named(state: &Arc<ServerState>, name: Option<&str>) -> Result<Arc<Self>, ApiError> {
         let (table, target) = resolve(state, name).await?;
+        let target = table.draw(target, rand::random(), |site, node| catalog::is_loaded(state, site, node));
         let own = table.holders(&target).next().filter(|site| site.group.is_own).map(|site| site.index);
         let instance = state.host.resident().filter(|instance| Some(instance.model) == own);
         let (updates, metrics) = (
@@ -138,7 +139,10 @@ async fn resolve(state: &Arc<ServerState>, name: Option<&str>) -> Result<(Arc<Ta
         Some(Target { adapter: None, .. }) => Ask::Announced,
         _ => Ask::Adapters,
     };
-    let table = catalog::refresh(state, ask).await;
+    let mut table = catalog::refresh(state, ask).await;
+    if table.resolve(name).is_none() && catalog::wait_for_rows(state).await {
+        table = catalog::refresh(state, ask).await;
+    }
     match table.resolve(name) {
         Some(target) => Ok((table, target)),
         // A node that is not ready may not know the cluster's models and adapters yet.

@@ -130,7 +130,7 @@ pub(super) async fn get(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    let Some((_, StoreReply::Found(body))) = (Stores { state, caller }).find(&id, StoreCall::Get(id.clone())).await
+    let Some((_, StoreReply::Found(body))) = (Stores { state, caller }).find(&id, StoreCall::Get(id.clone())).await?
     else {
         return Err(unknown_response(&id));
     };
@@ -143,7 +143,7 @@ pub(super) async fn delete(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    Stores { state, caller }.find(&id, StoreCall::Delete(id.clone())).await.ok_or_else(|| unknown_response(&id))?;
+    Stores { state, caller }.find(&id, StoreCall::Delete(id.clone())).await?.ok_or_else(|| unknown_response(&id))?;
     Ok(Json(json!({"id": id, "object": "response.deleted", "deleted": true})))
 }
 

@@ -15,6 +15,7 @@ use super::budget::{self, Budget, Reservation};
 use super::catalog::{self, Catalog};
 use super::conversation::images::{ImageReader, MAX_BODY_BYTES_WITH_IMAGES};
 use super::description::{Library, Packed};
+use super::dispatch::held::HeldAdapters;
 use super::dispatch::{self, Ingress, RequestStats};
 use super::error::ApiError;
 use super::host::{Host, OwnModel};
@@ -39,6 +40,7 @@ pub struct ServerState {
     pub(super) catalog: Catalog,
     pub(super) library: Library,
     pub(super) ingress: Ingress,
+    pub(super) held_adapters: HeldAdapters,
     pub(super) requests: RequestStats,
     /// For the time in which no model is loaded.
     monitor: Monitor,
@@ -69,6 +71,7 @@ impl ServerState {
         Self {
             host: Host::new(models, &member.key),
             ingress: Ingress::new(&member),
+            held_adapters: HeldAdapters::default(),
             member,
             residence: None,
             catalog: Catalog::default(),

@@ -119,7 +119,7 @@ impl Node {
         status.unwrap()
     }
 
-    fn open(&self, method: &str, path: &str, body: &str) -> TcpStream {
+    pub fn open(&self, method: &str, path: &str, body: &str) -> TcpStream {
         let mut socket = TcpStream::connect(&self.http).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let length = body.len();

@@ -217,6 +217,32 @@ fn interrupted(route: &str, body: &Value, signal: Signal) -> (Vec<Value>, Node, 
 }
 
 #[test]
+fn the_last_node_of_a_model_finishes_its_streams_while_it_drains() {
+    let case = Case::new();
+    let runner = case.runner("large", None, &["--drain-seconds", "600"]);
+    let front = case.front(&runner, 1, &[]);
+    let mut body = request("large", 2 * TOKENS);
+    body["ignore_eos"] = true.into();
+    let mut stream = events(&front, "/v1/completions", body);
+    stream.next();
+    runner.signal(Signal::TERM);
+    assert_eq!(stream.last().unwrap()["choices"][0]["finish_reason"], "length");
+}
+
+#[test]
+fn a_stored_response_at_a_silent_node_is_unavailable_rather_than_missing() {
+    let case = Case::new();
+    let runner = case.runner("small", None, &[]);
+    let front = case.front(&runner, 1, &[]);
+    let (_, stored) = call(&front, ("POST", "/v1/responses"), "", &without_prompt(request("small", 16)));
+    let route = format!("/v1/responses/{}", serde_json::from_str::<Value>(&stored).unwrap()["id"].as_str().unwrap());
+    runner.signal(Signal::STOP);
+    assert_eq!(call(&front, ("GET", &route), "", &json!({})).0, 503);
+    runner.signal(Signal::CONT);
+    assert_eq!(call(&front, ("GET", &route), "", &json!({})).0, 200);
+}
+
+#[test]
 fn a_stream_with_two_choices_is_continued_when_its_runner_dies_freezes_or_drains() {
     let mut body = request("large", TOKENS);
     let sampling = json!({"n": 2, "temperature": 1, "seed": 7, "ignore_eos": true, "logprobs": 1, "echo": true});

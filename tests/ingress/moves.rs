@@ -46,6 +46,32 @@ fn requests_leave_a_load_that_hangs_and_later_ones_avoid_it() {
 }
 
 #[test]
+fn a_request_whose_files_cannot_be_opened_tries_another_node() {
+    let case = Case::new();
+    let config = case.config("models: [DIRa, {model: DIRc, served-model-name: b}]");
+    let broken = Node::serve(&case.1, None, &["--kv-tokens", "4096", "--config", &config]);
+    let healthy = case.node("ab", Some(&broken), &[]);
+    until("the second node", || broken.cluster()["models"][1]["nodes"] == 2);
+    std::fs::remove_dir_all(case.path("c")).unwrap();
+    complete(&broken, "b");
+    assert_eq!(healthy.requests("taken_in"), 1);
+}
+
+#[test]
+fn a_request_without_a_limit_begins_at_a_shorter_context_and_ends_at_the_longest() {
+    let case = Case::new();
+    let long = case.node("a", None, &["--max-model-len", "300", "--max-sequences", "1"]);
+    let short = case.node("a", Some(&long), &["--max-model-len", "200", "--max-sequences", "1"]);
+    let front = case.front(&long, "a*");
+    until("both nodes", || front.cluster()["models"][0]["nodes"] == 2);
+    let body = json!({"model": "a", "token_ids": [70, 71], "sampling_params": {"n": 8, "ignore_eos": true}});
+    let (status, reply) = front.post_to("/inference/v1/generate", &body);
+    assert_eq!(status, 200, "{reply}");
+    assert!((0..8).all(|at| reply["choices"][at]["token_ids"].as_array().unwrap().len() == 298), "{reply}");
+    assert!(short.requests("taken_in") > 0);
+}
+
+#[test]
 fn a_full_queue_for_loads_is_an_error_only_if_no_other_node_has_room() {
     let case = Case::new();
     let (hung, _waiting) = hung(&case, &["--max-waiting", "2"], 2);

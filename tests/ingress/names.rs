@@ -1,5 +1,7 @@
 //! What a name selects, what a request that is not valid leaves alone, and where a stored response is found.
 
+use std::io::Read;
+
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -26,6 +28,31 @@ fn an_adapter_cannot_take_the_name_of_a_model_or_of_another_models_adapter() {
 }
 
 #[test]
+fn a_stream_that_is_held_for_its_client_outlives_its_adapter() {
+    let case = Case::new();
+    let node = case.node("a", None, &["--enable-lora"]);
+    assert_eq!(node.post_to("/v1/load_lora_adapter", &adapter("tuned")).0, 200);
+    let (front, mut body) = (case.front(&node, "a* tuned*"), request("tuned", 900));
+    (body["n"], body["logprobs"], body["stream"]) = (32.into(), 20.into(), true.into());
+    let (mut socket, mut text) = (front.open("POST", "/v1/completions", &body.to_string()), String::new());
+    until("all choices to be held", || front.requests("held") == 32 && node.busy() == 0);
+    assert_eq!(node.post_to("/v1/unload_lora_adapter", &adapter("tuned")).0, 200);
+    socket.read_to_string(&mut text).unwrap();
+    assert_eq!(text.matches(r#""finish_reason":"length""#).count(), 32, "{}", &text[text.len() - 500..]);
+}
+
+#[test]
+fn a_node_that_has_just_joined_denies_no_model_of_the_cluster() {
+    let case = Case::new();
+    let first = case.node("a", None, &[]);
+    let _others = ["b", "c"].map(|model| case.node(model, Some(&first), &[]));
+    for _ in 0..4 {
+        let front = Node::serve(&case.1, Some(&first), &["--no-model", "--kv-memory", "1MiB"]);
+        ["b", "c"].into_iter().for_each(|model| drop(complete(&front, model)));
+    }
+}
+
+#[test]
 fn a_served_name_wins_over_a_path_and_a_moved_symlink_renames_nothing() {
     let case = Case::new();
     std::os::unix::fs::symlink(case.path("c"), case.path("current")).unwrap();
@@ -39,6 +66,16 @@ fn a_served_name_wins_over_a_path_and_a_moved_symlink_renames_nothing() {
     std::os::unix::fs::symlink(case.path("b"), case.path("current")).unwrap();
     assert_eq!(logprobs(&node, "c"), of_b);
     assert_eq!(listed(&node), format!("previous {} c*", case.path("a")));
+}
+
+#[test]
+fn a_request_is_not_run_with_the_description_of_files_that_have_since_changed() {
+    let case = Case::new();
+    let node = Node::serve(&case.1, None, &["--config", &case.config("models: [DIRa, DIRb]")]);
+    std::fs::write(format!("{}/generation_config.json", case.path("b")), r#"{"eos_token_id": 77}"#).unwrap();
+    let (status, error) = node.post(&request("b", 1));
+    assert!(status == 503 && error.to_string().contains("send it again"), "{status} {error}");
+    assert_eq!(node.post(&request("b", 1)).0, 200);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use distkv_cluster::control::directory::Directory;
 use distkv_cluster::control::ledger::Ledger;
 use distkv_cluster::control::message::{Role, Service};
-use distkv_cluster::control::row::{ListingRow, Profile, Row, Tier, TierRow};
+use distkv_cluster::control::row::{Backlog, ListingRow, Profile, Row, Tier, TierRow};
 use distkv_cluster::dispatch::message::{self, Frame, Message, Offer, Reply, Source};
 use distkv_engine::engine::{
     BlockStats, EngineHandle, EngineStats, FinishReason, Output, Rejected, Request, Submission, Submit,
@@ -67,16 +67,16 @@ pub fn count(server: &Server, name: &str) -> u64 {
 /// A mock engine that completes or rejects requests at once, unless it `is_manual`.
 #[derive(Default)]
 pub struct Engine {
-    pub waiting: usize,
+    pub running: usize,
     pub is_manual: bool,
     pub refuses: Mutex<Option<Rejected>>,
     pub seen: Mutex<Vec<Submission>>,
 }
 
 impl Engine {
-    /// It reports a queue, so its node prefers the others.
+    /// It reports a full batch, so its node prefers the others.
     pub fn busy() -> Arc<Self> {
-        Arc::new(Self { waiting: 1, ..Self::default() })
+        Arc::new(Self { running: 1, ..Self::default() })
     }
 
     pub fn model(self: &Arc<Self>) -> Model {
@@ -108,7 +108,8 @@ impl Submit for Engine {
 
     fn stats(&self) -> EngineStats {
         let blocks = BlockStats { total: POOL as usize, free: POOL as usize, ..Default::default() };
-        EngineStats { waiting: self.waiting, blocks, ..EngineStats::default() }
+        let backlog = Backlog { max_running: Some(1), ..Backlog::default() };
+        EngineStats { running: self.running, blocks, backlog, ..EngineStats::default() }
     }
 }
 

@@ -119,11 +119,11 @@ pub fn status(node: &Node) -> String {
 #[test]
 fn a_request_without_a_model_is_for_the_first_that_its_own_node_lists() {
     let case = Case::new();
-    let upstream = case.node("ba", None, &[]);
-    let front = Node::serve(&case.1, Some(&upstream), &["--no-model", "--kv-memory", "1MiB"]);
+    let runner = case.node("ba", None, &[]);
+    let front = Node::serve(&case.1, Some(&runner), &["--no-model", "--kv-memory", "1MiB"]);
     until("the list", || listed(&front) == "a b*");
     let model = |node: &Node| node.post(&json!({"prompt": "Hello", "max_tokens": 1})).1["model"].clone();
-    assert_eq!([&front, &upstream].map(model), ["a", "b"]);
+    assert_eq!([&front, &runner].map(model), ["a", "b"]);
 }
 
 #[test]
@@ -277,12 +277,12 @@ fn a_stored_response_outlives_its_model() {
 #[test]
 fn a_stream_continues_at_a_node_that_has_to_load_its_model() {
     let case = Case::new();
-    let upstream = case.node("a", None, &[]);
-    let node = case.node("ba", Some(&upstream), &[]);
+    let runner = case.node("a", None, &[]);
+    let node = case.node("ba", Some(&runner), &[]);
     until("the list", || listed(&node) == "b* a*");
     let stream = node.stream(request("a", 6000));
     stream.wait_for_events(1);
-    upstream.signal(Signal::KILL);
+    runner.signal(Signal::KILL);
     assert_eq!(stream.finish().logprobs.iter().map(|it| it.as_array().unwrap().len()).sum::<usize>(), 6000);
     assert_eq!(loads(&node), 2);
 }

@@ -86,6 +86,7 @@ fn row() -> BoxedStrategy<Row> {
         prefill_rows,
         prefill_pairs,
         keys,
+        max_running: (keys as u16).checked_sub(1000),
         remote_wait_us: keys as u32,
         prefill,
     });

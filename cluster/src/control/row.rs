@@ -225,6 +225,8 @@ pub struct Backlog {
     pub prefill_pairs: u64,
     /// Total context length of the running requests.
     pub keys: u64,
+    /// The most requests that run at once; `None` until the engine has reported.
+    pub max_running: Option<u16>,
     /// How much longer each step takes because it waits for creditors, in µs.
     pub remote_wait_us: u32,
     /// Fitted time of a prefill step, where `key_ns` is the time per query-key pair; `None` until measured.

@@ -71,6 +71,9 @@ pub struct Offer<R> {
     pub pin: Option<Source>,
     /// The request has had a place in a queue before, so it is exempt from the limits on queues.
     pub has_place: bool,
+    /// The ingress has an instance of the model, so a runner that shuts down gives the request back at once. It finishes
+    /// any other within its time to drain, because it may be the last that can.
+    pub can_return: bool,
     /// The time since the request has arrived at its ingress.
     pub age: Duration,
     /// The tokens that the client has got already.
@@ -102,9 +105,9 @@ impl<R> Message<R> {
     pub fn map<S>(self, convert: impl FnOnce(R) -> S) -> Message<S> {
         match self {
             Self::Offer(offer) => {
-                let Offer { id, model, pin, has_place, age, resume, max_tokens, request } = *offer;
+                let Offer { id, model, pin, has_place, can_return, age, resume, max_tokens, request } = *offer;
                 let request = convert(request);
-                Message::Offer(Offer { id, model, pin, has_place, age, resume, max_tokens, request }.into())
+                Message::Offer(Offer { id, model, pin, has_place, can_return, age, resume, max_tokens, request }.into())
             }
             Self::Withdraw { id, is_forced } => Message::Withdraw { id, is_forced },
             Self::Cancel { id, reason } => Message::Cancel { id, reason },

@@ -51,6 +51,7 @@ struct Run {
     position: u32,
     max_tokens: usize,
     has_started: bool,
+    can_return: bool,
 }
 
 /// After each call, take the [actions](Self::poll_action), and the [frames](Self::poll_frame) when the link can send them.
@@ -97,8 +98,9 @@ impl<R, D> Runner<R, D> {
         match message {
             Message::Offer(offer) if self.runs.contains_key(&offer.id) => self.close("an offer was repeated"),
             Message::Offer(offer) => {
-                let (position, max_tokens) = (offer.resume.len() as u32, offer.max_tokens);
-                self.runs.insert(offer.id, Run { position, max_tokens, has_started: false });
+                let (position, Offer { max_tokens, can_return, .. }) = (offer.resume.len() as u32, &*offer);
+                let run = Run { position, max_tokens: *max_tokens, has_started: false, can_return: *can_return };
+                self.runs.insert(offer.id, run);
                 self.actions.push_back(RunnerAction::Start(offer));
             }
             Message::Withdraw { id, is_forced } => {
@@ -156,7 +158,7 @@ impl<R, D> Runner<R, D> {
         } else if now > self.seen + ABSENCE {
             self.close("the ingress is down");
         } else if circumstances.is_leaving {
-            for id in Vec::from_iter(self.offers()) {
+            for id in Vec::from_iter(self.offers().filter(|id| self.runs[id].can_return)) {
                 self.actions.push_back(RunnerAction::Stop(id, None));
                 self.reply(now, id, Reply::Leaving(Refusal::Engine(Rejected::Draining)));
             }

@@ -77,6 +77,11 @@ fn offer_id(attempt: u32) -> OfferId {
     OfferId { request: ID, attempt }
 }
 
+fn new_offer() -> Offer<Text> {
+    let (id, model, age, resume) = (offer_id(1), ModelId([0; 6]), Duration::ZERO, Vec::new());
+    Offer { id, model, pin: None, has_place: false, can_return: false, age, resume, max_tokens: 3, request: Text }
+}
+
 fn token(position: u32, id: u32) -> Reply<()> {
     Reply::Output { position, output: Output::Token { id, detail: None } }
 }
@@ -181,6 +186,24 @@ fn a_request_stays_where_moving_gains_nothing() {
 }
 
 #[test]
+fn a_node_that_was_late_with_a_request_that_is_too_long_is_not_avoided() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.nodes.0.pop();
+    let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    // A second request keeps the link busy, and its client gives up when the node is long overdue.
+    ingress.feed(Event::Submit(ID + 1, job()));
+    for _ in 0..20 {
+        ingress.reply(A, 1, []);
+        ingress.wait(4 * TICK);
+    }
+    ingress.feed(Event::Cancel(ID + 1, FinishReason::Abort));
+    ingress.reply(A, 1, [Reply::Refused(Refusal::Engine(Rejected::TooLong { tokens: 100, limit: 50 }))]);
+    ingress.nodes.0.push((B, Some(1)));
+    let nodes = [2, 3].map(|n| offers(ingress.feed(Event::Submit(ID + n, job())))[0].0);
+    assert!(nodes.contains(&A), "{nodes:?}");
+}
+
+#[test]
 fn a_request_resumes_with_its_tokens_when_its_runner_is_silent() {
     let mut ingress = Ingress::running(Some(1), &[5, 6]);
     let actions = ingress.wait(2 * HEARTBEAT_TIMEOUT);
@@ -232,10 +255,41 @@ fn a_full_queue_is_reported_only_if_every_node_has_one() {
 }
 
 #[test]
+fn a_request_that_waits_for_a_load_moves_to_a_node_that_was_full() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.reply(A, 1, [Reply::Refused(Refusal::Engine(Rejected::Overloaded { waiting: 9 }))]);
+    ingress.queues = [(B, 50)].into();
+    ingress.reply(B, 2, [Reply::Waiting]);
+    assert_eq!(ingress.wait(4 * TICK), [Action::Send(B, Message::Withdraw { id: offer_id(2), is_forced: false })]);
+}
+
+#[test]
+fn a_queue_is_no_longer_taken_to_be_full_once_a_request_has_left_it() {
+    let mut ingress = Ingress::new(Some(1));
+    ingress.nodes.0.pop();
+    let job = || Job { request: Text, tenant: 0, max_tokens: 3, bytes: 0, pin: None, pins_early: false };
+    ingress.feed(Event::Submit(ID + 1, job()));
+    let replies = vec![(OfferId { request: ID + 1, attempt: 1 }, Reply::Refused(Refusal::LoadQueueFull))];
+    ingress.feed(Event::Frame(A, Frame { received: 2, status: None, replies }));
+    assert_eq!(offers(ingress.feed(Event::Submit(ID + 2, job()))), []);
+    ingress.reply(A, 1, [Reply::Accepted(source(1).into()), started(0)]);
+    assert_eq!(offers(ingress.feed(Event::Submit(ID + 3, job())))[0].0, A);
+}
+
+#[test]
+fn a_runner_that_shuts_down_keeps_the_requests_that_their_ingress_cannot_run() {
+    let mut runner = Runner::<Text, ()>::new(Duration::ZERO, false);
+    for offer in [new_offer(), Offer { id: offer_id(2), can_return: true, ..new_offer() }] {
+        runner.handle_message(Duration::ZERO, Message::Offer(offer.into()));
+    }
+    runner.handle_timeout(TICK, Circumstances { is_ingress_up: true, is_leaving: true });
+    assert_eq!(Vec::from_iter(runner.offers()), [offer_id(1)]);
+}
+
+#[test]
 fn a_runner_withdraws_a_request_that_has_started_only_by_force() {
     let (mut runner, now, id) = (Runner::<Text, ()>::new(Duration::ZERO, false), Duration::ZERO, offer_id(1));
-    let (model, resume) = (ModelId([0; 6]), vec![5]);
-    let offer = Offer { id, model, pin: None, has_place: false, age: now, resume, max_tokens: 3, request: Text };
+    let offer = Offer { resume: vec![5], ..new_offer() };
     runner.handle_message(now, Message::Offer(offer.clone().into()));
     assert_eq!(runner.poll_action(), Some(RunnerAction::Start(offer.into())));
     runner.handle_progress(now, id, Progress::Output(Output::Started { cached_tokens: 0 }));

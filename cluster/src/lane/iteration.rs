@@ -211,7 +211,8 @@ impl Iteration {
     pub fn backlog(&self) -> Backlog {
         let Outstanding { prefill_rows, prefill_pairs, keys } = self.scheduler.outstanding();
         let remote_wait_us = (self.scheduler.remote_wait_ns() / 1e3) as u32;
-        Backlog { prefill_rows, prefill_pairs, keys, remote_wait_us, prefill: None }
+        let max_running = self.scheduler.max_sequences().try_into().ok();
+        Backlog { prefill_rows, prefill_pairs, keys, max_running, remote_wait_us, prefill: None }
     }
 
     /// Creditors whose lane failed since the last call. The control plane may still consider them alive. Tell it before

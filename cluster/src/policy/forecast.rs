@@ -74,6 +74,9 @@ pub(super) struct Estimate {
     /// Until the request's first step, and until its first token.
     pub wait_ns: f64,
     pub ttft_ns: f64,
+    /// The wait at the reference speed. A fit to few steps can be several times off, which must not move whole queues.
+    /// An instance that really is slow becomes overdue, and the others empty their queues first.
+    pub nominal_wait_ns: f64,
     pub delay: Delay,
     /// The request's prefill, and the keys that it adds to a decode step.
     pub work: Work,
@@ -230,6 +233,18 @@ impl<'a> Forecast<'a> {
         load
     }
 
+    /// The delay that a `fetched` prefix causes beyond its copying. Of the `total` blocks, these are `left` after the
+    /// request, unless that has to wait for memory.
+    fn eviction(&self, (instance, total): (InstanceId, u32), fetched: Work, left: Option<u64>, batch: f64) -> Delay {
+        let has_host_tier = self.prices.ledger.get(instance).is_some_and(|row| row.host_tier.is_some());
+        let in_use = if has_host_tier { 0.0 } else { 1.0 - left.unwrap_or(0) as f64 / f64::from(total.max(1)) };
+        let lost = in_use.powi(4).max(EVICTION.0);
+        let fetched_ns = self.prices.own_speed.prefill_ns(fetched);
+        // A prefix is fetched only at admission. While the request waits for that, its holder probably evicts it.
+        let missed_ns = if left.is_some() || has_host_tier { 0.0 } else { fetched_ns };
+        lost * (1.0 + EVICTION.1 * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns)
+    }
+
     /// `placed` are the placements on `instance`. If the request is there already, it has the ticket `own`.
     pub fn estimate(
         &self,
@@ -287,7 +302,9 @@ impl<'a> Forecast<'a> {
             (prices.speed(instance), expected_steps(demand.max_tokens.saturating_sub(demand.generated)));
         // Each step of an instance that has borrowed slow memory waits for it, whichever requests the step computes.
         let remote_ns = f64::from(load.backlog.remote_wait_us) * 1e3;
-        let decode_ns = steps * (speed.decode.step_ns(requests + 1.0, keys + tokens as f64) + remote_ns);
+        let max_running = load.backlog.max_running.map_or(f64::INFINITY, f64::from);
+        let decode_ns =
+            |on: Speed| steps * (on.decode.step_ns(max_running.min(requests + 1.0), keys + tokens as f64) + remote_ns);
         // A resident request passes the queue. Otherwise each request that finishes lets about one waiting request in,
         // and one that needs much of the memory in use waits for many.
         let deficit = (promised + blocks).saturating_sub(load.free.into()) as f64;
@@ -295,33 +312,31 @@ impl<'a> Forecast<'a> {
         let drained = (deficit / f64::from(load.total.saturating_sub(load.free).max(1))).min(1.0);
         // The scheduler has yet to see the queued requests, and will admit those that fit.
         let fitting = (f64::from(load.free) / promised.max(1) as f64).min(1.0);
-        let admitted = if load.waiting == 0 { (f64::from(queued) * fitting).floor() } else { 0.0 };
+        let places = (max_running - f64::from(load.running)).max(0.0);
+        let admitted = if load.waiting == 0 { (f64::from(queued) * fitting).floor().min(places) } else { 0.0 };
         let turnover = (queue - admitted + 1.0) / (f64::from(load.running) + admitted).max(1.0) + DRAIN * drained;
-        let memory_ns = if has_capacity || passes { 0.0 } else { turnover * decode_ns };
-        // Shorter prompts go first, so this one passes about half of any longer work. It cannot pass its own prefix.
-        let own_ns = speed.prefill_ns(work.plus(1.0, Work::prefill(0..shared * block_tokens as usize)));
-        let ahead_ns = |other: Work| own_ns.min(speed.prefill_ns(other)).max(speed.prefill_ns(other) / 2.0);
-        let ahead_ns: f64 = unreported.iter().map(|p| p.work).chain([Work::backlog(&load.backlog)]).map(ahead_ns).sum();
-        let wait_ns = memory_ns + ahead_ns + candidate.overdue.as_nanos() as f64;
+        let has_place = has_capacity && f64::from(queued) < places || passes && places > 0.0;
+        let wait_at = |on: Speed| {
+            let turnover_ns = if has_place { 0.0 } else { turnover * decode_ns(on) };
+            // Shorter prompts go first, so this one passes about half of any longer work. It cannot pass its own prefix.
+            let own_ns = on.prefill_ns(work.plus(1.0, Work::prefill(0..shared * block_tokens as usize)));
+            let ahead_ns = |other: Work| own_ns.min(on.prefill_ns(other)).max(on.prefill_ns(other) / 2.0);
+            let ahead = unreported.iter().map(|p| p.work).chain([Work::backlog(&load.backlog)]);
+            turnover_ns + ahead.map(ahead_ns).sum::<f64>() + candidate.overdue.as_nanos() as f64
+        };
+        let (wait_ns, nominal_wait_ns) = (wait_at(speed), wait_at(prices.own_speed));
         let ttft_ns = wait_ns + prefix.load_ns + speed.prefill_ns(work);
 
         // Fitted speeds are noisy, so no instance counts as faster than the reference at the request's own work.
         let alone_ns = |on: Speed| on.prefill_ns(work) + steps * on.decode.step_ns(1.0, tokens as f64);
-        let latency = ttft_ns + decode_ns + (alone_ns(prices.own_speed) - alone_ns(speed)).max(0.0);
+        let latency = ttft_ns + decode_ns(speed) + (alone_ns(prices.own_speed) - alone_ns(speed)).max(0.0);
         let step_ns = |on: Speed| f64::from(on.decode.row_ns) + f64::from(on.decode.key_ns) * work.keys;
         let [there_ns, here_ns] = [speed, prices.own_speed].map(|on| on.prefill_ns(work) + steps * step_ns(on));
         // A creditor that gets its first request makes its debtors wait for its kernels. A helper needs no such term,
         // because it advertises a backlog.
         let interruption = if requests == 0.0 && load.lent > 0 { alone_ns(speed) } else { 0.0 };
-        let has_host_tier = prices.ledger.get(instance).is_some_and(|row| row.host_tier.is_some());
-        let left = if has_capacity { u64::from(load.free) - promised - blocks } else { 0 };
-        let in_use = if has_host_tier { 0.0 } else { 1.0 - left as f64 / f64::from(load.total.max(1)) };
-        let lost = in_use.powi(4).max(EVICTION.0);
-        let fetched_ns = prices.own_speed.prefill_ns(prefix.fetched);
-        // A prefix is fetched only at admission. While the request waits for that, its holder probably evicts it.
-        let missed_ns = if has_capacity || has_host_tier { 0.0 } else { fetched_ns };
-        let eviction =
-            lost * (1.0 + EVICTION.1 * batch) * fetched_ns + missed_ns + Prices::contention(batch, missed_ns);
+        let left = has_capacity.then(|| u64::from(load.free) - promised - blocks);
+        let eviction = self.eviction((instance, load.total), prefix.fetched, left, batch);
         let uncached_ns = alone_ns(prices.own_speed) + prices.own_speed.prefill_ns(Work::prefill(0..demand.context()));
         let forwarding = FORWARDING.min(uncached_ns);
         let own = if is_local { latency } else { latency * tie_breaker(self.seed, instance) + forwarding };
@@ -329,6 +344,6 @@ impl<'a> Forecast<'a> {
         let early = early / (1.0 + early.abs() / EARLY_IMBALANCE.1);
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + early + interruption + eviction;
         let present = shared as f64 + prefix.stored;
-        Estimate { holds, present, joined, wait_ns, ttft_ns, delay, work, blocks }
+        Estimate { holds, present, joined, wait_ns, nominal_wait_ns, ttft_ns, delay, work, blocks }
     }
 }

@@ -88,6 +88,16 @@ impl Load {
         let cached = row.tiers.iter().fold(0, |sum, tier| tier.cached.saturating_add(sum));
         Self { total: row.total(), free: row.free(), cached, lent: row.lent(), running, waiting, queued: 0, backlog }
     }
+
+    /// For an instance that has only this many `requests`. Its engine counts withdrawn ones until its step has ended.
+    pub fn limited_to(mut self, requests: u32) -> Self {
+        let places = requests.saturating_sub(self.running);
+        let waiting = self.waiting.min(places.saturating_sub(self.queued));
+        for work in [&mut self.backlog.prefill_rows, &mut self.backlog.prefill_pairs] {
+            *work -= *work / (u64::from(self.waiting) + 1) * u64::from(self.waiting - waiting);
+        }
+        Self { waiting, queued: self.queued.min(places), ..self }
+    }
 }
 
 /// What it costs to wait for a model at a node, in seconds.
@@ -251,7 +261,7 @@ impl Router {
             let forwarding =
                 if candidate.node == self.own { 0.0 } else { FORWARDING * tie_breaker(seed, candidate.node) };
             let delay = service + wait_ns + others * 1e9 + forwarding;
-            Estimate { holds, wait_ns, ttft_ns: wait_ns, delay, ..Estimate::default() }
+            Estimate { holds, wait_ns, nominal_wait_ns: wait_ns, ttft_ns: wait_ns, delay, ..Estimate::default() }
         };
         estimates.iter().zip(candidates).map(|(estimate, it)| estimate.unwrap_or_else(|| loading(it))).collect()
     }
@@ -319,7 +329,7 @@ impl Router {
         // Once the swap has begun, it goes on without the request.
         let credit = if candidate.turn.is_some_and(|turn| !turn.has_begun) { credit } else { 0.0 };
         let pays = |there: &Estimate| {
-            is_worth_a_move((here.wait_ns, here.delay + credit), (there.wait_ns, there.delay), moves)
+            is_worth_a_move((here.nominal_wait_ns, here.delay + credit), (there.nominal_wait_ns, there.delay), moves)
         };
         able.filter(|(_, there)| pays(there)).min_by(|a, b| a.1.delay.total_cmp(&b.1.delay)).map(|(index, _)| index)
     }

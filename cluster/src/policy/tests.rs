@@ -337,6 +337,27 @@ fn a_request_that_would_wait_or_borrow_is_forwarded() {
 }
 
 #[test]
+fn a_request_waits_for_a_place_in_a_full_batch_although_there_is_memory() {
+    let (mut cluster, names) = (Cluster::new(1), prompt(10, 0, 0));
+    cluster.load(0, 4, 10, 0);
+    let mut wait = |max_running| {
+        cluster.row(0).backlog.max_running = Some(max_running);
+        let route = cluster.route(&names);
+        cluster.router.forget(route.ticket);
+        route.wait
+    };
+    assert!(wait(5).is_zero() && wait(4) > Duration::from_millis(100));
+}
+
+#[test]
+fn withdrawn_requests_are_no_load_although_the_engine_still_counts_them() {
+    let backlog = Backlog { prefill_rows: 1000, ..Backlog::default() };
+    let load = Load { running: 1, waiting: 9, backlog, ..Load::of(&row(0)) };
+    assert_eq!(load.limited_to(10), load);
+    assert_eq!((load.limited_to(4).waiting, load.limited_to(4).backlog.prefill_rows), (3, 400));
+}
+
+#[test]
 fn a_full_cluster_forwards_only_to_a_shorter_queue() {
     let (mut cluster, names) = (Cluster::new(3), prompt(10, 0, 0));
     [1, 2, 1].into_iter().zip(0..).for_each(|(waiting, instance)| cluster.load(instance, 5, POOL / 5, waiting));

@@ -8,7 +8,7 @@ mod names;
 mod overview;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use distkv_cluster::control::message::Service;
@@ -35,6 +35,8 @@ const CONFLICT_TICKS: u32 = 20;
 const BACKOFF: Duration = Duration::from_secs(2);
 /// For this long, a node's answer is believed rather than its row, which lags.
 const ROW_LAG: Duration = Duration::from_secs(3);
+/// A node that has just joined may lack the rows of some others for this long.
+const JOINING: Duration = Duration::from_secs(1);
 /// The most nodes that are asked at once.
 const CONCURRENCY: usize = 32;
 
@@ -45,6 +47,7 @@ pub(crate) struct Catalog {
     /// When the latest round that asked for adapters began. It is locked during a round, so that all who wait share the
     /// next one.
     round: tokio::sync::Mutex<Option<Instant>>,
+    joined: OnceLock<Instant>,
 }
 
 #[derive(Default)]
@@ -193,6 +196,18 @@ pub(crate) async fn refresh(state: &Arc<ServerState>, ask: Ask) -> Arc<Table> {
     current(state)
 }
 
+/// When this node can be expected to have all rows; `None` until it has joined.
+fn complete_at(state: &ServerState) -> Option<Instant> {
+    state.check_joined().ok().map(|()| *state.catalog.joined.get_or_init(Instant::now) + JOINING)
+}
+
+/// Call it before telling a client that something does not exist. True if it has waited, so that it pays to look again.
+pub(crate) async fn wait_for_rows(state: &ServerState) -> bool {
+    let Some(at) = complete_at(state).filter(|at| Instant::now() < *at) else { return false };
+    tokio::time::sleep_until(at.into()).await;
+    true
+}
+
 /// Follows the ledger for as long as the server runs.
 pub(crate) async fn follow(state: Arc<ServerState>) {
     let (mut logged, mut refreshing) = (BTreeMap::new(), None::<tokio::task::JoinHandle<_>>);
@@ -202,9 +217,11 @@ pub(crate) async fn follow(state: Arc<ServerState>) {
             let state = state.clone();
             refreshing = Some(tokio::spawn(async move { drop(refresh(&state, Ask::Announced).await) }));
         }
+        complete_at(&state);
         if tick == 0 {
             logged = overview::log_conflicts(&state, &table, &logged);
             state.library.trim();
+            state.held_adapters.trim();
         }
         tokio::time::sleep(TICK).await;
     }

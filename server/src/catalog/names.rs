@@ -79,7 +79,9 @@ impl Target {
 
     fn is_at(&self, site: &Site) -> bool {
         // Unrelated models may share an alias or a path, such as `checkpoint`.
-        let is_same = site.id == self.site.id || site.weights().is_some() && site.weights() == self.site.weights();
+        let has_weights = site.weights().is_some() && site.weights() == self.site.weights();
+        // A prompt from one checkpoint's template must not reach another's weights.
+        let is_same = has_weights || site.id == self.site.id && site.outline.form == self.site.outline.form;
         let has = |AdapterTarget { name, groups, .. }: &AdapterTarget| match site.group() {
             Some(group) if groups.contains(&group) => true,
             // It gets the adapter from its peers when it loads the model.
@@ -173,6 +175,21 @@ impl Table {
         let groups = self.adapter(name).filter(|(other, _)| other.id == site.id).filter_map(|(other, _)| other.group());
         let adapter = AdapterTarget { name: name.into(), id: listed.loaded.map(|it| it.0), groups: groups.collect() };
         Some(Target { key: (Kind::Served, site.name().into()), site: site.clone(), adapter: Some(adapter) })
+    }
+
+    /// If a name stands for models whose requests are prepared differently, this selects that of one of the nodes which
+    /// have it loaded, by a random `draw`. All of those nodes thus get requests.
+    pub fn draw(&self, target: Target, draw: u32, is_loaded: impl Fn(&Site, InstanceId) -> bool) -> Target {
+        let sites = || self.names.get(&target.key).into_iter().flatten().filter(|site| site.id == target.site.id);
+        if target.adapter.is_some() || target.site.group.is_own || sites().all(|site| target.is_at(site)) {
+            return target;
+        }
+        let nodes = sites().flat_map(|site| site.group.nodes.iter().map(move |node| (site, *node)));
+        let loaded = Vec::from_iter(nodes.filter(|(site, node)| is_loaded(site, *node)));
+        let Some((site, _)) = loaded.get(draw as usize % loaded.len().max(1)) else { return target };
+        let drawn = Target { site: (*site).clone(), ..target };
+        let site = self.holders(&drawn).min_by_key(|site| site.preference()).unwrap_or(site).clone();
+        Target { site, ..drawn }
     }
 
     /// The sites that have an adapter of this name, even if a model's name hides it.

@@ -92,6 +92,20 @@ fn a_node_uses_its_own_description_or_else_the_longest_context_and_only_nodes_wi
 }
 
 #[test]
+fn other_weights_with_another_template_get_only_requests_that_were_prepared_for_them() {
+    let with = |weights, form| {
+        let outline = Outline { form: [form; 32], hash: [form; 32], ..Outline::default() };
+        vec![ListedModel { outline, ..model(&["m"], "", weights) }]
+    };
+    let table = table(vec![vec![], with(1, 1), with(1, 2), with(2, 1), with(3, 3), with(4, 4)]);
+    let holders = |draw| {
+        let target = table.draw(table.resolve(Some("m")).unwrap(), draw, |_, node| node.0 != 5);
+        Vec::from_iter(table.holders(&target).map(|site| site.group.nodes[0].0))
+    };
+    assert_eq!([0, 1, 3, 4].map(holders), [&[1, 2, 3][..], &[1, 2, 3], &[4], &[1, 2, 3]]);
+}
+
+#[test]
 fn an_adapter_is_gone_once_any_node_of_its_model_knows_that() {
     let nodes = |latest| {
         let (never_loaded, other) = (model(&["m"], "", 0), model(&["other"], "", 2));

@@ -15,12 +15,13 @@ use crate::job::blocking;
 /// The least budget, and the default.
 const MIN_BYTES: usize = 1 << 30;
 /// An unpacked description takes about this many times the size of its encoding, once it has compiled a grammar and
-/// escaped a special token. `benches/descriptions` measures that.
+/// escaped a special token. `benches/request-path descriptions` measures that.
 const EXPANSION: usize = 24;
 /// Unpacking takes a core for about a second, and as much memory again as its result.
 const CONCURRENT_LOADS: usize = 2;
 
-/// Drops the least recently used descriptions to stay within its budget. A request keeps its own until it ends.
+/// Drops the least recently used descriptions to stay within its budget. One that a request uses stays: dropping it would
+/// free nothing, and the next request would unpack a second copy.
 pub(crate) struct Library {
     budget: usize,
     slots: Mutex<HashMap<Hash, Slot>>,
@@ -40,6 +41,10 @@ struct Loaded {
 }
 
 impl Slot {
+    fn is_in_use(&self) -> bool {
+        self.cell.get().is_some_and(|loaded| Arc::strong_count(&loaded.description.text) > 1)
+    }
+
     fn bytes(&self) -> usize {
         self.cell.get().map_or(0, |loaded| EXPANSION * loaded.encoded_bytes + loaded.tokenizer.cache_bytes())
     }
@@ -86,12 +91,12 @@ impl Library {
         let mut slots = self.slots();
         slots.retain(|_, slot| slot.cell.initialized() || Arc::strong_count(&slot.cell) > 1);
         let loaded = slots.iter().filter(|(_, slot)| slot.cell.initialized());
-        let mut loaded = Vec::from_iter(loaded.map(|(hash, slot)| (slot.used, slot.bytes(), *hash)));
+        let mut loaded = Vec::from_iter(loaded.map(|(hash, slot)| (slot.is_in_use(), slot.used, slot.bytes(), *hash)));
         loaded.sort_unstable();
-        let (mut bytes, mut dropped) = (loaded.pop().map_or(0, |(_, bytes, _)| bytes), Vec::new());
-        for (_, more, hash) in loaded.into_iter().rev() {
+        let (mut bytes, mut dropped) = (loaded.pop().map_or(0, |(.., bytes, _)| bytes), Vec::new());
+        for (is_in_use, _, more, hash) in loaded.into_iter().rev() {
             bytes += more;
-            dropped.extend((bytes > self.budget).then(|| slots.remove(&hash)));
+            dropped.extend((bytes > self.budget && !is_in_use).then(|| slots.remove(&hash)));
         }
         if !dropped.is_empty() {
             tracing::debug!(count = dropped.len(), "dropping descriptions to stay within their memory");

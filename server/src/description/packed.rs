@@ -67,6 +67,9 @@ pub struct Outline {
     pub hash: Hash,
     /// See [`Tokenizer::hash_vocabulary`].
     pub vocabulary: Hash,
+    /// The hash of what belongs to the weights rather than to a node's options: how a request becomes a prompt, and how
+    /// its output ends.
+    pub form: Hash,
     pub max_len: usize,
     pub takes_images: bool,
 }
@@ -84,7 +87,7 @@ impl DescriptionParts {
         let Self { tokenizer, chat, variables, trusts_templates, parsers, images, settings } = self.clone();
         let (vocabulary, max_len, takes_images) =
             (tokenizer.hash_vocabulary(settings.vocab), settings.max_len, images.is_some());
-        let encoded = distkv_codec::to_vec(&Encoded {
+        let all = Encoded {
             tokenizer: tokenizer.export()?,
             chat: chat.as_ref().map(ChatTemplate::export),
             variables: Value::Object(variables).to_string(),
@@ -92,10 +95,13 @@ impl DescriptionParts {
             parsers,
             images,
             settings,
-        });
+        };
+        let Settings { eos, embedding, .. } = &all.settings;
+        let form = distkv_codec::to_vec(&(vocabulary, &all.tokenizer, &all.chat, eos, embedding));
+        let (form, encoded) = (blake3::hash(&form).into(), distkv_codec::to_vec(&all));
         let mut compressed = DeflateEncoder::new(Vec::new(), Compression::fast());
         compressed.write_all(&encoded)?;
-        let outline = Outline { hash: blake3::hash(&encoded).into(), vocabulary, max_len, takes_images };
+        let outline = Outline { hash: blake3::hash(&encoded).into(), vocabulary, form, max_len, takes_images };
         Ok(Packed { outline, bytes: compressed.finish()?.into() })
     }
 

@@ -51,4 +51,6 @@ async fn a_description_is_loaded_once_and_the_least_recently_used_one_makes_room
     assert_eq!(tokio::join!(get(0), get(0)), (1, 1));
     assert_eq!([get(1).await, get(0).await, get(2).await, get(0).await, get(1).await], [2, 2, 3, 3, 4]);
     assert_eq!(library.usage(), (2, 2 * size));
+    let _in_use = library.get(all[0].outline.hash, std::future::pending()).await.unwrap();
+    assert_eq!([get(1).await, get(2).await, get(0).await], [4, 5, 5], "one that is in use is not loaded twice");
 }

@@ -1,6 +1,7 @@
 //! The two ends of a link.
 
 use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,7 +35,11 @@ type Outbox = mpsc::UnboundedReceiver<Message<Arc<Work>>>;
 /// The ingress's end of the `link` with this node and ID.
 pub(super) async fn open(state: Arc<ServerState>, link: (InstanceId, u64), outbox: Outbox) {
     let ended = match link.0 == state.member.id() {
-        true => serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(link)).await,
+        // This link has no heartbeat that would reveal a panic.
+        true => AssertUnwindSafe(serve(&state, UnboundedReceiverStream::new(outbox).map(Ok), Ingress::Here(link)))
+            .catch_unwind()
+            .await
+            .unwrap_or(Ok(())),
         false => carry(&state, link, outbox).await,
     };
     let loss = ended.err().unwrap_or(Loss::Closed("the link has ended".into()));

@@ -6,6 +6,7 @@
 //! defines what the messages contain.
 
 mod choice;
+pub(crate) mod held;
 mod link;
 mod run;
 mod stats;

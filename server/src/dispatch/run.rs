@@ -7,7 +7,6 @@ use distkv_cluster::dispatch::Progress;
 use distkv_cluster::dispatch::message::{Offer, OfferId, Refusal};
 use distkv_cluster::residency;
 use distkv_engine::engine::{FinishReason, Output, Rejected, Request, RequestError, Stream};
-use distkv_kv::name::AdapterId;
 use distkv_model::adapter::Adapter;
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
@@ -21,6 +20,8 @@ use crate::timings::Timings;
 
 /// The interval at which a prompt is tried again while the instance discovers its lenders.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(50);
+const REDESCRIBED: &str = "the model's tokenizer, template or end tokens have changed since the request was prepared; \
+                           send it again";
 
 pub(super) struct Run<'a> {
     pub state: &'a Arc<ServerState>,
@@ -36,7 +37,7 @@ pub(super) struct Run<'a> {
 struct Accepted {
     stream: Stream,
     instance: Arc<Instance>,
-    adapter: Option<AdapterId>,
+    adapter: Option<Arc<Adapter>>,
     /// It is dropped after `instance`.
     _active: Active,
 }
@@ -50,6 +51,17 @@ impl Drop for Timed {
             Some(Some(FinishReason::Abort)) | None => {}
             Some(Some(reason)) => self.0.finished(*reason),
             Some(None) => self.0.discard(),
+        }
+    }
+}
+
+/// Keeps the adapter of a request that has started and is withdrawn, which happens only if its client is slow.
+struct KeptIfHeld<'a>(&'a Run<'a>, Arc<Adapter>);
+
+impl Drop for KeptIfHeld<'_> {
+    fn drop(&mut self) {
+        if self.0.ending.get() == Some(&None) {
+            self.0.state.held_adapters.keep(self.1.clone());
         }
     }
 }
@@ -92,28 +104,36 @@ impl Run<'_> {
         let has_vocabulary = |model: &usize| state.host.outline(*model).vocabulary == work.vocabulary;
         let model = state.host.index_of(*model).filter(has_vocabulary).ok_or(Refusal::OtherModel)?;
         let request = residency::Request { model, tenant: work.flow.tenant, has_place: *has_place };
-        let admission = state.residence.as_ref().map(|it| it.admit(request, || self.report(Progress::Waiting)));
+        let (form, mut has_place) = (state.host.outline(model).form, *has_place);
+        let waits = || {
+            has_place = true;
+            self.report(Progress::Waiting);
+        };
+        let admission = state.residence.as_ref().map(|it| it.admit(request, waits));
         // It keeps the model resident until the instance counts the request.
         let _place = OptionFuture::from(admission).await.transpose()?;
-        // The load may have found other files.
-        let instance = state.host.resident().filter(|it| it.model == model && has_vocabulary(&model));
-        let instance = instance.ok_or(Refusal::OtherModel)?;
+        let instance = state.host.resident().filter(|it| it.model == model).ok_or(Refusal::OtherModel)?;
+        if instance.packed.outline.form != form {
+            return Err(Refusal::NotReady(REDESCRIBED.into()));
+        }
         let _active = instance.activity.enter();
         instance.unready().map_or(Ok(()), |cause| Err(Refusal::NotReady(cause)))?;
         let adapter = self.adapter(&instance).await?;
         let source = instance.source(adapter.as_ref().map(|adapter| adapter.id()));
         pin.iter().try_for_each(|pin| source.continues(pin))?;
         source.knows(work.updates)?;
-        let stream = self.submit(&instance, self.request(&instance, adapter).await?).await.map_err(Refusal::Engine)?;
+        let request = self.request(&instance, adapter.clone()).await?;
+        let stream = Self::submit(&instance, request, has_place).await.map_err(Refusal::Engine)?;
         self.report(Progress::Accepted(source));
         state.requests.taken_in.inc_by((!self.is_local).into());
-        Ok(Accepted { stream, instance, adapter: source.adapter, _active })
+        Ok(Accepted { stream, instance, adapter, _active })
     }
 
     async fn adapter(&self, instance: &Instance) -> Result<Option<Arc<Adapter>>, Refusal> {
         let Some(name) = &self.offer.request.adapter else { return Ok(None) };
         let updates = &instance.updates.as_ref().ok_or(Refusal::NoAdapter)?.updates;
-        let pinned = self.offer.pin.and_then(|pin| pin.adapter).and_then(|id| updates.store.get(id));
+        let find = |id| updates.store.get(id).or_else(|| self.state.held_adapters.get(id));
+        let pinned = self.offer.pin.and_then(|pin| pin.adapter).and_then(find);
         match pinned {
             Some(adapter) => Ok(Some(adapter)),
             None => updates
@@ -127,8 +147,8 @@ impl Run<'_> {
 
     async fn request(&self, instance: &Instance, adapter: Option<Arc<Adapter>>) -> Result<Request, Refusal> {
         let (state, Offer { resume, max_tokens, request: work, .. }) = (self.state, &*self.offer);
-        let (tokens, limit) = (work.prompt.len() + max_tokens, instance.description.settings.max_len);
-        // The engine would cut such a request short.
+        let tokens = work.prompt.len() + (resume.len() + 1).min(*max_tokens);
+        let limit = instance.description.settings.max_len;
         if tokens > limit {
             return Err(Refusal::Engine(Rejected::TooLong { tokens, limit }));
         }
@@ -147,7 +167,7 @@ impl Run<'_> {
             prompt: work.prompt.clone(),
             images,
             sampling,
-            max_tokens: *max_tokens,
+            max_tokens: (limit - work.prompt.len()).min(*max_tokens),
             stop_tokens: work.stop_tokens.clone(),
             prompt_logprobs: work.prompt_logprobs && resume.is_empty(),
             resume: resume.clone(),
@@ -158,11 +178,11 @@ impl Run<'_> {
     }
 
     async fn submit(
-        &self,
         Instance { engine, discovers_until, .. }: &Instance,
         request: Request,
+        has_place: bool,
     ) -> Result<Stream, Rejected> {
-        let submit = |request| if self.offer.has_place { engine.resume(request) } else { engine.submit(request) };
+        let submit = |request| if has_place { engine.resume(request) } else { engine.submit(request) };
         while Instant::now() < *discovers_until {
             match submit(request.clone()) {
                 Err(Rejected::TooLong { limit, .. }) if limit >= engine.stats().reach_tokens => {
@@ -182,7 +202,8 @@ impl Run<'_> {
         let timings =
             Timings::new(metrics, received.checked_sub(offer.age).unwrap_or(received), offer.request.prompt.len());
         let (mut timed, mut has_started) = (Timed(timings.resuming(offer.resume.len()), self.ending.clone()), false);
-        let relay = async {
+        let mut _kept = None;
+        let pass_on = async {
             loop {
                 let stopped =
                     || RequestError::Internal("the engine dropped the request before it finished; try again".into());
@@ -191,11 +212,14 @@ impl Run<'_> {
                 match &output {
                     Output::Started { .. } => {
                         has_started = true;
+                        _kept = adapter.clone().map(|adapter| KeptIfHeld(self, adapter));
                         timed.0.started();
                     }
                     Output::Token { .. } => timed.0.token(),
                     // No instance that lacks this version may continue the request.
-                    Output::Version(_) => self.report(Progress::Accepted(instance.source(*adapter))),
+                    Output::Version(_) => {
+                        self.report(Progress::Accepted(instance.source(adapter.as_ref().map(|it| it.id()))))
+                    }
                     Output::Finished { reason: FinishReason::Length } if timed.0.tokens() < offer.max_tokens => {
                         timed.0.discard()
                     }
@@ -212,7 +236,7 @@ impl Run<'_> {
                 }
             }
         };
-        if instance.activity.unless_stopped(relay).await.is_none() {
+        if instance.activity.unless_stopped(pass_on).await.is_none() {
             timed.0.discard();
             self.report(Progress::Evicted(Refusal::Asleep));
         }

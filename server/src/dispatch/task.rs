@@ -100,8 +100,10 @@ impl Cluster<Task> for ServerState {
         let (table, context) = (self.catalog.table(), work.prompt.len() + max_tokens);
         let is_sendable = context <= MAX_TOKENS && work.bytes() + 4 * max_tokens <= MAX_MESSAGE_BYTES;
         let stays = !is_sendable || self.member.places_locally && model.own.is_some();
+        // A request without a limit of its own may begin at a node with a shorter context, and moves on at the end of that.
+        let least = if context == model.max_len { context.min(work.prompt.len() + 1) } else { context };
         let fits = |site: &&Site| {
-            let takes_it = context <= site.outline.max_len && (work.images.is_empty() || site.outline.takes_images);
+            let takes_it = least <= site.outline.max_len && (work.images.is_empty() || site.outline.takes_images);
             takes_it && (site.group.is_own || !stays)
         };
         let mut holders = Vec::new();
@@ -125,7 +127,10 @@ impl Cluster<Task> for ServerState {
     }
 
     fn status(&self) -> Status {
-        let instance = self.host.resident().map(|instance| (instance.id, instance.engine.stats().load()));
+        let instance = self.host.resident().map(|instance| {
+            let requests = instance.activity.count().try_into().unwrap_or(u32::MAX);
+            (instance.id, instance.engine.stats().load().limited_to(requests))
+        });
         Status { instance, residency: self.residence.as_ref().map(|residence| residence.row()) }
     }
 }

@@ -25,7 +25,8 @@ fn offer() -> Offer<Work> {
         flow: Flow { tenant: 3, priority: -2, request: 7, arrived_us: 11 },
     };
     let (model, age) = (ModelId([4; 6]), Duration::from_secs(5));
-    Offer { id: ID, model, pin: None, has_place: false, age, resume: vec![6], max_tokens: 2, request: work }
+    let resume = vec![6];
+    Offer { id: ID, model, pin: None, has_place: false, can_return: true, age, resume, max_tokens: 2, request: work }
 }
 
 #[test]

@@ -192,6 +192,9 @@ async fn answer(state: &Arc<ServerState>, call: Call, size: usize) -> Vec<u8> {
         }
         Call::Store(key, call) => reply(state.authorize(key).await.map(|it| state.responses.answer(call, it.tenant))),
         Call::State(model, group) => inherit::saved_state(state, model, group),
-        Call::Adapter(model, group, id) => inherit::saved_adapter(state, model, group, id),
+        Call::Adapter(model, group, id) => {
+            let state = state.clone();
+            blocking(move || Ok(inherit::saved_adapter(&state, model, group, id))).await.unwrap_or_default()
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use distkv_cluster::dispatch::Loss;
 use distkv_kv::rblock::InstanceId;
 use futures_util::{StreamExt, stream};
 use serde_json::Value;
@@ -37,37 +38,43 @@ pub(super) struct Stores {
 }
 
 impl Stores {
-    /// `None` if the node has not answered.
-    async fn ask(&self, node: InstanceId, call: StoreCall) -> Option<StoreReply> {
+    async fn ask(&self, node: InstanceId, call: StoreCall) -> Result<StoreReply, Loss> {
         if node == self.state.member.id() {
-            return Some(self.state.responses.answer(call, self.caller.tenant));
+            return Ok(self.state.responses.answer(call, self.caller.tenant));
         }
         let reply = peer::ask(&self.state, node, &Call::Store(self.caller.key, call)).await;
         let reply = reply.inspect_err(|loss| tracing::info!(%node, %loss, "a node has not answered for its responses"));
-        Some(reply.ok()?.unwrap_or(StoreReply::Missing))
+        Ok(reply?.unwrap_or(StoreReply::Missing))
     }
 
-    /// The reply of the node that has what `call` refers to by this `id`.
-    pub async fn find(&self, id: &str, call: StoreCall) -> Option<(InstanceId, StoreReply)> {
-        let ask = async |node| {
-            Some((node, self.ask(node, call.clone()).await.filter(|reply| !matches!(reply, StoreReply::Missing))?))
-        };
-        if let Some(found) = ask(self.state.member.id()).await {
-            return Some(found);
+    /// The reply of the node that has what `call` refers to by this `id`. Fails if the node that the ID names is silent.
+    pub async fn find(&self, id: &str, call: StoreCall) -> Result<Option<(InstanceId, StoreReply)>, ApiError> {
+        let ask = async |node| (node, self.ask(node, call.clone()).await);
+        if let (node, Ok(reply)) = ask(self.state.member.id()).await
+            && !matches!(reply, StoreReply::Missing)
+        {
+            return Ok(Some((node, reply)));
         }
-        let hinted = u32::from_str_radix(id.get(id.len().checked_sub(8)?..)?, 16).ok()?;
-        let table = catalog::refresh(&self.state, Ask::Announced).await;
+        let hinted = id.len().checked_sub(8).and_then(|start| u32::from_str_radix(id.get(start..)?, 16).ok());
+        let (Some(hinted), mut missing) = (hinted, Ok(None)) else { return Ok(None) };
+        let mut table = catalog::refresh(&self.state, Ask::Announced).await;
+        let is_known = table.groups.iter().flat_map(|group| &group.nodes).any(|node| hint(*node) == hinted);
+        if !is_known && catalog::wait_for_rows(&self.state).await {
+            table = catalog::refresh(&self.state, Ask::Announced).await;
+        }
         let groups = table.groups.iter().filter(|group| !group.is_own && group.listing.stores_responses);
         let nodes: (Vec<_>, Vec<_>) = groups.flat_map(|it| it.nodes.clone()).partition(|node| hint(*node) == hinted);
         for nodes in <[_; 2]>::from(nodes) {
             let mut replies = stream::iter(nodes).map(&ask).buffer_unordered(CONCURRENCY);
-            while let Some(reply) = replies.next().await {
-                if reply.is_some() {
-                    return reply;
+            while let Some((node, reply)) = replies.next().await {
+                match reply {
+                    Err(loss) if hint(node) == hinted => missing = Err(ApiError::model_lost(&loss)),
+                    Ok(StoreReply::Missing) | Err(_) => {}
+                    Ok(reply) => return Ok(Some((node, reply))),
                 }
             }
         }
-        None
+        missing
     }
 
     /// The input and output items of a response and of all before it, oldest first, and the node that has the response.
@@ -76,7 +83,7 @@ impl Stores {
         let (mut all, mut holder, mut next, mut room) = (Vec::new(), None, Some(id.to_owned()), Some(max_bytes));
         while let (Some(current), Some(max_bytes)) = (next.take(), room) {
             let call = StoreCall::History { id: current.clone(), max_bytes };
-            let Some((node, StoreReply::History { items, previous })) = self.find(&current, call).await else {
+            let Some((node, StoreReply::History { items, previous })) = self.find(&current, call).await? else {
                 let error = not_found("Previous response", id, "previous_response_id");
                 return Err(ApiError { code: "previous_response_not_found", ..error });
             };
@@ -94,7 +101,7 @@ impl Stores {
 
     /// An output item, for the input item with this `index`.
     pub async fn item(&self, id: &str, index: usize) -> Result<Json, ApiError> {
-        match self.find(id, StoreCall::Item(id.into())).await {
+        match self.find(id, StoreCall::Item(id.into())).await? {
             Some((_, StoreReply::Found(item))) => Ok(item),
             _ => Err(not_found("Item", id, &format!("input[{index}]"))),
         }
@@ -130,8 +137,8 @@ impl PendingEntry {
             let mut losses = 0;
             for node in nodes {
                 match stores.ask(node, call.clone()).await {
-                    Some(StoreReply::Done) => return,
-                    reply => losses += usize::from(reply.is_none()),
+                    Ok(StoreReply::Done) => return,
+                    reply => losses += usize::from(reply.is_err()),
                 }
                 if losses == MAX_LOSSES {
                     break;

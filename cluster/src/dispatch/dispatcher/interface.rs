@@ -37,7 +37,7 @@ pub struct Holder {
     /// The member that takes the node's offers: its parent, if it has one.
     pub node: InstanceId,
     pub model: ModelId,
-    /// See [`Source::weights`]. Known only while the model is loaded.
+    /// See [`Source::weights`]. They are those of the latest load, and unknown before the first.
     pub weights: Option<Hash>,
     /// Its instance names blocks as the request's [`Prompt`] does, so it can use the cached ones.
     pub shares_names: bool,

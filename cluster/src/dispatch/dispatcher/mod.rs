@@ -330,6 +330,7 @@ impl<R: Payload> Dispatcher<R> {
         let failure = match reply {
             Reply::Waiting if !is_queued => {
                 request.has_place = true;
+                request.search.queued();
                 self.review_soon(now);
                 return Ok(());
             }
@@ -344,6 +345,13 @@ impl<R: Payload> Dispatcher<R> {
                 self.actions.push_back(Action::Note(Note::Withdrawn(node, cause)));
                 self.place(now, id, next.filter(|_| cause != Move::SlowClient), cluster);
                 return Ok(());
+            }
+            Reply::Refused(refusal @ Refusal::LoadFailed(_)) if !is_queued => {
+                // Another node may have whole files, but a load that has cost one node its model must not cost more.
+                let node = request.stage.binding().map(|binding| binding.node).filter(|node| *node != self.own);
+                let of_peer = |node| self.peers.get(&node)?.status.as_ref()?.1.instance;
+                request.search.is_hopeless |= node.map_or_else(|| cluster.status().instance, of_peer).is_none();
+                Failure::Refused(refusal)
             }
             Reply::Refused(refusal) if !is_queued => Failure::Refused(refusal),
             Reply::Leaving(cause) => Failure::Leaving(cause),
@@ -424,11 +432,19 @@ impl<R: Payload> Dispatcher<R> {
     fn fail_at_runner(&mut self, now: Duration, id: RequestId, failure: Failure) {
         let Binding { node, model, source, .. } = self.unbind(id).expect("the request has an offer");
         let (request, is_local) = (self.requests.get_mut(&id).expect("the request exists"), node == self.own);
-        // An error of the node's own engine is final, so a request that breaks engines does not go round the cluster.
-        if matches!(&failure, Failure::Failed(error) if is_local || !error.may_retry()) {
+        // An error of the node's own engine or link is final, so a request that breaks engines does not go round the cluster.
+        let is_final = match &failure {
+            Failure::Failed(error) => is_local || !error.may_retry(),
+            Failure::Lost(_) => is_local,
+            _ => false,
+        };
+        if is_final {
             return self.give_up(id, failure);
         }
         let peer = self.peers.entry(node).or_default();
+        if failure.is_lack_of_memory() {
+            peer.forget_lateness();
+        }
         match &failure {
             Failure::Refused(full @ (Refusal::LoadQueueFull | Refusal::Engine(Rejected::Overloaded { .. }))) => {
                 peer.full.extend((!is_local).then(|| ((model, request.job.tenant), (now + TICK, full.clone()))));
@@ -460,7 +476,10 @@ impl<R: Payload> Dispatcher<R> {
         peer.requests.remove(&id);
         match peer.unstarted.remove(&id) {
             Some(_) => self.router.forget(binding.ticket),
-            None => self.router.finished(binding.ticket),
+            None => {
+                peer.forget_lateness();
+                self.router.finished(binding.ticket);
+            }
         }
         Some(binding)
     }
@@ -484,7 +503,10 @@ impl<R: Payload> Dispatcher<R> {
     fn cancel(&mut self, now: Duration, id: RequestId, reason: FinishReason) {
         if let Some((node, offer)) = self.offer_of(id) {
             // A client that gives up says as much about the node as a move does.
-            self.peers.entry(node).and_modify(|peer| peer.remember_lateness(now));
+            self.peers.entry(node).and_modify(|peer| {
+                peer.remember_lateness(now);
+                peer.full.clear();
+            });
             self.unbind(id);
             self.send(now, node, Message::Cancel { id: offer, reason }, 0);
         }
@@ -498,7 +520,8 @@ impl<R: Payload> Dispatcher<R> {
         if failure.is_lack_of_memory() && !request.tokens.is_empty() {
             return self.actions.push_back(Action::Deliver(id, Output::Finished(FinishReason::Length)));
         }
-        self.actions.extend(request.search.was_interrupted().then_some(Action::Note(Note::Abandoned)));
+        let was_interrupted = request.search.was_interrupted() || !request.tokens.is_empty();
+        self.actions.extend(was_interrupted.then_some(Action::Note(Note::Abandoned)));
         self.actions.push_back(Action::Fail(id, failure));
     }
 }

@@ -84,6 +84,7 @@ impl Link {
 impl Peer {
     pub fn started(&mut self, now: Duration) {
         (self.progressed, self.lateness) = (now, Default::default());
+        self.full.clear();
     }
 
     /// How long its oldest request has waited beyond the estimate, while no other has started. A request that has waited
@@ -97,6 +98,11 @@ impl Peer {
     /// Call it before a request leaves, or a node that does nothing would seem punctual once it has none.
     pub fn remember_lateness(&mut self, now: Duration) {
         self.lateness = (self.overdue(now), now);
+    }
+
+    /// The next request need not wait as the last one did: that has freed its place, or has waited because it was too long.
+    pub fn forget_lateness(&mut self) {
+        self.lateness = Default::default();
     }
 
     /// True if nothing is lost by forgetting the node.

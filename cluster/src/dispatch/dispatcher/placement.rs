@@ -32,7 +32,7 @@ const PIN_PATIENCE: Duration = Duration::from_millis(600);
 pub(super) struct Search {
     /// The nodes that will never run it.
     unfit: Vec<InstanceId>,
-    /// The nodes that have refused it since it was last accepted, for a reason that may pass.
+    /// The nodes that have refused it since it was last queued, for a reason that may pass.
     refusing: Vec<InstanceId>,
     /// What its client gets if no node is left.
     failure: Option<Failure>,
@@ -40,7 +40,7 @@ pub(super) struct Search {
     runners: u32,
     too_long: u32,
     /// It would fail after a load too, so it may start none.
-    is_hopeless: bool,
+    pub is_hopeless: bool,
     /// When all nodes had first refused it.
     waits_since: Option<Duration>,
 }
@@ -52,9 +52,8 @@ impl Search {
         self.too_long += u32::from(failure.is_lack_of_memory());
         self.losses +=
             u32::from(matches!(failure, Failure::Lost(_) | Failure::Failed(_)) && !failure.is_lack_of_memory());
-        self.is_hopeless |= failure.is_lack_of_memory()
-            || matches!(failure, Failure::Refused(LoadFailed(_)))
-            || matches!(failure, Failure::Refused(NoAdapter)) && self.runners == 0;
+        self.is_hopeless |=
+            failure.is_lack_of_memory() || matches!(failure, Failure::Refused(NoAdapter)) && self.runners == 0;
         match &failure {
             // It may have been only the link.
             Failure::Lost(_) => {}
@@ -71,13 +70,18 @@ impl Search {
         self.failure = self.failure.take().filter(|earlier| earlier.rank() < failure.rank()).or(Some(failure));
     }
 
-    pub fn accepted(&mut self) {
+    /// The request has a place in a queue. If it waits there for long, the nodes that were full may take it after all.
+    pub fn queued(&mut self) {
         self.refusing.clear();
+    }
+
+    pub fn accepted(&mut self) {
+        self.queued();
         (self.failure, self.waits_since) = (None, None);
     }
 
     pub fn progressed(&mut self) {
-        (self.losses, self.too_long) = (0, 0);
+        (self.losses, self.too_long, self.is_hopeless) = (0, 0, false);
     }
 
     pub fn was_interrupted(&self) -> bool {
@@ -135,6 +139,7 @@ impl<R: Payload> Dispatcher<R> {
         }
         let (candidates, full) = self.candidates(now, &self.requests[&id], cluster);
         let (best, has_choice) = (candidates.iter().map(|(class, _)| *class).min(), candidates.len() > 1);
+        let can_return = candidates.iter().any(|(_, it)| it.node == self.own && it.turn.is_none());
         let candidates = Vec::from_iter(candidates.into_iter().filter(|it| Some(it.0) == best).map(|it| it.1));
         let chosen = candidates.iter().position(|candidate| Some(candidate.node) == next);
         let request = self.requests.get_mut(&id).expect("the request exists");
@@ -164,6 +169,7 @@ impl<R: Payload> Dispatcher<R> {
             model,
             pin: request.job.pin,
             has_place: request.has_place,
+            can_return,
             age: now - request.arrived,
             resume,
             max_tokens: request.job.max_tokens,
