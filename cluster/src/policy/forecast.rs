@@ -71,8 +71,11 @@ pub(super) struct Estimate {
     pub present: f64,
     /// The leading blocks that the request takes from an advertised prefill.
     pub joined: usize,
-    /// Until the request's first step, and until its first token.
+    /// The request need not wait for others to end.
+    pub has_place: bool,
+    /// Until the request is admitted, the loading of its cached prefix after that, and until its first token.
     pub wait_ns: f64,
+    pub load_ns: f64,
     pub ttft_ns: f64,
     /// The wait at the reference speed. A fit to few steps can be several times off, which must not move whole queues.
     /// An instance that really is slow becomes overdue, and the others empty their queues first.
@@ -343,7 +346,7 @@ impl<'a> Forecast<'a> {
         let early = EARLY_IMBALANCE.0 * (requests - self.mean_batch) * there_ns.max(here_ns);
         let early = early / (1.0 + early.abs() / EARLY_IMBALANCE.1);
         let delay = own + Prices::contention(batch, there_ns.max(here_ns)) + early + interruption + eviction;
-        let present = shared as f64 + prefix.stored;
-        Estimate { holds, present, joined, wait_ns, nominal_wait_ns, ttft_ns, delay, work, blocks }
+        let (present, load_ns) = (shared as f64 + prefix.stored, prefix.load_ns);
+        Estimate { holds, present, joined, has_place, wait_ns, load_ns, nominal_wait_ns, ttft_ns, delay, work, blocks }
     }
 }

@@ -35,6 +35,9 @@ const MAX_PLACEMENTS: usize = 1024;
 /// Waits are predicted only roughly, so a request moves only if its wait exceeds the one elsewhere by this fraction.
 /// `benches/bursts` has chosen it.
 const MOVE_MARGIN: f64 = 0.5;
+/// A request leaves an instance only if its wait is at least this part of its price. Otherwise errors in the rest of the
+/// price would decide, and long prompts would spread into every batch.
+const LEAST_WAIT: f64 = 0.15;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Prompt<'a> {
@@ -310,7 +313,8 @@ impl Router {
             });
         }
         let credit = candidate.turn.map_or(0.0, |turn| turn.others.min(0.0) * 1e9);
-        Route { candidate: index, ticket, wait: duration(best.wait_ns).saturating_sub(candidate.overdue), credit }
+        let wait = duration(best.wait_ns + (1.0 + MOVE_MARGIN) * best.load_ns).saturating_sub(candidate.overdue);
+        Route { candidate: index, ticket, wait, credit }
     }
 
     pub(super) fn better_than_staying_in(
@@ -324,12 +328,19 @@ impl Router {
         let seed = self.seed(demand.prompt.names, ticket);
         let mut others = self.estimates(known, (now, seed), demand, candidates, Some(ticket));
         let (here, candidate) = others.pop().zip(candidates.last())?;
+        if candidate.turn.is_none() && here.holds && here.nominal_wait_ns < LEAST_WAIT * here.delay {
+            return None;
+        }
         let any_holds = here.holds || others.iter().any(|other| other.holds);
         let able = others.iter().enumerate().filter(|(_, other)| other.holds == any_holds);
         // Once the swap has begun, it goes on without the request.
         let credit = if candidate.turn.is_some_and(|turn| !turn.has_begun) { credit } else { 0.0 };
+        let is_cached = candidate.turn.is_none() && here.work.rows < demand.context() as f64 / 2.0;
         let pays = |there: &Estimate| {
-            is_worth_a_move((here.nominal_wait_ns, here.delay + credit), (there.nominal_wait_ns, there.delay), moves)
+            // A move discards what has been loaded of the prefix so far.
+            let wait_there = there.nominal_wait_ns + there.load_ns;
+            is_worth_a_move((here.nominal_wait_ns, here.delay + credit), (wait_there, there.delay), moves)
+                && (!is_cached || is_worth_a_copy(candidate.overdue, there))
         };
         able.filter(|(_, there)| pays(there)).min_by(|a, b| a.1.delay.total_cmp(&b.1.delay)).map(|(index, _)| index)
     }
@@ -351,6 +362,14 @@ impl Router {
 /// True if a request that has made this many `moves` should make another. Each place has a wait in ns and a price.
 pub fn is_worth_a_move((wait_here, here): (f64, Delay), (wait_there, there): (f64, Delay), moves: u32) -> bool {
     here - there > least_gain(moves) && wait_here - wait_there > least_gain(moves) + MOVE_MARGIN * wait_there
+}
+
+/// A request whose prefix is cached makes a further copy of that wherever it goes, which evicts other prefixes. Between
+/// two queues, that adds work and no capacity, and a full cluster would lose its cache. So it moves only to a free place,
+/// or away from an instance that is `overdue`.
+fn is_worth_a_copy(overdue: Duration, there: &Estimate) -> bool {
+    let is_stuck = overdue.as_nanos() as f64 > (1.0 + MOVE_MARGIN) * there.nominal_wait_ns + there.load_ns;
+    there.has_place || is_stuck
 }
 
 /// It doubles with each move, so that wrong estimates cannot send a request round the cluster.

@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::locator::ClusterLocator;
-use super::routing::{Candidate, Demand, Hints, Load, Prompt, Route, Router};
+use super::routing::{Candidate, Demand, Hints, Load, Prompt, Route, Router, Stay};
 use crate::control::cost::{Prices, Sizes};
 use crate::control::directory::{Directory, Hint};
 use crate::control::ledger::Ledger;
@@ -124,10 +124,8 @@ impl Cluster {
         self.locator.locate_in(&self.ledger, holders(&self.hints), &query)
     }
 
-    /// The index of the chosen candidate is the number of its instance.
-    fn route(&mut self, names: &[BlockName]) -> Route {
-        let prompt = Prompt { names, tokens: names.len() * 16 + 10, sizes: Sizes::of(&SHAPE, &HEADS) };
-        let demand = Demand { prompt, generated: 0, max_tokens: 1000, left: &[] };
+    /// The index of a candidate is the number of its instance.
+    fn candidates(&self) -> Vec<Candidate> {
         let candidate = |row: &Row| Candidate {
             node: row.instance,
             model: ModelId([0; 6]),
@@ -137,12 +135,25 @@ impl Cluster {
             shares_names: true,
             overdue: Duration::ZERO,
         };
+        self.ledger.rows().map(candidate).collect()
+    }
+
+    /// True if a request that waits at the last instance moves.
+    fn moves(&mut self, names: &[BlockName], overdue: Duration) -> bool {
+        let (mut candidates, ticket) = (self.candidates(), self.router.route_without_choice().ticket);
+        candidates.last_mut().unwrap().overdue = overdue;
+        let known = (&self.ledger, Hints { holders: &holders(&self.hints), prefills: &|_, _| None });
+        let stay = Stay { ticket, credit: 0.0, moves: 0 };
+        self.router.better_than_staying_in(known, self.now, &demand(names), &candidates, stay).is_some()
+    }
+
+    fn route(&mut self, names: &[BlockName]) -> Route {
+        let (demand, candidates) = (demand(names), self.candidates());
         let prefills = |instance, segment| {
             let (_, names) = self.prefills.iter().find(|(at, _)| *at == instance)?;
             Some(names.iter().filter(|name| name.segment == segment).count() as u32).filter(|blocks| *blocks > 0)
         };
         let hints = Hints { holders: &holders(&self.hints), prefills: &prefills };
-        let candidates = Vec::from_iter(self.ledger.rows().map(candidate));
         self.router.route_in((&self.ledger, hints), self.now, &demand, &candidates, None)
     }
 
@@ -157,6 +168,11 @@ impl Cluster {
         self.router.forget(route.ticket);
         route.candidate as u64
     }
+}
+
+fn demand(names: &[BlockName]) -> Demand<'_> {
+    let prompt = Prompt { names, tokens: names.len() * 16 + 10, sizes: Sizes::of(&SHAPE, &HEADS) };
+    Demand { prompt, generated: 0, max_tokens: 1000, left: &[] }
 }
 
 fn holders(hints: &[(Segment, Hint)]) -> impl Fn(Segment) -> Vec<Hint> {
@@ -355,6 +371,17 @@ fn withdrawn_requests_are_no_load_although_the_engine_still_counts_them() {
     let load = Load { running: 1, waiting: 9, backlog, ..Load::of(&row(0)) };
     assert_eq!(load.limited_to(10), load);
     assert_eq!((load.limited_to(4).waiting, load.limited_to(4).backlog.prefill_rows), (3, 400));
+}
+
+#[test]
+fn a_cached_prefix_moves_to_a_free_place_or_from_a_stuck_instance_but_not_to_a_shorter_queue() {
+    let (mut cluster, names) = (Cluster::new(2), prompt(100, 0, 0));
+    [(0, 1), (1, 40)].into_iter().for_each(|(instance, waiting)| cluster.load(instance, 5, POOL / 5, waiting));
+    assert!(cluster.moves(&names, Duration::ZERO));
+    cluster.cache(1, CacheTier::Host, &names);
+    assert!(!cluster.moves(&names, Duration::ZERO) && cluster.moves(&names, Duration::from_secs(600)));
+    cluster.load(0, 1, 10, 0);
+    assert!(cluster.moves(&names, Duration::ZERO));
 }
 
 #[test]
