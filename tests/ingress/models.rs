@@ -232,8 +232,10 @@ fn the_last_node_of_a_model_finishes_its_streams_while_it_drains() {
 #[test]
 fn a_stored_response_at_a_silent_node_is_unavailable_rather_than_missing() {
     let case = Case::new();
-    let runner = case.runner("small", None, &[]);
-    let front = case.front(&runner, 1, &[]);
+    let stays_a_member = ["--suspicion-ms", "60000"];
+    let runner = case.runner("small", None, &stays_a_member);
+    let front = case.front(&runner, 1, &stays_a_member);
+    front.wait_for_peers(1);
     let (_, stored) = call(&front, ("POST", "/v1/responses"), "", &without_prompt(request("small", 16)));
     let route = format!("/v1/responses/{}", serde_json::from_str::<Value>(&stored).unwrap()["id"].as_str().unwrap());
     runner.signal(Signal::STOP);

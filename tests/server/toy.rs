@@ -146,9 +146,12 @@ impl Submitted {
         self.send(Output::Started { cached_tokens });
     }
 
-    /// Emits `text`, one token per byte, with logprobs if requested.
+    /// Emits `text`, one token per byte, with logprobs if requested. Like an engine, it ends the request at `max_tokens`.
     pub fn emit(&self, text: &str) {
-        for byte in text.bytes() {
+        for (index, byte) in text.bytes().enumerate() {
+            if index == self.request.max_tokens {
+                return self.finish(FinishReason::Length);
+            }
             let id = u32::from(byte);
             let logprobs = self.request.sampling.logprobs.map(|count| logprobs(id, count));
             self.send(Output::Token { id, logprobs });
