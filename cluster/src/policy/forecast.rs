@@ -73,8 +73,9 @@ pub(super) struct Estimate {
     pub joined: usize,
     /// The request need not wait for others to end.
     pub has_place: bool,
-    /// Until the request is admitted, the loading of its cached prefix after that, and until its first token.
+    /// The time until the request is admitted.
     pub wait_ns: f64,
+    /// The time to load its cached prefix after that.
     pub load_ns: f64,
     pub ttft_ns: f64,
     /// The wait at the reference speed. A fit to few steps can be several times off, which must not move whole queues.

@@ -177,8 +177,8 @@ impl Table {
         Some(Target { key: (Kind::Served, site.name().into()), site: site.clone(), adapter: Some(adapter) })
     }
 
-    /// If a name stands for models whose requests are prepared differently, this selects that of one of the nodes which
-    /// have it loaded, by a random `draw`. All of those nodes thus get requests.
+    /// Nodes may serve one name with different tokenizers or templates. The random `draw` then picks a node that has the
+    /// model loaded, and the request uses a description that fits that node, so every such node gets requests.
     pub fn draw(&self, target: Target, draw: u32, is_loaded: impl Fn(&Site, InstanceId) -> bool) -> Target {
         let sites = || self.names.get(&target.key).into_iter().flatten().filter(|site| site.id == target.site.id);
         if target.adapter.is_some() || target.site.group.is_own || sites().all(|site| target.is_at(site)) {

@@ -37,7 +37,7 @@ pub struct Holder {
     /// The member that takes the node's offers: its parent, if it has one.
     pub node: InstanceId,
     pub model: ModelId,
-    /// See [`Source::weights`]. They are those of the latest load, and unknown before the first.
+    /// See [`Source::weights`]. The hash from the node's latest load of the model; `None` until it has loaded it.
     pub weights: Option<Hash>,
     /// Its instance names blocks as the request's [`Prompt`] does, so it can use the cached ones.
     pub shares_names: bool,

@@ -347,7 +347,7 @@ impl<R: Payload> Dispatcher<R> {
                 return Ok(());
             }
             Reply::Refused(refusal @ Refusal::LoadFailed(_)) if !is_queued => {
-                // Another node may have whole files, but a load that has cost one node its model must not cost more.
+                // Another node may have intact files. But if this node has unloaded its model in vain, no other should.
                 let node = request.stage.binding().map(|binding| binding.node).filter(|node| *node != self.own);
                 let of_peer = |node| self.peers.get(&node)?.status.as_ref()?.1.instance;
                 request.search.is_hopeless |= node.map_or_else(|| cluster.status().instance, of_peer).is_none();

@@ -100,7 +100,7 @@ impl Peer {
         self.lateness = (self.overdue(now), now);
     }
 
-    /// The next request need not wait as the last one did: that has freed its place, or has waited because it was too long.
+    /// Call it when a running request leaves, or one is refused as too long. Earlier waits then predict nothing.
     pub fn forget_lateness(&mut self) {
         self.lateness = Default::default();
     }
