@@ -359,13 +359,20 @@ fn never_worse(args: &Args) -> anyhow::Result<()> {
             if let Some(path) = args.world_log.as_ref().filter(|_| keep_log) {
                 std::fs::write(path, pooled.log).with_context(|| format!("--world-log {}", path.display()))?;
             }
+            // Where lending has changed nothing, there is no noise to average out.
+            let course = |it: &Report| (it.loans, it.steps, it.seconds, it.whole_ms.mean);
+            let is_identical = course(&pooled.report) == course(&alone.report);
             reports.extend([pooled.report, alone.report]);
+            if is_identical && schedule == 0 {
+                break;
+            }
         }
+        let schedules = (reports.len() - runs) as f64 / 2.0;
         let sum = |side: usize, of: fn(&Report) -> f64| reports[runs + side..].iter().step_by(2).map(of).sum::<f64>();
         let figures: [fn(&Report) -> f64; 2] = [|report| report.tokens_s, |report| report.whole_ms.mean];
         let [ratio, latency] = figures.map(|figure| sum(0, figure) / sum(1, figure));
         if !args.json {
-            let (name, loans) = (Config::drawn(seed).setup.cost.name, sum(0, |it| it.loans as f64) / SCHEDULES as f64);
+            let (name, loans) = (Config::drawn(seed).setup.cost.name, sum(0, |it| it.loans as f64) / schedules);
             println!("seed {seed:<5} {name:<9} {loans:>6.0} loans  throughput {ratio:.3}  mean latency {latency:.3}");
         }
         ratios.push((seed, ratio));

@@ -264,6 +264,28 @@ fn a_request_that_waits_for_a_load_moves_to_a_node_that_was_full() {
 }
 
 #[test]
+fn two_nodes_that_queue_a_request_and_then_refuse_it_do_not_pass_it_back_and_forth_forever() {
+    let (mut ingress, mut node) = (Ingress::new(Some(1)), A);
+    for attempt in 1..20 {
+        let actions = ingress.reply(node, attempt, [Reply::Waiting, Reply::Refused(Refusal::Asleep)]);
+        if actions.last() == Some(&Action::Fail(ID, Failure::Refused(Refusal::Asleep))) {
+            return;
+        }
+        node = offers(actions)[0].0;
+    }
+    panic!("the request is still being offered");
+}
+
+#[test]
+fn a_request_fails_with_the_link_to_the_instance_of_its_own_node() {
+    let (mut ingress, own) = (Ingress::new(Some(1)), InstanceId(0));
+    ingress.nodes.0 = vec![(own, Some(1))];
+    assert_eq!(offers(ingress.reply(A, 1, [Reply::Refused(Refusal::Asleep)]))[0].0, own);
+    ingress.nodes.0.push((B, Some(1)));
+    assert_eq!(ingress.feed(Event::Closed(own, Loss::Down)), [Action::Fail(ID, Failure::Lost(Loss::Down))]);
+}
+
+#[test]
 fn a_queue_is_no_longer_taken_to_be_full_once_a_request_has_left_it() {
     let mut ingress = Ingress::new(Some(1));
     ingress.nodes.0.pop();

@@ -26,6 +26,9 @@ use crate::control::residency_row::{KnownModel, ModelId, ResidencyRow, Stage, Tu
 pub const STAY: u32 = 4;
 /// The time constant of the mean request rate and occupancy.
 pub const MEMORY: Duration = Duration::from_secs(60);
+/// A row has this many significant bits of the rate. An exact one would change, and be gossiped, at every opportunity for
+/// minutes after the last request.
+const RATE_BITS: u32 = 4;
 /// After a failure, the requests for a model get its cause for this long, and start no further load.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// Within this time after a load, an [`Outlook`] has said whether the node keeps the model.
@@ -402,9 +405,16 @@ impl Residency {
             turns: self.turns.iter().map(turn).collect(),
             is_pinned: self.pinned().is_some(),
             is_needed: self.outlook.0.is_needed,
-            hourly_requests: current.map_or(0, |model| (self.models[model].rate * 3600.0).round() as u32),
+            hourly_requests: current.map_or(0, |model| advertised_rate(self.models[model].rate)),
             occupancy: (self.outlook.0.occupancy * 100.0).round() as u8,
             progress: if stage == Stage::Loading { self.outlook.0.progress } else { 0 },
         }
     }
+}
+
+/// Converts requests per second to requests per hour, rounded to [`RATE_BITS`].
+fn advertised_rate(rate: f64) -> u32 {
+    let hourly = rate * 3600.0;
+    let step = f64::from(1u32 << (hourly as u32).max(1).ilog2().saturating_sub(RATE_BITS - 1));
+    ((hourly / step).round() * step) as u32
 }

@@ -152,6 +152,21 @@ fn a_busy_model_displaces_an_idle_one_but_no_other_busy_one() {
 }
 
 #[test]
+fn the_row_of_an_idle_node_rarely_changes_while_its_request_rate_decays() {
+    let mut node = Node::serving(0);
+    (0..1000).for_each(|ticket| drop([request(ticket, 0), Input::Release(ticket)].map(|input| node.feed(input))));
+    let mut rates = Vec::from_iter((0..600).map(|_| {
+        node.after(MEMORY / 600, tick());
+        node.site(1).row.hourly_requests
+    }));
+    rates.dedup();
+    assert!(rates.len() < 15, "{rates:?}");
+    for (rate, exact) in [(rates[0], 60_000.0), (rates[rates.len() - 1], 60_000.0 / std::f64::consts::E)] {
+        assert!((f64::from(rate) / exact - 1.0).abs() < 0.07, "{rate} for {exact}");
+    }
+}
+
+#[test]
 fn the_largest_row_fits_in_a_datagram_and_a_wrong_index_is_rejected() {
     let slow = |model| Listed { load: Duration::from_secs(2000), ..listed(model) };
     let mut residency = Residency::new((0..MAX_MODELS).map(slow), usize::MAX);

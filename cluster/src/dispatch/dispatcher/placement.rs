@@ -22,6 +22,8 @@ const MAX_LOSSES: u32 = 4;
 const MAX_RUNNERS: u32 = 8;
 /// The instances of a cluster reach about the same memory, so no more are asked once this many have found too little.
 const MAX_TOO_LONG: u32 = 4;
+/// How often a request may go back to nodes that have refused it, without being accepted in between.
+const MAX_RETURNS: u32 = 4;
 /// How long a request that was accepted waits for a refusal to pass.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The time for which two nodes may each believe that they keep an always-resident model.
@@ -34,6 +36,8 @@ pub(super) struct Search {
     unfit: Vec<InstanceId>,
     /// The nodes that have refused it since it was last queued, for a reason that may pass.
     refusing: Vec<InstanceId>,
+    /// How often a place in a queue has made it forget those.
+    returns: u32,
     /// What its client gets if no node is left.
     failure: Option<Failure>,
     losses: u32,
@@ -72,12 +76,15 @@ impl Search {
 
     /// The request has a place in a queue. If it waits there for long, the nodes that were full may take it after all.
     pub fn queued(&mut self) {
-        self.refusing.clear();
+        if !self.refusing.is_empty() && self.returns < MAX_RETURNS {
+            self.returns += 1;
+            self.refusing.clear();
+        }
     }
 
     pub fn accepted(&mut self) {
-        self.queued();
-        (self.failure, self.waits_since) = (None, None);
+        self.refusing.clear();
+        (self.failure, self.waits_since, self.returns) = (None, None, 0);
     }
 
     pub fn progressed(&mut self) {
