@@ -71,6 +71,7 @@ const UNSAFE: &[&str] = &[
     "compute/src/device/cuda/sampling/sampler.rs",        // kernel launches with raw pointers
     "compute/src/device/cuda/exchange/batched_copy.rs",   // kernel launches with raw pointers
     "compute/src/device/cuda/driver/mod.rs",              // CUDA driver calls
+    "compute/src/device/cuda/driver/modules.rs",          // unloads kernels
     "compute/src/device/cuda/moe/experts.rs",             // kernel launches with raw pointers
     "compute/src/device/cuda/moe/fp8.rs",                 // kernel launches with raw pointers
     "compute/src/device/cuda/gemm/grouped.rs",            // cuBLASLt calls

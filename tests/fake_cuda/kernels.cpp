@@ -134,6 +134,16 @@ int load_function(void *function) {
     return SUCCESS;
 }
 
+// The code of a module takes GPU memory until it is unloaded. Releasing the primary context does not free it, because
+// NVIDIA's libraries retain that context too.
+constexpr size_t MODULE_BYTES = 64 << 10;
+
+API cuModuleUnload(void *) {
+    const Lock lock = enter_outside_capture(__func__);
+    refund(MODULE_BYTES, MODULE_BYTES);
+    return SUCCESS;
+}
+
 API cuModuleLoadData(void **module, const void *) {
     const Lock lock = enter_outside_capture(__func__);
     if (code() == NO_CODE)
@@ -142,6 +152,8 @@ API cuModuleLoadData(void **module, const void *) {
         return UNSUPPORTED_PTX_VERSION;
     if (LINKED_ARCHITECTURE && architecture() != LINKED_ARCHITECTURE)
         fprintf(stderr, "this software GPU has no compute_%d kernels\n", architecture()), abort();
+    if (!charge(MODULE_BYTES, MODULE_BYTES))
+        return OUT_OF_MEMORY;
     *module = &functions;
     return SUCCESS;
 }

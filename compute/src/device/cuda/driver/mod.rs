@@ -13,6 +13,7 @@ mod kernel_code;
 pub(super) mod kernels;
 pub mod launch_log;
 pub(super) mod memory;
+mod modules;
 pub(super) mod registered;
 pub(super) mod step_lock;
 pub(super) mod symbols;
@@ -129,7 +130,7 @@ unsafe impl Sync for Context {}
 
 static CONTEXTS: AtomicUsize = AtomicUsize::new(0);
 
-/// True while this process has a [`Context`]. Without one, the driver has freed all of its GPU memory.
+/// True while this process has a [`Context`]. Without one, all of its buffers and kernels have been freed.
 pub fn is_in_use() -> bool {
     CONTEXTS.load(Ordering::Acquire) > 0
 }
@@ -143,6 +144,7 @@ impl Context {
         let context =
             unsafe { result::primary_ctx::retain(device) }.map_err(|e| failed("creating the CUDA context", e))?;
         CONTEXTS.fetch_add(1, Ordering::Relaxed);
+        modules::retain(device);
         let context = Arc::new(Self { device, context, properties, deferred_free: DeferredFree::for_device(device) });
         context.bind()?;
         Ok(context)
@@ -197,6 +199,7 @@ impl Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
+        modules::release(self);
         // SAFETY: retained once, in `open`. An error cannot be handled here.
         let _ = unsafe { result::primary_ctx::release(self.device) };
         CONTEXTS.fetch_sub(1, Ordering::Release);
@@ -546,6 +549,7 @@ impl Module {
         let module = unsafe { result::module::load_data(image.as_ptr().cast()) }
             .map(|module| Self { module })
             .map_err(|e| versions::load_failed(&format!("the kernels of {name}"), context.properties(), e))?;
+        modules::add(context.device, module.module);
         for kernel in kernels {
             let function = module.function(kernel, 0)?.function;
             // In drivers without `cuFuncLoad`, the lookup has loaded the kernel.
